@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import perdure
-from perdure.integrations.pytorch.changes import THOROUGH_SNAPSHOTS, Changes
+from perdure.worker_runtime.training.state.changes import THOROUGH_SNAPSHOTS, Changes
 
 
 def milliseconds(action: Callable[[], object]) -> float:

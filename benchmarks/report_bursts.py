@@ -15,7 +15,7 @@ from agent_events import Crowd
 from harness import Row, argument_parser, parse_options, progress, report
 from msgspec.structs import replace
 
-from perdure.bin.launch.controller_command import COLLECT_AFTER
+from perdure.cli.launch.controller_command import COLLECT_AFTER
 from perdure.controller.core.state.events import (
     Attached,
     Event,

@@ -26,6 +26,8 @@ from .state.round_context import RoundContext
 WAIT_S = 1800.0
 """How much later than a new rank an old rank may finish its restore."""
 _POLL_S = 0.05
+_SELF_SEEDING = ("perdure.integrations.", "perdure.worker_runtime.training.")
+"""The objects of these packages reseed their own generators."""
 _DEPTH, _WIDTH = 4, 256
 """Limit the search for generators in a state."""
 
@@ -101,7 +103,7 @@ def own_generators(state: Mapping[str, Any], context: RoundContext) -> Generator
 def _generators_in(value: Any, name: str = "", depth: int = _DEPTH) -> Iterator[tuple[str, Any]]:
     if is_generator(value):
         yield name, value
-    elif depth and not value.__class__.__module__.startswith("perdure.integrations."):  # these reseed their own
+    elif depth and not value.__class__.__module__.startswith(_SELF_SEEDING):
         inside: Any = (
             cast("Any", value) if isinstance(value, Mapping | list | tuple) else getattr(value, "__dict__", ())
         )

@@ -4,7 +4,7 @@
 process receives the reason too, so this module imports nothing heavy.
 
 To add a reason for which a step must be saved, add a member to `SaveReason`, and return it from `required_reason` in
-`worker_runtime/rank/step_orders.py`. That makes the step due in every kind of training loop.
+`worker_runtime/rank/commands/step_orders.py`. That makes the step due in every kind of training loop.
 """
 
 from collections.abc import Sequence

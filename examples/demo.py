@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-PERDURE = [sys.executable, "-P", "-m", "perdure.bin.main"]
+PERDURE = [sys.executable, "-P", "-m", "perdure.cli.main"]
 RANKS = 4
 STEPS = 160
 PLAN = HERE / "chaos.toml"

@@ -5,11 +5,11 @@ perdure run --nproc 2 --save $PWD/checkpoints --save-interval 10 --most-recent-k
 
 import os
 
+import lightning
 import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-import lightning
 import perdure
 
 

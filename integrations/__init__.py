@@ -1,1 +1,1 @@
-"""Adapters for training frameworks. They use only the public API of perdure."""
+"""One adapter for each framework or launcher. What they share is in `worker_runtime/training/`."""

@@ -16,7 +16,7 @@ from ..protocol.config.bridge import FIELDS
 from ..protocol.settings import KNOBS
 from .step_script import step_section
 
-EXAMPLE = Path(__file__).resolve().parents[1] / "examples" / "slurm" / "job.sbatch"
+EXAMPLE = Path(__file__).with_name("job.sbatch")
 
 CPUS_OF_A_RANK = 4
 """CPUs per rank, for the trainer, NCCL's proxy thread, the checkpoint writer and one data loader worker.
@@ -51,7 +51,7 @@ class JobRequest(msgspec.Struct, frozen=True):
 
 
 def batch_script(request: JobRequest, example: str) -> str:
-    """Return the Slurm batch script for `request`. `example` is the text of `examples/slurm/job.sbatch`."""
+    """Return the Slurm batch script for `request`. `example` is the text of `job.sbatch`."""
     options = {
         "--nodes": f"{request.nodes}",
         "--cpus-per-task": f"{request.nproc * CPUS_OF_A_RANK}",

@@ -17,7 +17,7 @@ FRAMEWORKS = {
     "lightning": ("lightning.pytorch", "pytorch_lightning"),
     "torchtitan": ("torchtitan.train",),
     "megatron": ("megatron.bridge.training.pretrain", "megatron.training"),
-    LOOP: ("perdure.integrations.loop.epochs",),
+    LOOP: ("perdure.worker_runtime.training.loop.epochs",),
 }
 """The modules that a script imports to train with each framework."""
 
@@ -25,10 +25,10 @@ EXACT_VERSIONS = {"transformers": ("5.23", "5.27"), "Lightning": ("2.6",), "torc
 """The versions of each framework with which the exact level is tested, oldest first."""
 
 REHEARSAL_ADAPTERS = {
-    "transformers.trainer": "perdure.integrations.huggingface_rehearsal:TrainerRehearsal",
-    "lightning.pytorch": "perdure.integrations.lightning_rehearsal:LightningRehearsal",
-    "pytorch_lightning": "perdure.integrations.lightning_rehearsal:LightningRehearsal",
-    "torchtitan.train": "perdure.integrations.torchtitan_rehearsal:TitanRehearsal",
+    "transformers.trainer": "perdure.integrations.huggingface.rehearsal:TrainerRehearsal",
+    "lightning.pytorch": "perdure.integrations.lightning.rehearsal:LightningRehearsal",
+    "pytorch_lightning": "perdure.integrations.lightning.rehearsal:LightningRehearsal",
+    "torchtitan.train": "perdure.integrations.torchtitan.rehearsal:TitanRehearsal",
     "megatron.bridge.training.train": "perdure.integrations.megatron.rehearsal:BridgeRehearsal",
     "megatron.training.training": "perdure.integrations.megatron.rehearsal:MegatronLMRehearsal",
 }

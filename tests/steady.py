@@ -9,7 +9,7 @@ import importlib
 import sys
 
 STRETCHED_S = 10.0
-UPDATES = "perdure.worker_runtime.rescue.updates"
+UPDATES = "perdure.worker_runtime.rank.rescue.updates"
 
 LIMITS = {
     "perdure.checkpoint_io.daemon.process": ("FLUSH_S",),

@@ -22,8 +22,8 @@ import pytest
 
 import perdure
 from perdure import checkpoint_io
-from perdure.bin.main import COMMANDS, build_parsers
 from perdure.checkpoint_io.saving.handle import Saving
+from perdure.cli.main import COMMANDS, build_parsers
 from perdure.protocol.config.bridge import IGNORED, REFUSED
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.frameworks import EXACT_VERSIONS

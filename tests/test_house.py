@@ -19,7 +19,7 @@ from perdure.protocol.messages import agent_daemon, agent_rank, controller_agent
 
 from .tree import ROOT, tracked
 
-PACKAGE_FOLDERS = ("bin", "checkpoint_io", "controller", "integrations", "launchers", "protocol", "worker_runtime")
+PACKAGE_FOLDERS = ("checkpoint_io", "cli", "controller", "integrations", "launchers", "protocol", "worker_runtime")
 CODE_FOLDERS = (*PACKAGE_FOLDERS, "tests", "examples", "benchmarks")
 
 MAY_IMPORT = {
@@ -28,9 +28,10 @@ MAY_IMPORT = {
     "worker_runtime": {"worker_runtime", "protocol", "checkpoint_io"},
     "checkpoint_io": {"checkpoint_io", "protocol"},
     "launchers": {"launchers", "protocol"},
-    "integrations": {"integrations", "checkpoint_io", "protocol", *perdure.__all__},
-    "bin": {*PACKAGE_FOLDERS, "__version__"},
+    "integrations": {"integrations", "checkpoint_io", "protocol", "worker_runtime", ""},
+    "cli": {*PACKAGE_FOLDERS, ""},
 }
+"""The empty name stands for the public names of `perdure` itself."""
 
 CORE_IMPORTS = frozenset({"msgspec"})
 IMPURE = frozenset(
@@ -118,8 +119,6 @@ def test_packages_import_only_allowed_layers() -> None:
     wrong: list[str] = []
     for path in files_of(*PACKAGE_FOLDERS):
         allowed = MAY_IMPORT[path.relative_to(ROOT).parts[0]]
-        if path.match("integrations/pytorch/*.py"):  # these implement a part of the public API
-            allowed = allowed | {"worker_runtime"}
         for module in imports_of(path):
             first, _, rest = module.partition(".")
             if first == "perdure" and rest.split(".")[0] not in allowed:
@@ -128,8 +127,7 @@ def test_packages_import_only_allowed_layers() -> None:
 
 
 @shares_parsed_files
-def test_integrations_use_only_the_public_api() -> None:
-    """Whatever an integration does, users can do for their own framework."""
+def test_integrations_use_only_the_public_api_and_the_training_layer() -> None:
     public = {f"{module.__name__}.{name}" for module in (perdure, checkpoint_io) for name in module.__all__}
     wrong = [
         f"{name_of(path)} imports {module}"
@@ -138,13 +136,13 @@ def test_integrations_use_only_the_public_api() -> None:
         if module.startswith("perdure.") and module not in public
         # These modules share a directory, its tracker files and its format with perdure's own commit.
         if not any(path.match(f"megatron/{name}.py") for name in ("checkpoint_*", "bridge_checkpoints", "lm_state"))
-        if not path.match("pytorch/*.py")  # these implement a part of the public API
         if not module.startswith("perdure.checkpoint_io.restore.optimizer_casts")  # Lightning loads optimizers itself
         if not module.startswith("perdure.protocol.frameworks")  # the names that `--framework` accepts
         if not module.startswith("perdure.protocol.user_code")  # the modules that a new round imports again
         if module != "perdure.protocol.control.script_requests.MEGATRON_BLOCKS"  # a key for `perdure.configure`
         if not module.startswith("perdure.protocol.rehearsal")  # the interface of a rehearsal's adapters
         if not module.startswith(("perdure.integrations.", "perdure.protocol.patching."))
+        if not module.startswith("perdure.worker_runtime.training.")
     ]
     assert wrong == []
 
@@ -372,25 +370,15 @@ def test_every_module_has_a_docstring() -> None:
 
 def test_design_doc_lists_every_directory() -> None:
     _, drawn, _ = (ROOT / "docs" / "design.md").read_text().split("```", 2)
-    assert {path.parent.name for path in files_of(*PACKAGE_FOLDERS)} == set(re.findall(r"(\w+)/", drawn))
+    directories = {"api", "bin", *(path.parent.name for path in files_of(*PACKAGE_FOLDERS))}
+    assert directories == set(re.findall(r"(\w+)/", drawn))
 
 
 def test_every_module_is_packaged() -> None:
-    """A directory that pyproject.toml omits works in an editable install but is missing from the wheel."""
     setuptools = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
-    needed = {".".join(("perdure", *path.relative_to(ROOT).parent.parts)) for path in files_of(*PACKAGE_FOLDERS)}
-    public = {f"perdure.{path.parent.name}": name_of(path.parent) for path in files_of("_public")}
-    assert setuptools["package-dir"] == {"perdure": ".", **public}
-    assert sorted({*needed, *public, "perdure"}) == sorted(setuptools["packages"])
-    bare = [
-        name for name in needed if not (ROOT / name.replace(".", "/").removeprefix("perdure/") / "__init__.py").exists()
-    ]
-    assert bare == [], "directories without __init__.py"
-
-
-def test_no_module_of_bin_has_a_name_of_the_standard_library() -> None:
-    """Python puts a script's directory first on its path, so bin/inspect.py would shadow the standard module."""
-    assert {path.stem for path in files_of("bin")} & sys.stdlib_module_names == {"__init__"} & sys.stdlib_module_names
+    assert setuptools["package-dir"] == {"perdure": "api"} | {f"perdure.{name}": name for name in PACKAGE_FOLDERS}
+    bare = {path.parent for path in files_of(*PACKAGE_FOLDERS) if not path.with_name("__init__.py").exists()}
+    assert bare == set(), "directories without __init__.py"
 
 
 def loaded_by(code: str, *watched: str) -> list[str]:
@@ -404,7 +392,7 @@ def test_importing_perdure_is_light() -> None:
     assert loaded_by("import perdure; perdure.__version__", "torch", "numpy", "trio", "zmq", "msgspec") == []
 
 
-@pytest.mark.parametrize("folder", ["worker_runtime/agent", "controller", "protocol", "bin"])
+@pytest.mark.parametrize("folder", ["worker_runtime/agent", "controller", "protocol", "cli"])
 def test_agent_controller_and_commands_never_import_torch(folder: str) -> None:
     """Importing torch costs seconds and hundreds of megabytes, which only ranks should pay."""
     modules = [

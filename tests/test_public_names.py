@@ -80,7 +80,7 @@ def test_the_megatron_module_runs_a_script(tmp_path):
 @pytest.mark.parametrize("alias", MOVED)
 def test_an_alias_is_the_same_module_as_its_target(alias):
     if MOVED[alias].startswith("integrations."):  # their frameworks may be missing; tests/integrations imports them
-        assert any((Path(perdure.__file__).parent / "integrations").glob(f"{MOVED[alias].split('.')[1]}*"))
+        assert any((Path(__file__).parents[1] / "integrations").glob(f"{MOVED[alias].split('.')[1]}*"))
     else:
         assert import_module(f"perdure.{alias}") is import_module(f"perdure.{MOVED[alias]}")
 

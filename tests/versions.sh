@@ -11,6 +11,7 @@ if ! cmp -s pyproject.toml "$prefix/perdure.stamp"; then
     grep -vE '^(torch|numpy)==' constraints.txt >"$prefix/constraints.txt"
     "$prefix/bin/pip" install -qq --constraint "$prefix/constraints.txt" --editable . "torch==$2.*" \
         hypothesis mkdocs obstore playwright py-spy pytest pytest-timeout pytest-xdist safetensors
+    "$prefix/bin/python" -P tests/checkout_modules.py
     cp pyproject.toml "$prefix/perdure.stamp"
 fi
 unset PYTHONDONTWRITEBYTECODE

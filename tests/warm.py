@@ -35,9 +35,9 @@ from typing import Any
 from perdure.worker_runtime.agent.processes import fork_child, reaper
 
 LIGHT = (
-    "perdure.bin.main",
-    "perdure.bin.launch.controller_command",
-    "perdure.bin.launch.run_command",
+    "perdure.cli.main",
+    "perdure.cli.launch.controller_command",
+    "perdure.cli.launch.run_command",
     "perdure.checkpoint_io.daemon.process",
     "perdure.checkpoint_io.fetch.process",
     "perdure.controller.service",
@@ -50,11 +50,11 @@ WITH_TORCH = (
     "torch.distributed.tensor.parallel",
     "torch._dynamo",
     "perdure.checkpoint_io.api.checkpointer",
-    "perdure.worker_runtime.rescue.updates",
+    "perdure.worker_runtime.rank.rescue.updates",
     "perdure.worker_runtime.own_loop.own_loop",
     "perdure.worker_runtime.rehearsal.probe",
-    "perdure.bin.rehearse.rehearse_command",
-    "perdure.integrations.loop.epochs",
+    "perdure.cli.rehearse.rehearse_command",
+    "perdure.worker_runtime.training.loop.epochs",
 )
 READ_AT_IMPORT = ("TORCH_", "PYTORCH_")
 """Prefixes of variables that torch reads at import. If they differ from the template's, exec is used."""
@@ -182,7 +182,7 @@ def _is_understood(command: list[str], python: str) -> bool:
 def _is_parent(command: list[str]) -> bool:
     """Return whether `command` is an agent or starts agents, so that its child processes also get a warm start."""
     program, *words = itertools.dropwhile("-m".__eq__, _program_of(command))
-    is_perdure = os.path.basename(program) in ("perdure", "perdure.bin.main")
+    is_perdure = os.path.basename(program) in ("perdure", "perdure.cli.main")
     return is_perdure and words[:1] in (["run"], ["selftest"], ["rehearse"])
 
 

@@ -18,12 +18,12 @@ __all__ = [
 ]
 
 _HOMES = {
-    "NotSupervised": "rank.supervision",
+    "NotSupervised": "rank.link.supervision",
     "Round": "rank.round",
     "RoundInterrupted": "rank.interrupt",
     "SeenSamples": "results.samples",
     "determinism_probe": "results.probe",
-    "require": "rank.supervision",
+    "require": "rank.link.supervision",
     "resilient": "rank.entry",
     "update_rms": "results.update",
 }
@@ -31,8 +31,8 @@ _HOMES = {
 if TYPE_CHECKING:
     from .rank.entry import resilient
     from .rank.interrupt import RoundInterrupted
+    from .rank.link.supervision import NotSupervised, require
     from .rank.round import Round
-    from .rank.supervision import NotSupervised, require
     from .results.probe import determinism_probe
     from .results.samples import SeenSamples
     from .results.update import update_rms

@@ -1,12 +1,12 @@
 """A small transformer under Lightning, with DDP."""
 
+import lightning
 import steps
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
 from torch.utils.data import DataLoader
 
-import lightning
 import perdure
 
 

@@ -6,8 +6,9 @@ import steps
 import torchtitan_for_cpu
 
 # isort: split
-import perdure
 from torchtitan import train
+
+import perdure
 
 
 class Trainer(train.Trainer):

@@ -1,6 +1,6 @@
 """Decides which files an export has, in the layout of Hugging Face's `save_pretrained`.
 
-An integration can describe its model in the top-level entry `DESCRIPTION`; see `integrations/huggingface_export.py`.
+An integration can describe its model in the top-level entry `DESCRIPTION`; see `integrations/huggingface/export.py`.
 """
 
 import json

@@ -6,7 +6,7 @@ from ...protocol.host.text import counted
 
 _FRAME = re.compile(r'(\s*(?:\|\s+)?)(?:File "(?P<python>[^"]+)", line \d+|\S+ \((?P<spy>[^()]+):\d+\)$)')
 """The first line of a frame as `traceback`, `faulthandler` or py-spy prints it."""
-_OWN = re.compile(r"(?:^|/)(?:worker_runtime|checkpoint_io|perdure/(?:protocol|integrations|bin))/")
+_OWN = re.compile(r"(?:^|/)(?:worker_runtime|checkpoint_io|perdure/(?:protocol|integrations|bin|cli))/")
 
 
 def without_own_frames(stack: str) -> str:

@@ -23,10 +23,11 @@ from contextlib import suppress
 from types import FrameType
 from typing import NamedTuple
 
-from ... import Round, current_round
+from perdure import Round, current_round
+
 from ...protocol.frameworks import FIRST_TRAINING
-from ..pytorch.runtime_notes import parsed_source
-from ..pytorch.small_files import read_file, remove_file, write_file
+from ...worker_runtime.training.runtime_notes import parsed_source
+from ...worker_runtime.training.small_files import read_file, remove_file, write_file
 
 FORMAT = 1
 _LOOPS = (ast.For, ast.AsyncFor, ast.While, ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)

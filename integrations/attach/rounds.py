@@ -16,11 +16,12 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, cast
 
-from ... import Round, forbid_restart
+from perdure import Round, forbid_restart
+
 from ...protocol.frameworks import FIRST_TRAINING, FRAMEWORKS, LOOP, NOT_A_RANK
-from ..common.reuse import InitialWeights
-from ..common.training import FrameworkRound, running
-from ..pytorch.runtime_notes import is_placeholder, restartable
+from ...worker_runtime.training.boundary.reuse import InitialWeights
+from ...worker_runtime.training.boundary.training import FrameworkRound, running
+from ...worker_runtime.training.runtime_notes import is_placeholder, restartable
 from .execs import Exec, ExecCarrier, refuse_in_round
 from .first_training import LOOP_CALL, Call, FirstTraining, call_with
 from .program import Program
@@ -189,7 +190,7 @@ class _Attachment:
             self.training.log(text)
 
     def _attach_module(self, module: Any) -> None:
-        adapter = import_module(f"..{self._framework}", __package__)
+        adapter = import_module(f"..{self._framework}.adapter", __package__)
         if self._framework == "lightning":
             adapter.attach_package(self.training, module)
             self._guard(module.Trainer, _FIT)

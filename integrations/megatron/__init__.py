@@ -6,7 +6,8 @@ Importing this package imports neither torch nor Megatron.
 import os
 import sys
 
-from ... import NotSupervised, require
+from perdure import NotSupervised, require
+
 from ...protocol.patching.internals import UnsupportedVersion
 from ...protocol.patching.patches import PERMANENT
 from .checkpoint_option import CheckpointManager, allow_manager

@@ -17,7 +17,8 @@ from importlib import import_module
 from inspect import signature
 from typing import Any
 
-from ... import Round, configure
+from perdure import Round, configure
+
 from ...protocol.patching.internals import Internals, members
 from ...protocol.patching.patches import PERMANENT, Patches, ignored
 from .autograd_graphs import RoundGraphs

@@ -9,11 +9,12 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from ... import Round
+from perdure import Round
+
 from ...checkpoint_io.format.names import committed_name
 from ...protocol.patching.internals import Internals
 from ...protocol.patching.patches import Patches, argument
-from ..common.files import is_url
+from ...worker_runtime.training.boundary.files import is_url
 from .bridge_state import STATE_SEAMS, BridgeState
 from .checkpoint_directory import RUN_CONFIG, save_roots
 from .checkpoint_option import MANAGER, RoundManager, WriterChoice, objection_to_default

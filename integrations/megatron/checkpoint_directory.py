@@ -34,7 +34,7 @@ from ...checkpoint_io.format.pieces import COMMON, COMMON_ENTRY
 from ...checkpoint_io.format.shards import read_manifest, sidecar_ranks
 from ...checkpoint_io.storage.commits.tracker import copy_train_state, read_tracker
 from ...protocol.host.files import sync_directory, write_atomic
-from ..common.files import remove
+from ...worker_runtime.training.boundary.files import remove
 from .checkpoint_origin import ORIGIN_FILE, Origin, decode_origin
 
 RUN_CONFIG = "run_config.yaml"

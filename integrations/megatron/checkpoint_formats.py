@@ -10,11 +10,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ... import Round
+from perdure import Round
+
 from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ...checkpoint_io.format.names import DCP_METADATA, TRACKER
-from ..common.checkpoint_choice import Candidate, NativeCheckpointFormat, Relation
-from ..common.files import is_url
+from ...worker_runtime.training.boundary.checkpoint_choice import Candidate, NativeCheckpointFormat, Relation
+from ...worker_runtime.training.boundary.files import is_url
 from .checkpoint_directory import (
     LOAD_FAILED,
     content_damage,

@@ -13,7 +13,8 @@ from typing import Any
 
 import torch.distributed.checkpoint
 
-from ... import Round, report_checkpoint
+from perdure import Round, report_checkpoint
+
 from ...checkpoint_io.format.names import committed_name
 from ...protocol.host.slurm import runs_in_turn
 from ...protocol.patching.patches import Patches

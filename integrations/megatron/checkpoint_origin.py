@@ -12,11 +12,12 @@ from typing import Any, cast
 
 import msgspec
 
-from ... import Round
+from perdure import Round
+
 from ...checkpoint_io.api.checkpointer import read_resumed
 from ...checkpoint_io.format.names import committed_name
 from ...checkpoint_io.random_state import launched_world_size
-from ..common.files import is_url
+from ...worker_runtime.training.boundary.files import is_url
 
 ORIGIN = "perdure_origin"
 """The entry of perdure's checkpoints that holds the `Origin` as JSON. Only rank 0 is sure to have saved it."""

@@ -5,7 +5,7 @@ from typing import Any, TypeVar
 
 import torch
 
-from ... import PerdureError, forbid_restart
+from perdure import PerdureError, forbid_restart
 
 _T = TypeVar("_T")
 distributed: Any = torch.distributed

@@ -5,13 +5,13 @@ Megatron would apply them again after every fault and requeue. So each checkpoin
 checkpoint with the current options was written after they took effect, and is resumed in full. Changed options take
 effect once more.
 
-`as_candidate` describes a checkpoint to the chooser (`common/checkpoint_choice.py`), and `judge` examines the chosen
-one. These functions are pure, and serve both Bridge and Megatron-LM.
+`as_candidate` describes a checkpoint to the chooser (`training/boundary/checkpoint_choice.py`), and `judge` examines
+the chosen one. These functions are pure, and serve both Bridge and Megatron-LM.
 """
 
 from enum import Enum, auto
 
-from ..common.checkpoint_choice import Candidate, Relation
+from ...worker_runtime.training.boundary.checkpoint_choice import Candidate, Relation
 from .checkpoint_origin import Origin, ResumeCandidate
 
 ROLLBACK_OPTIONS = {"ckpt_step", "rollback_id"}

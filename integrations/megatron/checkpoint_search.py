@@ -11,12 +11,13 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any, cast
 
-from ... import Round
+from perdure import Round
+
 from ...checkpoint_io.directory.catalog import inspect_committed
 from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ...checkpoint_io.format.names import TRACKER, committed_name
-from ..common.checkpoint_choice import find_checkpoint
-from ..common.files import is_url
+from ...worker_runtime.training.boundary.checkpoint_choice import find_checkpoint
+from ...worker_runtime.training.boundary.files import is_url
 from .checkpoint_directory import (
     has_trackers,
     initial_weights,

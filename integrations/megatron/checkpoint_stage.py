@@ -9,8 +9,9 @@ import os
 from collections.abc import Callable
 from typing import Any, ClassVar
 
-from ... import Round
-from ..common.files import is_url
+from perdure import Round
+
+from ...worker_runtime.training.boundary.files import is_url
 from .checkpoint_loads import CheckpointLoad
 from .checkpoint_option import AS_DEFAULT, WriterChoice, has_foreign_manager
 from .checkpoint_origin import Origin, is_same_directory, omitted_state

@@ -16,13 +16,14 @@ from typing import Any, cast
 
 import torch
 
-from ... import Round
+from perdure import Round
+
 from ...checkpoint_io.api.checkpointer import read_resumed
 from ...checkpoint_io.api.early_check import check_savable
 from ...checkpoint_io.format.extra_files import EXTRA_FILES, TRAIN_STATE, pack_files
 from ...checkpoint_io.state.flatten import OneValue
 from ...checkpoint_io.state.sharded import ShardedState
-from ..common.updates import RecordedState, StateParts
+from ...worker_runtime.training.boundary.updates import RecordedState, StateParts
 from .checkpoint_origin import ORIGIN, ORIGIN_FILE, Origin
 from .checkpoint_ranks import first_of_any_rank, gathered
 from .checkpoint_weights import OwnWeights

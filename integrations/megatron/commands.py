@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from inspect import signature
 from typing import Any
 
-from ... import Round, limit_commands
+from perdure import Round, limit_commands
+
 from ...protocol.patching.patches import Patches
 
 LIVE_SETTINGS = ("save_interval", "non_persistent_save_interval", "most_recent_k")

@@ -15,9 +15,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ... import Round
+from perdure import Round
+
 from ...protocol.patching.patches import Patches
-from ..pytorch.resizing import WorldSizeMismatch, refuse_unless_allowed
+from ...worker_runtime.training.data.resizing import WorldSizeMismatch, refuse_unless_allowed
 from .checkpoint_directory import read_origin
 from .checkpoint_origin import BatchSplit, Origin, ResumeCandidate, read_resumed_origin
 

@@ -9,7 +9,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-from ... import Round
+from perdure import Round
+
 from .checkpoint_origin import Origin, ResumeCandidate
 from .checkpoint_state import MegatronState, WrittenState
 

@@ -5,7 +5,8 @@ from collections.abc import Mapping
 from importlib import import_module
 from typing import Any, cast
 
-from ... import Round
+from perdure import Round
+
 from ...checkpoint_io.api.checkpointer import read_resumed
 from ...checkpoint_io.format.extra_files import EXTRA_FILES, unpack_files
 from ...protocol.patching.patches import Patches, ignored

@@ -20,7 +20,8 @@ from inspect import signature
 from types import SimpleNamespace
 from typing import Any
 
-from ... import Round, configure
+from perdure import Round, configure
+
 from ...protocol.patching.internals import Internals
 from ...protocol.patching.patches import PERMANENT, Call, Patches, argument, fields_of, ignored
 from .autograd_graphs import RoundGraphs

@@ -18,7 +18,8 @@ from functools import cache
 from importlib import import_module
 from typing import Any
 
-from ... import Round, RoundInterrupted, current_round, forbid_restart
+from perdure import Round, RoundInterrupted, current_round, forbid_restart
+
 from ...protocol.patching.patches import Patches, ignored
 
 DEFAULT_STEP_TIMEOUT = "step=180"

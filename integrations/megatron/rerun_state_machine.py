@@ -19,7 +19,7 @@ from typing import Any, Literal, NoReturn, cast
 
 import torch
 
-from ... import PeerResultRejected, ResultRejected, StepChecker
+from perdure import PeerResultRejected, ResultRejected, StepChecker
 
 _logger = logging.getLogger("RerunStateMachine")
 

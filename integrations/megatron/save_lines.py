@@ -8,7 +8,7 @@ has Megatron's lines about faults and stragglers (`controller/log/megatron_lines
 from collections.abc import Callable
 from typing import Any
 
-from ... import Round, current_round
+from perdure import Round, current_round
 
 _reported_steps: set[int] = set()
 """The steps whose commit this process has reported."""

@@ -11,11 +11,12 @@ import signal
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from ... import Round, resilient
+from perdure import Round, resilient
+
 from ...protocol.control.script_requests import MEGATRON_BLOCKS
 from ...protocol.patching.patches import fields_of
-from ..common.files import is_url
-from ..pytorch.runtime_notes import current_run, report_warning, restartable
+from ...worker_runtime.training.boundary.files import is_url
+from ...worker_runtime.training.runtime_notes import current_run, report_warning, restartable
 from .checkpoint_option import is_scripts_save
 from .rehearsal import redirect_in_rehearsal
 

@@ -14,8 +14,9 @@ import os
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-from ... import PerdureError, Round
-from ..common.files import is_url
+from perdure import PerdureError, Round
+
+from ...worker_runtime.training.boundary.files import is_url
 from .checkpoint_option import as_training_fields, is_scripts_save, jobs_training_fields
 
 EVALUATION = ("eval_interval", "eval_iters", "eval_global_batch_size", "eval_micro_batch_size")

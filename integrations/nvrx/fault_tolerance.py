@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, field, replace
 from enum import Enum
 from typing import Any
 
-from ... import (
+from perdure import (
     MonitorStatus,
     NotSupervised,
     PerdureError,

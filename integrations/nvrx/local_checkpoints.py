@@ -18,7 +18,7 @@ from typing import Any
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from ... import Round, StateMismatch
+from perdure import Round, StateMismatch
 
 try:
     # Imported by name because the package has no type annotations.

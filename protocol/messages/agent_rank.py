@@ -244,6 +244,11 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
         """The attempt's first epoch. Checkpoints with a lower one are those of earlier jobs."""
         return self.first_epoch or self.epoch
 
+    @property
+    def is_last_round(self) -> bool:
+        """Whether the job's settings allow no round after this one."""
+        return self.settings.num_in_job_restarts == 0 or self.round + 1 == self.settings.max_iterations
+
 
 class Interrupt(msgspec.Struct, frozen=True, tag="interrupt"):
     """`round` is over: abort communicators, leave the training function and go to the restart barrier."""

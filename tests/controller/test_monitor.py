@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from perdure.bin.main import main
+from perdure.cli.main import main
 from perdure.controller.core.state.events import InventoryReceived, SavesReported, StopAsked
 from perdure.controller.core.state.phase import Timer
 from perdure.controller.exporter.notifications import NotificationFinder

@@ -21,7 +21,7 @@ from trainer_kit import emit, has_flag, set_flag, wait_flag
 import perdure
 from perdure.checkpoint_io.saving import rescue
 from perdure.tests.steady import stretch_limits
-from perdure.worker_runtime.rescue import state_backups
+from perdure.worker_runtime.rank.rescue import state_backups
 
 WIDTH = 160
 """Makes the weight matrices too large to be copied in each step."""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from perdure.bin.launch.framework_option import attached
+from perdure.cli.launch.framework_option import attached
 from perdure.protocol.exit_codes import ExitCode
 
 from ..integrations.extra_packages import python_path

@@ -6,7 +6,7 @@ import platform
 
 import pytest
 
-from perdure.bin.doctor.torch_check import torch_problems
+from perdure.cli.doctor.torch_check import torch_problems
 from perdure.protocol.host.versions import untested_python, untested_torch
 from perdure.protocol.patching.patches import Patches
 from perdure.worker_runtime.collectives import compatibility

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from perdure.bin.launch.framework_option import attached
+from perdure.cli.launch.framework_option import attached
 from perdure.protocol.exit_codes import ExitCode
 
 from ..mentions import Mentions

@@ -98,7 +98,7 @@ EXPORTED = f"""
     import torch
     from safetensors.torch import load_file
     from {SHIM} import deepspeed
-    from perdure.bin.main import main
+    from perdure.cli.main import main
 
     def build(stage):
         # The partitions of the last layer are padded, and those of the frozen one are large and equal.

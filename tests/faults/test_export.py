@@ -15,7 +15,7 @@ OPEN = """
 import runpy, sys, torch
 from pathlib import Path
 from safetensors.torch import load_file
-from perdure.bin.main import main
+from perdure.cli.main import main
 
 def same(found, wanted):
     torch.testing.assert_close(dict(found), dict(wanted), rtol=0, atol=0)

@@ -6,7 +6,7 @@ from statistics import median
 
 import pytest
 
-from perdure.bin.main import main
+from perdure.cli.main import main
 
 TRAINER = """
 import json, time

@@ -18,7 +18,7 @@ os.listdir = lambda path=".": [*listdir(path), "nvidia0", "nvidia1"] if path == 
 for name in [name for name in os.environ if "NCCL" in name or name == "CUDA_VISIBLE_DEVICES"]:
     del os.environ[name]
 os.environ.update(pair.split("=") for pair in os.environ.pop("USER_SETS", "").split())
-from perdure.bin.main import main
+from perdure.cli.main import main
 del sys.argv[0]
 sys.exit(main())
 """,

@@ -7,7 +7,7 @@ from datetime import datetime
 
 import pytest
 
-from perdure.bin.main import main
+from perdure.cli.main import main
 
 TRAINER = """
 import json, os, signal, time

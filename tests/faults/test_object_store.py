@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from perdure.bin.main import main
+from perdure.cli.main import main
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.run_files.keys import new_keys
 from perdure.worker_runtime.agent.processes.held_port import HeldPort

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from perdure.bin.main import main
+from perdure.cli.main import main
 
 from ..suites import in_release
 from .harness import SCRIPT

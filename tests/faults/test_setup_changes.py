@@ -46,7 +46,7 @@ WAYS = {
             step(number, args, model, optimizer)
     """,
     "framework": """
-    from perdure.integrations.common.training import resilient_main
+    from perdure.worker_runtime.training.boundary.training import resilient_main
 
     def main(round, args):
         model, optimizer = set_up(args)

@@ -54,7 +54,7 @@ def has_handlers(pid: int) -> bool:
 
 @pytest.mark.cold
 def test_a_starting_controller_defers_ctrl_c_until_it_can_handle_it(capfd: pytest.CaptureFixture[str]) -> None:
-    early = "import os; os.kill(os.getpid(), 2); from perdure.bin.early_signals import exit_on_signal; exit_on_signal()"
+    early = "import os; os.kill(os.getpid(), 2); from perdure.cli.early_signals import exit_on_signal; exit_on_signal()"
     _, status = os.waitpid(controller_keeper._start([sys.executable, "-P", "-c", early]), 0)
     assert os.waitstatus_to_exitcode(status) == CODES[signal.SIGINT]
     assert capfd.readouterr().err == ""

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from perdure.bin.main import main
+from perdure.cli.main import main
 from perdure.protocol.reports.position import STOPPED
 from perdure.worker_runtime.agent.processes.locating import find_spy
 from perdure.worker_runtime.agent.stack_snapshots import NO_GIL

@@ -23,7 +23,7 @@ def obstruct(round, step):
 RELOADED = """
 from types import SimpleNamespace
 from trainer_kit import step_together
-from perdure.integrations.common.training import resilient_main
+from perdure.worker_runtime.training.boundary.training import resilient_main
 
 trainings = []
 

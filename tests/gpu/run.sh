@@ -33,6 +33,7 @@ if [ -n "$given" ]; then
     TESTS_CUDA_PYTHON=$(realpath --no-symlinks "$given")/bin/python
     export TESTS_CUDA_PYTHON
     install_into "$TESTS_CUDA_PYTHON"
+    "$TESTS_CUDA_PYTHON" -P tests/checkout_modules.py
     bin/setup
 else
     bin/setup &

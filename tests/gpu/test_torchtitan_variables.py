@@ -12,7 +12,7 @@ def test_the_teardown_waits_for_a_dump_only_if_the_user_asked_for_it(run_on_gpus
         import time
         from unittest.mock import Mock
         from perdure.checkpoint_io.collective_errors import recorded_errors
-        from perdure.integrations.torchtitan import WATCHDOG_VARIABLES, _init_process_group
+        from perdure.integrations.torchtitan.adapter import WATCHDOG_VARIABLES, _init_process_group
         _init_process_group(Mock(), init_alone, kept=WATCHDOG_VARIABLES[:1] if {user_dumps} else WATCHDOG_VARIABLES)
         assert os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "0"
         dist.all_reduce(one := torch.ones(1, device="cuda"))

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Sampler
 
-from perdure.integrations.huggingface_evaluation import EvaluationLoaders
+from perdure.integrations.huggingface.evaluation import EvaluationLoaders
 from perdure.protocol.patching.patches import Patches
 
 STORED = Path(__file__).parents[1] / "stored" / "evaluation-orders-1.pickle"

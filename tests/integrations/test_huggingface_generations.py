@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from perdure.integrations import huggingface_generations
-from perdure.integrations.huggingface_generations import (
+from perdure.integrations.huggingface import generations as huggingface_generations
+from perdure.integrations.huggingface.generations import (
     generations_of,
     is_buffering,
     restore_generations,

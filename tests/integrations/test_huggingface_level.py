@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from perdure.integrations.huggingface_level import further_state
+from perdure.integrations.huggingface.level import further_state
 from perdure.protocol.patching.patches import Patches
 
 HEAD = """

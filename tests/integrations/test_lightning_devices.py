@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from perdure.integrations.lightning_devices import _root_device
+from perdure.integrations.lightning.devices import _root_device
 
 
 def device_of(local_rank, indices):

@@ -7,8 +7,8 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from perdure.integrations import lightning_search
-from perdure.integrations.lightning_search import ENTRY, Searches
+from perdure.integrations.lightning import search as lightning_search
+from perdure.integrations.lightning.search import ENTRY, Searches
 from perdure.protocol.patching.patches import Patches
 
 STORED = json.loads((Path(__file__).parents[1] / "stored/searches-1/entry.json").read_text())

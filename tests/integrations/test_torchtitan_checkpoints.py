@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from perdure.integrations.torchtitan_checkpoints import TitanCheckpoints
+from perdure.integrations.torchtitan.checkpoints import TitanCheckpoints
 
 
 @pytest.mark.parametrize("marker", [".metadata", "metadata.pkl"])

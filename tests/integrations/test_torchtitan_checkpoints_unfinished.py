@@ -7,7 +7,7 @@ from unittest.mock import MagicMock
 import pytest
 import torch.distributed as dist
 
-from perdure.integrations.torchtitan_checkpoints import NEWEST, TitanCheckpoints
+from perdure.integrations.torchtitan.checkpoints import NEWEST, TitanCheckpoints
 
 
 def test_an_unfinished_checkpoint_does_not_hide_the_initial_weights(tmp_path):

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from perdure.integrations.torchtitan_rehearsal import TitanRehearsal
+from perdure.integrations.torchtitan.rehearsal import TitanRehearsal
 from perdure.protocol.patching.patches import Call, Patches
 from perdure.protocol.rehearsal import CheckpointRedirect
 

@@ -18,7 +18,7 @@ from .. import warm
 from . import linux
 
 LATE_IMPORTS = (
-    *(f"perdure.bin.control.{name}_command" for name in ("checkpoint", "drain", "reload", "rollback", "set", "stacks")),
+    *(f"perdure.cli.control.{name}_command" for name in ("checkpoint", "drain", "reload", "rollback", "set", "stacks")),
     "perdure.checkpoint_io.state.dtensor_chunks",
     "perdure.checkpoint_io.storage.objects",
     "perdure.checkpoint_io.writer.process",

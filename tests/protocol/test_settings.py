@@ -13,7 +13,7 @@ from perdure.protocol.settings import KNOBS, OFF, Settings
 
 from ..tree import ROOT, tracked
 
-FOLDERS = ("bin", "checkpoint_io", "controller", "integrations", "worker_runtime")
+FOLDERS = ("cli", "checkpoint_io", "controller", "integrations", "worker_runtime")
 
 NODES_OWN = {"non_persistent_local_ckpt_dir": "/local", "non_persistent_save_interval": 10}
 

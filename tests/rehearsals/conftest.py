@@ -7,7 +7,7 @@ from subprocess import PIPE
 
 import pytest
 
-from perdure.bin.rehearse.report import EXIT_CODES
+from perdure.cli.rehearse.report import EXIT_CODES
 from perdure.worker_runtime.agent.processes import tree
 
 from ..warm import DEADLINE_S, WarmPopen
@@ -26,7 +26,7 @@ def start_rehearsal(tmp_path, work):
     def start(*program, steps=12, nproc=1, options=(), env=None, popen=WarmPopen):
         scratch = tmp_path / "scratch"
         scratch.mkdir()
-        command = [popen.python, "-P", "-m", "perdure.bin.main", "rehearse", f"--steps={steps}", f"--nproc={nproc}"]
+        command = [popen.python, "-P", "-m", "perdure.cli.main", "rehearse", f"--steps={steps}", f"--nproc={nproc}"]
         command += ["--json", "--sweeps=1", f"--scratch={scratch}", *options, "--", popen.python, *program]
         ours = {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "TEST_OF": str(work)}
         with popen(

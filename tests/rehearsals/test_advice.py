@@ -14,9 +14,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from perdure.bin.rehearse import rehearsal
-from perdure.bin.rehearse.advice import Advice
-from perdure.bin.rehearse.report import RehearsalReport, format_report
+from perdure.cli.rehearse import rehearsal
+from perdure.cli.rehearse.advice import Advice
+from perdure.cli.rehearse.report import RehearsalReport, format_report
 
 from ..faults.test_integrations import MODULES, PRELOADED
 from ..warm import WITH_TORCH, WarmPopen

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from perdure.bin.main import main
+from perdure.cli.main import main
 
 SAMPLES = Path(__file__).parent / "finished"
 TIMES = ("at", "began", "entered", "fault", "completed")

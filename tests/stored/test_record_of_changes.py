@@ -15,7 +15,7 @@ from torch.nn.utils import prune
 
 import perdure
 from perdure import checkpoint_io
-from perdure.integrations.pytorch.framework_changes import FrameworkChanges
+from perdure.worker_runtime.training.state.framework_changes import FrameworkChanges
 
 
 def state_of():

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from perdure.bin.main import main
+from perdure.cli.main import main
 
 from ..faults.harness import PERDURE
 from ..warm import run_warm

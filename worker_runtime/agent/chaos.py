@@ -1,7 +1,7 @@
 """Injects the faults of a chaos plan into the processes and files of one host.
 
 Fault injection needs no root privileges and affects only the job. Faults that happen inside the trainer are forwarded
-to the rank (`worker_runtime/rank/chaos.py`).
+to the rank (`worker_runtime/rank/commands/chaos.py`).
 """
 
 import os

@@ -1,7 +1,7 @@
 """Reports where perdure's use of the internals of torch and CPython does not fit the installed versions.
 
 Without these checks a protection would be lost silently. A rank logs each problem once for the whole job.
-`bin/doctor/torch_check.py` runs the same checks for `perdure doctor`. This module never imports torch.
+`cli/doctor/torch_check.py` runs the same checks for `perdure doctor`. This module never imports torch.
 """
 
 import dis

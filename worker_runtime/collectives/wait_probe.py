@@ -36,7 +36,7 @@ _LOADER = "torch.utils.data.dataloader"
 _WAITING_MODULES = frozenset(
     {
         _JOIN,
-        "perdure.integrations.loop.last_step",
+        "perdure.worker_runtime.training.loop.last_step",
         "torch.distributed.distributed_c10d",
         "torch.distributed.rendezvous",
         "torch.distributed.utils",

@@ -18,8 +18,8 @@ from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Protocol
 
-from .line_events import are_lines_reported, report_lines
-from .loops import Loop, loops_around
+from ..cpython.line_events import are_lines_reported, report_lines
+from ..cpython.loops import Loop, loops_around
 
 _NO_TRAINERS = ("contextlib", "torch")
 """Packages whose loops, over exit callbacks or hooks, may be between the block and the training loop."""

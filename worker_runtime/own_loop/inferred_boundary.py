@@ -28,7 +28,7 @@ from .boundary import enclosing_loops
 if TYPE_CHECKING:
     from ...checkpoint_io.api.checkpointer import Checkpointer
     from ...checkpoint_io.saving.handle import Saving
-    from ..rescue.updates import State, Updates
+    from ..rank.rescue.updates import State, Updates
     from .inferred_steps import InferredSteps
     from .own_loop import OwnLoop
 
@@ -211,7 +211,7 @@ class InferredBoundary:
             steps.drop_deferred()
         is_agreed = stop.step is not None and step >= stop.step
         is_stopping = is_agreed or step >= stop.limit
-        if loop is None and (is_stopping or is_last_round(self._enter)):
+        if loop is None and (is_stopping or self._enter.is_last_round):
             return None
         if is_agreed and loop is not None:
             loop.meet_before_copy(step)  # also a rank that copies now, because the others may defer
@@ -319,11 +319,6 @@ class InferredBoundary:
         if self._steps is not None:
             self._steps.stop_search()
         return is_accepted
-
-
-def is_last_round(enter: Enter) -> bool:
-    """Return whether the job's settings allow no round after this one."""
-    return enter.settings.num_in_job_restarts == 0 or enter.round + 1 == enter.settings.max_iterations
 
 
 def _is_main_thread() -> bool:

@@ -11,13 +11,13 @@ from typing import Any
 from ...checkpoint_io.api.trainer_calls import SaveNow
 from ...checkpoint_io.saving.handle import Saving
 from ...protocol.checkpoints import SaveId
-from ..rescue.snapshot import Snapshots, has_fsdp1
-from ..rescue.updates import EARLY_STEPS, State, Step, Updates, entries_of_state
-from ..rescue.watching import TensorWatch, sample_trained
+from ..cpython.loops import Loop
+from ..rank.rescue.snapshot import Snapshots, has_fsdp1
+from ..rank.rescue.updates import EARLY_STEPS, State, Step, Updates, entries_of_state
+from ..rank.rescue.watching import TensorWatch, sample_trained
 from .boundary import BoundarySearch
 from .deferred_save import DeferredSaving
 from .differences import have_same_tensors
-from .loops import Loop
 from .own_checkpoints import OwnCheckpoints
 
 

@@ -27,7 +27,7 @@ _MOST_ENTRIES = 10_000
 
 def is_loader(value: object) -> bool:
     """Return whether `value` is one of torch's or perdure's data loaders."""
-    module = sys.modules.get("perdure.integrations.pytorch.loader")  # the runtime does not import integrations
+    module = sys.modules.get("perdure.worker_runtime.training.data.loader")  # an import would be a cycle
     resumable: type = getattr(module, "ResumableLoader", DataLoader)
     return isinstance(value, (DataLoader, resumable))
 

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Any
 
 from ...checkpoint_io.state.kinds import entries_of
-from ..rescue.snapshot import Saved, Snapshot, small_tree
-from ..rescue.watching import TensorWatch
+from ..rank.rescue.snapshot import Saved, Snapshot, small_tree
+from ..rank.rescue.watching import TensorWatch
 from .deferred_save import DeferredSaving
 from .differences import differences
 from .local_state import is_loader

@@ -23,14 +23,14 @@ from ...checkpoint_io.state.kinds import UnsavableState
 from ...checkpoint_io.state.round_context import RoundContext
 from ...checkpoint_io.state.statefuls import map_statefuls
 from ...protocol.messages.agent_rank import Enter
-from ..rescue.snapshot import Snapshots
-from ..rescue.updates import EARLY_STEPS, State, entries_of_state
+from ..cpython.loops import has_code_after
+from ..rank.rescue.snapshot import Snapshots
+from ..rank.rescue.updates import EARLY_STEPS, State, entries_of_state
 from .boundary import BoundarySearch, enclosing_loops
 from .differences import hashes_of
 from .early_copies import EarlyCopies
 from .inferred_steps import InferredSteps
 from .local_state import is_loader, readable_state
-from .loops import has_code_after
 from .skipped_at_stop import SkippedAtStop
 from .skipped_changes import Hashes
 

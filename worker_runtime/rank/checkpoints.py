@@ -21,11 +21,11 @@ from ...protocol.messages.agent_rank import NO_SPILLS, Enter, SpillSaves
 from ...protocol.reports.rescue import RescueOffer
 from ...protocol.settings import Settings
 from ..collectives.hooks import ATTEMPT_S
-from . import restart_checks
-from .agreed_stop import AgreedStop
+from .commands import restart_checks
+from .commands.step_orders import StepOrders
 from .save_orders import CheckpointRound, RankControl, RankSaveOrders, SaveVerdicts
 from .step_boundary import StepBoundary
-from .step_orders import StepOrders
+from .stopping.agreed_stop import AgreedStop
 
 if TYPE_CHECKING:
     from ...checkpoint_io.api.checkpointer import Checkpointer

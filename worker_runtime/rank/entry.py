@@ -28,16 +28,16 @@ from ..shared import beat_page as beats
 from ..shared.stderr import print_line
 from ..shared.torchrun_variables import FIRST_PORT, size_variables
 from .checkpoints import Checkpoints
-from .imports import end_recording
-from .initial_random import InitialRandom
 from .interrupt import FunctionCall, NoAbort
+from .link.supervision import NotSupervised, Supervision, refuse_thread, report_early_exit, supervision
 from .observer import process as observer
-from .preparation import Preparation
+from .preloading.imports import end_recording
+from .preloading.preparation import Preparation
 from .process_hooks import set_current_round
 from .results import Results
+from .reuse.initial_random import InitialRandom
 from .round import Round, end_round, scope_of
 from .round_run import Hooks, RankRuntime, RoundRun, is_unfit
-from .supervision import NotSupervised, Supervision, refuse_thread, report_early_exit, supervision
 from .training_function import TrainingFunction
 
 P = ParamSpec("P")

@@ -39,10 +39,10 @@ from typing import Protocol, TypeVar, cast
 from ...checkpoint_io.collective_errors import check_collectives
 from ..collectives.devices import await_queued_work
 from ..collectives.peer_aborts import FinishedCollectives
-from .agreed_stop import AgreedStop, StopPhase
 from .failure import frame_in_collective, user_place
-from .safe_points import finishes
-from .swallow import FrameLocation, spots, swallower
+from .interrupts.safe_points import finishes
+from .interrupts.swallow import FrameLocation, spots, swallower
+from .stopping.agreed_stop import AgreedStop, StopPhase
 
 T = TypeVar("T")
 U = TypeVar("U")

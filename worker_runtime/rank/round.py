@@ -40,13 +40,13 @@ from ..shared.stall_meter import StallMeter
 from ..shared.stderr import print_line
 from ..shared.step_times import SPENT, SPENT_THEN
 from .checkpoints import Checkpoints
+from .commands.step_orders import StepOrders
+from .heartbeats.sections import Section, unknown_section
+from .heartbeats.sections import UnknownSection as UnknownSection
 from .interrupt import FunctionCall
-from .rescuing import Rescuing, Update
+from .rescue.rescuing import Rescuing, Update
 from .results import Results
 from .save_orders import round_over_error
-from .sections import Section, unknown_section
-from .sections import UnknownSection as UnknownSection
-from .step_orders import StepOrders
 from .steps import EPOCHS, STEPS, FunctionScope, Steps
 
 if TYPE_CHECKING:

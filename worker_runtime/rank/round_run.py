@@ -71,34 +71,35 @@ from ..collectives.timed_calls import Hook
 from ..collectives.wait_probe import WaitProbe
 from ..collectives.waits import Waits
 from ..identity import trackers
+from ..own_loop.inferred_boundary import InferredBoundary
 from ..rehearsal import PLAN_VARIABLE
 from ..shared import beat_page as beats
 from ..shared.beat_page import W_STEP, note_save
 from ..shared.environment_rules import nccl_monitor_timeout_s
 from ..shared.stderr import print_line
 from ..shared.torchrun_variables import SPARE, round_variables
-from .agent_link import AgentLink, RuntimeOrder
-from .blocked import BlockedWatch
 from .checkpoints import Checkpoints
-from .data_loaders import renew_workers
+from .commands.rollback_check import verify_share
+from .commands.step_orders import StepOrders
 from .failure import FaultFactory, exit_status, forget
-from .first_uses import FirstUsesReporter
-from .flushing import THREADS_LIMIT_S, await_threads, flush_files
 from .interrupt import AllLeave, FunctionCall, RoundInterrupted
-from .leftover_groups import LeftoverGroups
-from .network_errors import NetworkErrorWatch
+from .interrupts.blocked import BlockedWatch
+from .interrupts.network_errors import NetworkErrorWatch
+from .link.agent_link import AgentLink, RuntimeOrder
+from .link.supervision import Supervision
+from .preloading.first_uses import FirstUsesReporter
 from .process_hooks import registered_resets, set_current_round
 from .rehearsing import rehearsed
-from .rescuing import RescueServices, Rescuing
+from .rescue.rescuing import RescueServices, Rescuing
 from .results import Results
-from .rollback_check import verify_share
+from .reuse.data_loaders import renew_workers
+from .reuse.flushing import THREADS_LIMIT_S, await_threads, flush_files
+from .reuse.leftover_groups import LeftoverGroups
+from .reuse.setup_changes.watch import SetupWatch
 from .round import Round, end_round
-from .setup_changes.watch import SetupWatch
-from .step_orders import StepOrders
-from .stop_orders import StopOrders
-from .stop_signal import LOADER_SIGNALS, LoaderWorkers, StopSignal
-from .stop_waits import RoundStopWaits
-from .supervision import Supervision
+from .stopping.stop_orders import StopOrders
+from .stopping.stop_signal import LOADER_SIGNALS, LoaderWorkers, StopSignal
+from .stopping.stop_waits import RoundStopWaits
 
 
 def last_step_of(enter: Enter) -> float:
@@ -293,7 +294,21 @@ class RoundRun:
         self.orders = StepOrders(
             self.call, enter.settings, enter.rank, link.send, runtime.pinged_step, partial(verify_share, enter)
         )
-        self.rescuing = Rescuing(enter, self.call, runtime.rescues, self._deadlines, self._end_in_function)
+
+        def create_boundary(warn: Callable[[str], None]) -> InferredBoundary:
+            return InferredBoundary(
+                enter,
+                self.call,
+                runtime.rescues.checkpoints,
+                edge=FunctionCall.run.__code__,
+                log=partial(runtime.rescues.note, "info"),
+                warn=warn,
+                undeferred_rounds=runtime.rescues.undeferred_rounds,
+            )
+
+        self.rescuing = Rescuing(
+            enter, self.call, runtime.rescues, self._deadlines, self._end_in_function, create_boundary
+        )
         self.blocked_watch: BlockedWatch = BlockedWatch(self.call, self._deadlines, runtime.page, enter.settings)
         self._store: Any = None
         """The round's store, if this rank hosts it."""

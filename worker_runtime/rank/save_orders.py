@@ -9,9 +9,9 @@ from ...checkpoint_io.save_plan import SaveReason
 from ...protocol.checkpoints import Resume, SaveId
 from ...protocol.messages.agent_rank import NO_SPILLS, SpillSaves
 from ..shared.beat_page import STEP_MAX
-from .agreed_stop import AgreedStop
+from .commands.step_orders import StepOrders
 from .interrupt import AllLeave
-from .step_orders import StepOrders
+from .stopping.agreed_stop import AgreedStop
 
 PAUSE_LIMIT_S = 86_400.0
 """The longest that a save may wait in a job without `save_timeout`."""

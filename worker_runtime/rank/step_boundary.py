@@ -11,7 +11,7 @@ from ...checkpoint_io.api.trainer_calls import TrainerCalls
 from ..collectives.deadlines import StepDeadlines
 
 if TYPE_CHECKING:  # a rank imports this module before it has torch
-    from ..rescue.updates import State, Updates
+    from .rescue.updates import State, Updates
 
 
 class StepBoundary(TrainerCalls, Protocol):

@@ -1,7 +1,7 @@
 """The public interface of `Round.steps`, and what the runtime provides to its implementation.
 
-The loop is an integration like those for frameworks, shares their code and needs torch. So it is in
-`integrations/loop/`, and the runtime loads it by name at its first use.
+The loop builds on `Round` as the adapters of frameworks do, and needs torch. So it is in `training/loop/`, and the
+runtime loads it by name at its first use.
 """
 
 from collections.abc import Callable, Iterator
@@ -10,8 +10,8 @@ from typing import Any, Protocol, TypeVar
 
 Batch = TypeVar("Batch", covariant=True)
 
-STEPS = "perdure.integrations.loop.steps:TrainingLoop"
-EPOCHS = "perdure.integrations.loop.epochs:EpochLoop"
+STEPS = "perdure.worker_runtime.training.loop.steps:TrainingLoop"
+EPOCHS = "perdure.worker_runtime.training.loop.epochs:EpochLoop"
 
 
 class Steps(Protocol[Batch]):

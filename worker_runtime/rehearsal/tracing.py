@@ -17,9 +17,13 @@ from .records import SourceLine
 from .source import fallible_lines
 
 _PACKAGE = Path(__file__).parents[2]
-OURS = tuple(f"{_PACKAGE}/{name}" for name in ("worker_runtime/", "protocol/", "checkpoint_io/", "integrations/", "_"))
+OURS = tuple(
+    f"{_PACKAGE}/{name}" for name in ("worker_runtime/", "protocol/", "checkpoint_io/", "integrations/", "api/", "_")
+)
 """The prefixes of perdure's own files. The last one covers the modules at the top of the package."""
-SAVING = tuple(f"{_PACKAGE}/{name}/" for name in ("checkpoint_io", "worker_runtime/rescue", "worker_runtime/own_loop"))
+SAVING = tuple(
+    f"{_PACKAGE}/{name}/" for name in ("checkpoint_io", "worker_runtime/rank/rescue", "worker_runtime/own_loop")
+)
 """The user's hooks get no fault while this code calls them, because the state would then count as unsavable."""
 FRAMEWORK_STEPS = frozenset({"training_step", "train_step", "optimizer_step", "evaluation_loop", "_run_epoch"})
 """Functions of libraries that are traced too, because a script that uses a framework may run no line of its own."""

@@ -15,7 +15,7 @@ from .records import OF_FUNCTION, OF_MODULE
 from .source import loop_variables
 from .tracing import OURS, running_frames
 
-PASSED_VARIABLES = "perdure.integrations.pytorch.variables:LoopVariables"
+PASSED_VARIABLES = "perdure.worker_runtime.training.state.variables:LoopVariables"
 
 
 class LoopCall:

@@ -2,8 +2,8 @@
 
 The interpreter runs this module before the script, because the agent prepends its directory to PYTHONPATH. The module
 removes the directory again, runs the `sitecustomize` that it shadowed, and installs a recording finder in
-`sys.meta_path`. That reports each import to the agent until the first restart barrier (`rank/imports.py`). An
-unmodified script never reaches that barrier, and is also observed (`observing.py`).
+`sys.meta_path`. That reports each import to the agent until the first restart barrier (`rank/preloading/imports.py`).
+An unmodified script never reaches that barrier, and is also observed (`observing.py`).
 
 The fork server replays the recorded imports (see `agent/processes/preload.py`). Imports made by the user's modules are
 recorded. Imports made by a library are not, because importing the library repeats them.
@@ -57,8 +57,9 @@ class ImportWatch:
         directories += [
             each for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) for each in _installed(entry)
         ]
-        # perdure's integrations are libraries in an editable install too.
-        directories.append(os.path.join(os.path.dirname(__file__), os.pardir, os.pardir, "integrations"))
+        # perdure's adapters and loops are libraries in an editable install too.
+        runtime = os.path.join(os.path.dirname(__file__), os.pardir)
+        directories += [os.path.join(runtime, os.pardir, "integrations"), os.path.join(runtime, "training")]
         self._directories = tuple(os.path.realpath(directory) + os.sep for directory in directories if directory)
 
     def find_spec(self, fullname: str, path: object, target: object = None) -> None:

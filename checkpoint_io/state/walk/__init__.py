@@ -18,7 +18,7 @@ are saved, so constant data costs no storage, and a later job keeps the options 
 | Check what a resume lacks | `losses` | |
 | Reset what outlives a round | `survivors` | |
 
-`integrations/pytorch/changes.py` connects the stages to a round. The terms are:
+`worker_runtime/training/state/changes.py` connects the stages to a round. The terms are:
 
 - *Built*: as the set-up has left it, before the restore and the first step.
 - *Slot*: an attribute of an object, or an entry of a container.

@@ -5,7 +5,7 @@ which is not the case between an update and its step boundary, as in most evalua
 
 Rules:
 1. At `Timer.RESCUE` the controller asks all ranks which step they could save. From then on they report every change
-   (`worker_runtime/rank/rescue_readiness.py`).
+   (`worker_runtime/rank/rescue/rescue_readiness.py`).
 2. It interrupts them as soon as all have reported the same step. Until then they use the time that is left.
 3. A rank that gives no answer at all, as when it waits for a collective with the GIL held, counts as agreeing once
    the time to answer is over. The abort may free it, or a replica may stand in.

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
-from .... import PerdureError
+from perdure import PerdureError
 
 
 class NotSupported(PerdureError, NotImplementedError):

@@ -9,7 +9,8 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
-from .... import Round, configure, resilient
+from perdure import Round, configure, resilient
+
 from .hooks import Compose, FrozenState, Hook, NotSupported, settings_of
 
 StateHook = Callable[[FrozenState], FrozenState | None]

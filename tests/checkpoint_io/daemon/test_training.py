@@ -7,14 +7,14 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from perdure.bin.checkpoints.listing import read_rows
-from perdure.bin.checkpoints.pruning import outdated
 from perdure.checkpoint_io.daemon import training
 from perdure.checkpoint_io.daemon.execution import carry_out
 from perdure.checkpoint_io.daemon.inventory import durable_inventory, local_inventory
 from perdure.checkpoint_io.directory.commit import commit
 from perdure.checkpoint_io.directory.training_file import IN_HOME, TrainingFile, read_training, write_training
 from perdure.checkpoint_io.format.names import TRACKER, local_save
+from perdure.cli.checkpoints.listing import read_rows
+from perdure.cli.checkpoints.pruning import outdated
 from perdure.controller.core.state.events import InventoryReceived, ScriptConfigured
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import JobIdentity, SaveId

@@ -8,18 +8,18 @@ from pathlib import Path
 import pytest
 
 from perdure import StateMismatch
-from perdure.bin.checkpoints.copying import CommittedSource, CopyError, copy
 from perdure.checkpoint_io.directory import claim, fence, training_file
 from perdure.checkpoint_io.directory.commit import commit
 from perdure.checkpoint_io.directory.verify import verify_save
 from perdure.checkpoint_io.format import side_files
 from perdure.checkpoint_io.format.side_files import SIDE_FILES, Scope
 from perdure.checkpoint_io.storage.location import location_of
+from perdure.cli.checkpoints.copying import CommittedSource, CopyError, copy
 from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.own_loop.skipped_changes import Change, ChangesFile
-from perdure.worker_runtime.rank.initial_random import InitialRandom
+from perdure.worker_runtime.rank.reuse.initial_random import InitialRandom
 
 from ..sample_checkpoints import flip_bit, written_save
 

@@ -37,7 +37,7 @@ from perdure.protocol.checkpoints import (
 from perdure.protocol.host.syscalls import pidfd_open
 from perdure.protocol.run_files.keys import new_keys
 from perdure.worker_runtime.rank.interrupt import FunctionCall, RoundInterrupted
-from perdure.worker_runtime.rank.interrupter import Interrupter
+from perdure.worker_runtime.rank.interrupts.interrupter import Interrupter
 
 from ...suites import in_release
 from ..contexts import control_with

@@ -16,8 +16,8 @@ from perdure.checkpoint_io.format.sidecar import decode_sidecar, packed
 from perdure.checkpoint_io.restore.restore import Restored, RestoreError, ShardLocations, StateMismatch, restore
 from perdure.checkpoint_io.saving import replicas
 from perdure.checkpoint_io.storage.commits.interface import CommitFailed
-from perdure.integrations.common.training import SavedProgress
 from perdure.protocol.checkpoints import Resume, SaveId
+from perdure.worker_runtime.training.boundary.training import SavedProgress
 
 from ...mentions import Mentions
 from ..saving.test_saver import DEADLINE_S, Rank, ranks, two_ranks  # noqa: F401

@@ -17,9 +17,9 @@ from perdure.checkpoint_io.writer.messages import BufferReleased, Failed, Writte
 from perdure.protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.settings import Settings
-from perdure.worker_runtime.rank.agreed_stop import AgreedStop
 from perdure.worker_runtime.rank.checkpoints import Checkpoints
 from perdure.worker_runtime.rank.entry import unsupervised_round
+from perdure.worker_runtime.rank.stopping.agreed_stop import AgreedStop
 
 from ..contexts import orders_with
 from ..writer.test_process_trouble import FREEZE, THAW, freezable

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 from rich.console import Console
 
-from perdure.bin.main import main
+from perdure.cli.main import main
 from perdure.controller.exporter.notifications import JobEvent, NotificationFinder, message
 from perdure.controller.history.records import LiveStatus, RecordsLost
 from perdure.controller.model.build import build_model

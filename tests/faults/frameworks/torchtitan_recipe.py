@@ -23,6 +23,8 @@ import torch.distributed.pipelining
 for name in ("analyze_pipeline_activation_liveness", "PipelineStageInfo"):
     vars(torch.distributed.pipelining).setdefault(name, object)
 
+import torchtitan  # noqa: E402
+from torchtitan import trainer  # noqa: E402
 from torchtitan.components.checkpointer import CheckpointManager  # noqa: E402
 from torchtitan.components.data.dataset import SingleDatasetConfig  # noqa: E402
 from torchtitan.components.data.sources import IndexedJsonlSource  # noqa: E402
@@ -32,9 +34,6 @@ from torchtitan.distributed import fsdp  # noqa: E402
 from torchtitan.models.common.attention.attention import InnerAttention  # noqa: E402
 from torchtitan.models.llama3 import flavors  # noqa: E402
 from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel  # noqa: E402
-
-import torchtitan  # noqa: E402
-from torchtitan import trainer  # noqa: E402
 
 WIDTH = 32
 VOCABULARY = 64

@@ -3,12 +3,11 @@
 import os
 from pathlib import Path
 
+import lightning
 import torch
 from framework_kit import finish, reach
 from lightning.pytorch.cli import LightningCLI
 from torch.utils.data import DataLoader
-
-import lightning
 
 RANKS = int(os.environ["WORLD_SIZE"])
 

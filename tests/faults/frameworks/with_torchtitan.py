@@ -7,10 +7,10 @@ import numpy as np
 import torch
 from framework_kit import OPTIONS, SAVE_EVERY, STEPS, begin_round, enter_directory, finish, noise, reach
 from torch.distributed.checkpoint import FileSystemWriter
+from torchtitan import train
 
 import perdure
 from perdure.tests.faults.frameworks import tiny_torchtitan
-from torchtitan import train
 
 
 class Trainer(train.Trainer):

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from perdure.integrations.common.checkpoint_choice import choose
 from perdure.integrations.megatron.checkpoint_origin import (
     FULL_LOAD,
     Origin,
@@ -14,6 +13,7 @@ from perdure.integrations.megatron.checkpoint_origin import (
     first_load_options,
 )
 from perdure.integrations.megatron.checkpoint_rules import Verdict, as_candidate, judge
+from perdure.worker_runtime.training.boundary.checkpoint_choice import choose
 
 
 def choose_candidate(checkpoints, options, attempt="new/0"):

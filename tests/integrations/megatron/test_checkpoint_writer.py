@@ -5,8 +5,8 @@ import signal
 
 import pytest
 
-from perdure.bin.checkpoints.copying import CommittedSource, copy
 from perdure.checkpoint_io.directory.verify import verify_save
+from perdure.cli.checkpoints.copying import CommittedSource, copy
 
 from ...suites import in_release
 from .jobs import (

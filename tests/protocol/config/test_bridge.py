@@ -6,7 +6,7 @@ import signal
 import pytest
 from msgspec.structs import replace
 
-from perdure.bin.configuration import add_arguments, load
+from perdure.cli.configuration import add_arguments, load
 from perdure.protocol.config.bridge import TABLES, map_bridge
 from perdure.protocol.config.documents import toml_value
 from perdure.protocol.config.rules import ConfigurationError

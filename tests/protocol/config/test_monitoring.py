@@ -4,8 +4,8 @@ import argparse
 
 import pytest
 
-from perdure.bin.configuration import add_arguments, load
-from perdure.bin.main import main
+from perdure.cli.configuration import add_arguments, load
+from perdure.cli.main import main
 from perdure.protocol.config.rules import ConfigurationError
 
 URL = "https://hooks.invalid/services/s3cret"

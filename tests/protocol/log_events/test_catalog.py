@@ -14,7 +14,7 @@ from perdure.protocol.messages.log_line import LogLine
 
 from ...tree import tracked
 
-LAYERS = ("bin", "checkpoint_io", "controller", "integrations", "launchers", "protocol", "worker_runtime")
+LAYERS = ("cli", "checkpoint_io", "controller", "integrations", "launchers", "protocol", "worker_runtime")
 SOURCE = "".join(path.read_text() for path in tracked(*LAYERS, suffix=".py"))
 
 

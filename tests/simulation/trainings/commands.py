@@ -44,7 +44,7 @@ class Operator:
 
 
 class StepOrders:
-    """One rank's orders in one round, as in `worker_runtime/rank/step_orders.py`."""
+    """One rank's orders in one round, as in `worker_runtime/rank/commands/step_orders.py`."""
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = trainer

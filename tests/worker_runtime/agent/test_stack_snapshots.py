@@ -15,7 +15,7 @@ from perdure.worker_runtime.agent import stack_snapshots
 from perdure.worker_runtime.agent.processes import fork_child, locating
 from perdure.worker_runtime.agent.processes.rank_process import StacksRequest
 from perdure.worker_runtime.agent.stack_snapshots import NO_GIL, NO_SPY, NO_THREAD, StackSnapshots, stack_of
-from perdure.worker_runtime.rank import agent_link
+from perdure.worker_runtime.rank.link import agent_link
 
 
 @pytest.fixture

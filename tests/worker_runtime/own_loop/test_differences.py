@@ -5,7 +5,7 @@ from collections import deque
 import torch
 
 from perdure.worker_runtime.own_loop.differences import hashes_of
-from perdure.worker_runtime.rescue.snapshot import Snapshots
+from perdure.worker_runtime.rank.rescue.snapshot import Snapshots
 
 
 def test_a_hash_depends_on_the_contents_of_a_tensor_and_not_on_its_address():

@@ -12,8 +12,8 @@ import perdure
 from perdure.protocol.checkpoints import SaveId
 from perdure.worker_runtime.own_loop.boundary import enclosing_loops
 from perdure.worker_runtime.own_loop.inferred_steps import InferredSteps
-from perdure.worker_runtime.rescue.state_backups import UpdateBarrierResult
-from perdure.worker_runtime.rescue.updates import SEARCH_PERIOD, SEARCHES, Updates
+from perdure.worker_runtime.rank.rescue.state_backups import UpdateBarrierResult
+from perdure.worker_runtime.rank.rescue.updates import SEARCH_PERIOD, SEARCHES, Updates
 
 
 class Fault(Exception):

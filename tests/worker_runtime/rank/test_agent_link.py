@@ -10,8 +10,8 @@ import pytest
 
 from perdure.protocol.messages.agent_rank import RANK_MESSAGE_LIMIT, Locate, Located, Passed
 from perdure.protocol.messages.codec import decode_from_rank
-from perdure.worker_runtime.rank import agent_link
-from perdure.worker_runtime.rank.agent_link import AgentLink
+from perdure.worker_runtime.rank.link import agent_link
+from perdure.worker_runtime.rank.link.agent_link import AgentLink
 from perdure.worker_runtime.shared.beat_page import BeatPage
 
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from perdure.protocol.control.chaos import ChaosKind, PlannedFault
-from perdure.worker_runtime.rank.chaos import EXIT_CODE, InjectedFault, flip, inject_fault
+from perdure.worker_runtime.rank.commands.chaos import EXIT_CODE, InjectedFault, flip, inject_fault
 
 pytestmark = pytest.mark.slow
 

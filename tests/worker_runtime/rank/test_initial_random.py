@@ -12,7 +12,7 @@ from perdure import StateMismatch
 from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.settings import Settings
-from perdure.worker_runtime.rank.initial_random import InitialRandom
+from perdure.worker_runtime.rank.reuse.initial_random import InitialRandom
 
 from ...mentions import Mentions
 

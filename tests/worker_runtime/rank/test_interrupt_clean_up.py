@@ -5,8 +5,9 @@ import sys
 import pytest
 
 from perdure.protocol.messages.agent_rank import Entered, Raised, Returned
-from perdure.worker_runtime.rank import interrupt, interrupt_delivery, interrupter
-from perdure.worker_runtime.rank.safe_points import INTERRUPT_FILES, HoldReason
+from perdure.worker_runtime.rank import interrupt
+from perdure.worker_runtime.rank.interrupts import interrupt_delivery, interrupter
+from perdure.worker_runtime.rank.interrupts.safe_points import INTERRUPT_FILES, HoldReason
 
 from ...mentions import Mentions
 from ..harness import Rank, trainer

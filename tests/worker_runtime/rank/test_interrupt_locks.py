@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from perdure.worker_runtime.rank.interrupt import FunctionCall, RoundInterrupted
-from perdure.worker_runtime.rank.interrupter import Interrupter
+from perdure.worker_runtime.rank.interrupts.interrupter import Interrupter
 
 SWITCH_S = 0.05
 

@@ -11,8 +11,8 @@ import pytest
 
 from perdure.checkpoint_io.saving.writer_client import EarlyWriter
 from perdure.protocol.host.children import has_ended, kill
-from perdure.worker_runtime.rank import first_uses, preparation
-from perdure.worker_runtime.rank.first_uses import FirstUses, surroundings
+from perdure.worker_runtime.rank.preloading import first_uses, preparation
+from perdure.worker_runtime.rank.preloading.first_uses import FirstUses, surroundings
 from perdure.worker_runtime.shared.late_imports import LATE_MODULES
 from perdure.worker_runtime.shared.torchrun_variables import SPARE
 

@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from perdure.protocol.settings import Settings
-from perdure.worker_runtime.rank import rescue_readiness
-from perdure.worker_runtime.rescue.state_backups import BackupExchange, UpdateBarrierResult
-from perdure.worker_runtime.rescue.updates import Updates
+from perdure.worker_runtime.rank.rescue import rescue_readiness
+from perdure.worker_runtime.rank.rescue.state_backups import BackupExchange, UpdateBarrierResult
+from perdure.worker_runtime.rank.rescue.updates import Updates
 
 
 class Interrupted(BaseException):

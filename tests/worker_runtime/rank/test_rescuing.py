@@ -6,7 +6,7 @@ from unittest.mock import Mock
 from perdure.protocol.checkpoints import Tier
 from perdure.protocol.reports.rescue import RescueOffer, RescueOrder
 from perdure.protocol.settings import Settings
-from perdure.worker_runtime.rank import rescuing
+from perdure.worker_runtime.rank.rescue import rescuing
 
 
 def test_a_survivor_outwaits_the_long_writes_of_other_ranks(monkeypatch):

@@ -3,7 +3,7 @@
 import sys
 import types
 
-from perdure.worker_runtime.rank.restart_checks import uncompilable, unwritable
+from perdure.worker_runtime.rank.commands.restart_checks import uncompilable, unwritable
 
 
 def test_a_directory_must_be_writable_and_have_room(tmp_path):

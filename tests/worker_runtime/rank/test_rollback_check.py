@@ -7,7 +7,7 @@ from perdure.checkpoint_io.format.names import DCP_METADATA, MANIFEST, committed
 from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.settings import Settings
-from perdure.worker_runtime.rank.rollback_check import verify_share
+from perdure.worker_runtime.rank.commands.rollback_check import verify_share
 
 from ...checkpoint_io.sample_checkpoints import flip_bit, local_save_of, written_save
 

@@ -24,8 +24,8 @@ from typing import Any
 
 import pytest
 
-from perdure.worker_runtime.rank.interrupter import signal_again
-from perdure.worker_runtime.rank.safe_points import HoldReason, codes_of_handlers, finishes, hold
+from perdure.worker_runtime.rank.interrupts.interrupter import signal_again
+from perdure.worker_runtime.rank.interrupts.safe_points import HoldReason, codes_of_handlers, finishes, hold
 
 SIGNAL = signal.SIGRTMIN + 5
 RUNS = 3000

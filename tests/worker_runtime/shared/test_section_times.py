@@ -8,8 +8,8 @@ import pytest
 
 from perdure.protocol.config.section_limits import BETWEEN_HEARTBEATS, ENOUGH, OUTSIDE, SeenTime
 from perdure.protocol.settings import Settings
-from perdure.worker_runtime.rank import sections
-from perdure.worker_runtime.rank.sections import Section
+from perdure.worker_runtime.rank.heartbeats import sections
+from perdure.worker_runtime.rank.heartbeats.sections import Section
 from perdure.worker_runtime.shared.beat_page import W_LEFT, W_RESUMED, W_SECTIONS, W_WATCHED, WARM_UP, BeatPage
 from perdure.worker_runtime.shared.section_times import note_heartbeat, seen_times
 

@@ -18,7 +18,7 @@ MAIN = f"""(most recent call first):
   File "{Path(threading.__file__)}", line 12 in acquire
   File "/opt/base/lib/python3/dist-packages/torch/serialization.py", line 5 in save
   File "<frozen importlib._bootstrap>", line 7 in _find_and_load
-  File "{Path(perdure.__file__).parent}/integrations/huggingface.py", line 375 in on_step_end
+  File "{Path(perdure.__file__).parents[1]}/integrations/huggingface/adapter.py", line 375 in on_step_end
   File "/home/me/my model/train.py", line 88 in step
   File "/home/me/my model/train.py", line 99 in <module>
 """

@@ -2,7 +2,7 @@
 
 torch keeps the GIL while it waits for the GPU in `torch.arange(n)` or `x[n]` with a CUDA tensor `n`, in `torch.save`,
 and in other calls. Behind a collective whose peer has failed, only an abort would end that wait. But the abort needs
-the GIL too, so the process cannot be kept, and it cannot report that either (`rank/blocked.py`).
+the GIL too, so the process cannot be kept, and it cannot report that either (`rank/interrupts/blocked.py`).
 
 The agent therefore replaces a process with NCCL groups whose runtime thread has not run for `recovery_timeout` since
 the interrupt. This includes a process that is stopped. The hang timeouts alone apply to work that the trainer has

@@ -18,7 +18,7 @@ from ....protocol.messages.agent_rank import RANK_MESSAGE_LIMIT, FromRank, Locat
 from ....protocol.reports.position import STACKS_LIMIT
 from ....protocol.reports.stacks import DumpStacks
 from ...collectives.operations import Operations, operations
-from ..stack_dump import dump_stacks
+from ..commands.stack_dump import dump_stacks
 
 TICK_S = 1.0
 CLOSE_S = 5.0

@@ -26,8 +26,8 @@ from ...collectives.backends import C10D, backends
 from ...collectives.compilations import report_compilations
 from ...collectives.waits import Waits
 from ...shared.beat_page import W_OBSERVED_PID, W_OBSERVED_ROUND, W_USES_NCCL, BeatPage
-from ..exit_watch import at_exit
 from ..failure import FaultFactory, chain, exit_status
+from ..link.exit_watch import at_exit
 from .agent_socket import AgentSocket
 from .optimizer_hooks import OptimizerHooks
 from .restart_guard import RestartGuard

@@ -22,7 +22,7 @@ from perdure.checkpoint_io.state.values import dump
 from perdure.checkpoint_io.state.walk.decoding import Decoder
 from perdure.checkpoint_io.state.walk.graph import Graph
 from perdure.checkpoint_io.state.walk.record import Tag
-from perdure.worker_runtime.rescue.snapshot import Snapshots, rewound
+from perdure.worker_runtime.rank.rescue.snapshot import Snapshots, rewound
 
 from ...restore.test_target import equal, saved  # noqa: F401
 from .trainers import CHANGE, EXACT, ITERATORS, REFUSED, OpenShard, Shift, changing, loading, mixing, plain

@@ -4,7 +4,7 @@ import torch
 from torch import nn
 
 from perdure.checkpoint_io.state.walk.survivors import undo
-from perdure.integrations.pytorch.changes import Changes
+from perdure.worker_runtime.training.state.changes import Changes
 
 from .test_restoring import log  # noqa: F401
 from .trainers import LazySetup

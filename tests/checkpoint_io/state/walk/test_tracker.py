@@ -17,8 +17,8 @@ import perdure
 from perdure import ResumableLoader
 from perdure.checkpoint_io.state.walk import contents
 from perdure.checkpoint_io.state.walk.nodes import Keeper
-from perdure.integrations.pytorch.changes import THOROUGH_SNAPSHOTS, Changes
-from perdure.worker_runtime.rescue.assembled import JUDGED_SNAPSHOTS
+from perdure.worker_runtime.rank.rescue.assembled import JUDGED_SNAPSHOTS
+from perdure.worker_runtime.training.state.changes import THOROUGH_SNAPSHOTS, Changes
 
 from ....worker_runtime.own_loop.test_inferred_steps import Trainer
 
@@ -188,7 +188,10 @@ def test_a_tensor_that_cannot_be_read_does_not_end_the_job():
 def test_changes_that_are_too_slow_to_record_end_the_rescues():
     trainer = Trainer()
     state = perdure.exact_state(model=trainer.model)
-    with closing(trainer.updates), patch("perdure.worker_runtime.rescue.snapshot.thread_time", count(0, 60).__next__):
+    with (
+        closing(trainer.updates),
+        patch("perdure.worker_runtime.rank.rescue.snapshot.thread_time", count(0, 60).__next__),
+    ):
         for _ in range(JUDGED_SNAPSHOTS):
             trainer.updates.take_snapshot(state)
     assert "to record in each step" in trainer.refusal

@@ -37,7 +37,7 @@ SLOT = Slot("n0/0")
 
 END = """
 import json, os, sys
-from perdure.worker_runtime.rank.imports import end_recording
+from perdure.worker_runtime.rank.preloading.imports import end_recording
 end_recording()
 """
 

@@ -1,0 +1,241 @@
+"""`perdure run [options] -- python train.py ...`: runs this node's agent, and the controller if needed."""
+
+import argparse
+import os
+import shutil
+import socket
+import stat
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+from ...protocol.config.rules import ConfigurationError, Violation, size_violations
+from ...protocol.exit_codes import ExitCode
+from ...protocol.host.files import OUTAGE
+from ...protocol.host.lookup import refresh_lookup
+from ...protocol.run_files.keys import KeysError, keys_from_environment
+from ...worker_runtime.agent import requirements
+from ...worker_runtime.agent.options import FORWARDED, AgentOptions
+from ...worker_runtime.agent.service import run_agent
+from ...worker_runtime.shared.environment_rules import check_environment, observe
+from .. import configuration, early_signals
+from ..options import Parser
+from . import cluster_defaults, framework_option, joining, nested_launchers, torchrun_options
+from .launch_registry import sibling_name
+from .launcher import AgentIdentity, add_job_arguments, find_place, find_run_dir
+from .peer_options import ignoring
+from .slurm_step import Membership, export_job_name, join_allocation
+
+PERDURE = (sys.executable, "-P", "-c", "import sys; from perdure.cli.main import main; sys.exit(main())")
+
+
+def add_arguments(parser: Parser) -> None:
+    count = "Start N ranks on this node; gpu, cpu or auto starts one per device. (default: 1)"
+    parser.add_argument("--nproc", type=torchrun_options.ranks, metavar="N", help=count)
+    parser.add_argument(
+        "--plain",
+        action=argparse.BooleanOptionalAction,
+        help="Treat COMMAND as an unmodified script, without @perdure.resilient. (default: detected from its source)",
+    )
+    framework_option.add_argument(parser)
+    add_job_arguments(parser)
+    parser.add_argument(
+        "--agents",
+        type=int,
+        metavar="N",
+        help="Number of agents in the job, usually one per node. (default: the tasks of the Slurm step, otherwise 1)",
+    )
+    parser.add_argument(
+        "--external-controller",
+        action="store_true",
+        help="Start no controller, and wait for `perdure controller` with the same run directory.",
+    )
+    # A directory that the batch script has created outside the container.
+    parser.add_argument("--require-dir", type=Path, action="append", default=[], help=argparse.SUPPRESS)
+    joining.add_arguments(parser)
+    torchrun_options.add_arguments(parser)
+    configuration.add_arguments(parser)
+    parser.add_argument(
+        "program", nargs=argparse.REMAINDER, metavar="-- COMMAND", help="The command that each rank runs."
+    )
+
+
+def main(args: argparse.Namespace) -> int:
+    """Run the agent until the job is over. Returns the job's exit code."""
+    try:
+        joining.export_keys(args, os.environ)
+        export_job_name(args.job, os.environ)
+        notes = torchrun_options.apply(args, os.environ)
+        command = torchrun_options.command_of(args, os.environ)
+        chosen = configuration.load(args, os.environ, Path.cwd())
+        settings = chosen.settings
+        place = find_place(os.environ, args.job, args.agents)
+        way = joining.plan(args, os.environ, alone=place.alone)
+        is_external = way.is_external or args.external_controller
+        place = replace(place, job=args.job or place.job, alone=place.alone and not is_external)
+        torchrun_options.check_node_rank(args, alone=place.alone)
+        stack = observe(os.environ)
+        run_dir = find_run_dir(os.environ, args.run_dir, place.job)
+        # A controller on another host has its own settings; the agent checks these rules once it receives them.
+        effective = settings if place.alone else None
+        gpus = torchrun_options.visible_gpus(os.environ, os.listdir("/dev"))
+        launch = nested_launchers.Launch(args.own_words, args.nproc, place.agents, gpus, args.framework)
+        nested_launchers.check(command, launch, os.environ)
+        command, is_unmodified, lines = framework_option.apply(
+            args.framework, command, os.environ, is_unmodified=args.plain
+        )
+        notes += lines
+        torchrun_options.check_virtual_local_rank(args, os.environ, is_unmodified=is_unmodified)
+        local_addr = "" if place.alone else torchrun_options.local_address(args)
+        if place.alone and args.local_addr:
+            notes.append(ignoring("--local-addr", "the ranks of a single-node job connect over loopback"))
+        wrong = check_environment(os.environ, stack, effective, is_unmodified=is_unmodified)
+        wrong += _argument_violations(args.nproc, place, command) + _run_dir_violations(run_dir)
+        wrong += _mount_violations(args.require_dir)
+        if place.alone and args.nproc > 0:
+            wrong += size_violations(settings, args.nproc)
+        if wrong:
+            raise ConfigurationError(wrong)
+    except ConfigurationError as error:
+        print(f"perdure run: {error}", file=sys.stderr)
+        return int(ExitCode.USAGE)
+    try:
+        keys_from_environment(os.environ)
+    except KeysError as error:
+        print(f"perdure run: {error}", file=sys.stderr)
+        return int(ExitCode.USAGE)
+    if lacking := requirements.missing() or requirements.too_few_files(args.nproc):
+        print(f"perdure run: {lacking}", file=sys.stderr)
+        return int(ExitCode.USAGE)
+    order = place.order if args.node_rank is None else args.node_rank
+    member = join_allocation(args, os.environ, place, settings, run_dir, way)
+    if os.environ.get("SLURM_STEP_NUM_NODES", "1") != "1" and not args.require_dir and not shutil.which("scancel"):
+        notes.append(
+            "scancel is not in PATH: if the batch script's node is lost, cancel the job when training has ended"
+        )
+    if member is not None and member.index:
+        run_dir = member.registry.directory_of(member.index)
+        # Nodes that join by address may each have a table of their own, but must agree on the ID.
+        place = replace(place, job=place.job if way.address else sibling_name(place.job, member.index))
+        notes.append(f"the allocation has several jobs; this one is {place.job}, with the run directory {run_dir}")
+    for note in notes if order == 0 or place.alone else ():
+        print(f"perdure run: {note}", file=sys.stderr)
+    leads_step = member is not None and member.may_lead
+    is_external = is_external or (member is not None and member.sibling.is_external and place.alone)
+    leads = not is_external and (place.alone or leads_step or torchrun_options.leads(args))
+    controller = (*_controller_command(place, run_dir, chosen, args, member), *way.controller_options())
+    options = AgentOptions(
+        job=place.job,
+        agent=place.agent,
+        node=place.node,
+        host=socket.gethostname(),
+        order=order,
+        expected=place.agents,
+        min_agents=torchrun_options.min_agents(args),
+        has_node_rank=args.node_rank is not None and args.rdzv_backend != "c10d",  # c10d disregards the index
+        group=place.group,
+        run_dir=run_dir,
+        command=tuple(command),
+        slots=args.nproc,
+        is_unmodified=is_unmodified,
+        settings=settings,
+        given=chosen.given,
+        stack=stack,
+        gpus=gpus,
+        first_index=place.local_id * args.nproc if place.tasks_on_node > 1 else 0,
+        controller=controller if leads else (),
+        leads_step=leads_step,
+        standby_s=member.standby_s if member is not None else 0.0,
+        requeue=(*PERDURE, "requeue", "--run-dir", str(member.registry.run_dir if member else run_dir)),
+        other_jobs=member.other_jobs if member is not None else list[str],
+        deputy=() if place.alone else _controller_of(place, run_dir, "--deputy", "--owner", str(os.getpid())),
+        address=way.dialled(leads=leads),
+        is_unnamed=way.is_unnamed or (member is not None and member.begins_attempt),
+        plain_text=way.plain_text,
+        evictable=cluster_defaults.is_evictable(os.environ, args.nnodes),
+        forwarded=args.signals_to_handle or FORWARDED,
+        logs=args.logs,
+        role=args.role or "default",
+        virtual_local_rank=bool(args.virtual_local_rank),
+        has_macros=args.program[0] != "--",
+        local_addr=local_addr,
+        signalled=early_signals.hold(),
+    )
+    code = run_agent(options)
+    renamed: int | None = args.ft_no_restart_exit_code
+    return renamed if renamed is not None and code == ExitCode.NO_PROGRESS else code
+
+
+def _argument_violations(nproc: int, place: AgentIdentity, command: list[str]) -> list[Violation]:
+    found: list[Violation] = []
+    if nproc < 1:
+        found.append(Violation((), "a node needs at least one rank", "give --nproc 1 or more", f"--nproc {nproc}"))
+    if place.agents < 1:
+        found.append(
+            Violation((), "a job needs at least one agent", "give --agents 1 or more", f"--agents {place.agents}")
+        )
+    if not command:
+        found.append(
+            Violation((), "a command is required", "end the line with `-- python train.py ...`", "nothing after --")
+        )
+    return found
+
+
+def _mount_violations(directories: list[Path]) -> list[Violation]:
+    for path in directories:
+        refresh_lookup(path)
+    rule = "every task must see this directory of the batch script, or what the job writes there would be lost"
+    fix = "use a shared file system, and mount it at the same path with --srun container-mounts"
+    return [Violation((), rule, fix, str(path)) for path in directories if not os.path.isdir(path)]
+
+
+def _run_dir_violations(run_dir: Path) -> list[Violation]:
+    """Return a violation if the run directory can never be created.
+
+    A missing directory is fine, because the controller creates it, or its file system is mounted later. So is an
+    outage of that file system, for which the job waits.
+    """
+    for path in (run_dir, *run_dir.parents):
+        try:
+            if stat.S_ISDIR(os.stat(path).st_mode):
+                break
+            why = f"{path} is not a directory"
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+        except OSError as error:
+            if error.errno in OUTAGE:
+                break
+            why = f"{path}: {error.strerror}"
+        rule = f"the run directory must exist or be creatable: {why}"
+        return [Violation((), rule, "choose another directory with --run-dir", f"run directory {run_dir}")]
+    return []
+
+
+def _controller_command(
+    place: AgentIdentity,
+    run_dir: Path,
+    chosen: configuration.Configuration,
+    args: argparse.Namespace,
+    member: Membership | None,
+) -> tuple[str, ...]:
+    """Return the command that starts a controller with this agent's configuration.
+
+    For a single-node job, the controller exits with this agent, and by default listens on 127.0.0.1.
+    """
+    knobs = [*(["--config", args.config] if args.config else []), *chosen.command_line()]
+    if args.local_addr and not place.alone:  # for a job that is joined by address, a later --advertise overrides it
+        knobs += ["--advertise", args.local_addr]
+    command = _controller_of(place, run_dir, "--agents", str(place.agents), "--of-agent", *knobs)
+    loopback = () if chosen.settings.network_interface else ("--host", "127.0.0.1")
+    owner = "--owner", str(os.getpid())
+    if member is not None:
+        command += "--abandoned-attempt", str(member.sibling.abandoned_attempt)
+    if member is not None and member.may_lead:
+        is_local = cluster_defaults.is_only_slurm_node(os.environ) and not args.local_addr
+        step = "--of-step", str(member.registry.run_dir), str(member.index)
+        return (*command, *(loopback if is_local else ()), *owner, *step)
+    return (*command, *loopback, *owner) if place.alone else command
+
+
+def _controller_of(place: AgentIdentity, run_dir: Path, *more: str) -> tuple[str, ...]:
+    return (*PERDURE, "controller", "--job", place.job, "--run-dir", str(run_dir), *more)

@@ -1,0 +1,161 @@
+"""The `perdure` command, which dispatches to a subcommand.
+
+A subcommand is a module `<name>_command.py` with `add_arguments(parser)` and `main(args) -> exit code`. Only the
+requested module is imported, so that `perdure run` starts quickly. perdure's own options cannot be abbreviated, because
+adding an option could change the meaning of an abbreviation.
+"""
+
+import argparse
+import gc
+import importlib
+import sys
+import traceback
+from collections.abc import Sequence
+from typing import Protocol, cast
+
+from perdure import __version__
+
+from ..protocol.exit_codes import ExitCode
+from . import early_signals
+from .options import Parser, nearest
+from .short_help import SHORT_HELP
+
+COMMANDS = {
+    "run": "start and supervise this node's ranks; for a single-node job, also start the controller",
+    "controller": "start the controller of a multi-node job",
+    "slurm": "print a Slurm batch script, and warn about cluster settings that would harm the job",
+    "requeue": "in a batch script, requeue the Slurm job on other nodes than those that were found bad",
+    "keys": "make the keys for a job whose nodes join by address, without a shared run directory",
+    "doctor": "check this node, or all nodes under srun, for problems that would break a job",
+    "selftest": "inject real faults into a small job on this node, or under srun on several, and check the recovery",
+    "rehearse": "test whether a script resumes exactly, by comparing short runs with and without injected faults",
+    "jobs": "list jobs with their health and goodput, and the nodes that failed in several of them",
+    "status": "show whether a job is healthy, with its step, checkpoints, incidents and goodput",
+    "inspect": "show a job's incidents and goodput, and the history of its rounds",
+    "report": "write one self-contained HTML file with a job's progress, goodput and incidents",
+    "stacks": "show where all ranks of a running job are now, grouped by equal stacks",
+    "stop": "save a checkpoint and stop a running job",
+    "checkpoint": "make a running job save a checkpoint now, and wait until it is committed",
+    "set": "change the timeouts, save intervals, retention or checkpoint directory of a running job",
+    "rollback": "continue a running job from an earlier checkpoint, in the same allocation",
+    "drain": "remove nodes or ranks from a running job without losing a step",
+    "reload": "restart a running job in new processes, to pick up changes to the script",
+    "grow": "add newly joined ranks to a running job",
+    "chaos": "inject faults from a plan into a running job, and report the outcomes",
+    "checkpoints": "list, verify, prune, copy or export checkpoints",
+}
+MODULES = {
+    "inspect": "inspect_command",
+    "jobs": "jobs_command",
+    "status": "status_command",
+    "report": "report_command",
+    **{name: f"{name}.{name}_command" for name in ("checkpoints", "doctor", "selftest", "rehearse")},
+    **{name: f"launch.{name}_command" for name in ("run", "controller", "slurm", "requeue", "keys")},
+    **{name: f"control.{name}_command" for name in ("checkpoint", "set", "rollback")},
+    **{name: f"control.{name}_command" for name in ("stop", "drain", "reload", "grow", "chaos")},
+    "stacks": "control.stacks_command",
+}
+
+
+class Command(Protocol):
+    """The interface of a module that implements a `perdure` subcommand."""
+
+    def add_arguments(self, parser: argparse.ArgumentParser) -> None: ...
+    def main(self, args: argparse.Namespace) -> int: ...
+
+
+def load(name: str) -> Command:
+    # Imports create no garbage, and collecting during them would take a fifth of the import time.
+    collects = gc.isenabled()
+    gc.disable()
+    try:
+        return cast(Command, importlib.import_module(f"{__package__}.{MODULES[name]}"))
+    finally:
+        if collects:
+            gc.enable()
+
+
+USAGES = {
+    "run": "perdure run [options] -- COMMAND",
+    "controller": "perdure controller [options]",
+    "slurm": "perdure slurm [options] -- COMMAND",
+    "rehearse": "perdure rehearse [options] -- COMMAND",
+    "doctor": "perdure doctor [options]",
+}
+"""Short usage lines for commands with an option per setting, so that an error message stays on the screen."""
+
+
+def build_parsers(chosen: str | None) -> tuple[Parser, dict[str, Parser]]:
+    """Return the main parser and each command's parser. Only the `chosen` command is imported and gets arguments."""
+    start = "To start a job, run: perdure run --nproc 2 -- python train.py"
+    parser = Parser(prog="perdure", description="Keep a distributed PyTorch job alive.", epilog=start)
+    parser.add_argument("--version", action="version", version=f"perdure {__version__}")
+    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    parsers: dict[str, Parser] = {}
+    for name, summary in COMMANDS.items():
+        description = summary[0].upper() + summary[1:] + "."
+        command = parsers[name] = commands.add_parser(
+            name,
+            help=summary,
+            description=description,
+            allow_abbrev=False,
+            usage=USAGES.get(name),
+            short_help=SHORT_HELP.get(name),
+        )
+        if name == chosen:
+            load(name).add_arguments(command)
+    return parser, parsers
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the `perdure` command and return its exit code. An uncaught exception is a bug: ExitCode.INTERNAL."""
+    try:
+        return _run(argv)
+    except Exception:
+        traceback.print_exc()
+        return int(ExitCode.INTERNAL)
+
+
+def _run(argv: Sequence[str] | None) -> int:
+    if argv is None:
+        early_signals.exit_on_signal()
+    words = list(sys.argv[1:] if argv is None else argv)
+    chosen = words[0] if words and words[0] in COMMANDS else None
+    parser, parsers = build_parsers(chosen)
+    if not words:
+        parser.exit(int(ExitCode.USAGE), parser.format_help())
+    if words[0].startswith("--") and words[0] not in ("--help", "--version"):
+        parser.error(f"{words[0]} must come after the command: write `perdure run {words[0]} ...`")
+    if not words[0].startswith("-") and chosen is None:
+        parser.error(f"unknown command {words[0]}{_suggestion(words[0])}")
+    if argv is None:
+        gc.freeze()  # exclude imported objects from later collections, in rounds and at exit
+    args, unknown = parser.parse_known_args(words)
+    if unknown and not unknown[0].startswith("-") and getattr(args, "named_job", "") is None:
+        args.named_job = unknown.pop(0)  # argparse misses it after an option, as in `drain n1 --no-wait RUN_DIR`
+    if unknown:
+        (parsers[chosen] if chosen else parser).refuse(unknown, words)
+    args.own_words = words[: len(words) - len(getattr(args, "program", ()))]  # for errors that suggest another line
+    # These are not imported before the signal handlers are installed.
+    from ..controller.journal.outages import RunDirectoryOutage
+    from ..protocol.config.rules import ConfigurationError
+
+    try:
+        return load(args.command).main(args)
+    except ConfigurationError as error:
+        print(f"perdure {args.command}: {error}", file=sys.stderr)
+        return int(ExitCode.USAGE)
+    except RunDirectoryOutage as error:
+        print(f"perdure {args.command}: {error}", file=sys.stderr)
+        return int(ExitCode.NOT_FORMED)
+
+
+def _suggestion(word: str) -> str:
+    if word.endswith(".py"):
+        return f": write `perdure run -- python {word}`"
+    meant = nearest(word, COMMANDS)
+    return f"; did you mean {meant}?" if meant else f"; choose from {', '.join(COMMANDS)}"
+
+
+if __name__ == "__main__":
+    sys.exit(main())

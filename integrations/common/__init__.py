@@ -1,1 +1,0 @@
-"""What the adapters for Hugging Face, Lightning and torchtitan have in common."""

@@ -1,0 +1,150 @@
+#!/bin/bash
+# Trains under perdure on Slurm. srun starts one agent on each node, and this script runs the controller.
+#
+#     PERDURE_SAVE=$PWD/ckpt PERDURE_SAVE_INTERVAL=20 PERDURE_MOST_RECENT_K=3 sbatch examples/slurm/job.sbatch  # examples/train_gpt.py
+#     sbatch --nodes=16 examples/slurm/job.sbatch python train.py  # your own trainer, with settings in perdure.toml
+#
+# Run sbatch from a directory that all nodes share, with `perdure` and `python` in PATH.
+# docs/slurm.md explains each option and the exit codes.
+
+#SBATCH --job-name=perdure
+#SBATCH --nodes=4
+#SBATCH --ntasks-per-node=1
+#SBATCH --cpus-per-task=8
+#SBATCH --no-kill
+#SBATCH --requeue
+#SBATCH --open-mode=append
+#SBATCH --signal=B:USR1@120
+
+set -u
+ranks_per_task=${RANKS_PER_TASK:-2} # the number of GPUs per node
+export SLURM_EXPORT_ENV=ALL # the agents need this script's variables, even after sbatch --export=NONE
+export SLURM_OOM_KILL_STEP=0 # one rank that runs out of memory must not end the step on all nodes
+export PERDURE_RUN_DIR=${PERDURE_RUN_DIR:-$PWD/perdure-runs/$SLURM_JOB_ID}
+[ $# -gt 0 ] || set -- python examples/train_gpt.py
+
+# Run a command that writes to a directory. A requeued job has used it before, so that job waits out an outage.
+patiently() {
+    for _ in {1..120}; do
+        "$@" && return
+        [ "${SLURM_RESTART_COUNT:-0}" -gt 0 ] || exit 78
+        sleep 5
+    done
+    exit 92
+}
+
+# A verdict.json older than this marker file is from an earlier attempt of the job.
+mark=$PERDURE_RUN_DIR/started
+make_mark() { (umask go-w && mkdir -p "$PERDURE_RUN_DIR") && : >"$mark"; }
+patiently make_mark
+decided() { [ "$PERDURE_RUN_DIR/verdict.json" -nt "$mark" ]; }
+
+log() { echo "job.sbatch: $*" >&2; }
+alive() { kill -0 "$1" 2>/dev/null; }
+
+job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID} # the job ID alone may mean the whole array
+query() (unset SLURM_TIME_FORMAT "${!SQUEUE_@}"; squeue --noheader --jobs="$job" "$@") # these may hide the job or reformat times
+job_field() { query --format="%$1" | head -n 1 | sed 's/^(null)$//'; }
+
+# Print those of the given nodes that the job can do without. A substitute must be in service, in the job's partition
+# and reservation, and have the CPUs and GPUs of one of the job's nodes, and also its features if the job asks for any.
+nodes_to_exclude() {
+    local kind='%c/%G' among=() reservation
+    [ -z "$(job_field f)" ] || kind+='/%f'
+    reservation=$(job_field v)
+    [ -z "$reservation" ] || among=(--nodes="$(scontrol show reservation "$reservation" | sed -n 's/^ *Nodes=\([^ ]*\).*/\1/p')")
+    hosts() { [ -z "$2" ] || scontrol show hostnames "$2" | sed "s/^/$1 /"; }
+    {
+        hosts own "$SLURM_JOB_NODELIST"
+        hosts excluded "$(job_field x)"
+        hosts required "$(job_field n)"
+        sinfo --noheader --Node --partition="$(job_field P)" ${among[@]+"${among[@]}"} --format="node %N %t $kind"
+    } | awk -v bad="$*" -v reserved="$reservation" '
+        { is[$1, $2] = 1 }
+        $1 == "own" { spare-- }
+        $1 == "node" && is["own", $2] { wanted[$4] = 1 }
+        $1 == "node" && !is["excluded", $2] && $3 !~ /[*$]/ {
+            if ($3 ~ /^(idle|alloc|mix|comp|plnd)/ || (reserved != "" && $3 ~ /^resv/)) usable[$2] = $4
+        }
+        END {
+            for (node in usable) if (usable[node] in wanted) spare++
+            for (i = 1; i <= split(bad, names); i++) {
+                node = names[i]
+                if (!is["node", node] || is["required", node] || seen[node]++ || spare < (node in usable)) continue
+                spare -= (node in usable)
+                print node
+            }
+        }' | paste -sd,
+}
+
+# Requeue the job, avoiding the nodes that the given files list. Slurm changes the excluded nodes only of a pending job.
+requeue() (
+    trap '' TERM # the requeue signals all processes of the job
+    bad=$(cat "$@" 2>/dev/null | paste -sd' ') avoid='' before=''
+    if [ -n "$bad" ]; then
+        avoid=$(nodes_to_exclude "$bad") before=$(job_field x)
+        echo "perdure: bad nodes: $bad; excluding those that Slurm can replace: ${avoid:-none}" >&2
+    fi
+    scontrol requeue "$job" || exit
+    [ -z "$avoid" ] || scontrol update JobId="$job" ExcNodeList="${before:+$before,}$avoid" || true
+)
+
+# Forward Slurm's signals to the controller. Do not signal srun: on SIGTERM it kills every task immediately.
+ending='' controller=''
+pass_on() { log "forwarding SIG$1 to the controller"; [ -z "$controller" ] || kill "-$1" "$controller" 2>/dev/null; }
+trap 'pass_on USR1' USR1
+trap 'ending=yes; pass_on TERM' TERM
+
+if [ "${SLURM_HET_SIZE:-1}" -gt 1 ]; then # a heterogeneous job: one step in all of its components
+    layout=(--het-group="0-$((SLURM_HET_SIZE - 1))")
+else
+    layout=(--nodes="$SLURM_JOB_NUM_NODES" --ntasks-per-node="$SLURM_NTASKS_PER_NODE" --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}")
+fi
+srun "${layout[@]}" --no-kill --kill-on-bad-exit=0 --wait=0 perdure run --nproc "$ranks_per_task" -- "$@" &
+workers=$!
+
+# Restart the controller if it dies. Training continues meanwhile, and the new controller resumes from its journal.
+# Once srun has exited, no agents are left: the controller gets SIGTERM after 10 s, and SIGKILL after 20 s.
+deaths=0 deserted=0 forced=''
+while :; do
+    perdure controller &
+    controller=$!
+    while alive "$controller"; do
+        alive "$workers" || deserted=$((deserted + 1))
+        case $deserted in
+            20) forced=yes && kill -TERM "$controller" ;;
+            40) kill -KILL "$controller" ;;
+        esac
+        sleep 0.5 # traps run after the sleep returns
+    done
+    wait "$controller"
+    code=$?
+    if [ "$code" -le 128 ] && [ "$code" != 70 ]; then break; fi
+    if decided || [ -n "$ending$forced" ] || [ $((++deaths)) -gt 20 ]; then break; fi
+    log "the controller was killed or failed (exit code $code); restarting it"
+    export _PERDURE_CONTROLLER_RESTARTED=yes # the ranks are training, so it waits for a frozen run directory
+done
+if [ -n "$forced" ]; then
+    wait "$workers"
+    code=$?
+    log "srun exited with code $code before the job finished"
+fi
+
+# Give the agents 10 s to exit. If a node has failed, srun would wait for its agent until Slurm notices.
+for _ in {1..20}; do
+    alive "$workers" || break
+    sleep 0.5
+done
+if alive "$workers"; then
+    log "srun still waits for a task; terminating srun"
+    kill -TERM "$workers"
+fi
+
+# Only exit code 75 requests another attempt. Slurm never requeues a job that exits by itself, so this script does.
+# It also requeues after a preemption with a GraceTime, where Slurm signals only the tasks and not this script.
+preempted() { [ -z "$ending" ] && [[ $(query --Format=PreemptTime) == 2* ]]; }
+if [ "$code" = 75 ] || { [ "$code" = 143 ] && preempted; }; then
+    log "requeueing the job"
+    requeue "$PERDURE_RUN_DIR/bad-nodes" && for _ in {1..120}; do [ -n "$ending" ] || sleep 0.5; done
+fi
+exit "$code"

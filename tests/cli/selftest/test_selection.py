@@ -1,0 +1,26 @@
+"""Which cases run, and in how many jobs."""
+
+from pathlib import Path
+
+from perdure.cli.selftest.selection import next_job, select, skip_reason
+from perdure.worker_runtime.selftest.cases import BY_NAME, CASES
+
+
+def test_cases_run_in_their_own_order_and_once():
+    assert [each.name for each in select(["leaks", "kill-i*", "kill-item"])] == ["kill-item", "leaks"]
+
+
+def test_all_default_cases_but_the_loss_of_a_node_share_one_job():
+    cases = [each for each in CASES if not skip_reason(each, ["*"], "nccl", nodes=2)]
+    assert next_job(cases) == cases[:-1]
+    assert next_job(cases[-1:]) == [BY_NAME["node-loss"]]
+
+
+def test_an_optional_case_runs_only_by_its_full_name():
+    assert skip_reason(BY_NAME["leaks-nvls"], ["leaks*"], "nccl", nodes=1)
+    assert not skip_reason(BY_NAME["leaks-nvls"], ["leaks-nvls"], "nccl", nodes=1)
+
+
+def test_the_manual_names_every_case():
+    page = (Path(__file__).parents[3] / "docs" / "selftest.md").read_text()
+    assert [name for name in BY_NAME if f"`{name}`" not in page] == []

@@ -1,0 +1,3 @@
+"""Gives warm starts to the writer processes of these tests."""
+
+from ....checkpoint_io.warm_children import warm_children  # noqa: F401

@@ -1,0 +1,22 @@
+"""Which starts from step 0 count as a script's own resume. tests/faults/test_script_loops.py has the real jobs."""
+
+import pytest
+
+from perdure.worker_runtime.training.loop.first_start import Start
+
+FIRST = Start([7], ["1", "2", "3"], has_optimizer_state=False)
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({}, False),
+        ({"checksums": ["4", "5", "3"]}, True),
+        ({"checksums": ["4", "2", "3"]}, False),
+        ({"checksums": ["4", "5", "6"], "seeds": [8]}, False),
+        ({"checksums": ["4", "5"]}, False),
+        ({"seeds": [8], "has_optimizer_state": True}, True),
+    ],
+)
+def test_a_start_continues_the_first_if_it_has_been_trained(change, expected):
+    assert FIRST._replace(**change).continues(FIRST) is expected

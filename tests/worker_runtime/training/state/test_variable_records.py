@@ -1,0 +1,30 @@
+"""`WalkedVariables` with the long lists that an epoch collects."""
+
+import torch
+
+from perdure.worker_runtime.training.state.variable_records import WalkedVariables
+
+
+def walk(variables):
+    return WalkedVariables({"train": variables}, lambda value: False)
+
+
+def test_a_list_with_an_item_for_each_sample_is_restored():
+    saved = {"predictions": []}
+    walked = walk(saved)
+    saved["predictions"] += range(300_000)
+    resumed = {"predictions": []}
+    walk(resumed).restore(walked.changes(), skips=lambda key, first: False)
+    assert resumed == saved
+
+
+def test_a_list_of_many_tensors_is_left_out_of_the_steps_but_not_of_a_checkpoint():
+    saved = {"losses": []}
+    walked = walk(saved)
+    saved["losses"] += torch.arange(5000).unbind()
+    for _ in range(100):
+        walked.changes(is_quick=True)
+    assert "too slow to copy in every step" in walked.omission()
+    resumed = {"losses": []}
+    walk(resumed).restore(walked.changes(), skips=lambda key, first: False)
+    assert torch.stack(resumed["losses"]).tolist() == list(range(5000))

@@ -1,0 +1,1 @@
+"""All code that reads bytecode, writes frames or reaches into CPython."""

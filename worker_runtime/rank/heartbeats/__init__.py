@@ -1,0 +1,1 @@
+"""The sections and heartbeats with which a trainer reports its progress."""

@@ -1,0 +1,47 @@
+"""Reports NCCL's asynchronous errors, which would otherwise look like a hang.
+
+In the error handling mode that perdure needs, torch's watchdog only records such an error, and the collective waits
+forever. A recorded *timeout* is left to the hang detection, which finds the rank that the others wait for.
+
+`ProcessGroupNCCL2` records the same error when its watchdog meets a sticky CUDA error. That is this rank's own fault,
+and is reported as the CUDA error.
+"""
+
+import sys
+from collections.abc import Callable
+
+from ....checkpoint_io.collective_errors import recorded_errors
+from ....protocol.messages.agent_rank import Raised
+from ....protocol.names import NO_ROUND
+from ...collectives.devices import has_queued_work, uses_cuda
+from ..failure import FaultFactory
+from ..interrupt import FunctionCall
+
+
+class NetworkErrorWatch:
+    """Polls the process groups from the runtime thread, and reports at most one error per round."""
+
+    def __init__(self, faults: FaultFactory, send: Callable[[Raised], None]) -> None:
+        self._faults = faults
+        self._send = send
+        self._reported_round = NO_ROUND
+
+    def poll(self, call: FunctionCall | None, step: int) -> None:
+        """Report a recorded error as a lost connection, so that a peer's death still becomes the root cause."""
+        if call is None or not call.inside or call.wanted is not None or call.index == self._reported_round:
+            return
+        if uses_cuda() and (groups := [name for name, error in recorded_errors() if error == "COMM_ERROR"]):
+            self._reported_round = call.index
+            text = f"NCCL reports COMM_ERROR in process group {groups[0]!r}: a network link or a peer has failed"
+            error = _device_error() or sys.modules["torch.distributed"].DistBackendError(text)
+            self._send(Raised(self._faults.exception(error, call.index, step)))
+
+
+def _device_error() -> RuntimeError | None:
+    """Return the sticky CUDA error of this process, if it has one. This ends any capture of a CUDA graph."""
+    try:
+        has_queued_work()
+    except RuntimeError as error:
+        if "capturing" not in str(error):
+            return error.with_traceback(None)  # perdure's query is not where the error happened
+    return None

@@ -1,0 +1,181 @@
+"""Watches a rank outside its resilient functions, while the script continues or the interpreter exits.
+
+Either may take forever: an exit waits for non-daemon threads, for children such as a hung DataLoader worker, and for
+`atexit` handlers. So the rank notifies the agent when the interpreter starts to exit, which starts `exit_timeout`, and
+periodically reports the main thread's location.
+
+The start of the exit is detected by a callback of `threading._shutdown`, the first step of the exit. If an earlier
+callback blocks, the watcher thread detects it instead. Forked children are not watched.
+"""
+
+import _sitebuiltins
+import os
+import socket
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import wraps
+from types import FrameType
+from typing import Any, NoReturn, cast
+
+import msgspec
+
+from ....protocol.host.text import clean
+from ....protocol.messages.agent_rank import Exiting, StillRunning
+from ...shared import beat_page as beats
+from ...shared.beat_page import BeatPage
+from ..failure import exit_status, is_user_code
+
+FIRST_LOOK_S = 1.0
+"""The delay before the first report of the main thread's location. It doubles after each report."""
+LONGEST_PAUSE_S = 600.0
+"""The longest interval between two reports."""
+THREADS_SHOWN = 4
+THREAD = "perdure-exit"
+
+
+class _RequestedExit:
+    """The exit code that the script has requested."""
+
+    code: int | None = None
+    pid = 0
+    """The process that called `record_exit_codes`, or 0."""
+
+
+def record_exit_codes() -> None:
+    """Patch `sys.exit` and `exit` to record their code, which is otherwise lost if the exit hangs and is killed."""
+    if _RequestedExit.pid:
+        return
+    _RequestedExit.pid = os.getpid()
+    of_sys = sys.exit
+    of_site = _sitebuiltins.Quitter.__call__
+
+    @wraps(of_sys)
+    def of_script(*arguments: Any) -> NoReturn:
+        _note(arguments)
+        of_sys(*arguments)
+
+    @wraps(of_site)
+    def of_builtin(quitter: Any, *arguments: Any, **names: Any) -> NoReturn:
+        _note((*arguments, *names.values()))
+        of_site(quitter, *arguments, **names)
+
+    sys.exit = of_script
+    _sitebuiltins.Quitter.__call__ = of_builtin  # pyright: ignore[reportAttributeAccessIssue]
+
+
+def _note(arguments: tuple[Any, ...]) -> None:
+    if threading.current_thread() is threading.main_thread() and os.getpid() == _RequestedExit.pid:
+        _RequestedExit.code = exit_status(SystemExit(*arguments))
+
+
+def at_exit(begins: Callable[[], None]) -> None:
+    """Call `begins` when the interpreter starts to exit, before it waits for threads."""
+    register = cast("Callable[..., None] | None", getattr(threading, "_register_atexit", None))
+    if register is not None:
+        with suppress(RuntimeError):  # the exit has already started
+            register(begins)
+
+
+class ExitWatch:
+    """Watches a rank's process outside its resilient functions. Only the main thread calls `rest` and `resume`."""
+
+    def __init__(self, socket_fd: int, page: BeatPage) -> None:
+        self._fd = socket_fd
+        self._page = page
+        self._pid = os.getpid()
+        self._reported = False
+        self._changed = threading.Event()
+        self._thread: threading.Thread | None = None
+        at_exit(self.begins)
+
+    def rest(self) -> None:
+        """Stop watching for the process's exit, because a resilient function is starting."""
+        thread = self._thread
+        self._thread = None
+        self._changed.set()
+        if thread is not None and os.getpid() == self._pid:
+            thread.join()
+
+    def resume(self) -> None:
+        """Watch for the process's exit again, after a resilient function has ended."""
+        at_exit(self.begins)
+        record_exit_codes()
+        _RequestedExit.code = None
+        self._changed.clear()
+        self._thread = threading.Thread(target=self._watch, name=THREAD, daemon=True)
+        with suppress(RuntimeError):  # the interpreter is exiting already, or out of threads
+            self._thread.start()
+
+    def begins(self) -> None:
+        """Report to the agent, once, that the interpreter has started to exit."""
+        if self._reported or os.getpid() != self._pid:
+            return
+        self._reported = True
+        self._send(Exiting(self._code()))
+        self._changed.set()
+        if self._thread is None:  # no resilient function was called yet, so no thread reports the place
+            self._send(StillRunning(describe_main_thread(exiting=True)))
+
+    def _code(self) -> int:
+        """Return the expected exit code. The code of a direct `raise SystemExit` in the script is not visible here."""
+        beat = self._page.read()
+        if beat.dying == beats.EXITING:
+            return beat.code
+        error = getattr(sys, "last_exc", None) or getattr(sys, "last_value", None)
+        if isinstance(error, KeyboardInterrupt):
+            return exit_status(error)
+        if error is not None:
+            return 1
+        return _RequestedExit.code or 0
+
+    def _watch(self) -> None:
+        pause = FIRST_LOOK_S
+        while True:
+            if self._changed.wait(pause):
+                self._changed.clear()
+                pause = FIRST_LOOK_S
+            if self._thread is not threading.current_thread():
+                return
+            if getattr(threading, "_SHUTTING_DOWN", False):
+                self.begins()
+            self._send(StillRunning(describe_main_thread(exiting=self._reported)))
+            pause = min(pause * 2, LONGEST_PAUSE_S)
+
+    def _send(self, message: Exiting | StillRunning) -> None:
+        with suppress(OSError):  # the agent is gone, or does not read its messages
+            end = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET, fileno=self._fd)
+            try:
+                end.send(msgspec.msgpack.encode(message), socket.MSG_DONTWAIT)
+            finally:
+                end.detach()
+
+
+def describe_main_thread(*, exiting: bool) -> str:
+    """Describe the main thread's location and, if `exiting`, the threads that the exit may be waiting for."""
+    frames: dict[int, Any] = sys._current_frames()  # pyright: ignore[reportPrivateUsage]
+    text = _place(frames.get(threading.main_thread().ident or 0))
+    if not exiting:
+        return text
+    awaited = [t for t in threading.enumerate() if not t.daemon and t is not threading.main_thread()]
+    named = [f"{t.name} {_place(frames.get(t.ident or 0))}" for t in awaited[:THREADS_SHOWN]]
+    if len(awaited) > THREADS_SHOWN:
+        named.append(f"{len(awaited) - THREADS_SHOWN} more")
+    return f"{text}; threads: {', '.join(named)}" if named else text
+
+
+def _place(frame: FrameType | None) -> str:
+    """Return the `file:line` of the innermost user frame and of the innermost frame overall."""
+    if frame is None:
+        return "outside of any Python code"
+    innermost = _name(frame)
+    user: FrameType | None = frame
+    while user is not None and not is_user_code(user.f_code):
+        user = user.f_back
+    return innermost if user is None or user is frame else f"{_name(user)}, in {innermost}"
+
+
+def _name(frame: FrameType) -> str:
+    directory, file = os.path.split(frame.f_code.co_filename)
+    return clean(f"{os.path.join(os.path.basename(directory), file)}:{frame.f_lineno}")

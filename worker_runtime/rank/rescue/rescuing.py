@@ -1,0 +1,337 @@
+"""A rank's part in a *rescue*: the checkpoint of the last finished step that the survivors of a fault save.
+
+`Round.update` keeps that step's state available (`rank/rescue/updates.py`). After the abort, and before the process
+groups and the model are freed, the rank sends an offer to the controller and waits for its order. It then writes its
+own shard and those of the dead replicas that it stands in for. Whatever the outcome, it offers the step again, and
+keeps the state until the controller has nothing left to order.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from math import inf
+from queue import Empty, SimpleQueue
+from threading import get_ident, main_thread
+from time import monotonic
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ....protocol.checkpoints import Tier
+from ....protocol.host.text import USER_TEXT_LIMIT, clean, shortened
+from ....protocol.messages.agent_rank import Enter
+from ....protocol.reports.rescue import AskRescuable, CanRescue, Rescuable, RescueOffer, RescueOrder
+from ...collectives.deadlines import StepDeadlines
+from ...shared.beat_page import W_SHIELDED
+from ..checkpoints import Checkpoints
+from ..interrupt import FunctionCall, RoundInterrupted
+from ..step_boundary import StepBoundary
+from .assembled import is_assembled, next_work_of
+from .rescue_readiness import RescueReadiness
+
+if TYPE_CHECKING:
+    from .updates import State, Updates
+
+POLL_S = 0.05
+"""The wait for the order returns to the interpreter this often, so that the automatic heartbeat continues."""
+DOUBTED_UPDATE_S = 60.0
+"""How long an update that the controller has ordered after a fault may run."""
+WARNINGS_OF_A_ROUND = 16
+_EARLIER_RESCUES = (
+    ". If the run has resumed from a RESCUE of a step at which the trainer did the same, the results differ from a run "
+    "without faults"
+)
+
+
+@dataclass(slots=True)
+class RescueServices:
+    """What the rescues of all rounds of a resilient function use.
+
+    Attributes:
+        send: Sends a message to the agent.
+        note: Logs a line, given its level.
+        warn_once: Logs a warning that appears once for the whole job.
+        words: The words of the rank's heartbeat page.
+        refusal: Why no rescue would be exact. It outlasts the round, because it is about the trainer's code.
+        undeferred_rounds: The rounds that have ended without a deferred save, so that deferring has cost them nothing.
+    """
+
+    send: Callable[[CanRescue | Rescuable | RescueOffer], None]
+    note: Callable[[str, str], None]
+    warn_once: Callable[[str], None]
+    checkpoints: Checkpoints
+    words: "memoryview[int]"
+    refusal: str = ""
+    undeferred_rounds: deque[int] = field(default_factory=lambda: deque[int](maxlen=100))
+
+
+class Update:
+    """The context manager of `Round.update`. Without `rescuing` it does nothing."""
+
+    __slots__ = ("_rescuing", "_state", "_step")
+
+    def __init__(self, rescuing: "Rescuing | None", step: int, state: "State") -> None:
+        self._rescuing = rescuing
+        self._step = step
+        self._state = state
+
+    def __enter__(self) -> None:
+        if get_ident() != main_thread().ident:
+            raise RuntimeError("round.update() works in the main thread only: other threads are never interrupted")
+        if self._rescuing is not None:
+            self._rescuing.enter_update(self._step, self._state)
+
+    def __exit__(self, kind: object, error: object, at: object) -> None:
+        if self._rescuing is not None:
+            self._rescuing.leave_update(self._state, has_failed=kind is not None)
+
+
+class Rescuing:
+    """The rescue of one round. `obey` runs in the runtime thread, and the other methods in the main thread.
+
+    It is also the `RoundHooks` of the round's `Updates`.
+    """
+
+    def __init__(
+        self,
+        enter: Enter,
+        call: FunctionCall,
+        services: RescueServices,
+        deadlines: StepDeadlines,
+        end_round: Callable[[BaseException], None],
+        create_boundary: Callable[[Callable[[str], None]], StepBoundary],
+    ) -> None:
+        """Prepare the rescue.
+
+        Args:
+            end_round: Reports an error of the gate as this rank's fault, and aborts the communicators.
+            create_boundary: Is given the function that logs the round's warnings.
+        """
+        self.call = call
+        self.rank = enter.rank
+        self.world_size = enter.world_size
+        self.node = enter.node
+        self.master_addr = enter.master_addr
+        self.secret = enter.store_secret
+        self.boundary = create_boundary(self.warn)
+        self.readiness = RescueReadiness(enter, call, self._rescuable_step, services.send)
+        self._enter = enter
+        self._services = services
+        self._deadlines = deadlines
+        self._end_round = end_round
+        self._warned: set[str] = set()
+        self._updates: Updates | None = None
+        """None until the first `Round.update`, and in a job without a checkpoint directory."""
+        self._orders: SimpleQueue[RescueOrder] = SimpleQueue()
+        self._order: RescueOrder | None = None
+        """None until this rank has made its offer."""
+        self._offered = RescueOffer(enter.round)
+
+    # ---- in the training function ---------------------------------------------------------------------------------
+
+    def update(self, step: int, state: "State") -> Update:
+        """See `Round.update`."""
+        if self._updates is None and self._services.checkpoints.keeps:
+            self._begin_updates(state)
+        if self._updates is None:
+            return Update(None, step, state)
+        self.boundary.note_update(self._updates, state)
+        return Update(self, step, state)
+
+    def _begin_updates(self, state: "State") -> None:
+        from .updates import Updates, entries_of_state  # the trainer has imported torch by now
+
+        if not is_assembled(state):
+            self._services.checkpoints.require_restored_entries(entries_of_state(state, is_first=True))
+        self._updates = Updates(self)
+        if self.rank == 0:
+            self._services.send(CanRescue(self._enter.round))
+
+    def enter_update(self, step: int, state: "State") -> None:
+        if self._updates is None:  # the round is over
+            return
+        self._services.checkpoints.before_update()
+        self.boundary.before_update()
+        if not is_assembled(state):
+            self._updates.enter(step, state)
+            return
+        saver = self._services.checkpoints.current.saver
+        maxima = self._updates.enter(step, state, saver.vote_on_precaution(next_work_of(state)))
+        if maxima:
+            saver.precautions.agree(step, maxima)
+
+    def leave_update(self, state: "State", *, has_failed: bool) -> None:
+        if self._updates is None:
+            return
+        if has_failed:
+            self._updates.leave_with_error()
+        elif is_assembled(state):  # an integration declares its step boundary
+            self._services.checkpoints.current.saver.precautions.note_boundary()
+            self._updates.leave_at_boundary()
+        else:
+            self.boundary.after_update()
+
+    def delays_stop(self, step: int) -> bool:
+        """See `StepBoundary.delays_stop`."""
+        return self.boundary.delays_stop(step)
+
+    # ---- for the updates; see `RoundHooks` ------------------------------------------------------------------------
+
+    @property
+    def refusal(self) -> str:
+        return self._services.refusal
+
+    def note_shield(self, *, is_shielded: bool) -> None:
+        self._services.words[W_SHIELDED] = is_shielded
+
+    def refuse(self, why: str) -> None:
+        """Give up rescues for all later rounds, and log why. why: a phrase that follows "the trainer"."""
+        if self.refusal:
+            return
+        self._services.refusal = _for_log(why)
+        text = f"faults will lose the steps since the last checkpoint, because the trainer {self.refusal}"
+        if self._enter.resume is not None:
+            text += _EARLIER_RESCUES
+        self.warn(text)
+
+    def warn(self, text: str) -> None:
+        if text not in self._warned and len(self._warned) < WARNINGS_OF_A_ROUND:
+            self._warned.add(text)
+            self._services.warn_once(text)
+
+    def is_to_update(self, step: int, error: BaseException) -> bool:
+        """After the gate of `step` has failed, ask the controller whether to run the update. If so, it is shielded."""
+        if self._order is not None or not isinstance(error, RuntimeError | RoundInterrupted):
+            self.call.unshield()
+            return False
+        self.call.shield(self._patience_s + DOUBTED_UPDATE_S, even_if_wanted=True)
+        try:
+            self._end_round(error)
+            order = self._ask()
+        finally:
+            self.call.unshield()
+        if order.step != step or self.rank in order.absent:
+            return False
+        self.call.shield(DOUBTED_UPDATE_S, even_if_wanted=True)
+        return True
+
+    # ---- in a stop that is running out of time --------------------------------------------------------------------
+
+    def _rescuable_step(self) -> int:
+        """Return the step that an interrupt would save, or -1. For any thread."""
+        updates = self._updates
+        if updates is None:
+            return -1
+        step = updates.intact_step(is_cut_short=self.boundary.is_deferring)
+        if step is None:
+            return -1
+        # An integration saves as soon as it has reached the stop step, and a hand-written loop may take its time.
+        saves_by_itself = not step.is_inferred or self._services.checkpoints.has_saved(step.number)
+        if self.call.stop.left and saves_by_itself:
+            return -1
+        return step.number
+
+    # ---- after a fault --------------------------------------------------------------------------------------------
+
+    def obey(self, order: AskRescuable | RescueOrder) -> None:
+        if order.round != self._enter.round:
+            return
+        if isinstance(order, RescueOrder):
+            self._orders.put(order)
+        else:
+            self.readiness.is_asked = True
+            self.readiness.report()
+
+    def save(self, *, has_raised: bool) -> None:
+        """Offer this rank's state, and write the shards that the controller orders. Call this after the abort.
+
+        has_raised: the training function has failed with an error that no other rank has caused.
+        """
+        stop = self.call.stop
+        is_stop_final = stop.step is not None and not stop.tentative
+        is_ending = is_stop_final or self._enter.is_last_round
+        is_cut_short = self.boundary.cut_short(self._deadlines, is_last_chance=is_ending and self._order is None)
+        if self._updates is None:
+            return
+        order = self._order
+        if order is None:
+            order = self._ask(has_raised=has_raised)
+        while order.tiers and self.rank not in order.absent:
+            try:
+                self._write(self._updates, order, is_cut_short=is_cut_short)
+            except Exception as error:
+                why = _for_log(str(error) or type(error).__name__)
+                self._services.note("warning", f"rank {self.rank} cannot save step {order.step} at the fault: {why}")
+            offer = msgspec.structs.replace(self._offered, attempt=order.attempt + 1)
+            # The other ranks' writes may take any time while they advance, and the controller has the deadline for
+            # them. The agent answers if the job moves on, and ends this process if the controller is lost for good.
+            order = self._await_order(self._services.checkpoints.with_staging(offer), inf)
+            assert order is not None
+
+    def _write(self, updates: "Updates", order: RescueOrder, *, is_cut_short: bool) -> None:
+        """is_cut_short: this rank has the state of a deferred save, and not that of the step's boundary."""
+        if is_cut_short:
+            if order.joins:
+                raise RuntimeError("other ranks have saved the end of that step, which it has not reached")
+            self.warn(f"step {order.step} was interrupted after its save; a resume skips the rest of it")
+        if not updates.can_save(order.step):
+            raise RuntimeError(f"it {updates.objection() or 'does not have that step'}")
+        dead_replicas = [absent for absent, stand_in in order.stand_ins if stand_in == self.rank]
+        replicas = updates.replicas(on_this_node=order.tiers == (Tier.LOCAL,))
+        writers = sorted(set(replicas).difference(order.absent))
+        if order.fills_gaps:
+            writers = []
+        rescues = self._services.checkpoints.current.saver.rescues
+        rescues.write(order, [self.rank, *dead_replicas], updates.state_of, writers, replicas)
+
+    def release(self) -> None:
+        """Drop all references to the trainer's state."""
+        self.boundary.close()
+        if self._updates is not None:
+            self._updates.close()
+        self._updates = None
+
+    @property
+    def _patience_s(self) -> float:
+        """The controller decides after `barrier_timeout` at the latest, or a failover controller does after its own."""
+        return 2 * self._enter.settings.barrier_timeout
+
+    def _ask(self, *, has_raised: bool = False) -> RescueOrder:
+        """Send the offer, and return the controller's order. Without one, return an order to save nothing."""
+        self._order = RescueOrder(self._enter.round)
+        self._offered = self._offer(has_raised=has_raised)
+        if self._offered == RescueOffer(self._enter.round):  # this rank has nothing to offer
+            return self._order
+        order = self._await_order(self._offered, self._patience_s)
+        if order is None:
+            text = f"the controller has not ordered within {self._patience_s:g} s what to save at the fault"
+            self._services.note("warning", f"rank {self.rank} saves nothing: {text}")
+        else:
+            self._order = order
+        return self._order
+
+    def _await_order(self, offer: RescueOffer, limit_s: float) -> RescueOrder | None:
+        self._services.send(offer)
+        until = monotonic() + limit_s
+        while monotonic() < until:
+            with suppress(Empty):
+                return self._orders.get(timeout=POLL_S)
+        return None
+
+    def _offer(self, *, has_raised: bool) -> RescueOffer:
+        assert self._updates is not None
+        try:
+            with self._deadlines.step("the check of its state"):
+                offer = self._updates.offer(self._enter.round, has_raised=has_raised)
+        except Exception as error:
+            why = _for_log(f"{type(error).__name__}: {error}")
+            return RescueOffer(self._enter.round, refusal=f"cannot read its state: {why}")
+        checkpoints = self._services.checkpoints
+        offer = msgspec.structs.replace(offer, saving=checkpoints.has_saved(offer.step))
+        return checkpoints.with_staging(offer)
+
+
+def _for_log(text: str) -> str:
+    """Make a text that may come from the trainer fit for a message."""
+    return shortened(clean(text), USER_TEXT_LIMIT)

@@ -1,0 +1,319 @@
+"""Records a trainer's state at a step boundary, without copying its large tensors.
+
+Parameters and optimizer moments change only in an update, so they stay valid until the next one and are kept by
+reference. Everything else may change during the next forward pass, and is pickled: random number generators, the
+loader's position, small buffers, the optimizer's hyperparameters, and other values.
+
+This runs in every step. So an ordinary module or optimizer is not asked for its state dict: only its small
+buffers or its hyperparameters are pickled, and `rewound` writes them back into the object.
+"""
+
+import ctypes
+import io
+import pickle
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from time import thread_time
+from typing import Any, NamedTuple, cast
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from xxhash import xxh3_64_intdigest
+
+from ....checkpoint_io.format.sidecar import SMALL_BYTES
+from ....checkpoint_io.saving.copying import is_raw_memory
+from ....checkpoint_io.state.attribute_objects import AttributeAdapter
+from ....checkpoint_io.state.comparing import bytes_of
+from ....checkpoint_io.state.kinds import LateState, UnsavableState, is_ordinary
+from ....checkpoint_io.state.statefuls import map_statefuls, with_late_entries, without_side_effects
+from ....checkpoint_io.state.subclasses import address_of
+
+
+class Saved(NamedTuple):
+    """Stands in for an object with `state_dict`, and returns the state dict that the object had."""
+
+    value: Any
+
+    def state_dict(self) -> Any:
+        return self.value
+
+    def load_state_dict(self, state: Any) -> None:
+        raise NotImplementedError
+
+
+class Live(NamedTuple):
+    """Stands in for the module or optimizer `Snapshot.objects[number]`. `value` holds its small state."""
+
+    number: int
+    value: Any
+
+
+class ArrayHash(int):
+    """Stands in for a large NumPy array, as the hash of its bytes."""
+
+
+class ModuleParts(NamedTuple):
+    """The contents of a module.
+
+    buffers: the owner and the name of each persistent buffer, by its qualified name.
+    has_custom_state: its state dict has more than parameters and buffers.
+    """
+
+    module: nn.Module
+    submodules: list[nn.Module]
+    parameters: list[Tensor]
+    buffers: dict[str, tuple[Any, str]]
+    has_custom_state: bool
+
+
+@dataclass(slots=True)
+class Snapshot:
+    """A trainer's state at one moment.
+
+    data: the pickled part, which refers to `objects` and `large` by index.
+    objects: the ordinary modules, as `ModuleParts`, and the ordinary optimizers.
+    modules, optimizers: all modules and optimizers.
+    large: the other tensors that are kept by reference.
+    copied: the addresses of the tensors in `data`.
+    wrappers: the other objects with a state dict, by name. They may hold parameters.
+    schedules: each learning rate scheduler with its `last_epoch`, by name.
+    late: the entries that record what the others leave out, and `late_s` the CPU time that they have taken.
+    """
+
+    data: bytes = b""
+    objects: list[ModuleParts | Optimizer] = field(default_factory=list[ModuleParts | Optimizer])
+    modules: list[ModuleParts] = field(default_factory=list[ModuleParts])
+    optimizers: list[Optimizer] = field(default_factory=list[Optimizer])
+    large: list[Tensor] = field(default_factory=list[Tensor])
+    copied: list[int] = field(default_factory=list[int])
+    wrappers: dict[str, Any] = field(default_factory=dict[str, Any])
+    schedules: dict[str, tuple[Any, int]] = field(default_factory=dict[str, tuple[Any, int]])
+    late: list[LateState] = field(default_factory=list[LateState])
+    late_s: float = 0.0
+
+    def changed_schedule(self) -> str:
+        """Return the name of a scheduler that has stepped since this snapshot, or an empty string."""
+        return next((name for name, (each, then) in self.schedules.items() if each.last_epoch != then), "")
+
+    def has_other_structure(self) -> bool:
+        """Whether an ordinary module has other parameters, buffers or hooks than this snapshot assumes."""
+        for then in self.objects:
+            if isinstance(then, ModuleParts) and _structure(then) != _structure(_parts(then.module)):
+                then.module.state_dict()  # makes FSDP put back the shards that it has replaced for a forward pass
+                if _structure(then) != _structure(_parts(then.module)):
+                    return True
+        return False
+
+    def tree(self, data: bytes | None = None) -> Any:
+        """Unpickle this snapshot, or the `data` of a replica's snapshot with this rank's large tensors."""
+        return _SnapshotReader(self.data if data is None else data, self.large.__getitem__).load()
+
+
+def small_tree(data: bytes) -> Any:
+    """Unpickle the `data` of any snapshot, with None in place of each large tensor."""
+    return _SnapshotReader(data, lambda number: None).load()
+
+
+def is_copied(tensor: Tensor) -> bool:
+    """Whether a snapshot copies the tensor, as opposed to keeping a reference."""
+    is_simple = type(tensor) is Tensor and tensor.layout is torch.strided and not tensor.requires_grad
+    return is_simple and tensor.nbytes <= SMALL_BYTES
+
+
+class Snapshots:
+    """Takes the snapshots of one round."""
+
+    def __init__(self, *, hashes_arrays: bool = False) -> None:
+        """hashes_arrays: the snapshots are only compared, so an `ArrayHash` stands for each large NumPy array."""
+        self._hashes_arrays = hashes_arrays
+        self._modules: dict[int, ModuleParts] = {}
+
+    def forget_modules(self) -> None:
+        """Look for the modules' parameters and buffers again in the next snapshot."""
+        self._modules = {}
+
+    def take(self, state: Mapping[str, Any]) -> Snapshot:
+        """Raises UnsavableState if `state` cannot be pickled."""
+        snapshot = Snapshot()
+        tree = dict(map_statefuls(state, lambda name, each: self._stateful(each, name, snapshot)))
+        if snapshot.late:
+            began = thread_time()
+            with_late_entries(state, tree, lambda late: Saved(late.state_dict_beside(tree, is_quick=True)))
+            snapshot.late_s = thread_time() - began
+        file = io.BytesIO()
+        pickler = _SnapshotWriter(file, snapshot.large, hashes_arrays=self._hashes_arrays)
+        try:
+            pickler.dump(tree)
+        except (pickle.PicklingError, TypeError, AttributeError) as error:
+            raise UnsavableState(f"values in the state must be picklable: {error}") from error
+        snapshot.data = pickle.dumps((file.getvalue(), read_bytes(pickler.small)), pickle.HIGHEST_PROTOCOL)
+        snapshot.copied = [each.data_ptr() for each in pickler.small]
+        return snapshot
+
+    def _stateful(self, value: Any, name: str, snapshot: Snapshot) -> Saved | Live:
+        if isinstance(value, LateState):
+            snapshot.late.append(value)
+            return Saved({})
+        number = len(snapshot.objects)
+        if isinstance(value, nn.Module):
+            snapshot.modules.append(self._parts_of(value))
+        if isinstance(value, nn.Module) and not (parts := snapshot.modules[-1]).has_custom_state:
+            snapshot.objects.append(parts)
+            buffers = {key: owner._buffers.get(inner) for key, (owner, inner) in parts.buffers.items()}
+            return Live(number, {key: each for key, each in buffers.items() if each is None or is_copied(each)})
+        if isinstance(value, Optimizer):
+            snapshot.optimizers.append(value)
+        if isinstance(value, Optimizer) and is_ordinary(value):
+            snapshot.objects.append(value)
+            groups = enumerate(value.param_groups)
+            return Live(number, {at: {key: v for key, v in group.items() if key != "params"} for at, group in groups})
+        saved = Saved(_state_dict_of(value))
+        if isinstance(value, LRScheduler) and hasattr(value, "last_epoch"):
+            snapshot.schedules[name] = value, value.last_epoch
+        else:
+            snapshot.wrappers[name] = value
+        return saved
+
+    def _parts_of(self, module: nn.Module) -> ModuleParts:
+        if id(module) not in self._modules:
+            self._modules[id(module)] = _parts(module)
+        return self._modules[id(module)]
+
+
+def _parts(module: nn.Module) -> ModuleParts:
+    inside: dict[str, Any] = dict(cast("Any", module).named_modules())
+    # TorchScript keeps its buffers in C++, so only the state dict reaches them.
+    scripted = {prefix for prefix, owner in inside.items() if isinstance(owner, torch.jit.ScriptModule)}
+    buffers = {
+        f"{prefix}.{name}".removeprefix("."): (owner, name)
+        for prefix, owner in inside.items()
+        if prefix not in scripted
+        for name in owner._buffers
+        if name not in owner._non_persistent_buffers_set
+    }
+    is_deferred = (is_ordinary(module) and not scripted) or has_fsdp1(inside.values())
+    return ModuleParts(module, list(inside.values()), list(module.parameters()), buffers, not is_deferred)
+
+
+def has_fsdp1(modules: Iterable[nn.Module]) -> bool:
+    """Its state dict gathers the parameters, which must not happen in every step, and depends on a context manager."""
+    return any(type(each).__name__ == "FullyShardedDataParallel" for each in modules)
+
+
+def _structure(parts: ModuleParts) -> object:
+    owners = {name: id(owner) for name, (owner, _) in parts.buffers.items()}
+    # By address, because `parameters` may return new views, as it does behind Megatron Bridge.
+    return list(map(address_of, parts.parameters)), owners, parts.has_custom_state
+
+
+def _state_dict_of(value: Any) -> Any:
+    """The number of calls differs after a resume, so the trainer's code in them must not draw random numbers."""
+    is_known = value.__class__.__module__.startswith(("perdure.", "torch.optim.lr_scheduler", "torch.amp."))
+    if is_known and not isinstance(value, AttributeAdapter):
+        return value.state_dict()
+    with without_side_effects():
+        return value.state_dict()
+
+
+def rewound(tree: Any, snapshot: Snapshot) -> Any:
+    """Return a state for `save` from an unpickled snapshot. Writes the small state into its modules and optimizers."""
+    if isinstance(tree, Live):
+        owner = snapshot.objects[tree.number]
+        if isinstance(owner, Optimizer):
+            for number, group in tree.value.items():
+                live = cast("Any", owner).param_groups[number]
+                for key in live.keys() - group.keys() - {"params"}:
+                    del live[key]
+                live.update(group)
+            return owner
+        for name, saved in tree.value.items():
+            _set_buffer(*owner.buffers[name], saved)
+        return owner.module
+    if type(tree) is dict:
+        return {key: rewound(each, snapshot) for key, each in cast("dict[Any, Any]", tree).items()}
+    return [rewound(each, snapshot) for each in cast("list[Any]", tree)] if type(tree) is list else tree
+
+
+def _set_buffer(owner: Any, name: str, saved: Tensor | None) -> None:
+    """Keep the buffer's memory if possible, because the module may outlive the round."""
+    buffer = owner._buffers.get(name)
+    if buffer is None or saved is None or (buffer.shape, buffer.dtype) != (saved.shape, saved.dtype):
+        owner._buffers[name] = saved
+    else:
+        with torch.inference_mode():
+            buffer.copy_(saved)
+
+
+# ---- pickling ---------------------------------------------------------------------------------------------------
+
+
+def read_bytes(tensors: Sequence[Tensor]) -> list[bytes]:
+    """Return the bytes of each tensor, with one copy from each GPU."""
+    found = [b""] * len(tensors)
+    by_device: dict[torch.device, list[int]] = {}
+    for number, tensor in enumerate(tensors):
+        if not tensor.numel():
+            continue
+        if tensor.is_cpu and is_raw_memory(tensor):
+            found[number] = ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
+        else:
+            by_device.setdefault(tensor.device, []).append(number)
+    for numbers in by_device.values():
+        parts = [bytes_of(tensors[number]) for number in numbers]
+        data = torch.cat(parts).cpu().numpy().tobytes()
+        at = 0
+        for number, part in zip(numbers, parts, strict=True):
+            found[number] = data[at : at + len(part)]
+            at += len(part)
+    return found
+
+
+def _small(number: int, dtype: torch.dtype, shape: tuple[int, ...], device: str) -> Tensor:
+    raise NotImplementedError  # a name for the pickle; `_SnapshotReader` resolves it
+
+
+def _large(number: int) -> Tensor:
+    raise NotImplementedError
+
+
+def _is_large_array(value: Any) -> bool:
+    return value.__class__ is np.ndarray and value.nbytes > SMALL_BYTES and not value.dtype.hasobject
+
+
+class _SnapshotWriter(pickle.Pickler):
+    """Leaves tensors out of the pickle: those to copy go to `small`, and the others to `large`."""
+
+    def __init__(self, file: io.BytesIO, large: list[Tensor], *, hashes_arrays: bool) -> None:
+        super().__init__(file, pickle.HIGHEST_PROTOCOL)
+        self.small: list[Tensor] = []
+        self._large = large
+        self._hashes_arrays = hashes_arrays
+
+    def reducer_override(self, obj: Any, /) -> Any:
+        if self._hashes_arrays and _is_large_array(obj):
+            return ArrayHash, (xxh3_64_intdigest(obj.ravel().view(np.uint8)),)
+        if not isinstance(obj, Tensor):
+            return NotImplemented
+        if is_copied(obj):
+            self.small.append(obj)
+            return _small, (len(self.small) - 1, obj.dtype, tuple(obj.shape), obj.device.type)
+        self._large.append(obj)
+        return _large, (len(self._large) - 1,)
+
+
+class _SnapshotReader(pickle.Unpickler):
+    def __init__(self, data: bytes, large: Callable[[int], Tensor | None]) -> None:
+        pickled, self._small = pickle.loads(data)
+        super().__init__(io.BytesIO(pickled))
+        self._own: dict[str, Callable[..., Tensor | None]] = {"_small": self._copy, "_large": large}
+
+    def find_class(self, module: str, name: str, /) -> Any:
+        return self._own[name] if module == __name__ and name in self._own else super().find_class(module, name)
+
+    def _copy(self, number: int, dtype: torch.dtype, shape: tuple[int, ...], device: str) -> Tensor:
+        data = self._small[number]
+        flat = torch.frombuffer(bytearray(data), dtype=dtype) if data else torch.empty(0, dtype=dtype)
+        return flat.reshape(shape).to(device, copy=True)

@@ -1,0 +1,141 @@
+"""The communication for rescues: the *gate* before each update, and the *backups* after each step.
+
+The gate is one small collective of all ranks. No rank changes its parameters until all have finished their backward
+pass, so after a fault in that pass, every survivor still has the tensors of the step before.
+
+A backup is the pickled part of a rank's snapshot: its random number generators, its loader's position and so on. Up to
+HOLDERS replicas keep it in memory, on other nodes if possible. So it survives the death of the process and of its node.
+It is also the only evidence that a dead rank has finished the step.
+"""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import torch
+from xxhash import xxh3_64_intdigest
+
+from ....protocol.host.text import size
+from ...results.agreement import gather, maximum
+from .backup_links import BACKUP_LIMIT, BackupLinks, StateBackup
+
+HOLDERS = 2
+_NO_BACKUP = "the death of a rank may lose the steps since the last checkpoint, because"
+
+
+class Replica(NamedTuple):
+    """A rank, and a number that identifies its node."""
+
+    rank: int
+    node: int
+
+
+class UpdateBarrierResult(NamedTuple):
+    """What all ranks learn at the gate.
+
+    first, last: the lowest and the highest step of any rank.
+    outdated: the replicas must be searched for, as when they have diverged or a connection has failed.
+    refused: a rank has found that a rescue would not be exact.
+    is_asked: a stop has asked a rank which step it could save.
+    votes: the maximum of each further number that the ranks have passed.
+    """
+
+    first: int
+    last: int
+    outdated: bool
+    refused: bool
+    is_asked: bool = False
+    votes: Sequence[int] = ()
+
+
+def holders_of(replicas: Sequence[Replica]) -> dict[int, list[int]]:
+    """Return, for each of these replicas, the ranks that keep its backup. They are on the next nodes if possible."""
+    by_node: dict[int, list[int]] = {}
+    for replica in replicas:
+        by_node.setdefault(replica.node, []).append(replica.rank)
+    nodes = list(by_node.values())
+    holders: dict[int, list[int]] = {}
+    for number, ranks in enumerate(nodes):
+        others = [nodes[(number + ahead) % len(nodes)] for ahead in range(1, min(len(nodes), HOLDERS + 1))]
+        for place, rank in enumerate(ranks):
+            far = [other[place % len(other)] for other in others]
+            near = [ranks[(place + ahead) % len(ranks)] for ahead in range(1, min(len(ranks), HOLDERS + 1))]
+            holders[rank] = (far + near)[:HOLDERS]
+    return holders
+
+
+class BackupExchange:
+    """One rank's replicas in a round, and the backups that it keeps for them.
+
+    replicas: the ranks with the same parameters, optimizer state and gradients, including this one.
+    """
+
+    def __init__(
+        self, rank: int, node: str, device: torch.device, check: Callable[[], None], warn: Callable[[str], None]
+    ) -> None:
+        """check: raises an exception if the results of a collective are not valid, as after an abort of NCCL."""
+        self._check = check
+        self._warn = warn
+        self._own = Replica(rank, xxh3_64_intdigest(node.encode()) >> 1)
+        self._device = device
+        self._links = BackupLinks(rank, "")
+        self._fingerprints: deque[tuple[int, int]] = deque(maxlen=2)
+        """This rank's last steps, each with its fingerprint."""
+        self.replicas = [self._own]
+
+    def find_replicas(self, identity: int, master_addr: str, secret: str) -> None:
+        """Find the ranks with the same `identity`, and connect to some. This is a collective call."""
+        self.forget_replicas()
+        self._links = BackupLinks(self._own.rank, secret)
+        rows = gather([identity, self._own.node, *self._links.listen(master_addr)], self._device)
+        self._check()
+        self.replicas = [Replica(rank, row[1]) for rank, row in enumerate(rows) if row[0] == identity]
+        holders = holders_of(self.replicas)
+        for holder in holders[self._own.rank]:
+            try:
+                self._links.connect(rows[holder][2:])
+            except OSError as error:
+                self._warn(f"{_NO_BACKUP} a rank cannot connect to its replica ({error}): allow TCP between the nodes")
+        maximum([0], self._device)
+        self._check()
+        self._links.accept([rank for rank, ranks in holders.items() if self._own.rank in ranks])
+
+    def forget_replicas(self) -> None:
+        self.close()
+        self._links = BackupLinks(self._own.rank, "")
+        self.replicas = [self._own]
+
+    def pass_gate(
+        self, step: int, *, outdated: bool, refused: bool, is_asked: bool, votes: Sequence[int]
+    ) -> UpdateBarrierResult:
+        """Wait for all ranks. This is a collective call."""
+        outdated = outdated or self.has_diverged or self._links.is_broken
+        maxima = maximum([-step, step, outdated, refused, is_asked, *votes], self._device)
+        self._check()
+        first, last, any_outdated, any_refused, any_asked, *highest_votes = maxima
+        return UpdateBarrierResult(-first, last, bool(any_outdated), bool(any_refused), bool(any_asked), highest_votes)
+
+    def send(self, backup: StateBackup) -> None:
+        self._fingerprints.append((backup.step, backup.fingerprint))
+        if len(backup.data) <= BACKUP_LIMIT:
+            self._links.send(backup)
+        elif len(self.replicas) > 1:
+            self._warn(f"{_NO_BACKUP} its values and small tensors exceed {size(BACKUP_LIMIT)}")
+
+    @property
+    def has_diverged(self) -> bool:
+        return any(self._differs(backup) for _, backup in self._received())
+
+    def kept(self) -> dict[tuple[int, int], bytes]:
+        """Return the data of other ranks' backups by rank and step, unless their tensors differed from this rank's."""
+        return {(rank, each.step): each.data for rank, each in self._received() if not self._differs(each)}
+
+    def close(self) -> None:
+        """Stop sending and receiving. The backups that have arrived are kept."""
+        self._links.close()
+
+    def _received(self) -> list[tuple[int, StateBackup]]:
+        return [(rank, each) for rank, backups in self._links.received.items() for each in backups.copy()]
+
+    def _differs(self, backup: StateBackup) -> bool:
+        return any(step == backup.step and own != backup.fingerprint for step, own in self._fingerprints)

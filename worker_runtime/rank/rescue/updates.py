@@ -1,0 +1,512 @@
+"""The steps of one round on one rank, from the entry of `Round.update` to the step boundary.
+
+Entering passes the gate (`state_backups.py`). From then on the state is *torn*, until the step's remaining code has
+run. An integration leaves the block at that boundary, and for a hand-written loop `own_loop/` finds it. There the rank
+takes the snapshot that a rescue saves, and sends it to its replicas. The interrupt waits for the boundary, but only for
+a limited time, because the code may contain a collective that needs an abort to end.
+
+A rank whose gate fails is *in doubt*: it has complete gradients, and other ranks may have passed the gate. It asks the
+controller, and finishes the step only if the rescue is of this step.
+
+On a GPU, the entry and the boundary wait for the current stream. An aborted NCCL collective looks like a successful
+one, so results count only if they were complete before the abort began.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from math import inf
+from time import monotonic
+from typing import Any, NamedTuple, Protocol, cast
+
+import torch.distributed as dist
+
+from ....checkpoint_io.state.engines import EngineState
+from ....protocol.reports.rescue import RescueOffer
+from ...collectives.devices import await_queued_work
+from ...results.agreement import StepsDiffer
+from ...results.device import compute_device
+from .assembled import AssembledStates, assembled, is_assembled
+from .backup_links import StateBackup
+from .sampling import Sampler
+from .snapshot import Snapshot, Snapshots, rewound
+from .state_backups import BackupExchange, UpdateBarrierResult
+from .unsaved import Modes, PendingGradients, modules_of
+from .watching import TensorWatch, has_nan, hash_inputs, hash_large_buffers, host_bytes, referenced
+
+State = Mapping[str, Any] | Callable[[], Mapping[str, Any]]
+
+SURVEY_EVERY = 100
+"""The number of updates after which the modules are searched again for their parameters, buffers and hooks."""
+EARLY_STEPS = 3
+"""In this many steps of a round, further checks look for habits that would prevent every rescue."""
+MISSES_LOGGED = 10
+"""A warning is logged when this many steps in a row could not have been rescued."""
+SEARCHES = 4
+SEARCH_PERIOD = 1000
+"""Replicas may be searched for SEARCHES times within this many updates, as when they diverge or a connection fails."""
+FIRST_SHIELD_S = 10.0
+"""How long an interrupt waits for the first step boundary."""
+LEAST_SHIELD_S = 1.0
+SHIELD_FACTOR = 4
+"""An interrupt waits for a later boundary this many times as long as the fastest one took, plus LEAST_SHIELD_S."""
+HOST_BYTES_PER_S = 50e6
+"""The first update gets more time for parameters on the CPU. One core runs a first AdamW step several times as fast."""
+
+_FALLS_BACK = "faults lose the steps since the last checkpoint while the trainer"
+_MODES = "has changed requires_grad or a module's training mode, which a resume might not repeat"
+
+
+class InterruptControl(Protocol):
+    """The part of `FunctionCall` that defers and raises the round's interrupt."""
+
+    def await_device(self) -> None: ...
+    def shield(self, limit_s: float, *, even_if_wanted: bool = False) -> None: ...
+    def unshield(self) -> None: ...
+    def raise_if_wanted(self) -> None: ...
+
+
+class Readiness(Protocol):
+    """The part of `RescueReadiness` that holds an update back for the interrupt of a stop."""
+
+    is_asked: bool
+
+    def must_wait(self, *, is_any_rank_asked: bool) -> bool: ...
+    def await_interrupt(self) -> None: ...
+
+
+class RoundHooks(Protocol):
+    """What the updates need from the round; see `rank/rescue/rescuing.py`."""
+
+    rank: int
+    world_size: int
+    node: str
+    master_addr: str
+    secret: str
+
+    @property
+    def call(self) -> InterruptControl: ...
+    @property
+    def readiness(self) -> Readiness: ...
+    @property
+    def refusal(self) -> str:
+        """Why no rescue would be exact, as in `RescueOffer`; empty if none is known."""
+        ...
+
+    def note_shield(self, *, is_shielded: bool) -> None:
+        """Record for the agent whether an update defers the interrupt."""
+
+    def refuse(self, why: str) -> None: ...
+    def warn(self, text: str) -> None: ...
+    def is_to_update(self, step: int, error: BaseException) -> bool: ...
+
+
+class Record(NamedTuple):
+    """A trainer's state at one moment, with the evidence that shows whether its large tensors change afterwards."""
+
+    snapshot: Snapshot
+    watch: TensorWatch
+
+
+@dataclass(slots=True)
+class Step:
+    """The step whose update has begun last.
+
+    Attributes:
+        obstacle: Why it cannot be rescued, as in `RescueOffer.refusal`; empty once it is finished.
+        recorded: Its state at the boundary, or until then at a deferred `save`.
+        is_inferred: Its boundary is searched for in the trainer's loop.
+    """
+
+    number: int
+    state: State
+    began: float
+    obstacle: str
+    recorded: Record | None = None
+    is_inferred: bool = False
+
+
+class Updates:
+    """The updates of one round. All methods but `intact_step` are for the main thread. Call `close` afterwards.
+
+    Attributes:
+        step: None before the first update, and once `is_off`.
+        count: The number of updates that have begun.
+        surveyed: A snapshot that has only the state's modules.
+        is_off: Whether the ranks have given up rescues for this round.
+    """
+
+    def __init__(self, hooks: RoundHooks) -> None:
+        self.hooks = hooks
+        self.step: Step | None = None
+        self.count = 0
+        self.surveyed = Snapshot()
+        self.is_off = False
+        self._snapshots = Snapshots()
+        self._assembled = AssembledStates(self._snapshots, hooks.refuse)
+        self._sampler = Sampler()
+        self._gradients = PendingGradients()
+        self._modes = Modes()
+        self._exchange: BackupExchange | None = None
+        self._doubted_step = -1
+        self._gate_error: BaseException | None = None
+        """The error of a failed gate, which is raised at the boundary."""
+        self._searches = 0
+        self._misses = 0
+        """The number of steps in a row that could not have been rescued."""
+        self._large_buffers: list[tuple[str, int]] = []
+        self._first_shield_s = FIRST_SHIELD_S
+        self._fastest_s = inf
+
+    def close(self) -> None:
+        """Stop observing the trainer and the replicas. A rescue is still possible."""
+        self._gradients.close()
+        if self._exchange is not None:
+            self._exchange.close()
+
+    def take_snapshot(self, state: State) -> Snapshot:
+        snapshot = self._assembled.take(state)
+        if snapshot is None:
+            snapshot = self._snapshots.take(entries_of_state(state))
+            self._assembled.note_cost(snapshot.late_s, snapshot.late_s)
+        return snapshot
+
+    def await_device(self) -> None:
+        """Wait for the work that is queued on the GPU. Raises an error if its results may be those of an abort."""
+        if self._gate_error is not None:  # the abort was complete before the update, so a collective would have raised
+            await_queued_work()
+        else:
+            self.hooks.call.await_device()
+
+    def note_checkpoint(self) -> None:
+        """Note that a checkpoint is being saved, from which a later round could resume."""
+        self._modes.note_checkpoint()
+
+    # ---- entering the update --------------------------------------------------------------------------------------
+
+    def enter(self, step: int, state: State, votes: Sequence[int] = ()) -> Sequence[int]:
+        """Begin the update of `step`. Return the maxima of all ranks' `votes`, or nothing without a passed gate."""
+        if self.is_off:
+            return ()
+        self.hooks.call.await_device()
+        if self.count % SURVEY_EVERY == 0:
+            self._survey(state)
+        self._check_previous(step)
+        gate = self._pass_gate(step, state, votes)
+        if gate is not None and (gate.refused or gate.first != gate.last):
+            self._turn_off(step, gate)
+            return ()
+        if gate is not None and self.hooks.readiness.must_wait(is_any_rank_asked=gate.is_asked):
+            self._unshield()
+            self.hooks.readiness.await_interrupt()
+            self._shield()
+        self.step = Step(step, state, monotonic(), _unfinished(step, state))
+        self.count += 1
+        self._modes.note_update(self.surveyed)
+        if gate is None:
+            return ()
+        return gate.votes
+
+    def _turn_off(self, step: int, gate: UpdateBarrierResult) -> None:
+        """Give up rescues, as all ranks do after this gate. Raises StepsDiffer if that is the reason."""
+        self._unshield()
+        self.is_off = True
+        self.step = None
+        self.close()
+        if gate.first != gate.last:
+            raise StepsDiffer(
+                f"this rank updates its model for step {step}, and the ranks are at steps from {gate.first} to "
+                f"{gate.last}: all ranks must mark the same steps"
+            )
+
+    def _survey(self, state: State) -> None:
+        hooks = self.hooks
+        self._snapshots.forget_modules()
+        snapshot = self.take_snapshot(state)
+        if any(isinstance(wrapper, EngineState) for wrapper in snapshot.wrappers.values()):
+            hooks.refuse("uses DeepSpeed, whose update needs all ranks")
+        self.surveyed = modules_of(snapshot)
+        self._gradients.watch(snapshot)
+        if self._exchange is not None:
+            return
+        if hooks.world_size > 1 and not (dist.is_initialized() and dist.get_world_size() == hooks.world_size):
+            raise RuntimeError(
+                f"saving at a fault needs a default process group of all {hooks.world_size} ranks: call "
+                "torch.distributed.init_process_group() first"
+            )
+        self._large_buffers = hash_large_buffers(snapshot)
+        self._first_shield_s += host_bytes(snapshot) / HOST_BYTES_PER_S
+        device = compute_device(referenced(snapshot))
+        self._exchange = BackupExchange(hooks.rank, hooks.node, device, hooks.call.await_device, hooks.warn)
+
+    def _check_previous(self, step: int) -> None:
+        previous = self.step
+        if previous is None:
+            return
+        if step <= previous.number:
+            fix = "use one block for each step, with all optimizers in it, and keep counting across epochs"
+            self.hooks.refuse(f"updates its model for step {step} after step {previous.number}: {fix}")
+        if previous.obstacle:
+            self._misses += 1
+            if self._misses == MISSES_LOGGED:
+                self.hooks.warn(f"{_FALLS_BACK} {previous.obstacle}")
+            return
+        self._misses = 0
+        if self.count == EARLY_STEPS:
+            change = _changed_tensor(previous)
+            if change:
+                self.hooks.warn(f"{_FALLS_BACK} {change}")
+
+    def _pass_gate(self, step: int, state: State, votes: Sequence[int]) -> UpdateBarrierResult | None:
+        """Pass the gate and shield the update. Return None if the gate has failed but the update is to run."""
+        try:
+            gate = self._communicate(step, state, votes)
+            self._shield()
+        except BaseException as error:
+            self._doubted_step = step
+            try:
+                if not self.hooks.is_to_update(step, error):
+                    raise
+            finally:
+                self._doubted_step = -1  # the update cannot be run later
+            self._gate_error = error
+            return None
+        return gate
+
+    def _communicate(self, step: int, state: State, votes: Sequence[int]) -> UpdateBarrierResult:
+        exchange = self._exchange
+        assert exchange is not None
+        outdated = self._are_replicas_unknown(exchange)
+        if self.count % SEARCH_PERIOD == 0:
+            if self._searches > SEARCHES:  # the replicas were given up in the last period
+                outdated = True
+            self._searches = 0
+        hooks = self.hooks
+        gate = exchange.pass_gate(
+            step, outdated=outdated, refused=bool(hooks.refusal), is_asked=hooks.readiness.is_asked, votes=votes
+        )
+        if gate.outdated and hooks.world_size > 1:
+            self._search_replicas(exchange, state)
+        return gate
+
+    def _are_replicas_unknown(self, exchange: BackupExchange) -> bool:
+        if self.count != 1:
+            return self.count == 0
+        # A rank's own large tensor often starts as zeros, and then changes in too few elements for a sample.
+        first = self.step
+        if first is None or first.recorded is None or not first.recorded.snapshot.large:
+            return False
+        return len(exchange.replicas) > 1
+
+    def _search_replicas(self, exchange: BackupExchange, state: State) -> None:
+        self._searches += 1
+        if self._searches <= SEARCHES:
+            identity = hash_inputs(self.take_snapshot(state), self._large_buffers)
+            exchange.find_replicas(identity, self.hooks.master_addr, self.hooks.secret)
+            return
+        exchange.forget_replicas()
+        self.hooks.warn(
+            f"for up to {SEARCH_PERIOD} steps, the death of a rank loses the steps since the last checkpoint, "
+            "because replicas keep diverging or losing their connections"
+        )
+
+    def _shield(self, *, even_if_wanted: bool = False) -> None:
+        limit_s = self._first_shield_s
+        if self._fastest_s != inf:
+            limit_s = LEAST_SHIELD_S + SHIELD_FACTOR * self._fastest_s
+        self.hooks.call.shield(limit_s, even_if_wanted=even_if_wanted)
+        self.hooks.note_shield(is_shielded=True)
+
+    def _unshield(self) -> None:
+        self.hooks.note_shield(is_shielded=False)
+        self.hooks.call.unshield()
+
+    # ---- leaving the update ---------------------------------------------------------------------------------------
+
+    def leave_with_error(self) -> None:
+        """End a block that has raised an exception. The state stays torn."""
+        if self.step is not None:
+            self._gate_error = None
+            self._unshield()
+
+    def leave_at_boundary(self) -> None:
+        """End the block, which also ends the step."""
+        step = self.step
+        if step is None:
+            return
+        self.reach_boundary()
+        self.record(self.take_snapshot(step.state))
+        self.finish()
+        self.hooks.call.raise_if_wanted()
+
+    def leave_before_boundary(self) -> None:
+        """End the block of a step that continues. The caller must later call the methods for the boundary."""
+        step = self.step
+        assert step is not None
+        self._gradients.note_update()  # at a boundary, `finish` does that
+        self.await_device()
+        step.is_inferred = True
+        step.obstacle = f"did not finish the code after the update of step {step.number}, which a resume would skip"
+
+    # ---- the boundary ---------------------------------------------------------------------------------------------
+
+    def reach_boundary(self) -> None:
+        """Prepare to record the state: wait for the GPU, and defer the interrupt."""
+        self.await_device()
+        self._shield(even_if_wanted=True)  # an evaluation may have used the first shield up
+
+    def record(self, snapshot: Snapshot) -> None:
+        assert self.step is not None
+        self.step.recorded = Record(snapshot, TensorWatch(snapshot, self._sampler))
+
+    def finish(self, obstacle: str = "") -> None:
+        """Take the last record as the state of the finished step, and send it to the replicas if it can be rescued.
+
+        obstacle: the caller's reason why it cannot, if any.
+        """
+        step = self.step
+        assert step is not None
+        assert step.recorded is not None
+        assert self._exchange is not None
+        snapshot, watch = step.recorded
+        self._modes.note_boundary(self.surveyed)
+        if not obstacle and self._modes.have_changed:
+            obstacle = _MODES
+        obstacle = obstacle or max((late.omission() for late in snapshot.late), default="")
+        if self._gradients.exist(snapshot):
+            obstacle = "has gradients that no optimizer has used yet, and a checkpoint does not hold them"
+        if not obstacle and not self.hooks.refusal:
+            self._exchange.send(StateBackup(step.number, watch.fingerprint, snapshot.data))
+        self._fastest_s = min(self._fastest_s, monotonic() - step.began)
+        self.end_step(obstacle)
+
+    def end_step(self, obstacle: str) -> None:
+        """Allow the interrupt again, and raise the error of a failed gate. obstacle: see `Step`."""
+        assert self.step is not None
+        self.step.obstacle = obstacle
+        self._unshield()
+        error = self._gate_error
+        self._gate_error = None
+        if error is not None:
+            raise error
+
+    def intact_step(self, *, is_cut_short: bool) -> Step | None:
+        """Return the last step, unless an `objection` is known without reading a tensor.
+
+        is_cut_short: the state of a deferred save may stand for that of the step's boundary.
+        """
+        step = self.step
+        if step is None or self.hooks.refusal or (step.obstacle and not is_cut_short):
+            return None
+        recorded = step.recorded
+        if recorded is None or recorded.watch.was_written() or self._modes.may_change(self.surveyed):
+            return None
+        return step
+
+    # ---- after a fault --------------------------------------------------------------------------------------------
+
+    def offer(self, round: int, *, has_raised: bool) -> RescueOffer:
+        """Return what this rank can save. Reads tensors, and so raises an error if the device is broken.
+
+        has_raised: the trainer has raised an exception of its own, perhaps because it has noticed a bad step.
+        """
+        backups = ()
+        if self._exchange is not None:
+            self._exchange.close()
+            backups = tuple(self._exchange.kept())
+        refusal = self.objection()
+        step = self.step
+        if step is None:
+            return RescueOffer(round, -1, self._doubted_step, backups, refusal=refusal)
+        if not refusal and has_raised and step.recorded is not None and has_nan(step.recorded.snapshot):
+            refusal = "has NaN in its parameters or its optimizer"
+        return RescueOffer(round, step.number, self._doubted_step, backups, refusal=refusal)
+
+    def objection(self) -> str:
+        """Return why the state of the last step's boundary is not there, or an empty string."""
+        step = self.step
+        if self.hooks.refusal or step is None:
+            return self.hooks.refusal
+        if step.obstacle or step.recorded is None:
+            return step.obstacle
+        snapshot = step.recorded.snapshot
+        if snapshot.has_other_structure():
+            return "has replaced or added parameters, buffers or state dict hooks of a module"
+        if step.is_inferred:
+            scheduler = snapshot.changed_schedule()  # perhaps in the generator of the loop's items
+            if scheduler:
+                return f"has stepped {scheduler!r} between two steps, which a resume might skip"
+        if self._modes.may_change(self.surveyed):
+            return _MODES
+        changed = set(hash_large_buffers(snapshot)).symmetric_difference(self._large_buffers)
+        if changed:
+            name, _ = min(changed)
+            return f"changes the buffer {name!r}, which is over 64 KiB and so is not copied in every step"
+        return _changed_tensor(step) or max((late.objection() for late in snapshot.late), default="")
+
+    def can_save(self, step: int) -> bool:
+        return self.step is not None and self.step.number == step and not self.step.obstacle
+
+    def state_of(self, rank: int) -> Mapping[str, Any]:
+        """Return the state at the last boundary, of this rank or of a replica.
+
+        This changes the trainer's modules and optimizers, so the result is valid only until the next call.
+        """
+        step = self.step
+        assert step is not None
+        assert step.recorded is not None
+        assert self._exchange is not None
+        snapshot = step.recorded.snapshot
+        data = snapshot.data
+        if rank != self.hooks.rank:
+            data = self._exchange.kept().get((rank, step.number))
+        if data is None:
+            raise RuntimeError(f"its tensors differ from those of rank {rank}")
+        return assembled(step.state, rewound(snapshot.tree(data), snapshot))
+
+    def replicas(self, *, on_this_node: bool) -> dict[int, int]:
+        """Return this rank and its data-parallel replicas, each with a number that identifies its node."""
+        assert self._exchange is not None
+        if self._exchange.has_diverged:
+            return {self.hooks.rank: 0}
+        nodes = {replica.rank: replica.node for replica in self._exchange.replicas}
+        own_node = nodes[self.hooks.rank]
+        return {rank: node for rank, node in nodes.items() if node == own_node or not on_this_node}
+
+
+def _unfinished(step: int, state: State) -> str:
+    """Return the obstacle of a step whose block is open. An integration's block extends to the step boundary."""
+    if is_assembled(state):
+        return f"was between the start of the update and the boundary of step {step}, as in an evaluation"
+    return f"did not finish the update of step {step}"
+
+
+def _changed_tensor(step: Step) -> str:
+    """Describe a large tensor that has changed since the step's boundary, or return an empty string."""
+    assert step.recorded is not None
+    tensor = step.recorded.watch.changed(step.recorded.snapshot)
+    if not tensor:
+        return ""
+    examples = "as swapped-in averages, weight clipping or an embedding's max_norm do"
+    return f"changes {tensor} before the next update, {examples}"
+
+
+def entries_of_state(state: State, *, is_first: bool = False) -> Mapping[str, Any]:
+    """Return the dict that `state` is or returns. Raises TypeError. is_first: also check its entries."""
+    entries = cast("object", state)
+    if callable(state) and not isinstance(state, Mapping):
+        entries = cast("object", state())
+    if not isinstance(entries, Mapping):
+        raise TypeError(f"round.update(step, state) takes the dict that you save, not a {type(entries).__name__}")
+    entries = cast("Mapping[str, Any]", entries)
+    if is_first and entries is state:
+        _refuse_optimizer_state_dicts(entries)
+    return entries
+
+
+def _refuse_optimizer_state_dicts(entries: Mapping[str, Any]) -> None:
+    for name, entry in entries.items():
+        if isinstance(entry, Mapping) and "param_groups" in entry:
+            raise TypeError(
+                f"{name!r} is an optimizer's state dict, which would not show the update; pass the "
+                "optimizer itself, or a function that returns the state"
+            )

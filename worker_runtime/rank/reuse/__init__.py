@@ -1,0 +1,1 @@
+"""Lets each round start alike, whether its process is reused or replaced."""

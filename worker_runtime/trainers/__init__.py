@@ -1,1 +1,0 @@
-"""The public functions and classes that only framework adapters need. The adapters are in `integrations/`."""

@@ -1,0 +1,1 @@
+"""Step boundaries, timeouts and checkpoint backends, which perdure's loop and the adapters share."""

@@ -1,0 +1,343 @@
+"""The fallback level: the framework writes and loads the checkpoints, and perdure schedules, commits and chooses them.
+
+Rules:
+1. The training's record lists the committed checkpoints (`checkpoint_record.py`). It is in `save`, so the next job
+   finds it. Without that directory it is beside the framework's checkpoints, and without any checkpoint directory it
+   counts only for the job that wrote it.
+2. Rank 0 chooses for all ranks. Before the first step, the ranks verify that they have loaded that step.
+3. A checkpoint of perdure wins over the record, unless the framework has committed a later step of the same branch.
+
+An adapter calls `choose` before the framework loads, and `begin` and `commit` around each of the framework's saves.
+Before a save that it may not commit, as at the exact level, it calls `begin_uncommitted`.
+"""
+
+import math
+import os
+import time
+from pathlib import Path
+from typing import Any, TypeVar
+
+import torch.distributed as dist
+
+from ....protocol.frameworks import RECORD
+from ...rank.round import Round
+from ..job_requests import report_checkpoint
+from ..runtime_notes import report_added_checkpoint
+from . import files
+from .checkpoint_record import Committed, Load, Record, newest
+
+T = TypeVar("T")
+
+FIRST_STEPS = 10
+"""An automatic interval until a save has been measured."""
+SAVING_SHARE = 0.05
+"""The fraction of the time that the framework's saves, which block the training, take at an automatic interval."""
+
+
+class _Schedule:
+    """Decides when perdure asks the framework for a periodic checkpoint.
+
+    Attributes:
+        step: The step of the latest save, or at which the round began.
+        step_at: The monotonic time at which the training continued after that step.
+        automatic_steps: The interval for `save_interval = "auto"`.
+        is_owed: The latest checkpoint is not whole, so the next possible one is due.
+    """
+
+    def __init__(self) -> None:
+        self.step = 0
+        self.step_at = time.monotonic()
+        self.automatic_steps = FIRST_STEPS
+        self.is_owed = False
+
+    def count_from(self, step: int, now: float) -> None:
+        self.step = step
+        self.step_at = now
+
+    def is_due(self, step: int, interval: int | str | None) -> bool:
+        if self.is_owed:
+            return True
+        if interval is None:
+            return False
+        if isinstance(interval, int):
+            return step // interval > self.step // interval
+        return step >= self.step + self.automatic_steps
+
+    def measured_interval(self, step: int, began: float, ended: float) -> int:
+        """Return the automatic interval, given the times at which the save of `step` has begun and ended."""
+        step_s = max(began - self.step_at, 1e-6) / max(step - self.step, 1)
+        return math.ceil((ended - began) / SAVING_SHARE / step_s)
+
+
+class NativeCheckpoints:
+    """The framework's own checkpoints in one round. All ranks call the methods alike.
+
+    Attributes:
+        chosen: The committed checkpoint that this round resumes from.
+        listed: The checkpoints in the stored record.
+        kept: Without `most_recent_k`, how many of the newest checkpoints are kept even if only perdure has asked for
+            them. None keeps all.
+        paused_in: This attempt's ID if an early end may be only a pause, as at a time limit. Later attempts continue.
+        is_requested: Whether perdure, and not the script, has asked for the checkpoint that is being written.
+    """
+
+    def __init__(self, round: Round, call: int) -> None:
+        self.chosen: Committed | None = None
+        self.listed: list[Committed] = []
+        self.kept: int | None = None
+        self.paused_in: int | None = round.attempt_id
+        self.is_requested = False
+        self._round = round
+        self._call = call
+        self._rollback = f"{round.settings.ckpt_step} {round.settings.rollback_id}"
+        self._record: Record | None = None
+        self._schedule = _Schedule()
+        self._initial: str | None = None
+        """The checkpoint that this round loads at the script's request."""
+        self._save_began: float | None = None
+
+    # ---- resuming ---------------------------------------------------------------------------------------------
+
+    def open(self, directory: str) -> None:
+        """Read the record, given the framework's output directory."""
+        settings = self._round.settings
+        name = RECORD.format(self._call)
+        if settings.save is not None and not files.is_url(settings.save):
+            links = Path(settings.save, f"framework-{self._call}")
+            self._record = Record(Path(settings.save, name), owner="", links=links)
+        elif not files.is_url(directory):
+            owner = settings.save or settings.non_persistent_local_ckpt_dir or os.environ["TORCHELASTIC_RUN_ID"]
+            self._record = Record(Path(directory, name).absolute(), owner)
+
+    def is_extra(self, directory: str, path: str) -> bool:
+        """Return whether only perdure has asked for the checkpoint `path`, given the framework's output directory."""
+        self.open(directory)
+        if self._record is None:
+            return False
+        return any(checkpoint.is_extra and checkpoint.path == path for checkpoint in self._record.checkpoints)
+
+    def supersedes(self, step: int) -> bool:
+        """Return whether the framework has continued beyond perdure's checkpoint of `step`."""
+        if self._record is None:
+            return False
+        later = [checkpoint for checkpoint in self._record.checkpoints if checkpoint.step > step]
+        if self._round.settings.ckpt_step is not None:
+            later = [checkpoint for checkpoint in later if checkpoint.rollback == self._rollback]
+        return self._of_first_rank(bool(later))
+
+    def choose(self, requested: Any, requested_step: int = -1) -> Any:
+        """Return the checkpoint that the framework must load, given the one that the script has requested.
+
+        requested_step: the step of `requested`, if the adapter can read it. A later step than the committed ones wins,
+            because the training has then been continued without perdure.
+
+        Raises:
+            FileNotFoundError: On rank 0, if all committed checkpoints are gone.
+            ValueError: On rank 0, if the request is abandoned, and either has changed or has no replacement.
+        """
+        load = Load(requested)
+        listed: list[Committed] = []
+        if self._record is not None and (self._round.rank == 0 or not self._has_group()):
+            load = self._record.choose_load(requested, requested_step)
+            listed = self._record.checkpoints
+            if self._round.rank == 0 and load.committed is None and self._record.is_abandoned(requested):
+                self._log_refusal(requested, load)
+        load, self.listed = self._of_first_rank((load, listed))
+        self.chosen = load.committed
+        if self.chosen is None and isinstance(load.argument, str | Path):
+            self._initial = str(load.argument)
+        if self.chosen is not None and self._round.rank == 0:
+            self._log_choice(self.chosen, requested)
+        return load.argument
+
+    def _log_refusal(self, requested: Any, load: Load) -> None:
+        replacement = load.argument or "no checkpoint"
+        text = f"loading {replacement} instead of {requested}, because the training has gone back to an earlier step"
+        self._round.log(f"{text}; to use that checkpoint, set another save directory", "warning")
+
+    def _log_choice(self, chosen: Committed, requested: Any) -> None:
+        text = f"resuming from the framework's checkpoint {chosen.path}"
+        if isinstance(requested, str | Path) and os.path.abspath(requested) != chosen.path:
+            text += f" instead of {requested}; to use that, set another save directory"
+        self._round.log(text)
+        self._round.log(
+            "logged averages that span this resume, such as an epoch's metrics or train_loss, may differ from those of "
+            "an undisturbed run, because the framework's checkpoints lack their running sums"
+        )
+        if not chosen.is_whole:
+            text = f"the resume is not exact: the checkpoint of step {chosen.step} lacks the trainer's buffered batches"
+            self._round.log(text, "warning")
+        if chosen.world_size != self._round.world_size:
+            sizes = f"{chosen.world_size} ranks have saved it, and {self._round.world_size} load it"
+            self._round.log(f"the framework's resume may repeat or skip samples, because {sizes}", "warning")
+
+    def is_over(self, paused_in: int | None) -> bool:
+        """Return whether a training that a callback has stopped stays so, given its checkpoint's `paused_in`."""
+        if paused_in is None:  # the stop was final
+            self.paused_in = None
+        return paused_in == self.paused_in
+
+    def begin_steps(self, step: int, *, is_restored: bool) -> None:
+        """Note the step at which training begins. is_restored: it comes from perdure's checkpoint.
+
+        Raises:
+            RuntimeError: If the ranks have not all loaded the chosen checkpoint.
+        """
+        self._schedule.count_from(step, time.monotonic())
+        record = self._record
+        if record is None:
+            return
+        if is_restored:
+            self._check_loaded({step})
+        else:
+            self._check_loaded(set(self._of_all_ranks(step)))
+        if self._round.rank != 0:
+            return
+        record.initial = self._initial or record.initial
+        if self.chosen is not None:
+            report_checkpoint(step)
+            if record.forget_missing_after(step):
+                self._write(record)
+        if is_restored and record.needs_clearing(step):  # its checkpoints are older, or a rollback has abandoned them
+            record.clear(step)
+
+    def abandon_after(self, step: int) -> None:
+        """Note that the framework has gone back to `step` by itself, so that no restart resumes from a later step."""
+        self.listed = [checkpoint for checkpoint in self.listed if checkpoint.step <= step]
+        if self._record is not None and self._round.rank == 0:
+            self._record.abandon_after(step)
+            self._write(self._record)
+
+    def _check_loaded(self, steps: set[int]) -> None:
+        if self.chosen is None:
+            is_right = len(steps) == 1
+            expected = "the same step"
+        else:
+            is_right = steps == {self.chosen.step}
+            expected = self.chosen.path
+        if not is_right:
+            raise RuntimeError(
+                f"all ranks must continue from {expected}, but they begin at the steps {sorted(steps)}: give all ranks "
+                "the same output directory, and let the trainer load the checkpoint that it is given"
+            )
+
+    # ---- saving -----------------------------------------------------------------------------------------------
+
+    def is_due(self, step: int) -> bool:
+        """Return whether a periodic checkpoint is due at `step`, or has been due since the latest save."""
+        settings = self._round.settings
+        interval = settings.save_interval
+        if not interval and settings.non_persistent_save_interval:
+            interval = "auto"
+        return self._schedule.is_due(step, interval)
+
+    def note_saved(self, step: int) -> None:
+        """Note that the framework has been asked for a checkpoint of `step`, whether or not it has written one."""
+        self._schedule.step = step
+        self._schedule.is_owed = False
+        self.is_requested = False
+
+    def begin(self, path: str) -> None:
+        """Note that the framework begins to write `path`, which must not be loaded unless it is committed."""
+        self._save_began = time.monotonic()
+        if self._record is not None and self._round.rank == 0:
+            self._record.begin(os.path.abspath(path))
+            self._write(self._record)
+
+    def begin_uncommitted(self, path: str, step: int) -> None:
+        """Note that the framework begins a save that may get no commit, so that a rollback can abandon it."""
+        if self._record is not None and self._round.rank == 0:
+            self._record.begin_uncommitted(os.path.abspath(path), step)
+            self._write(self._record)
+
+    def commit(self, path: str, step: int, *, is_whole: bool = True, has_ended: bool = False) -> None:
+        """Commit a checkpoint of which this rank has written its files. Call this inside `phases.saving`."""
+        round = self._round
+        began = self._save_began or time.monotonic()
+        self._save_began = None
+        nbytes = self._sync_on_all_nodes(Path(path))
+        if round.rank == 0 and not os.path.exists(path):
+            round.log(f"the framework has not written {path}, so no restart can resume from step {step}", "warning")
+        elif round.rank == 0 and self._record is not None:
+            checkpoint = Committed(
+                os.path.abspath(path),
+                step,
+                round.world_size,
+                is_extra=self.is_requested,
+                is_whole=is_whole,
+                has_ended=has_ended,
+                rollback=self._rollback,
+                paused_in=self.paused_in,
+            )
+            self._commit_to(self._record, checkpoint, began, nbytes)
+        ended = time.monotonic()
+        interval = self._schedule.measured_interval(step, began, ended)
+        # The broadcast also keeps the other ranks from deleting older checkpoints before the record is written.
+        self._schedule.automatic_steps, self.listed = self._of_first_rank((interval, self.listed))
+        self._schedule.count_from(step, ended)
+        self._schedule.is_owed = not is_whole
+        self.is_requested = False
+
+    def _sync_on_all_nodes(self, path: Path) -> int:
+        """Wait until all ranks have written a checkpoint, and it is on the disk. Return its bytes on rank 0."""
+        nbytes = 0
+        self._barrier()
+        if self._round.local_rank == 0 or self._round.rank == 0:
+            nbytes = files.sync(path)
+        self._barrier()
+        return nbytes
+
+    def _commit_to(self, record: Record, checkpoint: Committed, began: float, nbytes: int) -> None:
+        kept = self._round.settings.most_recent_k or self.kept
+        try:
+            record.commit(checkpoint, kept=kept)
+        except OSError as error:
+            self._warn_of_failed_write(record, error)
+            return
+        self.listed = list(record.checkpoints)
+        if newest(self.listed) == checkpoint:
+            seconds = time.monotonic() - began
+            if checkpoint.is_extra and not kept and self._round.settings.save is not None:
+                report_added_checkpoint(checkpoint.step, checkpoint.path, seconds=seconds, nbytes=nbytes)
+            else:
+                report_checkpoint(checkpoint.step, seconds=seconds, nbytes=nbytes)
+        record.delete_replaced(checkpoint)
+
+    def note_ended(self, step: int) -> None:
+        """Record that the training has ended at `step`, which may have been decided after its checkpoint."""
+        if self._record is None or self._round.rank != 0:
+            return
+        if self._record.mark_ended(step, self.paused_in):
+            self._write(self._record)
+
+    def _write(self, record: Record) -> None:
+        try:
+            record.write()
+        except OSError as error:
+            self._warn_of_failed_write(record, error)
+
+    def _warn_of_failed_write(self, record: Record, error: OSError) -> None:
+        """The training continues if the record cannot be stored, as it does after a failed save of perdure."""
+        self._round.log(f"cannot commit the framework's checkpoint to {record.path}: {error}", "warning")
+
+    # ---- communication, within the timeouts of the setup and of `checkpointing` -------------------------------
+
+    def _has_group(self) -> bool:
+        return dist.is_initialized() and dist.get_world_size() == self._round.world_size > 1
+
+    def _barrier(self) -> None:
+        if self._has_group():
+            vars(dist)["barrier"]()
+
+    def _of_first_rank(self, value: T) -> T:
+        values = [value]
+        if self._has_group():
+            vars(dist)["broadcast_object_list"](values, 0)
+        return values[0]
+
+    def _of_all_ranks(self, value: T) -> list[T]:
+        values = [value]
+        if self._has_group():
+            values *= self._round.world_size
+            vars(dist)["all_gather_object"](values, value)
+        return values

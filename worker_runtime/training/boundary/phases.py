@@ -1,0 +1,151 @@
+"""Applies the right hang timeout to each phase of a framework's training.
+
+| phase | timeout |
+|---|---|
+| until the round's first step has finished | `setup` |
+| a step | `soft_timeout` for each micro-batch; the section `step` if the user has set or learns its timeout |
+| a batch of an evaluation | `eval` if the user has defined it, otherwise `setup` |
+| the framework's own save | the section `checkpointing` |
+| the script after training | `setup` |
+| an unedited script outside its training | none; see `watch_only_training` |
+
+Long work is a pause and not a section. Any section but `checkpointing` would enable the out-of-section timeout, which
+then replaces a shorter `soft_timeout`.
+"""
+
+import enum
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import lru_cache
+
+from ....protocol.patching.patches import ignored
+from ...rank.round import Round
+
+LONGEST_S = 1e8
+"""The length of a pause whose timeout is off."""
+
+
+class _Phase(enum.Enum):
+    DEFAULT = enum.auto()
+    """No section and no pause: `setup` applies until the first ping, and then `soft_timeout`."""
+    STEP_SECTION = enum.auto()
+    EVALUATION = enum.auto()
+    SAVING = enum.auto()
+    AFTER_TRAINING = enum.auto()
+
+
+@lru_cache(2)
+def _parse_timeouts(text: str) -> dict[str, float]:
+    """Return the seconds for each section in a value of the setting `rank_section_timeouts`."""
+    timeouts: dict[str, float] = {}
+    for pair in text.split(","):
+        name, _, limit = pair.partition("=")
+        if limit == "off":
+            timeouts[name] = LONGEST_S
+        else:
+            timeouts[name] = min(float(limit), LONGEST_S)
+    return timeouts
+
+
+class TrainingPhases:
+    """Keeps the rank in one phase at a time."""
+
+    def __init__(self, round: Round) -> None:
+        self._round = round
+        default_settings = type(round.settings)()
+        self._default_step_s = _parse_timeouts(default_settings.rank_section_timeouts)["step"]
+        self._phase = _Phase.DEFAULT
+        self._entered = ExitStack()
+        """The section or the pause of the present phase."""
+        self._suspension = ExitStack()
+        """The pause of `suspend_timeouts`, which lasts across phases."""
+        self._watches_only_training = False
+        self._before_long_work: Callable[[], None] = ignored
+
+    def begin_step(self) -> None:
+        if self._timeout_s("step") != self._default_step_s or self._round.settings.calc_ft_timeouts:
+            self._enter(_Phase.STEP_SECTION)
+        else:
+            self._enter(_Phase.DEFAULT)
+
+    def end_step(self) -> None:
+        self._enter(_Phase.DEFAULT)
+
+    def end_training(self) -> None:
+        if self._watches_only_training:
+            self.suspend_timeouts()
+        else:
+            self._enter(_Phase.AFTER_TRAINING)
+
+    def evaluating(self) -> AbstractContextManager[None]:
+        return self._during(_Phase.EVALUATION)
+
+    def saving(self) -> AbstractContextManager[None]:
+        return self._during(_Phase.SAVING)
+
+    def progress(self) -> None:
+        """Restart the timeout after a micro-batch, or a batch of an evaluation."""
+        if self._phase is _Phase.DEFAULT:
+            with self._round.pause(max=1):  # a ping would end the setup, and count as a step for straggler detection
+                pass
+        elif self._phase in (_Phase.EVALUATION, _Phase.AFTER_TRAINING):
+            self._enter(self._phase)
+
+    @contextmanager
+    def announcing_long_work(self, action: Callable[[], None]) -> Generator[None]:
+        """Call `action` before each evaluation and save that begins in the `with` block."""
+        previous = self._before_long_work
+        try:
+            self._before_long_work = action
+            yield
+        finally:
+            self._before_long_work = previous
+
+    # ---- for a script that was not written for perdure --------------------------------------------------------
+
+    def watch_only_training(self) -> None:
+        """Make `end_training` suspend the timeouts, instead of giving the rest of the script that of `setup`."""
+        self._watches_only_training = True
+
+    def suspend_timeouts(self) -> None:
+        """Turn off hang detection until `resume_timeouts`, which the beginning of a training calls."""
+        self.end_step()
+        self._suspension.close()
+        self._suspension.enter_context(self._round.pause(max=LONGEST_S))
+
+    def resume_timeouts(self) -> None:
+        self._suspension.close()
+
+    # ---- changing the phase -----------------------------------------------------------------------------------
+
+    @contextmanager
+    def _during(self, phase: _Phase) -> Generator[None]:
+        previous = self._phase
+        self._before_long_work()
+        self._enter(phase)
+        try:
+            yield
+        finally:
+            self._enter(previous)
+
+    def _enter(self, phase: _Phase) -> None:
+        self._entered.close()
+        self._phase = phase
+        round = self._round
+        match phase:
+            case _Phase.DEFAULT:
+                return
+            case _Phase.STEP_SECTION:
+                context = round.section("step")
+            case _Phase.SAVING:
+                context = round.section("checkpointing")
+            case _Phase.EVALUATION:
+                context = round.pause(max=self._timeout_s("eval", "evaluation", "setup"))
+            case _Phase.AFTER_TRAINING:
+                context = round.pause(max=self._timeout_s("setup"))
+        self._entered.enter_context(context)
+
+    def _timeout_s(self, *names: str) -> float:
+        """Return the timeout of the first of the sections `names` that has one. An operator may change it any time."""
+        timeouts = _parse_timeouts(self._round.settings.rank_section_timeouts)
+        return next(timeouts[name] for name in names if name in timeouts)

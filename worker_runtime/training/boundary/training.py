@@ -1,0 +1,422 @@
+"""One round of a framework's training, and the decorator that runs a script's main function in such rounds.
+
+An adapter calls `end_step` at a *step boundary*: a point after the optimizer update, the evaluation and the framework's
+own save, at which no gradient is pending. Only there does perdure save or stop.
+
+At the *exact level*, perdure saves the whole state asynchronously and restores it exactly.
+That level needs a checkpoint directory (`save`, or the local tier) and a setup that the adapter knows to be safe.
+Otherwise restarts use the framework's own checkpoints: the *fallback level* (`fallback.py`). An unknown setup may also
+keep state in its process, so its restarts use new processes. `backends.py` saves the steps at either level.
+"""
+
+import enum
+import functools
+import inspect
+import itertools
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager
+from typing import Any, NoReturn, cast
+
+import torch
+import torch.distributed as dist
+
+from ....checkpoint_io.state.kinds import UnsavableState
+from ....protocol.patching.patches import Patches
+from ...rank.entry import resilient
+from ...rank.round import Round
+from ..job_requests import declare_own_checkpoints, forbid_restart
+from ..runtime_notes import ResizingState, note_training, refusal_in, report_last_step, report_training_stage
+from ..state.random_state import preserved_random
+from .backends import CheckpointBackend, ExactBackend, FallbackBackend, StepSource, has_save_interval
+from .fallback import NativeCheckpoints
+from .files import FrameworkSaves, is_url
+from .phases import TrainingPhases
+from .reuse import InitialWeights
+from .updates import ForecastingSource
+
+_calls = itertools.count()
+"""Numbers the calls of decorated functions, which all processes make in the same order."""
+
+
+class _Stage(enum.Enum):
+    """How far the training has come in this round."""
+
+    SETUP = enum.auto()
+    """The script has not asked the framework to train."""
+    FIRST_STEP = enum.auto()
+    """No step has reached its boundary, so the state may still turn out to be unsavable."""
+    LATER_STEPS = enum.auto()
+
+
+class FrameworkRound:
+    """One round of a script that trains with a framework.
+
+    An adapter calls `begin_training` when the script asks the framework to train, and `begin_steps` once the state is
+    restored. In each step it calls `begin_update` and then `end_step`, or `end_last_step` in the last one.
+
+    Attributes:
+        patches: Undone when the round ends.
+        phases: The hang timeouts.
+        native: The framework's own checkpoints.
+        framework_saved: Set by the adapter when the framework has saved, until the next step boundary.
+        step: The step of the latest boundary, or at which training began.
+    """
+
+    def __init__(
+        self,
+        round: Round,
+        framework: str,
+        call: int,
+        initial: InitialWeights,
+        *,
+        rescue: bool,
+        can_fall_back: bool = False,
+    ) -> None:
+        """Begin at the exact level if the job has a checkpoint directory.
+
+        framework: its name in the log.
+        call: the number of this call of a decorated function.
+        rescue: save the last finished step at a fault.
+        can_fall_back: the framework has its own checkpoints, for a state that perdure cannot save.
+        """
+        cast("Any", round)._declare_boundary()
+        self.round = round
+        self.patches = Patches()
+        self.phases = TrainingPhases(round)
+        self.native = NativeCheckpoints(round, call)
+        self.framework_saved = False
+        self.step = 0
+        self.check_loop: Callable[[], str] = lambda: ""
+        """Is called when perdure's loop begins, and returns why the checkpoints may belong to another loop."""
+        self.has_directory = round.settings.save is not None or round.settings.non_persistent_local_ckpt_dir is not None
+        """Whether the job has a checkpoint directory."""
+        self.resumes = self.has_directory and round.resume is not None
+        """Whether this round resumes from one of perdure's checkpoints, which is possible at either level."""
+        self._framework = framework
+        self._call = call
+        self._initial = initial
+        self._can_fall_back = can_fall_back
+        self._stage = _Stage.SETUP
+        self._output_directory = ""
+        self._stored_step = 0
+        """The step at which training began or ended, which needs no further last checkpoint."""
+        self._backend: CheckpointBackend
+        if self.has_directory:
+            self._backend = ExactBackend(round, self.phases, rescue=rescue)
+        else:
+            self._backend = FallbackBackend(self.native, self.phases, needs_new_processes=False)
+        self.patches.callback(self._backend.abandon_update)
+
+    @property
+    def saves(self) -> bool:
+        """Whether perdure saves the state. If not, restarts use the framework's own checkpoints."""
+        return type(self._backend) is ExactBackend
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether the script has asked the framework to train in this round."""
+        return self._stage is not _Stage.SETUP
+
+    def record(self, directory: str) -> FrameworkSaves:
+        """Return the record of the framework's own checkpoints."""
+        return FrameworkSaves(directory, self._call)
+
+    def log(self, text: str) -> None:
+        """Log a line from rank 0."""
+        if self.round.rank == 0:
+            self.round.log(text)
+
+    def note_ignored(self, option: str) -> None:
+        """Log that the script's choice of a checkpoint is replaced by perdure's."""
+        self.log(f"resuming from perdure's checkpoint instead of {option}; to use that, set another save directory")
+
+    def refuse(self, text: str) -> NoReturn:
+        """End the job with an error that no restart would cure."""
+        forbid_restart(text)
+        raise ValueError(text)
+
+    # ---- the level --------------------------------------------------------------------------------------------
+
+    def begin_training(self, directory: str | None = None, *, fallback: str = "", can_restore: bool = False) -> None:
+        """Note that the script has asked the framework to train, and log the level. All ranks must call this alike.
+
+        directory: the framework's output directory.
+        fallback, can_restore: the arguments of `use_native_checkpoints`, if the setup is not known to be safe.
+        """
+        self.phases.resume_timeouts()
+        if self.has_trained:
+            raise RuntimeError(
+                f"{self._framework} is asked to train a second time in one resilient function, so a restart could not "
+                "know which training a checkpoint belongs to: give each training a resilient function of its own"
+            )
+        self._stage = _Stage.FIRST_STEP
+        if directory is not None:
+            self._output_directory = directory
+            self.native.open(directory)
+            note_training(directory)
+        if self.round.resume is not None:
+            is_superseded = self.native.supersedes(self.round.resume.step)
+            self.resumes = self.has_directory and not is_superseded
+        if fallback:
+            self.use_native_checkpoints(fallback, can_restore=can_restore)
+        else:
+            self._log_level()
+
+    def begin_loop(self) -> None:
+        """Like `begin_training`, for perdure's own loop, which has no fallback level."""
+        self.phases.resume_timeouts()
+        self._stage = _Stage.FIRST_STEP
+        self._can_fall_back = False
+
+    def cancel_training(self) -> None:
+        """Undo `begin_training`, because the framework will fail before its first step. The script may try again."""
+        self._stage = _Stage.SETUP
+
+    def _log_level(self) -> None:
+        framework = self._framework
+        if not self.saves:
+            reason = "the job has no checkpoint directory (set save, or --save of perdure run)"
+            self.log(f"fallback level: restarts use the checkpoints of {framework}, because {reason}")
+            return
+        text = "exact level: restarts use perdure's checkpoints, which are known to be safe for this training"
+        if not has_save_interval(self.round):
+            text += f"; save_interval is not set, so perdure saves when {framework} does, at a stop and at the end"
+        self.log(text)
+
+    def use_native_checkpoints(self, reason: str, *, can_restore: bool = False) -> None:
+        """Select the fallback level. All ranks must call this alike.
+
+        can_restore: the adapter can still resume from a checkpoint of perdure. If not, a job with one is refused.
+        """
+        if self._backend.needs_new_processes:
+            return  # an earlier call has selected it
+        round = self.round
+        resume = round.resume if self.resumes else None
+        if resume is not None and not can_restore:
+            self.refuse(
+                f"the job has perdure's checkpoint of step {resume.step} and cannot resume from it, because {reason}: "
+                "use the setup that has saved it, or another save directory"
+            )
+        save = round.settings.save or ""
+        if is_url(save) and not is_url(self._output_directory):
+            self.refuse(
+                f"save = {save} is an object store, but restarts need the checkpoints that {self._framework} writes "
+                f"to a directory, because {reason}: set save to a directory that all nodes and jobs share"
+            )
+        self._backend.abandon_update()
+        self._backend = FallbackBackend(self.native, self.phases, needs_new_processes=True)
+        if round.rank != 0:
+            return
+        declare_own_checkpoints(new_processes=True)
+        round.log(
+            f"fallback level: restarts use the checkpoints of {self._framework} and new processes, because {reason}"
+        )
+        if resume is not None:
+            text = f"the resume may not be exact: perdure's checkpoint of step {resume.step} lacks any further state"
+            round.log(text, "warning")
+
+    def forgo_rescue(self, reason: str) -> None:
+        """Leave the updates unmarked. All ranks must call this alike."""
+        self._backend.forgo_rescue(reason)
+
+    def _check_state(self, source: StepSource) -> None:
+        """Fall back or fail after the first step, and not hours later, if any rank's state cannot be saved."""
+        if not isinstance(self._backend, ExactBackend) or self.round.resume is not None:
+            return  # perdure does not save the state, or has saved it before
+        reason = ""
+        with preserved_random():
+            state = self._backend.collect(source)
+            try:
+                self.round.checkpointer.check(state)
+            except UnsavableState as error:
+                if not self._can_fall_back:
+                    raise
+                reason = str(error)
+        reasons = [reason]
+        if self._can_fall_back and dist.is_initialized():
+            reasons *= dist.get_world_size()
+            vars(dist)["all_gather_object"](reasons, reason)
+        if any(reasons):
+            self.use_native_checkpoints(max(reasons))
+
+    # ---- the steps --------------------------------------------------------------------------------------------
+
+    def begin_steps(self, finished_steps: Callable[[], int], model: torch.nn.Module | None = None) -> None:
+        """Note that training begins or continues.
+
+        finished_steps: returns the framework's count of optimizer updates.
+        model: the model, if the script has created it.
+        """
+        self._backend.abandon_update()
+        self.round.keep_initial_random()
+        self.step = finished_steps()
+        self._stored_step = self.step
+        self.native.begin_steps(self.step, is_restored=self.resumes)
+        self.round.resumed_after(self.step)
+        self.report_stage(has_ended=False)
+        if model is not None and self.step == 0:
+            self._initial.check(model)
+        report_early = functools.partial(self._report_early, finished_steps)
+        self.patches.enter_context(self.phases.announcing_long_work(report_early))
+
+    def report_stage(self, *, has_ended: bool) -> None:
+        """Report the training's beginning or end. Until its end, a round that skips the training is a failure."""
+        if self.round.rank == 0:
+            report_training_stage(has_ended=has_ended)
+
+    def plan_steps(self, last_step: float | None) -> None:
+        """Note the step at which the training will end, if that is known, for the warning of a full disk."""
+        if self.round.rank == 0 and last_step is not None and 0 < last_step < 1 << 63:
+            report_last_step(int(last_step))
+
+    def _report_early(self, finished_steps: Callable[[], int]) -> None:
+        """Report a step before its boundary, so that a fault in its evaluation or save does not hide the progress."""
+        step = finished_steps()
+        if step > self.step:
+            self.round.ping(step)
+
+    def begin_update(self, step: int, source: ForecastingSource) -> None:
+        """Note that the optimizer is about to run for `step`, with complete and clipped gradients."""
+        self._backend.begin_update(step, source)
+
+    def abandon_update(self) -> None:
+        """Note that an update which has begun will not reach its boundary."""
+        self._backend.abandon_update()
+
+    def wants_checkpoint(self, step: int) -> bool:
+        """At the fallback level, return whether `step` has to be saved. This may be asked before its boundary."""
+        return self.round.must_save(step) or self.native.is_due(step)
+
+    def end_step(self, step: int, source: StepSource) -> None:
+        """Report progress, and save or stop if that is due. Does nothing if no step has finished since the last call.
+
+        Raises:
+            SystemExit: With code 0, if the ranks stop here. The rest of the script must not run, because it would take
+                the model for a finished one.
+        """
+        if step == self.step:
+            return
+        self._reach_boundary(step)
+        if self._stage is not _Stage.LATER_STEPS:
+            self._stage = _Stage.LATER_STEPS
+            self._check_state(source)
+        is_needed = self.round.must_save(step)
+        self._backend.save_if_due(step, source, is_needed=is_needed, framework_saved=self.framework_saved)
+        if self.round.should_stop(step):  # a planned restart is called off if its checkpoint fails
+            raise SystemExit(0)
+        self.framework_saved = False
+        self.phases.begin_step()
+
+    def postpone_boundary(self, step: int) -> None:
+        """Report a step that ends with pending gradients or batches. A save or a stop moves to the next boundary."""
+        self.phases.end_step()
+        self.round.ping(step)
+        self._backend.postpone(step)
+        self.phases.begin_step()
+
+    def end_last_step(self, step: int, source: StepSource | None) -> None:
+        """Save the finished training, so that a fault in the rest of the script repeats no step.
+
+        source: None if the framework has had its last chance to save.
+        """
+        self._reach_boundary(step)
+        if source is not None and self.has_directory and step != self._stored_step:
+            self._stored_step = step
+            self._backend.save_last(step, source, framework_saved=self.framework_saved)
+        self.native.note_ended(step)
+        self.report_stage(has_ended=True)
+        self.phases.end_training()
+
+    def _reach_boundary(self, step: int) -> None:
+        self.step = step
+        self._backend.end_update(step)
+        self.phases.end_step()
+        self.round.ping(step)
+
+
+class SavedValue:
+    """An entry of a state whose structure the restore cannot know in advance. It receives what was saved."""
+
+    def __init__(self, value: Any = None) -> None:
+        self.value = value
+
+    def state_dict(self) -> dict[str, Any]:
+        if self.value is None:
+            return {}
+        return {"value": self.value}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self.value = state["value"]
+
+
+class SavedProgress(SavedValue, ResizingState):
+    """An adapter's own record of where the training stands. A checkpoint stores it as one value, with its version."""
+
+    FORMAT = 1
+
+    def state_dict(self) -> dict[str, Any]:
+        if self.value is None:
+            return {}
+        return {"value": (self.FORMAT, self.value)}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        version, self.value = state["value"]
+        if version != self.FORMAT:
+            raise ValueError(f"the training's progress has format {version}, not {self.FORMAT}: upgrade perdure")
+
+
+@contextmanager
+def running(training: FrameworkRound) -> Generator[None]:
+    """Run the script's code of one round. Undo the adapter's patches afterwards."""
+    with training.patches:
+        training.patches.callback(training.phases.end_step)
+        try:
+            yield
+        except Exception as error:
+            if reason := refusal_in(error):
+                forbid_restart(reason)
+            raise
+
+
+def resilient_main(
+    function: Callable[..., Any] | None,
+    hooks: Mapping[str, Any],
+    framework: str,
+    attach: Callable[[FrameworkRound], None],
+    *,
+    rescue: bool = True,
+) -> Any:
+    """Implement an adapter's `resilient`. `attach` patches the framework at the start of each round."""
+    if function is None:
+        return functools.partial(resilient_main, hooks=hooks, framework=framework, attach=attach, rescue=rescue)
+
+    @functools.wraps(function)
+    def main(*args: Any, **kwargs: Any) -> Any:
+        number = next(_calls)
+        initial = InitialWeights()
+
+        def attempt(round: Round, inputs: object) -> Any:
+            """`inputs` is an argument so that perdure finds the variables of the script's function."""
+            call = _bound(function, round, args, kwargs)
+            if not round.supervised:
+                return call()
+            training = FrameworkRound(round, framework, number, initial, rescue=rescue, can_fall_back=True)
+            with running(training):
+                attach(training)
+                return call()
+
+        attempt.__qualname__ = getattr(function, "__qualname__", "main")
+        return resilient(**hooks)(attempt)(_bound(function, None, args, kwargs))
+
+    return main
+
+
+def _bound(function: Callable[..., Any], round: Round | None, args: tuple[Any, ...], kwargs: Any) -> Callable[[], Any]:
+    """Return the call of `function`, with `round` among the arguments if the function has such a parameter."""
+    names = list(inspect.signature(function).parameters)
+    if "round" not in names:
+        return functools.partial(function, *args, **kwargs)
+    place = names.index("round")
+    if place < len(args):
+        return functools.partial(function, *args[:place], round, *args[place:], **kwargs)
+    return functools.partial(function, *args, round=round, **kwargs)

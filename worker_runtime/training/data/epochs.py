@@ -1,0 +1,356 @@
+"""Reads the epochs of a loader, and continues one from a saved position.
+
+| loader | advances by |
+|---|---|
+| a DataLoader or StatefulDataLoader with a map-style dataset | skipping indices (`seeking.py`) |
+| has `state_dict` and `load_state_dict` that hold more than a count | those methods |
+| anything else, and a stream whose state dict lacks its shuffle buffer | loading the epoch's earlier batches again |
+
+The order of an epoch depends on the generators and counters when its iterator is created, and on the random numbers
+that are drawn while it is read (`replay.py`). A resume repeats both, and then puts the generators back.
+"""
+
+import copy
+import pickle
+import weakref
+from collections import deque
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+from itertools import islice
+from types import FunctionType
+from typing import Any
+
+import torch
+from torch.utils.data import IterableDataset
+
+from ....checkpoint_io.random_state import launched_world_size
+from ....checkpoint_io.random_streams import reseeded
+from ....checkpoint_io.state.walk.worker_copies import WorkerCopy
+from ...rank.process_hooks import current_round
+from .dealing import Division, division_of, global_order, length_of, order_rule
+from .loader_parts import LoaderParts, samplers_of
+from .positions import LoaderShape, Method, Position, continuation, decoded, from_format_1
+from .replay import END, Recorder, Recording
+from .resizing import global_seeds, launched_rank, log_once, refuse_unless_allowed, seeds_of_new_rank
+from .seeking import Indices, SeekingLoader, is_torchdata_loader, iterates_like_dataloader
+from .shuffle_buffers import has_shuffle_buffer
+
+_REPEATABLE = (
+    "create the loader again after each restart, from the same data, seeds and number of workers, or give it "
+    "state_dict() and load_state_dict()"
+)
+
+
+class EpochReader:
+    """The running epoch of one loader.
+
+    Attributes:
+        at: The position, without the parts that `snapshot` collects.
+        readers: The number of ranks between which the data is divided, if that is not the world size.
+    """
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+        self.parts = self._sampling_parts = LoaderParts(loader)
+        self.readers: int | None = getattr(loader, "dp_world_size", None)
+        self._selection = self.parts.selection()
+        self._seeking = SeekingLoader(loader)
+        self._recorder = Recorder(self.parts, Recording())
+        self._batches: Iterator[Any] = iter(())
+        self._seeds: dict[str, int] = {}
+        self._has_failed = False
+        start = getattr(loader.__class__, "__iter__", None)
+        is_builtin = not isinstance(start, FunctionType) or start.__module__.startswith("torch.")
+        self._is_one_pass = is_builtin and hasattr(loader, "__next__")
+        """Whether each epoch continues where the last one has stopped, as with a generator."""
+        self._as_built: tuple[Any, ...] = ()
+        self.at = self._describe()
+
+    def close(self) -> None:
+        self._seeking.close()
+        self._batches = self._recorder.items = iter(())
+
+    @property
+    def has_separate_iterators(self) -> bool:
+        """Whether a new iterator leaves an older one alone. torch resets the one iterator of persistent workers."""
+        return not hasattr(self._loader, "__next__") and not getattr(self._loader, "persistent_workers", False)
+
+    def worker_copy(self, lookahead: int) -> WorkerCopy:
+        """Return what the workers have copied."""
+        at = self.at
+        copied = self._seeking.copied
+        has_batches = at.running and (lookahead > 0 or (not at.exhausted and at.position != at.shape.length))
+        copied.is_in_use = has_batches or getattr(self._loader, "persistent_workers", False)
+        return copied
+
+    def fork(self) -> "EpochReader":
+        """Return a reader for further epochs. This one keeps the running epoch, until `reinstate` continues it."""
+        other = copy.copy(self)
+        other._seeking = SeekingLoader(self._loader)
+        return other
+
+    def reinstate(self) -> None:
+        self._seeking.lend_iterator()
+
+    def begin(self) -> None:
+        """Begin the epoch with the number `at.epoch`."""
+        self.parts.find_generators()
+        if not getattr(self._loader, "persistent_workers", False):
+            self._seeking.workers = {}
+            self._seeking.copied = WorkerCopy()
+        now = self._describe()
+        self.at = replace(
+            now,
+            epoch=self.at.epoch,
+            running=True,
+            start=self.parts.streams(),
+            counters=self.parts.counters(),
+            start_workers=dict(self._seeking.workers) if now.shape.is_stream else {},
+            rule=order_rule(self._loader),
+        )
+        if not self._is_one_pass:
+            self._recorder = Recorder(self.parts, Recording())
+        self._open()
+
+    def read(self) -> Any:
+        """Return the next batch, or END."""
+        # A trainer may catch the error of a broken sample and read on. That batch's indices are then used up.
+        skipped = self._has_failed and self.at.method == "indices"
+        self._has_failed = True
+        self.at = replace(self.at, position=self.at.position + 1) if skipped else self.at
+        batch = next(self._batches, END)
+        self._has_failed = False
+        self.at = replace(self.at, position=self.at.position + (batch is not END), exhausted=batch is END)
+        return batch
+
+    def end(self) -> None:
+        self.at = replace(self.at, running=False, position=0, epoch=self.at.epoch + 1, deal=None)
+        self._batches = iter(())
+        self._has_failed = False
+
+    def snapshot(self) -> Position:
+        """Return the complete position. The workers' states in it are still pickled."""
+        at = self.at
+        return replace(
+            at,
+            counters=at.counters if at.running else self.parts.counters(),
+            recording=self._recorder.recording if at.running or self._is_one_pass else Recording(),
+            generators=self.parts.generators(),
+            workers=dict(self._seeking.workers),
+            seeding=self._seeking.seeding,
+            # Before the first epoch, StatefulDataLoader.state_dict would start the workers and draw random numbers.
+            own_state=self._seeking.own_state() if at.method == "own" and at.start else None,
+        )
+
+    # ---- restoring --------------------------------------------------------------------------------------------
+
+    def load(self, state: dict[str, Any]) -> None:
+        """Decide where a saved position continues, and set `at`. Raises DataMismatch."""
+        if is_torchdata_loader(self._loader):
+            self._loader.next_iter_state = None
+            self._loader._initial_iter_for_state_dict = False
+        now = self._describe()
+        saved = self._from_format_1(state, now) if state["format"] == 1 else decoded(state)
+        size = saved.shape.world_size
+        if saved.as_built == now.as_built:
+            # The trainer may change the lengths from epoch to epoch. The check of the indices covers this epoch's.
+            now = replace(now, shape=saved.shape, division=saved.division)
+        at, problem, note = continuation(saved, now, is_new_rank=launched_rank() >= size)
+        fix = "use the data, the seeds and the batch size of the saved run"
+        if at.position and getattr(self._loader, "num_workers", 0) > 1 and not getattr(self._loader, "in_order", True):
+            problem = "with in_order=False, it is not known which batches were used"
+            fix = "train with in_order=True"
+        if problem:
+            outcome = f"Epoch {at.epoch} continues after {at.position} batches per rank, and had used {saved.position}"
+            refuse_unless_allowed(problem, fix, outcome, size)
+        elif note:
+            log_once(note)
+        if at.running and at.method == "own" and has_shuffle_buffer(self._loader):
+            log_once(
+                "the loader continues from its own state, which lacks the samples in its shuffle buffer", "warning"
+            )
+        if self.readers != 1:
+            self._seeds = seeds_of_new_rank("loader", size, self.parts.generators(), at.generators)
+        self.return_to(replace(at, generators=reseeded(at.generators, self._seeds)))
+
+    def return_to(self, at: Position) -> None:
+        """Make `resume` continue at a position that `load` has chosen."""
+        self.at = at
+        if at.own_state is not None:
+            self._loader.load_state_dict(at.own_state)
+        if not at.running:  # now, because the trainer may call `set_epoch` before the next iteration
+            self._set_counters()
+            self.parts.set_streams({} if self._is_one_pass else self.at.generators)
+
+    def resume(self) -> None:
+        """Advance the loader to the position that `load` has chosen. Raises DataMismatch."""
+        saved_size = self.at.shape.world_size
+        with self.parts.using({}):  # a sampler may draw random numbers in `len`
+            now = self._describe()
+        at = _with_own_streams(self.at, {**global_seeds(), **self._seeds} if launched_rank() >= saved_size else {})
+        at = self.at = replace(
+            at,
+            shape=now.shape,
+            division=now.division,
+            as_built=now.as_built,
+            rule=at.rule or order_rule(self._loader),
+            start_workers=_pickled(at.start_workers),
+        )
+        self._seeking = SeekingLoader(self._loader, self._seeking.copied)
+        self._recorder = Recorder(self.parts, at.recording)
+        self._seeking.seeding = at.seeding
+        is_read_again = at.running and at.method == "batches"
+        self._seeking.workers = dict(at.start_workers) if is_read_again else _pickled(at.workers)
+        self.parts.find_generators()
+        if at.running or at.recording.reads:
+            with self.parts.using(at.start), self.parts.rewound(self._set_counters):
+                self._open(self._dealt_indices(saved_size))
+            self.parts.find_generators()
+            self.parts.set_streams(at.generators)
+        elif at.own_state is not None:
+            with self.parts.using({}):
+                self._seeking.skip_loaded_epoch(is_exhausted=at.exhausted)
+        if self._recorder.differs:
+            problem = f"the first {at.position} batches of epoch {at.epoch} are not those that the saved run has read"
+            refuse_unless_allowed(problem, _REPEATABLE, "The epoch continues after them", saved_size)
+
+    def _set_counters(self) -> None:
+        counters = self.at.counters
+        if counters is not None and self.at.method != "own":
+            # A sampler that the saved world did not have keeps the epoch that the trainer has set.
+            epochs = {name: each for name, each in self.parts.counters().items() if name.endswith(".epoch")}
+            self.parts.set_counters(epochs | counters)
+
+    def _dealt_indices(self, saved_size: int) -> Indices | None:
+        at = self.at
+        if at.deal is None or at.division is None:
+            return None
+        with self.parts.using(at.deal.streams):
+            order = global_order(self._loader, at.rule, at.division.samples, at.deal.streams)
+        if not at.recording.reads and not Division(*at.deal.division).explains(order, at.deal.head):
+            problem = "the sampler's order depends on the world size or the batch size"
+            outcome = f"Epoch {at.epoch} continues after {at.deal.used} samples of the new order"
+            refuse_unless_allowed(problem, "use the saved run's batch size", outcome, saved_size)
+        return partial(iter, at.division.deal(order, at.deal.used))
+
+    def _from_format_1(self, state: dict[str, Any], now: Position) -> Position:
+        loader = self._loader
+        round = current_round()
+        found = (getattr(each, "generator", None) for each in (loader, *samplers_of(loader)))
+        names = [self.parts.name_of(each) for each in found if isinstance(each, torch.Generator)]
+        size = round.resume.world_size if round and round.resume else now.shape.world_size
+        saved = from_format_1(state, now, size, names, getattr(loader, "num_workers", 0))
+        return replace(saved, shape=saved.shape._replace(readers=self.readers or size))
+
+    # ---- opening ----------------------------------------------------------------------------------------------
+
+    def _open(self, dealt: Indices | None = None) -> None:
+        at = self.at
+        recorder = self._recorder
+        seeking = self._seeking
+        if at.method == "none":
+            self._batches = iter(())
+        elif at.method == "indices":
+            sampler = seeking.sampler  # a reference to `seeking` would keep its workers until a garbage collection
+
+            def indices() -> Iterator[Any]:
+                recorder.items = dealt() if dealt else iter(sampler)
+                return recorder
+
+            # torchdata's loader holds its iterator, which holds the recorder. A strong reference back to the loader
+            # would leave the workers to a garbage collection, which waits 5 s for each.
+            self._sampling_parts = self.parts.for_sampling(samplers_of(self._loader))
+            recorder.parts = weakref.proxy(self._sampling_parts)
+            start = at.position - (at.deal.first if at.deal else 0)
+            recorder.skip = start - (discarded := seeking.discarded(start))
+            self._batches = seeking.open(indices, discarded, is_first_epoch=not at.epoch)
+            deque(islice(self._batches, discarded), maxlen=0)
+        else:
+            is_new = getattr(self._loader, "next_iter_state", None) is None
+            self._batches = seeking.open(None, is_first_epoch=not at.epoch)
+            if is_new and at.method == "own" and self._only_counts():
+                self.at = replace(at, method="batches")
+            if self.at.method == "batches":
+                recorder.items = self._batches
+                self._batches = recorder
+                recorder.replay()
+
+    def _describe(self) -> Position:
+        loader = self._loader
+        size = launched_world_size()
+        dataset = getattr(loader, "dataset", None)
+        is_stream = isinstance(dataset, IterableDataset) or issubclass(loader.__class__, IterableDataset)
+        shape = LoaderShape(
+            size, self.readers or size, length_of(loader), length_of(dataset), self._selection, is_stream
+        )
+        division = division_of(loader)
+        self._as_built = self._as_built or (*shape, *(division or ()))
+        return Position(shape, division, as_built=self._as_built, method=self._method(is_stream=is_stream))
+
+    def _method(self, *, is_stream: bool) -> Method:
+        loader = self._loader
+        if not _is_stateful(loader):
+            return "indices" if iterates_like_dataloader(loader) and not is_stream else "batches"
+        if is_stream and self._must_refill_buffer():
+            return "batches"
+        if is_stream or not (is_torchdata_loader(loader) and is_torchdata_loader(loader, "state_dict")):
+            return "own"
+        parts = (
+            each for each in (loader.dataset, *samplers_of(loader)) if "torchdata" not in each.__class__.__module__
+        )
+        is_loaded = loader.next_iter_state is not None or getattr(loader, "_initial_iter_for_state_dict", False)
+        return "own" if is_loaded or any(map(_is_stateful, parts)) else "indices"
+
+    def _must_refill_buffer(self) -> bool:
+        """Whether to read a stream again although it has a state dict, because that lacks a shuffle buffer."""
+        loader = self._loader
+        round = current_round()
+        if round is not None and round.settings.inexact_data == "allow":
+            return False
+        if isinstance(loader, IterableDataset):
+            return has_shuffle_buffer(self._loader)
+        # A loader with a `state_dict` method of its own may save more than its position.
+        is_torchdatas = is_torchdata_loader(loader, "state_dict") and loader.next_iter_state is None
+        return is_torchdatas and has_shuffle_buffer(loader)
+
+    def _only_counts(self) -> bool:
+        """Whether torchdata would resume by reading the stream again, without its random numbers and unchecked."""
+        loader = self._loader
+        if not (self.at.shape.is_stream and is_torchdata_loader(loader, "state_dict")) or _is_stateful(loader.dataset):
+            return False
+        return not _has_entry(loader.state_dict(), "dataset_iter_state")
+
+
+def _is_stateful(value: object) -> bool:
+    # accelerate's loaders always have these methods, which work only around a StatefulDataLoader.
+    works = getattr(value, "use_stateful_dataloader", True)
+    return works and hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+
+
+def _has_entry(state: Any, name: str) -> bool:
+    is_dict = state.__class__ is dict
+    return is_dict and (state.get(name) is not None or any(_has_entry(each, name) for each in state.values()))
+
+
+def _pickled(workers: Mapping[int, Any]) -> dict[int, bytes]:
+    return {worker: pickle.dumps(state) for worker, state in workers.items()}
+
+
+def _with_own_streams(at: Position, seeds: Mapping[str, int]) -> Position:
+    """Return an old rank's position for a new rank, whose order and workers follow from the new rank's `seeds`."""
+    if not seeds:
+        return at
+    states = tuple((n, name, reseeded({name: each}, seeds, str(n))[name]) for n, name, each in at.recording.states)
+    seeder = next((name for name in at.start if name.endswith("DataLoader.generator")), "torch")
+    return replace(
+        at,
+        start=reseeded(at.start, seeds, "start"),
+        recording=at.recording._replace(states=states, digest=None),
+        refetch=tuple(reseeded(each, seeds, f"refetch {n}") for n, each in enumerate(at.refetch)),
+        seeding=at.seeding and reseeded({seeder: at.seeding}, seeds, "workers")[seeder],
+        workers={
+            n: (reseeded(each, seeds, f"worker {n}"), {}) for n, (each, _) in at.workers.items() if seeder not in seeds
+        },
+        start_workers={},
+    )

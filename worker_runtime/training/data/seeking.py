@@ -1,0 +1,214 @@
+"""Starts an epoch of a torch or torchdata DataLoader with given indices and given states of its workers.
+
+Skipping the sampler's indices is not enough, because workers draw random numbers, for example for augmentation. So each
+worker sends the state of its generators with every batch, and a new worker starts from the state that came with its
+predecessor's last used batch.
+
+Batch `n` always goes to worker `n % num_workers`. To keep that, only whole cycles are skipped, and the few remaining
+batches are loaded and discarded. Everything is done on a copy of the loader, which shares its dataset and sampler.
+"""
+
+import copy
+import pickle
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, get_worker_info
+
+from ....checkpoint_io.host_random import state_bytes, state_tensor
+from ....checkpoint_io.state.walk.worker_copies import Outdated, WorkerCopy, take_back
+from .loader_parts import LoaderParts
+
+OPTIONAL_INTERNALS = ("_get_iterator", "_initial_iter_for_state_dict")
+
+Indices = Callable[[], Iterator[Any]]
+
+
+class _GivenSampler:
+    """Stands for a loader's sampler, and takes each epoch's indices from `indices`."""
+
+    def __init__(self, sampler: Any) -> None:
+        self._sampler = sampler
+        self.indices: Indices | None = None
+        self.ignores_next = False
+
+    def __len__(self) -> int:
+        return len(self._sampler)
+
+    def __iter__(self) -> Iterator[Any]:
+        ignores = self.ignores_next
+        self.ignores_next = False
+        return self.indices() if self.indices and not ignores else iter(())
+
+
+class _WorkerRandom:
+    """The `worker_init_fn` and `collate_fn` of a loader whose workers restore and report their generators."""
+
+    def __init__(self, loader: Any, states: Mapping[int, bytes], discarded: int, outdated: list[Outdated]) -> None:
+        self._outdated = outdated
+        self._initialize: Callable[[int], object] | None = loader.worker_init_fn
+        self._collate: Callable[[Any], Any] = loader.collate_fn
+        self._states = dict(states)
+        self._discarded = discarded
+        self._parts = LoaderParts()
+        self._keeps_counters = not hasattr(loader.dataset, "state_dict")
+
+    def initialize(self, worker: int) -> None:
+        take_back(self._outdated)
+        if self._initialize is not None:
+            self._initialize(worker)
+        self._parts = LoaderParts(getattr(get_worker_info(), "dataset", None), self._collate, orders=False)
+        if worker >= self._discarded:  # the other workers first load a batch that is discarded
+            self._restore(worker)
+
+    def collate(self, samples: Any) -> tuple[Any, int, bytes]:
+        batch = self._collate(samples)
+        worker = get_worker_info()
+        assert worker is not None
+        self._restore(worker.id)
+        # Pickled here, so that the rank unpickles a state only when it saves.
+        return batch, worker.id, pickle.dumps((self._parts.streams(), self._parts.counters()))
+
+    def _restore(self, worker: int) -> None:
+        if worker in self._states:
+            streams, counters = pickle.loads(self._states.pop(worker))
+            self._parts.set_streams(streams)
+            if counters and self._keeps_counters:
+                self._parts.set_counters(counters)
+
+
+class _LentIterator:
+    """Gives a StatefulDataLoader the state of its copy's iterator, but not that iterator's persistent workers.
+
+    The loader would reuse them for its own next pass, with the copy's sampler and `collate_fn`.
+    """
+
+    def __init__(self, iterator: Any) -> None:
+        self.state_dict = iterator.state_dict
+
+    def _reset(self, loader: Any) -> None:
+        loader._iterator = loader._get_iterator()
+
+
+def iterates_like_dataloader(loader: object) -> bool:
+    return vars(DataLoader)["__iter__"] is getattr(type(loader), "__iter__", None)
+
+
+def is_torchdata_loader(loader: object, method: str = "__iter__") -> bool:
+    """Whether `loader` is a StatefulDataLoader that does not override `method`."""
+    return getattr(getattr(type(loader), method, None), "__qualname__", "") == f"StatefulDataLoader.{method}"
+
+
+class SeekingLoader:
+    """Creates the iterators of a DataLoader.
+
+    Attributes:
+        workers: The pickled generators and counters of each worker, after the last batch that was taken from it.
+        seeding: The state of the generator from which persistent workers got their seeds.
+        copied: The dataset and the collator as the workers have them.
+    """
+
+    def __init__(self, loader: Any, copied: WorkerCopy | None = None) -> None:
+        self._loader = loader
+        self.copied = copied or WorkerCopy()
+        self._persistent: Any = None
+        """The copy of the loader that owns the persistent workers."""
+        self._given = _GivenSampler(())
+        self._lent: _LentIterator | None = None
+        self.workers: dict[int, bytes] = {}
+        self.seeding = b""
+
+    @property
+    def sampler(self) -> Any:
+        return getattr(self._loader, self._sampler_name())
+
+    def close(self) -> None:
+        self._persistent = None
+        self._lent = None
+
+    def lend_iterator(self) -> None:
+        """Make a StatefulDataLoader's `state_dict` describe the epoch of the latest `open`."""
+        if self._lent is not None:
+            self._loader._iterator = self._lent
+
+    def own_state(self) -> Any:
+        """Return the loader's state dict for the latest `open`, even after a pass over the loader itself."""
+        loader = self._loader
+        if self._lent is None or loader.next_iter_state is not None:
+            return loader.state_dict()
+        latest = loader._iterator
+        loader._iterator = self._lent
+        try:
+            return loader.state_dict()
+        finally:
+            loader._iterator = latest
+
+    def discarded(self, start: int) -> int:
+        """Return how many batches before batch `start` must be loaded. Without workers, one starts the sampler."""
+        return start % self._loader.num_workers if self._loader.num_workers else min(start, 1)
+
+    def open(self, indices: Indices | None, discarded: int = 0, *, is_first_epoch: bool) -> Iterator[Any]:
+        """Begin an epoch.
+
+        indices: replaces the sampler's `__iter__`. A loader with workers calls it twice, and uses the second result.
+        discarded: how many batches the caller will drop.
+        """
+        loader = self._loader
+        if not (iterates_like_dataloader(loader) or is_torchdata_loader(loader)):
+            return iter(loader)
+        if getattr(loader, "_initial_iter_for_state_dict", False) and indices is None:
+            created: Iterator[Any] = iter(loader)  # torchdata has already created this epoch's iterator
+            self._lent = _LentIterator(created)
+            return created
+        is_new = self._persistent is None or bool(indices) != bool(self._given.indices)
+        source: Any = self._copy(discarded) if is_new else self._persistent
+        if is_new and indices:  # DataLoader refuses to set its sampler
+            source.__dict__[self._sampler_name()] = self._given = _GivenSampler(self.sampler)
+        self._given.indices = indices
+        if loader.persistent_workers and is_new:
+            if is_first_epoch or not self.seeding:
+                self.seeding = state_bytes((loader.generator or torch.default_generator).get_state())
+            else:  # an undisturbed run draws no seed in this epoch, and starts the sampler only once
+                source.generator = torch.Generator().set_state(state_tensor(self.seeding))
+                self._given.ignores_next = True
+        batches: Iterator[Any] = iter(source)
+        if is_torchdata_loader(loader):
+            self._lent = _LentIterator(batches)
+            self.lend_iterator()
+        return map(self._unpacked, batches) if loader.num_workers else batches
+
+    def skip_loaded_epoch(self, *, is_exhausted: bool) -> None:
+        """Let a loader apply the state that it has loaded, without continuing that state's epoch afterwards."""
+        if is_torchdata_loader(self._loader):
+            source = self._copy(0)
+            source.state_dict()  # creates the iterator
+            source._initial_iter_for_state_dict = False
+        elif is_exhausted:
+            self._loader.state_dict()
+        else:
+            iter(self._loader)
+
+    def _sampler_name(self) -> str:
+        return "sampler" if self._loader.batch_sampler is None else "batch_sampler"
+
+    def _copy(self, discarded: int) -> Any:
+        loader = self._loader
+        source = copy.copy(loader)
+        source._iterator = None
+        if is_torchdata_loader(loader):
+            loader.next_iter_state = None
+            source._initial_iter_for_state_dict = loader._initial_iter_for_state_dict = False
+        if loader.num_workers:
+            self.copied.take({"dataset": loader.dataset, "collate_fn": loader.collate_fn})
+            random = _WorkerRandom(loader, self.workers, discarded, self.copied.inherited)
+            source.worker_init_fn = random.initialize
+            source.collate_fn = random.collate
+        if loader.persistent_workers:
+            self._persistent = source
+        return source
+
+    def _unpacked(self, reported: Any) -> Any:
+        batch, worker, state = reported
+        self.workers[worker] = state
+        return batch

@@ -1,0 +1,221 @@
+"""The functions with which a training script sends requests to its job's controller."""
+
+import os
+import select
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from operator import index
+from typing import cast
+
+from ...protocol.config.bridge import map_bridge
+from ...protocol.config.knobs import Value
+from ...protocol.config.rules import ConfigurationError, Violation
+from ...protocol.config.values import PathContext
+from ...protocol.control.script_requests import (
+    MARKS,
+    CommandLimits,
+    FrameworkCheckpoint,
+    OwnCheckpointsDeclared,
+    PlannedSteps,
+    RestartRequest,
+    ScriptSettings,
+    TrainingStage,
+)
+from ...protocol.host.files import free_space
+from ...protocol.host.text import USER_TEXT_LIMIT, shortened
+from ...protocol.log_events.processes import RankEvent
+from ...protocol.messages.codec import encode_rank
+from ...protocol.messages.log_line import LogLine
+from ..rank.link.supervision import NotSupervised, supervision
+
+SEND_LIMIT_S = 60.0
+
+_Request = (
+    ScriptSettings
+    | RestartRequest
+    | FrameworkCheckpoint
+    | OwnCheckpointsDeclared
+    | CommandLimits
+    | PlannedSteps
+    | TrainingStage
+    | LogLine
+)
+
+
+def configure(settings: Mapping[str, object]) -> None:
+    """Set the job's settings from the script. Call this on all ranks, before the resilient function.
+
+    The launcher wins: a setting that perdure.toml, the environment or the command line gives keeps that value, and one
+    log line reports the difference. A setting that cannot take effect any more ends the job with code 78 and names the
+    launcher's option. Each call replaces the settings of the previous one. Without `perdure run`, nothing is set.
+
+    Args:
+        settings: Values as in perdure.toml, by name, including Megatron Bridge's names and tables. None means `off`.
+
+    Raises:
+        ConfigurationError: If a name or a value is invalid.
+
+    Example:
+        ```python
+        perdure.configure({"soft_timeout": args.timeout, "world_size_multiple_of": args.tensor_parallel})
+        train()
+        ```
+    """
+    settings = dict(settings)
+    marks = {name: cast(Value, value) for name in MARKS if (value := settings.pop(name, None))}
+    mapped = map_bridge(settings, PathContext(os.getcwd(), dict(os.environ)))
+    wrong = [Violation((), error.rule, error.fix, f"{field} = {field.given!r}") for field, error in mapped.wrong]
+    if wrong:
+        raise ConfigurationError(wrong)
+    with suppress(NotSupervised):
+        _send(ScriptSettings({**mapped.values, **marks}, tuple(mapped.ignored)))
+
+
+def exclude_node(reason: str) -> None:
+    """Leave this rank's node out of the job from the next restart on. The current round continues.
+
+    Args:
+        reason: The explanation for the job's log.
+
+    Raises:
+        NotSupervised: If the script runs without `perdure run`.
+
+    Example:
+        ```python
+        if not scratch_disk_works():
+            perdure.exclude_node("the scratch disk has failed")
+            raise OSError("cannot write to the scratch disk")
+        ```
+    """
+    _send(RestartRequest(ends_job=False, reason=shortened(reason, USER_TEXT_LIMIT)))
+
+
+def forbid_restart(reason: str) -> None:
+    """Make the job end with code 1 at its next fault, instead of restarting. The current round continues.
+
+    Args:
+        reason: The explanation for the job's log.
+
+    Raises:
+        NotSupervised: If the script runs without `perdure run`.
+
+    Example:
+        ```python
+        if not dataset_is_complete():
+            perdure.forbid_restart("the dataset is incomplete")
+            raise ValueError("a shard of the dataset is missing")
+        ```
+    """
+    _send(RestartRequest(ends_job=True, reason=shortened(reason, USER_TEXT_LIMIT)))
+
+
+def report_checkpoint(step: int, *, seconds: float | None = None, nbytes: int = 0) -> None:
+    """Report a complete durable checkpoint that perdure did not write, for the log, the status and the metrics.
+
+    Call this on one rank. perdure neither loads nor deletes it. Without `perdure run`, nothing is reported.
+
+    Args:
+        step: The step of the checkpoint.
+        seconds: How long the save took. None means that the checkpoint existed before this round.
+        nbytes: Its size, if known.
+
+    Raises:
+        TypeError: If `step` or `nbytes` is not an integer.
+
+    Example:
+        ```python
+        began = time.monotonic()
+        trainer.save_checkpoint()
+        if round.rank == 0:
+            perdure.report_checkpoint(step, seconds=time.monotonic() - began)
+        ```
+    """
+    round = int(os.environ.get("PERDURE_ROUND", 0))
+    duration = None if seconds is None else float(seconds)
+    with suppress(NotSupervised):
+        _send(FrameworkCheckpoint(index(step), round, index(nbytes), duration))
+
+
+def report_added_checkpoint(step: int, path: str, *, seconds: float, nbytes: int) -> None:
+    """Like `report_checkpoint`, for one that the framework has written at perdure's request and that stays on disk."""
+    with suppress(NotSupervised):
+        _send(FrameworkCheckpoint(step, int(os.environ.get("PERDURE_ROUND", 0)), nbytes, seconds, free_space(path)))
+
+
+def report_last_step(step: int) -> None:
+    """Report the step at which the training is planned to end."""
+    with suppress(NotSupervised):
+        _send(PlannedSteps(int(os.environ.get("PERDURE_ROUND", 0)), step))
+
+
+def report_training_stage(*, has_ended: bool) -> None:
+    """Report that the training has begun or ended, so that the job notices a restart that skips the rest of it."""
+    with suppress(NotSupervised):
+        _send(TrainingStage(int(os.environ.get("PERDURE_ROUND", 0)), has_ended))
+
+
+def report_warning(text: str) -> None:
+    """Write a warning to the job's log, unless any process of the job has written the same one before."""
+    with suppress(NotSupervised):
+        _send(LogLine.of(RankEvent(text, level="warning"), once=True))
+
+
+def declare_own_checkpoints(*, new_processes: bool = False) -> None:
+    """Declare that the trainer saves by itself at a stop, and calls `report_checkpoint`. Call this on one rank.
+
+    A stop without that checkpoint then ends the job with code 99 instead of 0. The declaration lasts for one round.
+
+    Args:
+        new_processes: Replace all processes at the next restart, for a trainer that keeps state in its process.
+
+    Example:
+        ```python
+        if round.rank == 0:
+            perdure.declare_own_checkpoints(new_processes=True)
+        ```
+    """
+    with suppress(NotSupervised):
+        _send(OwnCheckpointsDeclared(int(os.environ.get("PERDURE_ROUND", 0)), new_processes))
+
+
+def limit_commands(
+    refusals: Mapping[str, str],
+    *,
+    saves_itself: bool = False,
+    needs_numbers: bool = False,
+    unloadable: Iterable[tuple[int, int]] = (),
+) -> None:
+    """Make the job refuse those of an operator's commands that the trainer would not obey. Call this on one rank.
+
+    The limits last until the next call, or until the resilient function has completed. Without `perdure run`, the call
+    has no effect.
+
+    Args:
+        refusals: The reason and the fix, by `"checkpoint"`, `"rollback"` or the name of a setting of `perdure set`.
+        saves_itself: The trainer writes the durable checkpoints, also when `round.must_save` returns True, and calls
+            `report_checkpoint`. `perdure checkpoint` then waits for that report, and `--keep` is refused.
+        needs_numbers: The save intervals and `most_recent_k` can be changed only to numbers.
+        unloadable: The first and the last step of each range in which the trainer would not resume from a checkpoint
+            of an earlier round. A rollback to such a checkpoint is refused.
+
+    Example:
+        ```python
+        if round.rank == 0:
+            perdure.limit_commands({"save": "the exporter reads the former directory: restart the job"})
+        ```
+    """
+    texts = {name: shortened(text, USER_TEXT_LIMIT) for name, text in refusals.items()}
+    round = int(os.environ.get("PERDURE_ROUND", 0))
+    ranges = tuple((index(a), index(b)) for a, b in unloadable)
+    with suppress(NotSupervised):
+        _send(CommandLimits(round, texts, bool(saves_itself), bool(needs_numbers), ranges))
+
+
+def _send(message: _Request) -> None:
+    """Send one packet to the agent. Packets are atomic, so the runtime may be using the same socket."""
+    descriptor = supervision().socket_fd
+    waiter = select.poll()
+    waiter.register(descriptor, select.POLLOUT)
+    if not waiter.poll(SEND_LIMIT_S * 1000):
+        raise TimeoutError(f"the agent has not read any message for {SEND_LIMIT_S:g} s")
+    os.write(descriptor, encode_rank(message))

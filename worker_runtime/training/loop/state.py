@@ -1,0 +1,144 @@
+"""The state that a loop saves: that of `exact_state`, and the loop's own record as the entry `perdure_loop`.
+
+A checkpoint without that entry, from a loop that calls `save` itself, resumes too.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from ...rank.round import Round
+from ..boundary.updates import LongWork, StateParts
+from ..data.resizing import GlobalBatch
+from ..state.changes import Changes, InitialValues, dict_options
+from ..state.random_state import RandomSnapshot
+from ..state.state import state_with
+from ..state.variable_records import VARIABLES, VariablesEntry
+from ..state.variables import LoopVariables, PassedVariables
+from .carryover import Carryover
+from .long_work import Evaluations, LoopForecast
+from .values import stateful_dicts
+
+ENTRY = "perdure_loop"
+FORMAT = 1
+
+
+@dataclass
+class LoopProgress:
+    """Where a loop stands, beyond its step.
+
+    epoch: the epoch of the latest step.
+    ended_last_epoch: that step has completed the number of epochs that the loop was given.
+    was_left: the trainer has ended the training at that step, as by `break`.
+    """
+
+    epoch: int = 0
+    ended_last_epoch: bool = False
+    was_left: bool = False
+
+
+@dataclass
+class _Record:
+    """The loop's entry. Until the loop starts, it returns what the restore has loaded."""
+
+    progress: LoopProgress
+    batch: GlobalBatch
+    carryover: Carryover
+    options: InitialValues
+    evaluations: Evaluations
+    loaded: dict[str, Any] | None = field(default_factory=dict[str, Any])
+
+    def state_dict(self) -> dict[str, Any]:
+        if self.loaded is not None:
+            return self.loaded
+        return {
+            "progress": (FORMAT, dict(vars(self.progress))),
+            "batch": self.batch.state_dict(),
+            "options": self.options.state_dict()["digests"],
+            "evaluations": self.evaluations.record(),
+            **self.carryover.record(),
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self.loaded = dict(state)
+        if not state:
+            return
+        version, progress = state["progress"]
+        if version != FORMAT:
+            raise ValueError(f"the loop's progress has format {version}, not {FORMAT}: upgrade perdure")
+        vars(self.progress).update(progress)
+        self.batch.load_state_dict(state["batch"])
+        if "options" in state:
+            self.options.load_state_dict({"digests": state["options"]})
+        if "evaluations" in state:
+            self.evaluations.restore(state["evaluations"])
+
+
+class LoopState:
+    """A loop's `StepSource` and `ForecastingSource`.
+
+    Attributes:
+        changes, variables: The entries that hold the changes to the state's objects, and the passed variables.
+    """
+
+    def __init__(
+        self,
+        entries: Mapping[str, Any],
+        variables: LoopVariables,
+        progress: LoopProgress,
+        batch: GlobalBatch,
+        carryover: Carryover,
+        forecast: LoopForecast,
+    ) -> None:
+        self._forecast = forecast
+        self._record = _Record(progress, batch, carryover, InitialValues(), forecast.evaluations)
+        self._options = dict(dict_options(entries))
+        self.changes = Changes(entries, at_boundary=True)
+        others = {key: entry for key, entry in entries.items() if key not in variables.keywords.values()}
+        self.changes.variables = PassedVariables(others)
+        counters = {name: value for name, value in variables.values.items() if type(value) is int}
+        state = state_with(entries, self.changes, counters)
+        self._state: dict[str, Any] = {**state, **stateful_dicts(entries), ENTRY: self._record}
+        self.variables: VariablesEntry | None = None
+        if variables.values:
+            self.variables = VariablesEntry(variables, entries, self.changes.graph)
+            self.add(VARIABLES, self.variables)
+
+    def add(self, name: str, entry: object) -> None:
+        self._state[name] = entry
+
+    def restore(self, round: Round) -> int:
+        """Return the step to resume after. Raises TypeError for an entry that the restore could only replace."""
+        record = self._record
+        restored = dict(self._state)
+        step = round.checkpointer.restore(restored) or 0
+        for name, entry in self._state.items():
+            if restored[name] is not entry:
+                raise TypeError(
+                    f"the loop cannot restore {name} ({type(entry).__name__}) in place: give it the methods "
+                    "state_dict and load_state_dict, or keep it in a dict and pass that"
+                )
+        if record.loaded:
+            record.carryover.restore(record.loaded)
+        is_same_job = round.resume is None or round.resume.save.epoch >= round.attempt_id
+        for line in record.options.keep_options(self._options, same_job=is_same_job):
+            if round.rank == 0:
+                round.log(f"restore: {line}", "warning")
+        self._options = {}
+        record.loaded = None
+        return step
+
+    def state(self) -> Mapping[str, Any]:
+        return self._state
+
+    def save_natively(self) -> None:
+        """Do nothing, because `round.steps` has no checkpoints of its own."""
+
+    def parts(self, *, is_updated: bool = True) -> StateParts:
+        return StateParts(self._state, {}, {}, is_complete=True)
+
+    def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
+        return parts.objects
+
+    def work_after(self, step: int) -> LongWork:
+        return self._forecast.work_after(step)

@@ -1,0 +1,562 @@
+"""Implements `Round.steps`, as an adapter for a `for` loop.
+
+A step is finished when the `for` statement asks for the next one. That is the step boundary of `FrameworkRound`, so no
+checkpoint can fall between two statements of the body. A step that only accumulates gradients has no boundary, because
+DDP and FSDP keep such gradients where no checkpoint can reach them. Its save or stop moves to the next update.
+
+`break` and `return` close the generator, which then saves before any later code can change the state. Python discards
+an exception from there, so it is kept, and raised when the training function exits.
+"""
+
+import enum
+import weakref
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from operator import index
+from threading import current_thread, main_thread
+from time import monotonic
+from types import GeneratorType
+from typing import Any, NoReturn, Protocol, cast
+
+import torch
+from torch.utils.data import dataloader
+
+from ....protocol.patching.patches import Patches
+from ...cpython.control_flow import ForStatement, consumer, is_breaking, running_statements, skips_no_code, uses_length
+from ...rank.round import Round
+from ..boundary.backends import has_save_interval
+from ..boundary.reuse import InitialWeights
+from ..boundary.training import FrameworkRound
+from ..data.loader import ResumableLoader, loader_behind
+from ..job_requests import forbid_restart
+from ..state.variables import LoopVariables
+from .accumulation import Accumulation
+from .batches import StepBatches, is_one_shot
+from .carryover import Carryover
+from .contents import StateContents, checked_entries
+from .first_start import has_resumed_by_itself
+from .generators import GeneratorLoader, PassedGenerators
+from .last_step import confirm_last_step
+from .long_work import Evaluations, LoopForecast
+from .observer import StepObserver, uncompiled
+from .side_loaders import SideLoaders
+from .state import ENTRY, LoopProgress, LoopState
+from .unset_variables import UnsetVariables
+
+LONG_ACCUMULATION = 1024
+"""After this many steps without a boundary, a warning is logged."""
+PROGRESS_EVERY_S = 0.25
+"""Progress within a step is reported at most this often."""
+ONE_LOOP = (
+    "there can be only one, because a restart would run the code between two loops again. For a loop over epochs, use "
+    "perdure.epochs. For stages, switch with `if step > N:` in one loop, or give each stage a resilient function or a "
+    "job of its own"
+)
+
+
+class Scope(Protocol):
+    """The runtime's `FunctionScope`."""
+
+    kept: dict[str, Any]
+    training: Any
+    has_loop: bool
+    is_leaving: Callable[[], bool]
+    is_in_step: Callable[[], bool]
+    on_loop: Callable[[], None]
+    after_loop: Callable[[], None]
+
+    def push(self, exit: Any, /) -> Any: ...
+
+
+class _Stage(enum.Enum):
+    NEW = enum.auto()
+    """The `for` statement has not begun."""
+    BETWEEN_STEPS = enum.auto()
+    IN_STEP = enum.auto()
+    """The body is running, or an exception has left it."""
+    ENDED = enum.auto()
+
+
+class TrainingLoop:
+    """Implements `perdure.Steps`."""
+
+    def __init__(
+        self,
+        round: Round,
+        scope: Scope,
+        entries: Mapping[str, Any],
+        *,
+        name: str,
+        total: int | None = None,
+        epochs: int | None = None,
+        accumulate: int | None = None,
+        keep_global_batch: bool | None = None,
+        loader: Iterable[Any] | None,
+    ) -> None:
+        """name: that of the function which the script has called, for messages."""
+        self._name = name
+        self._round = round
+        self._scope = scope
+        self._variables = LoopVariables(entries)
+        self._entries = checked_entries(entries, self._variables.keywords.values(), name)
+        self._iterated = [loader_behind(entry) for entry in entries.values()]
+        others = entries.keys() - self._variables.keywords.values()
+        self._unset = UnsetVariables([keyword for keyword in others if entries[keyword] is None])
+        self._total = _count(name, "total", total, least=0)
+        self._epochs = _count(name, "epochs", epochs, least=0)
+        self._accumulate = _count(name, "accumulate", accumulate, least=1)
+        self._accumulation = Accumulation(self._accumulate, keep_global_batch=keep_global_batch)
+        self._loader = loader
+        self._check_arguments()
+        self._batches: StepBatches | None = None
+        if loader is not None:
+            self._batches = StepBatches(self._wrapped(loader), 1 if is_one_shot(loader) else self._epochs)
+        self._initial: InitialWeights = scope.kept.setdefault("weights", InitialWeights())
+        self._training: FrameworkRound = scope.training or FrameworkRound(round, name, 0, self._initial, rescue=True)
+        self._generators = PassedGenerators(name)
+        self._hooks = Patches()
+        """Removed when the loop ends. The patches of `_training` last until the function exits."""
+        self._progress = LoopProgress()
+        self._stage = _Stage.NEW
+        self._error: BaseException | None = None
+        """An error that Python would have discarded, or that the trainer must not suppress."""
+        self._continues_after_break = False
+        self._is_updating_without_boundary = False
+        self._uses_length = False
+        """Whether the body uses the number of its batches."""
+        self._reported_at = monotonic()
+        self._resumed_step: int = 0 if round.resume is None else round.resume.step
+        self.step = self._resumed_step
+        first_step = None
+        if round.resume is None:
+            first_step = 0
+        evaluations = scope.kept.setdefault("evaluations", Evaluations(first_step=first_step))
+        self._forecast = LoopForecast(evaluations, self._batches, self._resumed_step)
+
+    def _wrapped(self, loader: Iterable[Any]) -> ResumableLoader[Any]:
+        if isinstance(loader, ResumableLoader):
+            return loader
+        if isinstance(loader, GeneratorType):
+            return GeneratorLoader(cast("Iterator[Any]", loader))
+        return self._resumable_form(loader)
+
+    def _resumable_form(self, loader: Iterable[Any]) -> ResumableLoader[Any]:
+        return ResumableLoader(loader)
+
+    def _check_arguments(self) -> None:
+        loader = self._loader
+        if ENTRY in self._entries:
+            raise TypeError(f"{self._name} adds the entry {ENTRY!r} itself: give yours another name")
+        if loader is None and (self._epochs is not None or self._accumulate is not None):
+            raise TypeError(f"{self._name} needs a loader for epochs and accumulate: pass loader=, such as range(100)")
+        if loader is not None and not (hasattr(loader, "__iter__") or hasattr(loader, "__getitem__")):
+            raise TypeError(f"{self._name} takes a DataLoader or another iterable as loader, not {loader!r:.80}")
+        if is_one_shot(loader) and (self._epochs or 0) > 1:
+            raise TypeError(
+                f"{self._name} cannot run {self._epochs} epochs over a {type(loader).__name__}, which yields its "
+                "batches only once: pass the DataLoader itself, or an object whose __iter__ starts an epoch"
+            )
+
+    # ---- for the trainer ------------------------------------------------------------------------------------------
+
+    @property
+    def epoch(self) -> int:
+        return self._progress.epoch
+
+    @property
+    def batch_index(self) -> int:
+        if self._batches is None:
+            return self.step - 1
+        return self._batches.index
+
+    @property
+    def starts_epoch(self) -> bool:
+        return self._batches is not None and self._batches.starts_epoch
+
+    @property
+    def ends_epoch(self) -> bool:
+        return self._batches is not None and self._stage is _Stage.IN_STEP and self._batches.ends_epoch()
+
+    def evaluating(self) -> AbstractContextManager[None]:
+        if self._stage is _Stage.IN_STEP and self._observer.has_updated:  # before the update, a rescue is possible
+            self._forecast.note_evaluation(self.step)
+        return self._training.phases.evaluating()
+
+    def request_save(self) -> None:
+        self._training.framework_saved = True
+
+    def continue_after_break(self) -> None:
+        if self._stage is not _Stage.NEW:
+            raise RuntimeError("the loop has begun: call continue_after_break before the for statement")
+        self._continues_after_break = True
+
+    def finish(self) -> None:
+        self._leave(is_step_finished=False)
+
+    def __iter__(self) -> Generator[tuple[int, Any]]:
+        # `consumer` must be called from this frame, and its result must not be kept in a variable.
+        statements = running_statements(consumer())
+        self._begin(statements)
+        while True:
+            next_item = self._begin_item()
+            if not next_item:
+                if self._stage is not _Stage.ENDED:
+                    self._end()
+                return
+            try:
+                yield next_item.pop()  # so that this frame does not keep the batch alive
+            except GeneratorExit:
+                break
+            self._end_item()
+        # The `for` statement has dropped this generator, by `break`, `return` or an exception.
+        if self._round.over or not is_breaking(consumer(), statements):
+            return
+        try:
+            self._leave(is_step_finished=skips_no_code(consumer(), statements))
+        except BaseException as error:
+            self._error = error
+
+    # ---- the start ------------------------------------------------------------------------------------------------
+
+    def _begin(self, statements: list[ForStatement]) -> None:
+        self._enter_scope()
+        self._refuse_used_iterator()
+        self._refuse_unreachable_variables()
+        self._uses_length = uses_length(statements)
+        self._training.begin_loop()
+        self._build_state()
+        self._advance_generators()
+        self._restore_and_start()
+
+    def _restore_and_start(self) -> None:
+        if self._training.saves:
+            self._restore()
+        self._start()
+
+    def _restore(self) -> None:
+        with self._side_loaders.restoring():
+            self._resumed_step = self._state.restore(self._round)
+        self._variables.write()
+        self.step = self._resumed_step
+
+    def _start(self) -> None:
+        """Begin to train from the restored state."""
+        self._warn_of_few_saves()
+        if self._training.saves:
+            self._accumulation.check(self._global_batch, has_length=self._uses_length)
+        self._resume_after_break()
+        if self.step == 0:
+            self._refuse_trained_state()
+        self._training.begin_steps(self._finished_steps)
+        self._observe_body()
+
+    def _refuse_trained_state(self) -> None:
+        """Refuse to begin step 1 with a state that an earlier round has trained."""
+        checksums: list[str] = []
+        for module in self._contents.modules.values():
+            checksums += self._initial.check(module)
+        is_script = self._scope.training is not None
+        if not is_script or not self._training.saves:
+            return
+        if has_resumed_by_itself(checksums, self._contents.optimizers.values(), self._round.world_size):
+            self._refuse(
+                f"the restarted script seems to have loaded a checkpoint of its own, but {self._name} has none yet and "
+                "would start with step 1: remove the script's code that resumes, or seed what initializes the model"
+            )
+
+    def _read_variables(self) -> None:
+        self._variables.read()
+        if self._training.saves and (problem := self._unset.problem()):
+            self._refuse(problem)
+
+    def _enter_scope(self) -> None:
+        """Register this loop as the only one of the training function."""
+        scope = self._scope
+        if problem := self._training.check_loop():
+            self._refuse(problem)
+        if scope.has_loop or self._training.has_trained:
+            self._refuse(f"a second loop begins with {self._name}, but {ONE_LOOP}")
+        scope.on_loop()
+        scope.has_loop = True
+        self._stage = _Stage.BETWEEN_STEPS
+        scope.push(self._at_exit)
+        self._hooks.callback(self._leave_scope)
+        scope.is_in_step = self._is_in_step
+
+    def _leave_scope(self) -> None:
+        self._scope.is_in_step = lambda: False
+
+    def _is_in_step(self) -> bool:
+        return self._stage is _Stage.IN_STEP
+
+    def _refuse_used_iterator(self) -> None:
+        loader = self._loader
+        if not is_one_shot(loader) or hasattr(loader, "load_state_dict"):
+            return
+        kept = self._scope.kept
+        if "iterator" in kept and kept["iterator"]() is loader:
+            self._refuse("the loader is an iterator that an earlier round has advanced: create it inside the function")
+        if type(loader).__weakrefoffset__:
+            kept["iterator"] = weakref.ref(loader)
+        else:
+            kept["iterator"] = lambda: loader
+
+    def _refuse_unreachable_variables(self) -> None:
+        unreachable = self._variables.unreachable
+        if unreachable and self._training.saves:
+            self._refuse(
+                f"{self._name} cannot assign to the variable {unreachable[0]}, because its function has returned: call "
+                f"{self._name} in the function that has the for statement"
+            )
+
+    def _build_state(self) -> None:
+        self._variables.read()
+        if self._training.saves:
+            used = self._scope.kept.setdefault("generators", weakref.WeakSet[Any]())
+            self._generators.wrap(self._entries, self._variables, used, self._refuse)
+        entries = self._entries
+        loader = None
+        if self._batches is not None:
+            loader = self._batches.loader
+            entries = {**entries, "loader": loader}
+        self._contents = StateContents(self._entries)
+        self._side_loaders = SideLoaders(self._contents, self._iterated, loader)
+        self._observer = StepObserver(self._contents, self._name)
+        self._global_batch = self._accumulation.global_batch(loader)
+        carryover = Carryover(self._contents, self._observer)
+        self._state = LoopState(entries, self._variables, self._progress, self._global_batch, carryover, self._forecast)
+
+    def _advance_generators(self) -> None:
+        """After the last step, a generator advances only if the code after the loop reads it."""
+        self._generators.refuse_saved_sources(self._is_saved, self._refuse)
+        if not self._training.saves or self._round.resume is None or self._is_complete():
+            return
+        self._generators.catch_up()
+        if self._batches is not None and isinstance(self._batches.loader, GeneratorLoader):
+            self._batches.loader.catch_up("loader")
+
+    def _is_saved(self, value: object) -> bool:
+        return value is self._loader or value in self._contents
+
+    def _warn_of_few_saves(self) -> None:
+        if not self._round.supervised:
+            return
+        if not self._training.saves:
+            self._warn(f"{self._name} saves nothing, so each restart begins with step 1: add --save DIRECTORY")
+        elif not has_save_interval(self._round):
+            self._warn(f"{self._name} saves only at a fault, at a stop and at the end: add --save-interval STEPS")
+
+    def _resume_after_break(self) -> None:
+        """Run no step after a restored `break`, unless `continue_after_break` overrules that of an earlier launch."""
+        resume = self._round.resume
+        if self._continues_after_break and resume is not None and resume.save.epoch < self._round.attempt_id:
+            self._progress.was_left = False
+        if self._progress.was_left:
+            self._training.log(
+                f"the training has ended with a break at step {self.step}, so the loop runs no step; to train on, "
+                f"call continue_after_break() on the result of {self._name}"
+            )
+
+    def _observe_body(self) -> None:
+        """Install the hooks that mark the body's updates, and that report its progress."""
+        if self._training.saves:
+            self._observer.attach(self._hooks, self._before_update, self._refuse)
+        if self._round.supervised:
+            report = uncompiled(self._report_progress)
+            self._training.patches.after(vars(dataloader)["_BaseDataLoaderIter"], "__next__", report)
+            if self._accumulate is not None:
+                self._hooks.after(torch.autograd, "backward", report)
+
+    # ---- a step ---------------------------------------------------------------------------------------------------
+
+    def _is_complete(self) -> bool:
+        progress = self._progress
+        if progress.was_left:
+            return True
+        if self._total is not None and self.step >= self._total:
+            return True
+        return self._epochs is not None and progress.ended_last_epoch and progress.epoch + 1 >= self._epochs
+
+    def _later_epochs(self) -> int | None:
+        if self._epochs is None:
+            return None
+        return self._epochs - self.epoch - 1
+
+    def _expected_last_step(self) -> int | None:
+        later_epochs = self._later_epochs()
+        if self._total is not None or later_epochs is None or self._batches is None:
+            return self._total
+        steps = self._batches.expected_steps(later_epochs)
+        if steps is None:
+            return None
+        return self.step + steps
+
+    def _has_ended(self) -> bool:
+        return self._stage is _Stage.ENDED
+
+    def _finished_steps(self) -> int:
+        """Return the number of the latest step whose optimizer has run."""
+        if self._stage is _Stage.IN_STEP and not self._observer.has_updated:
+            return self.step - 1
+        return self.step
+
+    def _begin_item(self) -> list[tuple[int, Any]]:
+        """Return a list with the next item of the `for` statement, or an empty list if there is none."""
+        if self._stage is _Stage.ENDED or self._is_complete():
+            return []
+        batches: list[Any] = [None]
+        self._reported_at = monotonic()
+        if self._batches is not None:
+            batches = self._batches.take(self._global_batch.accumulation)
+            if not batches:
+                self._training.log(f"the loop ends after step {self.step}, because its loader has no more batches")
+                return []
+            self._progress.epoch = self._batches.epoch
+            self._progress.ended_last_epoch = False
+        self._begin_step()
+        if self._accumulate is None:
+            return [(self.step, batches[0])]
+        return [(self.step, batches)]
+
+    def _begin_step(self) -> None:
+        self.step += 1
+        self._stage = _Stage.IN_STEP
+        self._observer.begin_step(self.step)
+
+    def _before_update(self) -> None:
+        is_captured = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+        if self._is_updating_without_boundary:
+            return
+        if current_thread() is main_thread() and not is_captured and self._stage is _Stage.IN_STEP:
+            self._training.begin_update(self.step, self._state)
+
+    def _report_progress(self) -> None:
+        if monotonic() - self._reported_at > PROGRESS_EVERY_S and current_thread() is main_thread():
+            self._reported_at = monotonic()
+            self._training.phases.progress()
+
+    def _end_item(self) -> None:
+        """Note that the `for` statement asks for the next item."""
+        if self._error is not None:
+            raise self._error
+        if self._stage is _Stage.ENDED:  # the body has called `finish`
+            return
+        is_last_epoch = self.epoch + 1 == self._epochs
+        self._progress.ended_last_epoch = is_last_epoch and self.ends_epoch
+        self._end_step()
+
+    def _end_step(self) -> None:
+        """Pass the step boundary."""
+        self._stage = _Stage.BETWEEN_STEPS
+        self._is_updating_without_boundary = False
+        self._generators.refuse_bypassed(self._refuse)
+        self._side_loaders.end_dropped_epochs()
+        if self.step == self._resumed_step + 1:
+            self._training.plan_steps(self._expected_last_step())
+        if self._is_complete():
+            self._end()
+        elif self._observer.is_accumulating:
+            self._postpone_boundary()
+        else:
+            self._read_variables()
+            self._training.end_step(self.step, self._state)
+
+    def _end_step_without_boundary(self) -> None:
+        """End a step after which the state cannot be saved. No step is rescued until the next boundary."""
+        self._stage = _Stage.BETWEEN_STEPS
+        self._is_updating_without_boundary |= self._observer.has_updated
+        self._training.abandon_update()
+        self._training.postpone_boundary(self.step)
+
+    def _postpone_boundary(self) -> None:
+        self._training.postpone_boundary(self.step)
+        last_boundary = self._training.step
+        if self.step - last_boundary == LONG_ACCUMULATION:
+            self._warn(
+                f"no optimizer has applied the gradients since step {last_boundary}, so {self._name} can neither "
+                "save nor stop: pass only optimizers that step"
+            )
+
+    # ---- the end --------------------------------------------------------------------------------------------------
+
+    def _leave(self, *, is_step_finished: bool) -> None:
+        """End the loop from within its body. is_step_finished: the trainer skips no code of the body."""
+        if self._stage is not _Stage.IN_STEP or self._error is not None:
+            return
+        if not self._scope.is_leaving():
+            self._progress.was_left = True
+            self._end()
+        elif is_step_finished and not self._observer.is_accumulating:
+            self._end()  # the trainer is following a stop, so the next launch continues
+        else:
+            self._stage = _Stage.ENDED
+            if self._training.saves:
+                self._warn(
+                    f"step {self.step} is not saved, because the trainer leaves its loop for a stop in mid-step: "
+                    f"let {self._name} stop by itself"
+                )
+
+    def _end(self) -> None:
+        """Save the last step of the training."""
+        self._stage = _Stage.BETWEEN_STEPS
+        self._hooks.close()
+        may_differ_between_ranks = self.step not in (self._resumed_step, self._total)
+        if self._training.saves and may_differ_between_ranks:
+            self._training.phases.end_step()
+            self._round.ping(self.step)  # until a ping, an earlier pause makes this rank count as working, not waiting
+            confirm_last_step(self._round, self.step)
+        self._read_variables()
+        self._training.end_last_step(self.step, self._state)
+        self._stage = _Stage.ENDED
+        if self._batches is not None:
+            self._batches.loader.close()
+        self._scope.after_loop()
+
+    def _at_exit(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        """Remove the hooks when the training function exits, and fail if it hides that the loop has not ended."""
+        with self._training.patches, self._hooks:
+            self._training.phases.end_step()
+        if error is not None and not isinstance(error, SystemExit):
+            self._variables.put_back()
+        has_returned = error is None
+        exits_with_0 = isinstance(error, SystemExit) and not error.code
+        try:
+            if self._error is not None and (has_returned or exits_with_0):
+                raise self._error
+        finally:
+            self._error = None
+        if self._stage is _Stage.ENDED:
+            if isinstance(error, NameError) and self.step == self._resumed_step > 0:
+                error.add_note(
+                    f"The training had ended at step {self.step}, so the loop has set no variable in this round. After "
+                    f"the loop, use only the state and the variables that you pass to {self._name}."
+                )
+            return
+        if not self._training.saves or self._scope.is_leaving():
+            return
+        if has_returned or (exits_with_0 and self._stage is _Stage.IN_STEP):
+            raise RuntimeError(
+                f"the training has ended, but step {self.step} of {self._name} is neither finished nor saved. If your "
+                "code catches errors, raise them again. To end the training, use break in `for step, batch in "
+                "loop`, or call loop.finish() where an exception, sys.exit, zip or a stored iterator ends the loop"
+            )
+
+    def _warn(self, text: str) -> None:
+        if self._round.rank == 0:
+            self._round.log(text, "warning")
+
+    def _refuse(self, text: str) -> NoReturn:
+        """End the job, because a restart could resume beyond the place of the error."""
+        if self._round.supervised:
+            forbid_restart(text)
+        self._error = RuntimeError(text)
+        raise self._error
+
+
+def _count(loop: str, name: str, value: Any, *, least: int) -> int | None:
+    """Return the argument `name` of the function `loop` as an integer or None. Raises TypeError."""
+    if value is None:
+        return None
+    if not hasattr(value, "__index__") or index(value) < least:
+        raise TypeError(f"{loop} takes an integer of at least {least} as {name}, not {value!r:.80}")
+    return index(value)

@@ -1,0 +1,29 @@
+"""What the adapters use of the runtime beyond the public API: facts for warnings and checks, and `restartable`."""
+
+from ...checkpoint_io.state.kinds import ResizingState
+from ...checkpoint_io.state.walk.iterators import is_iterator
+from ...protocol.host.source import parsed_source
+from ..identity.output_directory import is_placeholder, note_training, refusal_in
+from ..identity.record import current as current_run
+from ..rank.entry import restartable
+from .job_requests import (
+    report_added_checkpoint,
+    report_last_step,
+    report_training_stage,
+    report_warning,
+)
+
+__all__ = [
+    "ResizingState",
+    "current_run",
+    "is_iterator",
+    "is_placeholder",
+    "note_training",
+    "parsed_source",
+    "refusal_in",
+    "report_added_checkpoint",
+    "report_last_step",
+    "report_training_stage",
+    "report_warning",
+    "restartable",
+]

@@ -1,0 +1,115 @@
+"""`perdure.steps` and `perdure.epochs`: the loops of the running round, for scripts that have no `Round` at hand."""
+
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+from ...protocol.frameworks import LOOP, NOT_A_RANK, RUNNER
+from ..rank.entry import unsupervised_round
+from ..rank.link.supervision import NotSupervised
+from ..rank.process_hooks import current_round, set_current_round
+from ..rank.round import Round, open_loop, scope_of
+from ..rank.steps import EPOCHS, STEPS, Steps
+from .job_requests import forbid_restart
+
+
+def steps(
+    total: int | None = None,
+    *,
+    epochs: int | None = None,
+    accumulate: int | None = None,
+    keep_global_batch: bool | None = None,
+    loader: Iterable[Any] | None = None,
+    **state: Any,
+) -> Steps[Any]:
+    """Return the training loop, which restores, reports progress, saves, stops and writes the last checkpoint.
+
+    The script needs no decorator. `perdure run` finds this call in its source, and after a fault runs the script again
+    from the top, in a new process. Without `perdure run`, the loop simply trains. In a resilient function, this is
+    `Round.steps`, which describes the arguments.
+
+    Args:
+        total: The number of the last step. The first is 1. None means no limit.
+        epochs: The number of passes over `loader`. None means no limit.
+        accumulate: Yield a list of this many batches in each step.
+        keep_global_batch: Whether that number changes in a world of another size.
+        loader: A DataLoader or any other iterable. Without one, each batch is None.
+        **state: Everything that training changes. `best=best` passes the variable `best` itself.
+
+    Returns:
+        An iterable of `(step, batch)`.
+
+    Raises:
+        TypeError: If an argument is invalid.
+        NotSupervised: If the process is part of a job, but `perdure run` cannot restart it.
+
+    Example:
+        ```python
+        for step, batch in perdure.steps(10_000, model=model, optimizer=optimizer, loader=loader):
+            optimizer.zero_grad()
+            model(batch).backward()
+            optimizer.step()
+        ```
+    """
+    options = {"total": total, "epochs": epochs, "accumulate": accumulate, "keep_global_batch": keep_global_batch}
+    return open_loop(_round("perdure.steps"), STEPS, "perdure.steps", state, loader=loader, **options)
+
+
+def epochs(epochs: int | range | None = None, *, loader: Iterable[Any], **state: Any) -> Steps[Any]:
+    """Return the training loop for a script that has an epoch loop around a batch loop.
+
+    Like `steps`, it needs no decorator. In a resilient function, this is `Round.epochs`, which has the details.
+
+    Args:
+        epochs: The number of epochs, or the range of their numbers. None means no limit.
+        loader: What the batch loop iterates over.
+        **state: Everything that training changes. `best=best` passes the variable `best` itself.
+
+    Returns:
+        An iterable of `(epoch, loader)`. The batch loop must iterate over that loader.
+
+    Raises:
+        TypeError: If an argument is invalid.
+        NotSupervised: If the process is part of a job, but `perdure run` cannot restart it.
+
+    Example:
+        ```python
+        for epoch, loader in perdure.epochs(90, loader=loader, model=model, optimizer=optimizer, best=best):
+            train_one_epoch(loader, model, optimizer)
+            best = max(best, validate(model))
+        ```
+    """
+    return open_loop(_round("perdure.epochs"), EPOCHS, "perdure.epochs", state, loader=loader, epochs=epochs)
+
+
+class _Unsupervised:
+    round: Round | None = None
+    """The round of the latest loop outside of a job and of a resilient function."""
+
+
+def _round(name: str) -> Round:
+    """Return the running round, or outside of a job a new one that saves nothing."""
+    round = current_round()
+    if round is not None and round is not _Unsupervised.round:
+        return round
+    if "PERDURE_RANK_FD" not in os.environ:
+        return _begin_unsupervised_round()
+    text = (
+        f"{name} {NOT_A_RANK}, because perdure does not run its script. Make the script itself the command of `perdure "
+        f"run --nproc N --framework {LOOP}`, without --plain, and let it start no ranks of its own, as mp.spawn does. "
+        f"In a shell script, write `exec python -m {RUNNER} {LOOP} SCRIPT`"
+    )
+    with suppress(NotSupervised):
+        forbid_restart(text)
+    raise NotSupervised(text)
+
+
+def _begin_unsupervised_round() -> Round:
+    """The round stays the current one after its loop, so that the script can use `current_round` as in a job."""
+    round = unsupervised_round()
+    scope = scope_of(round)
+    scope.after_loop = scope.close  # the scope would keep the model alive
+    _Unsupervised.round = round
+    set_current_round(round)
+    return round

@@ -1,0 +1,410 @@
+"""`Changes`: the entry of a state that holds what training has changed in the other entries beyond their state dicts.
+
+`checkpoint_io/state/walk/` finds, records and applies the changes. This module connects that to the round: it logs what
+cannot come back when a save first sees it, and after a resume it decides whether training may go on without that.
+
+That decision waits for the end of the first step, because much is set up lazily: a script adds its hooks in its first
+step, and a dataset opens its files. Nothing is saved before the decision without a note of what is still missing.
+"""
+
+import json
+import warnings
+import weakref
+import zlib
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, cast
+
+from torch import nn
+from torch.optim import Optimizer
+from xxhash import xxh32_intdigest
+
+from ....checkpoint_io.format.names import named
+from ....checkpoint_io.format.sidecar import SMALL_BYTES
+from ....checkpoint_io.restore.plan import StateMismatch
+from ....checkpoint_io.state.kinds import LateState, entries_of, objects_in, refuse_endless_entries
+from ....checkpoint_io.state.options import APPLY, InitialValues, dict_options, listed, override
+from ....checkpoint_io.state.values import unpacked
+from ....checkpoint_io.state.walk.contents import TensorContents
+from ....checkpoint_io.state.walk.decoding import slots_of
+from ....checkpoint_io.state.walk.graph import Graph
+from ....checkpoint_io.state.walk.lazy_setup import without_lazy_setup
+from ....checkpoint_io.state.walk.losses import Presence, presence_of
+from ....checkpoint_io.state.walk.nodes import MISSING, Form, Keeper, Node, Part, class_of, is_a, is_leaf, is_same
+from ....checkpoint_io.state.walk.process import LocalFields, Locality
+from ....checkpoint_io.state.walk.record import Aspect, Loss, Record, Severity, read_record
+from ....checkpoint_io.state.walk.recording import Recorder
+from ....checkpoint_io.state.walk.restoring import Restoration
+from ....checkpoint_io.state.walk.survivors import Undo, undo, undos_of
+from ....checkpoint_io.state.walk.tracker import Tracker
+from ....protocol.checkpoints import SaveId
+from ....protocol.host.text import size
+from ...rank.process_hooks import current_round
+from ...rank.round import Round, scope_of
+from .variables import PassedVariables
+
+__all__ = ["Changes", "InitialValues", "LocalFields", "changes_of", "dict_options"]
+
+THOROUGH_SNAPSHOTS = 3
+"""In this many snapshots of a round, all contents are read, to learn which ones change without a sign."""
+_ACCEPT = "or accept the difference with inexact_data=allow"
+_UNDOS = "undos of changes"
+_KNOWN = "changes"
+_KNOWN_ENTRIES = 8
+_SHOWN = 5
+
+
+class Changes(LateState):
+    """What training changes in `entries` from now on, as a further entry of their state.
+
+    Create it once per round, when the objects are built and before anything is restored into them. A checkpointer
+    saves and restores it around the other entries. An adapter uses `FrameworkChanges`.
+    """
+
+    def __init__(
+        self,
+        entries: Mapping[str, Any],
+        *,
+        local: LocalFields | None = None,
+        at_boundary: bool = False,
+    ) -> None:
+        """local: the classes and attributes of a framework that belong to the process.
+        at_boundary: see `Recorder`.
+        """
+        refuse_endless_entries(entries)
+        self._tracker = Tracker(Locality(local))
+        self._recorder = Recorder(self._tracker)
+        self._recorder.at_boundary = at_boundary
+        self.at_boundary = at_boundary
+        self._restoration: Restoration | None = None
+        self._snapshots = 0
+        self.variables: PassedVariables | None = None
+        """The script's variables that hold the entries, if a script has passed them."""
+        self._pending: list[Loss] = []
+        """The losses of the restored checkpoint that the first step may still repeat."""
+        self._inherited: list[Loss] = []
+        """Those that the set-up has repeated. Another set-up may not, so later checkpoints list them too."""
+        self._reported = set[str]()
+        self._has_reported_kept = False
+        self._saved_losses = set[str]()
+        self._recorded_losses: list[Loss] = []
+        self._is_accepted = False
+        """Whether the setting accepts a resume that lacks a change."""
+        self._follow_round()
+        self._built: dict[str, int] = {}
+        self._stored_built = _packed(self._built)
+        self.watch(entries)
+
+    def _follow_round(self) -> None:
+        """Undo the previous round's changes to the objects that have outlived it."""
+        round = current_round()
+        if round is not None:
+            self._is_accepted = round.settings.inexact_data == "allow"
+            kept = scope_of(cast("Any", round)).kept
+            undo(kept.get(_UNDOS, []))
+            kept.pop(_UNDOS, None)  # only now, because an interrupt may end the round at any statement
+            _of_round(round).append(self)
+
+    @property
+    def graph(self) -> Graph:
+        return self._tracker.graph
+
+    @property
+    def recorder(self) -> Recorder:
+        return self._recorder
+
+    def undos(self) -> list[Undo]:
+        return undos_of(self._tracker, self._recorder.lazily_filled())
+
+    def watch(self, entries: Mapping[str, Any], keeper: Keeper = Keeper.CHECKPOINT, part: Part = Part.OTHER) -> None:
+        """Take further entries as built, or other objects in place of earlier ones."""
+        names = len(self._tracker.graph.roots)
+        self._tracker.watch(entries, keeper, part)
+        if len(self._tracker.graph.roots) > names:
+            values = {name: value for name, _, _, value in self._built_values()} | self._constants()
+            self._built = {name: _digest(value) for name, value in values.items()} | self._built
+            self._stored_built = _packed(self._built)
+
+    def is_for(self, entries: Mapping[str, Any]) -> bool:
+        """Return whether this entry knows the models and optimizers in `entries`, or else any of the entries."""
+        graph = self._tracker.graph
+        trained = [found for _, found in objects_in(entries) if isinstance(found, nn.Module | Optimizer)]
+        if not trained:
+            return any(graph.node_of(entry) is not None for entry in entries.values())
+        roots = ((name, root.value) for name, root in graph.roots.items() if is_a(root.value, nn.Module | Optimizer))
+        is_replaced = any(entries.get(name, value) is not value for name, value in roots)
+        return graph.node_of(trained[0]) is not None and not is_replaced
+
+    # ---- saving ---------------------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        return self.state_dict_beside(None)
+
+    def state_dict_beside(self, saved: object, *, is_quick: bool = False) -> dict[str, Any]:
+        self._snapshots += is_quick
+        is_thorough = not is_quick or self._snapshots <= THOROUGH_SNAPSHOTS
+        record, tensors, kept = self._recorder.record(saved, is_quick=is_quick, is_thorough=is_thorough)
+        self._report_kept(kept)
+        record.losses.extend(self._rebound(saved))
+        self._report(record.losses)
+        self._recorded_losses = list(record.losses)
+        if is_thorough:
+            self._saved_losses = {loss.name for loss in record.losses}
+        known = {(loss.path, loss.name) for loss in record.losses}
+        carried = [*self._pending, *self._with_presence(self._inherited, Presence.PRESENT)]
+        record.losses.extend(loss for loss in carried if (loss.path, loss.name) not in known)
+        return {self.RECORD: record.stored(), "built": self._stored_built, "tensors": tensors}
+
+    def _rebound(self, saved: Any) -> Iterator[Loss]:
+        """A loop's own state cannot get other entries, whereas a script may replace those of `exact_state`."""
+        if self.variables is None:
+            return
+        replaced: Mapping[str, Any] = {}
+        if not self.at_boundary:
+            replaced = entries_of(saved)
+        for name, variable in self.variables.rebound(replaced).items():
+            why = f"was passed by name, and training has since assigned another object to the variable {variable}"
+            fix = f"keep it in a dict, as in carried = {{{name!r}: {variable}}}, and pass and use that dict"
+            severity = Severity.WARNING
+            if name in self.variables.with_tensors:
+                severity = Severity.STRUCTURE
+            yield Loss(name, Aspect.VARIABLE, None, name, why, fix, severity.value)
+
+    def _report(self, losses: list[Loss]) -> None:
+        new = [loss for loss in losses if not loss.is_quiet and loss.name not in self._reported]
+        self._reported.update(loss.name for loss in new)
+        for severity, consequence in (
+            (Severity.STRUCTURE, "A resume from now on will be refused"),
+            (Severity.COMPUTATION, "A resume from now on will be refused, unless its first step repeats the change"),
+            (Severity.WARNING, "A resume from now on will not be exact, unless its first step repeats the change"),
+        ):
+            alike = [loss for loss in new if loss.severity == severity]
+            if alike:
+                _warn(f"{_listed(alike)}. {consequence}. To avoid that, {alike[0].fix}")
+
+    def _report_kept(self, names: list[str]) -> None:
+        """Only their use in the next step would distinguish activations from a recurrent state, so both are saved."""
+        round = current_round()
+        if not names or self._has_reported_kept or round is None or round.world_size == 1:
+            return
+        self._has_reported_kept = True
+        _warn(
+            f"{named(names)}: a step leaves over {size(SMALL_BYTES)} there, which each checkpoint holds. If that "
+            "differs between ranks, the death of a rank loses the steps since the last checkpoint. If the next step "
+            "does not need it, set it to None before the step ends"
+        )
+
+    def objection(self) -> str:
+        missing = self._with_presence(self._pending, Presence.MISSING)
+        if not self._is_accepted and any(loss.severity > Severity.WARNING for loss in missing):
+            return f"has trained without a change that the resume lacks: {_listed(missing)}"
+        new = (loss for loss in self._recorded_losses if loss.name not in self._saved_losses and not loss.is_quiet)
+        critical = next((loss for loss in new if loss.severity > Severity.WARNING), None)
+        if critical is not None:  # the latest checkpoint is from before the change, and so resumes exactly
+            return f"has made a change that no checkpoint can hold: {critical.name} {critical.why}"
+        path = self._recorder.missed_change()
+        if path:
+            return f"has changed the contents of {path} for the first time since the last checkpoint"
+        return ""
+
+    # ---- restoring ------------------------------------------------------------------------------------------------
+
+    def prepare(self, record: Any) -> None:
+        if self._restoration is not None:
+            return
+        read = read_record(unpacked(record))
+        round = current_round()
+        if round is not None and round.resume is not None and round.resume.world_size != round.world_size:
+            read = without_lazy_setup(self.graph, read, is_own=round.rank < round.resume.world_size)
+        self._recorder.lazy_setup.inherit(read)
+        fatal = [loss for loss in read.losses if loss.severity == Severity.STRUCTURE]
+        self._decide(self._with_presence(fatal, Presence.MISSING, Presence.BEGUN))
+        self._restoration = self._new_restoration(read)
+        self._restoration.prepare()
+
+    def _new_restoration(self, record: Record) -> Restoration:
+        return Restoration(self._tracker, record)
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        round = current_round()
+        if state:
+            self.prepare(state[self.RECORD])
+        restoration = self._restoration
+        self._restoration = None
+        if restoration is None:
+            return
+        is_same_world = round is None or round.resume is None or round.resume.world_size == round.world_size
+        restoration.finish(state["tensors"], is_same_world=is_same_world)
+        self._log_differences(restoration, json.loads(zlib.decompress(state["built"])))
+        self._await_first_step(round, restoration.losses)
+
+    def _await_first_step(self, round: Round | None, losses: list[Loss]) -> None:
+        self._recorder.followers.begin(self._tracker.scan())
+        present = self._with_presence(losses, Presence.PRESENT)
+        self._inherited = [loss._replace(is_quiet=True) for loss in present if loss.was != loss.now]
+        self._pending = [loss for loss in losses if loss not in present and loss.severity != Severity.STRUCTURE]
+        self._saved_losses = {loss.name for loss in losses}
+        self._reported |= self._saved_losses
+        if round is None or not round.supervised:
+            if self._pending:
+                _warn(f"{_listed(self._pending)}. The restore is not exact, unless the script repeats the change")
+            return
+        reported = [loss for loss in self._pending if not loss.is_quiet]
+        if reported and round.rank == 0:
+            round.log(f"restore: not restored, so the first step must repeat it: {_listed(reported)}")
+        checkpointer: Any = round.checkpointer
+        checkpointer.restorer.after_first_step(self.confirm)
+
+    def confirm(self) -> None:
+        """Decide about the losses after the first step of a resume. Raises StateMismatch."""
+        self._recorder.note_first_step()
+        missing = self._with_presence(self._pending, Presence.MISSING)
+        self._decide([loss for loss in missing if loss.severity > Severity.WARNING])
+        inexact = [loss for loss in missing if loss.severity == Severity.WARNING]
+        inexact += self._with_presence(self._pending, Presence.BEGUN)
+        self._pending = []
+        if inexact:
+            _warn(f"the resume is not exact: {_listed(inexact)}. To make it exact, {inexact[0].fix}")
+
+    def _with_presence(self, losses: list[Loss], *wanted: Presence) -> list[Loss]:
+        return [loss for loss in losses if presence_of(self._tracker, loss) in wanted]
+
+    def _decide(self, missing: list[Loss]) -> None:
+        """Refuse a resume that lacks these changes, unless the setting accepts that."""
+        if not missing:
+            return
+        round = current_round()
+        text = f"the resume lacks a change that training had made: {_listed(missing)}"
+        if round is not None and self._is_accepted:
+            round.log(f"{text}. Training differs, which inexact_data=allow accepts", "warning")
+            return
+        save: Any = SaveId(0, 0, 0)
+        if round is not None and round.resume is not None:
+            save = round.resume.save
+        raise StateMismatch(save, [f"{text}. To continue, {missing[0].fix}, {_ACCEPT}"])
+
+    # ---- the values of a new launch -------------------------------------------------------------------------------
+
+    def _built_values(self) -> Iterator[tuple[str, Node, Any, Any]]:
+        """Yield the numbers and texts that a launch may set, and that a state dict or the record may override."""
+        for node in self._tracker.graph.nodes.values():
+            is_of_torch = str(class_of(node.value).__module__).startswith("torch.nn.")
+            if node.place.keeper is Keeper.STATE_DICT and node.form is not Form.SET and not is_of_torch:
+                leaves = ((key, built) for key, built in node.built.items() if is_leaf(key) and is_leaf(built))
+                yield from ((node.name_of(key), node, key, built) for key, built in leaves if key != "training")
+
+    def _constants(self) -> dict[str, bytes]:
+        """Return a sample of each tensor of a model that neither a state dict nor the record has set, by its path."""
+        samples: dict[str, bytes] = {}
+        for node, contents in self._tracker.contents.items():
+            is_unsaved = node.place.part is Part.MODEL and not node.place.has_saved_weights
+            if is_unsaved and isinstance(contents, TensorContents) and not contents.has_changed:
+                samples[node.path] = contents.sample
+        return samples
+
+    def _other_constants(self, first: Mapping[str, int]) -> list[str]:
+        """They may derive from the device or from new options, or be unused memory, so they cause no refusal."""
+        paths = [
+            path
+            for path in self._constants()
+            if path in self._built and first.get(path) not in (None, self._built[path])
+        ]
+        if not paths:
+            return []
+        fix = "if that is random, seed it, or register it as a persistent buffer"
+        return [f"{named(paths)}: not in the checkpoint, and built with other values than in the saved run; {fix}"]
+
+    def _log_differences(self, restoration: Restoration, first: Mapping[str, int]) -> None:
+        overridden: list[str] = []
+        for name, node, key, own in self._built_values():
+            if first.get(name, self._built.get(name)) == self._built.get(name):
+                continue
+            restored = self._present_value(node, key)
+            if not is_same(own, restored):
+                self._built[name] = first[name]
+                overridden.append(override(name, own, restored))
+        self._stored_built = _packed(self._built)
+        lines: list[str] = []
+        round = current_round()
+        if round is None or round.resume is None or round.resume.world_size == round.world_size:
+            lines += self._other_constants(first)
+        if restoration.unknown:
+            unknown = named(list(dict.fromkeys(restoration.unknown)))
+            lines.append(f"{unknown}: changed by training, but not restored, because this set-up builds others")
+        if round is not None and round.resume is not None and round.resume.save.epoch < round.attempt_id:
+            lines += listed(overridden, APPLY)
+            if restoration.flags:
+                fix = "to train other parameters, set it after the restore"
+                lines.append(f"{named(restoration.flags)}: requires_grad is as the earlier job had changed it; {fix}")
+        for line in lines:
+            _warn(f"restore: {line}")
+
+    def _present_value(self, node: Node, key: Any) -> Any:
+        """Follow the path again, because a `load_state_dict` may have replaced a container on it."""
+        *_, root = self._tracker.graph.ancestors(node)
+        value = root.value
+        for inner in (*node.keys[len(root.keys) :], key):
+            value = slots_of(value).get(inner, MISSING)
+        if value is MISSING:
+            return self._tracker.graph.entries(node).get(key, MISSING)
+        return value
+
+
+def _digest(value: object) -> int:
+    return xxh32_intdigest(repr(value).encode(errors="replace"))
+
+
+def _packed(digests: Mapping[str, int]) -> bytes:
+    return zlib.compress(json.dumps(digests).encode())
+
+
+def _listed(losses: list[Loss]) -> str:
+    phrases = [f"{loss.name} {loss.why}" for loss in losses[:_SHOWN]]
+    if len(losses) > _SHOWN:
+        phrases.append(f"likewise for {len(losses) - _SHOWN} more")
+    return "; ".join(phrases)
+
+
+def _warn(text: str) -> None:
+    round = current_round()
+    if round is None:
+        warnings.warn(f"perdure: {text}", RuntimeWarning, stacklevel=2)
+    elif round.rank == 0:
+        round.log(text, "warning")
+
+
+_alive: "weakref.WeakSet[Changes]" = weakref.WeakSet()
+_latest = deque[Changes](maxlen=1)
+"""Outside of a round, nothing else may refer to the latest entry between two calls of `changes_of`."""
+
+
+def _of_round(round: Round) -> deque[Changes]:
+    """Return the latest entries of a round. When it ends, only what undoes their changes is kept."""
+    scope = scope_of(cast("Any", round))
+    kept = scope.kept
+
+    def end_round() -> None:
+        known: Iterable[Changes] = kept.pop(_KNOWN, ())
+        kept[_UNDOS] = [*kept.get(_UNDOS, []), *(undo for changes in known for undo in changes.undos())]
+
+    if _KNOWN not in kept:
+        scope.callback(end_round)  # first, so that no interrupt leaves a model in `kept`
+        kept[_KNOWN] = deque[Changes](maxlen=_KNOWN_ENTRIES)
+    return kept[_KNOWN]
+
+
+def changes_of(entries: Mapping[str, Any]) -> Changes:
+    """Return the entry of `exact_state` for these objects. A trainer may build its state again for every checkpoint."""
+    round = current_round()
+    known: Iterable[Changes] = _alive
+    if round is not None:
+        known = _of_round(round)
+    changes = next((changes for changes in known if not changes.at_boundary and changes.is_for(entries)), None)
+    if changes is None:
+        changes = Changes(entries)
+    changes.watch(entries)
+    changes.variables = PassedVariables(entries)
+    if round is None:
+        _alive.add(changes)
+        _latest.append(changes)
+    return changes

@@ -1,0 +1,239 @@
+"""What a checkpoint from within an epoch needs, if the script has an epoch loop around its batch loop.
+
+Such a script cannot jump to its batch loop. A resume has to run the code before that loop again, which is called the
+epoch's *preamble* here. The preamble must do what it did the first time, and must not take effect twice. So a resume
+
+1. puts the state's small parts back to the epoch's start: attributes, learning rates, variables and random generators;
+2. loads the models, and runs the preamble;
+3. restores the checkpoint, which replaces all that the preamble has done to the state;
+4. gives the variables of the batch loop their saved values.
+
+The weights of the epoch's start are gone, so the preamble sees those of the checkpoint. Whatever it has computed from
+the weights, such as a threshold or a copy of the model, would differ. Therefore step 4 also restores the numbers and
+tensors that the preamble has left in variables. In a world of another size it does not, because they may derive from
+the rank or the world size, and the result cannot be that of an undisturbed run anyway.
+
+Step 2 leaves out the optimizers' state, which is twice as large as the weights and which a preamble rarely reads.
+"""
+
+from collections.abc import Callable, Collection, Container, Iterator, Mapping
+from contextlib import suppress
+from io import IOBase
+from typing import Any, NamedTuple
+
+from torch import nn
+
+from ....checkpoint_io.api.checkpointer import read_resumed
+from ....checkpoint_io.restore.plan import StateMismatch
+from ....checkpoint_io.state.clocks import is_timer_start
+from ....checkpoint_io.state.kinds import LateState
+from ....checkpoint_io.state.options import listed, shown
+from ....checkpoint_io.state.walk.earlier_states import pin_differences, record_small_parts, restore_small_parts
+from ....checkpoint_io.state.walk.nodes import Form, is_a, is_leaf, is_same
+from ....checkpoint_io.state.walk.record import Loss
+from ...rank.round import Round
+from ..data.resizing import log_once, read_entry
+from .changes import Changes
+from .engines import deepspeed_members
+from .epoch_variables import EpochVariables
+from .random_state import for_this_rank, get_random, set_random
+from .variable_records import (
+    Values,
+    VariablesEntry,
+    WalkedVariables,
+    belongs_to_process,
+    describe_losses,
+    is_later_job,
+    refuse_resume,
+)
+
+EPOCH = "perdure_epoch"
+FORMAT = 1
+
+
+class Start(NamedTuple):
+    """The small parts of the state before an epoch's preamble.
+
+    epoch: the epoch's number.
+    random: the global generators.
+    changes: a stored record of the state's objects.
+    variables: the same for the variables that were passed to the loop, or None if there are none.
+    """
+
+    epoch: int
+    random: Any
+    changes: tuple[Any, ...]
+    variables: tuple[Any, ...] | None
+
+
+class Place(NamedTuple):
+    """Where in its epoch a checkpoint was saved.
+
+    earlier_passes: how often the preamble has iterated over the loader.
+    offsets: for each `enumerate` around the loader, its count minus the loader's position.
+    """
+
+    earlier_passes: int
+    offsets: tuple[int, ...]
+
+
+class EpochEntry(LateState):
+    """The running epoch as an entry of a loop's state. It is empty between two epochs."""
+
+    at_boundary = True
+
+    def __init__(self, changes: Changes, passed: VariablesEntry | None) -> None:
+        self._changes = changes
+        self._passed = passed
+        self._start: Start | None = None
+        self.place: Place | None = None
+        """Set by the loop before each step boundary within an epoch."""
+        self._computed = Values((), {})
+        """The numbers and tensors that the preamble has left in variables."""
+        self._walked: WalkedVariables | None = None
+        self._dispensable: Collection[str] = ()
+        self._has_reported = False
+        self._loaded: Mapping[str, Any] = {}
+
+    # ---- saving ---------------------------------------------------------------------------------------------------
+
+    def begin_epoch(self, epoch: int) -> None:
+        variables = None
+        if self._passed is not None:
+            variables = record_small_parts(self._passed.recorder)
+        self._start = Start(epoch, get_random(), record_small_parts(self._changes.recorder), variables)
+
+    def begin_batches(self, variables: EpochVariables, wrappers: Container[object]) -> None:
+        """Note that the preamble has ended. wrappers: the iterators that the loop continues by itself."""
+        self._pin_differences()
+        self._walk_twice(variables, wrappers)
+
+    def _walk_twice(self, variables: EpochVariables, wrappers: Container[object]) -> WalkedVariables:
+        self._computed = self._walk(variables, wrappers).numbers_and_tensors(variables.unassigned)
+        self._walked = self._walk(variables, wrappers)
+        self._dispensable = variables.dispensable
+        return self._walked
+
+    def _walk(self, variables: EpochVariables, wrappers: Container[object]) -> WalkedVariables:
+        """The state's entries get paths too, because a variable may come to hold one of them."""
+        graph = self._changes.graph
+
+        def is_foreign(value: object) -> bool:
+            return graph.node_of(value) is not None or variables.is_foreign(value) or value in wrappers
+
+        entries = {name: root.value for name, root in graph.roots.items()}
+        return WalkedVariables({**variables.values, "<entries>": entries}, is_foreign)
+
+    def _pin_differences(self) -> None:
+        pin_differences(self._changes.recorder.tracker)
+        if self._passed is not None:
+            pin_differences(self._passed.recorder.tracker)
+
+    def iterators(self) -> Iterator[str]:
+        """Yield the paths of the iterators in the epoch's variables, whose positions no checkpoint can hold."""
+        assert self._walked is not None
+        for node in self._walked.graph.nodes.values():
+            is_iterator = is_a(node.value, Iterator) and not is_a(node.value, IOBase)
+            if is_iterator and node.form is not Form.OPAQUE:
+                yield node.path
+
+    def end_epoch(self) -> None:
+        self._start = None
+        self.place = None
+        self._computed = Values((), {})
+        self._walked = None
+
+    def state_dict(self) -> dict[str, Any]:
+        return self.state_dict_beside(None)
+
+    def state_dict_beside(self, saved: object, *, is_quick: bool = False) -> dict[str, Any]:
+        if self._start is None or self.place is None or self._walked is None:
+            return {self.RECORD: (FORMAT,), "computed": {}, "changed": {}}
+        changed = self._walked.changes(is_quick=is_quick)
+        if not self._has_reported and (losses := self._needed(self._walked.losses)):
+            self._has_reported = True
+            log_once(f"{describe_losses(losses)}. A resume within such an epoch will be refused", "warning")
+        record = FORMAT, tuple(self._start), tuple(self.place), self._computed.record, changed.record
+        return {self.RECORD: record, "computed": self._computed.tensors, "changed": changed.tensors}
+
+    def _needed(self, losses: list[Loss]) -> list[Loss]:
+        return [loss for loss in losses if loss.name not in self._dispensable]
+
+    def omission(self) -> str:
+        if self._walked is None:
+            return ""
+        return self._walked.omission()
+
+    def objection(self) -> str:
+        if self._walked is None:
+            return ""
+        return self._walked.objection()
+
+    # ---- restoring ------------------------------------------------------------------------------------------------
+
+    def read_position(self) -> tuple[Start, Place] | None:
+        """Return where the round's checkpoint was saved, or None if that was between two epochs."""
+        record = read_entry(EPOCH, {self.RECORD: None})[self.RECORD] or (FORMAT,)
+        if record[0] != FORMAT:
+            raise ValueError(f"the record of the epoch has format {record[0]}, not {FORMAT}: upgrade perdure")
+        if len(record) == 1:
+            return None
+        return Start(*record[1]), Place(*record[2])
+
+    def return_to(self, start: Start, round: Round, state: Mapping[str, Any]) -> None:
+        """Prepare the state for the preamble, with steps 1 and 2 above."""
+        checkpointer: Any = round.checkpointer
+        checkpointer.restorer.note_options(state)
+        restore_small_parts(self._changes.recorder.tracker, start.changes)
+        models = {name: entry for name, entry in state.items() if _is_model(entry)}
+        with suppress(StateMismatch):  # the preamble changes their structure
+            read_resumed(checkpointer, models, partial=True)
+        if self._passed is not None and start.variables is not None:
+            self._passed.return_to(start.variables)
+        set_random(for_this_rank(start.random))
+        self._start = start
+
+    def prepare(self, record: Any) -> None:
+        """Do nothing, because no state dict depends on the epoch's variables."""
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._loaded = state
+
+    def continue_batches(
+        self, variables: EpochVariables, wrappers: Container[object], restore: Callable[[], None], round: Round
+    ) -> None:
+        """Like `begin_batches`, with steps 3 and 4 above. Raises StateMismatch. restore: restores the checkpoint."""
+        self._pin_differences()
+        restore()
+        loaded = self._loaded
+        self._loaded = {}
+        *_, computed, changed = loaded[self.RECORD]
+        if round.resume is not None and round.resume.world_size == round.world_size:
+            self._restore_computed(variables, wrappers, Values(computed, loaded["computed"]))
+        walked = self._walk_twice(variables, wrappers)
+        walked.restore(Values(changed, loaded["changed"]), skips=lambda _, own: is_timer_start(own))
+        if losses := self._needed(walked.losses):
+            fix = "keep only numbers, tensors and containers of those in what the batch loop changes"
+            refuse_resume(f"{describe_losses(losses)}. To resume within an epoch, {fix}")
+
+    def _restore_computed(self, variables: EpochVariables, wrappers: Container[object], computed: Values) -> None:
+        before = {frame: dict(values) for frame, values in variables.values.items()}
+        walked = self._walk(variables, wrappers)
+        walked.restore(computed, skips=lambda _, own: belongs_to_process(own))
+        if walked.misfits:
+            fix = "create it before the epoch loop and pass it to the loop"
+            refuse_resume(f"{describe_losses(walked.misfits)}. To continue, {fix}")
+        if not is_later_job():
+            return
+        phrases = [
+            f"{name} is {shown(values[name])} instead of {shown(own)}"
+            for frame, values in variables.values.items()
+            for name, own in before[frame].items()
+            if is_leaf(own) and not is_same(own, values[name])
+        ]
+        for line in listed(phrases, "the interrupted epoch continues with the values that it began with"):
+            log_once(f"restore: {line}")
+
+
+def _is_model(entry: object) -> bool:
+    return isinstance(entry, nn.Module) and deepspeed_members(entry) is None

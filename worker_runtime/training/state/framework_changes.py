@@ -1,0 +1,247 @@
+"""`FrameworkChanges`: the `Changes` of an adapter, whose framework builds, loads and starts its objects in stages.
+
+In every round, the adapter creates it at the same point of the set-up, adds the objects that are built later, and wraps
+the hooks that a resume repeats. In a resume it also passes the entry to `restore`, wraps each load of state dicts in
+`loading`, and calls `complete` before the first batch. A checkpoint without the entry resumes without it.
+"""
+
+import json
+import signal
+import zlib
+from collections import Counter
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from itertools import islice
+from typing import Any
+
+from torch import Tensor
+
+from ....checkpoint_io.state.options import listed, override, shown
+from ....checkpoint_io.state.walk.earlier_values import Values, assigned, changed_values
+from ....checkpoint_io.state.walk.nodes import MISSING, Form, Keeper, Node, Part, Slot, is_leaf, is_same
+from ....checkpoint_io.state.walk.record import Aspect, Loss, Record, Severity
+from ....checkpoint_io.state.walk.repeats import RepeatedHooks, Timing
+from ....checkpoint_io.state.walk.stages import StagedRestoration
+from ...rank.round import Round
+from ..data.resizing import log_once, read_entry
+from .changes import Changes, LocalFields
+
+__all__ = ["ENTRY", "FrameworkChanges", "LocalFields", "Values", "by_class"]
+
+ENTRY = "perdure_changes"
+FORMAT = 1
+_DATA_OBJECTS = 64
+"""The attributes of this many objects of the data are read before each batch."""
+_NUMBERS = (int, float)
+
+
+def by_class(group: str, objects: Iterable[object]) -> dict[str, object]:
+    """Name objects by their classes, so that a later job may add, remove or reorder others."""
+    counts = Counter[str]()
+    named: dict[str, object] = {}
+    for member in objects:
+        name = type(member).__name__
+        counts[name] += 1
+        if counts[name] > 1:
+            name += f" {counts[name]}"
+        named[f"{group}[{name}]"] = member
+    return named
+
+
+class FrameworkChanges(Changes):
+    """What training changes in a framework's objects beyond their state dicts."""
+
+    def __init__(self, round: Round, entries: Mapping[str, Any], local: LocalFields, *, length: object = None) -> None:
+        """entries: the objects whose state dicts the checkpoint holds.
+        local: the classes and attributes of the framework that belong to the process.
+        length: the options that limit the training, from which a start hook may derive values.
+        """
+        super().__init__(entries, local=local, at_boundary=True)
+        self._round = round
+        self._entries = set(entries)
+        self._launch = round.world_size, length
+        self._hooks = RepeatedHooks(self._tracker)
+        self._stages: StagedRestoration | None = None
+        self._saved: Mapping[str, Any] = {}
+        self._data: list[Node] | None = None
+
+    # ---- the set-up -----------------------------------------------------------------------------------------------
+
+    def watch_others(self, objects: Mapping[str, Any], *, is_data: bool = False) -> None:
+        """Take objects as built of which the checkpoint holds at most a share."""
+        part = Part.OTHER
+        if is_data:
+            part = Part.DATA
+            self._data = None
+        self.watch(objects, Keeper.STATE_DICT, part)
+
+    def watch_weights(self, tensors: Iterable[Tensor]) -> None:
+        """Record any change of these tensors of the entries, because the checkpoint may leave them out."""
+        nodes = map(self._tracker.graph.node_of, tensors)
+        self._tracker.watch_contents(node for node in nodes if node is not None)
+
+    def converting(self) -> AbstractContextManager[None]:
+        """Wrap the framework's conversion of the built objects, as to their device, which is a part of the set-up."""
+        return self._tracker.accepting()
+
+    @contextmanager
+    def repeatable(self, *, is_start: bool) -> Generator[None]:
+        """Wrap hooks that a resume repeats. is_start: they run once per training. Raises StateMismatch."""
+        weights = None
+        if self._stages is not None:
+            weights = self._stages.loaded_weights(self._entries)
+        with self._hooks.running(is_start=is_start):
+            yield
+        if weights is not None:
+            self._decide([_overwritten(node) for node in weights.put_back()])
+
+    # ---- saving ---------------------------------------------------------------------------------------------------
+
+    def state_dict_beside(self, saved: object, *, is_quick: bool = False) -> dict[str, Any]:
+        hooks = FORMAT, self._launch, self._hooks.held()
+        return super().state_dict_beside(saved, is_quick=is_quick) | {"hooks": hooks}
+
+    def _report(self, losses: list[Loss]) -> None:
+        """A resume is known to repeat the hooks that a start hook adds."""
+        super()._report([loss for loss in losses if loss.path not in self._hooks.hooked])
+
+    # ---- restoring ------------------------------------------------------------------------------------------------
+
+    @property
+    def is_restoring(self) -> bool:
+        """Whether the checkpoint has this entry, and `complete` has yet to be called."""
+        return self._stages is not None
+
+    def read_record(self) -> None:
+        """Read the record before the restore, so that `loading` can prepare that too. Raises StateMismatch."""
+        record = read_entry(ENTRY, {self.RECORD: None})[self.RECORD]
+        if record is not None:
+            self.prepare(record)
+
+    def _new_restoration(self, record: Record) -> StagedRestoration:
+        self._stages = StagedRestoration(self._tracker, record)
+        return self._stages
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if not state:
+            return
+        version = state["hooks"][0]
+        if version != FORMAT:
+            raise ValueError(f"the record of the hooks has format {version}, not {FORMAT}: upgrade perdure")
+        self.prepare(state[self.RECORD])
+        assert self._stages is not None
+        self._stages.receive(state["tensors"])
+        self._saved = state
+
+    def loading(self) -> AbstractContextManager[None]:
+        """Wrap a load of state dicts. It must follow `read_record`."""
+        resume = self._round.resume
+        if self._stages is None or resume is None:
+            return nullcontext()
+        return self._stages.loading(is_same_world=resume.world_size == self._round.world_size)
+
+    def postpone_layers(self, *, is_postponed: bool) -> None:
+        """Decide whether `loading` leaves the model's layers and parameters as they were built."""
+        if self._stages is not None:
+            self._stages.postpones_layers = is_postponed
+
+    def lacks_layers(self) -> bool:
+        """Return whether the model's state dict needs the postponed layers or parameters."""
+        return self._stages is not None and self._stages.lacks_layers()
+
+    def unfrozen(self) -> list[Tensor]:
+        """Return the tensors that are frozen now, and that the saved run has trained."""
+        if self._stages is None:
+            return []
+        return self._stages.unfrozen()
+
+    def complete(self) -> None:
+        """End the restore, if there is one. The repeated hooks must have run."""
+        stages = self._stages
+        if stages is None:
+            return
+        saved = self._saved
+        self._stages = None
+        self._restoration = None
+        self._saved = {}
+        hooks = self._hooks
+        _, launch, saved_held = saved["hooks"]
+        held = hooks.slots_of(saved_held)
+        kept = hooks.staying(held, is_same_launch=launch == self._launch)
+        kept.update(_signal_flags(stages.values()))
+        self._log_start_values(stages.values(), held, kept)
+        # A closure of the hook may refer to an object that the hook has created.
+        stages.complete(overwritten=hooks.changed, kept=kept, filled=held.keys() & hooks.assigned.keys())
+        hooks.continue_with(held)
+        self._log_differences(stages, json.loads(zlib.decompress(saved["built"])))
+        self._await_first_step(self._round, stages.losses)
+
+    def _log_start_values(self, saved: Mapping[Slot, Any], held: Mapping[Slot, bool], kept: set[Slot]) -> None:
+        """In a later job, log the numbers that a start hook derives differently, as from an option."""
+        resume = self._round.resume
+        if resume is None or resume.save.epoch >= self._round.attempt_id:
+            return
+        phrases: list[str] = []
+        for slot, made in self._hooks.assigned.items():
+            is_number = type(made.value) in _NUMBERS and made.timing is Timing.UNRELATED
+            earlier = saved.get(slot, made.value)
+            if not is_number or not held.get(slot) or not is_leaf(earlier) or is_same(earlier, made.value):
+                continue
+            node, key = slot
+            if slot in kept:
+                phrases.append(f"{node.name_of(key)} is {shown(made.value)} in this job, and was {shown(earlier)}")
+            else:
+                phrases.append(override(node.name_of(key), made.value, earlier))
+        for line in listed(
+            phrases, "the hook at the training's start derives that; to choose, assign it in a later hook"
+        ):
+            log_once(f"restore: {line}", "warning")
+
+    # ---- loading data again ---------------------------------------------------------------------------------------
+
+    def numbers(self) -> Values:
+        """Return the numbers that training has changed. Flags are left out, because they may guard a lazy set-up."""
+        graph = self._tracker.graph
+        owners = (node for node in self._tracker.scan() if node.place.part is not Part.OPTIMIZER)
+        changed = changed_values(graph, (node for node in owners if node.place.keeper is Keeper.STATE_DICT))
+        numbers = {name: value for name, value in changed.items() if type(value) in _NUMBERS}
+        return {name: value for name, value in numbers.items() if type(self._built_value(*name)) in _NUMBERS}
+
+    def _built_value(self, path: str, name: str) -> Any:
+        return self._tracker.graph.nodes[path].built.get(name, MISSING)
+
+    def with_numbers(self, numbers: Values) -> AbstractContextManager[None]:
+        """Run a block before `complete` with a saved result of `numbers`."""
+        nodes = self._tracker.graph.nodes
+        return assigned({(nodes[path], name): value for (path, name), value in numbers.items() if path in nodes})
+
+    def data_values(self) -> Values:
+        """Return the scalar attributes of the datasets and collators that training has changed."""
+        return changed_values(self._tracker.graph, self._data_nodes())
+
+    def with_data_values(self, values: Values) -> AbstractContextManager[None]:
+        """Run a block after `complete` with a saved result of `data_values`, and then undo its changes to those."""
+        data = set(self._data_nodes())
+        restored = (slot for slot in self._tracker.restored if slot[0] in data and slot[0].value is not MISSING)
+        earlier = {(node, key): values.get((node.path, key), node.built.get(key, MISSING)) for node, key in restored}
+        is_scalar = self.data_values().keys() | values.keys()
+        slots = [slot for slot in earlier if (slot[0].path, slot[1]) in is_scalar and is_leaf(earlier[slot])]
+        return assigned({slot: earlier[slot] for slot in slots})
+
+    def _data_nodes(self) -> list[Node]:
+        if self._data is None:
+            data = (node for node in self._tracker.graph.nodes.values() if node.place.part is Part.DATA)
+            self._data = list(islice((node for node in data if node.form is Form.ATTRIBUTES), _DATA_OBJECTS))
+        return self._data
+
+
+def _signal_flags(saved: Mapping[Slot, Any]) -> Iterator[Slot]:
+    """Yield the flags of the objects that handle a signal. The next job would otherwise stop at once too."""
+    owners = {id(getattr(signal.getsignal(number), "__self__", None)) for number in signal.valid_signals()}
+    return ((node, key) for (node, key), value in saved.items() if value is True and id(node.value) in owners)
+
+
+def _overwritten(node: Node) -> Loss:
+    why = "is overwritten by a hook that a resume runs again"
+    fix = "let that hook change it only if the trainer's global_step has the value of the hook's first call"
+    return Loss(node.path, Aspect.CONTENTS, None, node.path, why, fix, Severity.COMPUTATION.value)

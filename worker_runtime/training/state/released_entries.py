@@ -1,0 +1,99 @@
+"""Reads the entries `modules` and `groups`, in which earlier releases saved a part of what `Changes` now holds.
+
+They are saved empty. What they restore differs from the set-up, so the next checkpoint has it among its changes.
+"""
+
+from collections.abc import Mapping
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from ....checkpoint_io.format.names import named
+from ....checkpoint_io.state.comparing import overlaps_itself
+from ....checkpoint_io.state.kinds import OptionalState, objects_in
+from ...rank.process_hooks import current_round
+
+FORMAT = 1
+
+
+class _ReleasedEntry(OptionalState):
+    def __init__(self, entries: Mapping[str, Any]) -> None:
+        self._objects = lambda: dict(objects_in(entries))  # a closure, so that `objects_in` does not search it
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def _models(self) -> dict[str, Any]:
+        return {name: found for name, found in self._objects().items() if isinstance(found, nn.Module)}
+
+
+class ReleasedModules(_ReleasedEntry):
+    """Training modes, `requires_grad`, and non-persistent buffers with the numbers of their layers."""
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if not state:
+            return
+        version, changes = state["changes"]
+        if version != FORMAT:
+            raise ValueError(f"the state of the modules has format {version}, not {FORMAT}: upgrade perdure")
+        _log_flags([name for name, changed in changes.items() if "requires_grad" in changed])
+        seen = set[nn.Module]()
+        for name, model in self._models().items():
+            for path, layer in model.named_modules(seen, name):
+                if path in changes:
+                    _apply(changes[path], layer, model)
+
+
+def _log_flags(layers: list[str]) -> None:
+    round = current_round()
+    if layers and round and round.rank == 0 and round.resume and round.resume.save.epoch < round.attempt_id:
+        fix = "to train other parameters, set it after the restore"
+        round.log(f"restore: {named(layers)}: requires_grad is as the earlier job had changed it; {fix}", "warning")
+
+
+def _apply(changes: Mapping[str, Any], layer: Any, model: nn.Module) -> None:
+    layer.training = changes.get("training", layer.training)
+    layer.__dict__.update(changes.get("numbers", {}))
+    for name, is_trained in changes.get("requires_grad", {}).items():
+        getattr(layer, name).requires_grad_(is_trained)
+    for name, saved in changes.get("buffers", {}).items():
+        if name not in layer._buffers:
+            layer._non_persistent_buffers_set.add(name)
+        layer._buffers[name] = _restored(layer._buffers.get(name), saved, model)
+
+
+def _restored(own: Tensor | None, saved: Tensor | None, model: nn.Module) -> Tensor | None:
+    if saved is None:
+        return None
+    if own is None:
+        return saved.to(next(model.parameters(), saved).device)
+    if (own.shape, own.dtype) != (saved.shape, saved.dtype) or overlaps_itself(own):
+        return saved.to(own.device)
+    with torch.inference_mode():
+        return own.copy_(saved)
+
+
+class ReleasedGroups(_ReleasedEntry):
+    """The parameter groups that training has added to optimizers, as the names of their parameters."""
+
+    loads_first = True
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if not state:
+            return
+        (saved,) = state["names_v1"]
+        for key, found in self._objects().items():
+            if key in saved and isinstance(found, Optimizer):
+                self._add_groups(cast("Any", found), saved[key])
+
+    def _add_groups(self, optimizer: Any, groups: list[list[str]]) -> None:
+        parameters = dict(pair for key, model in self._models().items() for pair in model.named_parameters(key))
+        for names in groups[len(optimizer.param_groups) :]:
+            if not parameters.keys() >= set(names):
+                break  # the optimizer then rejects its state dict
+            added: list[Any] = [parameters[name] for name in names]
+            if "param_names" in optimizer.param_groups[0]:
+                added = list(zip(names, added, strict=True))
+            optimizer.add_param_group({"params": added})
