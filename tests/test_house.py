@@ -169,6 +169,12 @@ def test_imports_within_the_package_are_relative() -> None:
     assert wrong == []
 
 
+def test_only_one_directory_reaches_into_cpython() -> None:
+    internals = re.compile(r"^(import|from) (dis|opcode)\b|\.co_code\b|pythonapi|__basicsize__", re.MULTILINE)
+    directories = {name_of(path.parent) for path in files_of(*PACKAGE_FOLDERS) if internals.search(path.read_text())}
+    assert directories == {"worker_runtime/cpython"}
+
+
 def test_the_core_is_pure() -> None:
     wrong: list[str] = []
     for path in files_of("controller/core"):

@@ -5,15 +5,10 @@ import sys
 
 from torch import Tensor
 
-_WRITABLE = 0x200
-"""PyBUF_WRITE in CPython's C API."""
 _FIRST = 1
 """The base address of `_ADDRESSES`. It is not 0, which CPython treats as NULL."""
 
-_memory_at = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)(
-    ("PyMemoryView_FromMemory", ctypes.pythonapi)
-)
-_ADDRESSES: memoryview = _memory_at(_FIRST, sys.maxsize, _WRITABLE)
+_ADDRESSES = memoryview((ctypes.c_char * sys.maxsize).from_address(_FIRST)).cast("B")
 """A view of the whole address space, only for slicing. That is 5 times faster than ctypes, and 25 than NumPy."""
 
 

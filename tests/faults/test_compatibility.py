@@ -1,13 +1,11 @@
 """The log and `perdure doctor` report a torch or Python version that is incompatible with perdure's patches."""
 
-import dis
 import os
-import platform
 
 import pytest
 
 from perdure.cli.doctor.torch_check import torch_problems
-from perdure.protocol.host.versions import untested_python, untested_torch
+from perdure.protocol.host.versions import untested_torch
 from perdure.protocol.patching.patches import Patches
 from perdure.worker_runtime.collectives import compatibility
 
@@ -80,15 +78,6 @@ def test_the_doctor_names_a_torch_that_cannot_be_imported(tmp_path):
 @pytest.mark.parametrize(("version", "warns"), [("2.8.0", True), ("2.13.0+cpu", False), ("3.0.0a0", True), ("", False)])
 def test_older_and_newer_versions_are_untested(version, warns):
     assert bool(untested_torch(version)) is warns
-
-
-def test_a_python_without_exception_tables(monkeypatch):
-    monkeypatch.setattr(platform, "python_version", lambda: "3.99.0")
-    monkeypatch.setattr(dis, "Bytecode", lambda function: object())
-    found = []
-    compatibility.Compatibility(found.append).check_python()
-    assert found[0] == untested_python("3.99.0") != ""
-    assert "exception tables" in found[1]
 
 
 def test_a_torch_without_gloos_symbols_or_group_tables(monkeypatch):

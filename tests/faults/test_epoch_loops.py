@@ -148,6 +148,20 @@ def test_any_batch_loop_resumes_exactly(launch, tmp_path, kind):
     assert waits == (kind not in ("break", "peek"))
 
 
+def test_a_python_with_unknown_loops_saves_at_the_ends_of_epochs(launch, tmp_path):
+    unknown_python = """
+    from perdure.worker_runtime.cpython import self_test, wrappers
+    self_test.untested_python = lambda version: "untested"
+    self_test.works.cache_clear()
+    wrappers.Wrappers.set_counts = lambda self, counts: None
+    """
+    source = INLINE.replace("BATCH_LOOP", "for weight, batch in enumerate(loader):")
+    script = Script(launch, tmp_path, unknown_python + source)
+    faults = {"step 8": "raise"}
+    assert script.run_job(faults) == script.run_alone(is_edited=False)
+    script.assert_struck(faults)
+
+
 def test_a_batch_loop_over_the_wrong_loader_is_refused(launch, tmp_path):
     source = INLINE.replace("BATCH_LOOP", "for weight, batch in enumerate(loader):").replace(
         "epoch, loader in", "epoch, _ in"

@@ -4,7 +4,6 @@ Without these checks a protection would be lost silently. A rank logs each probl
 `cli/doctor/torch_check.py` runs the same checks for `perdure doctor`. This module never imports torch.
 """
 
-import dis
 import os
 import platform
 from collections.abc import Callable
@@ -17,6 +16,7 @@ from ...protocol.host.versions import numbers, untested_python, untested_torch
 from ...protocol.patching.declared import CUDA, WATCHED
 from ...protocol.patching.internals import Internals, is_removed
 from ...protocol.patching.patches import Patches
+from ..cpython.self_test import Feature, works
 from .backends import C10D
 from .gloo_waits import SYMBOLS, torch_library
 
@@ -45,9 +45,9 @@ class Compatibility:
     def check_python(self) -> None:
         if text := untested_python(platform.python_version()):
             self._warn(text)
-        if not getattr(dis.Bytecode(_handles_exception), "exception_entries", None):
-            effect = "an interrupt may arrive between taking a lock and the block that releases it"
-            self._warn(f"cannot read the exception tables of Python {platform.python_version()}: {effect}")
+        for feature in Feature:
+            if not works(feature):
+                self._warn(f"Python {platform.python_version()} has failed perdure's self-test: {feature.value}")
 
     def patch_missing(self, module: str, name: str) -> None:
         """Report that `TorchHooks` did not find a function that it replaces."""
@@ -81,14 +81,6 @@ def watched(torch: ModuleType) -> list[Internals]:
     version = numbers(str(getattr(torch, "__version__", "")))
     has_cuda = getattr(getattr(torch, "version", None), "cuda", None)
     return [each for each in ((*WATCHED, CUDA) if has_cuda else WATCHED) if version >= each.since]
-
-
-def _handles_exception() -> None:
-    """Never called: `check_python` reads this function's exception table."""
-    try:
-        os.getpid()
-    except OSError:
-        return
 
 
 def _why_lost_waits_unsupported() -> str:

@@ -17,6 +17,8 @@ from itertools import takewhile
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
+from .bytecode import Node, edges_of, exception_table, flow_of, instruction_start, reached, reversed_edges
+
 _ACCESS = re.compile("(LOAD|STORE)_(FAST|NAME|DEREF|CLOSURE|GLOBAL)(?!_AND_CLEAR)")
 """Python 3.13 has instructions that access two variables, such as `STORE_FAST_LOAD_FAST`."""
 _RESULTS = frozenset({"BUILD_LIST", "BUILD_SET", "BUILD_MAP"})
@@ -25,7 +27,6 @@ _WITHOUT_EFFECT = (
     *("JUMP", "POP_", "NOP", "NOT_TAKEN", "EXTENDED_ARG", "PRECALL"),
     *("LOAD_", "COMPARE_OP", "IS_OP", "CONTAINS_OP", "TO_BOOL"),
 )
-_ENDS_BLOCK = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
 
 
 class Assignments(NamedTuple):
@@ -68,13 +69,15 @@ def is_for_statement(statement: ForStatement) -> bool:
     if dis.opname[code.co_code[offset]] != "FOR_ITER":
         return False
     # A comprehension begins with its empty result, which no variable holds.
-    before = (_flow(code).get(earlier) for earlier in range(offset - 6, offset, 2))
+    before = (flow_of(code).get(earlier) for earlier in range(offset - 6, offset, 2))
     return not any(node and node.instruction.opname in _RESULTS and not node.instruction.arg for node in before)
 
 
 def running_statements(frame: FrameType | None) -> list[ForStatement]:
     """Return the `for` statements that wait for an item: that of `frame`, and those beyond wrappers like tqdm."""
-    return [ForStatement(id(each), each.f_code, _offset(each)) for each in _consumers(frame)]
+    return [
+        ForStatement(id(each), each.f_code, instruction_start(each.f_code, each.f_lasti)) for each in _consumers(frame)
+    ]
 
 
 def is_breaking(frame: FrameType | None, statements: list[ForStatement]) -> bool:
@@ -91,19 +94,16 @@ def skips_no_code(frame: FrameType | None, statements: list[ForStatement]) -> bo
     if found is None:
         return False
     statement, exit_offset = found
-    flow = _flow(statement.code)
-    forward = {offset: list(node.successors) for offset, node in flow.items()}
-    backward: dict[int, list[int]] = {offset: [] for offset in flow}
-    for offset, targets in forward.items():
-        for target in targets:
-            backward[target].append(offset)
+    flow = flow_of(statement.code)
+    forward = edges_of(statement.code)
+    backward = reversed_edges(forward)
     # The loop's `FOR_ITER` and the exit bound each search, so that it stays within one step.
     in_step = flow.keys() - {statement.offset, exit_offset}
-    may_continue = _reached(backward[statement.offset], backward, in_step)
-    must_exit = {exit_offset, *_reached(backward[exit_offset], backward, in_step - may_continue)}
+    may_continue = reached(backward[statement.offset], backward, in_step)
+    must_exit = {exit_offset, *reached(backward[exit_offset], backward, in_step - may_continue)}
     conditions = [offset for offset in may_continue if must_exit.intersection(forward[offset])]
     alternatives = [target for offset in conditions for target in forward[offset]]
-    skipped = _reached(alternatives, forward, in_step - must_exit)
+    skipped = reached(alternatives, forward, in_step - must_exit)
     return bool(conditions) and all(_has_no_effect(flow, offset) for offset in skipped)
 
 
@@ -117,18 +117,7 @@ def _exit_of(frame: FrameType | None, statements: list[ForStatement]) -> tuple[F
     return None
 
 
-def _reached(starts: list[int], edges: dict[int, list[int]], allowed: set[int]) -> set[int]:
-    reached = set[int]()
-    todo = list(starts)
-    while todo:
-        offset = todo.pop()
-        if offset in allowed and offset not in reached:
-            reached.add(offset)
-            todo += edges[offset]
-    return reached
-
-
-def _has_no_effect(flow: "dict[int, _Node]", offset: int) -> bool:
+def _has_no_effect(flow: dict[int, Node], offset: int) -> bool:
     """Return whether an instruction only tests or jumps, or ends a `with` block, which a `break` does too."""
     operation = flow[offset].instruction.opname
     if operation != "CALL":
@@ -145,7 +134,7 @@ def uses_length(statements: list[ForStatement]) -> bool:
     _, code, start = statements[-1]
     if dis.opname[code.co_code[start]] != "FOR_ITER":
         return False
-    flow = _flow(code)
+    flow = flow_of(code)
     inside = (each for each, _ in flow.values() if start < each.offset < flow[start].instruction.argval)
     body = [each for each in inside if each.opname not in ("PRECALL", "PUSH_NULL", "EXTENDED_ARG")]
     stores = takewhile(lambda each: each.opname.startswith(("UNPACK", "STORE")), body)
@@ -165,7 +154,7 @@ def assignments_in(statement: ForStatement) -> Assignments:
 
 @functools.lru_cache(maxsize=16)
 def _assignments_in(code: CodeType, loop: int) -> Assignments:
-    flow = _flow(code)
+    flow = flow_of(code)
     if flow[loop].instruction.opname != "FOR_ITER":
         return Assignments()
     accesses = {offset: _first_accesses(node.instruction) for offset, node in flow.items()}
@@ -173,11 +162,11 @@ def _assignments_in(code: CodeType, loop: int) -> Assignments:
     names = {name for offset in body for name, access in accesses[offset].items() if access == "STORE"}
     if code.co_flags & CO_OPTIMIZED:
         names &= {*code.co_varnames, *code.co_cellvars}
-    forward = {offset: list(node.successors) for offset, node in flow.items()}
+    forward = edges_of(code)
     carried = set[str]()
     for name in names:
         keep_value = {offset for offset in flow if accesses[offset].get(name) != "STORE"}
-        if any(name in accesses[offset] for offset in _reached(body[:1], forward, keep_value)):
+        if any(name in accesses[offset] for offset in reached(body[:1], forward, keep_value)):
             carried.add(name)
     return Assignments(frozenset(carried), frozenset(names - carried))
 
@@ -189,14 +178,6 @@ def _first_accesses(instruction: dis.Instruction) -> dict[str, str]:
     if len(accesses) < 2:
         names = [names]
     return dict(reversed(list(zip(names, accesses, strict=False))))
-
-
-def _offset(frame: FrameType) -> int:
-    """Return the offset of the frame's instruction. Once Python 3.12 has specialized a loop, `f_lasti` is past it."""
-    offset = frame.f_lasti
-    while offset > 0 and dis.opname[frame.f_code.co_code[offset]] == "CACHE":
-        offset -= 2
-    return offset
 
 
 def _consumers(frame: FrameType | None) -> Iterator[FrameType]:
@@ -216,34 +197,11 @@ def _drops_iterator(code: CodeType, loop: int, offset: int) -> bool:
     return loop in depths and depths.get(offset) == depths[loop] + returns_value
 
 
-class _Node(NamedTuple):
-    """An instruction, and the change of the stack's depth on the way to each instruction that can follow it."""
-
-    instruction: dis.Instruction
-    successors: dict[int, int]
-
-
-@functools.lru_cache(maxsize=16)
-def _flow(code: CodeType) -> dict[int, _Node]:
-    """Return the control flow graph of `code` by offset, without the edges of exceptions."""
-    instructions = list(dis.get_instructions(code))
-    flow: dict[int, _Node] = {}
-    for each, following in zip(instructions, [*instructions[1:], None], strict=True):
-        successors: dict[int, int] = {}
-        if following is not None and not each.opname.startswith(_ENDS_BLOCK):
-            is_start = each.opname == "RETURN_GENERATOR"  # before Python 3.13, stack_effect omits the first sent value
-            successors[following.offset] = 1 if is_start else dis.stack_effect(each.opcode, each.arg, jump=False)
-        if each.opcode in dis.hasjrel:
-            successors[each.argval] = dis.stack_effect(each.opcode, each.arg, jump=True)
-        flow[each.offset] = _Node(each, successors)
-    return flow
-
-
 def _stack_depths(code: CodeType) -> dict[int, int]:
     """Return the depth of the value stack before each instruction."""
-    flow = _flow(code)
+    flow = flow_of(code)
     depths = dict[int, int]()
-    handlers: Any = getattr(dis.Bytecode(code), "exception_entries", ())
+    handlers = exception_table(code)
     todo: list[tuple[int, int]] = [*((each.target, each.depth + each.lasti + 1) for each in handlers), (0, 0)]
     while todo:
         offset, depth = todo.pop()

@@ -7,13 +7,13 @@ first instruction, the cycles that remain form the next inner loop.
 
 import dis
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import lru_cache
 from types import CodeType, FrameType
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-_Edges = Mapping[int, list[int]]
-_NO_FALL_THROUGH = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
+from .bytecode import edges_of, exception_table, instruction_start, reached, reversed_edges
+
 _MAY_ACT = re.compile("LOAD_(FAST|DEREF|GLOBAL|NAME)|STORE_(?!FAST)|DELETE_|IMPORT_|YIELD_")
 """Code without these, and without a call, cannot reach any object. One instruction may combine two operations."""
 _CALLS = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
@@ -36,7 +36,7 @@ class Loop(NamedTuple):
 def loops_around(code: CodeType, offset: int) -> tuple[Loop, ...]:
     """Return the loops that contain the instruction at `offset`, from the innermost to the outermost."""
     graph = _FlowGraph(code)
-    offset = max(each for each in graph.normal if each <= offset)  # during a call, it may be that of a cache entry
+    offset = instruction_start(code, offset)
     found: list[tuple[set[int], list[int]]] = []
     allowed = set(graph.normal)
     while members := graph.cycles_through(offset, allowed):
@@ -82,16 +82,16 @@ def _may_act(code: CodeType, offsets: frozenset[int]) -> bool:
 @lru_cache(maxsize=256)
 def instructions_after(code: CodeType, offset: int, loops: tuple[Loop, ...], *, returns: bool) -> frozenset[int]:
     """Return the instructions on the way from `offset` to the heads of `loops`, and with `returns` also to the end."""
-    edges = _FlowGraph(code).normal
-    starts = edges[max(each for each in edges if each <= offset)]
+    edges = edges_of(code)
+    starts = edges[instruction_start(code, offset)]
     found = set[int]()
     inner = frozenset[int]()
     for loop in loops:
-        staying = _reached(loop.head, _reversed(edges), loop.members)
-        found |= _reached(starts, edges, staying - loop.head - inner)
+        staying = reached(loop.head, reversed_edges(edges), loop.members)
+        found |= reached(starts, edges, staying - loop.head - inner)
         starts = [target for each in staying for target in edges[each]]
         inner = frozenset(staying)
-    return frozenset(found | _reached(starts, edges, edges.keys() - inner) if returns else found)
+    return frozenset(found | reached(starts, edges, edges.keys() - inner) if returns else found)
 
 
 class _FlowGraph:
@@ -101,49 +101,26 @@ class _FlowGraph:
         instructions = list(dis.get_instructions(code))
         self._lines = {each.offset: each.positions and each.positions.lineno for each in instructions}
         self._going_on = [each.offset for each in instructions if "RETURN" in each.opname or "BACKWARD" in each.opname]
-        self.normal: dict[int, list[int]] = {}
-        for each, following in zip(instructions, [*instructions[1:], None], strict=True):
-            targets = self.normal[each.offset] = [each.argval] if each.opcode in dis.hasjrel else []
-            if following is not None and not each.opname.startswith(_NO_FALL_THROUGH):
-                targets.append(following.offset)
-        self._forward = {offset: list(targets) for offset, targets in self.normal.items()}
-        handlers: Any = getattr(dis.Bytecode(code), "exception_entries", ())
-        for handler in handlers:
+        self.normal = edges_of(code)
+        self._forward = edges_of(code)
+        for handler in exception_table(code):
             for offset in self.normal.keys() & range(handler.start, handler.end):
                 self._forward[offset].append(handler.target)
-        self._backward = _reversed(self._forward)
+        self._backward = reversed_edges(self._forward)
 
     def lines_of(self, offsets: Iterable[int]) -> set[int]:
         return {line for each in offsets if (line := self._lines[each])}
 
     def cycles_through(self, offset: int, allowed: Collection[int]) -> set[int]:
-        after = _reached(self._forward[offset], self._forward, allowed)
-        return _reached([offset], self._backward, after)
+        after = reached(self._forward[offset], self._forward, allowed)
+        return reached([offset], self._backward, after)
 
     def loop(self, members: set[int], entries: list[int], offset: int) -> Loop:
         # Only the lines of the `for` or `while` itself also have instructions before the loop's entry.
         lines = self.lines_of(each for each in self.normal if each < entries[-1]) - self.lines_of([offset])
         statement = {each for each in members if self._lines[each] in lines}
-        predecessors = _reversed(self.normal)
-        outside = _reached(self._going_on, predecessors, self.normal) - members  # not the way to a `raise`
+        predecessors = reversed_edges(self.normal)
+        outside = reached(self._going_on, predecessors, self.normal) - members  # not the way to a `raise`
         exits = [each for each in members if outside.intersection(self.normal[each])]
-        may_leave = _reached(exits, predecessors, members - statement - {offset})
+        may_leave = reached(exits, predecessors, members - statement - {offset})
         return Loop(frozenset(members), frozenset(statement.union(entries)), frozenset(members - statement - may_leave))
-
-
-def _reversed(edges: _Edges) -> _Edges:
-    result: dict[int, list[int]] = {offset: [] for offset in edges}
-    for offset, targets in edges.items():
-        for target in targets:
-            result[target].append(offset)
-    return result
-
-
-def _reached(starts: Iterable[int], edges: _Edges, allowed: Collection[int]) -> set[int]:
-    todo = list(starts)
-    found = set[int]()
-    while todo:
-        if (offset := todo.pop()) in allowed and offset not in found:
-            found.add(offset)
-            todo += edges[offset]
-    return found

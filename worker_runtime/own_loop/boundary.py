@@ -20,6 +20,7 @@ from typing import Protocol
 
 from ..cpython.line_events import are_lines_reported, report_lines
 from ..cpython.loops import Loop, loops_around
+from ..cpython.self_test import Feature, works
 
 _NO_TRAINERS = ("contextlib", "torch")
 """Packages whose loops, over exit callbacks or hooks, may be between the block and the training loop."""
@@ -64,6 +65,8 @@ class _Phase(enum.Enum):
 def enclosing_loops(frame: FrameType | None, edge: CodeType | None) -> list[tuple[FrameType, Loop]]:
     """Return the running loops of `frame` and of its callers below `edge`, from the innermost to the outermost."""
     found: list[tuple[FrameType, Loop]] = []
+    if not works(Feature.LINES):
+        return found
     while frame is not None and frame.f_code is not edge:
         if str(frame.f_globals.get("__name__")).partition(".")[0] not in _NO_TRAINERS:
             found += [(frame, loop) for loop in loops_around(frame.f_code, frame.f_lasti)]

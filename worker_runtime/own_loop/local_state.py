@@ -4,10 +4,8 @@ An object's `state_dict` is called only if it merely collects attributes. Otherw
 so that no object goes unchecked.
 """
 
-import dis
 import sys
 from collections import deque
-from collections.abc import Iterator
 from types import CodeType
 from typing import Any, cast
 
@@ -17,6 +15,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from ...checkpoint_io.state.kinds import SCALARS, OptionalState, attributes_of, entries_of, is_ordinary, is_stateful
+from ..cpython.bytecode import names_only_read
 
 _READERS = frozenset({"__dict__", "vars", "dict", "OrderedDict", "list", "items", "copy", "detach", "clone", "cpu"})
 _DEPTH = 3
@@ -63,9 +62,8 @@ def has_local_state_dict(stateful: Any, depth: int = _DEPTH) -> bool:
     if code is None or code.co_freevars or not depth:
         return False
     attributes: dict[str, Any] = getattr(stateful, "__dict__", {})
-    used = [each for each in _instructions(code) if each.opcode in dis.hasname]
-    names = {each.argval for each in used}
-    if names - _READERS - {"state_dict", *attributes} or not all(each.opname.startswith("LOAD_") for each in used):
+    names = names_only_read(code)
+    if names is None or names - _READERS - {"state_dict", *attributes}:
         return False
     read = [value for name, value in attributes.items() if name in names or names & {"__dict__", "vars"}]
     return all(
@@ -77,8 +75,3 @@ def has_local_state_dict(stateful: Any, depth: int = _DEPTH) -> bool:
 def _is_data(value: object, *, is_scalar: bool) -> bool:
     """is_scalar: the method calls `state_dict`, so a container could hold further objects."""
     return isinstance(value, int | float | str | None) if is_scalar else not callable(value)
-
-
-def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
-    for each in dis.get_instructions(code):
-        yield from _instructions(each.argval) if isinstance(each.argval, CodeType) else [each]

@@ -39,8 +39,8 @@ from typing import Protocol, TypeVar, cast
 from ...checkpoint_io.collective_errors import check_collectives
 from ..collectives.devices import await_queued_work
 from ..collectives.peer_aborts import FinishedCollectives
+from ..cpython.handlers import finishes
 from .failure import frame_in_collective, user_place
-from .interrupts.safe_points import finishes
 from .interrupts.swallow import FrameLocation, spots, swallower
 from .stopping.agreed_stop import AgreedStop, StopPhase
 

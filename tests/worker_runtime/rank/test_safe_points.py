@@ -24,8 +24,9 @@ from typing import Any
 
 import pytest
 
+from perdure.worker_runtime.cpython.handlers import finishes
 from perdure.worker_runtime.rank.interrupts.interrupter import signal_again
-from perdure.worker_runtime.rank.interrupts.safe_points import HoldReason, codes_of_handlers, finishes, hold
+from perdure.worker_runtime.rank.interrupts.safe_points import HoldReason, codes_of_handlers, hold
 
 SIGNAL = signal.SIGRTMIN + 5
 RUNS = 3000

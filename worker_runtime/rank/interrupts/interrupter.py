@@ -31,6 +31,7 @@ from time import monotonic, sleep
 from types import FrameType, TracebackType
 
 from ...collectives.backends import backends
+from ...cpython.pending_calls import ADD_PENDING_CALL, SET_INTERRUPT
 from ..interrupt import FunctionCall
 from .interrupt_delivery import InterruptDelivery
 
@@ -47,10 +48,6 @@ interrupted before it does."""
 BREAK_AGAIN_S = 0.005
 """The interval between signals that look for a safe point for an injected fault."""
 
-_SET_INTERRUPT = ctypes.cast(ctypes.pythonapi.PyErr_SetInterruptEx, ctypes.c_void_p)
-_ADD_PENDING_CALL = ctypes.pythonapi.Py_AddPendingCall
-"""Resolved at import time. The lookup runs Python code in ctypes, which a nested signal would take for a safe point."""
-
 
 def signal_again(number: int) -> None:
     """Re-arm the handler of signal `number` for the interpreter's next signal check. Call this last in the handler.
@@ -60,7 +57,7 @@ def signal_again(number: int) -> None:
     call. At each check the interpreter handles signals first and pending calls second. So the simulated signal is set
     just after one check and is found at the next, which is in the interrupted code.
     """
-    _ADD_PENDING_CALL(_SET_INTERRUPT, ctypes.c_void_p(number))
+    ADD_PENDING_CALL(SET_INTERRUPT, ctypes.c_void_p(number))
 
 
 class Interrupter:

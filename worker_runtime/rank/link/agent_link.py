@@ -5,7 +5,7 @@ thread may send, because each message is one packet. If the agent dies, this pro
 exits.
 
 The thread also writes the automatic heartbeat (the *stamp*), but only if the main thread has executed Python since the
-last one (`main_thread_probe.py`). So the stamp goes stale while the main thread is stuck in native code.
+last one (`pending_calls.py`). So the stamp goes stale while the main thread is stuck in native code.
 """
 
 import contextlib
@@ -52,7 +52,7 @@ from ....protocol.reports.rescue import AskRescuable, RescueOrder
 from ....protocol.reports.stacks import DumpStacks
 from ....protocol.settings import Settings
 from ...collectives.operations import Operations, operations
-from ...cpython.main_thread_probe import has_run_python
+from ...cpython.pending_calls import has_run_python
 from ...shared.beat_page import W_AUTO, W_RUNTIME_RAN, W_STACKS_FILE
 from ...shared.environment_rules import add_missing
 from ...shared.stacks import print_now

@@ -23,6 +23,7 @@ import torch
 from ....protocol.patching.patches import Patches
 from ...cpython.control_flow import ForStatement, assignments_in, consumer, running_statements
 from ...cpython.frames import FrameId
+from ...cpython.self_test import Feature, works
 from ...cpython.wrappers import Wrappers
 from ...rank.round import Round
 from ..data.loader import EpochsLoader, ResumableLoader
@@ -31,6 +32,8 @@ from ..state.epoch_variables import EpochVariables
 from .steps import Scope, TrainingLoop
 
 _READ_TOO_LATE = "an iterator over an epoch's loader is read after the end of that epoch: create one in each epoch"
+
+_UNKNOWN_PYTHON = "runs on an unknown Python"
 
 
 class LoaderView:
@@ -397,6 +400,13 @@ class EpochLoop(TrainingLoop):
         batches.statements = running_statements(frame)
         if epoch.tracking is None:
             return
+        if not (works(Feature.FOR_STATEMENTS) and works(Feature.ASSIGNMENTS)):
+            if epoch.resumed is not None:
+                self._refuse(
+                    "this version of Python cannot continue within an epoch: use the one that saved the checkpoint"
+                )
+            batches.obstacle = _UNKNOWN_PYTHON
+            return
         entry, variables, wrappers = epoch.tracking
         wrappers.find(batches, batches.statements)
         variables.find(frame, {statement.frame: assignments_in(statement) for statement in batches.statements})
@@ -453,6 +463,8 @@ class EpochLoop(TrainingLoop):
         self._begin_step()
 
     def _warn_of_obstacle(self, obstacle: str) -> None:
+        if obstacle is _UNKNOWN_PYTHON:
+            return  # the self-test has warned, and no change of the script would help
         self._warn_once(
             f"the batch loop {obstacle}, so a resume could not continue within an epoch, and saves and stops wait for "
             f"the epoch's end. To avoid that, pass one iterable that yields all data of a step as the loader of "

@@ -23,6 +23,7 @@ from torch.utils.data import dataloader
 
 from ....protocol.patching.patches import Patches
 from ...cpython.control_flow import ForStatement, consumer, is_breaking, running_statements, skips_no_code, uses_length
+from ...cpython.self_test import Feature, works
 from ...rank.round import Round
 from ..boundary.backends import has_save_interval
 from ..boundary.reuse import InitialWeights
@@ -209,7 +210,7 @@ class TrainingLoop:
                 break
             self._end_item()
         # The `for` statement has dropped this generator, by `break`, `return` or an exception.
-        if self._round.over or not is_breaking(consumer(), statements):
+        if self._round.over or not works(Feature.FOR_STATEMENTS) or not is_breaking(consumer(), statements):
             return
         try:
             self._leave(is_step_finished=skips_no_code(consumer(), statements))
@@ -304,6 +305,10 @@ class TrainingLoop:
     def _refuse_unreachable_variables(self) -> None:
         unreachable = self._variables.unreachable
         if unreachable and self._training.saves:
+            if not works(Feature.ASSIGNMENTS):
+                self._refuse(
+                    f"{self._name} cannot assign to {unreachable[0]}: with this Python, {Feature.ASSIGNMENTS.value}"
+                )
             self._refuse(
                 f"{self._name} cannot assign to the variable {unreachable[0]}, because its function has returned: call "
                 f"{self._name} in the function that has the for statement"

@@ -17,6 +17,7 @@ from torch import Tensor
 from ....checkpoint_io.state.kinds import nested_entries
 from ....checkpoint_io.state.walk.nodes import is_leaf
 from ...cpython.frames import FrameId, assign, locals_of, script_frames
+from ...cpython.self_test import Feature, works
 
 
 class _Variable(NamedTuple):
@@ -90,7 +91,7 @@ class LoopVariables:
     @property
     def unreachable(self) -> list[str]:
         """The local variables that only an assignment could restore, if their function is not among the callers."""
-        if self._frame.find() is not None:
+        if self._frame.find() is not None and works(Feature.ASSIGNMENTS):
             return []
         return sorted(name for name in self._locals if needs_assignment(self._first_values[name]))
 

@@ -1,0 +1,167 @@
+"""Reads from the bytecode how a frame relates to its `try`, `with` and `finally` blocks, for interrupts.
+
+This relies on three properties of CPython 3.11 and later:
+
+1. The interpreter checks for signals only after a call, at the start of a function and at a backward jump. A signal
+   handler therefore runs only there, or inside a blocking call that the signal has woken.
+2. No opcode marks the start of a protected block. Instead, each code object has an *exception table*, which maps
+   ranges of instructions to their handlers.
+3. Instructions are two bytes each, and some are followed by CACHE entries. Offsets in this module are in bytes.
+"""
+
+import dis
+import enum
+import functools
+from itertools import takewhile
+from types import CodeType, FrameType
+
+from .bytecode import exception_table, instruction_start
+
+SCAN_LIMIT = 64
+"""The maximum number of instructions to scan for a `try`, which normally follows the acquiring call closely."""
+
+
+def finishes(frame: FrameType | None, edge: CodeType) -> bool:
+    """Return whether any frame is in a `finally` block that was entered without an exception.
+
+    `sys.exception` reveals the other cleanup blocks, but not these.
+    """
+    while frame is not None and frame.f_code is not edge:
+        if frame.f_code.co_exceptiontable and _in_finally(frame.f_code, frame.f_lasti):
+            return True
+        frame = frame.f_back
+    return False
+
+
+@functools.lru_cache(maxsize=1024)
+def _in_finally(code: CodeType, at: int) -> bool:
+    """Return whether the instruction at offset `at` is in a `finally` block that was entered without an exception.
+
+    No opcode marks such a block. But the compiler emits its body once for each way to reach it: falling through,
+    `return`, `break`, and an exception. All copies have the same source position. So the instruction qualifies if it is
+    not in an exception handler itself, but has a copy that is.
+    """
+    raw = code.co_code
+    at = instruction_start(code, at)
+    places = list(code.co_positions())
+    if at < 0 or places[at // 2][0] is None:
+        return False
+    copies = [2 * i for i, place in enumerate(places) if place == places[at // 2] and raw[2 * i] == raw[at]]
+    return len(copies) > 1 and not _handles(code, at) and any(_handles(code, copy) for copy in copies)
+
+
+def _handles(code: CodeType, at: int | None) -> bool:
+    """Return whether the instruction at offset `at` is part of an exception handler in `code`.
+
+    The exception table shows this indirectly. The compiler protects the body of each handler with a stub that restores
+    the previous exception and begins with COPY. The handler of an ordinary `try` begins with PUSH_EXC_INFO. So follow
+    the table outwards from `at` until it leads to such a stub, or ends.
+    """
+    raw, seen = code.co_code, set[int]()
+    while at is not None and at not in seen:
+        seen.add(at)
+        at = handler_of(code, at)
+        if at is None or dis.opname[raw[at]] == "COPY":
+            return at is not None
+        if dis.opname[raw[at]] == "PUSH_EXC_INFO":
+            # An ordinary `try`. Skip the stub of its own handler, and continue with what encloses the statement.
+            at = handler_of(code, at)
+    return False
+
+
+def handler_of(code: CodeType, at: int) -> int | None:
+    """Return the offset of the handler for an exception raised at offset `at`, or None if `code` has none."""
+    return next((entry.target for entry in exception_table(code) if entry.start <= at < entry.end), None)
+
+
+def waits_for_try(frame: FrameType | None, edge: CodeType) -> bool:
+    """Return whether `frame` is at a call after which a `try` or `with` begins before the next signal check.
+
+    If the frame returns first, its caller is examined in the same way. That covers wrappers which end in `return
+    self._lock.acquire()`.
+    """
+    while frame is not None and frame.f_code is not edge:
+        found = _next_of(frame.f_code, frame.f_lasti)
+        if found is not _Next.RETURN:
+            return found is _Next.TRY
+        frame = frame.f_back
+    return False
+
+
+class _Next(enum.Enum):
+    """What follows a call before the interpreter's next signal check."""
+
+    TRY = enum.auto()
+    RETURN = enum.auto()
+    OTHER = enum.auto()
+
+
+@functools.lru_cache(maxsize=256)
+def _next_of(code: CodeType, at: int) -> _Next:
+    raw = code.co_code
+    at = instruction_start(code, at)
+    if at < 0 or not _is_call(dis.opname[raw[at]]):
+        return _Next.OTHER
+    # Follow both sides of every branch after the call, as in `if lock.acquire(timeout=1): try: ...`. Each path ends at
+    # its first signal check or return. Only blocks that do not already contain the call count.
+    begins = [(entry.start, entry.end) for entry in exception_table(code) if not entry.start <= at < entry.end]
+    todo, seen, found = [_after(raw, at)], set[int](), _Next.OTHER
+    while todo and len(seen) < SCAN_LIMIT:
+        offset, argument = todo.pop(), 0
+        while offset < len(raw) and offset not in seen and len(seen) < SCAN_LIMIT:
+            seen.add(offset)
+            if any(start <= offset < end for start, end in begins):
+                return _Next.TRY
+            name = dis.opname[raw[offset]]
+            argument = argument << 8 | raw[offset + 1]
+            following = _after(raw, offset)
+            if name.startswith("RETURN_"):
+                found = _Next.RETURN
+            if _looks_for_signals(name) or name.startswith(("RETURN_", "RAISE", "RERAISE")):
+                break
+            if "JUMP" in name:
+                # A forward jump, counted in instructions. Backward jumps have ended the path above.
+                todo.append(following + 2 * argument)
+                if name == "JUMP_FORWARD":
+                    break
+            offset, argument = following, argument if name == "EXTENDED_ARG" else 0
+    return found
+
+
+def _is_call(name: str) -> bool:
+    # BEFORE_WITH is not included. No signal check follows it, so a handler that runs there precedes the acquisition.
+    return name.startswith(("CALL", "PRECALL")) and not name.startswith("CALL_INTRINSIC")
+
+
+def _looks_for_signals(name: str) -> bool:
+    return _is_call(name) or "BACKWARD" in name or name in _STOPS
+
+
+_STOPS = frozenset({"RESUME", "SEND", "YIELD_VALUE", "FOR_ITER"})
+
+
+def _after(raw: bytes, at: int) -> int:
+    """Return the offset of the next instruction. In Python 3.11, PRECALL and CALL together count as one."""
+    split = dis.opname[raw[at]] == "PRECALL"
+    at += 2
+    while at < len(raw) and dis.opname[raw[at]] == "CACHE":
+        at += 2
+    return _after(raw, at) if split and at < len(raw) else at
+
+
+def catches_interrupt(code: CodeType, at: int) -> bool:
+    """Return whether the innermost `try` around offset `at` has an `except` that catches `RoundInterrupted`."""
+    target = handler_of(code, at)
+    if target is None:
+        return False
+    first, *handler = (instruction for instruction in dis.get_instructions(code) if instruction.offset >= target)
+    return first.opname == "PUSH_EXC_INFO" and _takes_all(handler[:12])
+
+
+def _takes_all(handler: list[dis.Instruction]) -> bool:
+    """Return whether `handler` begins with a bare `except`, or one that names BaseException or RoundInterrupted."""
+    if handler[0].opname == "POP_TOP":
+        return True
+    until_match = list(takewhile(lambda each: each.opname != "CHECK_EXC_MATCH", handler))
+    named = {each.argval for each in until_match if each.opname.startswith("LOAD_")}
+    return len(until_match) < len(handler) and bool(named & {"BaseException", "RoundInterrupted"})
