@@ -11,23 +11,6 @@ from types import CodeType, ModuleType
 
 MOVED = {
     "bin": "cli",
-    "bin.chaos_command": "cli.control.chaos_command",
-    "bin.checkpoint_copy": "cli.checkpoints.copying",
-    "bin.checkpoint_list": "cli.checkpoints.listing",
-    "bin.checkpoint_prune": "cli.checkpoints.pruning",
-    "bin.checkpoint_verify": "cli.checkpoints.verifying",
-    "bin.checkpoints_command": "cli.checkpoints.checkpoints_command",
-    "bin.controller_command": "cli.launch.controller_command",
-    "bin.doctor_command": "cli.doctor.doctor_command",
-    "bin.drain_command": "cli.control.drain_command",
-    "bin.grow_command": "cli.control.grow_command",
-    "bin.launcher": "cli.launch.launcher",
-    "bin.live_job": "cli.control.live_job",
-    "bin.reload_command": "cli.control.reload_command",
-    "bin.run_command": "cli.launch.run_command",
-    "bin.slurm_command": "cli.launch.slurm_command",
-    "bin.stop_command": "cli.control.stop_command",
-    "bin.torchrun_options": "cli.launch.torchrun_options",
     "checkpoint_io.bundle": "checkpoint_io.format.bundle",
     "checkpoint_io.catalog": "checkpoint_io.directory.catalog",
     "checkpoint_io.checkpointer": "checkpoint_io.api.checkpointer",
@@ -47,6 +30,23 @@ MOVED = {
     "checkpoint_io.saver": "checkpoint_io.saving.saver",
     "checkpoint_io.sources": "checkpoint_io.restore.locate",
     "checkpoint_io.verify": "checkpoint_io.directory.verify",
+    "cli.chaos_command": "cli.control.chaos_command",
+    "cli.checkpoint_copy": "cli.checkpoints.copying",
+    "cli.checkpoint_list": "cli.checkpoints.listing",
+    "cli.checkpoint_prune": "cli.checkpoints.pruning",
+    "cli.checkpoint_verify": "cli.checkpoints.verifying",
+    "cli.checkpoints_command": "cli.checkpoints.checkpoints_command",
+    "cli.controller_command": "cli.launch.controller_command",
+    "cli.doctor_command": "cli.doctor.doctor_command",
+    "cli.drain_command": "cli.control.drain_command",
+    "cli.grow_command": "cli.control.grow_command",
+    "cli.launcher": "cli.launch.launcher",
+    "cli.live_job": "cli.control.live_job",
+    "cli.reload_command": "cli.control.reload_command",
+    "cli.run_command": "cli.launch.run_command",
+    "cli.slurm_command": "cli.launch.slurm_command",
+    "cli.stop_command": "cli.control.stop_command",
+    "cli.torchrun_options": "cli.launch.torchrun_options",
     "controller.journal_format": "controller.journal.format",
     "controller.logbook": "controller.log.logbook",
     "controller.narrative": "controller.history.reader",
@@ -60,7 +60,6 @@ MOVED = {
     "integrations.common": "worker_runtime.training.boundary",
     "integrations.loop": "worker_runtime.training.loop",
     "integrations.pytorch": "worker_runtime.training.state",
-    "integrations.pytorch.loader": "worker_runtime.training.data.loader",
     "protocol.chaos": "protocol.control.chaos",
     "protocol.endpoint": "protocol.run_files.endpoint",
     "protocol.keys": "protocol.run_files.keys",
@@ -78,10 +77,14 @@ MOVED = {
     "worker_runtime.round": "worker_runtime.rank.round",
     "worker_runtime.supervision": "worker_runtime.rank.link.supervision",
     "worker_runtime.trainers": "worker_runtime.training",
-    "worker_runtime.trainers.nvrx": "integrations.nvrx.fault_tolerance",
-    "worker_runtime.trainers.rerun_state_machine": "integrations.megatron.rerun_state_machine",
+    "worker_runtime.training.nvrx": "integrations.nvrx.fault_tolerance",
+    "worker_runtime.training.rerun_state_machine": "integrations.megatron.rerun_state_machine",
+    "worker_runtime.training.state.loader": "worker_runtime.training.data.loader",
 }
-"""The current module for each alias. Both names are relative to `perdure`."""
+"""The current module for each alias. Both names are relative to `perdure`.
+
+If an alias's package has moved too, the key has that package's current name, which `from package import module` uses.
+"""
 
 SUBMODULES = {"inprocess": "integrations.nvrx.inprocess", "megatron": "integrations.megatron"}
 """Real packages whose submodules are aliases."""

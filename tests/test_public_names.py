@@ -85,6 +85,12 @@ def test_an_alias_is_the_same_module_as_its_target(alias):
         assert import_module(f"perdure.{alias}") is import_module(f"perdure.{MOVED[alias]}")
 
 
+def test_a_moved_module_is_found_in_its_moved_package(tmp_path):
+    imports = "from perdure.bin import stop_command; import perdure.bin.grow_command\n"
+    imports += "from perdure.worker_runtime.trainers import nvrx"
+    subprocess.run([sys.executable, "-c", imports], cwd=tmp_path, check=True, timeout=300)
+
+
 def test_exceptions_are_caught_through_their_old_import_paths():
     assert import_module("perdure.protocol.settings_rules").ConfigurationError is perdure.ConfigurationError
     assert import_module("perdure.worker_runtime.results.replay").CannotReplay is perdure.CannotReplay

@@ -55,7 +55,7 @@ def test_interrupted_everywhere(place: str) -> None:
 def test_an_import_is_never_cut_short() -> None:
     """torch cannot be imported again after a partial import. A slow import is logged."""
     with trainer("""
-        from perdure.worker_runtime.rank import interrupt_delivery
+        from perdure.worker_runtime.rank.interrupts import interrupt_delivery
         interrupt_delivery.SLOW_IMPORT_S = 0.1
         import sys, tempfile
         folder = tempfile.TemporaryDirectory()

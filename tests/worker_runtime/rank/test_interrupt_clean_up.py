@@ -319,7 +319,7 @@ def test_a_standard_library_lock_is_never_leaked() -> None:
 
 def test_the_deferral_for_a_possible_lock_is_bounded() -> None:
     with trainer("""
-        from perdure.worker_runtime.rank import interrupt_delivery
+        from perdure.worker_runtime.rank.interrupts import interrupt_delivery
         interrupt_delivery.HOLD_LIMIT_S = 0.2
         class Endless:
             def __enter__(self):
