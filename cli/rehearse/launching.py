@@ -15,18 +15,16 @@ import msgspec
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.text import counted, excerpt
 from ...protocol.run_files.verdict import JobEnd
-from ...worker_runtime.agent.processes import tree
 from ...worker_runtime.rehearsal import PLAN_VARIABLE
 from ...worker_runtime.rehearsal.records import AnyRecord, FaultRecord, PlannedFault, RehearsalPlan, StepRecord
 from ..configuration import Configuration
+from ..trial_job import TrialJob
 from .isolation import job_environment
 from .runs import ScriptRun
 
 POLL_S = 0.05
 PROGRESS_S = 10.0
 """The interval between lines of progress, unless stderr is a terminal."""
-KILL_S = 20.0
-"""How long processes get to exit after SIGKILL."""
 OUTPUT_LINES = 25
 OUTPUT_COLUMNS = 200
 
@@ -83,21 +81,12 @@ class ScriptLauncher:
 
     def _launch(self, run_dir: Path, environment: dict[str, str], watch: "_RunWatch") -> bool:
         """Run one job, and return whether it has ended because of the planned stop."""
-        command = [sys.executable, "-P", "-m", "perdure.cli.main", "run", "--no-plain", f"--nproc={self.nproc}"]
-        command += [f"--job={self.scratch.name}", f"--run-dir={run_dir}", "--", *self.command]
+        arguments = [f"--nproc={self.nproc}", f"--job={self.scratch.name}", f"--run-dir={run_dir}", "--", *self.command]
         log = run_dir.with_suffix(".log")
         run = watch.run
-        with open(log, "wb") as output:
-            # In a session of its own, so that Ctrl-C reaches only this process, which then cleans up.
-            agent = subprocess.Popen(
-                command, env=environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
-            )
-        try:
-            has_stopped = self._follow(agent, watch)
-            code = agent.poll()
-        finally:
-            _kill_marked(f"{PLAN_VARIABLE}={environment[PLAN_VARIABLE]}".encode())
-            agent.poll()
+        with TrialJob(arguments, environment, mark=PLAN_VARIABLE, output=log) as job:
+            has_stopped = self._follow(job.agent, watch)
+            code = job.exit_code()
         watch.read()
         with open(log, errors="replace") as output:
             run.output = "\n".join(excerpt(line.rstrip(), OUTPUT_COLUMNS) for line in deque(output, OUTPUT_LINES))
@@ -172,12 +161,3 @@ def _reason_of(end: JobEnd) -> str:
     if end.code == ExitCode.STATE_MISMATCH and "Traceback" not in end.cause:
         return end.cause.rstrip().removesuffix(":")  # its further lines list the entries and their fixes
     return end.reason.partition("; no restart is allowed")[0].removesuffix(":")  # that setting is not the user's
-
-
-def _kill_marked(mark: bytes) -> None:
-    deadline = time.monotonic() + KILL_S
-    killed = tree.kill_all(lambda: tree.marked((mark,)))
-    while (left := [key[0] for key in killed if tree.is_living(key)]) and time.monotonic() < deadline:
-        time.sleep(POLL_S)
-    if left:
-        print(f"perdure rehearse: processes {left} still exist {KILL_S:g} s after SIGKILL", file=sys.stderr)

@@ -13,8 +13,9 @@ import msgspec
 from ...protocol.run_files.verdict import JobEnd
 from ...worker_runtime.selftest.cases import SelftestCase, SelftestJob
 from ...worker_runtime.selftest.records import LOG_NAME, RECORDS_NAME, JsonLines, LoggedEvent, RoundRecord
+from ..trial_job import KILL_S
 from .judging import CaseResult, judge_case
-from .node_job import KILL_S, START_S, STOP_S, NodeJob, NodePlace
+from .node_job import START_S, STOP_S, NodeJob, NodePlace
 from .selection import next_job
 from .shared_directory import LeaderOrder, SelftestNode, SharedDirectory
 from .waiting import SelftestAborted, Waiter
