@@ -11,15 +11,19 @@ from ..controller.history.attempt import AttemptHistory, RoundHistory
 from ..controller.history.reader import HistoryReader
 from ..controller.history.records import HistoryError
 from ..controller.model.build import attempts_of_job, build_model
+from ..controller.model.types import JobModel
 from ..controller.views.details import format_history, format_round
 from ..controller.views.json_lines import encode_round
 from ..controller.views.summary import summary
 from ..controller.views.terminal import console_for, render
 from ..protocol.exit_codes import ExitCode
+from ..protocol.host.host_lists import compress, is_plain_name
 from ..protocol.host.text import shell_word
 from .job_selection import add_job_arguments, find_viewed_job
-from .node_advice import node_advice
 from .printing import print_lines
+
+DRAIN_ADVICE = "drain the node"
+"""How `Incident.action` begins if the node should leave the job."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -89,3 +93,21 @@ def _selected_rounds(history: AttemptHistory, number: int | None) -> list[RoundH
         return [round]
     known = f"rounds {history.rounds[0].index} to {history.rounds[-1].index}" if history.rounds else "no round"
     raise HistoryError(f"there is no round {number} in {history.path}; the history has {known}")
+
+
+def node_advice(model: JobModel, attempt: AttemptHistory, run_dir: Path) -> str:
+    """Return a line that ends with a command or option to paste, or an empty string if no node is to be removed.
+
+    A running job can drain only the nodes that it still has, and not all of them.
+    """
+    nodes = {each.node for each in model.incidents if each.action.startswith(DRAIN_ADVICE) and is_plain_name(each.node)}
+    if model.end is not None:
+        return f"to avoid bad nodes, pass to sbatch: --exclude={shell_word(compress(nodes))}" if nodes else ""
+    assignments = attempt.assignments(attempt.rounds[-1]).values() if attempt.rounds else ()
+    agents = {assignment.slot.rpartition("/")[0] for assignment in assignments}
+    # A node with several Slurm tasks has the agents NODE.0, NODE.1 and so on.
+    present = {name if name in nodes else name.rpartition(".")[0] or name for name in agents}
+    if not nodes & present or (present <= nodes and not model.spares):
+        return ""
+    command = f"perdure drain {shell_word(compress(nodes & present))} --run-dir {shell_word(str(run_dir.absolute()))}"
+    return f"to continue without bad nodes: {command}"

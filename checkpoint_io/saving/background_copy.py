@@ -26,7 +26,6 @@ from torch import Tensor
 from ..format.sidecar import Item
 from ..state.memory import view_of
 from ..writer.shard_contents import checksum_of
-from .copy_flags import CopyFlag
 from .copying import as_raw_tensors
 from .device_sums import sum_on_devices, sum_on_host
 from .staging_buffer import StagingBuffer
@@ -37,6 +36,37 @@ WAKE_S = 0.05
 """A wait returns to the interpreter this often, to notice a failed device and to keep the heartbeat going."""
 LIMIT_S, LIMIT_S_PER_BYTE = 10.0, 1e-9
 """The timeout for the copies from a GPU, which transfers over ten times as fast."""
+
+_all: list[Tensor] = []
+_spare: list[Tensor] = []
+
+
+class CopyFlag:
+    """Becomes set once the current stream of `device` has finished the work that is queued now.
+
+    The flag is in pinned memory, so that a thread can wait without calling CUDA. It is reused and never freed. torch
+    records a CUDA event when it frees pinned memory that a stream has written. If the device has failed, that raises in
+    a destructor, which aborts the process before the trainer sees the CUDA error.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        try:
+            self._tensor = _spare.pop()
+        except IndexError:
+            self._tensor = torch.zeros(1, dtype=torch.uint8, device="cpu").pin_memory()
+            _all.append(self._tensor)
+        self._view = view_of(self._tensor)
+        self._view[0] = 0
+        self._tensor.copy_(torch.ones(1, dtype=torch.uint8, device=device), non_blocking=True)
+
+    @property
+    def is_set(self) -> bool:
+        return bool(self._view[0])
+
+    def release(self) -> None:
+        """Allow the flag's reuse, unless its stream may still write to it. Call this once, after the last read."""
+        if self.is_set:
+            _spare.append(self._tensor)
 
 
 def checksums_of(items: Sequence[Item], tensors: Mapping[str, Tensor], known: Mapping[str, bytes]) -> dict[str, bytes]:

@@ -11,10 +11,11 @@ Rules:
   phrases.
 """
 
+import configparser
 import errno
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import timedelta
 from enum import Enum
 from importlib import import_module
@@ -22,9 +23,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeVar
 
-from .aws_profile import ENDPOINT_VARIABLES, address_of, read_profile
-
 _T = TypeVar("_T")
+
+ENDPOINT_VARIABLES = ("AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3")
 
 
 class Purpose(Enum):
@@ -233,3 +234,39 @@ def _add_aws_profile(options: dict[str, Any], bucket: str, variables: dict[str, 
         raise StoreError(errno.EKEYREJECTED, f"AWS_PROFILE names {name}, which is not in ~/.aws/credentials or config")
     elif variables.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true" and not variables.keys() & _AWS_CONTAINER:
         raise StoreError(errno.EKEYREJECTED, _NO_CREDENTIALS)  # obstore ignores that variable
+
+
+def read_profile(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the AWS CLI's selected profile, which obstore does not read. Its settings for S3 override the others."""
+    name = variables.get("AWS_PROFILE") or "default"
+    config = _read_file(variables.get("AWS_CONFIG_FILE", "~/.aws/config"))
+    credentials = _read_file(variables.get("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials"))
+    profile = config.get(f"profile {name}", {}) | credentials.get(name, {})
+    if name == "default":
+        profile = config.get(name, {}) | profile
+    for section in (profile, config.get(f"services {profile.get('services')}", {})):
+        for line in section.get("s3", "").splitlines():
+            key, _, value = line.partition("=")
+            profile[key.strip()] = value.strip()
+    return profile
+
+
+def _read_file(path: str) -> dict[str, dict[str, str]]:
+    parser = configparser.RawConfigParser(strict=False)
+    parser.read(os.path.expanduser(path))
+    return {name: dict(parser[name]) for name in parser.sections()}
+
+
+def address_of(bucket: str, profile: Mapping[str, str], variables: Mapping[str, str]) -> dict[str, Any]:
+    """Return obstore's settings for the profile's region and endpoint, unless variables give them."""
+    config: dict[str, Any] = {}
+    if "region" in profile and not {"AWS_REGION", "AWS_DEFAULT_REGION"} & variables.keys():
+        config["region"] = profile["region"]
+    ignores = variables.get("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", profile.get("ignore_configured_endpoint_urls", ""))
+    if not profile.get("endpoint_url") or ignores.lower() == "true" or any(map(variables.get, ENDPOINT_VARIABLES)):
+        return config
+    config["endpoint"] = profile["endpoint_url"]
+    if profile.get("addressing_style") == "virtual":
+        config["endpoint"] = profile["endpoint_url"].replace("://", f"://{bucket}.", 1)
+        config["virtual_hosted_style_request"] = True
+    return config

@@ -22,13 +22,12 @@ from ..doctor.machine_checks import facts
 from ..launch.launcher import find_place, in_slurm_step
 from ..launch.torchrun_options import ranks, visible_gpus
 from .advice import advise
-from .follower import follow
 from .judging import CaseResult
 from .leader import Leader
-from .node_job import NodePlace
+from .node_job import START_S, NodeJob, NodePlace
 from .report import FORMAT_VERSION, HEADER, SelftestReport, row, summary
 from .selection import select, skip_reason
-from .shared_directory import DEFAULT_PARENT, SelftestNode, SharedDirectory
+from .shared_directory import DEFAULT_PARENT, LeaderOrder, SelftestNode, SharedDirectory
 from .waiting import SelftestAborted, SelftestInterrupted, Waiter
 
 MIN_TIMEOUT_S, MAX_TIMEOUT_S = 10.0, 1200.0
@@ -246,3 +245,31 @@ def _run_cases(args: argparse.Namespace, cases: Sequence[SelftestCase], leader: 
         state_bytes=args.state_size or DEFAULT_STATE_BYTES,
         timeouts=list(advise(rows, is_sized=args.state_size is not None)),
     )
+
+
+def follow(directory: SharedDirectory, place: NodePlace, waiter: Waiter, timeout_s: float) -> int:
+    """Run the self-test jobs that node 0 orders, and return the exit code. Raises SelftestAborted if it is silent."""
+    order = waiter.until(directory.order, 2 * timeout_s)
+    if order is None:
+        where = f"{directory.path} within {2 * timeout_s:g} s"
+        raise SelftestAborted(f"node 0 did not appear in {where}: use a --run-dir that all nodes share")
+    while order.job is not None:
+        with NodeJob(order.job, place, order.world_size) as running:
+            order = _next_order(directory, waiter, order, running, max(START_S, order.job.timeout_s))
+    return order.exit_code
+
+
+def _next_order(
+    directory: SharedDirectory, waiter: Waiter, current: LeaderOrder, running: NodeJob, within_s: float
+) -> LeaderOrder:
+    def changed() -> LeaderOrder | None:
+        order = directory.order()
+        return None if order == current else order
+
+    # The agent has its own timeouts and exits if the controller is lost, so this loop ends.
+    while True:
+        has_ended = running.exit_code() is not None
+        if (order := waiter.until(changed, within_s)) is not None:
+            return order
+        if has_ended:
+            raise SelftestAborted(f"node 0 sent no order for {within_s:g} s after the job: {running.last_output()}")

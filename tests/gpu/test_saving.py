@@ -85,7 +85,7 @@ def test_pinning_reports_a_failed_device_and_an_interpreter_without_threads(run_
     run_on_gpus(
         """
         import threading
-        from perdure.checkpoint_io.saving.pinning import Pinning
+        from perdure.checkpoint_io.saving.staging_buffer import Pinning
         pinning = Pinning()
         machine.lost(1)
         pinning.pin(torch.zeros(8, dtype=torch.uint8), torch.device("cuda", 1))

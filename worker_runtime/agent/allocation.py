@@ -7,7 +7,7 @@ The agent first asks whether Slurm still runs this attempt on this node. An agen
 orphan that `scancel` cannot reach, and its node may already belong to another attempt or another job.
 
 A container usually has no Slurm commands. The agent then writes the exit code into the run directory, for the shells
-that a generated batch script keeps outside the container (`launchers/step_script.py`).
+that a generated batch script keeps outside the container (`launchers/batch_script.py`).
 """
 
 import os

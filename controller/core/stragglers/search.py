@@ -13,7 +13,7 @@ remains, because a rank that stalls again and again is a straggler too.
 """
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from math import exp, log
@@ -28,8 +28,7 @@ from ..state.events import StragglersSearched
 from ..state.job_state import JobState
 from ..state.phase import JobPhase
 from ..state.stragglers import Score, Scores, Straggler
-from .causes import MAX_PEERS, find_cause, time_breakdown
-from .comparing import EVIDENCE_THRESHOLD, SIGMAS, sample_noise, slowdowns, spread, update_evidence
+from .comparing import EVIDENCE_THRESHOLD, SIGMAS, sample_noise, slowdowns, sorted_median, spread, update_evidence
 
 MAX_STRAGGLERS = 64
 """Maximum number of stragglers in one event. Known ones are kept, and then those that cost the most time."""
@@ -43,6 +42,13 @@ REST_PER_RANK_S = 0.0005
 """Minimum time between samples, in seconds per rank. This keeps detection at about 1 % of a core for any job size and
 heartbeat rate. Step times are cumulative, so skipped heartbeats lose no information.
 """
+
+MIN_SHARE = 0.5
+"""A part of the step counts as the cause if it explains at least this fraction of the excess time."""
+MAX_PEERS = 255
+"""Maximum number of peers used to estimate the normal duration of each part."""
+
+BUILTIN_CAUSES = ("waiting for its data loader", "collecting garbage")
 
 
 @dataclass(slots=True, eq=False)
@@ -360,3 +366,35 @@ def _describe(track: Track, stages: Mapping[int, list[Track]], settings: Setting
 def _score(slower: float) -> float:
     """Convert a slowdown to a score: 1 is full speed, 0.5 is half speed."""
     return min(exp(-slower), 1.0)
+
+
+def time_breakdown(since: StepTimes, until: StepTimes) -> list[float]:
+    """Return the microseconds per step spent on data loading, garbage collection and each section, in that order."""
+    steps = until.step - since.step
+    before = (*since.sections, *(0,) * (len(until.sections) - len(since.sections)))
+    sections = (now - then for now, then in zip(until.sections, before, strict=False))
+    return [
+        (until.loading - since.loading) / steps,
+        (until.collecting - since.collecting) / steps,
+        *(spent / steps for spent in sections),
+    ]
+
+
+def find_cause(own: Sequence[float], others: Sequence[Sequence[float]], excess: float, names: Sequence[str]) -> str:
+    """Describe the shortest part of the step that explains the slowdown, or return "" if no part does.
+
+    own, others: the `time_breakdown` of the straggler and of its peers.
+    excess: the straggler's extra work time per step, in microseconds.
+    names: the section names.
+    """
+    found: list[tuple[float, str]] = []
+    for number, (part, name) in enumerate(zip(own, (*BUILTIN_CAUSES, *names), strict=False)):
+        of_peers = sorted(peer[number] if number < len(peer) else 0.0 for peer in others)
+        baseline = sorted_median(of_peers) if of_peers else 0.0
+        if part - baseline >= MIN_SHARE * excess:
+            cause = name
+            if number >= len(BUILTIN_CAUSES):
+                times = f" ({part / baseline:.2g}x)" if baseline > 0 else ""
+                cause = f"in section {name}{times}"
+            found.append((part, cause))
+    return min(found)[1] if found else ""
