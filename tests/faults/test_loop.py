@@ -77,7 +77,8 @@ def test_faults_a_stop_and_new_launches_do_not_change_the_result(launch, tmp_pat
     assert resumed(continued) == [14, 15], continued.output()
 
 
-def test_another_world_keeps_the_global_batch_of_a_loop(launch, tmp_path):
+@pytest.mark.parametrize("arguments", [{}, pytest.param({"keep_global_batch": True}, marks=pytest.mark.release)])
+def test_another_world_keeps_the_global_batch_of_a_loop(launch, tmp_path, arguments):
     source = """
         import torch.distributed as dist
         from torch.utils.data import DataLoader, DistributedSampler
@@ -86,14 +87,15 @@ def test_another_world_keeps_the_global_batch_of_a_loop(launch, tmp_path):
         def train(round):
             dist.init_process_group("gloo")
             loader = DataLoader(range(24), 2, sampler=DistributedSampler(range(24)))
-            for step, batches in round.steps(epochs=1, accumulate=2, keep_global_batch=True, loader=loader):
+            for step, batches in round.steps(epochs=1, accumulate=2, loader=loader, **ARGUMENTS):
+                loss = sum(batches) / len(batches)
                 emit("step", round, step=step, samples=[each.item() for batch in batches for each in batch])
 
         train()
         """
     steps = {}
     for options in ({"nproc": 2, "exit_interval": 1}, {"nproc": 1}):
-        job = launch(source, save=tmp_path / "saves", **options)
+        job = launch(source.replace("ARGUMENTS", repr(arguments)), save=tmp_path / "saves", **options)
         assert job.wait_end() == 0, job.output()
         for each in job.events("step"):
             steps.setdefault(each.more["step"], []).extend(each.more["samples"])

@@ -13,7 +13,7 @@ import functools
 import re
 from collections.abc import Iterator
 from inspect import CO_GENERATOR, CO_OPTIMIZED, currentframe
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
@@ -127,7 +127,7 @@ def _has_no_effect(flow: dict[int, Node], offset: int) -> bool:
 
 
 def uses_length(statements: list[ForStatement]) -> bool:
-    """Return whether the loop's body divides by `len()` of its item, or assigns that length to a variable.
+    """Return whether the loop's body divides by `len()` of its item, directly or through a variable.
 
     A list that records calls of `len` would also count those of tqdm, and torch's `tree_map` would not traverse it.
     """
@@ -139,12 +139,15 @@ def uses_length(statements: list[ForStatement]) -> bool:
     body = [each for each in inside if each.opname not in ("PRECALL", "PUSH_NULL", "EXTENDED_ARG")]
     stores = takewhile(lambda each: each.opname.startswith(("UNPACK", "STORE")), body)
     targets = {name for each in stores for name in each.argrepr.split(", ")}
-    return any(
-        (function.argval, call.opname) == ("len", "CALL")
-        and argument.argrepr in targets
-        and (use.opname.startswith("STORE") or use.argrepr in ("/", "/="))
+    uses = [
+        use
         for function, argument, call, use in zip(body, body[1:], body[2:], body[3:], strict=False)
-    )
+        if (function.argval, call.opname) == ("len", "CALL") and argument.argrepr in targets
+    ]
+    # From Python 3.13 on, one instruction may store or load two variables.
+    variables = {use.argrepr.split(", ")[0] for use in uses if use.opname.startswith("STORE")}
+    uses += [use for load, use in pairwise(body) if load.argrepr.split(", ")[-1] in variables]
+    return any(use.argrepr in ("/", "/=") for use in uses)
 
 
 def assignments_in(statement: ForStatement) -> Assignments:

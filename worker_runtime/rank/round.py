@@ -275,8 +275,7 @@ class Round:
             accumulate: Yield a list of this many batches in each step, or fewer at the end of an epoch.
             keep_global_batch: If True, that number changes in a world of another size so that the global batch stays
                 the same, if the sizes allow that. The body must then divide its loss by `len(batches)`. If False,
-                the number never changes. None is like False, but a body that uses `len(batches)` must choose one of
-                the two before it resumes in such a world.
+                the number never changes. None is like True if the body itself divides by `len(batches)`.
             loader: A DataLoader or any other iterable. The loop saves its position and calls its sampler's
                 `set_epoch`. Without a loader, each batch is None.
             **state: Everything that training changes, under any names: models, optimizers, schedulers, scalers,

@@ -98,7 +98,9 @@ def test_a_break_finishes_its_step_only_if_no_other_code_would_have_run(items, e
     [
         ("for each in batches: each / len(batches)", True),
         ("step /= len(batches)", True),
-        ("count = len(batches)", True),
+        ("count = len(batches); step / count", True),
+        ("count = len(batches); scale = 1 / count", True),
+        ("count = len(batches); str(count); step / 4", False),
         ("step / 4", False),
         ("is_last = step == len(batches) - 1", False),
         ("step / len(found)", False),

@@ -115,7 +115,6 @@ class GlobalBatch:
 
     Attributes:
         accumulation: The number of micro-batches per step, which `load_state_dict` may change.
-        fitting: The value that `accumulation` would have if it were adjustable.
     """
 
     FORMAT = 1
@@ -132,8 +131,7 @@ class GlobalBatch:
         """`replicas` and `batch_size` default to those of `loader`. `adjustable`: the accumulation may change."""
         division = division_of(loader)
         self.accumulation = accumulation
-        self.fitting = accumulation
-        self._adjustable = adjustable
+        self.adjustable = adjustable
         self._replicas = replicas or (division and division.is_sharded and division.replicas) or launched_world_size()
         size = batch_size or (division and division.batch_size) or getattr(loader, "batch_size", None)
         self._unit, self._batch_size = ("samples", size) if isinstance(size, int) else ("micro-batches", 1)
@@ -166,11 +164,9 @@ class GlobalBatch:
         if tuple(given) == self._given:
             self._target = target
             count, rest = divmod(target, self._batch_size * self._replicas)
-            self.fitting = self._given[0]
-            if not rest:
-                self.fitting = count
-            if self._adjustable:
-                self.accumulation = self.fitting
+            self.accumulation = self._given[0]
+            if self.adjustable and not rest:
+                self.accumulation = count
             why = "this loop's gradient accumulation is fixed"
             why = f"{target} is no multiple of the ranks times the batch size" if rest else why
             why = "that was its original size" if self.size == target else why

@@ -1,16 +1,10 @@
 """The number of batches in a step of `round.steps`, in a world of any size.
 
-The number changes only if the trainer asks for that with `keep_global_batch=True`, because only the trainer knows what
-it divides its loss by. Earlier releases changed it for every body that uses `len(batches)`. Such a program would now
-train differently, so its resume is refused until it passes the argument.
+A loss that is divided by a constant would change its scale with that number. So the number changes only with
+`keep_global_batch=True`, or without that argument if the loop's body divides by `len(batches)`.
 """
 
-from ..data.resizing import GlobalBatch, WorldSizeMismatch, log_once
-
-_CHOICE = (
-    "pass keep_global_batch=True to the loop if the body divides its loss by len(batches), and otherwise "
-    "keep_global_batch=False"
-)
+from ..data.resizing import GlobalBatch, log_once
 
 
 class Accumulation:
@@ -24,26 +18,24 @@ class Accumulation:
         self._count = count
         self._keeps = keep_global_batch
 
-    def global_batch(self, loader: object) -> GlobalBatch:
-        return GlobalBatch(self._count or 1, loader, adjustable=bool(self._keeps))
+    def global_batch(self, loader: object, *, divides_by_length: bool) -> GlobalBatch:
+        adjustable = self._keeps
+        if adjustable is None:
+            adjustable = divides_by_length and self._count is not None
+        return GlobalBatch(self._count or 1, loader, adjustable=adjustable)
 
-    def check(self, batch: GlobalBatch, *, has_length: bool) -> None:
-        """Log or refuse the number that the restore has left in `batch`. has_length: the body uses that number."""
+    def log(self, batch: GlobalBatch) -> None:
+        """Log the number that the restore has left in `batch`, and the argument that would choose another one."""
         if self._count is None:
             return
         if batch.accumulation != self._count:
-            log_once(f"len(batches) is now {batch.accumulation} instead of {self._count}, to keep the global batch")
-        if self._keeps is not None:
-            return
-        if not has_length:
+            text = f"len(batches) is now {batch.accumulation} instead of {self._count}, to keep the global batch"
+            if self._keeps:
+                log_once(text)
+            else:
+                log_once(f"{text}; unless the loss is divided by that length, pass keep_global_batch=False", "warning")
+        elif self._keeps is None and not batch.adjustable:
             log_once(
                 f"accumulate={self._count} applies in a world of any size; to keep the global batch instead, divide "
                 "the loss by len(batches), and pass keep_global_batch=True"
-            )
-        elif batch.fitting == self._count:
-            log_once(f"a resume in a world of another size may be refused: {_CHOICE}", "warning")
-        else:
-            raise WorldSizeMismatch(
-                f"keeping the global batch needs {batch.fitting} instead of {self._count} batches per step, and "
-                f"perdure cannot know whether the loss allows that: {_CHOICE}"
             )

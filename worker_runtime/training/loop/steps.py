@@ -244,7 +244,7 @@ class TrainingLoop:
         """Begin to train from the restored state."""
         self._warn_of_few_saves()
         if self._training.saves:
-            self._accumulation.check(self._global_batch, has_length=self._uses_length)
+            self._accumulation.log(self._global_batch)
         self._resume_after_break()
         if self.step == 0:
             self._refuse_trained_state()
@@ -327,7 +327,7 @@ class TrainingLoop:
         self._contents = StateContents(self._entries)
         self._side_loaders = SideLoaders(self._contents, self._iterated, loader)
         self._observer = StepObserver(self._contents, self._name)
-        self._global_batch = self._accumulation.global_batch(loader)
+        self._global_batch = self._accumulation.global_batch(loader, divides_by_length=self._uses_length)
         carryover = Carryover(self._contents, self._observer)
         self._state = LoopState(entries, self._variables, self._progress, self._global_batch, carryover, self._forecast)
 
