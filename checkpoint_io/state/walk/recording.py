@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from ..comparing import is_same_view
 from ..dtensors import is_dtensor
@@ -273,6 +274,8 @@ class _Recording:
             return self._recorder.at_boundary or not self._is_evaluating(node)
         if node.only is not None:
             return key == "collate_fn"
+        if key == "state" and is_a(node.value, Optimizer) and self._is_loaded_state(node, value):
+            return False
         if self._is_in_checkpoint(node):
             is_reference = not is_leaf(value) and self._graph.node_of(value) is not None
             return is_reference or _is_new_holder(built, value) or _is_closure(value)
@@ -286,6 +289,12 @@ class _Recording:
         if place.is_managed and not node.is_structure:
             return is_leaf(value)
         return not (is_a(value, Tensor) and self._is_computed(node, key))
+
+    def _is_loaded_state(self, optimizer: Node, state: Any) -> bool:
+        """Return whether an optimizer has a new `state` that its state dict holds, as after `load_state_dict`."""
+        if not is_a(state, dict) or self._graph.node_of(state) is not None:
+            return False
+        return optimizer.place.has_saved_weights or self._is_in_state_dict(state)
 
     def _is_evaluating(self, node: Node) -> bool:
         *_, model = (outer for outer in self._graph.ancestors(node) if is_a(outer.value, nn.Module))
@@ -438,14 +447,16 @@ class _Recording:
         return node.form is not Form.GENERATOR and self._coverage.holds(node.value)
 
     def _record_optimizer_state(self, node: Node) -> None:
-        tensors = (value for state in list(node.value.values()) for value in _tensors_in(state))
+        if node.value and not self._is_in_state_dict(node.value):
+            self._record_filling(node)
+
+    def _is_in_state_dict(self, optimizer_state: Any) -> bool:
+        entries = list(optimizer_state.values())
+        tensors = (tensor for entry in entries for tensor in _tensors_in(entry))
         first = next((tensor for tensor in tensors if tensor.ndim), None)
         if first is None:
-            is_covered = any(map(self._coverage.holds, list(node.value.values())))
-        else:
-            is_covered = self._coverage.holds(first)
-        if node.value and not is_covered:
-            self._record_filling(node)
+            return any(map(self._coverage.holds, entries))
+        return self._coverage.holds(first)
 
     def _record_filling(self, node: Node) -> None:
         is_weight = self._is_in_checkpoint(node)

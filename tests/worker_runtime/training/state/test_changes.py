@@ -106,3 +106,28 @@ def test_large_parameters_in_a_list_may_grow(saved):
     old["points"][0] = nn.Parameter(torch.ones(30_000))
     checkpoint_io.load(saved(old), new)
     equal(new["points"], old["points"])
+
+
+@pytest.mark.parametrize("source", ["a checkpoint without changes", "the script's own file"])
+def test_a_loaded_optimizer_state_is_stored_once(saved, source):
+    def state_of():
+        model = nn.ParameterList(torch.ones(8, 1024) for _ in range(16))
+        return perdure.exact_state(model=model, optimizer=torch.optim.Adam(model.parameters()))
+
+    def size_of(path):
+        return sum(file.stat().st_size for file in path.iterdir())
+
+    first, second, third = state_of(), state_of(), state_of()
+    sum(first["model"]).sum().backward()
+    first["optimizer"].step()
+    del first["perdure"]["changes"]
+    path = saved(first)
+    first_size = size_of(path)
+    if source == "the script's own file":
+        second["optimizer"].load_state_dict(first["optimizer"].state_dict())
+    else:
+        checkpoint_io.load(path, second)
+    path = saved(second)
+    assert size_of(path) < 1.1 * first_size
+    checkpoint_io.load(path, third)
+    equal(third["optimizer"].state_dict(), first["optimizer"].state_dict())
