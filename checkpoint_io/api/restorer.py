@@ -45,6 +45,8 @@ class Restorer:
         self.differing_values: tuple[str, ...] = ()
         self._initial = InitialValues()
         self._checks: list[Callable[[], None]] = []
+        self.latest_step = 0
+        """The step after which the checks of `after_first_step` run."""
         self._has_restored = False
         self._own_start: int | None = None
         self._unrestored: set[str] | None = None
@@ -196,6 +198,7 @@ class Restorer:
     def note_step(self, step: int) -> None:
         """Run the checks of `after_first_step` if `step` is later than the resumed one. Raises StateMismatch."""
         resume = self._context.resume
+        self.latest_step = step
         while self._checks and (resume is None or step != resume.step):
             self._checks[0]()
             del self._checks[0]  # only if it has passed, because the trainer may catch the error

@@ -397,6 +397,7 @@ class _TrainerAdapter:
         stopped_early = progress["stopped_early"] and self._training.native.is_over(progress.get("paused_in"))
         self._is_finished = stopped_early or trainer.state.global_step >= max_steps
         if not self._is_finished:
+            self._changes.follows_pause = progress["stopped_early"]
             restore_generations(trainer, progress.get("generations"))
         self._restored, self._random = progress, for_this_rank(progress["random"])
         self._data.stretch_schedule()

@@ -513,6 +513,8 @@ class _FitAdapter:
                 trainer.should_stop |= trainer.strategy.broadcast(
                     trainer.is_global_zero and has_flag(self._stop_flag())
                 )
+            if self._changes.entry is not None:
+                self._changes.entry.follows_pause = saved["should_stop"] and not trainer.should_stop
         original()
         if saved is not None and not self._has_ended:
             self._repeat_end(saved)

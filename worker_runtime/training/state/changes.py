@@ -41,6 +41,7 @@ from ....protocol.checkpoints import SaveId
 from ....protocol.host.text import size
 from ...rank.process_hooks import current_round
 from ...rank.round import Round, scope_of
+from .restored_numbers import RestoredNumbers
 from .variables import PassedVariables
 
 __all__ = ["Changes", "InitialValues", "LocalFields", "changes_of", "dict_options"]
@@ -77,6 +78,7 @@ class Changes(LateState):
         self._recorder.at_boundary = at_boundary
         self.at_boundary = at_boundary
         self._restoration: Restoration | None = None
+        self._numbers: RestoredNumbers
         self._snapshots = 0
         self.variables: PassedVariables | None = None
         """The script's variables that hold the entries, if a script has passed them."""
@@ -221,6 +223,7 @@ class Changes(LateState):
         self._decide(self._with_presence(fatal, Presence.MISSING, Presence.BEGUN))
         self._restoration = self._new_restoration(read)
         self._restoration.prepare()
+        self._numbers = RestoredNumbers(self.graph, read)
 
     def _new_restoration(self, record: Record) -> Restoration:
         return Restoration(self._tracker, record)
@@ -234,7 +237,9 @@ class Changes(LateState):
         if restoration is None:
             return
         is_same_world = round is None or round.resume is None or round.resume.world_size == round.world_size
-        restoration.finish(state["tensors"], is_same_world=is_same_world)
+        with self._numbers.restoring():
+            restoration.finish(state["tensors"], is_same_world=is_same_world)
+        self._watch_catching_up()
         self._log_differences(restoration, json.loads(zlib.decompress(state["built"])))
         self._await_first_step(round, restoration.losses)
 
@@ -284,6 +289,22 @@ class Changes(LateState):
         raise StateMismatch(save, [f"{text}. To continue, {missing[0].fix}, {_ACCEPT}"])
 
     # ---- the values of a new launch -------------------------------------------------------------------------------
+
+    def _watch_catching_up(self) -> None:
+        round = current_round()
+        if round is None or round.resume is None or not round.supervised:
+            return
+        resumed_step = round.resume.step
+        restorer = cast("Any", round.checkpointer).restorer
+
+        def warn() -> None:
+            if names := self._numbers.caught_up(resumed_step, restorer.latest_step, is_own_loop=not self.at_boundary):
+                _warn(
+                    f"{named(names)}: restored from the checkpoint, and then changed by as much as in all earlier "
+                    "steps. If the script catches up after a restore, remove that code, or let it assign the value"
+                )
+
+        restorer.after_first_step(warn)
 
     def _built_values(self) -> Iterator[tuple[str, Node, Any, Any]]:
         """Yield the numbers and texts that a launch may set, and that a state dict or the record may override."""

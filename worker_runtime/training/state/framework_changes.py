@@ -16,6 +16,7 @@ from typing import Any
 
 from torch import Tensor
 
+from ....checkpoint_io.format.names import named
 from ....checkpoint_io.state.options import listed, override, shown
 from ....checkpoint_io.state.walk.earlier_values import Values, assigned, changed_values
 from ....checkpoint_io.state.walk.nodes import MISSING, Form, Keeper, Node, Part, Slot, is_leaf, is_same
@@ -38,14 +39,14 @@ _NUMBERS = (int, float)
 def by_class(group: str, objects: Iterable[object]) -> dict[str, object]:
     """Name objects by their classes, so that a later job may add, remove or reorder others."""
     counts = Counter[str]()
-    named: dict[str, object] = {}
+    found: dict[str, object] = {}
     for member in objects:
         name = type(member).__name__
         counts[name] += 1
         if counts[name] > 1:
             name += f" {counts[name]}"
-        named[f"{group}[{name}]"] = member
-    return named
+        found[f"{group}[{name}]"] = member
+    return found
 
 
 class FrameworkChanges(Changes):
@@ -64,6 +65,8 @@ class FrameworkChanges(Changes):
         self._stages: StagedRestoration | None = None
         self._saved: Mapping[str, Any] = {}
         self._data: list[Node] | None = None
+        self.follows_pause = False
+        """Whether this round continues a training that the script has stopped in an earlier job."""
 
     # ---- the set-up -----------------------------------------------------------------------------------------------
 
@@ -171,10 +174,21 @@ class FrameworkChanges(Changes):
         kept.update(_signal_flags(stages.values()))
         self._log_start_values(stages.values(), held, kept)
         # A closure of the hook may refer to an object that the hook has created.
-        stages.complete(overwritten=hooks.changed, kept=kept, filled=held.keys() & hooks.assigned.keys())
+        with self._numbers.restoring():
+            stages.complete(overwritten=hooks.changed, kept=kept, filled=held.keys() & hooks.assigned.keys())
+        self._watch_catching_up()
+        self._warn_of_stoppers()
         hooks.continue_with(held)
         self._log_differences(stages, json.loads(zlib.decompress(saved["built"])))
         self._await_first_step(self._round, stages.losses)
+
+    def _warn_of_stoppers(self) -> None:
+        if self.follows_pause and (names := self._numbers.of_stoppers()):
+            log_once(
+                f"restore: {named(names)}: continues from the job that the script has stopped, and may stop this one "
+                "at once. Keep a counter or flag that applies to one job in a global variable",
+                "warning",
+            )
 
     def _log_start_values(self, saved: Mapping[Slot, Any], held: Mapping[Slot, bool], kept: set[Slot]) -> None:
         """In a later job, log the numbers that a start hook derives differently, as from an option."""
