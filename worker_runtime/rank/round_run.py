@@ -93,7 +93,7 @@ from .rehearsing import rehearsed
 from .rescue.rescuing import RescueServices, Rescuing
 from .results import Results
 from .reuse.data_loaders import renew_workers
-from .reuse.flushing import THREADS_LIMIT_S, await_threads, flush_files
+from .reuse.flushing import BARRIER_SHARE, await_threads, flush_files
 from .reuse.leftover_groups import LeftoverGroups
 from .reuse.setup_changes.watch import SetupWatch
 from .round import Round, end_round
@@ -625,9 +625,10 @@ class RoundRun:
     def _finish_output(self) -> None:
         runtime = self._runtime
         trackers.flush()  # first, because a tracker may need a thread pool
-        if names := await_threads():
-            text = f"a restart has waited {THREADS_LIMIT_S:g} s for the script's thread {names[0]!r:.80}, and ends it"
-            runtime.link.warn_once(f"{text}: give a thread that never ends daemon=True")
+        began = self.call.wanted_at or self._left_at
+        if names := await_threads(until=began + BARRIER_SHARE * self.enter.settings.barrier_timeout):
+            fix = "give a thread that never ends daemon=True, and raise barrier_timeout for a long save"
+            runtime.link.warn_once(f"a restart ends the script's unfinished thread {names[0]!r:.80}: {fix}")
         with self._deadlines.step("the flush of its files"):
             runtime.caches.unfreeze()
             flush_files()

@@ -8,30 +8,63 @@ import gc
 import io
 import sys
 import threading
+import traceback
 from contextlib import suppress
-from time import monotonic
+from time import monotonic, sleep
 from typing import Any
 
 _EVENT_WRITERS = ("tensorboard.summary.writer.event_file_writer", "tensorboardX.event_file_writer")
 """The modules whose class `EventFileWriter` holds TensorBoard's events back for up to two minutes."""
 OPTIONAL_INTERNALS = ("_python_exit",)
-_POOLS = ("concurrent.futures.thread", "concurrent.futures.process")
-THREADS_LIMIT_S = 5.0
-"""How long a restart waits for the script's threads. One may run forever, and all ranks wait meanwhile."""
+_THREAD_POOLS = "concurrent.futures.thread"
+_WAITING = ("threading", _THREAD_POOLS)
+"""A thread whose innermost frame is in one of these modules waits for an event, a queue or another thread."""
+_SAVING = frozenset({"torch.serialization", "safetensors.torch"})
+IDLE_LIMIT_S = 5.0
+"""How long a restart waits for threads that only wait. One may do so forever, and all ranks wait meanwhile."""
+BARRIER_SHARE = 0.75
+"""The share of `barrier_timeout` for threads that work. The flush and the health checks need the rest."""
+_POLL_S = 0.005
 
 
-def await_threads() -> list[str]:
-    """Wait for the threads that an exit would wait for, such as a background save. Return the unfinished ones."""
-    for name in _POOLS:
-        # The exit handler of the module lets each pool finish its queue, and ends the idle workers.
-        if end_pools := getattr(sys.modules.get(name), "_python_exit", None):
-            threading.Thread(target=end_pools, name="perdure-pools", daemon=True).start()
-    until = monotonic() + THREADS_LIMIT_S
-    threads = [thread for thread in threading.enumerate() if not thread.daemon]
-    threads.remove(threading.main_thread())
-    for thread in threads:
-        thread.join(max(until - monotonic(), 0.0))
-    return [thread.name for thread in threads if thread.is_alive()]
+def await_threads(until: float) -> list[str]:
+    """Wait for the script's threads, such as a background save, and return the names of the unfinished ones.
+
+    until: the monotonic time after which even a working thread is given up.
+    """
+    _end_pools("concurrent.futures.process")
+    worked_at = monotonic()
+    until = max(until, worked_at + IDLE_LIMIT_S)
+    are_pools_open = True
+    while threads := _awaited_threads():
+        if any(module not in _WAITING for module in threads.values()):
+            worked_at = monotonic()
+        elif are_pools_open and monotonic() > worked_at + _POLL_S:
+            _end_pools(_THREAD_POOLS)  # only now, because a working thread may still submit an upload
+            are_pools_open = False
+        if monotonic() > min(until, worked_at + IDLE_LIMIT_S):
+            break
+        sleep(_POLL_S)
+    return [thread.name for thread in threads]
+
+
+def _end_pools(module: str) -> None:
+    """Run the module's exit handler, which lets each pool finish its queue, and ends the idle workers."""
+    if end := getattr(sys.modules.get(module), "_python_exit", None):
+        threading.Thread(target=end, name="perdure-pools", daemon=True).start()
+
+
+def _awaited_threads() -> dict[threading.Thread, str]:
+    """Return the threads that an exit would wait for or that are inside a save, each with the module that it is in."""
+    frames = sys._current_frames()  # pyright: ignore[reportPrivateUsage]
+    found: dict[threading.Thread, str] = {}
+    for thread in threading.enumerate():
+        if thread is threading.main_thread() or thread.ident not in frames:
+            continue
+        modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(frames[thread.ident])]
+        if not thread.daemon or _SAVING.intersection(modules):
+            found[thread] = modules[0]
+    return found
 
 
 def flush_files() -> None:
