@@ -31,7 +31,7 @@ from .reruns import install_reruns
 from .save_workers import kill_workers, tracking_workers
 from .settings import adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings, warn_once
 from .snapshots import ConfigSnapshot
-from .training_fields import FIELDS, TrainingFields
+from .training_fields import FIELDS, TrainingFields, use_jobs_paths
 from .world_sizes import allowed_sizes
 
 TRAINING = "megatron.bridge.training"
@@ -118,6 +118,7 @@ def _run_resiliently(
     given = signature(original).bind(*args, **kwargs).arguments
     state = latest = given["state"]
     config = state.cfg
+    use_jobs_paths(config.checkpoint)
     blocks = {name: getattr(config, name, None) for name in BLOCKS}
     sizes = allowed_sizes(*(getattr(config, name, None) for name in ("model", "train", "validation", "ddp", "dist")))
     stage = stage_of(config, given.get("callback_manager"))

@@ -20,6 +20,7 @@ from .checkpoint_writer import PerdureWriter, log_delegation
 from .commands import OWN_ROLLBACK, declare_limits
 from .framework import Framework
 from .settings import warn_once
+from .training_fields import jobs_path
 
 
 class RoundCheckpoints:
@@ -88,7 +89,8 @@ class StageCheckpoints:
         self._choice = choice
         self._save = checkpoint.save
         self._load = checkpoint.load
-        self._earlier = list(self._stages)
+        self._earlier = [jobs_path(save) for save in self._stages]
+        StageCheckpoints._job_save = jobs_path(self._job_save)
         self._stages.append(self._save)
         if choice is WriterChoice.OTHER:
             self._objection = ""

@@ -36,7 +36,7 @@ from .reruns import install_reruns
 from .save_workers import kill_workers, schedule_async_save, tracking_workers
 from .settings import Blocks, adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings
 from .snapshots import ConfigSnapshot, GlobalsSnapshot
-from .training_fields import FIELDS, TrainingFields
+from .training_fields import FIELDS, TrainingFields, use_jobs_paths
 from .world_sizes import allowed_sizes
 
 HOOKS = (*STEP_HOOKS, *EVAL_HOOKS, *SAVE_HOOKS)
@@ -125,6 +125,7 @@ class _Pretraining:
             self._context_fields = fields_of(self._callbacks.callback_context)
         arguments = self._parsed or _module("arguments").parse_args(ignore_unknown_args=True)
         config = as_bridge_config(arguments, self._container)
+        use_jobs_paths(config.checkpoint)
         blocks = _blocks(arguments, config)
         self.blocks = blocks
         self._first_size = first_world_size()

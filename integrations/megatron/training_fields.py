@@ -7,6 +7,8 @@ different parallel sizes would hang.
 
 The fields are read as the script has built them. What Megatron derives from the world size, and what the launcher or an
 operator changes, comes later.
+
+Another `save` is no other training, because many scripts put the time into it. Such a process uses the job's directory.
 """
 
 import json
@@ -17,6 +19,7 @@ from typing import Any, ClassVar
 from perdure import PerdureError, Round
 
 from ...worker_runtime.training.boundary.files import is_url
+from ...worker_runtime.training.runtime_notes import report_warning
 from .checkpoint_option import as_training_fields, is_scripts_save, jobs_training_fields
 
 EVALUATION = ("eval_interval", "eval_iters", "eval_global_batch_size", "eval_micro_batch_size")
@@ -43,6 +46,31 @@ FIELDS = {
 """The compared fields, by the block of Bridge's configuration. Each version of Megatron has only some of them."""
 SAVE = "checkpoint.save"
 
+_jobs_directories: dict[str, str] = {}
+"""The job's `save`, by the different one that this process has built."""
+
+
+def jobs_path(path: Any) -> Any:
+    """Return the path in the job's `save` that stands for one in this process's own. Return others unchanged."""
+    for own, jobs in _jobs_directories.items():
+        if path and f"{_absolute(path)}/".startswith(f"{own}/"):
+            return jobs + _absolute(path).removeprefix(own)
+    return path
+
+
+def use_jobs_paths(checkpoint: Any) -> None:
+    """Apply `jobs_path` to the block `checkpoint`. A later call of `pretrain()` may load what the first has saved."""
+    for name in ("save", "load", "pretrained_checkpoint", "non_persistent_global_ckpt_dir", "dataloader_save"):
+        path = getattr(checkpoint, name, None)
+        if jobs_path(path) != path:
+            setattr(checkpoint, name, jobs_path(path))
+
+
+def _absolute(path: object) -> str:
+    if is_url(path):
+        return str(path)
+    return os.path.abspath(str(path))
+
 
 class ConfigurationMismatch(PerdureError, RuntimeError):
     """A rank's script has built another training than the job's. The job ends, because a restart would not help."""
@@ -68,10 +96,8 @@ class TrainingFields:
                 value = getattr(blocks[block], name, None)
                 if value is not None:
                     self._values[f"{block}.{name}"] = _text(value)
-        if is_url(save):
-            self._values[SAVE] = str(save)
-        elif save:
-            self._values[SAVE] = os.path.abspath(str(save))
+        if save:
+            self._values[SAVE] = _absolute(save)
 
     def settings(self) -> dict[str, str]:
         """Return the addition to the argument of `perdure.configure`."""
@@ -90,6 +116,11 @@ class TrainingFields:
             names = own.keys() & jobs.keys()
         if round.settings.save is not None and not is_scripts_save():
             names.discard(SAVE)
+        elif self._is_first_call and SAVE in own and jobs.get(SAVE, own[SAVE]) != own[SAVE]:
+            # Only in the first call, because a later one may load from a directory whose true name is unknown here.
+            _jobs_directories[own[SAVE]] = jobs[SAVE]
+            names.discard(SAVE)
+            report_warning(f"the script builds another {SAVE} in each process, so all of them use {jobs[SAVE]}")
         differences = [
             f"{name} = {own.get(name)} instead of {jobs.get(name)}"
             for name in sorted(names)

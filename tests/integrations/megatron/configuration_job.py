@@ -1,6 +1,7 @@
 """tiny_bridge.py as a script whose configuration depends on its process, and with a Bridge of another version.
 
 batch_per_rank: the global batch is this many samples for each rank of WORLD_SIZE.
+own_directory: each process builds another `save` and `load`.
 new_bridge: pretend to be Bridge 0.9.0. With "entry" or "file", its checkpoints have one more of those.
 
 If the file `edited.json` exists at the start, its blocks replace the given ones.
@@ -53,6 +54,8 @@ if __name__ == "__main__":
         given["blocks"] |= json.loads(edited.read_text())
     if samples := given.pop("batch_per_rank", 0):
         given["blocks"]["train"]["global_batch_size"] = samples * int(os.environ["WORLD_SIZE"])
+    if given.pop("own_directory", False):
+        given["blocks"]["checkpoint"] |= dict.fromkeys(("save", "load"), f"run-{os.getpid()}")
     if addition := given.pop("new_bridge", ""):
         upgrade_bridge(addition)
     tiny_bridge.main(given, [Batches()])

@@ -44,6 +44,15 @@ def test_replacements_build_the_first_configuration_and_an_edited_one_is_refused
     assert (job.home / "checkpoints/iter_0000005/manifest.json").exists()
 
 
+@pytest.mark.parametrize(("writer", "nproc"), [({}, 1), in_release(BRIDGES, 2)], ids=["writer", "bridge"])
+def test_a_script_with_another_save_in_each_process_continues_in_the_first(pretrain, writer, nproc):
+    given = options("dp", ("raise:0:6",), train=FEW_STEPS, checkpoint=writer | BLOCKING)
+    job = ended(pretrain(given | {"own_directory": True}, nproc=nproc, script=SCRIPT), 0)
+    assert resumed_from(job)[1] >= 4
+    [directory] = {checkpoint.parent for checkpoint in job.home.glob("run-*/iter_*")}
+    assert (directory / "iter_0000006").is_dir()
+
+
 @pytest.mark.parametrize(("writer", "relaunches"), [({}, False), in_release(BRIDGES, True)], ids=["writer", "bridge"])
 def test_a_cyclic_loader_keeps_its_world_size(pretrain, writer, relaunches):
     given = options("dp", ("kill:1:6",), train=FEW_STEPS, dataset=CYCLIC, checkpoint=writer | BLOCKING)
