@@ -55,7 +55,7 @@ spec:
                             secretKeyRef: {name: train-keys, key: keys}
                         - name: PERDURE_SIGNING_KEY  # lets a later pod trust pickled values
                           valueFrom:
-                            secretKeyRef: {name: train-keys, key: signing-key}
+                            secretKeyRef: {name: train-keys, key: signing-key, optional: true}
                       volumeMounts:
                         - {name: checkpoints, mountPath: /srv/checkpoints}
                         - {name: shared-memory, mountPath: /dev/shm}

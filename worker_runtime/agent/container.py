@@ -19,6 +19,8 @@ from ...protocol.host.mounts import mount_of
 from ...protocol.host.ownership import in_pod
 
 MOUNTINFO = Path("/proc/self/mountinfo")
+CONTAINER_SAVE = "SLURM_SPANK__SLURM_SPANK_OPTION_pyxis_container_save"
+"""Set with `--container-save`, with which pyxis exports the container before it removes it."""
 
 
 class Container(NamedTuple):
@@ -41,7 +43,7 @@ def find_container(environ: Mapping[str, str], pid: int) -> Container | None:
     fix = "give an absolute path in --container-mounts, or set --container-workdir to one"
     name = _root_directory().name
     if re.fullmatch(r"pyxis_(\d+_)?\d+\.\d+", name):  # without --container-name, pyxis names it after the step
-        return Container(environ.get("SLURM_TASK_PID") == str(pid), fix)
+        return Container(environ.get("SLURM_TASK_PID") == str(pid) and CONTAINER_SAVE not in environ, fix)
     root = mount_of(Path("/"))
     if name.startswith("pyxis_") or (root is not None and "overlay" in root.kind):
         return Container(ends_with_agent=False, fix=fix)

@@ -31,6 +31,7 @@ def mount_root(tmp_path, monkeypatch):
         (TASK, 500, "/enroot/pyxis_7.0", "ext4", True),
         (TASK, 500, "/enroot/pyxis_7_7.0", "ext4", True),
         (TASK, 501, "/enroot/pyxis_7.0", "ext4", False),
+        (TASK | {container.CONTAINER_SAVE: "/image.sqsh"}, 500, "/enroot/pyxis_7.0", "ext4", False),
         (TASK, 500, "/enroot/pyxis_7_named", "ext4", False),
         (TASK, 500, "/", "fuse.fuse-overlayfs", False),
         (TASK, 500, "/", "ext4", None),
