@@ -69,6 +69,7 @@ class Checkpointer:
                 self.saver.pipeline.writer.pause(0.0)
         if self._keeps:
             self._prepare_after_restore(state, restored, context)
+            context.steps.note_restore()
         self._calls.note_restore(state)
         self.observer.on_restore(state, self.restorer.differing_values)
         if context.resume is None:

@@ -30,10 +30,11 @@ from ..storage.location import Location, storage
 INITIAL_RANDOM = ".perdure-random"
 CHANGES = ".perdure-changes"
 RUN_VALUES = ".perdure-run"
+STEP_RECORDS = ".perdure-steps"
 
 RANKS_PER_ARCHIVE = 64
 THREADS = 16
-"""Two of the directories have a file for each rank."""
+"""Some of the directories have a file for each rank."""
 
 _RANK_FILE = re.compile(r"function(\d+)-rank(\d+)\.json")
 _ARCHIVE = re.compile(r"initial-random-v1-\d+\.zip")
@@ -65,6 +66,7 @@ SIDE_FILES = (
     SideFile(INITIAL_RANDOM, Scope.CHECKPOINT, "the generators with which each rank first entered the function"),
     SideFile(CHANGES, Scope.CHECKPOINT, "what a loop of your own has changed after a save"),
     SideFile(RUN_VALUES, Scope.TRAINING, "the training's output directories, tracker IDs and first checksums"),
+    SideFile(STEP_RECORDS, Scope.TRAINING, "the records of the steps that follow each checkpoint"),
     SideFile(FIRST_TRAINING, Scope.TRAINING, "marks the end of a script's first training"),
     SideFile(RECORD.format("<function>"), Scope.DIRECTORY, "lists a framework's own checkpoints"),
     SideFile(".perdure-training.json", Scope.DIRECTORY, "the training's attempts and rollbacks"),
@@ -75,7 +77,7 @@ SIDE_FILES = (
 
 
 def rank_file(root: Location, directory: str, function: int, rank: int) -> Location:
-    """Return a rank's file in the side directory `INITIAL_RANDOM` or `CHANGES` of the checkpoint directory `root`."""
+    """Return a rank's file in a side directory, such as `CHANGES`, of the checkpoint directory `root`."""
     return root / directory / _rank_file_name(function, rank)
 
 

@@ -211,6 +211,7 @@ class Saver:
         stall_s = monotonic() - began
         pipeline.schedule.held(stall_s)
         if saving is not None:
+            context.steps.note_copy(request.save, request.plan)
             self.precautions.note_save(stall_s, stores_work=facts.settings.storing_tier in saving.tiers)
         if request.plan.reason is SaveReason.PRECAUTION:
             self._precaution = saving

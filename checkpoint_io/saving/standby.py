@@ -88,6 +88,7 @@ class Standbys:
         self.latest = request.save
         with context.control.section(), suppress(Unavailable):
             self._stage(request, pipeline.flatten(state_of(), context.rank))
+            context.steps.note_copy(request.save, request.plan)
         pipeline.schedule.held(monotonic() - request.began)
 
     def _stage(self, request: SaveRequest, flat: Flat) -> None:

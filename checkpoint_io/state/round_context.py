@@ -1,4 +1,4 @@
-"""What the checkpoint code knows about the current round, and its two interfaces to the runtime.
+"""What the checkpoint code knows about the current round, and its interfaces to the runtime.
 
 The runtime implements `RoundControl` and `SaveOrders` in `worker_runtime/rank/save_orders.py`. Code that saves outside
 a job, such as the drop-in functions, gets `NoControl` and `NoOrders`.
@@ -13,7 +13,7 @@ from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 
 from ...protocol.checkpoints import NO_FAULTS, FaultRate, Resume, SaveId
 from ...protocol.messages.agent_rank import NO_SPILLS, SpillSaves
-from ..save_plan import SaveReason
+from ..save_plan import SavePlan, SaveReason
 
 
 class RoundControl(Protocol):
@@ -78,6 +78,23 @@ class SaveOrders(Protocol):
     def must_repeat(self, save: SaveId, limit_s: float) -> bool:
         """Return whether all ranks write `save` again, because it is not stored. Waits up to `limit_s` seconds."""
         ...
+
+
+class StepListener(Protocol):
+    """Follows the restores and saves of a round, in order to check each resume against the steps that ran before."""
+
+    def note_restore(self) -> None:
+        """Note that `restore` has filled the state, or has found no checkpoint."""
+
+    def note_step(self, step: int) -> None:
+        """Note that `step` has ended, and may be saved next."""
+
+    def note_copy(self, save: SaveId, plan: SavePlan) -> None:
+        """Note that a checkpoint holds the present state."""
+
+
+class NoListener(StepListener):
+    """The `StepListener` of a process without a controller."""
 
 
 class NoControl:
@@ -161,6 +178,7 @@ class RoundContext:
     interval_is_off: bool = False
     control: RoundControl = field(default_factory=NoControl)
     orders: SaveOrders = field(default_factory=NoOrders)
+    steps: StepListener = field(default_factory=NoListener)
 
     def save_id(self, step: int) -> SaveId:
         """Return the ID of this round's checkpoint of `step`."""

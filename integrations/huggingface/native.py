@@ -161,7 +161,9 @@ class TrainerCheckpoints:
             self._trainer.control.should_training_stop = True
             return list[Any](), None
         self._reach_boundary()
-        return original(*args, **kwargs)
+        samples = original(*args, **kwargs)
+        self._training.note_batch(samples)
+        return samples
 
     def _end_step(self, original: Any, *args: Any, **kwargs: Any) -> Any:
         self._reach_boundary()  # a subclass with its own loop may have no other event

@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
+from inspect import isgenerator
 from typing import Any, TypeVar
 
 import torch.distributed as dist
@@ -282,7 +283,14 @@ class _TitanAdapter:
         return self._load(load)
 
     def _batches(self, original: Any, loader: Any) -> Any:
-        return original(self._loader if loader is self._trainer.dataloader else loader)
+        batches = original(self._loader if loader is self._trainer.dataloader else loader)
+        if not isgenerator(batches):  # a subclass may rely on the methods of its own iterator
+            return batches
+        return (self._noted(batch) for batch in batches)
+
+    def _noted(self, batch: Any) -> Any:
+        self._training.note_batch(batch)
+        return batch
 
     def _continues(self, original: Any) -> bool:
         training = self._training

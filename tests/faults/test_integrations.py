@@ -84,9 +84,21 @@ def test_faults_and_a_preemption_change_no_bit(script, framework, ranks):
     assert (first[:2], first[4]) == ([1, 5], 14), "the exception and the hang repeat no finished step"
     assert first[2] == 8 or framework == "torchtitan", "with DDP, a replica has the state of the killed rank"
     assert first[3] <= 10, "a step is finished only after its save"
+    assert "verified" in [line["result"] for line in job.log("resume_check")]
     run.run_job({"end 0": "raise 0"})
     assert run.first_steps() == [stopped + 1], "neither the stop nor the fault after the training repeats a step"
     assert run.digests() == run.run_alone()
+
+
+@pytest.mark.not_exact
+@pytest.mark.parametrize("save", [True, in_release(False)])
+def test_a_counter_in_a_closure_makes_a_trainers_resume_not_exact_at_either_level(script, save):
+    run = script("huggingface", 1, hidden_counter=True, args={"max_steps": 8, "save_steps": 6})
+    job = run.run_job({"step 8": "raise 0"}, save=save)
+    checks = [(line["result"], line["comparison"]) for line in job.log("resume_check")]
+    assert checks[-1] == ("not_exact", "other_loss")
+    if save:
+        assert checks[0] == ("retried", "other_loss")
 
 
 @release

@@ -24,6 +24,12 @@ def test_a_model_outside_the_state_differs(rehearse, work):
 
 
 @pytest.mark.release
+def test_hidden_state_that_acts_after_the_repeated_steps_differs(rehearse):
+    report = rehearse("differs", FLAWED / "late_counter.py", steps=8)
+    assert report["difference"]["step"] == 8
+
+
+@pytest.mark.release
 def test_a_nondeterministic_script_is_compared_in_part(rehearse):
     report = rehearse("nondeterministic", FLAWED / "nondeterministic.py", steps=8)
     assert "model" in report["varying"]

@@ -26,7 +26,7 @@ from operator import add, getitem, sub
 from threading import get_ident, main_thread
 from time import monotonic_ns
 from types import MethodType
-from typing import Any
+from typing import Any, Protocol
 
 from ...protocol.patching.patches import Decorator
 from ..shared.beat_page import W_COLLECTING, W_LOADING, W_WAITED, BeatPage
@@ -52,10 +52,18 @@ COLLECTIVES = (
 """Methods of `ProcessGroup`. Each version of torch has only some of these names."""
 
 
+class TrainingListener(Protocol):
+    """Receives what passes through the wrappers; see `RoundCheck`."""
+
+    def note_loaded(self, batch: object) -> None: ...
+    def note_backward(self, roots: Sequence[Any]) -> None: ...
+
+
 class Waits:
     """Measures waits for other ranks, data and garbage collection. `TorchHooks` installs the wrappers in `makers`."""
 
     def __init__(self, page: BeatPage) -> None:
+        self.listener: TrainingListener | None = None
         self._page = page
         self._main = main_thread().ident
         self._collects = _collection_timer(page, self._main)
@@ -143,12 +151,16 @@ class Waits:
             began = monotonic_ns()
             value = original(loader)
             self._add(W_LOADING, began)
+            if self.listener is not None and get_ident() == self._main:
+                self.listener.note_loaded(value)
             return value
 
         return _untraced(following, original)
 
     def _around_backward(self, original: Callable[..., Any]) -> Callable[..., Any]:
         def backward(outputs: Sequence[Any], *args: Any, **kwargs: Any) -> Any:
+            if self.listener is not None and kwargs.get("accumulate_grad"):  # not for `autograd.grad`
+                self.listener.note_backward(outputs)
             node = next((each.grad_fn for each in outputs if getattr(each, "grad_fn", None) is not None), None)
             if node is None or self._autograd_ends or get_ident() != self._main or not _backward_may_wait():
                 return original(outputs, *args, **kwargs)

@@ -21,6 +21,7 @@ from ...protocol.messages.agent_rank import NO_SPILLS, Enter, SpillSaves
 from ...protocol.reports.rescue import RescueOffer
 from ...protocol.settings import Settings
 from ..collectives.hooks import ATTEMPT_S
+from ..resume_check.check import current_check
 from .commands import restart_checks
 from .commands.step_orders import StepOrders
 from .save_orders import CheckpointRound, RankControl, RankSaveOrders, SaveVerdicts
@@ -190,6 +191,7 @@ class Checkpoints:
             node_ranks=enter.local_world_size,
             store=partial(_store_of, enter, self._note),
             faults=enter.faults,
+            steps=current_check(),
             interval_is_off=enter.interval_is_off,
         )
 

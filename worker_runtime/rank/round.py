@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, SupportsIndex, TypeVar
 from ...protocol.checkpoints import Resume
 from ...protocol.config.knobs import limits_of
 from ...protocol.settings import Settings
+from ..resume_check.check import current_check
 from ..shared.beat_page import (
     PAGE_BYTES,
     STEP_MAX,
@@ -767,6 +768,7 @@ class Round:
 
     def _declare_boundary(self) -> None:
         """For `steps` and the integrations, which save only at the step boundary, so that nothing is inferred."""
+        current_check().is_declared = True
         if self._rescuing is not None:
             self._rescuing.boundary.declare()
 

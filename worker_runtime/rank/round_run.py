@@ -73,6 +73,7 @@ from ..collectives.waits import Waits
 from ..identity import trackers
 from ..own_loop.inferred_boundary import InferredBoundary
 from ..rehearsal import PLAN_VARIABLE
+from ..resume_check.check import RoundCheck
 from ..shared import beat_page as beats
 from ..shared.beat_page import W_STEP, note_save
 from ..shared.environment_rules import nccl_monitor_timeout_s
@@ -310,6 +311,7 @@ class RoundRun:
             enter, self.call, runtime.rescues, self._deadlines, self._end_in_function, create_boundary
         )
         self.blocked_watch: BlockedWatch = BlockedWatch(self.call, self._deadlines, runtime.page, enter.settings)
+        self._check = RoundCheck()
         self._store: Any = None
         """The round's store, if this rank hosts it."""
         self._left_at = 0.0
@@ -376,6 +378,7 @@ class RoundRun:
             self.exit = error
         self._runtime.shutdowns.catch_up()
         self.rescuing.boundary.note_return()
+        self._check.conclude()
         if stop.step is not None or stop.signalled:
             self._await_checkpoints(round)
         return value
@@ -448,6 +451,8 @@ class RoundRun:
             orders=self.orders,
         )
         set_current_round(round)
+        runtime.waits.listener = self._check
+        self._check.open(enter, lambda: round.settings, runtime.link.send, runtime.link.warn_once)
         self.call.stop.waits = RoundStopWaits(
             round, self.call, runtime.page, runtime.checkpoints, self.rescuing.boundary, runtime.link.send
         )
@@ -475,6 +480,8 @@ class RoundRun:
             self.fault = runtime.faults.exception(error, self.enter.round, runtime.pinged_step(), entered=entered)
             runtime.link.send(Raised(self.fault))
             runtime.page.record_ending(beats.RAISED, 0)
+            if self._has_own_fault:  # no rank aborts yet, so the GPU may still deliver the step's loss
+                self._check.freeze(wait_s=peer_aborts.TRUSTED_S)
         elif not isinstance(error, RoundInterrupted) and not self.call.where:
             self.call.where = runtime.faults.exception(error, self.enter.round, runtime.pinged_step()).place
         self._abort_communicators()
@@ -502,6 +509,7 @@ class RoundRun:
         self._abort_communicators()
 
     def _abort_communicators(self) -> None:
+        self._check.freeze()
         self._runtime.graphs.destroy()
         self._abort.run()
 
@@ -549,6 +557,7 @@ class RoundRun:
     def _release_round(self) -> None:
         """Drop the references to the trainer's state, and stop following the round's connections."""
         self.rescuing.release()
+        self._check.close()
         self._runtime.checkpoints.end_round()
         self._connections.close()
         self._runtime.torch.connections = None

@@ -24,6 +24,7 @@ from torch import Tensor, nn
 
 from ...protocol.errors import PerdureError
 from ...protocol.reports.checked_step import OUTCOME, CheckedStep, Rejection
+from ..resume_check.check import current_check
 from . import early_optimizer
 from .agreement import PeerResultRejected, any_rank_in
 from .baseline import Baseline
@@ -219,6 +220,7 @@ class CheckedSteps:
         for each in inputs:
             each.rewind()
         conditions.restore()
+        current_check().note_rerun()
         return (yield from once())
 
     def _accept(

@@ -1,5 +1,6 @@
 """A tiny GPT-2 with dropout and a random collator, trained by Hugging Face's `Trainer`. An epoch has 6 steps."""
 
+import itertools
 import os
 
 import torch
@@ -50,6 +51,9 @@ def build_model():
         return transformers.LlamaForCausalLM.from_pretrained(folder, distributed_config=sharded)
     size = {"vocab_size": 64, "n_positions": 8, "n_embd": 16, "n_layer": 1, "n_head": 2}
     model = transformers.GPT2LMHeadModel(transformers.GPT2Config(bos_token_id=0, eos_token_id=0, **size))
+    if OPTIONS.get("hidden_counter"):
+        calls = itertools.count(1)
+        model.lm_head.register_forward_hook(lambda module, inputs, output: output / next(calls))
     if OPTIONS.get("lora"):
         import peft
 

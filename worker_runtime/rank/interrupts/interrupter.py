@@ -32,6 +32,7 @@ from types import FrameType, TracebackType
 
 from ...collectives.backends import backends
 from ...cpython.pending_calls import ADD_PENDING_CALL, SET_INTERRUPT
+from ...resume_check.check import current_check
 from ..interrupt import FunctionCall
 from .interrupt_delivery import InterruptDelivery
 
@@ -169,6 +170,7 @@ class Interrupter:
         call = self.call
         if call is None or index not in (None, call.index):
             return False
+        current_check().freeze()
         if not call.request(cause):
             return False
         if self._tick_at is None and self._aborting is not call:

@@ -23,6 +23,7 @@ from ....protocol.host.text import USER_TEXT_LIMIT, clean, shortened
 from ....protocol.messages.agent_rank import Enter
 from ....protocol.reports.rescue import AskRescuable, CanRescue, Rescuable, RescueOffer, RescueOrder
 from ...collectives.deadlines import StepDeadlines
+from ...resume_check.check import current_check
 from ...shared.beat_page import W_SHIELDED
 from ..checkpoints import Checkpoints
 from ..interrupt import FunctionCall, RoundInterrupted
@@ -257,6 +258,7 @@ class Rescuing:
         order = self._order
         if order is None:
             order = self._ask(has_raised=has_raised)
+        current_check().note_rescue(order.step)
         while order.tiers and self.rank not in order.absent:
             try:
                 self._write(self._updates, order, is_cut_short=is_cut_short)

@@ -25,6 +25,7 @@ from ....protocol.reports.rescue import RescueOffer
 from ...collectives.devices import await_queued_work
 from ...results.agreement import StepsDiffer
 from ...results.device import compute_device
+from ...resume_check.check import current_check
 from .assembled import AssembledStates, assembled, is_assembled
 from .backup_links import StateBackup
 from .sampling import Sampler
@@ -368,6 +369,7 @@ class Updates:
         assert step.recorded is not None
         assert self._exchange is not None
         snapshot, watch = step.recorded
+        current_check().note_boundary(step.number)
         self._modes.note_boundary(self.surveyed)
         if not obstacle and self._modes.have_changed:
             obstacle = _MODES

@@ -21,6 +21,8 @@ import torch.distributed as dist
 
 from ....protocol.frameworks import RECORD
 from ...rank.round import Round
+from ...resume_check.check import current_check
+from ...resume_check.records import native_id
 from ..job_requests import report_checkpoint
 from ..runtime_notes import report_added_checkpoint
 from . import files
@@ -255,6 +257,7 @@ class NativeCheckpoints:
         round = self._round
         began = self._save_began or time.monotonic()
         self._save_began = None
+        current_check().note_checkpoint(native_id(step), "durable")
         nbytes = self._sync_on_all_nodes(Path(path))
         if round.rank == 0 and not os.path.exists(path):
             round.log(f"the framework has not written {path}, so no restart can resume from step {step}", "warning")

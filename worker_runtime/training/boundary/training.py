@@ -21,9 +21,12 @@ import torch
 import torch.distributed as dist
 
 from ....checkpoint_io.state.kinds import UnsavableState
+from ....protocol.checkpoints import SaveId
 from ....protocol.patching.patches import Patches
 from ...rank.entry import resilient
 from ...rank.round import Round
+from ...resume_check.check import current_check
+from ...resume_check.records import native_id
 from ..job_requests import declare_own_checkpoints, forbid_restart
 from ..runtime_notes import ResizingState, note_training, refusal_in, report_last_step, report_training_stage
 from ..state.random_state import preserved_random
@@ -253,11 +256,19 @@ class FrameworkRound:
         self._stored_step = self.step
         self.native.begin_steps(self.step, is_restored=self.resumes)
         self.round.resumed_after(self.step)
+        current_check().begin(self.step, self._restored_checkpoint())
         self.report_stage(has_ended=False)
         if model is not None and self.step == 0:
             self._initial.check(model)
         report_early = functools.partial(self._report_early, finished_steps)
         self.patches.enter_context(self.phases.announcing_long_work(report_early))
+
+    def _restored_checkpoint(self) -> SaveId | None:
+        if self.resumes and self.round.resume is not None:
+            return self.round.resume.save
+        if self.native.chosen is not None:
+            return native_id(self.native.chosen.step)
+        return None
 
     def report_stage(self, *, has_ended: bool) -> None:
         """Report the training's beginning or end. Until its end, a round that skips the training is a failure."""
@@ -274,6 +285,10 @@ class FrameworkRound:
         step = finished_steps()
         if step > self.step:
             self.round.ping(step)
+
+    def note_batch(self, batch: object) -> None:
+        """Note a batch of the running step, for the check of a resume. Otherwise it takes a DataLoader's latest one."""
+        current_check().note_batch(batch)
 
     def begin_update(self, step: int, source: ForecastingSource) -> None:
         """Note that the optimizer is about to run for `step`, with complete and clipped gradients."""
@@ -329,6 +344,7 @@ class FrameworkRound:
 
     def _reach_boundary(self, step: int) -> None:
         self.step = step
+        current_check().end_step(step)
         self._backend.end_update(step)
         self.phases.end_step()
         self.round.ping(step)

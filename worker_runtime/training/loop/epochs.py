@@ -390,6 +390,7 @@ class EpochLoop(TrainingLoop):
             self._end_batches(batches)
             raise
         self._note_batch()
+        self._training.note_batch(batch)
         return batch
 
     def _begin_batches(self, epoch: _Epoch, batches: _Pass, frame: FrameType | None) -> None:

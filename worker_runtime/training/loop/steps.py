@@ -416,6 +416,8 @@ class TrainingLoop:
             if not batches:
                 self._training.log(f"the loop ends after step {self.step}, because its loader has no more batches")
                 return []
+            for batch in batches:
+                self._training.note_batch(batch)
             self._progress.epoch = self._batches.epoch
             self._progress.ended_last_epoch = False
         self._begin_step()

@@ -1,0 +1,225 @@
+"""What a rank reports about a resume. Each round trains a real model, and passes its records on through the file."""
+
+import copy
+import random
+import threading
+import time
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import torch
+from msgspec.structs import replace
+
+from perdure.protocol.checkpoints import Resume, SaveId
+from perdure.protocol.messages.agent_rank import Enter
+from perdure.protocol.reports.resume_check import Comparison
+from perdure.protocol.settings import Settings
+from perdure.worker_runtime.resume_check import records
+from perdure.worker_runtime.resume_check.check import Doubt, RoundCheck
+from perdure.worker_runtime.resume_check.comparing import compare
+from perdure.worker_runtime.resume_check.records import Batch, Conditions, Entry, StepRecord
+
+SAVED = SaveId(3, 7, 0)
+SAMPLE = Path(__file__).parents[2] / "stored" / "step-records-1.json"
+
+
+class Trainer:
+    def __init__(self, folder):
+        self.settings = Settings(save=str(folder))
+        self.reports = []
+        self.warnings = []
+        self.model = torch.nn.Linear(4, 1)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
+
+    @contextmanager
+    def round(self, **fields):
+        self.check = RoundCheck()
+        enter = replace(Enter(0, 0, 1, 0, 1, "", 0, "job", epoch=7, settings=self.settings), **fields)
+        self.check.open(enter, lambda: self.settings, self.reports.append, self.warnings.append)
+        try:
+            yield self.check
+        finally:
+            self.check.close()
+
+    def step(self, step, *, shift=0, scale=1, rate=0.01, warms_up=False, until=""):
+        self.optimizer.param_groups[0]["lr"] = rate / step
+        inputs = torch.full((2, 4), float(step + shift))
+        self.check.note_batch({"at": torch.tensor([time.time_ns()]), "inputs": inputs})
+        if until == "batch":
+            return
+        random.seed()
+        if warms_up:
+            self.check.note_backward([torch.zeros(())])
+        loss = scale * (self.model(inputs) + torch.rand(2, 1)).square().mean()
+        self.optimizer.zero_grad()
+        self.check.note_backward([loss])
+        loss.backward()
+        if until == "loss":
+            return
+        self.optimizer.step()
+        self.check.note_boundary(step)
+
+    def train(self, *, until="", **options):
+        """Save step 3 and train on, or with `until`, rescue it from within step 4."""
+        with self.round() as check:
+            check.begin(0, None)
+            for step in (1, 2, 3):
+                self.step(step)
+            self.saved = copy.deepcopy(self.model.state_dict()), torch.get_rng_state()
+            if until:
+                self.step(4, until=until, **options)
+                check.freeze()
+                check.note_backward([torch.tensor(123.0)])  # the result of an aborted collective
+                check.note_rescue(3)
+                return
+            check.note_checkpoint(SAVED, "durable")
+            for step in (4, 5, 6):
+                self.step(step, **options)
+
+    def resume(self, enter=None, **options):
+        self.reports.clear()
+        self.model.load_state_dict(self.saved[0])
+        torch.set_rng_state(self.saved[1])
+        with self.round(**enter or {}) as check:
+            check.begin(3, SAVED)
+            for step in (4, 5, 6):
+                self.step(step, **options)
+        assert self.reports[-1].is_final
+        assert self.warnings == []
+        return [report.comparison.name for report in self.reports]
+
+
+@pytest.fixture
+def trainer(tmp_path):
+    return Trainer(tmp_path)
+
+
+def test_timestamps_idle_generators_and_warm_ups_do_not_count(trainer):
+    trainer.train()
+    assert trainer.reports == []
+    assert trainer.resume() == ["SAME_LOSS"] * 2
+    assert [(report.step, report.count) for report in trainer.reports] == [(4, 1), (5, 2)]
+    assert trainer.resume(warms_up=True) == ["SAME_LOSS"] * 2
+
+
+def test_a_resume_that_differs_leaves_the_records_for_the_next_one(trainer):
+    trainer.train()
+    assert trainer.resume(shift=1) == ["OTHER_BATCH"]
+    assert trainer.resume(rate=0.5) == ["OTHER_RATES"]
+    assert trainer.resume() == ["SAME_LOSS"] * 2
+
+
+@pytest.mark.parametrize("enter", [{"world_size": 2}, {"doubted": (4,)}, {"function": 1}])
+def test_records_of_another_situation_are_no_evidence(trainer, enter):
+    trainer.train()
+    assert trainer.resume(enter, shift=1) == ["NO_RECORD"]
+
+
+def test_a_loss_that_was_not_finite_is_no_evidence(trainer):
+    trainer.train(until="loss", scale=float("nan"))
+    assert trainer.resume() == ["NO_RECORD"]
+
+
+def test_a_rescue_carries_what_the_interrupted_step_had_computed(trainer):
+    trainer.train(until="loss")
+    assert trainer.resume() == ["SAME_LOSS"]
+    assert trainer.resume(rate=0.5) == ["OTHER_RATES"]
+    trainer.train(until="batch")
+    assert trainer.resume() == ["NO_RECORD"]
+    assert trainer.resume(shift=1) == ["OTHER_BATCH"]
+
+
+def test_a_rerun_replaces_a_corrupt_loss_and_frequent_local_checkpoints_displace_no_durable_one(trainer, tmp_path):
+    with trainer.round() as check:
+        check.begin(0, None)
+        for step in range(1, 100):
+            check.note_backward([torch.tensor(-1.0)])
+            check.note_rerun()
+            check.note_backward([torch.tensor(float(step))])
+            check.note_checkpoint(SaveId(step, 7, 0), "durable" if step == 3 else "local")
+    (path,) = tmp_path.glob("*/*")
+    durable, *local = records.decode(path.read_bytes())
+    assert [step.losses for step in durable.steps] == [[4.0], [5.0]]
+    assert [entry.checkpoint.step for entry in local] == list(range(91, 99))
+
+
+def test_a_report_has_the_present_doubts_and_known_differences(trainer):
+    doubts = [Doubt("a hook", "register it earlier")]
+    with trainer.round(resume=Resume(SAVED, 1)) as check:
+        check.note_doubt(lambda: Doubt("a timer"))
+        check.note_doubt(lambda: doubts.pop() if doubts else None)
+        check.begin(3, SAVED)
+        trainer.step(4)
+        check.note_inexact("the stream has other batches")
+    assert [(report.comparison.name, report.doubt, report.refusal) for report in trainer.reports] == [
+        ("NO_RECORD", "a hook", "register it earlier"),
+        ("OTHER_BATCH", "a timer", ""),
+    ]
+
+
+@pytest.mark.parametrize("content", [b"{", b'{"format": 2, "entries": []}'])
+def test_an_unreadable_file_is_no_evidence_and_is_replaced(trainer, tmp_path, content):
+    trainer.train()
+    next(tmp_path.glob("*/*")).write_bytes(content)
+    assert trainer.resume() == ["NO_RECORD"]
+    trainer.train()
+    assert trainer.resume() == ["SAME_LOSS"] * 2
+
+
+def test_steps_go_on_while_the_storage_hangs(trainer, monkeypatch):
+    released = threading.Event()
+    waits = []
+    monkeypatch.setattr(records, "location_of", lambda directory: waits.append(released.wait(30)))
+    with trainer.round() as check:
+        check.begin(0, None)
+        for step in range(1, 5):
+            trainer.step(step)
+            check.note_checkpoint(SaveId(step, 7, 0), "durable")
+        released.set()
+    assert set(waits) == {True}
+
+
+def test_an_error_ends_only_the_check(trainer):
+    class Unreadable(torch.Tensor):
+        def item(self):
+            raise NotImplementedError
+
+    trainer.train()
+    with trainer.round() as check:
+        check.begin(3, SAVED)
+        check.note_backward([torch.ones(()).as_subclass(Unreadable)])
+        trainer.step(4)
+    assert [report.comparison for report in trainer.reports] == [Comparison.NO_RECORD]
+    assert len(trainer.warnings) == 1
+
+
+STEP = StepRecord([2.5], [Batch(1, 2)], {"torch": 3}, [[0.1]])
+CONDITIONS = Conditions(2, 7, script=4, arguments=5, kernels="cpu", is_update_deterministic=True)
+NEAR = {"losses": [2.5001]}
+
+
+@pytest.mark.parametrize(
+    ("step", "conditions", "expected"),
+    [
+        ({"batches": [Batch(8, 9)], "generators": {"torch": 9}}, {"script": 9}, "SAME_LOSS"),
+        (NEAR, {}, "OTHER_LOSS"),
+        (NEAR, {"attempt": 8}, "OTHER_LOSS"),
+        (NEAR | {"generators": {"torch": 3, "python": 9}}, {}, "OTHER_LOSS"),
+        (NEAR | {"generators": {"torch": 9}}, {}, "OTHER_RANDOM"),
+        (NEAR | {"batches": [Batch(1, 9)]}, {}, "OTHER_BATCH"),
+        (NEAR | {"batches": [Batch(1, 9)]}, {"kernels": ""}, "CLOSE_LOSS"),
+        (NEAR | {"batches": [Batch(8, 9)]}, {"kernels": ""}, "OTHER_BATCH"),
+        (NEAR, {"kernels": "another cpu"}, "CLOSE_LOSS"),
+        ({"losses": [3.0]}, {"kernels": ""}, "OTHER_LOSS"),
+        ({"losses": [None]}, {"kernels": ""}, "OTHER_LOSS"),
+        ({"rates": []}, {}, "SAME_LOSS"),  # a gradient scaler has skipped the update
+        (NEAR, {"script": 9}, "NO_RECORD"),
+        (NEAR, {"attempt": 8, "arguments": 9}, "NO_RECORD"),
+        ({"rates": [[0.2]]}, {"attempt": 8}, "NO_RECORD"),
+    ],
+)
+def test_the_table_with_the_stored_sample(step, conditions, expected):
+    (entry,) = records.decode(SAMPLE.read_bytes())
+    assert entry == Entry(SAVED, "durable", CONDITIONS, [STEP, StepRecord([None])])
+    assert compare(entry, 0, replace(STEP, **step), replace(CONDITIONS, **conditions)).comparison.name == expected

@@ -1,0 +1,367 @@
+"""One round's part in the check: which records are kept, and when a repeated step is compared and reported.
+
+The backward passes that follow a restore must be those that followed the save. So the check needs to know little about
+a loop. An integration reports where its steps end. A hand-written loop's step ends at `due`, at `save`, at the boundary
+of `Round.update`, or at a backward pass that follows an update.
+
+Only the round that has saved a checkpoint records its next steps, because two resumes could be wrong in the same way.
+A rank imports this module before it has torch.
+"""
+
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import cache, wraps
+from pathlib import Path
+from threading import get_ident, main_thread
+from time import monotonic, sleep
+from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, NamedTuple, ParamSpec
+
+from msgspec.structs import replace
+from xxhash import xxh3_64_intdigest
+
+from ...checkpoint_io.save_plan import SavePlan, SaveReason
+from ...protocol.checkpoints import SaveId, Tier
+from ...protocol.host.text import clean, shortened
+from ...protocol.messages.agent_rank import Enter
+from ...protocol.reports.resume_check import STEPS_COMPARED, Comparison, ResumeCheck
+from ...protocol.settings import Settings
+from ..collectives.devices import await_queued_work
+from .comparing import Finding, compare
+from .records import POLL_S, Conditions, Entry, Kind, RecordFile, native_id
+
+if TYPE_CHECKING:
+    from .recorder import Draft, Recorder
+
+P = ParamSpec("P")
+
+TEXT_LIMIT = 1000
+
+
+class Doubt(NamedTuple):
+    """A change of the training state that a resume lacks; see `doubt` and `refusal` of `ResumeCheck`."""
+
+    text: str
+    refusal: str = ""
+
+
+class _Followed(NamedTuple):
+    """A checkpoint of this round whose records are not complete yet."""
+
+    checkpoint: SaveId
+    kind: Kind
+    drafts: "list[Draft]"
+
+
+def _guarded(method: "Callable[Concatenate[RoundCheck, P], None]") -> "Callable[Concatenate[RoundCheck, P], None]":
+    """Run a method only in the main thread of a running round. An error ends the recording, and never the job."""
+
+    @wraps(method)
+    def guarded(check: "RoundCheck", /, *args: P.args, **kwargs: P.kwargs) -> None:
+        if not check.is_open or get_ident() != main_thread().ident:
+            return
+        try:
+            method(check, *args, **kwargs)
+        except Exception as error:
+            check.give_up(error)
+
+    return guarded
+
+
+class RoundCheck:
+    """Records the steps of one round on one rank. Before `open` and after `close`, the other methods do nothing."""
+
+    current: ClassVar["RoundCheck"]
+
+    def __init__(self) -> None:
+        self.is_open = False
+        self.is_declared = False
+        """An integration calls `begin` and `end_step`, so nothing is inferred."""
+        self._file: RecordFile | None = None
+        self._recorder: Recorder | None = None
+        self._is_frozen = False
+        self._followed: list[_Followed] = []
+        self._after_boundary: dict[int, Draft] = {}
+        """The step that a rescue would save, with the draft of the next one."""
+        self._entry: Entry | None = None
+        self._report: ResumeCheck | None = None
+        """The latest report, or a blank one before the first step. None in a round that does not resume."""
+        self._doubts: list[Callable[[], Doubt | None]] = []
+        self._known: Finding | None = None
+
+    def open(
+        self,
+        enter: Enter,
+        settings: Callable[[], Settings],
+        send: Callable[[ResumeCheck], None],
+        warn: Callable[[str], None],
+    ) -> None:
+        """Become the check of this process. settings: returns the job's present settings."""
+        self._enter = enter
+        self._send = send
+        self._warn = warn
+        self._program = _hash_program()
+        self.is_open = True
+        RoundCheck.current = self
+        with suppress(RuntimeError):  # the process cannot start a thread
+            self._file = RecordFile(enter, settings)
+
+    def close(self) -> None:
+        """Store the remaining records, and drop all references to the trainer."""
+        self._store_followed()
+        self.is_open = False
+        self._stop_recording()
+        self._doubts = []
+        if self._file is not None:
+            self._file.close()
+            self._file = None
+
+    def give_up(self, error: Exception) -> None:
+        self._stop_recording()
+        self._warn(_for_log(f"resumes may be unverified, because a step cannot be recorded: {error!r}"))
+
+    def _stop_recording(self) -> None:
+        if self._recorder is not None:
+            self._recorder.close()
+        self._recorder = None
+        self._followed = []
+        self._after_boundary = {}
+
+    # ---- the steps ------------------------------------------------------------------------------------------------
+
+    @_guarded
+    def begin(self, step: int, checkpoint: SaveId | None) -> None:
+        """Note that the training continues after `step`. checkpoint: the restored one, if this job's ranks know it."""
+        from .recorder import Recorder  # the trainer has imported torch by now
+
+        self._stop_recording()
+        if self._report is None and (step or checkpoint):
+            self._report = ResumeCheck(self._enter.round, step, is_final=False)
+            if checkpoint is not None and self._file is not None:
+                self._entry = self._file.find(checkpoint)
+        elif self._report is not None and self._report.count:  # the trainer goes back by itself
+            self._entry = None
+        self._recorder = Recorder(step + 1, self._note_update)
+
+    @_guarded
+    def note_batch(self, batch: object) -> None:
+        """Note a batch that the running step will train on."""
+        if self._recorder is not None and not self._is_frozen:
+            self._recorder.note_batch(batch)
+
+    def note_loaded(self, batch: object) -> None:
+        """Note a batch that a DataLoader has yielded in the main thread."""
+        if self._recorder is not None:
+            self._recorder.loaded = batch
+
+    @_guarded
+    def note_backward(self, roots: Sequence[Any]) -> None:
+        """Note that a backward pass begins at these tensors."""
+        recorder = self._recorder
+        if recorder is None or self._is_frozen:
+            return
+        if recorder.draft.record.rates and not self.is_declared:
+            self.end_step(recorder.draft.step)
+        recorder.note_backward(roots)
+
+    @_guarded
+    def _note_update(self, optimizer: Any) -> None:
+        if self._recorder is not None:
+            self._recorder.note_update(optimizer)
+
+    @_guarded
+    def note_rerun(self) -> None:
+        """Forget the step's losses, which may have been corrupt, because it runs again."""
+        if self._recorder is not None:
+            draft = self._recorder.draft
+            draft.record.losses = []
+            draft.copies = []
+            draft.passes = 0
+
+    @_guarded
+    def end_step(self, step: int) -> None:
+        """Compare the step if it is repeated, and begin the next record. Further calls for the step do no harm."""
+        recorder = self._recorder
+        if recorder is not None and recorder.draft.has_begun:
+            self._compare(recorder, recorder.draft)
+            recorder.begin_step(step + 1)
+            self._store_followed()
+            self._follow_on(recorder.draft)
+            return
+        if recorder is not None:
+            recorder.draft.step = step + 1
+        can_compare = recorder is not None and self._entry is not None
+        if self._report is not None and step > self._report.resumed_step and not can_compare:
+            self.conclude()
+
+    # ---- the trainer's calls of the checkpointer; see `StepListener` ----------------------------------------------
+
+    @_guarded
+    def note_restore(self) -> None:
+        if self.is_declared:
+            return
+        resume = self._enter.resume
+        if resume is None:
+            self.begin(0, None)
+        else:
+            self.begin(resume.step, resume.save)
+
+    def note_step(self, step: int) -> None:
+        if not self.is_declared:
+            self.end_step(step)
+
+    def note_copy(self, save: SaveId, plan: SavePlan) -> None:
+        if plan.reason is SaveReason.STANDBY:
+            self.note_checkpoint(save, "standby")
+        elif Tier.DURABLE in plan.tiers:
+            self.note_checkpoint(save, "durable")
+        else:
+            self.note_checkpoint(save, "local")
+
+    # ---- keeping records ------------------------------------------------------------------------------------------
+
+    @_guarded
+    def note_checkpoint(self, checkpoint: SaveId, kind: Kind) -> None:
+        """Keep the next steps' records for a checkpoint that holds the present state."""
+        self.end_step(checkpoint.step)
+        if self._recorder is not None:
+            # A trainer without backward passes never completes a record.
+            waiting = [followed for followed in self._followed if followed.drafts[0].has_begun]
+            self._followed = [*waiting, _Followed(checkpoint, kind, [self._recorder.draft])]
+
+    @_guarded
+    def note_boundary(self, step: int) -> None:
+        """Note that a rescue of `step` would hold the present state."""
+        self.end_step(step)
+        if self._recorder is not None:
+            self._after_boundary = {step: self._recorder.draft}
+
+    @_guarded
+    def note_rescue(self, step: int) -> None:
+        """Keep the interrupted step's record for the rescue of `step`."""
+        if step in self._after_boundary:
+            checkpoint = SaveId(step, self._enter.epoch, self._enter.round)
+            self._followed.append(_Followed(checkpoint, "durable", [self._after_boundary.pop(step)]))
+        self._store_followed()
+
+    def freeze(self, wait_s: float = 0.0) -> None:
+        """Take no further loss after `wait_s`, because an aborted collective yields garbage. For any thread."""
+        recorder = self._recorder
+        deadline = monotonic() + wait_s
+        while recorder is not None and not self._is_frozen and recorder.draft.is_pending and monotonic() < deadline:
+            sleep(POLL_S)
+        self._is_frozen = True
+        if recorder is not None:
+            recorder.draft.freeze()
+        for draft in self._after_boundary.copy().values():
+            draft.freeze()
+        for followed in self._followed:
+            for draft in followed.drafts:
+                draft.freeze()
+
+    @_guarded
+    def _store_followed(self) -> None:
+        if self._file is None or self._recorder is None:
+            return
+        for checkpoint, kind, drafts in self._followed:
+            steps = [draft.read() for draft in drafts if draft.has_begun]
+            # A framework's checkpoint must not inherit the records of one that it has replaced.
+            if steps or checkpoint == native_id(checkpoint.step):
+                self._file.add(Entry(checkpoint, kind, self._conditions(self._recorder), steps))
+
+    def _follow_on(self, draft: "Draft") -> None:
+        """Add the next step to the checkpoints that need it, and forget those whose records are complete."""
+        unfinished: list[_Followed] = []
+        for followed in self._followed:
+            if len(followed.drafts) < STEPS_COMPARED:
+                followed.drafts.append(draft)
+            elif not any(earlier.is_pending for earlier in followed.drafts):
+                continue
+            unfinished.append(followed)
+        self._followed = unfinished
+
+    def _conditions(self, recorder: "Recorder") -> Conditions:
+        return Conditions(self._enter.world_size, self._enter.attempt_id, *self._program, *recorder.kernels())
+
+    # ---- reporting ------------------------------------------------------------------------------------------------
+
+    @_guarded
+    def note_doubt(self, find: Callable[[], Doubt | None]) -> None:
+        """Add a doubt about this round's resume. `find` is called for each report, and returns None to withdraw it."""
+        self._doubts.append(find)
+        if self._report is None and self._enter.resume is None:  # the round starts over
+            self._send_with_doubt(ResumeCheck(self._enter.round, 0))
+        elif self._report is not None and self._report.is_final:
+            self._send_report(self._report)
+
+    def note_inexact(self, detail: str, comparison: Comparison = Comparison.OTHER_BATCH) -> None:
+        """Note that this round's resume is not exact, whatever its first steps show. For any thread."""
+        if not self.is_open or self._known is not None:
+            return
+        self._known = Finding(comparison, _for_log(detail))
+        if self._report is not None and self._report.is_final:
+            self._send_report(self._report)
+
+    @_guarded
+    def conclude(self) -> None:
+        """Send the last report, because no further step will be compared."""
+        if self._recorder is not None and self._recorder.draft.record.rates:
+            self._compare(self._recorder, self._recorder.draft)
+        if self._report is not None and not self._report.is_final:
+            self._send_report(replace(self._report, is_final=True))
+
+    def _compare(self, recorder: "Recorder", draft: "Draft") -> None:
+        report = self._report
+        if report is None or report.is_final:
+            return
+        entry = self._entry
+        if draft.step in self._enter.doubted:  # its earlier result was rejected
+            entry = None
+        if entry is not None and draft.is_pending and not self._is_frozen:
+            await_queued_work()
+        finding = compare(entry, report.count, draft.read(), self._conditions(recorder))
+        if entry is not None and finding.comparison is not Comparison.NO_RECORD:
+            count = report.count + 1
+            is_final = finding.comparison.differs or count >= len(entry.steps)
+            report = replace(report, step=draft.step, count=count, is_final=is_final, **finding._asdict())
+        elif report.count:  # the first step's result stands
+            report = replace(report, is_final=True)
+        else:
+            report = replace(report, step=draft.step, is_final=True, detail=finding.detail)
+        self._send_report(report)
+
+    def _send_report(self, report: ResumeCheck) -> None:
+        if self._known is not None and self._known.comparison > report.comparison:
+            report = replace(report, is_final=True, **self._known._asdict())
+        self._report = report
+        self._send_with_doubt(report)
+
+    def _send_with_doubt(self, report: ResumeCheck) -> None:
+        doubts: list[Doubt] = []
+        for find in self._doubts:
+            with suppress(Exception):  # it reads the trainer's objects
+                doubts += filter(None, [find()])
+        doubt = max(doubts, key=lambda doubt: bool(doubt.refusal), default=Doubt(""))
+        self._send(replace(report, doubt=_for_log(doubt.text), refusal=_for_log(doubt.refusal)))
+
+
+RoundCheck.current = RoundCheck()
+
+
+def current_check() -> RoundCheck:
+    """Return the check of the running round. Outside a supervised round, it does nothing."""
+    return RoundCheck.current
+
+
+@cache
+def _hash_program() -> tuple[int, int]:
+    """Hash the script and its arguments once, because a process keeps running the code that it has loaded."""
+    source = b""
+    with suppress(OSError, IndexError):
+        if Path(sys.argv[0]).is_file():
+            source = Path(sys.argv[0]).read_bytes()
+    return xxh3_64_intdigest(source), xxh3_64_intdigest(ascii(sys.argv[1:]).encode())
+
+
+def _for_log(text: str) -> str:
+    return shortened(clean(text), TEXT_LIMIT)

@@ -1,0 +1,111 @@
+"""Compares a repeated step with its record. No IO.
+
+The loss comes first. If it has the same bits, whatever differs in the batch or the generators has not reached the
+model, as with a timestamp. A close loss proves less, because a trained model has about the same loss on any batch.
+"""
+
+from math import inf, isclose
+from typing import NamedTuple
+
+from ...protocol.reports.resume_check import Comparison
+from .records import Conditions, Entry, StepRecord
+
+TOLERANCE = 0.01
+"""The relative difference up to which kernels that are not deterministic explain another loss."""
+SMALLEST_LOSS = 1e-3
+"""A smaller loss gets the tolerance of this one, because it may be a difference of large terms."""
+
+
+class Finding(NamedTuple):
+    """The result for one step; see `ResumeCheck`."""
+
+    comparison: Comparison
+    detail: str = ""
+    recorded_loss: float | None = None
+    loss: float | None = None
+
+
+def compare(entry: Entry | None, index: int, step: StepRecord, conditions: Conditions) -> Finding:
+    """Compare a step with the record `index` of the checkpoint's entry."""
+    if entry is None or index >= len(entry.steps):
+        return Finding(Comparison.NO_RECORD)
+    earlier = entry.conditions
+    if earlier.world_size != conditions.world_size:
+        return Finding(Comparison.NO_RECORD, "the world size has changed")
+    finding = _compare_steps(entry.steps[index], step, _tolerance(earlier, conditions, index))
+    if not finding.comparison.differs:
+        return finding
+    # What the user has changed on purpose is no fault of the resume.
+    is_new_launch = earlier.attempt != conditions.attempt
+    if earlier.script != conditions.script:
+        return Finding(Comparison.NO_RECORD, "the step differs, but the script has changed")
+    if is_new_launch and earlier.arguments != conditions.arguments:
+        return Finding(Comparison.NO_RECORD, "the step differs, but the script's arguments have changed")
+    if is_new_launch and finding.comparison is Comparison.OTHER_RATES:
+        return Finding(Comparison.NO_RECORD, f"this launch has the learning rate {finding.detail}")
+    return finding
+
+
+def _tolerance(earlier: Conditions, now: Conditions, index: int) -> float:
+    if not now.kernels or now.kernels != earlier.kernels:
+        return TOLERANCE
+    if index > 0 and not now.is_update_deterministic:
+        return TOLERANCE
+    return 0.0
+
+
+def _compare_steps(recorded: StepRecord, step: StepRecord, tolerance: float) -> Finding:
+    if None in recorded.losses:  # that may have been the fault
+        return Finding(Comparison.NO_RECORD, "the earlier loss was not finite")
+    pairs = _paired_losses(recorded, step)
+    batches = list(zip(recorded.batches, step.batches, strict=False))
+    has_other_data = any(then.largest != now.largest for then, now in batches)
+    if not pairs:
+        if has_other_data:
+            return Finding(Comparison.OTHER_BATCH)
+        if step.losses:
+            return Finding(Comparison.NO_RECORD, "the fault came before the step's loss")
+        return Finding(Comparison.SAME_INPUTS)
+    worst = max(pairs, key=_distance)
+    distance = _distance(worst)
+    if distance > tolerance:
+        has_other_data = any(then != now for then, now in batches)
+    if has_other_data and (distance or not any(recorded.losses)):  # any batch may have the loss 0
+        return Finding(Comparison.OTHER_BATCH, "", *worst)
+    generators = [name for name, state in step.generators.items() if recorded.generators.get(name, state) != state]
+    if distance and generators:
+        return Finding(Comparison.OTHER_RANDOM, ", ".join(generators), *worst)
+    if distance > tolerance:
+        return Finding(Comparison.OTHER_LOSS, "", *worst)
+    if rate := _other_rate(recorded, step, tolerance):
+        return Finding(Comparison.OTHER_RATES, rate, *worst)
+    if distance:
+        return Finding(Comparison.CLOSE_LOSS, "", *worst)
+    return Finding(Comparison.SAME_LOSS, "", *worst)
+
+
+def _paired_losses(recorded: StepRecord, step: StepRecord) -> list[tuple[float, float | None]]:
+    """Pair the losses of both runs. The first step of a round may begin with further passes that only warm up."""
+    then = [loss for loss in recorded.losses if loss is not None]
+    now = step.losses
+    further = len(now) - len(then)
+    if then and further > 0:
+        start = min(range(further + 1), key=lambda index: _distance((then[0], now[index])))
+        now = now[start:]
+    return list(zip(then, now, strict=False))
+
+
+def _distance(losses: tuple[float, float | None]) -> float:
+    then, now = losses
+    if now is None:
+        return inf
+    return abs(now - then) / max(abs(then), SMALLEST_LOSS)
+
+
+def _other_rate(recorded: StepRecord, step: StepRecord, tolerance: float) -> str:
+    for earlier_update, update in zip(recorded.rates, step.rates, strict=False):
+        for then, now in zip(earlier_update, update, strict=False):
+            # A scheduler that is built again at its step may round differently, which float32 does not show.
+            if not isclose(then, now, rel_tol=tolerance or 1e-12):
+                return f"{now:g} instead of {then:g}"
+    return ""

@@ -1,0 +1,265 @@
+"""Records the running step, without ever waiting for a GPU.
+
+A GPU copies each loss to pinned memory when its stream gets there. That place holds a marker until then, so any thread
+can see whether the loss has arrived without a call of CUDA, even after the device has failed.
+"""
+
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, is_dataclass
+from functools import cache
+from itertools import cycle, islice
+from math import isfinite, prod
+from typing import Any, cast
+from weakref import ref
+
+import numpy as np
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
+from xxhash import xxh3_64_intdigest
+
+from ...checkpoint_io.random_state import basic_streams, digest_of
+from .records import Batch, StepRecord
+
+ITEMS = 16
+"""The most losses, batches and updates in the record of a step, and the most values of a batch that are hashed."""
+ELEMENTS = 256
+DEPTH = 4
+SLOTS = 64 * ITEMS
+_NOT_ARRIVED = -sys.float_info.max
+
+
+@dataclass
+class Draft:
+    """A record that may still grow.
+
+    step: The number of the step, as far as that is known.
+    copies: The pinned memory of each loss that comes from a GPU.
+    expected_rates: The first update's learning rates, if they were known at the first backward pass.
+    """
+
+    step: int
+    record: StepRecord = field(default_factory=StepRecord)
+    passes: int = 0
+    copies: list[Any] = field(default_factory=list[Any])
+    expected_rates: list[float] | None = None
+
+    @property
+    def has_begun(self) -> bool:
+        return bool(self.passes or self.record.batches)
+
+    @property
+    def is_pending(self) -> bool:
+        return any(copy[0] == _NOT_ARRIVED for copy in self.copies)
+
+    def freeze(self) -> None:
+        """Ignore the losses that arrive from now on."""
+        self.copies = [copy.copy() for copy in self.copies]
+
+    def read(self) -> StepRecord:
+        record = self.record
+        losses = list(record.losses)
+        for copy in self.copies:
+            if copy[0] == _NOT_ARRIVED:
+                break
+            losses.append(_finite(copy[0]))
+        rates = list(record.rates)
+        if not rates and self.expected_rates is not None:
+            rates = [self.expected_rates]
+        return StepRecord(losses, list(record.batches), record.generators, rates)
+
+
+class Recorder:
+    """Fills the `draft` of the running step. Call `close` afterwards.
+
+    loaded: The latest batch of any DataLoader. It stands for the batch of the next pass if the trainer reports none.
+    """
+
+    def __init__(self, step: int, on_update: Callable[[Any], None]) -> None:
+        """on_update: receives each optimizer after its step."""
+        self.draft = Draft(step)
+        self.loaded: object = None
+        self._has_reported_batches = False
+        self._gpu: torch.device | None = None
+        self._generators = _generator_hashes()
+        self._optimizer: Callable[[], Any] = lambda: None
+        self._rates_at_pass: list[float] = []
+        self._early_rates: list[float] | None = None
+        """The rates of the previous step's first update, if they were already set at its first backward pass."""
+        self.note_backward = _uncompiled(self._note_backward)
+
+        def after_update(optimizer: Any, *_: object) -> None:
+            on_update(optimizer)
+
+        self.close = register_optimizer_step_post_hook(_uncompiled(after_update)).remove
+
+    def begin_step(self, step: int) -> None:
+        self.draft = Draft(step)
+
+    def note_batch(self, batch: object) -> None:
+        if self._add_batch(batch):
+            self._has_reported_batches = True
+
+    def _add_batch(self, batch: object) -> bool:
+        batches = self.draft.record.batches
+        with suppress(Exception):  # a batch may have any class, and the loss is worth recording without it
+            if len(batches) < ITEMS and (hashes := hash_batch(batch)) is not None:
+                batches.append(hashes)
+                return True
+        return False
+
+    def _note_backward(self, roots: Sequence[Any]) -> None:
+        loaded = self.loaded
+        self.loaded = None
+        draft = self.draft
+        is_nested = cast("Any", torch)._C._current_graph_task_id() != -1  # as in activation checkpointing
+        if is_nested or draft.passes >= ITEMS or not roots or not isinstance(roots[0], torch.Tensor):
+            return
+        root = roots[0]
+        if root.is_cuda and torch.cuda.is_current_stream_capturing():
+            return
+        if not draft.passes:
+            self._note_inputs(draft)
+        draft.passes += 1
+        if not self._has_reported_batches:
+            self._add_batch(loaded)
+        if root.numel() == 1 and root.is_floating_point():
+            self._note_loss(draft, root.detach())
+
+    def _note_inputs(self, draft: Draft) -> None:
+        hashes = _generator_hashes()
+        draft.record.generators = dict(hashes.items() - self._generators.items())
+        self._generators = hashes
+        # An interrupted step has had no update. Rates that have not changed yet may still be set before it.
+        self._rates_at_pass = _rates_of(self._optimizer())
+        if self._early_rates not in (None, self._rates_at_pass):
+            draft.expected_rates = self._rates_at_pass
+
+    def _note_loss(self, draft: Draft, loss: torch.Tensor) -> None:
+        if hasattr(loss, "to_local"):  # to read a DTensor may need other ranks
+            loss = cast("Any", loss).to_local()
+        if loss.is_cpu:
+            draft.record.losses.append(_finite(loss.item()))
+        elif loss.is_cuda:
+            self._gpu = loss.device
+            target, copy = next(_pinned_slots())
+            copy[0] = _NOT_ARRIVED
+            target.copy_(loss.reshape(1).double(), non_blocking=True)
+            draft.copies.append(copy)
+
+    def note_update(self, optimizer: Any) -> None:
+        updates = self.draft.record.rates
+        if not self.draft.passes or len(updates) >= ITEMS:
+            return
+        rates = _rates_of(optimizer)
+        if not updates:
+            self._early_rates = None
+            if self._optimizer() is optimizer and rates == self._rates_at_pass:
+                self._early_rates = rates
+            self._optimizer = ref(optimizer)
+        updates.append(rates)
+
+    def kernels(self) -> tuple[str, bool]:
+        """Return the last two fields of `Conditions`."""
+        is_enforced = torch.are_deterministic_algorithms_enabled()
+        if torch.is_deterministic_algorithms_warn_only_enabled():
+            is_enforced = False
+        if self._gpu is None and not torch.cuda.is_initialized():
+            threads = torch.get_num_threads()
+            name = f"{torch.__version__} {torch.backends.cpu.get_cpu_capability()} {threads}"
+            return name, is_enforced or threads == 1
+        # Autotuning may choose other kernels in each process.
+        is_tuned = torch.backends.cudnn.benchmark or "torch._inductor.runtime.triton_heuristics" in sys.modules
+        if self._gpu is None or is_tuned or not is_enforced:
+            return "", False
+        return f"{torch.__version__} {_gpu_name(self._gpu)}", True
+
+
+@cache
+def _gpu_name(device: torch.device) -> str:
+    return torch.cuda.get_device_name(device)
+
+
+@cache
+def _pinned_slots() -> Iterator[tuple[torch.Tensor, Any]]:
+    """Yield places for a loss, each as a tensor and as an array. A place is used again long after it was read."""
+    memory = torch.empty(SLOTS, 1, dtype=torch.float64, device="cpu", pin_memory=True)
+    return cycle(zip(memory, memory.numpy(), strict=True))
+
+
+def _uncompiled(function: Callable[..., None]) -> Callable[..., None]:
+    """Keep `torch.compile` from tracing a hook, without importing the compiler."""
+    if "torch._dynamo" not in sys.modules:
+        return function
+    return cast("Any", torch.compiler).disable(function)
+
+
+def _finite(loss: float) -> float | None:
+    if not isfinite(loss):
+        return None
+    return float(loss)
+
+
+def _generator_hashes() -> dict[str, int]:
+    return {name: digest_of(state) for name, state in basic_streams().items()}
+
+
+def _rates_of(optimizer: Any) -> list[float]:
+    """Return the learning rates that are numbers. To read a tensor could wait for its GPU."""
+    rates = (group.get("lr") for group in getattr(optimizer, "param_groups", ())[:ITEMS])
+    return [float(rate) for rate in rates if isinstance(rate, int | float) and isfinite(rate)]
+
+
+def hash_batch(batch: object) -> Batch | None:
+    """Hash samples of a batch. Return None if it has no known values, or its largest tensor cannot be read."""
+    values = list(islice(_values_in(batch, DEPTH), ITEMS))
+    if not values:
+        return None
+    sizes = [prod(getattr(value, "shape", [0])) for value in values]
+    largest = _sample(values[sizes.index(max(sizes))])
+    if not largest:
+        return None
+    if not any(sizes):
+        largest = b""
+    # A timestamp needs double precision, which training data rarely has.
+    samples = [_sample(value) for value in values if not _is_double(value)]
+    return Batch(xxh3_64_intdigest(largest), xxh3_64_intdigest(b",".join(samples)))
+
+
+def _is_double(value: object) -> bool:
+    return isinstance(value, float) or str(getattr(value, "dtype", "")).endswith("float64")
+
+
+def _values_in(batch: Any, depth: int) -> Iterator[Any]:
+    kind = cast("type[object]", type(batch))
+    parts: Any = ()
+    if issubclass(kind, torch.Tensor | np.ndarray | int | float | str | bytes):
+        if not getattr(batch, "is_nested", False):
+            yield batch
+    elif issubclass(kind, list | tuple):
+        parts = batch[:ITEMS]
+    elif issubclass(kind, Mapping):
+        # Sorted, because the order of keys that come from a set differs between processes.
+        parts = (batch[key] for key in sorted(islice(batch, ELEMENTS), key=str))
+    elif is_dataclass(kind):
+        parts = getattr(batch, "__dict__", {}).values()
+    if depth:
+        for part in parts:
+            yield from _values_in(part, depth - 1)
+
+
+def _sample(value: Any) -> bytes:
+    """Return some of a value's contents, or nothing if they cannot be read."""
+    if isinstance(value, str | bytes):
+        return ascii(value[:ELEMENTS]).encode()
+    if isinstance(value, int | float):
+        return str(value).encode()
+    array: Any = value
+    if isinstance(value, torch.Tensor):
+        if not value.is_cpu or value.layout != torch.strided or value.is_quantized or value.is_complex():
+            return b""
+        array = value.detach().view(getattr(torch, f"int{8 * value.element_size()}")).numpy()  # NumPy lacks bfloat16
+    if array.dtype.hasobject:
+        return b""
+    return str(array.shape).encode() + array.flat[:: array.size // ELEMENTS | 1].tobytes()

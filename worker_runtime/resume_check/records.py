@@ -1,0 +1,187 @@
+"""The records of steps, and the side file in which a rank keeps those that follow its checkpoints.
+
+A checkpoint may be committed before its next step has run, so the records cannot be in its shards. One file serves all
+tiers. Only a thread touches it, because a step must never wait for storage. Records are evidence and not state: if the
+file is lost, damaged or too new, a resume is merely unverified.
+"""
+
+import os
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from queue import SimpleQueue
+from threading import Event, Thread
+from time import monotonic, sleep
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from ...checkpoint_io.format.side_files import STEP_RECORDS, rank_file
+from ...checkpoint_io.storage.location import location_of, storage
+from ...protocol.checkpoints import RESUME_CANDIDATES, SaveId
+from ...protocol.messages.agent_rank import Enter
+from ...protocol.settings import Settings
+
+FORMAT = 1
+IN_RUN_DIRECTORY = "step-records"
+WAIT_S = 2.0
+"""How long a restore waits for the file to be read, and the end of a round for it to be written."""
+POLL_S = 0.001
+WRITES_PER_S = 200
+"""The most writes of all ranks together, while they train."""
+
+Kind = Literal["durable", "local", "standby"]
+LISTED: dict[Kind, int] = {"durable": RESUME_CANDIDATES, "local": 8, "standby": 2}
+"""How many of the latest checkpoints keep their records."""
+
+
+class Batch(NamedTuple):
+    """Hashes of a batch's largest tensor and of its other values too, which may include a worker's ID."""
+
+    largest: int
+    whole: int
+
+
+class StepRecord(msgspec.Struct, omit_defaults=True):
+    """What a rank has seen of one step. Each list ends early if the step was interrupted.
+
+    losses: The scalar of each backward pass, or None for one that is not finite.
+    generators: A hash, at the first backward pass, of each global generator that was used since the previous step's.
+    rates: The learning rates of each update.
+    """
+
+    losses: list[float | None] = []
+    batches: list[Batch] = []
+    generators: dict[str, int] = {}
+    rates: list[list[float]] = []
+
+
+class Conditions(msgspec.Struct, frozen=True):
+    """What a step's results depend on besides the training state.
+
+    script, arguments: Hashes of the main file and of its command line.
+    kernels: Identifies the device and the libraries if a forward pass is deterministic. Otherwise it is empty.
+    is_update_deterministic: The backward pass is deterministic too.
+    """
+
+    world_size: int
+    attempt: int
+    script: int
+    arguments: int
+    kernels: str
+    is_update_deterministic: bool
+
+
+class Entry(msgspec.Struct):
+    """The steps that have followed a checkpoint in the round that saved it."""
+
+    checkpoint: SaveId
+    kind: Kind
+    conditions: Conditions
+    steps: list[StepRecord]
+
+
+class _Contents(msgspec.Struct):
+    format: int
+    entries: list[Entry]
+
+
+def native_id(step: int) -> SaveId:
+    """Return the ID for a framework's own checkpoint, which replaces an earlier one of its step."""
+    return SaveId(step, 0, -1)
+
+
+def decode(content: bytes) -> list[Entry]:
+    """Return the entries of a file, or none if it is damaged or has another format."""
+    with suppress(msgspec.DecodeError):
+        contents = msgspec.json.decode(content, type=_Contents)
+        if contents.format == FORMAT:
+            return contents.entries
+    return []
+
+
+def _latest(entries: Iterable[Entry]) -> list[Entry]:
+    """Return the entries to keep. Of two for one checkpoint, the later one counts."""
+    distinct: dict[SaveId, Entry] = {}
+    for entry in entries:
+        distinct.pop(entry.checkpoint, None)
+        distinct[entry.checkpoint] = entry
+    kept: list[Entry] = []
+    for kind, limit in LISTED.items():
+        kept += [entry for entry in distinct.values() if entry.kind == kind][-limit:]
+    return kept
+
+
+class RecordFile:
+    """One rank's file during one round. The main thread takes no lock before `close`, because it may be interrupted."""
+
+    def __init__(self, enter: Enter, settings: Callable[[], Settings]) -> None:
+        """settings: returns the job's present settings, because an operator may change `save`."""
+        self._enter = enter
+        self._settings = settings
+        self._earlier: list[Entry] | None = None
+        """The entries of earlier rounds; None until the file has been read."""
+        self._added: list[Entry] = []
+        self._written = self._added
+        self._attempts = 0
+        self._wakeups = SimpleQueue[None]()
+        self._closing = Event()
+        self._thread = Thread(target=self._serve, name="perdure-records", daemon=True)
+        self._thread.start()
+        if enter.resume is not None:
+            self._wake()
+
+    def find(self, checkpoint: SaveId) -> Entry | None:
+        """Return what an earlier round has recorded after a checkpoint. Waits up to WAIT_S for the file."""
+        self._wake()
+        deadline = monotonic() + WAIT_S
+        while not self._attempts and monotonic() < deadline:
+            sleep(POLL_S)
+        return next((entry for entry in self._earlier or () if entry.checkpoint == checkpoint), None)
+
+    def add(self, entry: Entry) -> None:
+        self._added = _latest([*self._added, entry])
+        if entry.kind != "standby":  # like the checkpoint itself, that entry is needed only after a fault
+            self._wake()
+
+    def close(self) -> None:
+        """Write what is left, and wait up to WAIT_S for that."""
+        self._closing.set()
+        self._wake()
+        self._thread.join(WAIT_S)
+
+    def _wake(self) -> None:
+        if self._wakeups.empty():
+            self._wakeups.put(None)
+
+    def _serve(self) -> None:
+        while True:
+            self._wakeups.get()
+            if self._closing.is_set():
+                break
+            self._synchronize()
+            self._attempts += 1
+            self._closing.wait((self._enter.world_size - 1) / WRITES_PER_S)
+        if self._added is not self._written:
+            self._synchronize()
+
+    def _synchronize(self) -> None:
+        """Read the file once, and write the new entries. The checkpoints report the errors of their storage."""
+        added = self._added
+        with suppress(Exception):
+            save = self._settings().save
+            root = location_of(save or os.environ["PERDURE_RUN_DIR"])
+            directory = STEP_RECORDS
+            if save is None:
+                directory = IN_RUN_DIRECTORY
+            if isinstance(root, Path) and not root.is_dir():
+                return  # a write would create a directory that is only unmounted
+            path = rank_file(root, directory, self._enter.function, self._enter.rank)
+            if self._earlier is None:
+                try:
+                    self._earlier = decode(path.read_bytes())
+                except FileNotFoundError:
+                    self._earlier = []
+            if added is not self._written:
+                storage(path).write_own(msgspec.json.encode(_Contents(FORMAT, _latest([*self._earlier, *added]))))
+                self._written = added
