@@ -12,11 +12,13 @@ The ID alone would not do: a backup of the home has the same ID, but none of the
 Jobs without a home have no lasting name. They share the ID `LOCAL_ONLY`, and their record exists only on the nodes.
 
 The elements of a Slurm job array may be a sweep, which must not share a training, or a *chain*, which must. An element
-continues its sibling's training only if the array runs one element at a time, and that training is unfinished.
+continues its sibling's training only if the array runs one element at a time, and that training is unfinished. With
+other arguments, the sibling must also have paused, because the next element of a sweep follows a failed one too.
 """
 
 import msgspec
 
+from .arguments import Arguments
 from .exactness import NO_EVIDENCE, Exactness
 from .settings import Settings
 
@@ -77,6 +79,28 @@ class StageHome(msgspec.Struct, frozen=True):
     epoch: int
 
 
+class DataSample(msgspec.Struct, frozen=True):
+    """A hash of some items of the training data. Two hashes are comparable only if their `conditions` are equal."""
+
+    conditions: str
+    digest: str
+
+
+class TrainingEnd(msgspec.Struct, frozen=True):
+    """The launch whose arguments have the digest `launch` has finished the training of `function` at `step`."""
+
+    launch: str
+    function: int
+    step: int
+    sample: DataSample | None
+
+    def has_other_data(self, sample: DataSample | None) -> bool:
+        """Whether `sample` is evidence of other training data."""
+        if self.sample is None or sample is None:
+            return False
+        return self.sample.conditions == sample.conditions and self.sample.digest != sample.digest
+
+
 class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a training's later jobs, and other trainings on its nodes, need to know about it. Stored as JSON.
 
@@ -91,7 +115,11 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         has_ended: The attempt has ended, and has not asked to be requeued.
         ended_early: With `has_ended`: a failure or a stop has ended the attempt, so the training is unfinished.
         exactness: What the checks of all resumes so far have found.
+        is_paused: The attempt has reported that it leaves unfinished work without having failed.
         element: The attempt's `JobIdentity.element`.
+        launch: The digest of the attempt's arguments. Empty in the records of earlier releases.
+        arguments: Those of the latest attempt that has saved a checkpoint. Empty if they are unknown.
+        end: How the training was last finished.
         stages: The `trainer_save_dir` of the resilient functions after the first.
         home_age: Only on a node that also stores the record in the home: the greatest `age` that it has stored there.
     """
@@ -110,6 +138,10 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     home_age: tuple[int, int] | None = None
     ended_early: bool = False
     exactness: Exactness = NO_EVIDENCE
+    is_paused: bool = False
+    launch: str = ""
+    arguments: Arguments = ()
+    end: TrainingEnd | None = None
 
     @property
     def age(self) -> tuple[int, int]:
@@ -132,12 +164,14 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
             return ""
         return theirs
 
-    def sibling_refusal(self, element: str) -> str:
+    def sibling_refusal(self, element: str, launch: str) -> str:
         """Return why `element` must not continue the training of its sibling, or an empty string if it may."""
         if not element.endswith(IN_TURN):
             return "the array is not known to run one element at a time (%1, according to scontrol)"
         if self.has_ended and not self.ended_early:
             return "that training has finished"
+        if self.launch not in ("", launch) and not self.is_paused:
+            return "that element had other arguments, and has not stopped in order with steps left"
         return ""
 
     def abandons(self, step: int, epoch: int, function: int = 0) -> bool:

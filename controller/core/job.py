@@ -56,7 +56,7 @@ from .policies import (
     stored_cases,
     stragglers,
 )
-from .saves import framework, missed_saves, repeated_save, shard_replication, training
+from .saves import framework, launches, missed_saves, repeated_save, shard_replication, training
 from .saves.after_fault import write_policy
 from .state.commands import Command
 from .state.events import (
@@ -118,7 +118,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     framework.OwnCheckpointsDeclared: framework.on_declared,
     framework.CommandLimits: framework.on_limits,
     framework.PlannedSteps: framework.on_planned_steps,
-    framework.TrainingStage: framework.on_training_stage,
+    launches.TrainingStage: launches.on_stage,
     StallReport: stalls.on_report,
     StallPositions: stalls.on_positions,
     TrainingSpan: overwrite_guard.on_span,

@@ -475,5 +475,5 @@ class _TrainerAdapter:
             self._restore_evaluation(restored)  # the script may still evaluate
             self._load_random(None, RESUMED)
         self._is_finished = True
-        self._training.end_last_step(self._trainer.state.global_step, self)
+        self._training.end_last_step(self._trainer.state.global_step, self, [self._trainer.train_dataset])
         return original(trial, samples, start_time - self._earlier_s)

@@ -310,6 +310,9 @@ class _FitAdapter:
             return False
         return original(callback, path, trainer)
 
+    def _training_loaders(self) -> list[Any]:
+        return getattr(self._trainer.fit_loop._combined_loader, "flattened", [])
+
     def _validation_loaders(self) -> list[Any]:
         return getattr(self._trainer.fit_loop.epoch_loop.val_loop._combined_loader, "flattened", [])
 
@@ -519,6 +522,7 @@ class _FitAdapter:
         if saved is not None and not self._has_ended:
             self._repeat_end(saved)
         training.phases.end_training()
+        training.finish(self._training_loaders())  # Lightning runs no hook after its own checkpoint of the last step
 
     def _repeat_end(self, saved: dict[str, Any]) -> None:
         """Run the last hooks of a training that was restored after its last step. They may still change the model."""
@@ -605,7 +609,7 @@ class _FitAdapter:
         if trainer.should_stop and trainer.is_global_zero and training.saves and trainer.global_step == training.step:
             # The stop has come after the step's boundary, as during an accumulation. No step is saved twice.
             set_flag(self._stop_flag())
-        training.end_last_step(trainer.global_step, self)
+        training.end_last_step(trainer.global_step, self, self._training_loaders())
 
     def _stop_flag(self) -> str:
         return f"stopped {self._training.round.attempt_id} {self._trainer.global_step}"

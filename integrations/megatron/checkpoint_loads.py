@@ -70,6 +70,13 @@ class CheckpointLoad:
             return {}
         return {LOCAL_MANAGER: self._local}
 
+    def finished_step(self) -> int:
+        """Return the step of the resumed checkpoint if it leaves nothing to train, and otherwise -1."""
+        last_step = self._config.train.train_iters
+        if self.chosen is None or last_step is None or self.chosen.step < last_step:
+            return -1
+        return self.chosen.step
+
     def _choose(self) -> None:
         round = self._round
         checkpoint = self._config.checkpoint

@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 from perdure import Round
 
 from ...worker_runtime.training.boundary.files import is_url
+from ...worker_runtime.training.runtime_notes import report_training_stage
 from .checkpoint_loads import CheckpointLoad
 from .checkpoint_option import AS_DEFAULT, WriterChoice, has_foreign_manager
 from .checkpoint_origin import Origin, is_same_directory, omitted_state
@@ -48,6 +49,8 @@ class RoundCheckpoints:
         """Call this once Megatron has set up the model and the optimizer."""
         self.load.finish()
         chosen = self.load.chosen
+        if self._round.rank == 0:
+            report_training_stage(has_ended=True, step=self.load.finished_step())
         if chosen is None:
             return
         if self._round.rank == 0:

@@ -29,6 +29,7 @@ from ..reports.resume_check import ResumeCheck
 from ..reports.reuse import Reuse
 from ..reports.stacks import DumpedStacks, DumpStacks
 from ..settings import Settings
+from ..training import TrainingEnd
 from .log_line import LogLine
 
 RANK_MESSAGE_LIMIT = 131_072
@@ -76,11 +77,13 @@ class Returned(msgspec.Struct, frozen=True, tag="returned"):
 
     left: The rank returned because it was asked to stop at the agreed step, not because training is complete.
     exit_code: The code of the SystemExit that the function raised; None if it returned normally.
+    exit_step: The step after which `exit_interval` has asked the trainer to stop, or 0.
     """
 
     round: int
     left: bool = False
     exit_code: int | None = None
+    exit_step: int = 0
 
 
 class Passed(msgspec.Struct, frozen=True, tag="passed"):
@@ -210,7 +213,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     group_rank, group_world_size: The index of the rank's node, and the number of nodes with ranks.
     overrides: Variables that replace the usual ones of the round, such as ROLE_NAME.
     store_secret: Signs perdure's values in the rendezvous store; empty if the job has no keys.
-    first_round, first_epoch, interval_is_off: See `Directive`.
+    first_round, first_epoch, interval_is_off, end_to_compare: See `Directive`.
     """
 
     round: int
@@ -238,6 +241,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     first_round: int = 0
     first_epoch: int = 0
     interval_is_off: bool = False
+    end_to_compare: TrainingEnd | None = None
 
     @property
     def attempt_id(self) -> int:

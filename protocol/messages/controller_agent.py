@@ -13,6 +13,7 @@ from itertools import pairwise
 
 import msgspec
 
+from ..arguments import Arguments
 from ..checkpoints import (
     NO_FAULTS,
     NO_ORDERS,
@@ -54,7 +55,7 @@ from ..reports.round_progress import RanksStopped, RoundProgress
 from ..reports.stacks import AgentStacks, RequestStacks
 from ..reports.step_times import StepTimes
 from ..settings import Settings
-from ..training import TrainingScan
+from ..training import TrainingEnd, TrainingScan
 from .log_line import LogLine
 
 PROTOCOL_VERSION = 9
@@ -144,6 +145,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     before_restore: See `Fault.before_restore`; valid with a fault or an exit.
     answer: The reply to the latest `StepQuestion`, until the rank enters another round.
     rescuable: The step of the rank's latest `Rescuable` in `round`; None if it has sent none.
+    exit_step: At stage RETURNED, see `Returned`.
     reuse: As of the process's latest arrival at the restart barrier.
     resume_check: The rank's latest comparison of a repeated step in `round`.
     """
@@ -181,6 +183,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     answer: StepAnswer | None = None
     rescuable: int | None = None
     reuse: Reuse = Reuse.REUSABLE
+    exit_step: int = 0
     resume_check: ResumeCheck | None = None
 
 
@@ -208,6 +211,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
         as soon as the states arrive.
     given: The settings that were set for this agent. The controller's settings win, and it logs the differences.
     program: A readable name for the ranks' command, and a digest of the whole command.
+    arguments: Those of the ranks' command, without their values.
     origin: The last `Welcome.origin`, from an agent that joins by address; otherwise 0.
     port: A port held for the first round's store. An agent with one starts no process until it has a world size.
     min_agents: The smallest number of agents with which `--nnodes` lets the job train; 0 without that option.
@@ -235,6 +239,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     has_node_rank: bool = False
     framework: str = ""
     origin: float = 0.0
+    arguments: Arguments = ()
 
 
 class Report(msgspec.Struct, frozen=True, tag="report"):
@@ -489,6 +494,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """See `ScriptState.last_worlds`."""
     training_fields: str = ""
     """The job's value of `TRAINING_FIELDS`; empty if the script has sent none."""
+    end_to_compare: TrainingEnd | None = None
+    """How a launch with other arguments has finished the training; see `controller/core/saves/launches.py`."""
 
 
 class InjectFault(msgspec.Struct, frozen=True, tag="harm"):

@@ -15,7 +15,19 @@ from pathlib import Path
 import pytest
 
 from ..suites import in_release
-from .harness import ROOT, SlurmJob, heal, kill_node, node_daemon, parent_of, processes, slurm, step_daemon, until
+from .harness import (
+    ROOT,
+    SCRIPT,
+    SlurmJob,
+    heal,
+    kill_node,
+    node_daemon,
+    parent_of,
+    processes,
+    slurm,
+    step_daemon,
+    until,
+)
 
 NODES = ("n0", "n1", "n2", "n3")
 IN_PLACE = {"respawn": "false", "granularity": "rank"}
@@ -312,7 +324,7 @@ def train(round):
 
 
 def test_a_chain_continues_one_training_until_it_has_finished(submit: Callable[..., SlurmJob], tmp_path) -> None:
-    """The first element is stopped, the second one finishes the training, and the third is refused."""
+    """Element 1 is stopped, so 2 may have other arguments. It fails, so 3 may not. 4 finishes, and 5 is refused."""
     trainer = """
 import os, time, perdure
 
@@ -320,6 +332,9 @@ import os, time, perdure
 def train(round):
     step = round.checkpointer.restore({"seen": []}) or 0
     print(f"element {os.environ['SLURM_ARRAY_TASK_ID']} resumes: {step > 0}", flush=True)
+    if os.environ['SLURM_ARRAY_TASK_ID'] == '2':
+        perdure.forbid_restart('injected')
+        raise ValueError
     if step:
         return
     round.checkpointer.save(step := 1, {"seen": []}, last=True).wait(100)
@@ -330,15 +345,18 @@ def train(round):
 
 train()
 """
-    options = {"options": ("--nodes=1", "--array=1-3%1"), "ranks": 1, "own_run_dir": False}
+    script = tmp_path / "chain.sbatch"
+    script.write_text(SCRIPT.read_text().replace('-- "$@" &', '-- "$@" --lr=$((SLURM_ARRAY_TASK_ID % 2)) &'))
+    options = {"options": ("--nodes=1", "--array=1-5%1"), "script": script, "ranks": 1, "own_run_dir": False}
     array = submit("python", "-c", trainer, save=tmp_path / "saves", **options)
 
     until(lambda: not slurm("squeue", "--noheader", f"--jobs={array.id}"), array.story, within_s=400)
     output = array.output.read_text()
-    assert re.findall(r"element (\d) resumes: (\w+)", output) == [("1", "False"), ("2", "True")]
+    assert re.findall(r"element (\d) resumes: (\w+)", output) == [("1", "False"), ("2", "True"), ("4", "True")]
     assert output.count(f"continuing the unfinished training of array element {array.id}_1") == 1
     assert "that training has finished" in output
-    assert "ExitCode=96:0" in slurm("scontrol", "show", "job", f"{array.id}_3")
+    assert "had other arguments" in output
+    assert "ExitCode=96:0" in slurm("scontrol", "show", "job", f"{array.id}_5")
 
 
 def test_a_heterogeneous_job_is_one_world(submit: Callable[..., SlurmJob]) -> None:

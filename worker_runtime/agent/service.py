@@ -22,6 +22,7 @@ from math import inf
 import msgspec
 import trio
 
+from ...protocol.arguments import arguments_of
 from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.control.signal_task import receive_signals
@@ -307,6 +308,7 @@ class Agent:
             group=options.group,
             given=options.given,
             program=options.program,
+            arguments=arguments_of(options.command),
             framework=framework_of(options.command),
             port=port,
             origin=self._given.origin if self._given is not None else 0.0,

@@ -36,6 +36,7 @@ class RunRecord:
 
     def __init__(self, enter: Enter, warn: Callable[[str], None]) -> None:
         self.rank = enter.rank
+        self.end_to_compare = enter.end_to_compare
         self.has_trained = False
         """Whether a framework's training has begun in this round."""
         self._enter = enter

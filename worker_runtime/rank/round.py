@@ -793,6 +793,7 @@ class Round:
         if self.over:
             raise round_over_error(self.index, "should_stop")
         if step >= stop.limit:
+            stop.exit_step = step
             self._scope.is_leaving = lambda: True
             return True
         while stop.step is None:

@@ -536,7 +536,7 @@ class RoundRun:
     def report_of_return(self) -> Returned:
         """Return the message that reports to the agent that the training function has returned or asked to exit."""
         code = None if self.exit is None else exit_status(self.exit)
-        return Returned(self.enter.round, left=self.call.stop.left, exit_code=code)
+        return Returned(self.enter.round, left=self.call.stop.left, exit_code=code, exit_step=self.call.stop.exit_step)
 
     def exit_if_asked(self) -> None:
         """Raise the training function's deferred exit, if any, and report it as a fault: the round did not complete.

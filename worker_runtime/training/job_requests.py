@@ -26,6 +26,7 @@ from ...protocol.host.text import USER_TEXT_LIMIT, shortened
 from ...protocol.log_events.processes import RankEvent
 from ...protocol.messages.codec import encode_rank
 from ...protocol.messages.log_line import LogLine
+from ...protocol.training import DataSample
 from ..rank.link.supervision import NotSupervised, supervision
 
 SEND_LIMIT_S = 60.0
@@ -148,10 +149,10 @@ def report_last_step(step: int) -> None:
         _send(PlannedSteps(int(os.environ.get("PERDURE_ROUND", 0)), step))
 
 
-def report_training_stage(*, has_ended: bool) -> None:
+def report_training_stage(*, has_ended: bool, step: int = -1, sample: DataSample | None = None) -> None:
     """Report that the training has begun or ended, so that the job notices a restart that skips the rest of it."""
     with suppress(NotSupervised):
-        _send(TrainingStage(int(os.environ.get("PERDURE_ROUND", 0)), has_ended))
+        _send(TrainingStage(int(os.environ.get("PERDURE_ROUND", 0)), has_ended, index(step), sample))
 
 
 def report_warning(text: str) -> None:

@@ -23,8 +23,8 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Directive, Kill, Phase, Stage
 from ....protocol.names import NO_ROUND
 from ....protocol.training import TrainingRecord
+from ..saves import launches
 from ..saves.orders import first_rank
-from ..saves.outcomes import exit_interval_step
 from ..state.commands import SendDirective
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
@@ -185,6 +185,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         spans=job.script.spans,
         asks_rescuable=round.rescue.is_asked,
         training_fields=job.script.training_fields,
+        end_to_compare=launches.end_to_compare(job),
     )
 
 
@@ -217,9 +218,10 @@ def _training_record(job: JobState) -> TrainingRecord | None:
         return None
     if job.phase in ENDING:
         has_ended = job.code != ExitCode.REQUEUE
-        was_stopped = job.stop.request is not None or exit_interval_step(job) > 0
+        was_stopped = job.stop.request is not None or job.script.exit_step > 0
         ended_early = was_stopped or job.code != ExitCode.COMPLETED
-        return replace(record, has_ended=has_ended, ended_early=ended_early, revision=record.revision + 1)
+        record = replace(record, has_ended=has_ended, ended_early=ended_early, is_paused=launches.is_paused(job))
+        return replace(record, revision=record.revision + 1)
     return record
 
 

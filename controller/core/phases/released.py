@@ -4,7 +4,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import LastCommitLateEvent
 from ....protocol.messages.controller_agent import Stage
 from ..policies import directory_move, stopping
-from ..saves import missed_saves, orders, outcomes, shard_replication
+from ..saves import launches, missed_saves, orders, outcomes, shard_replication
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
@@ -30,10 +30,12 @@ def end_when_all_exited(job: JobState) -> bool:
         text = f"completed, but these slots were lost before their scripts finished: {wording.listing(cut_off)}"
         return job.end(ExitCode.WORLD_TOO_SMALL, text, retry=True)
     reason = "completed"
-    if step := outcomes.exit_interval_step(job):
+    if step := job.script.exit_step:
         reason += f" after step {step} (exit_interval={job.settings.exit_interval})"
     else:
         job.completes_training = True
+    if launches.has_run_no_step(job):
+        reason += f", but no step ran: the training had already ended at step {job.script.stage.step}"
     return job.end(*outcomes.checked_end(job, reason))
 
 

@@ -8,7 +8,7 @@ from ....protocol.log_events.job import CompleteEvent, StopLateEvent, Terminated
 from ....protocol.messages.controller_agent import Activity
 from ..agents import intake
 from ..policies import hangs, output_timeout, overwrite_guard, round_summary, stop_rescue, stopping, stragglers
-from ..saves import outcomes
+from ..saves import launches, outcomes
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
@@ -164,6 +164,7 @@ def _complete_function(job: JobState) -> None:
         text = f"waiting for hot spares that are still starting (startup_timeout): {wording.listing(starting)}"
         job.log(WaitingEvent(text))
     outcomes.note_returned(job)
+    launches.note_returned(job)
     job.completed += 1
     job.chaos.lasting.clear()  # the next function has other steps
     job.budget.function_completed(job.round.index + 1)

@@ -9,12 +9,11 @@ from ....protocol.control.script_requests import (
     FrameworkCheckpoint,
     OwnCheckpointsDeclared,
     PlannedSteps,
-    TrainingStage,
 )
 from ....protocol.host.text import size
 from ....protocol.log_events.checkpoints import CheckpointEvent, FrameworkCheckpointEvent
 from ..state.job_state import JobState
-from . import disk_space, lead_time, outcomes, progress
+from . import disk_space, launches, lead_time, outcomes, progress
 
 
 def is_progress(report: SaveReport) -> bool:
@@ -49,11 +48,6 @@ def on_planned_steps(job: JobState, event: PlannedSteps) -> None:
         job.script.plan = event
 
 
-def on_training_stage(job: JobState, event: TrainingStage) -> None:
-    if event.round >= job.script.stage.round:
-        job.script.stage = event
-
-
 def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
     save = SaveId(event.step, job.epoch, event.round)
     script = job.script
@@ -61,6 +55,7 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
     # Without a duration, the framework has only loaded the checkpoint.
     if event.seconds is not None:
         outcomes.note_stored(job, save)
+        launches.note_saved(job)
         job.saves.tallies[Tier.DURABLE].note(function, event.step, tried=True, saved=True)
         lead_time.note_stored(job, event.seconds)
         if event.round == job.round.index:

@@ -99,17 +99,6 @@ def note_returned(job: JobState) -> None:
         _require_stop(job, step)
 
 
-def exit_interval_step(job: JobState) -> int:
-    """Return the step of the round's last checkpoint if `exit_interval` ends a job there, and otherwise 0."""
-    step = max(job.round.checkpoints.saved_step, 0)
-    if job.script.framework_size:  # the framework has saved in this attempt, and not only loaded
-        step = max(step, job.script.framework_step)
-    every = job.settings.exit_interval
-    if every is None or step % every:
-        return 0
-    return step
-
-
 def error_of(job: JobState, step: int) -> str:
     """Return why the current round's checkpoint of `step` cannot be stored any more, or an empty string."""
     return _error(current(job), (job.round.index, step))

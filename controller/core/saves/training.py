@@ -21,6 +21,7 @@ from itertools import filterfalse
 
 from msgspec.structs import replace
 
+from ....protocol.arguments import digest_of
 from ....protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from ....protocol.control.script_requests import MEGATRON_BLOCKS
 from ....protocol.exit_codes import ExitCode
@@ -39,7 +40,7 @@ from ....protocol.training import (
 from ..state.events import InventoryReceived, SavesReported
 from ..state.job_state import JobState
 from ..state.phase import JobPhase
-from . import framework, ledger, rollback
+from . import framework, launches, ledger, rollback
 
 EPOCHS_KEPT = 32
 """How many of the latest attempts stay in the record, for their checkpoints on nodes that this job does not have."""
@@ -91,15 +92,19 @@ def _is_own(job: JobState, report: SaveReport) -> bool:
 
 
 def _note_progress(job: JobState, reports: tuple[SaveReport, ...]) -> None:
-    """Update the record at the training's first commit, and at the first checkpoint after a rollback."""
+    """Update the record at the attempt's first checkpoints, and at the first one after a rollback."""
+    has_committed = any(report.event is SaveEvent.COMMITTED and report.save.epoch == job.epoch for report in reports)
+    has_local = job.saves.last_local is not None and job.saves.last_local.ours
+    if has_committed or has_local:
+        launches.note_saved(job)
     record = before = job.training.record
     if record is None or (record.has_committed and record.pending is None):
         return
     # After `perdure rollback`, a local checkpoint suffices only in a job that commits none.
     local_suffices = not job.training.first_epoch or job.settings.save is None
-    if any(report.event is SaveEvent.COMMITTED and report.save.epoch == job.epoch for report in reports):
+    if has_committed:
         record = replace(rollback.take_effect(record), has_committed=True)
-    elif job.saves.last_local is not None and job.saves.last_local.ours and local_suffices:
+    elif has_local and local_suffices:
         record = rollback.take_effect(record)
     if record is not before:
         job.training.record = replace(record, revision=record.revision + 1)
@@ -121,8 +126,11 @@ def identify(job: JobState) -> None:
     local = {report.save for reports in state.held.values() for report in reports}
     durable = set(job.saves.records)
     record = _record_on_nodes(job) if scan.home is None else _record_in_home(job, scan, durable)
+    state.arguments = min(job.roster.agents.values(), key=lambda agent: agent.order).arguments
+    launches.log_changes(job, record)
     if not _may_continue(job, scan, record):
         return
+    record = replace(record, launch=digest_of(state.arguments), is_paused=False)
     epochs = (*record.epochs, *_adopted(job, scan, record, local, durable))
     record = replace(record, element=scan.element.removesuffix(UNANSWERED), epochs=epochs)
 
@@ -162,6 +170,7 @@ def _record_in_home(job: JobState, scan: TrainingScan, durable: set[SaveId]) -> 
         return new
     if scan.is_copy:
         job.log(TrainingEvent(f"{scan.home} is a copy of {stored.directory}, and is now a training of its own"))
+        new = replace(new, arguments=stored.arguments, end=stored.end)
         return replace(new, rollbacks=stored.rollbacks, pending=stored.pending, exactness=stored.exactness)
     later = [record for record in job.training.on_nodes if record.id == stored.id or record.owns(stored.age[0])]
     if any(record.home_age is not None and record.home_age > stored.age for record in later):
@@ -194,14 +203,15 @@ def _may_continue(job: JobState, scan: TrainingScan, record: TrainingRecord) -> 
     if not sibling:
         return True
     where = scan.home or job.settings.non_persistent_local_ckpt_dir
-    if MEGATRON_BLOCKS in job.script.asked:  # it may end a job early by itself, and knows whether steps are left
-        record = replace(record, ended_early=True)
+    if MEGATRON_BLOCKS in job.script.asked and record.has_ended and not record.ended_early:
+        # Megatron may end a job early by itself, and its adapter knows whether steps are left.
+        record = replace(record, ended_early=True, is_paused=True)
     if scan.element.endswith(UNANSWERED):
         why = "scontrol has not answered whether the array runs one element at a time (%1)"
         reason = f"{where} holds the training of array element {sibling}, and {why}"
         job.end(ExitCode.DIRECTORY_IN_USE, reason, retry=True)
         return False
-    if why := record.sibling_refusal(scan.element):
+    if why := record.sibling_refusal(scan.element, digest_of(job.training.arguments)):
         fix = "put $SLURM_ARRAY_TASK_ID into the path, or export PERDURE_JOB=NAME if the elements continue one training"
         job.end(ExitCode.DIRECTORY_IN_USE, f"{where} holds the training of array element {sibling}, and {why}: {fix}")
         return False

@@ -132,6 +132,7 @@ class AgentRecord:
         self.host = hello.host
         self.group = hello.group
         self.program = hello.program
+        self.arguments = hello.arguments
         self.framework = hello.framework
         self.address = hello.address
         self.port = hello.port

@@ -49,6 +49,12 @@ class ScriptState:
     """The latest length that a trainer has reported for its training."""
     stage: TrainingStage = field(default_factory=TrainingStage)
     """The latest report of a training's beginning or end."""
+    first_steps: dict[int, int] = field(default_factory=dict[int, int])
+    """The step in each resilient function's first such report."""
+    idle_functions: set[int] = field(default_factory=set[int])
+    """The functions whose training has finished at that step."""
+    exit_step: int = 0
+    """The step after which `exit_interval` has ended the latest function with steps left, or 0."""
     required_size: int = 0
     """The only world size at which the ranks can continue their data, or 0; see `policies/resizing.py`."""
     required_function: int = -1

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 
+from ....protocol.arguments import Arguments
 from ....protocol.checkpoints import SaveReport
 from ....protocol.training import Rollback, TrainingRecord, TrainingScan
 from .roster import AgentRecord
@@ -14,6 +15,8 @@ class TrainingState:
 
     record: TrainingRecord | None = None
     """None until the training is identified."""
+    arguments: Arguments = ()
+    """The script's arguments on the job's first node."""
     home: str | None = None
     """The home by which it was identified, as configured."""
     rollbacks: tuple[Rollback, ...] = ()

@@ -17,9 +17,10 @@ from perdure.cli.checkpoints.listing import read_rows
 from perdure.cli.checkpoints.pruning import outdated
 from perdure.controller.core.state.events import InventoryReceived, ScriptConfigured
 from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.arguments import arguments_of, digest_of
 from perdure.protocol.checkpoints import JobIdentity, SaveId
 from perdure.protocol.messages.agent_daemon import Begin
-from perdure.protocol.training import Rollback, TrainingRecord
+from perdure.protocol.training import DataSample, Rollback, TrainingEnd, TrainingRecord
 
 from ...controller.core.harness import RANK
 from ...controller.core.harness_with_saves import DURABLE, LOCAL, SavingHarness
@@ -281,6 +282,13 @@ def test_the_stored_sample_opens():
     rollbacks = (Rollback(10, first, second),), Rollback(10, first, third, 1)
     record = TrainingRecord(77, "/ckpt", (first, second, third), 1, *rollbacks, True, True, True, "80_1")
     assert read_training(STORED / "training-1" / IN_HOME) == TrainingFile(1, record, True)
+
+
+def test_the_stored_launch_opens_and_its_arguments_are_still_recognized():
+    record = read_training(STORED / "training-1-launch" / IN_HOME).training
+    arguments = arguments_of(["python", "train.py", "--fold", "0", "lr=0.1"])
+    assert (record.arguments, record.launch, record.is_paused) == (arguments, digest_of(arguments), True)
+    assert record.end == TrainingEnd(record.launch, 0, 48, DataSample("format 1", "0123456789abcdef"))
 
 
 @pytest.mark.parametrize(("content", "fix"), [("{", "repair it"), ('{"version": 2}', "upgrade perdure")])

@@ -147,10 +147,10 @@ class CoreHarness:
                 slot, stage=Stage.RUNNING, round=self.state.round.index, fault=None, port=0, passed=None, position=None
             )
 
-    def returns(self, *slots: str, left: bool = False) -> None:
+    def returns(self, *slots: str, left: bool = False, exit_step: int = 0) -> None:
         """Report that the ranks have returned. `left` means that they stopped after the agreed step."""
         for slot in slots:
-            self.report(slot, stage=Stage.RETURNED, left=left)
+            self.report(slot, stage=Stage.RETURNED, left=left, exit_step=exit_step)
 
     def fault(self, slot: str, kind: FaultKind = FaultKind.EXCEPTION, **changes: object) -> Fault:
         """Report a fault of the slot's process."""

@@ -176,7 +176,14 @@ def _entered(local: LocalSlot, message: Entered, step: int, check_at: float) -> 
 
 def _returned(local: LocalSlot, message: Returned, step: int) -> list[Action]:
     local.check_at = None
-    local.change(stage=Stage.RETURNED, round=message.round, step=step, left=message.left, exit_code=message.exit_code)
+    local.change(
+        stage=Stage.RETURNED,
+        round=message.round,
+        step=step,
+        left=message.left,
+        exit_code=message.exit_code,
+        exit_step=message.exit_step,
+    )
     return [Report((local.state,))]
 
 

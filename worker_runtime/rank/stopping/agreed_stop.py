@@ -164,6 +164,7 @@ class AgreedStop:
         "_reported_step",
         "signalled",
         "limit",
+        "exit_step",
         "passed",
         "began_after",
         "left",
@@ -186,6 +187,8 @@ class AgreedStop:
 
         # Written by the trainer's thread, and by `call_off` while that thread waits.
         self.limit = limit
+        self.exit_step = 0
+        """The step at which the trainer has learned that it has reached `limit`, or 0."""
         self.passed = -1
         self.began_after = -1
         """The step after which the trainer has said that it begins, or -1. It counts as passed."""

@@ -13,7 +13,7 @@ import enum
 import functools
 import inspect
 import itertools
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NoReturn, cast
 
@@ -31,6 +31,7 @@ from ..job_requests import declare_own_checkpoints, forbid_restart
 from ..runtime_notes import ResizingState, note_training, refusal_in, report_last_step, report_training_stage
 from ..state.random_state import preserved_random
 from .backends import CheckpointBackend, ExactBackend, FallbackBackend, StepSource, has_save_interval
+from .experiment import refuse_other_experiment, take_sample
 from .fallback import NativeCheckpoints
 from .files import FrameworkSaves, is_url
 from .phases import TrainingPhases
@@ -101,6 +102,8 @@ class FrameworkRound:
         self._can_fall_back = can_fall_back
         self._stage = _Stage.SETUP
         self._output_directory = ""
+        self._first_step: int | None = None
+        """The step at which training began. None before that, and once its end is reported."""
         self._stored_step = 0
         """The step at which training began or ended, which needs no further last checkpoint."""
         self._backend: CheckpointBackend
@@ -257,7 +260,8 @@ class FrameworkRound:
         self.native.begin_steps(self.step, is_restored=self.resumes)
         self.round.resumed_after(self.step)
         current_check().begin(self.step, self._restored_checkpoint())
-        self.report_stage(has_ended=False)
+        self._first_step = self.step
+        self.report_stage(has_ended=False, step=self.step)
         if model is not None and self.step == 0:
             self._initial.check(model)
         report_early = functools.partial(self._report_early, finished_steps)
@@ -270,10 +274,10 @@ class FrameworkRound:
             return native_id(self.native.chosen.step)
         return None
 
-    def report_stage(self, *, has_ended: bool) -> None:
+    def report_stage(self, *, has_ended: bool, step: int = -1) -> None:
         """Report the training's beginning or end. Until its end, a round that skips the training is a failure."""
         if self.round.rank == 0:
-            report_training_stage(has_ended=has_ended)
+            report_training_stage(has_ended=has_ended, step=step)
 
     def plan_steps(self, last_step: float | None) -> None:
         """Note the step at which the training will end, if that is known, for the warning of a full disk."""
@@ -329,18 +333,45 @@ class FrameworkRound:
         self._backend.postpone(step)
         self.phases.begin_step()
 
-    def end_last_step(self, step: int, source: StepSource | None) -> None:
+    def end_last_step(
+        self, step: int, source: StepSource | None, data: Sequence[Any] = (), *, is_stop: bool = False
+    ) -> None:
         """Save the finished training, so that a fault in the rest of the script repeats no step.
 
         source: None if the framework has had its last chance to save.
+        data: see `finish`.
+        is_stop: the trainer has left its loop for a stop, so the next launch continues.
         """
         self._reach_boundary(step)
         if source is not None and self.has_directory and step != self._stored_step:
             self._stored_step = step
             self._backend.save_last(step, source, framework_saved=self.framework_saved)
         self.native.note_ended(step)
-        self.report_stage(has_ended=True)
         self.phases.end_training()
+        if is_stop:
+            self.report_stage(has_ended=True)
+        else:
+            self.finish(data)
+
+    def finish(self, data: Sequence[Any]) -> None:
+        """Report that the training has no step left. A second call does nothing.
+
+        data: the training's loaders or datasets.
+
+        Raises:
+            DataMismatch: If the round has only restored the result of another experiment.
+        """
+        first_step = self._first_step
+        self._first_step = None
+        if first_step is None:
+            return
+        sample = None
+        if self.has_directory:
+            sample = take_sample(self.round, data, "" if self.saves else self._output_directory)
+        if self.step == first_step:
+            refuse_other_experiment(self.round, self.step, sample)
+        if self.round.rank == 0:
+            report_training_stage(has_ended=True, step=self.step, sample=sample)
 
     def _reach_boundary(self, step: int) -> None:
         self.step = step

@@ -494,7 +494,7 @@ class TrainingLoop:
             self._progress.was_left = True
             self._end()
         elif is_step_finished and not self._observer.is_accumulating:
-            self._end()  # the trainer is following a stop, so the next launch continues
+            self._end(is_stop=True)
         else:
             self._stage = _Stage.ENDED
             if self._training.saves:
@@ -503,8 +503,8 @@ class TrainingLoop:
                     f"let {self._name} stop by itself"
                 )
 
-    def _end(self) -> None:
-        """Save the last step of the training."""
+    def _end(self, *, is_stop: bool = False) -> None:
+        """Save the last step. is_stop: the trainer is following a stop, so the next launch continues."""
         self._stage = _Stage.BETWEEN_STEPS
         self._hooks.close()
         may_differ_between_ranks = self.step not in (self._resumed_step, self._total)
@@ -513,7 +513,7 @@ class TrainingLoop:
             self._round.ping(self.step)  # until a ping, an earlier pause makes this rank count as working, not waiting
             confirm_last_step(self._round, self.step)
         self._read_variables()
-        self._training.end_last_step(self.step, self._state)
+        self._training.end_last_step(self.step, self._state, [self._loader], is_stop=is_stop)
         self._stage = _Stage.ENDED
         if self._batches is not None:
             self._batches.loader.close()

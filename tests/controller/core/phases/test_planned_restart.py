@@ -245,7 +245,7 @@ def test_a_drained_node_may_be_shut_down() -> None:
 def test_a_job_that_stops_at_exit_interval_logs_that(step: int, reason: str) -> None:
     core = running(settings=msgspec.structs.replace(SAVING, exit_interval=5))
     core.published(step)
-    core.returns(*core.seats)
+    core.returns(*core.seats, exit_step=10 if step == 10 else 0)
     for slot in core.states:
         core.gone(slot, 0)
     assert core.ending == (0, reason)

@@ -4,7 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from perdure.controller.core.state.events import InventoryReceived
-from perdure.protocol.control.script_requests import MEGATRON_BLOCKS
+from perdure.protocol.arguments import arguments_of
+from perdure.protocol.control.script_requests import MEGATRON_BLOCKS, TrainingStage
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.training import TrainingRecord, TrainingScan
 
@@ -16,9 +17,23 @@ FINISHED = replace(KILLED, has_ended=True)
 
 
 class Element(OperatedHarness):
-    def __init__(self, element, stored, **knobs):
+    def __init__(self, element, stored, arguments="--lr 1", **knobs):
         super().__init__(stored, **knobs)
         self.element = element
+        self.arguments = arguments_of(["./train", *arguments.split()])
+
+    def hello(self, agent, /, **changes):
+        return super().hello(agent, arguments=self.arguments, **changes)
+
+    def complete(self, exit_step=0):
+        self.returns(*self.seats, exit_step=exit_step)
+        for slot in self.states:
+            self.gone(slot, 0)
+        return self
+
+    @property
+    def record(self):
+        return self.orders("n0").training
 
     def take_stock(self, agent, included_step=None):
         scan = TrainingScan(77, "/old", "/old", self.stored, element=self.element)
@@ -54,29 +69,50 @@ def test_an_element_is_requeued_only_if_it_needs_the_answer_that_slurm_has_not_g
         assert Element("80_1%?", stored).open().orders("n0").training.element == "80_1"
 
 
+def followers(record):
+    """Return which next elements continue: one with the same arguments, and one with others."""
+    elements = {"same": Element("80_2%1", record), "other": Element("80_2%1", record, "--lr 2")}
+    for core in elements.values():
+        core.arrive()
+    return [name for name, core in elements.items() if core.state.code != ExitCode.DIRECTORY_IN_USE]
+
+
 @pytest.mark.parametrize(
-    ("code", "is_stop", "is_finished"), [(0, False, True), (0, True, False), (143, True, False), (1, False, False)]
+    ("stop", "code", "expected"),
+    [
+        (None, 0, []),
+        (None, 1, ["same"]),
+        (0, 99, ["same"]),
+        *((code, code, ["same", "other"]) for code in (0, 75, 143)),
+    ],
 )
-def test_only_a_job_that_completes_by_itself_finishes_the_training(code, is_stop, is_finished):
+def test_other_arguments_continue_only_after_an_orderly_stop(stop, code, expected):
     core = Element("80_1%1", None).open()
-    if is_stop:
-        core.stop(code)
+    if stop is not None:
+        core.stop(stop)
     core.state.end(code, "ended")
     core.wait()
-    assert bool(core.orders("n0").training.sibling_refusal("80_2%1")) == is_finished
+    assert followers(core.record) == expected
 
 
-@pytest.mark.parametrize(("step", "is_finished"), [(10, False), (12, True)])
-def test_exit_interval_leaves_the_training_unfinished(step, is_finished):
+def test_a_killed_sibling_needs_the_same_arguments_even_if_its_predecessor_had_paused():
+    assert followers(Element("80_1%1", replace(STOPPED, is_paused=True)).open().record) == ["same"]
+
+
+@pytest.mark.parametrize(
+    ("exit_step", "has_ended", "expected"), [(10, False, ["same", "other"]), (10, True, []), (0, False, [])]
+)
+def test_the_ranks_report_whether_exit_interval_has_left_steps(exit_step, has_ended, expected):
     core = Element("80_1%1", None, exit_interval=5).open()
-    core.published(step)
-    core.state.end(0, "completed")
-    core.wait()
-    assert bool(core.orders("n0").training.sibling_refusal("80_2%1")) == is_finished
+    core.do(TrainingStage(0, False, 0))
+    core.published(10)
+    if has_ended:
+        core.do(TrainingStage(0, True, 10))
+    assert followers(core.complete(exit_step).record) == expected
 
 
 def test_megatron_decides_by_itself_whether_a_chain_has_finished():
-    core = Element("80_2%1", FINISHED)
+    core = Element("80_2%1", replace(FINISHED, launch="another"))
     core.state.script.asked = {MEGATRON_BLOCKS: ""}
     core.open()
     assert core.orders("n0").training.id == FINISHED.id

@@ -69,7 +69,7 @@ def test_a_step_is_reported_before_its_evaluation_and_save():
     with trainer(EVALUATES, torch=True) as rank:
         for index, reported in enumerate([-1, 4, 5]):  # an evaluation before the first step belongs to the setup
             rank.start(index)
-            assert rank.expect(TrainingStage) == TrainingStage(index, has_ended=False)
+            assert rank.expect(TrainingStage) == TrainingStage(index, has_ended=False, step=3)
             assert rank.expect(Raised).fault.step == reported
 
 

@@ -1,0 +1,71 @@
+"""Describes a script's arguments so that two launches can be compared, without the values, which may be secrets.
+
+Each option is reduced to its name and a checksum of its values. The checksum has only 16 bits, so that very many
+values share it and it does not identify a password. One change in 65,536 goes unnoticed.
+"""
+
+import hashlib
+import os
+import re
+from collections.abc import Sequence
+
+from .frameworks import RUNNER, split_python_command
+
+Arguments = tuple[tuple[str, str], ...]
+"""The name and the checksum of each option, sorted by name."""
+
+POSITIONAL = "the script or a positional argument"
+MAX_NAMES = 256
+"""Further options count as values, which bounds the size of the description."""
+
+_OPTION = re.compile(r"--[A-Za-z][\w.-]{0,63}(?==|\Z)|-[A-Za-z]\Z", re.ASCII)
+"""A longer word with one dash has no name, because it may contain its value, as `-pSECRET` does."""
+_OVERRIDE = re.compile(r"\+{0,2}[a-z_][a-z0-9_./]{0,63}(?==[^=])")
+"""The key in Hydra's `key=value`, but not the text before the padding of base64."""
+
+
+def arguments_of(command: Sequence[str]) -> Arguments:
+    """Describe a rank's command. The interpreter and the order of the options do not count."""
+    values: dict[str, list[str]] = {}
+    owner = POSITIONAL
+    awaits_value = False
+    for word in _script_words(command):
+        match = _OPTION.match(word)
+        if match is None and not awaits_value:
+            match = _OVERRIDE.match(word)
+        awaits_value = False
+        if match is None or len(values) >= MAX_NAMES:
+            values.setdefault(owner, []).append(word)
+        elif match[0] == word:
+            owner = word
+            awaits_value = True
+            values.setdefault(owner, [])
+        else:
+            owner = POSITIONAL
+            values.setdefault(match[0], []).append(word.partition("=")[2])
+    return tuple((name, _digest(values[name])[:4]) for name in sorted(values))
+
+
+def _script_words(command: Sequence[str]) -> Sequence[str]:
+    if not command or not os.path.basename(command[0]).startswith("python"):
+        return command
+    _, words = split_python_command(command)
+    if words[:2] == ["-m", RUNNER]:
+        words = words[3:]
+    if words[:1] in (["-m"], ["-c"]):
+        return words[1:]
+    return words
+
+
+def digest_of(arguments: Arguments) -> str:
+    """Return a short text that is equal for equal arguments."""
+    return _digest(arguments)[:16]
+
+
+def changed_names(before: Arguments, after: Arguments) -> list[str]:
+    """Return the names of the options that were added, removed or given other values."""
+    return sorted({name for name, _ in set(before) ^ set(after)})
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(ascii(value).encode()).hexdigest()

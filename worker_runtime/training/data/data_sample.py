@@ -1,0 +1,130 @@
+"""Hashes a few items of the training data, to show that two launches train on different data.
+
+Reading an item runs the user's code, which may draw random numbers, count, move a file's position or block. So a forked
+child reads, with files of its own and a deadline, and only after the training's last step. A stream is never read,
+because that may consume its items outside the process. Whatever goes wrong, the result is only that there is no sample.
+"""
+
+import fcntl
+import gc
+import os
+import random
+import select
+import signal
+import sys
+import threading
+import time
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, suppress
+from typing import Any, NoReturn
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from .fingerprints import fingerprint
+from .loader import ResumableLoader
+
+FORMAT = 1
+"""Samples are stored, so raise this number if the same data gets another hash."""
+ITEMS = 32
+READ_LIMIT_S = 3.0
+"""The child begins no further item after this time."""
+KILL_AFTER_S = 10.0
+
+
+def hash_of_data(sources: Sequence[Any]) -> str:
+    """Return a hash of evenly spaced items of these loaders or datasets. It is empty unless two readings agree."""
+    datasets = [dataset for dataset in map(_dataset_of, sources) if _has_items(dataset)]
+    if not datasets:
+        return ""
+    with suppress(OSError), ExitStack() as stack:
+        reading, writing = os.pipe()
+        stack.callback(os.close, reading)
+        with open(writing, "wb"), warnings.catch_warnings(action="ignore"):  # Python warns of a fork beside threads
+            pid = os.fork()
+            if pid == 0:
+                _run_child(datasets, writing)
+            stack.callback(_end_child, pid)
+        waiter = select.poll()
+        waiter.register(reading, select.POLLIN)
+        if waiter.poll(KILL_AFTER_S * 1000):
+            return os.read(reading, 64).decode()
+    return ""
+
+
+def _dataset_of(source: Any) -> object:
+    if issubclass(source.__class__, ResumableLoader):
+        source = source._loader
+    if issubclass(source.__class__, DataLoader):
+        return source.dataset
+    return source
+
+
+def _has_items(dataset: object) -> bool:
+    """Whether `dataset` is map-style. A range only counts steps."""
+    return hasattr(type(dataset), "__getitem__") and not isinstance(dataset, IterableDataset | Iterator | range)
+
+
+def _end_child(pid: int) -> None:
+    def reap() -> None:
+        with suppress(ChildProcessError):
+            os.waitpid(pid, 0)
+
+    os.kill(pid, signal.SIGKILL)
+    reaper = threading.Thread(target=reap, daemon=True)  # a process that waits for a hung mount cannot exit
+    reaper.start()
+    reaper.join(1.0)
+
+
+def _run_child(datasets: Sequence[Any], pipe: int) -> NoReturn:
+    try:
+        gc.disable()  # a finalizer could delete the parent's temporary files
+        _detach_files(kept=pipe)
+        sys.dont_write_bytecode = True
+        sys.addaudithook(_exit_before_write)
+        torch.set_num_threads(1)  # the threads of OpenMP do not survive a fork
+        until = time.monotonic() + READ_LIMIT_S
+        digest = _read(datasets, until)
+        if digest == _read(datasets, until):
+            os.write(pipe, f"{digest:016x}".encode())
+    finally:
+        os._exit(0)
+
+
+def _detach_files(kept: int) -> None:
+    """Give the child read-only files with positions of its own, and /dev/null for the parent's sockets and pipes."""
+    for descriptor in set(map(int, os.listdir("/proc/self/fd"))) - {kept}:
+        path = f"/proc/self/fd/{descriptor}"
+        if not os.path.lexists(path):  # that of the listing
+            continue
+        if os.path.isfile(path) and not fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_WRONLY:
+            own = os.open(path, os.O_RDONLY)
+            os.lseek(own, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
+        else:
+            own = os.open(os.devnull, os.O_RDWR)
+        os.dup2(own, descriptor)
+        os.close(own)
+
+
+def _exit_before_write(event: str, arguments: tuple[Any, ...]) -> None:
+    """Give up if the dataset writes, as to a cache, which a later launch would train on."""
+    opens_for_writing = event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)
+    if opens_for_writing or event in ("os.mkdir", "os.remove", "os.rename"):
+        os._exit(0)
+
+
+def _read(datasets: Sequence[Any], until: float) -> int:
+    """Hash the items with fixed global seeds, so that the usual random augmentations repeat."""
+    random.seed(0)
+    np.random.seed(0)
+    torch.default_generator.manual_seed(0)
+    digest = 0
+    for dataset in datasets:
+        last = len(dataset) - 1
+        for number in range(ITEMS):
+            if time.monotonic() > until:
+                raise TimeoutError
+            digest = fingerprint(dataset[last * number // (ITEMS - 1)], digest)
+    return digest
