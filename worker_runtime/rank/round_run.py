@@ -634,7 +634,7 @@ class RoundRun:
     def _finish_output(self) -> None:
         runtime = self._runtime
         trackers.flush()  # first, because a tracker may need a thread pool
-        began = self.call.wanted_at or self._left_at
+        began = self.call.wanted_at or self._left_at or monotonic()
         if names := await_threads(until=began + BARRIER_SHARE * self.enter.settings.barrier_timeout):
             fix = "give a thread that never ends daemon=True, and raise barrier_timeout for a long save"
             runtime.link.warn_once(f"a restart ends the script's unfinished thread {names[0]!r:.80}: {fix}")
