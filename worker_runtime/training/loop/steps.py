@@ -42,7 +42,6 @@ from .long_work import Evaluations, LoopForecast
 from .observer import StepObserver, uncompiled
 from .side_loaders import SideLoaders
 from .state import ENTRY, LoopProgress, LoopState
-from .unset_variables import UnsetVariables
 
 LONG_ACCUMULATION = 1024
 """After this many steps without a boundary, a warning is logged."""
@@ -101,8 +100,6 @@ class TrainingLoop:
         self._variables = LoopVariables(entries)
         self._entries = checked_entries(entries, self._variables.keywords.values(), name)
         self._iterated = [loader_behind(entry) for entry in entries.values()]
-        others = entries.keys() - self._variables.keywords.values()
-        self._unset = UnsetVariables([keyword for keyword in others if entries[keyword] is None])
         self._total = _count(name, "total", total, least=0)
         self._epochs = _count(name, "epochs", epochs, least=0)
         self._accumulate = _count(name, "accumulate", accumulate, least=1)
@@ -264,11 +261,6 @@ class TrainingLoop:
                 f"the restarted script seems to have loaded a checkpoint of its own, but {self._name} has none yet and "
                 "would start with step 1: remove the script's code that resumes, or seed what initializes the model"
             )
-
-    def _read_variables(self) -> None:
-        self._variables.read()
-        if self._training.saves and (problem := self._unset.problem()):
-            self._refuse(problem)
 
     def _enter_scope(self) -> None:
         """Register this loop as the only one of the training function."""
@@ -465,7 +457,7 @@ class TrainingLoop:
         elif self._observer.is_accumulating:
             self._postpone_boundary()
         else:
-            self._read_variables()
+            self._variables.read()
             self._training.end_step(self.step, self._state)
 
     def _end_step_without_boundary(self) -> None:
@@ -512,7 +504,7 @@ class TrainingLoop:
             self._training.phases.end_step()
             self._round.ping(self.step)  # until a ping, an earlier pause makes this rank count as working, not waiting
             confirm_last_step(self._round, self.step)
-        self._read_variables()
+        self._variables.read()
         self._training.end_last_step(self.step, self._state, [self._loader], is_stop=is_stop)
         self._stage = _Stage.ENDED
         if self._batches is not None:

@@ -88,44 +88,11 @@ def test_a_changed_variable_that_is_no_longer_passed_is_refused():
         Run(renamed, Run(summing).saved, 2)
 
 
-class WithDefault:
-    best = None
-
-
-def under_another_name(round):
-    best_loss = None
-    for step, _ in round.steps(4, best=best_loss):
-        best_loss = step
-
-
-def in_a_class(round):
-    trainer = WithDefault()
-    for step, _ in round.steps(4, best=trainer.best):
-        trainer.best = step
-
-
-def in_an_enclosing_function(round):
-    best = None
-
-    def train():
-        nonlocal best
-        for step, _ in round.steps(4, best=best):
-            best = step
-
-    train()
-
-
-@pytest.mark.parametrize("train", [under_another_name, in_a_class, in_an_enclosing_function])
-def test_a_none_that_could_not_be_restored_is_refused_once_it_changes(train):
-    with pytest.raises(RuntimeError, match=r"training has assigned to .*best"):
-        Run(train)
-
-
-def test_a_none_that_stays_may_have_any_name():
+def test_a_none_under_another_name_does_not_end_the_job_when_training_replaces_it():
     def train(round):
-        model_ema = loss = None
-        for step, _ in round.steps(4, ema=model_ema, scheduler=None):
-            loss = step
-        return loss
+        best_loss = None
+        for step, _ in round.steps(4, best=best_loss, scheduler=None):
+            best_loss = step
+        return best_loss
 
     assert Run(train).result == 4
