@@ -25,7 +25,6 @@ from ....checkpoint_io.restore.plan import StateMismatch
 from ....checkpoint_io.state.kinds import LateState, entries_of, objects_in, refuse_endless_entries
 from ....checkpoint_io.state.options import APPLY, InitialValues, dict_options, listed, override
 from ....checkpoint_io.state.values import unpacked
-from ....checkpoint_io.state.walk.contents import TensorContents
 from ....checkpoint_io.state.walk.decoding import slots_of
 from ....checkpoint_io.state.walk.graph import Graph
 from ....checkpoint_io.state.walk.lazy_setup import without_lazy_setup
@@ -123,7 +122,7 @@ class Changes(LateState):
         names = len(self._tracker.graph.roots)
         self._tracker.watch(entries, keeper, part)
         if len(self._tracker.graph.roots) > names:
-            values = {name: value for name, _, _, value in self._built_values()} | self._constants()
+            values = {name: value for name, _, _, value in self._built_values()}
             self._built = {name: _digest(value) for name, value in values.items()} | self._built
             self._stored_built = _packed(self._built)
 
@@ -314,27 +313,6 @@ class Changes(LateState):
                 leaves = ((key, built) for key, built in node.built.items() if is_leaf(key) and is_leaf(built))
                 yield from ((node.name_of(key), node, key, built) for key, built in leaves if key != "training")
 
-    def _constants(self) -> dict[str, bytes]:
-        """Return a sample of each tensor of a model that neither a state dict nor the record has set, by its path."""
-        samples: dict[str, bytes] = {}
-        for node, contents in self._tracker.contents.items():
-            is_unsaved = node.place.part is Part.MODEL and not node.place.has_saved_weights
-            if is_unsaved and isinstance(contents, TensorContents) and not contents.has_changed:
-                samples[node.path] = contents.sample
-        return samples
-
-    def _other_constants(self, first: Mapping[str, int]) -> list[str]:
-        """They may derive from the device or from new options, or be unused memory, so they cause no refusal."""
-        paths = [
-            path
-            for path in self._constants()
-            if path in self._built and first.get(path) not in (None, self._built[path])
-        ]
-        if not paths:
-            return []
-        fix = "if that is random, seed it, or register it as a persistent buffer"
-        return [f"{named(paths)}: not in the checkpoint, and built with other values than in the saved run; {fix}"]
-
     def _log_differences(self, restoration: Restoration, first: Mapping[str, int]) -> None:
         overridden: list[str] = []
         for name, node, key, own in self._built_values():
@@ -347,8 +325,6 @@ class Changes(LateState):
         self._stored_built = _packed(self._built)
         lines: list[str] = []
         round = current_round()
-        if round is None or round.resume is None or round.resume.world_size == round.world_size:
-            lines += self._other_constants(first)
         if restoration.unknown:
             unknown = named(list(dict.fromkeys(restoration.unknown)))
             lines.append(f"{unknown}: changed by training, but not restored, because this set-up builds others")

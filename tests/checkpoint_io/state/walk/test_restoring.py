@@ -235,16 +235,6 @@ def test_compiled_code_profilers_and_the_hooks_of_transformers_belong_to_the_pro
     assert (changes, losses, log()) == ([], [], "")
 
 
-def test_a_constant_that_the_set_up_draws_at_random_is_named(saved, log):
-    def state_of(seed):
-        model = torch.nn.Linear(1, 1)
-        model.mask, model.features = torch.ones(2), torch.full((2,), seed)
-        return perdure.exact_state(model=model)
-
-    checkpoint_io.load(saved(state_of(1)), state_of(2))
-    assert 'restore: "model.features": not in the checkpoint, and built with other values' in log()
-
-
 def test_a_record_that_would_call_a_function_is_not_data():
     state = perdure.exact_state(model=(model := torch.nn.Linear(1, 1)))
     model.forward = partial(model.train, mode=True)
