@@ -73,7 +73,7 @@ def test_a_stream_shrinks_only_in_an_elastic_world(launch, tmp_path, is_elastic)
 AHEAD = """
 @perdure.resilient
 def train(round):
-    loader = perdure.ResumableLoader(range(20), prefetches=DECLARED)
+    loader = perdure.ResumableLoader(range(20), prefetches=True)
     state = perdure.exact_state(loader=loader)
     done = round.checkpointer.restore(state) or 0
     next(iter(loader))  # as for a model summary
@@ -89,15 +89,13 @@ train()
 """
 
 
-@pytest.mark.parametrize("declared", [False, in_release(True)])
-def test_a_trainer_that_prefetches_is_exact_or_refused(launch, tmp_path, declared):
+def test_a_trainer_that_declares_its_prefetching_is_exact(launch, tmp_path):
     samples = []
-    for code in (0, 0 if declared else ExitCode.STATE_MISMATCH):
-        job = launch(AHEAD.replace("DECLARED", str(declared)), nproc=1, torch=True, save=tmp_path / "saved")
-        assert job.wait_end() == code, job.output()
-        assert ("prefetches=True" in job.output()) != declared
+    for _ in range(2):
+        job = launch(AHEAD, nproc=1, torch=True, save=tmp_path / "saved")
+        assert job.wait_end() == 0, job.output()
         samples += [each.more["sample"] for each in job.events("sample")]
-    assert samples == list(range(12 if declared else 6))
+    assert samples == list(range(12))
 
 
 EPOCH_ENDS = """

@@ -320,7 +320,7 @@ class ResumableLoader(HasWorkers, Generic[T]):
         records = self._lookahead > 0
         batch = self._peeked.pop() if self._peeked else self._operate(reader.read, is_read=True, records=records)
         self.position = reader.at.position
-        self._watch.note_batch(is_last=batch is END or self.position == reader.at.shape.length)
+        self._watch.note_batch()
         if batch is END:
             self.end_epoch()
         return batch
