@@ -47,7 +47,10 @@ from .unrequested_tensors import unasked_pieces
 __all__ = ["RestoreError", "Restored", "StateMismatch", "Untrusted", "ShardLocations", "fill", "restore"]
 
 _SHOWN = 5
-_REDISTRIBUTED = (".position", "random.generators", "changes.built", "changes.record", "perdure_epoch.record")
+_REDISTRIBUTED = (
+    *(".position", "random.generators", "changes.built", "changes.record"),
+    *("perdure_epoch.record", "perdure_epoch.process"),
+)
 """The entries of `ResumableLoader` and `RandomState`, which adapt to another world size themselves."""
 _T = TypeVar("_T")
 

@@ -209,15 +209,21 @@ class InitialValues(OptionalState):
         return isinstance(owner, dict) or not (type(value) is list and has_progress)
 
 
+def process_numbers() -> tuple[str | None, ...]:
+    """Return the integers that may differ in the next process, as texts. Checkpoints store them in this order."""
+    device = None
+    if torch.cuda.is_initialized():
+        device = str(torch.cuda.current_device())
+    return device, str(os.getpid()), *map(os.environ.get, ("MASTER_PORT", "RANK", "LOCAL_RANK", "GROUP_RANK"))
+
+
 def describes_process(value: Any, restored: Any) -> bool:
     """Return whether `value` is a fact about this process, or a path that exists here while the saved one does not."""
     if value.__class__ in (list, tuple):
         return bool(value) and all(describes_process(item, None) for item in value)
     port = os.environ.get("MASTER_PORT", "")
     if type(value) is int:
-        numbers = (os.environ.get(name) for name in ("RANK", "LOCAL_RANK", "GROUP_RANK"))
-        is_device = torch.cuda.is_initialized() and value == torch.cuda.current_device()
-        return is_device or str(value) in (str(os.getpid()), port, *numbers)
+        return str(value) in process_numbers()
     if not isinstance(value, str | PurePath):
         return isinstance(value, torch.device)
     text = str(value)

@@ -242,6 +242,14 @@ def inline(before, inside):
     )
 
 
+def test_an_integer_of_the_epoch_that_equals_the_rank_is_restored_and_the_process_id_is_not(launch, tmp_path):
+    before = "pid = os.getpid(); boost = int(model[0].bias.equal(first))"
+    source = inline(before, "assert pid == os.getpid(); weight += boost")
+    script = Script(launch, tmp_path, source.replace("totals = 0, []", "totals, first = 0, [], model[0].bias.clone()"))
+    expected = script.run_alone(is_edited=False)
+    assert script.run_job({"step 4": "raise"}) == expected
+
+
 @pytest.mark.release
 def test_a_flag_that_the_epoch_sets_to_its_earlier_value_is_saved(launch, tmp_path):
     source = inline("is_late = False", "is_late = is_late or step == 11\n            weight += is_late")

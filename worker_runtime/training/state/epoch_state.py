@@ -18,6 +18,7 @@ Step 2 leaves out the optimizers' state, which is twice as large as the weights 
 
 from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from io import IOBase
 from typing import Any, NamedTuple
 
@@ -27,7 +28,7 @@ from ....checkpoint_io.api.checkpointer import read_resumed
 from ....checkpoint_io.restore.plan import StateMismatch
 from ....checkpoint_io.state.clocks import is_timer_start
 from ....checkpoint_io.state.kinds import LateState
-from ....checkpoint_io.state.options import listed, shown
+from ....checkpoint_io.state.options import listed, process_numbers, shown
 from ....checkpoint_io.state.walk.earlier_states import pin_differences, record_small_parts, restore_small_parts
 from ....checkpoint_io.state.walk.nodes import Form, is_a, is_leaf, is_same
 from ....checkpoint_io.state.walk.record import Loss
@@ -90,6 +91,7 @@ class EpochEntry(LateState):
         """Set by the loop before each step boundary within an epoch."""
         self._computed = Values((), {})
         """The numbers and tensors that the preamble has left in variables."""
+        self._process = process_numbers()
         self._walked: WalkedVariables | None = None
         self._dispensable: Collection[str] = ()
         self._has_reported = False
@@ -148,13 +150,13 @@ class EpochEntry(LateState):
 
     def state_dict_beside(self, saved: object, *, is_quick: bool = False) -> dict[str, Any]:
         if self._start is None or self.place is None or self._walked is None:
-            return {self.RECORD: (FORMAT,), "computed": {}, "changed": {}}
+            return {self.RECORD: (FORMAT,), "computed": {}, "changed": {}, "process": ()}
         changed = self._walked.changes(is_quick=is_quick)
         if not self._has_reported and (losses := self._needed(self._walked.losses)):
             self._has_reported = True
             log_once(f"{describe_losses(losses)}. A resume within such an epoch will be refused", "warning")
         record = FORMAT, tuple(self._start), tuple(self.place), self._computed.record, changed.record
-        return {self.RECORD: record, "computed": self._computed.tensors, "changed": changed.tensors}
+        return {self.RECORD: record, "computed": self._computed.tensors, "changed": changed.tensors, "process": self._process}
 
     def _needed(self, losses: list[Loss]) -> list[Loss]:
         return [loss for loss in losses if loss.name not in self._dispensable]
@@ -209,17 +211,17 @@ class EpochEntry(LateState):
         self._loaded = {}
         *_, computed, changed = loaded[self.RECORD]
         if round.resume is not None and round.resume.world_size == round.world_size:
-            self._restore_computed(variables, wrappers, Values(computed, loaded["computed"]))
+            self._restore_computed(variables, wrappers, Values(computed, loaded["computed"]), loaded.get("process"))
         walked = self._walk_twice(variables, wrappers)
         walked.restore(Values(changed, loaded["changed"]), skips=lambda _, own: is_timer_start(own))
         if losses := self._needed(walked.losses):
             fix = "keep only numbers, tensors and containers of those in what the batch loop changes"
             refuse_resume(f"{describe_losses(losses)}. To resume within an epoch, {fix}")
 
-    def _restore_computed(self, variables: EpochVariables, wrappers: Container[object], computed: Values) -> None:
+    def _restore_computed(self, variables: EpochVariables, wrappers: Container[object], computed: Values, process: Any) -> None:
         before = {frame: dict(values) for frame, values in variables.values.items()}
         walked = self._walk(variables, wrappers)
-        walked.restore(computed, skips=lambda _, own: belongs_to_process(own))
+        walked.restore(computed, skips=partial(belongs_to_process, process))
         if walked.misfits:
             fix = "create it before the epoch loop and pass it to the loop"
             refuse_resume(f"{describe_losses(walked.misfits)}. To continue, {fix}")

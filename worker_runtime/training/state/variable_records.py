@@ -7,7 +7,7 @@ Objects that belong to the state, or to code outside the loop, get a path but ar
 import re
 import sys
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from numbers import Number
 from typing import Any, NamedTuple
 
@@ -17,7 +17,7 @@ from ....checkpoint_io.format.names import named
 from ....checkpoint_io.restore.plan import StateMismatch
 from ....checkpoint_io.state.clocks import is_timer_start
 from ....checkpoint_io.state.kinds import PER_RANK, SCALARS, LateState, OptionalState, nested_entries
-from ....checkpoint_io.state.options import describes_process, listed, override, shown
+from ....checkpoint_io.state.options import describes_process, listed, override, process_numbers, shown
 from ....checkpoint_io.state.values import unpacked
 from ....checkpoint_io.state.walk.earlier_states import restore_small_parts
 from ....checkpoint_io.state.walk.graph import Graph
@@ -142,8 +142,8 @@ class WalkedVariables:
         owner = self.graph.node_of(base)
         return owner is not None and owner.form is Form.OPAQUE
 
-    def restore(self, values: Values, *, skips: Callable[[Any, Any], bool]) -> None:
-        """Apply a result of the methods above. skips: selects entries to leave alone, by their key and first value."""
+    def restore(self, values: Values, *, skips: Callable[[Change, Any], bool]) -> None:
+        """Apply a result of the methods above. skips: selects changes to omit, given the entry's first value."""
         record = read_record(values.record)
         changes = [change for change in record.changes if not self._is_skipped(change, skips)]
         restoration = _InPlace(self._tracker, record._replace(changes=changes))
@@ -153,11 +153,11 @@ class WalkedVariables:
         self.losses = [loss for loss in restoration.losses if not loss.is_quiet]
         self.misfits = [loss for loss in self.losses if loss not in record.losses]
 
-    def _is_skipped(self, change: Change, skips: Callable[[Any, Any], bool]) -> bool:
+    def _is_skipped(self, change: Change, skips: Callable[[Change, Any], bool]) -> bool:
         node = self.graph.nodes.get(change.path)
         if node is None or change.action != Action.SET or not is_leaf(change.key):
             return False
-        return skips(change.key, node.built.get(change.key, MISSING))
+        return skips(change, node.built.get(change.key, MISSING))
 
 
 def _keys_of_numbers(node: Node, omitted: Collection[tuple[str, str]]) -> Iterator[Any]:
@@ -170,9 +170,18 @@ def _per_rank(name: str) -> str:
     return name.removesuffix(PER_RANK) + PER_RANK
 
 
-def belongs_to_process(value: object) -> bool:
-    """Return whether a number is a reading of a clock, or a fact like the device's index."""
-    return is_timer_start(value) or (type(value) is int and describes_process(value, None))
+def belongs_to_process(saved_numbers: Sequence[str | None] | None, change: Change, own: object) -> bool:
+    """Return whether a variable holds a reading of a clock, or a fact like the device's index.
+
+    Any flag may equal a rank. So the saved value must have been the same fact about the process that has saved it.
+
+    saved_numbers: the `process_numbers` of that process. Checkpoints of 0.4.0 lack them.
+    """
+    if type(own) is not int:
+        return is_timer_start(own)
+    if saved_numbers is None:
+        return str(own) in process_numbers()
+    return (str(change.value), str(own)) in zip(saved_numbers, process_numbers(), strict=True)
 
 
 def describe_losses(losses: list[Loss]) -> str:
@@ -251,7 +260,7 @@ class VariablesEntry(LateState):
         large = {loss.key for loss in restore_small_parts(self.recorder.tracker, stored)}
         if large and (state := read_entry(VARIABLES, _Received()).state):
             *_, record = state[self.RECORD]
-            self._walked.restore(Values(record, state["tensors"]), skips=lambda key, _: key not in large)
+            self._walked.restore(Values(record, state["tensors"]), skips=lambda change, _: change.key not in large)
 
     def state_dict(self) -> dict[str, Any]:
         return self.state_dict_beside(None)
@@ -280,7 +289,7 @@ class VariablesEntry(LateState):
         for name, own in new.items():
             if is_same(own, values[name]) and not _keeps_new_value(own, first[name]):
                 values[name] = first[name]
-        self._walked.restore(Values(record, state["tensors"]), skips=lambda _key, _first: False)
+        self._walked.restore(Values(record, state["tensors"]), skips=lambda _change, _first: False)
         if self._walked.losses:
             fix = "keep only numbers, tensors and containers of those in the variables that you pass"
             refuse_resume(f"{describe_losses(self._walked.losses)}. To continue, {fix}")
