@@ -75,12 +75,12 @@ class Settings(msgspec.Struct, frozen=True):
         Knob("Keep the world size a divisor of N, so that a fixed global batch divides evenly.", off="any world size"),
     ] = None
     inexact_data: Annotated[
-        Literal["refuse", "resize", "allow"],
+        Literal["auto", "refuse", "resize", "allow"],
         Knob(
-            "Refuse a resume that skips or repeats samples or lacks a change, allow other samples after a resize, or "
-            "allow all. With --nnodes=MIN:MAX or a min_world_size below the full size, the default is resize."
+            "What to do about a resume that skips or repeats samples or lacks a change: refuse it only if that is "
+            "shown to do harm, always refuse it, allow only other samples after a resize, or allow all."
         ),
-    ] = "refuse"
+    ] = "auto"
     relay_min_agents: Annotated[
         int | None,
         Knob("Accepted and ignored: every agent communicates directly with the controller.", off="no relays"),

@@ -213,7 +213,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     group_rank, group_world_size: The index of the rank's node, and the number of nodes with ranks.
     overrides: Variables that replace the usual ones of the round, such as ROLE_NAME.
     store_secret: Signs perdure's values in the rendezvous store; empty if the job has no keys.
-    first_round, first_epoch, interval_is_off, end_to_compare: See `Directive`.
+    is_elastic, first_round, first_epoch, interval_is_off, end_to_compare: See `Directive`.
     """
 
     round: int
@@ -238,6 +238,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     group_world_size: int = 1
     overrides: dict[str, str] = {}
     store_secret: str = ""
+    is_elastic: bool = False
     first_round: int = 0
     first_epoch: int = 0
     interval_is_off: bool = False

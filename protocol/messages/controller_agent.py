@@ -478,6 +478,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The user has set `soft_timeout`, so it also applies to the observed steps of an unmodified script."""
     interval_is_off: bool = False
     """The user has set the checkpoint interval of the tier that stores the work to `off`."""
+    is_elastic: bool = False
+    """The user has asked for a world that may be smaller than the full one."""
     inquiry: int = 0
     """The number of the latest request for the positions of a stalled unmodified script in `round`; 0 for none."""
     logs_stacks: tuple[Slot, ...] = ()

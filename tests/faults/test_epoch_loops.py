@@ -232,7 +232,7 @@ def test_an_epoch_keeps_its_metrics_and_its_files(launch, tmp_path):
     faults = {"step 3": "raise", "step 10": "raise", "step 15": "kill"}
     assert script.run_job(faults) == expected
     script.assert_struck(faults)
-    assert "will be refused" not in script.job.output()
+    assert "may not be exact" not in script.job.output()
 
 
 def inline(before, inside):
@@ -258,11 +258,12 @@ def test_a_flag_that_the_epoch_sets_to_its_earlier_value_is_saved(launch, tmp_pa
     assert script.run_job({"step 14": "raise"}) == expected
 
 
-def test_a_resume_without_a_variable_of_the_epoch_is_refused(launch, tmp_path):
+def test_a_resume_without_a_variable_of_the_epoch_is_in_doubt(launch, tmp_path):
     script = Script(launch, tmp_path, inline("hooks = []", "hooks.append(lambda: 0)"))
     script.run_job({}, exit_interval=2)
-    assert "A resume within such an epoch will be refused" in script.job.output()
-    script.run_job({}, code=97)
+    assert "A resume within such an epoch may not be exact" in script.job.output()
+    script.run_job({})
+    assert "may not be exact" in script.job.log("ended")[0]["text"]
     assert "script['hooks'] has other contents" in script.job.output()
 
 

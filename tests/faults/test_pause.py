@@ -1,5 +1,7 @@
 """Jobs whose training changes what no state dict holds: a resume equals a pause, or is refused."""
 
+import pytest
+
 HEAD = """
 import os, perdure, torch, torch.distributed as dist
 from torch import nn
@@ -88,7 +90,7 @@ def test_a_rescue_and_a_fallback_are_exact(launch, tmp_path):
     assert 4 in [event.more.get("saved") for event in job.events("resumed")], "no periodic checkpoint has this step"
 
 
-def test_a_lost_hook_is_reported_and_refused_unless_the_setting_accepts_it(launch, tmp_path):
+def test_a_lost_hook_is_reported_and_refused_without_evidence_only_on_request(launch, tmp_path):
     def run(steps, **settings):
         job = launch(HEAD + LOSING, nproc=1, torch=True, save=tmp_path / "save", env={"STEPS": str(steps)}, **settings)
         return job.wait_end(200), " ".join(line["text"] for line in job.log()) + job.output()
@@ -96,13 +98,52 @@ def test_a_lost_hook_is_reported_and_refused_unless_the_setting_accepts_it(launc
     code, log = run(3)
     assert code == 0
     assert "model has other hooks" in log
-    code, log = run(5)
+    code, log = run(5, inexact_data="refuse")
     assert code == 97
     assert "accept the difference with inexact_data=allow" in log
-    code, log = run(5, inexact_data="allow")
+    code, log = run(5)
     assert code == 0
+    assert "may not be exact" in log
     assert "resumes from step 3" in log, "the refused job has saved nothing"
     assert "scheduler.T_max is restored to 3, although this job starts with 5" in log
+
+
+DOUBTFUL = """
+class Resampled(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        while True:
+            yield torch.tensor(list(os.urandom(4))) / 255
+
+@perdure.resilient
+def train(round):
+    model = nn.Linear(4, 4)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for step, batch in round.steps(7, model=model, optimizer=optimizer, loader={loader}):
+        if step == 1:
+            model.register_forward_hook(lambda module, inputs, output: {factor} * output)
+        optimizer.zero_grad()
+        model(batch).square().sum().backward()
+        optimizer.step()
+        if (round.index, step) == (0, 6):
+            raise OSError("after the update, so that two steps are repeated")
+train()
+"""
+
+
+@pytest.mark.parametrize(
+    ("loader", "factor", "code", "results"),
+    [
+        pytest.param("torch.eye(4)", 1, 0, ["verified"], id="harmless_hook"),
+        pytest.param("torch.eye(4)", 2, 97, ["retried", "refused"], id="harmful_hook"),
+        pytest.param("Resampled()", 1, 0, ["not_exact"], id="stream", marks=pytest.mark.not_exact),
+    ],
+)
+def test_the_repeated_steps_decide_about_a_doubt(launch, tmp_path, loader, factor, code, results):
+    source = HEAD + DOUBTFUL.format(loader=loader, factor=factor)
+    job = launch(source, nproc=1, torch=True, save=tmp_path / "save", save_interval=4, async_save=False)
+    assert job.wait_end(200) == code, job.output()
+    assert [line["result"] for line in job.log("resume_check")] == results
+    assert "may not be exact" not in job.log("ended")[0]["text"]
 
 
 RESIZED = """

@@ -183,7 +183,8 @@ def test_an_iterator_of_each_epoch_begins_again_after_a_resume(launch, tmp_path,
     script.assert_struck(["epoch 1"])
 
 
-def test_a_resume_is_refused_if_an_epochs_iterator_may_be_new_or_continue(launch, tmp_path):
+def test_a_resume_is_in_doubt_if_an_epochs_iterator_may_be_new_or_continue(launch, tmp_path):
     script = Script(launch, tmp_path, IN_EACH_EPOCH.replace("BEFORE", "").replace("AFTER", ""))
-    script.run_job({"epoch 1": "raise"}, code=1)
+    script.run_job({"epoch 1": "raise"})
+    assert "may not be exact" in script.job.output()
     assert "also create the iterator before" in script.job.output()

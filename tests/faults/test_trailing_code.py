@@ -82,21 +82,21 @@ def test_a_reload_includes_the_evaluation(start):
 @pytest.mark.release
 def test_a_save_that_is_waited_for_ends_only_the_job_that_resumes_from_it(start):
     assert start("torch.rand(1)", wait=".wait()", save_interval=3).wait_end() == 0
-    again = start("torch.rand(1)")
+    again = start("torch.rand(1)", inexact_data="refuse")
     assert again.wait_end() != 0
     assert "changes its random number generators after saving it" in again.output()
 
 
-def test_an_evaluation_that_outlasts_the_stop_leaves_a_checkpoint_that_needs_permission(start):
+def test_an_evaluation_that_outlasts_the_stop_leaves_a_checkpoint_that_is_in_doubt(start):
     job = start('torch.rand(1), wait_flag("never", round)', nproc=2, hold=3, preempt_time=20)
     job.wait_round(0, "holds")
     job.signal_agent(signal.SIGTERM)
     job.wait_log("stop_step")
     job.set_flag("go")
     assert (job.wait_end(), steps(job)) == (143, (set(), [3]))
-    again = start("pass", nproc=2, inexact_data="allow")
+    again = start("pass", nproc=2)
     assert again.wait_end() == 0
-    assert "the resume from step 3 is not exact" in again.output()
+    assert "may not be exact" in again.log("ended")[0]["text"]
 
 
 def test_a_failure_after_a_save_in_the_last_round_keeps_the_checkpoint(start):
@@ -127,12 +127,12 @@ def test_a_resume_that_skips_the_end_of_an_epoch_is_refused(launch, tmp_path):
         train()
         """
     assert launch(source, nproc=1, save=tmp_path / "save", exit_interval=2).wait_end() == 0
-    again = launch(source, nproc=1, save=tmp_path / "save")
+    again = launch(source, nproc=1, save=tmp_path / "save", inexact_data="refuse")
     assert again.wait_end() != 0
     assert "changes 'rate' after the inner loop that saved it" in again.output()
 
 
-def test_a_resume_is_refused_if_a_loop_that_saves_only_at_a_stop_skips_a_change(launch, tmp_path):
+def test_a_resume_is_in_doubt_if_a_loop_that_saves_only_at_a_stop_skips_a_change(launch, tmp_path):
     source = """
         import torch
 
@@ -152,7 +152,8 @@ def test_a_resume_is_refused_if_a_loop_that_saves_only_at_a_stop_skips_a_change(
         """
     assert launch(source, nproc=1, save=tmp_path / "save", exit_interval=5).wait_end() == 0
     again = launch(source, nproc=1, save=tmp_path / "save")
-    assert again.wait_end() != 0
+    assert again.wait_end() == 0
+    assert "may not be exact" in again.log("ended")[0]["text"]
     assert "changes 'time_scale' after saving it" in again.output()
 
 

@@ -1,4 +1,4 @@
-"""Follows a checkpoint that was copied before its step's code had ended, and refuses a resume that skips a change.
+"""Follows a checkpoint that was copied before its step's code had ended, and notices a resume that skips a change.
 
 See `skipped_changes.py` for what is stored. If the rest of the step is cut short, its changes are unknown. The evidence
 is then what has changed so far, and what the same code has changed each time before.
@@ -10,16 +10,18 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
+from msgspec.structs import replace
+
 from ...checkpoint_io.restore.outages import patiently
-from ...checkpoint_io.restore.plan import StateMismatch
 from ...protocol.checkpoints import SaveId
 from ...protocol.messages.agent_rank import Enter
+from ..resume_check.lost_changes import LostChange, describe_outcome
 from .own_checkpoints import SAVE_LAST
 from .skipped_changes import WHOLE, Change, ChangesFile, Hashes, Kind
 
 CHANGES_OF_A_KIND = 8
 """How many entries of each kind are listed for one checkpoint."""
-_STOP_LAST = "a resume needs inexact_data=allow; call should_stop last in the loop, or use round.steps"
+_STOP_LAST = "call should_stop last in the loop, or use round.steps"
 _NEVER_UNDONE = ("random", "schedule")
 """Other entries may change only for a while, as weights do that are swapped in for an evaluation."""
 
@@ -76,7 +78,8 @@ class EarlyCopies:
                 is_lasting = isinstance(error, PermissionError | ValueError)
                 if not is_lasting and enter.settings.inexact_data != "allow":
                     raise  # the storage may recover for the next round
-                self._refuse(f"{file.path} may list changes that it lacks, and is unusable: {error}", "Repair that")
+                problem = f"{file.path} may list changes that the checkpoint lacks, and is unusable: {error}"
+                self._note_lost(problem, "Repair that")
 
     def _hashes(self) -> Hashes:
         return self._read_hashes(self._whole)
@@ -100,7 +103,9 @@ class EarlyCopies:
         copy.changes = _with_changes(copy, names)
         self._list(copy)
         if change := next(iter(copy.changes.values()), None):
-            self._warn(f"the trainer changes {change} after should_stop, which this stop skips: {_STOP_LAST}")
+            outcome = describe_outcome(self._enter.settings)
+            problem = f"the trainer changes {change} after should_stop, which this stop skips"
+            self._warn(f"{problem}, so its resume {outcome}: {_STOP_LAST}")
 
     def note_place(self, has_left_loop: bool) -> None:
         """The trainer has reached the head of the loop, or has left the loop."""
@@ -154,7 +159,7 @@ class EarlyCopies:
         copy.changes = {name: each for name, each in copy.changes.items() if each.expected != each.saved}
         self._list(copy)
         if change := next((each for each in copy.changes.values() if not each.is_after_loop), None):
-            outcome = "is inexact" if self._enter.settings.inexact_data == "allow" else "will be refused"
+            outcome = describe_outcome(self._enter.settings)
             self._warn(f"the trainer changes {change} after its save; a resume that skips this {outcome}: {SAVE_LAST}")
 
     def _changed(self, copy: _Copy) -> list[str]:
@@ -185,7 +190,7 @@ class EarlyCopies:
     # ---- in the run that resumes ----------------------------------------------------------------------------------
 
     def check_resume(self, *, has_loader: bool, has_returned: bool = False) -> None:
-        """Raise StateMismatch if the trainer has skipped a change. Call this before an update, or after the return."""
+        """Note a change that the trainer has skipped, before an update or after the return. Raises StateMismatch."""
         enter = self._enter
         resume = self._enter.resume
         if resume is None or not self._resumed:
@@ -202,17 +207,18 @@ class EarlyCopies:
                 place = "the inner loop that saved it" if change.is_after_loop else "saving it"
                 fix = "save after that code, or use round.steps" if change.is_after_loop else SAVE_LAST
                 problem = f"the trainer changes {change} after {place}, and the resume skips that"
-                self._refuse(problem, f"For later checkpoints, {fix}. Choose another checkpoint with ckpt_step")
+                self._note_lost(problem, f"For later checkpoints, {fix}. Choose another checkpoint with ckpt_step")
                 break
         self._resumed = []
 
-    def _refuse(self, problem: str, fix: str) -> None:
+    def _note_lost(self, problem: str, fix: str) -> None:
         resume = self._enter.resume
-        allowed = self._enter.settings.inexact_data
+        settings = self._enter.settings
         assert resume is not None
-        if allowed != "allow" and (allowed != "resize" or resume.world_size == self._enter.world_size):
-            raise StateMismatch(resume.save, [f"{problem}. {fix}, or continue with inexact_data=allow"])
-        self._warn(f"the resume from step {resume.step} is not exact, which inexact_data={allowed} allows: {problem}")
+        if settings.inexact_data == "resize" and resume.world_size != self._enter.world_size:
+            settings = replace(settings, inexact_data="allow")
+        LostChange(problem, fix).note(settings, resume.save)
+        self._warn(f"restore: {problem}")
 
 
 def _with_changes(copy: _Copy, names: Collection[str]) -> dict[str, Change]:

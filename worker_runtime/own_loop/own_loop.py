@@ -1,7 +1,7 @@
 """Finds the changes that follow a hand-written loop's calls of `due`, `save` and `should_stop` within their step.
 
 After each save, the state is compared with that at the head of the loop, whatever code lies between. A checkpoint that
-is copied before a change is an early copy, and a resume that skips the change is refused (`early_copies.py`). Only a
+is copied before a change is an early copy, and a resume that skips the change is doubted (`early_copies.py`). Only a
 stop has to know in advance whether a change may follow, and assumes so of any code (`loops.py`).
 
 Without `Round.update`, the state is the one that was restored, and an optimizer's hook marks the update. Nothing is

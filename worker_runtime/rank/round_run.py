@@ -97,7 +97,7 @@ from .reuse.data_loaders import renew_workers
 from .reuse.flushing import BARRIER_SHARE, await_threads, flush_files
 from .reuse.leftover_groups import LeftoverGroups
 from .reuse.setup_changes.watch import SetupWatch
-from .round import Round, end_round
+from .round import Round, end_round, scope_of
 from .stopping.stop_orders import StopOrders
 from .stopping.stop_signal import LOADER_SIGNALS, LoaderWorkers, StopSignal
 from .stopping.stop_waits import RoundStopWaits
@@ -450,6 +450,7 @@ class RoundRun:
             rescuing=self.rescuing,
             orders=self.orders,
         )
+        scope_of(round).is_elastic = enter.is_elastic
         set_current_round(round)
         runtime.waits.listener = self._check
         self._check.open(enter, lambda: round.settings, runtime.link.send, runtime.link.warn_once)

@@ -117,6 +117,7 @@ class FunctionScope(ExitStack):
     Attributes:
         kept: Values that last for all rounds of the function in this process.
         training: The `FrameworkRound` that the loop uses, if perdure runs the whole script in each round.
+        is_elastic: See `Directive`.
         has_loop: Whether a loop has begun in this round.
         is_leaving: Returns whether the trainer has learned of a stop, from `must_save` or in a signal handler.
         is_in_step: Returns whether the body of the loop is running.
@@ -129,6 +130,7 @@ class FunctionScope(ExitStack):
         super().__init__()
         self.kept: dict[str, Any] = {}
         self.training: Any = None
+        self.is_elastic = False
         self.has_loop = False
         self.is_in_step: Callable[[], bool] = lambda: False
         self.keep_random: Callable[[], None] = lambda: None

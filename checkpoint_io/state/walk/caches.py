@@ -3,7 +3,7 @@
 If the cache cannot be saved, they must not be restored either, because the dataset would then trust a cache that it
 does not have. An attribute *follows* another of the same object if both have changed for the first time together, and
 it has never changed without the other. A switch may seem to do so, if nothing was recorded between the two changes. A
-resume then renews the cache without it, and is refused.
+resume then renews the cache without it, and counts as lacking the switch.
 """
 
 import weakref

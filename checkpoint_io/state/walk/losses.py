@@ -1,4 +1,7 @@
-"""Checks whether a resumed script has itself made a change that the checkpoint could not hold."""
+"""Estimates whether a resumed script has itself made a change that the checkpoint could not hold.
+
+The estimate goes by names and lengths, so it may spare a resume its refusal, but only the repeated step verifies one.
+"""
 
 import enum
 from typing import Any
@@ -26,6 +29,8 @@ def presence_of(tracker: Tracker, loss: Loss) -> Presence:
     node = tracker.graph.nodes.get(loss.path)
     if node is None or _is_repeated(tracker, node, loss):  # without a node, this set-up has no use for the change
         return Presence.PRESENT
+    if loss.severity == Severity.STRUCTURE:
+        return Presence.MISSING
     if loss.leaders and not any(_is_renewed(tracker, node, name) for name in loss.leaders):
         return Presence.BEGUN
     may_be_cache = is_a(node.value, dict | set) or loss.was == loss.now

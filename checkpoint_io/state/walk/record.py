@@ -107,14 +107,14 @@ class Change(NamedTuple):
 
 
 class Severity(enum.IntEnum):
-    """What follows if a resume lacks a change."""
+    """Whether a resume that lacks a change may be refused. `inexact_data` decides on what evidence."""
 
     WARNING = 0
-    """The resume is not exact, but the computation is not known to differ."""
+    """Never, because the computation is not known to depend on it."""
     COMPUTATION = 1
-    """The resume is refused, unless its first step repeats the change. Lazy set-up does that."""
+    """Unless its first step repeats the change. Lazy set-up does that."""
     STRUCTURE = 2
-    """The resume is refused at once."""
+    """Unless its set-up repeats the change."""
 
 
 class Aspect:

@@ -559,9 +559,9 @@ class _Recording:
 
     def _record_tensor_hooks(self, node: Node) -> None:
         hooks = hooks_of(self._graph, node)
-        was = self._tracker.tensor_hooks.get(node, "none")
-        if describe_hooks(hooks) != was:
-            self._lose_hooks(node, node.path, hooks, was)
+        built = self._tracker.tensor_hooks.get(node, [])
+        if not are_same(built, hooks):
+            self._lose_hooks(node, node.path, hooks, describe_hooks(built))
 
     def _lose_hooks(self, node: Node, owner: str, hooks: list[Any], was: str) -> None:
         now = describe_hooks(hooks)

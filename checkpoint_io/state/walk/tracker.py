@@ -166,8 +166,8 @@ class Tracker:
         self.tensors: dict[Node, TensorFacts] = {}
         self.altered: dict[Node, None] = {}
         """The tensors whose facts have differed at any time."""
-        self.tensor_hooks: dict[Node, str] = {}
-        """The description of the hooks of each tensor that was built with any."""
+        self.tensor_hooks: dict[Node, list[Any]] = {}
+        """The hooks of each tensor that was built with any."""
         self.optimizer_states: dict[Node, None] = {}
         """The `state` of each optimizer that is not known to be saved."""
         self.classes: dict[Node, type] = {}
@@ -247,7 +247,7 @@ class Tracker:
         if node.form is Form.TENSOR and not is_lazy(value) and not value.is_nested:
             self.tensors[node] = TensorFacts(*_TENSOR_FACTS(node))
             if _TENSOR_HOOKS(node):
-                self.tensor_hooks[node] = describe_hooks(hooks_of(self.graph, node))
+                self.tensor_hooks[node] = hooks_of(self.graph, node)
         elif node.form is Form.OPTIMIZER_STATE and not node.place.has_saved_weights:
             self.optimizer_states[node] = None
         elif node.form in _SCANNED:

@@ -23,6 +23,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Directive, Kill, Phase, Stage
 from ....protocol.names import NO_ROUND
 from ....protocol.training import TrainingRecord
+from ..policies.resizing import is_elastic
 from ..saves import launches
 from ..saves.orders import first_rank
 from ..state.commands import SendDirective
@@ -180,6 +181,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         warm_up_is_set="section_warmup_timeout" in job.sources,
         soft_is_set="soft_timeout" in job.sources,
         interval_is_off=_is_interval_off(job),
+        is_elastic=is_elastic(job),
         inquiry=round.stall.inquiry,
         logs_stacks=round.stall.shown,
         spans=job.script.spans,

@@ -283,7 +283,6 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
     job.budget.recovery.is_single_use = assignments[0].state.reuse is Reuse.SINGLE_USE
     job.script.begin_round(job.completed, (job.round.size, len(job.round.groups)))
     sizing.warn_if_smaller(job, previous.size)
-    resizing.allow_if_elastic(job)
     job.stop = StopState()  # any planned restart has now happened
     process_replacement.end_drained(job)
     node_replacement.end_wait(job)

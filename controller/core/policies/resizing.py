@@ -3,7 +3,7 @@
 Rules:
 1. Only the ranks know whether their loaders can continue, so the job tries every size that its settings allow.
 2. A user who has asked for an elastic world, by `--nnodes=MIN:MAX` or a `min_world_size` below the full size, accepts
-   the difference, unless `inexact_data` is set.
+   the difference, if `inexact_data` is `auto`.
 3. If the ranks refuse a size that the job has chosen by itself, it keeps the checkpoint's size for the rest of that
    training function. With too few ranks, it waits for a replacement or is requeued. The refusal costs no budget.
 4. If the user has launched the job with the refused size, it ends with code 97.
@@ -14,26 +14,12 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.job import PlannedEvent
 from ..state.job_state import JobState
 from .placement import CannotPlace, world_size
-from .round_summary import framework_resumes
 from .script_requests import SCRIPT
 
 SETTING = "inexact_data"
 
 
-def allow_if_elastic(job: JobState) -> None:
-    """Send the ranks `inexact_data=resize` if the round that has just been planned may resize an elastic job."""
-    plan = job.round.resumes_from
-    is_known_to_resize = plan is not None and plan.resume.world_size != job.round.size
-    # The controller does not know the size of a checkpoint that the framework loads by itself.
-    may_resize = is_known_to_resize or framework_resumes(job) or bool(job.script.training_fields)
-    if SETTING in job.sources:
-        if SETTING in job.script.changed:  # the script may have set it after an earlier round
-            job.script.changed = job.script.changed | {SETTING: job.settings.inexact_data}
-    elif _is_elastic(job) and may_resize:
-        job.script.changed = job.script.changed | {SETTING: "resize"}
-
-
-def _is_elastic(job: JobState) -> bool:
+def is_elastic(job: JobState) -> bool:
     """Whether the user has asked for a world that may be smaller than the full one."""
     source = job.sources.get("min_world_size")
     least = job.settings.min_world_size

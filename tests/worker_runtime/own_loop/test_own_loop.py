@@ -1,6 +1,7 @@
 """A resume from a checkpoint that was copied before the end of its step is refused only if it skips a change."""
 
 import copy
+import re
 import time
 import tracemalloc
 import weakref
@@ -17,6 +18,7 @@ from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.own_loop.local_state import is_loader
 from perdure.worker_runtime.own_loop.own_loop import OwnLoop
+from perdure.worker_runtime.resume_check.check import current_check
 
 
 class Fault(Exception):
@@ -58,7 +60,7 @@ class Opaque(CurriculumLoader):
 class Trainer:
     """One round without `round.update`. It saves step 4, from which a later round resumes."""
 
-    def __init__(self, folder, saved=None, **settings):
+    def __init__(self, folder, saved=None, inexact_data="refuse"):
         torch.manual_seed(0)
         self.model, self.saved, self.done = torch.nn.Linear(2, 2), saved, 4 if saved else 0
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
@@ -76,7 +78,10 @@ class Trainer:
         for name, each in (saved or {}).items():
             self.objects[name].load_state_dict(each)
         enter = Mock(rank=0, world_size=1, epoch=7, attempt_id=7, round=int(bool(saved)), function=0)
-        enter.resume, enter.settings = saved and Resume(SaveId(4, 7, 0), 1), Settings(save=str(folder), **settings)
+        enter.resume, enter.settings = (
+            saved and Resume(SaveId(4, 7, 0), 1),
+            Settings(save=str(folder), inexact_data=inexact_data),
+        )
         self.warn = Mock()
         context = Mock(world_size=1, orders=Mock(directory_of=lambda step: enter.settings.save))
         self.loop = OwnLoop(enter, context, Trainer.run.__code__, self.warn)
@@ -214,11 +219,16 @@ EXACT = {
 
 
 @pytest.mark.parametrize(("script", "what"), SKIPPING.values(), ids=SKIPPING)
-def test_a_resume_that_skips_a_change_needs_permission(tmp_path, script, what):
+def test_a_resume_that_skips_a_change_is_refused_only_as_the_setting_says(tmp_path, monkeypatch, script, what):
     saved = Trainer(tmp_path).run(script).saved
     with pytest.raises(perdure.StateMismatch, match=f"{what}.*round.steps.*inexact_data=allow"):
         Trainer(tmp_path, saved).run(script)
-    assert "not exact" in Trainer(tmp_path, saved, inexact_data="allow").run(script).warn.call_args[0][0]
+    doubts = []
+    monkeypatch.setattr(current_check(), "note_doubt", lambda find: doubts.append(find()))
+    for setting in ("auto", "allow"):
+        Trainer(tmp_path, saved, setting).run(script)
+    assert [bool(doubt.refusal) for doubt in doubts] == [True, False]
+    assert all(re.search(what, doubt.text) for doubt in doubts)
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of")

@@ -259,6 +259,7 @@ def enter_message(local: LocalSlot, assignment: SlotAssignment, directive: Direc
         master_port=directive.master_port,
         job=terms.job,
         epoch=directive.epoch,
+        is_elastic=directive.is_elastic,
         first_round=directive.first_round,
         first_epoch=directive.first_epoch,
         resume=directive.resume,

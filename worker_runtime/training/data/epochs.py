@@ -32,10 +32,18 @@ from .dealing import Division, division_of, global_order, length_of, order_rule
 from .loader_parts import LoaderParts, samplers_of
 from .positions import LoaderShape, Method, Position, continuation, decoded, from_format_1
 from .replay import END, Recorder, Recording
-from .resizing import global_seeds, launched_rank, log_once, refuse_unless_allowed, seeds_of_new_rank
+from .resizing import (
+    global_seeds,
+    launched_rank,
+    log_once,
+    note_other_batches,
+    refuse_unless_allowed,
+    seeds_of_new_rank,
+)
 from .seeking import Indices, SeekingLoader, is_torchdata_loader, iterates_like_dataloader
 from .shuffle_buffers import has_shuffle_buffer
 
+_UNORDERED = "with in_order=False, it is not known which batches were used"
 _REPEATABLE = (
     "create the loader again after each restart, from the same data, seeds and number of workers, or give it "
     "state_dict() and load_state_dict()"
@@ -64,6 +72,7 @@ class EpochReader:
         is_builtin = not isinstance(start, FunctionType) or start.__module__.startswith("torch.")
         self._is_one_pass = is_builtin and hasattr(loader, "__next__")
         """Whether each epoch continues where the last one has stopped, as with a generator."""
+        self._is_unordered = not getattr(loader, "in_order", True) and getattr(loader, "num_workers", 0) > 1
         self._as_built: tuple[Any, ...] = ()
         self.at = self._describe()
 
@@ -95,6 +104,8 @@ class EpochReader:
 
     def begin(self) -> None:
         """Begin the epoch with the number `at.epoch`."""
+        if self._is_unordered and not self.at.epoch:
+            log_once(f"{_UNORDERED}, so a resume within an epoch cannot be exact: train with in_order=True", "warning")
         self.parts.find_generators()
         if not getattr(self._loader, "persistent_workers", False):
             self._seeking.workers = {}
@@ -157,13 +168,11 @@ class EpochReader:
             # The trainer may change the lengths from epoch to epoch. The check of the indices covers this epoch's.
             now = replace(now, shape=saved.shape, division=saved.division)
         at, problem, note = continuation(saved, now, is_new_rank=launched_rank() >= size)
-        fix = "use the data, the seeds and the batch size of the saved run"
-        if at.position and getattr(self._loader, "num_workers", 0) > 1 and not getattr(self._loader, "in_order", True):
-            problem = "with in_order=False, it is not known which batches were used"
-            fix = "train with in_order=True"
+        outcome = f"Epoch {at.epoch} continues after {at.position} batches per rank, and had used {saved.position}"
         if problem:
-            outcome = f"Epoch {at.epoch} continues after {at.position} batches per rank, and had used {saved.position}"
-            refuse_unless_allowed(problem, fix, outcome, size)
+            refuse_unless_allowed(problem, "use the data, the seeds and the batch size of the saved run", outcome, size)
+        elif at.position and self._is_unordered:
+            note_other_batches(_UNORDERED, "train with in_order=True", outcome, size)
         elif note:
             log_once(note)
         if at.running and at.method == "own" and has_shuffle_buffer(self._loader):
@@ -213,7 +222,7 @@ class EpochReader:
                 self._seeking.skip_loaded_epoch(is_exhausted=at.exhausted)
         if self._recorder.differs:
             problem = f"the first {at.position} batches of epoch {at.epoch} are not those that the saved run has read"
-            refuse_unless_allowed(problem, _REPEATABLE, "The epoch continues after them", saved_size)
+            note_other_batches(problem, _REPEATABLE, "The epoch continues after them", saved_size)
 
     def _set_counters(self) -> None:
         counters = self.at.counters

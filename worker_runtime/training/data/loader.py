@@ -27,7 +27,7 @@ from .loader_parts import has_exact_length, samplers_of
 from .positions import Position, encoded
 from .prefetching import PrefetchWatch, ReadingHabits
 from .replay import END
-from .resizing import refuse_unless_allowed
+from .resizing import note_other_batches
 
 T = TypeVar("T")
 
@@ -86,9 +86,9 @@ class ResumableLoader(HasWorkers, Generic[T]):
 
     The order of the samples, and the random numbers that the dataset and the workers draw, are those of an undisturbed
     run. An iterator that was created before the restore continues at the restored position too. In a world of another
-    size, the rest of the epoch is dealt out again. If samples would be skipped or repeated, the restore or the first
-    iteration raises `StateMismatch`, unless `inexact_data` allows that. Other attributes, such as `sampler`, are those
-    of the wrapped loader.
+    size, the rest of the epoch is dealt out again. If that is impossible or the dataset has changed, the restore or the
+    first iteration raises `StateMismatch`, unless `inexact_data` allows that. A stream that does not repeat its batches
+    makes a job's resume not exact. Other attributes, such as `sampler`, are those of the wrapped loader.
 
     Args:
         loader: A DataLoader, any other iterable, or a generator.
@@ -302,7 +302,7 @@ class ResumableLoader(HasWorkers, Generic[T]):
         if iterator.has_begun and self._lookahead:
             problem = "the trainer holds prefetched batches from before the restore"
             fix = "take the first batch after the restore"
-            refuse_unless_allowed(problem, fix, "They are trained on", self._reader.at.shape.world_size)
+            note_other_batches(problem, fix, "They are trained on", self._reader.at.shape.world_size)
         self._watch.note_continued()
         iterator.suspended = {}
         self._advance()

@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 from ...rank.process_hooks import current_round
 from ...shared.beat_page import W_STEP
-from .resizing import log_once, refuse_unless_allowed
+from .resizing import log_once, note_other_batches
 
 OPTIONAL_INTERNALS = ("_words",)
 
 _AHEAD = "a thread takes batches from the loader ahead of the steps"
-_FIX = "if it is one batch ahead, use ResumableLoader(loader, prefetches=True); otherwise wrap the prefetcher instead"
+_FIX = "wrap the prefetcher instead, or use ResumableLoader(loader, prefetches=True) if it is one batch ahead"
 
 
 class ReadingHabits(NamedTuple):
@@ -65,7 +65,7 @@ class PrefetchWatch:
             return
         if threading.current_thread() is not threading.main_thread():
             self.habits = self.habits._replace(in_thread=True)
-            log_once(f"{_AHEAD}, so a resume within an epoch will skip those that it holds: {_FIX}", "warning")
+            log_once(f"{_AHEAD}, so a resume within an epoch cannot be exact: {_FIX}", "warning")
 
     def note_nested(self) -> None:
         """Note that an older iterator continues, so it has not merely inspected a batch."""
@@ -97,7 +97,7 @@ class PrefetchWatch:
             self.habits = ReadingHabits(self.habits.inspections + 1)
             self._batches = 0
         if saved.in_thread and is_in_epoch:
-            refuse_unless_allowed(_AHEAD, _FIX, "The prefetched batches are lost", saved_size)
+            note_other_batches(_AHEAD, _FIX, "The prefetched batches are lost", saved_size)
 
     def _follow_pings(self) -> None:
         round = current_round()

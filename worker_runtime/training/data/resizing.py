@@ -10,6 +10,8 @@ from ....checkpoint_io.random_state import Streams, launched_world_size
 from ....checkpoint_io.random_streams import new_seeds
 from ....checkpoint_io.restore.plan import StateMismatch
 from ...rank.process_hooks import current_round
+from ...rank.round import scope_of
+from ...resume_check.check import Doubt, current_check
 from .dealing import division_of
 
 
@@ -50,11 +52,39 @@ def refuse_unless_allowed(problem: str, fix: str, outcome: str, saved_size: int)
         problem = f"on {size} instead of {saved_size} ranks, {problem}"
         fix = f"resume on {saved_size} ranks"
     text = f"the loader's position is not exact: {problem}"
-    if round is None or round.settings.inexact_data not in (needed, "allow"):
+    setting = _inexact_data()
+    if round is None or setting not in (needed, "allow"):
         kind = DataMismatch if size == saved_size else WorldSizeMismatch
         raise kind(f"{text}. Samples would be skipped or repeated: {fix}, or accept that with inexact_data={needed}")
-    allowed = f"which inexact_data={round.settings.inexact_data} allows"
-    round.log(f"{text}. {outcome}, so samples may be skipped or repeated, {allowed}", "warning")
+    round.log(
+        f"{text}. {outcome}, so samples may be skipped or repeated, which inexact_data={setting} allows", "warning"
+    )
+    if size == saved_size:
+        current_check().note_inexact(problem)
+    else:  # the new ranks may happen to divide the rest of the epoch correctly
+        current_check().note_doubt(lambda: Doubt(text))
+
+
+def _inexact_data() -> str:
+    """Return the setting for a loader's position. A user who asks for an elastic job accepts what a resize costs."""
+    round: Any = current_round()
+    if round is None:
+        return "refuse"
+    if round.settings.inexact_data == "auto" and scope_of(round).is_elastic:
+        return "resize"
+    return round.settings.inexact_data
+
+
+def note_other_batches(problem: str, fix: str, outcome: str, saved_size: int) -> None:
+    """Like `refuse_unless_allowed`, for a loader that cannot repeat its batches, such as a resampled stream.
+
+    No later attempt could do better, so by default the job continues, unless another world size may be the cause.
+    """
+    round = current_round()
+    if round is None or round.settings.inexact_data != "auto" or launched_world_size() != saved_size:
+        refuse_unless_allowed(problem, fix, outcome, saved_size)
+    else:
+        current_check().note_inexact(f"{problem}. {outcome}. For an exact resume, {fix}")
 
 
 def read_entry(name: str, entry: Any, rank: int | None = None) -> Any:

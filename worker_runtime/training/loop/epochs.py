@@ -26,7 +26,9 @@ from ...cpython.frames import FrameId
 from ...cpython.self_test import Feature, works
 from ...cpython.wrappers import Wrappers
 from ...rank.round import Round
+from ...resume_check.lost_changes import LostChange
 from ..data.loader import EpochsLoader, ResumableLoader
+from ..state.doubts import note_lost_change
 from ..state.epoch_state import EPOCH, EpochEntry, Place
 from ..state.epoch_variables import EpochVariables
 from .steps import Scope, TrainingLoop
@@ -418,10 +420,10 @@ class EpochLoop(TrainingLoop):
             self._continue_batches(epoch.tracking, epoch.resumed, batches)
             epoch.resumed = None
         for path in self._side_loaders.take_continued():
-            self._refuse(
-                f"the resumed epoch calls iter on {path}, and {self._name} cannot know whether the saved run would "
-                f"have kept its iterator here: also create the iterator before {self._name}, and run the job again"
-            )
+            problem = f"the resumed epoch calls iter on {path}, where the saved run may have kept its iterator"
+            fix = f"For an exact resume, also create the iterator before {self._name}"
+            note_lost_change(LostChange(problem, fix))
+            self._warn(f"{problem}. {fix}")
         batches.obstacle = wrappers.obstacle
         for path in entry.iterators():
             batches.obstacle = f"may also advance the iterator {path}"

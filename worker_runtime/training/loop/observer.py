@@ -19,6 +19,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ....protocol.patching.patches import Patches, ignored
+from ...resume_check.lost_changes import LostChange
+from ..state.doubts import note_lost_change
 from ..state.kept_gradients import KeptGradients
 from .contents import StateContents
 
@@ -103,10 +105,11 @@ class StepObserver:
         self.applied.append(optimizer)
         lacks_gradients = self.kept.after_update(optimizer)
         if lacks_gradients:
-            self._refuse(
+            problem = (
                 f"the gradients of {type(optimizer).__name__} add up from step to step, but the resumed checkpoint "
-                "was saved before that showed and lacks them: call zero_grad in each step, or start a new training"
+                "was saved before that showed and lacks them"
             )
+            note_lost_change(LostChange(problem, "Call zero_grad in each step, or start a new training"))
 
     def _check_parameters(self, optimizer: Optimizer) -> None:
         parameter = self._contents.unsaved_parameter(optimizer)

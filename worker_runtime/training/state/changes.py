@@ -1,10 +1,10 @@
 """`Changes`: the entry of a state that holds what training has changed in the other entries beyond their state dicts.
 
 `checkpoint_io/state/walk/` finds, records and applies the changes. This module connects that to the round: it logs what
-cannot come back when a save first sees it, and after a resume it decides whether training may go on without that.
+cannot come back when a save first sees it, and passes what a resume lacks to the check of that resume, as a doubt.
 
-That decision waits for the end of the first step, because much is set up lazily: a script adds its hooks in its first
-step, and a dataset opens its files. Nothing is saved before the decision without a note of what is still missing.
+Much is set up lazily: a script adds its hooks in its first step, and a dataset opens its files. A change that the first
+step seems to repeat is never a reason to refuse. It stays a doubt, because a name or a length proves nothing.
 """
 
 import json
@@ -13,6 +13,7 @@ import weakref
 import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any, cast
 
 from torch import nn
@@ -21,7 +22,6 @@ from xxhash import xxh32_intdigest
 
 from ....checkpoint_io.format.names import named
 from ....checkpoint_io.format.sidecar import SMALL_BYTES
-from ....checkpoint_io.restore.plan import StateMismatch
 from ....checkpoint_io.state.kinds import LateState, entries_of, objects_in, refuse_endless_entries
 from ....checkpoint_io.state.options import APPLY, InitialValues, dict_options, listed, override
 from ....checkpoint_io.state.values import unpacked
@@ -36,10 +36,13 @@ from ....checkpoint_io.state.walk.recording import Recorder
 from ....checkpoint_io.state.walk.restoring import Restoration
 from ....checkpoint_io.state.walk.survivors import Undo, undo, undos_of
 from ....checkpoint_io.state.walk.tracker import Tracker
-from ....protocol.checkpoints import SaveId
 from ....protocol.host.text import size
+from ....protocol.settings import Settings
 from ...rank.process_hooks import current_round
 from ...rank.round import Round, scope_of
+from ...resume_check.check import Doubt, current_check
+from ...resume_check.lost_changes import LostChange, describe_outcome, refuses_doubts
+from .doubts import note_lost_change
 from .restored_numbers import RestoredNumbers
 from .variables import PassedVariables
 
@@ -47,7 +50,6 @@ __all__ = ["Changes", "InitialValues", "LocalFields", "changes_of", "dict_option
 
 THOROUGH_SNAPSHOTS = 3
 """In this many snapshots of a round, all contents are read, to learn which ones change without a sign."""
-_ACCEPT = "or accept the difference with inexact_data=allow"
 _UNDOS = "undos of changes"
 _KNOWN = "changes"
 _KNOWN_ENTRIES = 8
@@ -89,8 +91,7 @@ class Changes(LateState):
         self._has_reported_kept = False
         self._saved_losses = set[str]()
         self._recorded_losses: list[Loss] = []
-        self._is_accepted = False
-        """Whether the setting accepts a resume that lacks a change."""
+        self._settings = Settings(inexact_data="allow")  # outside a job, a lost change causes only a warning
         self._follow_round()
         self._built: dict[str, int] = {}
         self._stored_built = _packed(self._built)
@@ -100,7 +101,7 @@ class Changes(LateState):
         """Undo the previous round's changes to the objects that have outlived it."""
         round = current_round()
         if round is not None:
-            self._is_accepted = round.settings.inexact_data == "allow"
+            self._settings = round.settings
             kept = scope_of(cast("Any", round)).kept
             undo(kept.get(_UNDOS, []))
             kept.pop(_UNDOS, None)  # only now, because an interrupt may end the round at any statement
@@ -171,17 +172,20 @@ class Changes(LateState):
                 severity = Severity.STRUCTURE
             yield Loss(name, Aspect.VARIABLE, None, name, why, fix, severity.value)
 
+    def _named(self, losses: list[Loss]) -> list[Loss]:
+        """Return the losses that a resume is not expected to make up for."""
+        return [loss for loss in losses if not loss.is_quiet]
+
     def _report(self, losses: list[Loss]) -> None:
-        new = [loss for loss in losses if not loss.is_quiet and loss.name not in self._reported]
+        new = [loss for loss in self._named(losses) if loss.name not in self._reported]
+        if not new:
+            return
         self._reported.update(loss.name for loss in new)
-        for severity, consequence in (
-            (Severity.STRUCTURE, "A resume from now on will be refused"),
-            (Severity.COMPUTATION, "A resume from now on will be refused, unless its first step repeats the change"),
-            (Severity.WARNING, "A resume from now on will not be exact, unless its first step repeats the change"),
-        ):
-            alike = [loss for loss in new if loss.severity == severity]
-            if alike:
-                _warn(f"{_listed(alike)}. {consequence}. To avoid that, {alike[0].fix}")
+        new.sort(key=lambda loss: -loss.severity)
+        outcome = "may not be exact"
+        if new[0].severity > Severity.WARNING:
+            outcome = describe_outcome(self._settings)
+        _warn(f"{_listed(new)}. A resume that does not repeat such a change {outcome}. To avoid that, {new[0].fix}")
 
     def _report_kept(self, names: list[str]) -> None:
         """Only their use in the next step would distinguish activations from a recurrent state, so both are saved."""
@@ -196,8 +200,7 @@ class Changes(LateState):
         )
 
     def objection(self) -> str:
-        missing = self._with_presence(self._pending, Presence.MISSING)
-        if not self._is_accepted and any(loss.severity > Severity.WARNING for loss in missing):
+        if refuses_doubts(self._settings) and (missing := self._refusable(self._pending)):
             return f"has trained without a change that the resume lacks: {_listed(missing)}"
         new = (loss for loss in self._recorded_losses if loss.name not in self._saved_losses and not loss.is_quiet)
         critical = next((loss for loss in new if loss.severity > Severity.WARNING), None)
@@ -218,8 +221,10 @@ class Changes(LateState):
         if round is not None and round.resume is not None and round.resume.world_size != round.world_size:
             read = without_lazy_setup(self.graph, read, is_own=round.rank < round.resume.world_size)
         self._recorder.lazy_setup.inherit(read)
-        fatal = [loss for loss in read.losses if loss.severity == Severity.STRUCTURE]
-        self._decide(self._with_presence(fatal, Presence.MISSING, Presence.BEGUN))
+        structural = self._refusable([loss for loss in read.losses if loss.severity == Severity.STRUCTURE])
+        self._refuse_if_strict(structural)
+        if structural:  # the state dicts may not fit, and that error does not name the cause
+            _warn(f"restore: not restored: {_listed(structural)}. For an exact resume, {structural[0].fix}")
         self._restoration = self._new_restoration(read)
         self._restoration.prepare()
         self._numbers = RestoredNumbers(self.graph, read)
@@ -245,47 +250,42 @@ class Changes(LateState):
     def _await_first_step(self, round: Round | None, losses: list[Loss]) -> None:
         self._recorder.followers.begin(self._tracker.scan())
         present = self._with_presence(losses, Presence.PRESENT)
-        self._inherited = [loss._replace(is_quiet=True) for loss in present if loss.was != loss.now]
-        self._pending = [loss for loss in losses if loss not in present and loss.severity != Severity.STRUCTURE]
+        repeated = [loss for loss in present if loss.was != loss.now]
+        self._inherited = [loss._replace(is_quiet=True) for loss in repeated]
+        self._pending = [loss for loss in losses if loss not in repeated]
         self._saved_losses = {loss.name for loss in losses}
         self._reported |= self._saved_losses
         if round is None or not round.supervised:
-            if self._pending:
-                _warn(f"{_listed(self._pending)}. The restore is not exact, unless the script repeats the change")
+            if doubt := self._doubt(self._pending):
+                _warn(f"the restore may not be exact: {doubt.text}")
             return
-        reported = [loss for loss in self._pending if not loss.is_quiet]
-        if reported and round.rank == 0:
-            round.log(f"restore: not restored, so the first step must repeat it: {_listed(reported)}")
+        current_check().note_doubt(partial(self._doubt, self._pending))
         checkpointer: Any = round.checkpointer
         checkpointer.restorer.after_first_step(self.confirm)
 
     def confirm(self) -> None:
-        """Decide about the losses after the first step of a resume. Raises StateMismatch."""
+        """Note that the first step of a resume has ended. Raises StateMismatch."""
         self._recorder.note_first_step()
-        missing = self._with_presence(self._pending, Presence.MISSING)
-        self._decide([loss for loss in missing if loss.severity > Severity.WARNING])
-        inexact = [loss for loss in missing if loss.severity == Severity.WARNING]
-        inexact += self._with_presence(self._pending, Presence.BEGUN)
+        self._refuse_if_strict(self._refusable(self._pending))
         self._pending = []
-        if inexact:
-            _warn(f"the resume is not exact: {_listed(inexact)}. To make it exact, {inexact[0].fix}")
 
     def _with_presence(self, losses: list[Loss], *wanted: Presence) -> list[Loss]:
         return [loss for loss in losses if presence_of(self._tracker, loss) in wanted]
 
-    def _decide(self, missing: list[Loss]) -> None:
-        """Refuse a resume that lacks these changes, unless the setting accepts that."""
-        if not missing:
-            return
-        round = current_round()
-        text = f"the resume lacks a change that training had made: {_listed(missing)}"
-        if round is not None and self._is_accepted:
-            round.log(f"{text}. Training differs, which inexact_data=allow accepts", "warning")
-            return
-        save: Any = SaveId(0, 0, 0)
-        if round is not None and round.resume is not None:
-            save = round.resume.save
-        raise StateMismatch(save, [f"{text}. To continue, {missing[0].fix}, {_ACCEPT}"])
+    def _refusable(self, losses: list[Loss]) -> list[Loss]:
+        """Return the losses that may affect the computation, and that the script has not even begun to repeat."""
+        return self._with_presence([loss for loss in losses if loss.severity > Severity.WARNING], Presence.MISSING)
+
+    def _doubt(self, losses: list[Loss]) -> Doubt | None:
+        if refusable := self._refusable(losses):
+            return lost_change(refusable).doubt(self._settings)
+        if others := self._named(losses) or self._with_presence(losses, Presence.MISSING, Presence.BEGUN):
+            return Doubt(_listed(others))
+        return None
+
+    def _refuse_if_strict(self, missing: list[Loss]) -> None:
+        if missing and refuses_doubts(self._settings):
+            note_lost_change(lost_change(missing))
 
     # ---- the values of a new launch -------------------------------------------------------------------------------
 
@@ -353,6 +353,10 @@ def _digest(value: object) -> int:
 
 def _packed(digests: Mapping[str, int]) -> bytes:
     return zlib.compress(json.dumps(digests).encode())
+
+
+def lost_change(losses: list[Loss]) -> LostChange:
+    return LostChange(_listed(losses), f"To continue, {losses[0].fix}")
 
 
 def _listed(losses: list[Loss]) -> str:

@@ -33,8 +33,10 @@ from ....checkpoint_io.state.walk.earlier_states import pin_differences, record_
 from ....checkpoint_io.state.walk.nodes import Form, is_a, is_leaf, is_same
 from ....checkpoint_io.state.walk.record import Loss
 from ...rank.round import Round
+from ...resume_check.lost_changes import LostChange
 from ..data.resizing import log_once, read_entry
 from .changes import Changes
+from .doubts import note_lost_change, warn_of_lost_change
 from .engines import deepspeed_members
 from .epoch_variables import EpochVariables
 from .random_state import for_this_rank, get_random, set_random
@@ -45,11 +47,11 @@ from .variable_records import (
     belongs_to_process,
     describe_losses,
     is_later_job,
-    refuse_resume,
 )
 
 EPOCH = "perdure_epoch"
 FORMAT = 1
+_FIX = "Keep only numbers, tensors and containers of those in what the batch loop changes"
 
 
 class Start(NamedTuple):
@@ -154,9 +156,14 @@ class EpochEntry(LateState):
         changed = self._walked.changes(is_quick=is_quick)
         if not self._has_reported and (losses := self._needed(self._walked.losses)):
             self._has_reported = True
-            log_once(f"{describe_losses(losses)}. A resume within such an epoch will be refused", "warning")
+            warn_of_lost_change(LostChange(describe_losses(losses), _FIX), "A resume within such an epoch")
         record = FORMAT, tuple(self._start), tuple(self.place), self._computed.record, changed.record
-        return {self.RECORD: record, "computed": self._computed.tensors, "changed": changed.tensors, "process": self._process}
+        return {
+            self.RECORD: record,
+            "computed": self._computed.tensors,
+            "changed": changed.tensors,
+            "process": self._process,
+        }
 
     def _needed(self, losses: list[Loss]) -> list[Loss]:
         return [loss for loss in losses if loss.name not in self._dispensable]
@@ -215,16 +222,17 @@ class EpochEntry(LateState):
         walked = self._walk_twice(variables, wrappers)
         walked.restore(Values(changed, loaded["changed"]), skips=lambda _, own: is_timer_start(own))
         if losses := self._needed(walked.losses):
-            fix = "keep only numbers, tensors and containers of those in what the batch loop changes"
-            refuse_resume(f"{describe_losses(losses)}. To resume within an epoch, {fix}")
+            note_lost_change(LostChange(describe_losses(losses), _FIX))
 
-    def _restore_computed(self, variables: EpochVariables, wrappers: Container[object], computed: Values, process: Any) -> None:
+    def _restore_computed(
+        self, variables: EpochVariables, wrappers: Container[object], computed: Values, process: Any
+    ) -> None:
         before = {frame: dict(values) for frame, values in variables.values.items()}
         walked = self._walk(variables, wrappers)
         walked.restore(computed, skips=partial(belongs_to_process, process))
         if walked.misfits:
-            fix = "create it before the epoch loop and pass it to the loop"
-            refuse_resume(f"{describe_losses(walked.misfits)}. To continue, {fix}")
+            fix = "Create it before the epoch loop and pass it to the loop"
+            note_lost_change(LostChange(describe_losses(walked.misfits), fix))
         if not is_later_job():
             return
         phrases = [

@@ -25,7 +25,8 @@ from ....checkpoint_io.state.walk.repeats import RepeatedHooks, Timing
 from ....checkpoint_io.state.walk.stages import StagedRestoration
 from ...rank.round import Round
 from ..data.resizing import log_once, read_entry
-from .changes import Changes, LocalFields
+from .changes import Changes, LocalFields, lost_change
+from .doubts import refuse_lost_change
 
 __all__ = ["ENTRY", "FrameworkChanges", "LocalFields", "Values", "by_class"]
 
@@ -95,8 +96,8 @@ class FrameworkChanges(Changes):
             weights = self._stages.loaded_weights(self._entries)
         with self._hooks.running(is_start=is_start):
             yield
-        if weights is not None:
-            self._decide([_overwritten(node) for node in weights.put_back()])
+        if weights is not None and (overwritten := weights.put_back()):
+            refuse_lost_change(lost_change([_overwritten(node) for node in overwritten]))
 
     # ---- saving ---------------------------------------------------------------------------------------------------
 
@@ -104,9 +105,9 @@ class FrameworkChanges(Changes):
         hooks = FORMAT, self._launch, self._hooks.held()
         return super().state_dict_beside(saved, is_quick=is_quick) | {"hooks": hooks}
 
-    def _report(self, losses: list[Loss]) -> None:
+    def _named(self, losses: list[Loss]) -> list[Loss]:
         """A resume is known to repeat the hooks that a start hook adds."""
-        super()._report([loss for loss in losses if loss.path not in self._hooks.hooked])
+        return super()._named([loss for loss in losses if loss.path not in self._hooks.hooked])
 
     # ---- restoring ------------------------------------------------------------------------------------------------
 

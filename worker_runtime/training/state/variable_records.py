@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from ....checkpoint_io.format.names import named
-from ....checkpoint_io.restore.plan import StateMismatch
 from ....checkpoint_io.state.clocks import is_timer_start
 from ....checkpoint_io.state.kinds import PER_RANK, SCALARS, LateState, OptionalState, nested_entries
 from ....checkpoint_io.state.options import describes_process, listed, override, process_numbers, shown
@@ -29,7 +28,9 @@ from ....checkpoint_io.state.walk.restoring import Restoration
 from ....checkpoint_io.state.walk.tracker import Tracker
 from ...rank.process_hooks import current_round
 from ...rank.rescue.assembled import is_too_slow
+from ...resume_check.lost_changes import LostChange
 from ..data.resizing import log_once, read_entry
+from .doubts import note_lost_change, refuse_lost_change, warn_of_lost_change
 from .variables import LoopVariables
 
 VARIABLES = "perdure_variables"
@@ -40,6 +41,7 @@ _THOROUGH_RECORDS = 3
 _COSTLY_RECORDS = 5
 """After this many slow records in a row, a walk makes no more for rescues. A growing list would only get slower."""
 _ROOT = "variables"
+_FIX = "Keep only numbers, tensors and containers of those in the variables that you pass"
 
 
 class Values(NamedTuple):
@@ -193,14 +195,6 @@ def _as_written(path: str) -> str:
     return re.sub(rf"^{_ROOT}\['([\w.]+)'\]", r"\1", path)
 
 
-def refuse_resume(reason: str) -> None:
-    """Raise StateMismatch, unless `inexact_data` accepts the difference."""
-    round: Any = current_round()
-    if round.settings.inexact_data != "allow":
-        raise StateMismatch(round.resume.save, [f"{reason}, or accept the difference with inexact_data=allow"])
-    round.log(f"{reason}. Training differs, which inexact_data=allow accepts", "warning")
-
-
 def is_later_job() -> bool:
     round = current_round()
     return round is not None and round.resume is not None and round.resume.save.epoch < round.attempt_id
@@ -269,7 +263,7 @@ class VariablesEntry(LateState):
         record, tensors = self._walked.changes(is_quick=is_quick)
         if self._walked.losses and not self._has_reported:
             self._has_reported = True
-            log_once(f"{describe_losses(self._walked.losses)}. A resume from now on will be refused", "warning")
+            warn_of_lost_change(LostChange(describe_losses(self._walked.losses), _FIX), "A resume")
         return {self.RECORD: (FORMAT, dict(self._first), record), "tensors": tensors}
 
     def prepare(self, record: Any) -> None:
@@ -291,11 +285,10 @@ class VariablesEntry(LateState):
                 values[name] = first[name]
         self._walked.restore(Values(record, state["tensors"]), skips=lambda _change, _first: False)
         if self._walked.losses:
-            fix = "keep only numbers, tensors and containers of those in the variables that you pass"
-            refuse_resume(f"{describe_losses(self._walked.losses)}. To continue, {fix}")
+            note_lost_change(LostChange(describe_losses(self._walked.losses), _FIX))
         if absent := sorted(values.keys() - self._variables.keywords.keys()):
             problem = f"training has changed {named(absent)}, but the script no longer passes that to its loop"
-            refuse_resume(f"{problem}. To continue, pass it under the same name")
+            refuse_lost_change(LostChange(problem, "To continue, pass it under the same name"))
         if is_later_job():
             self._log_new_values(new, first)
 

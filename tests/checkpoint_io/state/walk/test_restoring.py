@@ -22,7 +22,10 @@ from perdure.checkpoint_io.state.values import dump
 from perdure.checkpoint_io.state.walk.decoding import Decoder
 from perdure.checkpoint_io.state.walk.graph import Graph
 from perdure.checkpoint_io.state.walk.record import Tag
+from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank.rescue.snapshot import Snapshots, rewound
+from perdure.worker_runtime.training.state import changes as changes_module
+from perdure.worker_runtime.training.state import doubts
 
 from ...restore.test_target import equal, saved  # noqa: F401
 from .trainers import CHANGE, EXACT, ITERATORS, REFUSED, OpenShard, Shift, changing, loading, mixing, plain
@@ -38,6 +41,14 @@ def log():
         warnings.simplefilter("ignore")
         warnings.filterwarnings("always", "perdure")
         yield lambda: "\n".join(str(warning.message) for warning in caught)
+
+
+@pytest.fixture
+def strict(monkeypatch):
+    """Let the states belong to a round with `inexact_data=refuse`."""
+    settings = Settings(inexact_data="refuse")
+    monkeypatch.setattr(changes_module, "Settings", lambda **_: settings)
+    monkeypatch.setattr(doubts, "current_round", lambda: SimpleNamespace(settings=settings, resume=None))
 
 
 def run(trainer, save, stops, *, is_rescued=False):
@@ -66,14 +77,14 @@ def run(trainer, save, stops, *, is_rescued=False):
 
 
 @pytest.mark.parametrize("name", EXACT)
-def test_two_resumes_are_exact(saved, log, name):
+def test_two_resumes_are_exact(saved, log, strict, name):
     calm = run(EXACT[name], saved, [])
     equal(run(EXACT[name], saved, [CHANGE + 1, CHANGE + 3]), calm)
     equal(run(EXACT[name], saved, [1, CHANGE], is_rescued=True), calm)
 
 
 @pytest.mark.parametrize("reason", REFUSED)
-def test_a_change_that_cannot_come_back_is_reported_by_the_save_and_refused(saved, log, reason):
+def test_a_change_that_cannot_come_back_is_reported_by_the_save_and_refused(saved, log, strict, reason):
     with pytest.raises(StateMismatch, match=f"{reason}.*repeat the change.*inexact_data=allow"):
         run(REFUSED[reason], saved, [CHANGE + 1])
     assert re.search(f"{reason}.*will be refused", log())
@@ -81,7 +92,7 @@ def test_a_change_that_cannot_come_back_is_reported_by_the_save_and_refused(save
 
 @pytest.mark.parametrize("is_lazy", [False, True])
 @pytest.mark.parametrize("name", ITERATORS)
-def test_the_position_of_an_iterator_is_refused(saved, log, name, is_lazy):
+def test_the_position_of_an_iterator_is_refused(saved, log, strict, name, is_lazy):
     with pytest.raises(StateMismatch, match=r"model\.1\.items is an iterator.*a counter in an attribute"):
         run(mixing(ITERATORS[name], is_lazy=is_lazy), saved, [CHANGE])
     assert re.search(r"model\.1\.items is an iterator.*will be refused", log())
@@ -96,6 +107,30 @@ def test_an_iterator_that_training_does_not_advance_is_no_change(saved, log, nam
 
     run(trainer, saved, [CHANGE])
     assert log() == ""
+
+
+@pytest.mark.parametrize("name", ITERATORS)
+def test_a_lost_position_is_only_named_by_default(saved, log, name):
+    run(mixing(ITERATORS[name], is_lazy=False), saved, [CHANGE])
+    assert re.search(r"restore may not be exact: model\.1\.items", log())
+    assert "refused" not in log()
+
+
+@pytest.mark.parametrize(
+    "register", [lambda layer: layer.register_forward_hook, lambda layer: layer.weight.register_hook]
+)
+def test_a_hook_is_not_restored_by_another_of_the_same_name(saved, log, strict, register):
+    def scaling(factor):
+        return lambda *values: factor * values[-1]
+
+    old, new = torch.nn.Linear(1, 1), torch.nn.Linear(1, 1)
+    handle = register(old)(scaling(1))
+    register(new)(scaling(1))
+    state = perdure.exact_state(model=old)
+    handle.remove()
+    register(old)(scaling(2))
+    checkpoint_io.load(saved(state), perdure.exact_state(model=new))
+    assert re.search("restore may not be exact: .*other hooks", log())
 
 
 class Unsized(list):
@@ -134,7 +169,7 @@ def test_an_object_that_cannot_be_examined_ends_no_job(saved, log, name, is_buil
     assert saved(state).exists()
 
 
-def test_a_switch_that_seemed_to_belong_to_a_cache_is_refused(saved, log):
+def test_a_switch_that_seemed_to_belong_to_a_cache_is_refused(saved, log, strict):
     trainer = loading(lambda data: setattr(data, "scale", 2), OpenShard, shuffle=False)
     with pytest.raises(StateMismatch, match=r"dataset\.scale was set to 2 together with"):
         run(trainer, saved, [CHANGE + 1])
@@ -156,14 +191,14 @@ def test_nothing_is_reported_about_what_comes_back(saved, log, name):
     assert log() == ""
 
 
-def test_a_cache_is_named_but_neither_saved_nor_refused(saved, log):
+def test_a_cache_is_named_but_neither_saved_nor_refused(saved, log, strict):
     entries, train = EXACT["a dataset"]()
     state = perdure.exact_state(**entries)
     for step in (1, 2):
         train(step)
     assert state["perdure"]["changes"].state_dict()["tensors"] == {}
     run(EXACT["a dataset"], saved, [CHANGE + 1])
-    assert re.search(r"the resume is not exact: \S*dataset.cache has other contents", log())
+    assert re.search(r"restore may not be exact: .*dataset.cache has other contents", log())
 
 
 def test_weights_that_a_state_dict_holds_are_not_saved_again():
@@ -185,7 +220,7 @@ def test_a_seed_from_the_clock_is_restored_and_an_option_is_not(saved):
 
 
 @pytest.mark.parametrize("updates_state", [False, True])
-def test_a_tensor_that_was_passed_by_name_and_rebound_is_refused(saved, log, updates_state):
+def test_a_tensor_that_was_passed_by_name_and_rebound_is_refused(saved, log, strict, updates_state):
     batch = torch.zeros(2)
     state = perdure.exact_state(batch=batch)
     batch = torch.ones(2)
@@ -196,12 +231,12 @@ def test_a_tensor_that_was_passed_by_name_and_rebound_is_refused(saved, log, upd
         checkpoint_io.load(path, perdure.exact_state(batch=torch.zeros(2)))
 
 
-def test_a_list_of_numbers_that_was_rebound_is_only_named(saved, log):
+def test_a_list_of_numbers_that_was_rebound_is_only_named(saved, log, strict):
     losses = []
     state = perdure.exact_state(losses=losses)
     losses = [0.5]
     checkpoint_io.load(saved(state), perdure.exact_state(losses=[]))
-    assert re.search("variable losses.*The restore is not exact", log())
+    assert re.search("restore may not be exact: .*variable losses", log())
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")

@@ -60,10 +60,11 @@ def test_a_launch_with_a_refused_size_ends_with_97(saved):
     assert core.ending[0] == ExitCode.STATE_MISMATCH
 
 
-def test_only_an_elastic_job_without_the_setting_allows_inexact_data():
-    assert shrunk(min_world_size=2).order("n0").from_script == {"inexact_data": "resize"}
-    assert not shrunk().order("n0").from_script
-    assert not shrunk(min_world_size=2, inexact_data="refuse").order("n0").from_script
+def test_the_ranks_learn_whether_the_job_is_elastic_and_keep_their_setting():
+    order = shrunk(min_world_size=2).order("n0")
+    assert order.is_elastic
+    assert not order.from_script
+    assert not shrunk().order("n0").is_elastic
 
 
 def shrunk_with_own_checkpoints(*, has_saved, **settings):
@@ -90,7 +91,7 @@ def test_a_frameworks_own_checkpoint_keeps_its_size_too(has_saved):
 
 def test_an_elastic_job_allows_inexact_data_for_a_frameworks_own_checkpoint():
     core = shrunk_with_own_checkpoints(has_saved=True, min_world_size=2)
-    assert core.order("n0").from_script == {"inexact_data": "resize"}
+    assert core.order("n0").is_elastic
 
 
 def test_a_refusal_never_leads_to_a_size_that_the_global_batch_rules_out():
@@ -106,14 +107,14 @@ def test_a_scripts_fixed_size_is_not_elastic_if_the_launcher_raises_it():
     core = forming(active_world_size=4)
     core.do(ScriptConfigured({"active_world_size": 2, "min_world_size": 2, TRAINING_FIELDS: "{}"}))
     start(core)
-    assert "inexact_data" not in core.order("n0").from_script
+    assert not core.order("n0").is_elastic
 
 
 def test_a_further_function_may_refuse_what_an_elastic_job_has_allowed():
     core = forming(min_world_size=2)
     core.do(ScriptConfigured({TRAINING_FIELDS: "{}"}))
     start(core)
-    assert core.order("n0").from_script["inexact_data"] == "resize"
+    assert core.order("n0").is_elastic
     core.returns(*core.seats)
     core.do(ScriptConfigured({"inexact_data": "refuse"}))
     core.gate(*core.states)

@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import perdure
 from perdure.protocol.settings import Settings
+from perdure.worker_runtime.resume_check.check import current_check
 from perdure.worker_runtime.training.loop.long_work import Evaluations
 
 
@@ -426,13 +427,16 @@ def clearing(clear):
 @pytest.mark.parametrize(
     "clear", [lambda *_: None, lambda model, _: model[0].zero_grad(), lambda model, step: step % 4 or model.zero_grad()]
 )
-def test_gradients_that_are_not_cleared_are_saved(clear):
+def test_gradients_that_are_not_cleared_are_saved(monkeypatch, clear):
+    doubts = []
+    monkeypatch.setattr(current_check(), "note_doubt", lambda find: doubts.append(find()))
     calm = Run(train := clearing(clear))
     for step in range(2, 6):
         resumed = Run(train, {step: calm.saved[step]}, step)
         assert resumed.result == Run(train, resumed.saved, step + 1).result == calm.result
-    with pytest.raises(RuntimeError, match=r"add up from step to step.*zero_grad"):
-        Run(train, calm.saved, 1)
+    assert not doubts
+    Run(train, calm.saved, 1)
+    assert "zero_grad" in doubts[0].refusal
 
 
 def test_the_pending_gradients_of_an_added_layer_are_saved():

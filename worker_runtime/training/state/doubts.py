@@ -1,0 +1,39 @@
+"""Reports to the running round the changes that its saves cannot hold, and those that its resume lacks."""
+
+from typing import Any
+
+from ....checkpoint_io.restore.plan import StateMismatch
+from ....protocol.checkpoints import SaveId
+from ...rank.process_hooks import current_round
+from ...rank.round import Round
+from ...resume_check.lost_changes import LostChange, describe_outcome
+
+
+def note_lost_change(change: LostChange) -> None:
+    """Note a change that the round's resume lacks. Raises StateMismatch if `inexact_data` refuses doubts."""
+    round = current_round()
+    if round is not None:
+        change.note(round.settings, _resumed_save(round))
+
+
+def refuse_lost_change(change: LostChange) -> None:
+    """Raise StateMismatch for saved values that have not come back, unless `inexact_data` allows that."""
+    round: Any = current_round()
+    if round.settings.inexact_data != "allow":
+        raise StateMismatch(_resumed_save(round), [change.refusal])
+    round.log(f"{change.problem}. Training differs, which inexact_data=allow accepts", "warning")
+    note_lost_change(change)
+
+
+def warn_of_lost_change(change: LostChange, resume: str) -> None:
+    """Log what a save cannot hold. resume: which resumes would lack it."""
+    round = current_round()
+    if round is not None and round.rank == 0:
+        round.log(f"{change.problem}. {resume} {describe_outcome(round.settings)}. {change.fix}", "warning")
+
+
+def _resumed_save(round: Round) -> SaveId:
+    """A trainer may also load a checkpoint that the controller has not chosen."""
+    if round.resume is None:
+        return SaveId(0, 0, 0)
+    return round.resume.save
