@@ -1,4 +1,4 @@
-"""Applies the rule of `rule.py` to the rounds of one resilient function: takes the snapshots, and puts values back."""
+"""Takes the snapshots around each set-up of one resilient function, and puts values back between its rounds."""
 
 from collections.abc import Container, Iterable
 from functools import partial
@@ -6,15 +6,17 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from ....cpython.assignments import UserCode
+from .check import Check
+from .guess import Change, Ending, Place, Role, Setup
 from .own_code import OwnCode
 from .parts import CONTENTS, ENVIRONMENT
-from .rule import Change, Ending, Place, Review, Setup, Treatment, after_training, in_place, review
 from .snapshot import Difference, Key, Snapshot, Variable
-from .values import Items, KeptObject, Missing, Remembered, is_a
+from .values import Items, Kept, Remembered, is_a, is_lost
 
 MAX_NAMES = 8
 """How many variables one line of the log names."""
-_NAMED = (Treatment.COUNT, Treatment.TRY)
+_NAMED = (Role.COUNTER, Role.LIKELY_OPTION)
+_COUNTING = (Role.COUNTER, Role.PROGRESS)
 
 
 class SetupHistory:
@@ -35,7 +37,7 @@ class SetupHistory:
         self._result: Snapshot | None = None
         """The variables at the end of the latest set-up."""
         self._displaced: dict[Key, Remembered] = {}
-        """The values that were put back on trial, in case the set-up does not compute them again."""
+        """The former values of the likely options, in case the set-up does not compute them again."""
 
         # The present round.
         self._place: Place = (0, 0)
@@ -43,47 +45,49 @@ class SetupHistory:
         self._start: Snapshot | None = None
         self._known: dict[Key, Change] = {}
         self._earlier_seed: int | None = None
-        self._put_back: set[Key] = set()
 
     def begin_round(self, place: Place, given: Container[str]) -> list[Variable]:
         """Put back what the rule demands, and return those variables. given: the round's environment variables."""
         self._given = given
         self._note_training()
         self._place = place
-        changes = {key: in_place(change, place) for key, change in self._changes.items()}
-        restored: list[Variable] = []
-        self._put_back = set()
-        for key, change in list(changes.items()):
-            if change.treatment is Treatment.TRY and key not in self._displaced and _has_first_value(change):
-                del changes[key]  # a hook or an adapter has put it back
-                continue
-            if self._prepare(change):
-                restored.append(change.variable)
-            if _has_first_value(change):
-                self._put_back.add(key)
+        restored = [change.variable for change in list(self._changes.values()) if self._prepare(change)]
         self._start = Snapshot(self._call, self._own)
-        self._known = {key: change for key, change in changes.items() if self._start.has(change.variable)}
+        self._known = {key: change for key, change in self._changes.items() if self._start.has(change.variable)}
         self._changes = self._known
         self._earlier_seed = self._seed
-        return [variable for variable in restored if variable.identity in self._known]
+        return list(filter(self._start.has, restored))
 
     def _note_training(self) -> None:
+        """Record what has changed since the end of the latest set-up."""
         if self._result is None:
             return
         for key, difference in self._differences(self._result).items():
-            self._changes[key] = after_training(self._changes, difference, self._place)
+            change = self._changes.get(key)
+            if change is None:
+                change = Change.of(difference, self._place)
+                change.may_be_progress |= not self._changes.keys().isdisjoint(change.variable.ancestors())
+                self._changes[key] = change
+            elif change.may_be_progress and change.role is not Role.OPTION:
+                change.role = Role.PROGRESS
         self._result = None
 
     def _prepare(self, change: Change) -> bool:
         """Give a variable its value for the next round. Return whether that is the first one, instead of another."""
         variable = change.variable
-        if change.treatment is Treatment.TRY:
-            self._displaced.setdefault(variable.identity, _kept(variable))
-        elif variable.identity in self._displaced:
-            displaced = self._displaced.pop(variable.identity)
-            if not change.treatment.goes_back:
-                variable.write(displaced)
-        return change.treatment.goes_back and variable.write(change.first)
+        key = variable.identity
+        if key in self._displaced:
+            variable.write(self._displaced.pop(key))
+        if change.place != self._place:
+            change.leave_place()
+        if change.role is Role.LIKELY_OPTION:
+            if change.has_first_value():
+                del self._changes[key]  # a hook or an adapter has put it back
+            else:
+                self._displaced[key] = _kept(variable)
+        is_restored = change.goes_back and variable.write(change.first)
+        change.is_put_back = change.has_first_value()
+        return is_restored
 
     def add_module(self, module: ModuleType) -> None:
         """Note a module that the set-up has just imported."""
@@ -91,15 +95,15 @@ class SetupHistory:
         if self._start is not None and self._own.has(name):
             self._start.add_module(str(name), module)
 
-    def end_setup(self, ending: Ending, seed: int | None, *, is_longer: bool) -> Review:
-        """Review the set-up, which has given torch this seed. A further call in the same round replaces the result."""
+    def end_setup(self, ending: Ending, seed: int | None, *, is_longer: bool) -> Check:
+        """Check the set-up, which has given torch this seed. A further call in the same round replaces the result."""
         assert self._start is not None
         differences = self._differences(self._start)
         seeds = (self._earlier_seed, seed)
         result = Snapshot(self._call, self._own)
         code = UserCode(self._start.codes | result.codes)
-        setup = Setup(differences, result, code, ending, self._place, is_longer, self._put_back, self._inherited, seeds)
-        found = review(self._known, setup)
+        setup = Setup(differences, result, code, ending, self._place, is_longer, self._inherited, seeds)
+        found = Check(self._known, setup)
         result.weaken()
         self._result = result
         self._changes = found.changes
@@ -124,22 +128,22 @@ class SetupHistory:
         """Drop all that could keep the training's objects alive. After that, only plain values are recalled."""
         if self._start is not None:
             self._start.weaken()
-        open_cases = {key for key, change in self._changes.items() if change.treatment is not Treatment.PUT_BACK}
+        open_cases = {key for key, change in self._changes.items() if change.role is not Role.OPTION}
         self._displaced = {key: value for key, value in self._displaced.items() if key in open_cases}
 
     def lost(self) -> list[Variable]:
         """Return the variables whose first values the next round needs, and which no longer exist."""
-        needed = [change for change in self._changes.values() if change.treatment.goes_back]
-        return [change.variable for change in needed if change.first.recall() is Missing.LOST]
+        needed = [change for change in self._changes.values() if change.goes_back]
+        return [change.variable for change in needed if is_lost(change.first)]
 
     def changed(self) -> list[Variable]:
         """Return the options that set-up has changed, and the counters, which might be options too."""
         changes = self._changes.values()
-        return [change.variable for change in changes if not change.began_blank or change.treatment in _NAMED]
+        return [change.variable for change in changes if not change.began_blank or change.role in _NAMED]
 
     def counters(self) -> set[Key]:
         """Return the counters, which the process's next function would otherwise take for options."""
-        return {key for key, change in self._changes.items() if change.began_blank and _is_count(change)}
+        return {key for key, change in self._changes.items() if change.began_blank and change.role in _COUNTING}
 
 
 def names_of(variables: Iterable[Variable]) -> str:
@@ -150,19 +154,11 @@ def names_of(variables: Iterable[Variable]) -> str:
     return text
 
 
-def _is_count(change: Change) -> bool:
-    return change.treatment in (Treatment.COUNT, Treatment.PROGRESS)
-
-
-def _has_first_value(change: Change) -> bool:
-    return change.first.matches(change.variable.read())
-
-
 def _kept(variable: Variable) -> Remembered:
     value = variable.read()
     if variable.part is CONTENTS and is_a(value, list):
-        return Items([KeptObject(item) for item in value])
-    return KeptObject(value)
+        return Items([Kept(item) for item in value])
+    return Kept(value)
 
 
 def _functions_in(call: partial[Any]) -> list[object]:

@@ -26,21 +26,7 @@ from .parts import (
     Part,
     parts_of,
 )
-from .values import (
-    SAMPLES,
-    Address,
-    Digest,
-    Items,
-    KeptObject,
-    KeptValue,
-    Missing,
-    Reference,
-    Remembered,
-    is_a,
-    is_data,
-    is_kept,
-    is_plain,
-)
+from .values import SAMPLES, Digest, Items, Kept, Missing, Reference, Remembered, is_a, is_data, is_kept, is_plain
 
 MAX_VARIABLES = 10_000
 """How many variables are recorded below one global, or below one argument."""
@@ -49,7 +35,7 @@ SHARE = 0.75
 MAX_OPENED_ITEMS = 32
 """The objects in a longer list are samples of a dataset rather than options."""
 
-ABSENT = KeptValue(Missing.ABSENT)
+ABSENT = Kept(Missing.ABSENT)
 
 Key = tuple[int, Part, Any]
 """Identifies a variable in all snapshots, as long as its owner lives: the owner's address, the part and the key."""
@@ -122,11 +108,11 @@ class Variable(NamedTuple):
         self.part.write(owner, self.key, value)
         return True
 
-    def ancestors(self) -> Iterator["Variable"]:
-        """Yield the variables that lead to the owner, the nearest first."""
+    def ancestors(self) -> Iterator[Key]:
+        """Yield the identities of the variables that lead to the owner, the nearest first."""
         parent = self.owner.parent
         while parent is not None:
-            yield parent
+            yield parent.identity
             parent = parent.owner.parent
 
 
@@ -145,6 +131,27 @@ class Difference(NamedTuple):
     before: Any
     after: Any
     key: Any
+
+    @property
+    def sizes(self) -> tuple[int | None, int | None]:
+        """The integer, or the length of the container, before and after. Other values have no size."""
+        before = self.before
+        if self.key is None and isinstance(self.remembered, Items):
+            before = self.remembered.items  # even if the items cannot be recalled
+        return _size(before), _size(self.after)
+
+    @property
+    def step(self) -> int:
+        """By how much the size has risen, or 0 if there is none."""
+        before, after = self.sizes
+        if before is None or after is None:
+            return 0
+        return after - before
+
+    @property
+    def is_stepped(self) -> bool:
+        """Whether an integer has moved by one, or a list has grown or shrunk."""
+        return abs(self.step) == 1 or (self.step != 0 and self.key is None)
 
 
 class Snapshot:
@@ -233,7 +240,7 @@ class Snapshot:
             elif part is CONTENTS:
                 records[key] = self._record_items(entry, Variable(owner, part, key), limit)
             elif is_plain(entry):
-                records[key] = KeptValue(entry)
+                records[key] = Kept(entry)
             else:
                 variable = Variable(owner, part, key)
                 records[key] = self._visit(entry, variable.name, variable, limit)
@@ -246,9 +253,9 @@ class Snapshot:
         records: list[Remembered] = []
         for index, item in enumerate(items):
             if is_plain(item):
-                records.append(KeptValue(item))
+                records.append(Kept(item))
             elif len(items) > MAX_OPENED_ITEMS:
-                records.append(Address(item))
+                records.append(Reference(item))
             else:
                 records.append(self._visit(item, f"{variable.name}[{index}]", variable, limit))
         return Items(records)
@@ -262,7 +269,7 @@ class Snapshot:
         if limit is not None:
             allowance = (limit - self._count) * SHARE
         if allowance < 1:
-            return Address(value)
+            return Reference(value)
         if is_a(value, FunctionType) and self._own.has(value.__globals__.get("__name__")):
             self.codes.add(value.__code__)
         parts = parts_of(value, self._own)
@@ -278,8 +285,18 @@ class Snapshot:
                 self._namespaces.add(id(value.__globals__))
                 self._record(owner, value, part, None)
         if _is_light(owner, value):
-            owner.remembered = KeptObject(value)
+            owner.remembered = Kept(value)
         return owner.remembered
+
+
+def _size(value: Any) -> int | None:
+    if value is None or value is Missing.ABSENT:
+        return 0
+    if type(value) is int:
+        return value
+    if type(value) in (list, tuple):
+        return len(value)
+    return None
 
 
 def _is_light(owner: Owner, value: Any) -> bool:
@@ -296,7 +313,7 @@ def _is_light(owner: Owner, value: Any) -> bool:
 def _weakened(record: Remembered) -> Remembered:
     if isinstance(record, Items):
         return Items([_weakened(item) for item in record.items])
-    if isinstance(record, KeptObject):
+    if isinstance(record, Kept) and not is_plain(record.recall()):
         return Reference(record.recall())
     return record
 
@@ -335,7 +352,7 @@ def _of_contents(difference: Difference, container: Any) -> Difference:
 def _outgrown(owner: Owner, entries: Any) -> Difference:
     """Return one difference for all entries of a dict that has become data, such as a cache that has been filled."""
     pairs = [(key, record.recall()) for key, record in owner.parts[ENTRIES].items()]
-    remembered: Remembered = Address(entries)
-    if not owner.has_other_entries and all(type(record) is KeptValue for record in owner.parts[ENTRIES].values()):
-        remembered = Items([KeptValue(pair) for pair in pairs])
+    remembered: Remembered = Reference(entries)
+    if not owner.has_other_entries and all(is_plain(value) and value is not Missing.LOST for _, value in pairs):
+        remembered = Items([Kept(pair) for pair in pairs])
     return Difference(Variable(owner, CONTENTS, ""), remembered, remembered.recall(), Digest(entries), None)

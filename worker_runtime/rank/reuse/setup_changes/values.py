@@ -17,7 +17,7 @@ from datetime import date, timedelta
 from itertools import islice
 from numbers import Number
 from pathlib import PurePath
-from typing import Any, Protocol
+from typing import Any
 
 MAX_ITEMS = 1000
 """A container with more items is data, and is only sampled."""
@@ -39,18 +39,6 @@ class Missing(enum.Enum):
     """The variable does not exist."""
     LOST = enum.auto()
     """The value has been freed or changed, so it cannot be put back."""
-
-
-class Remembered(Protocol):
-    """A value that a variable has had."""
-
-    def matches(self, value: Any) -> bool:
-        """Return whether `value` is that value."""
-        ...
-
-    def recall(self) -> Any:
-        """Return the value, or `Missing.LOST`."""
-        ...
 
 
 def class_of(value: object) -> Any:
@@ -109,8 +97,8 @@ def is_blank(value: Any) -> bool:
     return is_a(value, (*_CONTAINERS, str)) and _length(value) == 0
 
 
-class KeptValue:
-    """A plain value."""
+class Kept:
+    """A plain value, or an object that is small and refers to nothing large."""
 
     __slots__ = ("_value",)
 
@@ -120,19 +108,11 @@ class KeptValue:
     def matches(self, value: Any) -> bool:
         if value is self._value:
             return True
-        return type(value) is type(self._value) and is_plain(value) and bool(value == self._value)
+        is_comparable = type(value) is type(self._value) and is_plain(value) and is_plain(self._value)
+        return is_comparable and bool(value == self._value)
 
     def recall(self) -> Any:
         return self._value
-
-
-class KeptObject(KeptValue):
-    """An object that is small, and refers to nothing large."""
-
-    __slots__ = ()
-
-    def matches(self, value: Any) -> bool:
-        return value is self._value
 
 
 class Items:
@@ -140,7 +120,7 @@ class Items:
 
     __slots__ = ("items",)
 
-    def __init__(self, items: Sequence[Remembered]) -> None:
+    def __init__(self, items: Sequence["Remembered"]) -> None:
         self.items = items
 
     def matches(self, value: Any) -> bool:
@@ -155,45 +135,22 @@ class Items:
         return values
 
 
-def is_kept(remembered: Remembered) -> bool:
-    """Whether `remembered` holds its value, which therefore cannot be lost."""
-    if isinstance(remembered, Items):
-        return all(map(is_kept, remembered.items))
-    return isinstance(remembered, KeptValue)
+class Reference:
+    """An object that may be large. Without a weak reference, a later one of its class at its address passes for it."""
 
-
-class Address:
-    """An object that is not referenced at all. A later object of its class at the same address passes for it."""
-
-    __slots__ = ("_address", "_type")
+    __slots__ = ("_address", "_reference")
 
     def __init__(self, value: object) -> None:
-        self._address = id(value)
-        self._type = id(type(value))
-
-    def matches(self, value: Any) -> bool:
-        return id(value) == self._address and id(class_of(value)) == self._type
-
-    def recall(self) -> Any:
-        return Missing.LOST
-
-
-class Reference(Address):
-    """An object that may be large. It is referenced weakly, if it supports that."""
-
-    __slots__ = ("_reference",)
-
-    def __init__(self, value: object) -> None:
-        super().__init__(value)
+        self._address = (id(value), id(type(value)))
         self._reference: weakref.ref[Any] | None = None
         if is_data(value):
             return  # torch refuses to swap a tensor that has a weak reference, and NumPy to resize an array
         with suppress(TypeError):
             self._reference = weakref.ref(value)
 
-    def matches(self, value: Any) -> bool:
+    def matches(self, value: object) -> bool:
         if self._reference is None:
-            return super().matches(value)
+            return self._address == (id(value), id(type(value)))
         return self.recall() is value
 
     def recall(self) -> Any:
@@ -229,6 +186,21 @@ class Digest:
         if self.is_zero:
             return self
         return Missing.LOST
+
+
+Remembered = Kept | Items | Reference | Digest
+"""A value that a variable has had. `matches` recognizes it, and `recall` returns it or `Missing.LOST`."""
+
+
+def is_lost(remembered: Remembered) -> bool:
+    return remembered.recall() is Missing.LOST
+
+
+def is_kept(remembered: Remembered) -> bool:
+    """Whether `remembered` holds its value, which therefore cannot be lost."""
+    if isinstance(remembered, Items):
+        return all(map(is_kept, remembered.items))
+    return isinstance(remembered, Kept)
 
 
 def _elements_of(data: Any) -> bytes:

@@ -15,8 +15,9 @@ from types import ModuleType
 from typing import Any, ClassVar
 
 from .....protocol.patching.patches import Patches
+from .check import Check
+from .guess import Ending, Place
 from .history import SetupHistory, names_of
-from .rule import Ending, Place, Review
 from .snapshot import Key, Variable
 from .values import is_a
 
@@ -205,7 +206,7 @@ def _has_zero_rate(group: dict[str, Any]) -> bool:
     return bool(rate == 0)
 
 
-def _describe(found: Review) -> str:
+def _describe(found: Check) -> str:
     """Return why the round must not train, or an empty string."""
     if found.repeated:
         return (
