@@ -1,5 +1,7 @@
 """Each way into perdure applies a set-up's changes once, and keeps the script's caches and counters."""
 
+import re
+
 import pytest
 
 pytestmark = pytest.mark.fault
@@ -68,6 +70,7 @@ def test_options_are_scaled_once(launch, way):
     assert {step["attempts"] for step in steps} == {1, 2, 3}
     assert len(job.events("loaded")) == 1
     assert "set-up has changed arguments or globals: args.lr, attempts, micro_batches;" in job.output()
+    assert len(re.findall(r"WARN.*args\.lr, micro_batches.*round\.index", job.output())) == 1
 
 
 def test_data_that_set_up_changes_in_place_needs_a_new_process(launch):
@@ -96,3 +99,25 @@ def test_data_that_set_up_changes_in_place_needs_a_new_process(launch):
     values = [event.more["values"] for event in job.events("trains")]
     assert "set-up has changed data, seed a second time" in job.output()
     assert (code, values) == (0, [[1, 4], [1, 4]])
+
+
+def test_a_doubt_does_not_end_a_job_whose_process_cannot_be_replaced(launch):
+    source = """
+        import torch
+
+        @perdure.resilient
+        def prepare(round):
+            return torch.ones(8)
+
+        @perdure.resilient
+        def train(round, scratch):
+            scratch.fill_(round.index + 2)
+            round.ping(round.index + 1)
+            if round.index < 2:
+                raise OSError("a passing fault")
+
+        train(prepare())
+    """
+    job = launch(source, nproc=1)
+    assert job.wait_end() == 0, job.output()
+    assert re.search(r"may not be exact.*scratch", job.output()), job.output()

@@ -73,7 +73,7 @@ from ..collectives.waits import Waits
 from ..identity import trackers
 from ..own_loop.inferred_boundary import InferredBoundary
 from ..rehearsal import PLAN_VARIABLE
-from ..resume_check.check import RoundCheck
+from ..resume_check.check import Doubt, RoundCheck
 from ..shared import beat_page as beats
 from ..shared.beat_page import W_STEP, note_save
 from ..shared.environment_rules import nccl_monitor_timeout_s
@@ -152,7 +152,7 @@ class RankRuntime:
         self._compatibility = Compatibility(self.link.warn_once)
         self._nccl_limit_s = inf
         self.torch = self._make_torch_hooks()
-        self.setup = SetupWatch(inputs, partial(self.link.note, "info"), self._forbid_restart)
+        self.setup = SetupWatch(inputs, partial(self.link.note, "info"), self.link.warn_once, self._forbid_restart)
 
         # What the members of `Round` use.
         self.checkpoints = Checkpoints(
@@ -414,13 +414,18 @@ class RoundRun:
         runtime.torch.nccl_backend = ""
         runtime.caches.enter(enter.round, enter.rank, enter.world_size)
         if not runtime.is_single_use:
-            runtime.setup.begin_round((enter.rank, enter.world_size), variables, is_replaceable=self._is_replaceable)
+            place = (enter.rank, enter.world_size)
+            runtime.setup.begin_round(place, variables, self._report_doubt, is_replaceable=self._is_replaceable)
         runtime.torch.hosts_store = False
         runtime.torch.on_distributed_import = None
         if enter.rank == 0:
             self._host_store(port)
         elif port is not None:
             port.close()
+
+    def _report_doubt(self, doubt: str) -> None:
+        """Report that a round without a checkpoint may not train as a new process would."""
+        self._check.note_doubt(lambda: Doubt(doubt))
 
     def _host_store(self, port: Port | None) -> None:
         """Start the round's store, now or when the training function imports torch."""

@@ -19,6 +19,7 @@ from copy import copy
 from ....cpython.assignments import Assignment
 from .guess import Change, Ending, Role, Setup, guess_role
 from .snapshot import Difference, Key, Variable
+from .values import is_lost
 
 
 class Check:
@@ -28,7 +29,8 @@ class Check:
         changes: All that is known now.
         repeated: The variables that the set-up has changed a second time. The next round needs their first values.
         skipped: The likely options that the set-up has not changed again. The next round needs their former values.
-        doubtful: The other variables that the set-up has not changed again, and that only a new process gets right.
+        doubtful: The other variables that may be wrong. Only a new process is sure to get them right.
+        ends_job: A repeated variable has lost its first value, and no new process can take over.
     """
 
     def __init__(self, known: Mapping[Key, Change], setup: Setup) -> None:
@@ -38,6 +40,7 @@ class Check:
         self.repeated: list[Variable] = []
         self.skipped: list[Variable] = []
         self.doubtful: list[Variable] = []
+        self.ends_job = False
         for key, difference in setup.differences.items():
             change = self.changes.get(key)
             if change is None or (change.is_stale and change.is_put_back):
@@ -65,18 +68,33 @@ class Check:
         """The round that has created the owner may have changed it at once, so only a new owner has the first value."""
         is_replaced = holder.variable.identity in self._setup.differences
         if holder.role is not Role.PROGRESS and not is_replaced and self._may_use_old_value(difference):
-            holder.role = Role.OPTION
-            self.repeated.append(difference.variable)
+            self._correct(holder, difference)
 
     def _check_changed(self, change: Change, difference: Difference) -> None:
         if change.is_put_back:
             if change.goes_back:
                 change.role = Role.OPTION
         elif not self._may_advance(change, difference) and self._may_use_old_value(difference):
-            change.role = Role.OPTION
-            self.repeated.append(change.variable)
+            self._correct(change, difference)
         if not change.is_stale or self._setup.ending.is_complete:
             change.place = self._setup.place
+
+    def _correct(self, change: Change, difference: Difference) -> None:
+        """Demand the first value of a variable. If nothing can provide it, that ends the job, which takes evidence."""
+        ends_job = is_lost(change.first) and not self._setup.is_replaceable
+        if ends_job and not self._uses_old_value(difference):
+            self.doubtful.append(difference.variable)
+        else:
+            change.role = Role.OPTION
+            self.repeated.append(difference.variable)
+            self.ends_job |= ends_job
+
+    def _uses_old_value(self, difference: Difference) -> bool:
+        """Whether the code shows it, as in `data /= 255`. A call such as `data.copy_(new)` shows nothing."""
+        parent = difference.variable.owner.parent
+        if difference.key is None and parent is not None:
+            difference = difference._replace(variable=parent, key=parent.key)
+        return Assignment.UPDATE in self._setup.assignments(difference)
 
     def _may_use_old_value(self, difference: Difference) -> bool:
         """An incomplete set-up is not judged, because the one that leads to training will make the same change."""

@@ -108,6 +108,7 @@ class Setup(NamedTuple):
         differences: What it has changed.
         result: The variables at its end.
         is_longer: Earlier set-ups have seemed to end at an earlier point, such as a ping.
+        is_replaceable: A new process could take over after this round.
         inherited: The counters of the process's earlier functions.
         seeds: torch's seed after the previous set-up and after this one.
     """
@@ -118,14 +119,15 @@ class Setup(NamedTuple):
     ending: Ending
     place: Place
     is_longer: bool
+    is_replaceable: bool
     inherited: Container[Key]
     seeds: tuple[int | None, int | None]
 
     def assignments(self, change: Change | Difference) -> set[Assignment]:
         """Return the ways in which the user's code assigns the variable."""
-        variable = change.variable
         if change.key is None:
             return set()  # an object has been changed in place
+        variable = change.variable
         found = self.code.assignments(change.key, is_global=variable.is_global)
         if variable.is_global and variable.owner.name:  # other modules see an attribute
             found |= self.code.assignments(change.key, is_global=False)

@@ -11,7 +11,7 @@ from .guess import Change, Ending, Place, Role, Setup
 from .own_code import OwnCode
 from .parts import CONTENTS, ENVIRONMENT
 from .snapshot import Difference, Key, Snapshot, Variable
-from .values import Items, Kept, Remembered, is_a, is_lost
+from .values import Items, Kept, Remembered, is_a, is_lost, is_plain
 
 MAX_NAMES = 8
 """How many variables one line of the log names."""
@@ -47,7 +47,10 @@ class SetupHistory:
         self._earlier_seed: int | None = None
 
     def begin_round(self, place: Place, given: Container[str]) -> list[Variable]:
-        """Put back what the rule demands, and return those variables. given: the round's environment variables."""
+        """Put values back, and return the variables for which the script may not expect that.
+
+        given: the round's environment variables.
+        """
         self._given = given
         self._note_training()
         self._place = place
@@ -73,7 +76,7 @@ class SetupHistory:
         self._result = None
 
     def _prepare(self, change: Change) -> bool:
-        """Give a variable its value for the next round. Return whether that is the first one, instead of another."""
+        """Give a variable its value for the next round. Return whether that undoes an option or a flag."""
         variable = change.variable
         key = variable.identity
         if key in self._displaced:
@@ -85,9 +88,10 @@ class SetupHistory:
                 del self._changes[key]  # a hook or an adapter has put it back
             else:
                 self._displaced[key] = _kept(variable)
+        is_data_cache = change.is_stale and not is_plain(variable.read())
         is_restored = change.goes_back and variable.write(change.first)
         change.is_put_back = change.has_first_value()
-        return is_restored
+        return is_restored and not is_data_cache
 
     def add_module(self, module: ModuleType) -> None:
         """Note a module that the set-up has just imported."""
@@ -95,14 +99,14 @@ class SetupHistory:
         if self._start is not None and self._own.has(name):
             self._start.add_module(str(name), module)
 
-    def end_setup(self, ending: Ending, seed: int | None, *, is_longer: bool) -> Check:
+    def end_setup(self, ending: Ending, seed: int | None, *, is_longer: bool, is_replaceable: bool) -> Check:
         """Check the set-up, which has given torch this seed. A further call in the same round replaces the result."""
         assert self._start is not None
         differences = self._differences(self._start)
         seeds = (self._earlier_seed, seed)
         result = Snapshot(self._call, self._own)
         code = UserCode(self._start.codes | result.codes)
-        setup = Setup(differences, result, code, ending, self._place, is_longer, self._inherited, seeds)
+        setup = Setup(differences, result, code, ending, self._place, is_longer, is_replaceable, self._inherited, seeds)
         found = Check(self._known, setup)
         result.weaken()
         self._result = result

@@ -18,11 +18,12 @@ from .....protocol.patching.patches import Patches
 from .check import Check
 from .guess import Ending, Place
 from .history import SetupHistory, names_of
-from .snapshot import Key, Variable
+from .snapshot import Key
 from .values import is_a
 
 OPTIMIZERS = "torch.optim.optimizer"
 FIX = "compute it in a local variable, or before the function is called"
+FIX_TO_LAST = "to make a later round differ, as in what it loads, test `round.index` or look for the file"
 
 
 class SetupRepeated(RuntimeError):
@@ -48,15 +49,15 @@ class SetupWatch:
         self,
         call: functools.partial[Any],
         log: Callable[[str], None],
+        warn: Callable[[str], None],
         forbid_restart: Callable[[str], None],
     ) -> None:
-        """call: the function with its arguments."""
+        """call: the function with its arguments. The log shows each text of `log` and `warn` only once."""
         self._history = SetupHistory(call, self._counters)
         self._log = log
+        self._warn = warn
         self._forbid_restart = forbid_restart
         self._patches = Patches()
-        self._named: set[Key] = set()
-        """The variables that the log has named."""
         self._strongest = _Sign.NONE
         """The strongest sign of the earlier rounds."""
 
@@ -66,18 +67,28 @@ class SetupWatch:
         """The latest sign at which the set-up has been reviewed, or is being reviewed."""
         self._is_reviewed = False
         self._is_replaceable = True
+        self._report_doubt = warn
         self._seed: int | None = None
         self._problem = ""
         self._doubt = ""
         """Why only a new process is known to have the right values."""
 
-    def begin_round(self, place: Place, given: Container[str], *, is_replaceable: bool) -> None:
+    def begin_round(
+        self, place: Place, given: Container[str], report_doubt: Callable[[str], None], *, is_replaceable: bool
+    ) -> None:
         """Prepare the variables for a round.
 
         given: the environment variables that perdure sets for each round.
+        report_doubt: adds to the job's verdict that this round may not be exact.
         is_replaceable: a new process could take over after this round.
         """
-        self._name(self._history.begin_round(place, given))
+        restored = self._history.begin_round(place, given)
+        if restored:
+            self._warn(
+                f"perdure has undone the set-up's change of {names_of(restored)}, so that the set-up runs as in a new "
+                f"process; {FIX_TO_LAST}; otherwise, {FIX}"
+            )
+        self._report_doubt = report_doubt
         self._strongest = max(self._strongest, self._sign)
         self._is_running = True
         self._sign = _Sign.NONE
@@ -125,7 +136,7 @@ class SetupWatch:
     def why_replace(self) -> str:
         """Return why only a new process can run the next round, or an empty string."""
         if not self._is_replaceable:
-            return ""  # the next set-up that needs a lost value ends the job
+            return ""
         return self._describe_loss() or self._doubt
 
     def _describe_loss(self) -> str:
@@ -170,29 +181,28 @@ class SetupWatch:
 
     def _review(self, ending: Ending) -> None:
         self.note_seed()
-        found = self._history.end_setup(ending, self._seed, is_longer=self._sign > self._strongest)
-        loss = self._describe_loss()
+        is_longer = self._sign > self._strongest
+        found = self._history.end_setup(ending, self._seed, is_longer=is_longer, is_replaceable=self._is_replaceable)
+        self._problem = _describe(found)
         self._doubt = ""
-        if found.doubtful and (self._is_replaceable or loss):
+        if found.doubtful:
             self._doubt = (
-                f"set-up has changed {names_of(found.doubtful)} in an earlier round, but not in this one, so only a "
-                f"new process is sure to have the right value; to avoid this restart, {FIX}"
+                f"only a new process is sure to have the right value of {names_of(found.doubtful)}, which an earlier "
+                f"set-up has changed; {FIX}"
             )
-        self._problem = _describe(found) or self._doubt
-        if self._problem and loss and not self._is_replaceable and ending.is_complete:
-            self._problem = f"no new process can replace this one, but {loss}"
+        if self._is_replaceable:
+            self._problem = self._problem or self._doubt
+        elif found.ends_job:
+            self._problem = f"no new process can replace this one, but {self._describe_loss()}"
             self._forbid_restart(self._problem)
+        elif self._doubt and ending.is_complete and not self._problem:
+            self._report_doubt(self._doubt)
         self._is_reviewed = True
-        if ending is Ending.TRAINING and self._strongest is _Sign.NONE:
-            self._name(self._history.changed())
-
-    def _name(self, variables: list[Variable]) -> None:
-        unnamed = [variable for variable in variables if variable.identity not in self._named]
-        self._named.update(variable.identity for variable in unnamed)
-        if unnamed:
+        changed = self._history.changed()
+        if changed and ending is Ending.TRAINING and self._strongest is _Sign.NONE:
             self._log(
-                f"set-up has changed arguments or globals: {names_of(unnamed)}; after a fault, what it has "
-                "overwritten is put back, while caches, flags and counters keep their values"
+                f"set-up has changed arguments or globals: {names_of(changed)}; after a fault, what it has "
+                f"overwritten is put back, while caches, flags and counters keep their values; {FIX_TO_LAST}"
             )
 
     def _raise_problem(self) -> None:

@@ -5,6 +5,7 @@ import functools
 import gc
 import importlib
 import itertools
+import re
 import sys
 import textwrap
 import weakref
@@ -31,15 +32,17 @@ class Process:
     def __init__(self, script, *, is_replaceable=True):
         self.script = script
         self.lines = []
+        self.warnings = []
+        self.doubts = []
         self.refusals = []
         self.restarts = 0
         self._is_replaceable = is_replaceable
         self._arguments = getattr(script, "ARGS", ())
         call = functools.partial(script.setup, None, *self._arguments)
-        self.watch = SetupWatch(call, self.lines.append, self.refusals.append)
+        self.watch = SetupWatch(call, self.lines.append, self.warnings.append, self.refusals.append)
 
     def attempt(self, world=2):
-        self.watch.begin_round((0, world), ["RANK"], is_replaceable=self._is_replaceable)
+        self.watch.begin_round((0, world), ["RANK"], self.doubts.append, is_replaceable=self._is_replaceable)
         try:
             value = self.script.setup(world, *self._arguments)
             self.watch.on_loop()
@@ -89,6 +92,7 @@ OPTIONS = {
     "popped": ("c = collections.OrderedDict(name='adam')", "return c.pop('name')"),
     "appended": ("layers = [8]", "layers.append(world); return len(layers)"),
     "shuffled": ("order = list(range(9))", "random.Random(1).shuffle(order); return tuple(order)"),
+    "reordered objects": ("layers = [Model(i) for i in range(40)]", "layers.reverse(); return layers[0].inner"),
     "text": ("out = 'runs'", "global out; out += '/a'; return out"),
     "one more": ("classes = 10", "global classes; classes += 1; return classes"),
     "from zero": ("offset = 0", "global offset; offset += 5 * world; return offset"),
@@ -379,7 +383,7 @@ def test_an_interrupt_at_any_line_of_the_review(start):
         lines = itertools.count()
 
         def trace(frame, event, _):
-            if frame.f_code.co_filename.endswith(("watch.py", "history.py")) and next(lines) == line:
+            if frame.f_code.co_filename.endswith(("watch.py", "history.py", "check.py")) and next(lines) == line:
                 raise InterruptedError
             return trace
 
@@ -505,25 +509,76 @@ def test_an_omegaconf_configuration(start, monkeypatch):
     assert process.restarts == 0
 
 
+UPDATED_DATA = [
+    ("data = list(range(5000))", "global data; data = data[::world]"),
+    ("import numpy; data = numpy.ones((100, 100))", "global data; data /= 255"),
+    ("import numpy; box = Model(); box.data = numpy.ones(10)", "box.data *= 2"),
+]
+CHANGED_DATA = [
+    ("import numpy; data = numpy.ones(1000)", "data[5] *= 2"),
+    ("import numpy; ARGS = [numpy.ones(10)]", "given[0][:] *= 2"),
+    ("data = list(range(5000))", "data.reverse()"),
+    ("import numpy; data = numpy.ones(10)", "data.fill(random.random())"),
+]
+
+
+@pytest.mark.parametrize(("top", "body"), UPDATED_DATA + CHANGED_DATA)
+def test_data_that_cannot_be_put_back_needs_a_new_process(start, top, body):
+    process = start(top, body)
+    process.attempt()
+    assert not process.watch.why_replace()
+    with pytest.raises(SetupRepeated, match=r"data|args"):
+        process.attempt()
+    assert process.watch.why_replace()
+    assert process.refusals == process.doubts == []
+
+
+@pytest.mark.parametrize(("top", "body"), UPDATED_DATA)
+def test_without_a_new_process_data_that_is_updated_twice_ends_the_job(start, top, body):
+    process = start(top, body, is_replaceable=False)
+    process.attempt()
+    with pytest.raises(SetupRepeated, match="data"):
+        process.attempt()
+    assert process.refusals
+    assert not process.watch.why_replace()
+
+
+@pytest.mark.parametrize(("top", "body"), CHANGED_DATA)
+def test_without_a_new_process_other_changes_of_data_are_doubts(start, top, body):
+    process = start(f"{top}; files = []", f"{body}; files.extend('ab'); return len(files)", is_replaceable=False)
+    assert [process.round(), process.round(), process.round()] == [2, 2, 2]
+    assert re.search("data|args", process.doubts[0])
+    assert process.refusals == []
+
+
+def test_without_a_new_process_a_cache_of_another_world_is_a_doubt(start):
+    top = "data = list(range(5000))\n@functools.cache\ndef prepare():\n    data.reverse()"
+    process = start(top, "prepare(); return data[0]", is_replaceable=False)
+    assert [process.attempt(2), process.attempt(4)] == [4999, 4999]
+    assert "data" in process.doubts[0]
+    assert process.refusals == []
+
+
 @pytest.mark.parametrize(
-    ("top", "change"),
+    ("first", "change", "world"),
     [
-        ("data = list(range(5000))", "data.reverse()"),
-        ("data = list(range(5000))", "data = data[::world]"),
-        ("import numpy; data = numpy.ones((100, 100))", "data /= 255"),
-        ("import numpy; data = numpy.ones(1000)", "data[5] *= 2"),
-        ("import numpy; ARGS = [numpy.ones(10)]", "given[0][:] *= 2"),
+        ("pretrained.pt", "args.load = args.save", 2),
+        ("pretrained.pt", "args.load = None", 2),
+        (["a.pt", "b.pt"], "args.load.pop()", 2),
+        (7, "args.load += 1", 2),
+        (None, "args.load = args.save", 4),
+        (False, "args.load = True", 4),
     ],
 )
-def test_data_that_cannot_be_put_back_needs_a_new_process(start, top, change):
-    for is_replaceable in (True, False):
-        process = start(top, f"global data; {change}", is_replaceable=is_replaceable)
-        process.attempt()
-        assert not process.watch.why_replace()
-        with pytest.raises(SetupRepeated, match=r"data|args"):
-            process.attempt()
-        assert bool(process.watch.why_replace()) is is_replaceable
-        assert bool(process.refusals) is not is_replaceable
+def test_a_change_that_may_be_meant_for_later_rounds_is_undone_with_a_warning(start, first, change, world):
+    top = f"args, table, attempts = argparse.Namespace(load={first!r}, save='last.pt'), None, 0"
+    lasting = "global table, attempts; table = table or Model(); attempts += 1"
+    process = start(top, f"{lasting}; seen = repr(args.load); {change}; return seen")
+    process.attempt(2)
+    assert process.warnings == []
+    assert process.attempt(world) == repr(first)
+    (warning,) = process.warnings
+    assert re.findall(r"args\.load|table|attempts|round\.index", warning) == ["args.load", "round.index"]
 
 
 def test_nothing_large_is_kept_alive(start):
