@@ -235,14 +235,3 @@ class Checkpointer:
         self.restorer.end_round()
         self._early = EarlyCheck()
         self.saver.close()
-
-
-def read_resumed(
-    checkpointer: Checkpointer, state: MutableMapping[str, Any], *, partial: bool = False, rank: int | None = None
-) -> None:
-    """Like `restore` in a round that resumes, but neither prepare staging buffers for `state` nor keep a reference.
-
-    partial: keep the entries that were not saved.
-    rank: read the values of this saving rank instead.
-    """
-    checkpointer.restorer.read(state, partial=partial, rank=rank)

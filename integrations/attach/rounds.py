@@ -14,14 +14,14 @@ from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn, cast
+from typing import Any, NamedTuple, NoReturn
 
 from perdure import Round, forbid_restart
 
 from ...protocol.frameworks import FIRST_TRAINING, FRAMEWORKS, LOOP, NOT_A_RANK
 from ...worker_runtime.training.boundary.reuse import InitialWeights
 from ...worker_runtime.training.boundary.training import FrameworkRound, running
-from ...worker_runtime.training.runtime_notes import is_placeholder, restartable
+from ...worker_runtime.training.runtime_notes import is_placeholder, restartable, scope_of
 from .execs import Exec, ExecCarrier, refuse_in_round
 from .first_training import LOOP_CALL, Call, FirstTraining, call_with
 from .program import Program
@@ -135,9 +135,9 @@ class _Attachment:
         training = self.training
         if self._framework == "torchtitan":  # its trainer's module is the program, and is not imported by it
             import_module(FRAMEWORKS["torchtitan"][0])
-        lend = cast("Any", training.round)._lend_to_loop  # a script may use perdure's loop under any `--framework`
-        lend(training)
-        training.patches.callback(lend, None)
+        scope = scope_of(training.round)
+        scope.training = training  # a script may use perdure's loop under any `--framework`
+        training.patches.callback(setattr, scope, "training", None)
         if self._framework == LOOP:
             training.check_loop = self._check_loop
         else:

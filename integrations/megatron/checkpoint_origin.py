@@ -8,16 +8,16 @@ import os
 import time
 from math import prod
 from pathlib import Path, PurePath
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 
 from perdure import Round
 
-from ...checkpoint_io.api.checkpointer import read_resumed
 from ...checkpoint_io.format.names import committed_name
 from ...checkpoint_io.random_state import launched_world_size
 from ...worker_runtime.training.boundary.files import is_url
+from ...worker_runtime.training.checkpointer import checkpointer_of
 
 ORIGIN = "perdure_origin"
 """The entry of perdure's checkpoints that holds the `Origin` as JSON. Only rank 0 is sure to have saved it."""
@@ -104,7 +104,7 @@ def decode_origin(text: str | bytes) -> Origin:
 def read_resumed_origin(round: Round) -> Origin | None:
     """On rank 0, return the origin of `round.resume`, the controller's choice, if it has one."""
     entries = {ORIGIN: ""}
-    read_resumed(cast(Any, round.checkpointer), entries, partial=True)
+    checkpointer_of(round).restorer.read(entries, partial=True)
     if not entries[ORIGIN]:
         return None
     return decode_origin(entries[ORIGIN])

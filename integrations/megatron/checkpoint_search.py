@@ -9,7 +9,6 @@ from enum import Enum, auto
 from functools import partial
 from itertools import groupby
 from pathlib import Path
-from typing import Any, cast
 
 from perdure import Round
 
@@ -18,6 +17,7 @@ from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ...checkpoint_io.format.names import TRACKER, committed_name
 from ...worker_runtime.training.boundary.checkpoint_choice import find_checkpoint
 from ...worker_runtime.training.boundary.files import is_url
+from ...worker_runtime.training.checkpointer import checkpointer_of
 from .checkpoint_directory import (
     has_trackers,
     initial_weights,
@@ -167,7 +167,7 @@ class ResumeSearch:
             return _Tracked.REJECTED, step
         if found is None:
             return _Tracked.GONE, step
-        context = cast(Any, round.checkpointer).context
+        context = checkpointer_of(round).context
         if found.save is not None and found.save.epoch == context.epoch and found.function == context.function:
             return _Tracked.REJECTED, step
         return _Tracked.LEFT_TO_MEGATRON, step

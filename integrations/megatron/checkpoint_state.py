@@ -12,18 +12,18 @@ from copy import copy
 from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import torch
 
 from perdure import Round
 
-from ...checkpoint_io.api.checkpointer import read_resumed
 from ...checkpoint_io.api.early_check import check_savable
 from ...checkpoint_io.format.extra_files import EXTRA_FILES, TRAIN_STATE, pack_files
 from ...checkpoint_io.state.flatten import OneValue
 from ...checkpoint_io.state.sharded import ShardedState
 from ...worker_runtime.training.boundary.updates import RecordedState, StateParts
+from ...worker_runtime.training.checkpointer import checkpointer_of
 from .checkpoint_origin import ORIGIN, ORIGIN_FILE, Origin
 from .checkpoint_ranks import first_of_any_rank, gathered
 from .checkpoint_weights import OwnWeights
@@ -229,7 +229,7 @@ class WrittenState:
             fresh = state.pop("rng_state", None)
             if round.rank == 0:
                 round.log("the random generators start from their seeds, because the world size has changed", "warning")
-        read_resumed(cast(Any, round.checkpointer), state)
+        checkpointer_of(round).restorer.read(state)
         if fresh is not None:
             state["rng_state"] = fresh.data
         elif "rng_state" in state:

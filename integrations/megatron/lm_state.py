@@ -3,13 +3,13 @@
 import inspect
 from collections.abc import Mapping
 from importlib import import_module
-from typing import Any, cast
+from typing import Any
 
 from perdure import Round
 
-from ...checkpoint_io.api.checkpointer import read_resumed
 from ...checkpoint_io.format.extra_files import EXTRA_FILES, unpack_files
 from ...protocol.patching.patches import Patches, ignored
+from ...worker_runtime.training.checkpointer import checkpointer_of
 from .checkpoint_directory import RUN_CONFIG
 from .checkpoint_origin import Origin
 from .checkpoint_ranks import first_of_any_rank
@@ -110,7 +110,7 @@ def saved_configuration(round: Round) -> dict[str, Any]:
     Megatron-LM compares them with its own before it loads anything.
     """
     entries: dict[str, Any] = {ARGUMENTS: None, EXTRA_FILES: None}
-    read_resumed(cast(Any, round.checkpointer), entries, partial=True)
+    checkpointer_of(round).restorer.read(entries, partial=True)
     if entries[ARGUMENTS] is None:
         return {}
     run_config = import_module("yaml").safe_load(unpack_files(entries[EXTRA_FILES])[RUN_CONFIG])

@@ -766,16 +766,6 @@ class Round:
         if interval:
             self._stop.limit = (step // interval + 1) * interval
 
-    def _declare_boundary(self) -> None:
-        """For `steps` and the integrations, which save only at the step boundary, so that nothing is inferred."""
-        current_check().is_declared = True
-        if self._rescuing is not None:
-            self._rescuing.boundary.declare()
-
-    def _lend_to_loop(self, training: object) -> None:
-        """For the runner of whole scripts; see `FunctionScope.training`."""
-        self._scope.training = training
-
     def _leave_page(self) -> None:
         """Make all further writes go to private memory instead of the heartbeat page."""
         private_words = memoryview(bytearray(PAGE_BYTES)).cast("q")
@@ -818,6 +808,14 @@ def open_loop(
     if observer is not None:
         observer.on_loop(name, state if loader is None else {**state, "loader": loader})
     return resolve_name(kind)(round, scope_of(round), state, name=name, loader=loader, **options)
+
+
+def declare_boundary(round: Round) -> None:
+    """For `steps` and the adapters, which save only at the step boundary, so that nothing is inferred."""
+    current_check().is_declared = True
+    rescuing = round._rescuing  # pyright: ignore[reportPrivateUsage]
+    if rescuing is not None:
+        rescuing.boundary.declare()
 
 
 def scope_of(round: Round) -> FunctionScope:

@@ -10,9 +10,10 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from typing import Any, Protocol, cast
+from typing import Any, Protocol
 
 from ...rank.round import Round
+from ..checkpointer import checkpointer_of
 from .fallback import NativeCheckpoints
 from .phases import TrainingPhases
 from .updates import ForecastingSource, MarkedUpdates
@@ -89,7 +90,7 @@ class ExactBackend(CheckpointBackend):
         if self._rescues:
             self._updates.begin(step, source, source.work_after(step))
         else:
-            cast("Any", self._round.checkpointer).before_update()
+            checkpointer_of(self._round).before_update()
 
     def end_update(self, step: int) -> None:
         self._updates.end(step)
@@ -105,10 +106,10 @@ class ExactBackend(CheckpointBackend):
     def save_if_due(self, step: int, source: StepSource, *, is_needed: bool, framework_saved: bool) -> None:
         round = self._round
         if round.supervised and round.resume is not None:
-            cast("Any", round.checkpointer).note_step(step)
+            checkpointer_of(round).note_step(step)
         has_standbys = not is_needed and round.settings.non_persistent_save_interval == "auto"
         if has_standbys:
-            cast("Any", round.checkpointer).expect_standby()
+            checkpointer_of(round).expect_standby()
         is_asked_for = is_needed or framework_saved
         is_due = is_asked_for or (has_save_interval(round) and round.checkpointer.due(step))
         if not is_asked_for and self._updates.needs_precaution(step):
@@ -116,7 +117,7 @@ class ExactBackend(CheckpointBackend):
         elif is_due:
             round.checkpointer.save(step, self.collect(source), last=False)
         if has_standbys:
-            cast("Any", round.checkpointer).stand_by(step, source.state)
+            checkpointer_of(round).stand_by(step, source.state)
 
     def postpone(self, step: int) -> None:
         self._round.checkpointer.postpone(step)

@@ -15,7 +15,7 @@ import inspect
 import itertools
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, NoReturn, cast
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -24,7 +24,7 @@ from ....checkpoint_io.state.kinds import UnsavableState
 from ....protocol.checkpoints import SaveId
 from ....protocol.patching.patches import Patches
 from ...rank.entry import resilient
-from ...rank.round import Round
+from ...rank.round import Round, declare_boundary
 from ...resume_check.check import current_check
 from ...resume_check.records import native_id
 from ..job_requests import declare_own_checkpoints, forbid_restart
@@ -83,7 +83,7 @@ class FrameworkRound:
         rescue: save the last finished step at a fault.
         can_fall_back: the framework has its own checkpoints, for a state that perdure cannot save.
         """
-        cast("Any", round)._declare_boundary()
+        declare_boundary(round)
         self.round = round
         self.patches = Patches()
         self.phases = TrainingPhases(round)

@@ -11,12 +11,13 @@ assembles the state from them only for a save.
 import enum
 from collections.abc import Mapping
 from contextlib import ExitStack
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, NamedTuple, Protocol
 
 import torch.distributed as dist
 
 from ....checkpoint_io.saving.handle import Saving
 from ...rank.round import Round
+from ..checkpointer import checkpointer_of
 from ..state.random_state import RandomSnapshot, get_random
 
 
@@ -121,11 +122,11 @@ class MarkedUpdates:
         """Return whether all ranks save `step`, which has just ended, because of the next step's long work."""
         if not self._is_updated or not self._round.supervised:
             return False
-        return cast("Any", self._round.checkpointer).needs_precaution(step)
+        return checkpointer_of(self._round).needs_precaution(step)
 
     def save_precaution(self, step: int, state: Mapping[str, Any]) -> Saving | None:
         """Save the checkpoint that `needs_precaution` has asked for. It also serves a local interval that is due."""
-        return cast("Any", self._round.checkpointer).save_precaution(step, state)
+        return checkpointer_of(self._round).save_precaution(step, state)
 
     def abandon(self) -> None:
         """Leave a block that will not reach its boundary. Its step is not rescued."""

@@ -38,6 +38,7 @@ from ....checkpoint_io.state.walk.graph import Graph
 from ....checkpoint_io.state.walk.nodes import Form, Node, is_a, is_leaf
 from ...rank.process_hooks import current_round
 from ...rank.round import Round
+from ..checkpointer import checkpointer_of
 from .loader import ResumableLoader
 from .loader_parts import parts_of
 from .resizing import read_entry, refuse_unless_allowed
@@ -226,7 +227,7 @@ class Readers(_SavedRecord):
         if saved_size > 1 and round.rank == 0:
             others = [self._read_record(rank) for rank in {1, saved_size - 1}]
             return Resize(saved_size, round.world_size, self.saved, self._fresh, others)
-        checkpointer: Any = round.checkpointer
+        checkpointer = checkpointer_of(round)
         scope = f"{READERS}/{digest_of(repr(self.saved).encode())}"  # a trainer may restore several states
         if saved_size == 1 and round.rank == 0:
             send_text(checkpointer.context, scope, self._start)

@@ -5,13 +5,13 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple
 
-from ....checkpoint_io.api.checkpointer import read_resumed
 from ....checkpoint_io.random_state import Streams, launched_world_size
 from ....checkpoint_io.random_streams import new_seeds
 from ....checkpoint_io.restore.plan import StateMismatch
 from ...rank.process_hooks import current_round
 from ...rank.round import scope_of
 from ...resume_check.check import Doubt, current_check
+from ..checkpointer import checkpointer_of
 from .dealing import division_of
 
 
@@ -67,7 +67,7 @@ def refuse_unless_allowed(problem: str, fix: str, outcome: str, saved_size: int)
 
 def _inexact_data() -> str:
     """Return the setting for a loader's position. A user who asks for an elastic job accepts what a resize costs."""
-    round: Any = current_round()
+    round = current_round()
     if round is None:
         return "refuse"
     if round.settings.inexact_data == "auto" and scope_of(round).is_elastic:
@@ -89,9 +89,10 @@ def note_other_batches(problem: str, fix: str, outcome: str, saved_size: int) ->
 
 def read_entry(name: str, entry: Any, rank: int | None = None) -> Any:
     """Restore only the top-level entry `name` into `entry`, as `rank` has saved it, and return that entry."""
-    round: Any = current_round()
+    round = current_round()
+    assert round is not None
     state = {name: entry}
-    read_resumed(round.checkpointer, state, partial=True, rank=rank)
+    checkpointer_of(round).restorer.read(state, partial=True, rank=rank)
     return state[name]
 
 
@@ -116,7 +117,7 @@ def seeds_of_new_rank(scope: str, saved_size: int, fresh: Streams, saved: Stream
         _Exchanges.counts = Counter[str]()
         _Exchanges.global_seeds = {}
     _Exchanges.counts[scope] += 1
-    checkpointer: Any = round.checkpointer
+    checkpointer = checkpointer_of(round)
     seeds = new_seeds(checkpointer.context, saved_size, f"{scope}/{_Exchanges.counts[scope]}", fresh, saved)
     if scope == GLOBAL:
         _Exchanges.global_seeds = seeds

@@ -26,12 +26,13 @@ from ...cpython.frames import FrameId
 from ...cpython.self_test import Feature, works
 from ...cpython.wrappers import Wrappers
 from ...rank.round import Round
+from ...rank.steps import FunctionScope
 from ...resume_check.lost_changes import LostChange
 from ..data.loader import EpochsLoader, ResumableLoader
 from ..state.doubts import note_lost_change
 from ..state.epoch_state import EPOCH, EpochEntry, Place
 from ..state.epoch_variables import EpochVariables
-from .steps import Scope, TrainingLoop
+from .steps import TrainingLoop
 
 _READ_TOO_LATE = "an iterator over an epoch's loader is read after the end of that epoch: create one in each epoch"
 
@@ -153,7 +154,7 @@ class EpochLoop(TrainingLoop):
     def __init__(
         self,
         round: Round,
-        scope: Scope,
+        scope: FunctionScope,
         entries: Mapping[str, Any],
         *,
         name: str,

@@ -10,13 +10,13 @@ an exception from there, so it is kept, and raised when the training function ex
 
 import enum
 import weakref
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from operator import index
 from threading import current_thread, main_thread
 from time import monotonic
 from types import GeneratorType
-from typing import Any, NoReturn, Protocol, cast
+from typing import Any, NoReturn, cast
 
 import torch
 from torch.utils.data import dataloader
@@ -25,6 +25,7 @@ from ....protocol.patching.patches import Patches
 from ...cpython.control_flow import ForStatement, consumer, is_breaking, running_statements, skips_no_code, uses_length
 from ...cpython.self_test import Feature, works
 from ...rank.round import Round
+from ...rank.steps import FunctionScope
 from ..boundary.backends import has_save_interval
 from ..boundary.reuse import InitialWeights
 from ..boundary.training import FrameworkRound
@@ -54,20 +55,6 @@ ONE_LOOP = (
 )
 
 
-class Scope(Protocol):
-    """The runtime's `FunctionScope`."""
-
-    kept: dict[str, Any]
-    training: Any
-    has_loop: bool
-    is_leaving: Callable[[], bool]
-    is_in_step: Callable[[], bool]
-    on_loop: Callable[[], None]
-    after_loop: Callable[[], None]
-
-    def push(self, exit: Any, /) -> Any: ...
-
-
 class _Stage(enum.Enum):
     NEW = enum.auto()
     """The `for` statement has not begun."""
@@ -83,7 +70,7 @@ class TrainingLoop:
     def __init__(
         self,
         round: Round,
-        scope: Scope,
+        scope: FunctionScope,
         entries: Mapping[str, Any],
         *,
         name: str,

@@ -14,7 +14,7 @@ import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
@@ -42,6 +42,7 @@ from ...rank.process_hooks import current_round
 from ...rank.round import Round, scope_of
 from ...resume_check.check import Doubt, current_check
 from ...resume_check.lost_changes import LostChange, describe_outcome, refuses_doubts
+from ..checkpointer import checkpointer_of
 from .doubts import note_lost_change
 from .restored_numbers import RestoredNumbers
 from .variables import PassedVariables
@@ -102,7 +103,7 @@ class Changes(LateState):
         round = current_round()
         if round is not None:
             self._settings = round.settings
-            kept = scope_of(cast("Any", round)).kept
+            kept = scope_of(round).kept
             undo(kept.get(_UNDOS, []))
             kept.pop(_UNDOS, None)  # only now, because an interrupt may end the round at any statement
             _of_round(round).append(self)
@@ -260,7 +261,7 @@ class Changes(LateState):
                 _warn(f"the restore may not be exact: {doubt.text}")
             return
         current_check().note_doubt(partial(self._doubt, self._pending))
-        checkpointer: Any = round.checkpointer
+        checkpointer = checkpointer_of(round)
         checkpointer.restorer.after_first_step(self.confirm)
 
     def confirm(self) -> None:
@@ -294,7 +295,7 @@ class Changes(LateState):
         if round is None or round.resume is None or not round.supervised:
             return
         resumed_step = round.resume.step
-        restorer = cast("Any", round.checkpointer).restorer
+        restorer = checkpointer_of(round).restorer
 
         def warn() -> None:
             if names := self._numbers.caught_up(resumed_step, restorer.latest_step, is_own_loop=not self.at_boundary):
@@ -381,7 +382,7 @@ _latest = deque[Changes](maxlen=1)
 
 def _of_round(round: Round) -> deque[Changes]:
     """Return the latest entries of a round. When it ends, only what undoes their changes is kept."""
-    scope = scope_of(cast("Any", round))
+    scope = scope_of(round)
     kept = scope.kept
 
     def end_round() -> None:

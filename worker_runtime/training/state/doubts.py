@@ -1,7 +1,5 @@
 """Reports to the running round the changes that its saves cannot hold, and those that its resume lacks."""
 
-from typing import Any
-
 from ....checkpoint_io.restore.plan import StateMismatch
 from ....protocol.checkpoints import SaveId
 from ...rank.process_hooks import current_round
@@ -18,7 +16,8 @@ def note_lost_change(change: LostChange) -> None:
 
 def refuse_lost_change(change: LostChange) -> None:
     """Raise StateMismatch for saved values that have not come back, unless `inexact_data` allows that."""
-    round: Any = current_round()
+    round = current_round()
+    assert round is not None
     if round.settings.inexact_data != "allow":
         raise StateMismatch(_resumed_save(round), [change.refusal])
     round.log(f"{change.problem}. Training differs, which inexact_data=allow accepts", "warning")

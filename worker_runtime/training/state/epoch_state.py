@@ -24,7 +24,6 @@ from typing import Any, NamedTuple
 
 from torch import nn
 
-from ....checkpoint_io.api.checkpointer import read_resumed
 from ....checkpoint_io.restore.plan import StateMismatch
 from ....checkpoint_io.state.clocks import is_timer_start
 from ....checkpoint_io.state.kinds import LateState
@@ -34,6 +33,7 @@ from ....checkpoint_io.state.walk.nodes import Form, is_a, is_leaf, is_same
 from ....checkpoint_io.state.walk.record import Loss
 from ...rank.round import Round
 from ...resume_check.lost_changes import LostChange
+from ..checkpointer import checkpointer_of
 from ..data.resizing import log_once, read_entry
 from .changes import Changes
 from .doubts import note_lost_change, warn_of_lost_change
@@ -191,12 +191,12 @@ class EpochEntry(LateState):
 
     def return_to(self, start: Start, round: Round, state: Mapping[str, Any]) -> None:
         """Prepare the state for the preamble, with steps 1 and 2 above."""
-        checkpointer: Any = round.checkpointer
+        checkpointer = checkpointer_of(round)
         checkpointer.restorer.note_options(state)
         restore_small_parts(self._changes.recorder.tracker, start.changes)
         models = {name: entry for name, entry in state.items() if _is_model(entry)}
         with suppress(StateMismatch):  # the preamble changes their structure
-            read_resumed(checkpointer, models, partial=True)
+            checkpointer.restorer.read(models, partial=True)
         if self._passed is not None and start.variables is not None:
             self._passed.return_to(start.variables)
         set_random(for_this_rank(start.random))

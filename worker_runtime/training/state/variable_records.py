@@ -202,9 +202,11 @@ def is_later_job() -> bool:
 
 def _keeps_new_value(own: Any, saved: Any) -> bool:
     """Return whether a variable that training has not changed keeps the value that this round's set-up has given it."""
-    round: Any = current_round()
     if is_later_job() or is_timer_start(own) or describes_process(own, saved):
         return True
+    round = current_round()
+    if round is None or round.resume is None:
+        return False
     return type(own) in (int, float) and round.resume.world_size != round.world_size  # it may derive from that size
 
 
