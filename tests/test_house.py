@@ -28,10 +28,10 @@ MAY_IMPORT = {
     "worker_runtime": {"worker_runtime", "protocol", "checkpoint_io"},
     "checkpoint_io": {"checkpoint_io", "protocol"},
     "launchers": {"launchers", "protocol"},
-    "integrations": {"integrations", "checkpoint_io", "protocol", "worker_runtime", ""},
+    "integrations": {"integrations", "checkpoint_io", "protocol", "worker_runtime"},
     "cli": {*PACKAGE_FOLDERS, ""},
 }
-"""The empty name stands for the public names of `perdure` itself."""
+"""The empty name stands for `perdure` itself, which has the version."""
 
 CORE_IMPORTS = frozenset({"msgspec"})
 IMPURE = frozenset(
@@ -128,7 +128,8 @@ def test_packages_import_only_allowed_layers() -> None:
 
 @shares_parsed_files
 def test_integrations_use_only_the_public_api_and_the_training_layer() -> None:
-    public = {f"{module.__name__}.{name}" for module in (perdure, checkpoint_io) for name in module.__all__}
+    public = {f"perdure.{module}.{name}" for name, module in perdure._MODULES.items()}
+    public |= {f"perdure.checkpoint_io.{name}" for name in checkpoint_io.__all__}
     wrong = [
         f"{name_of(path)} imports {module}"
         for path in files_of("integrations")

@@ -16,11 +16,11 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
-from perdure import Round, forbid_restart
-
 from ...protocol.frameworks import FIRST_TRAINING, FRAMEWORKS, LOOP, NOT_A_RANK
+from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.reuse import InitialWeights
 from ...worker_runtime.training.boundary.training import FrameworkRound, running
+from ...worker_runtime.training.job_requests import forbid_restart
 from ...worker_runtime.training.runtime_notes import is_placeholder, restartable, scope_of
 from .execs import Exec, ExecCarrier, refuse_in_round
 from .first_training import LOOP_CALL, Call, FirstTraining, call_with

@@ -9,8 +9,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import Any
 
-from perdure import Round
-
+from ...worker_runtime import Round
 from ...worker_runtime.training.state.framework_changes import FrameworkChanges, LocalFields, by_class
 
 _SAVED_BY_ADAPTER = (

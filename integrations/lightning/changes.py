@@ -24,9 +24,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from perdure import Round
-
 from ...protocol.patching.patches import Patches, ignored
+from ...worker_runtime import Round
 from ...worker_runtime.training.data.loader import FrameworkLoader, LoaderWorkers
 from ...worker_runtime.training.state.framework_changes import FrameworkChanges, LocalFields, Values, by_class
 

@@ -6,10 +6,9 @@ Importing this package imports neither torch nor Megatron.
 import os
 import sys
 
-from perdure import NotSupervised, require
-
 from ...protocol.patching.internals import UnsupportedVersion
 from ...protocol.patching.patches import PERMANENT
+from ...worker_runtime import NotSupervised, require
 from .checkpoint_option import CheckpointManager, allow_manager
 
 __all__ = ["CheckpointManager", "UnsupportedVersion", "enable"]

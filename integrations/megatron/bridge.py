@@ -17,10 +17,10 @@ from importlib import import_module
 from inspect import signature
 from typing import Any
 
-from perdure import Round, configure
-
 from ...protocol.patching.internals import Internals, members
 from ...protocol.patching.patches import PERMANENT, Patches, ignored
+from ...worker_runtime import Round
+from ...worker_runtime.training.job_requests import configure
 from .autograd_graphs import RoundGraphs
 from .bridge_checkpoints import Bridge, stage_of
 from .checkpoint_origin import current_split, is_evaluation

@@ -9,11 +9,10 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from perdure import Round
-
 from ...checkpoint_io.format.names import committed_name
 from ...protocol.patching.internals import Internals
 from ...protocol.patching.patches import Patches, argument
+from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.files import is_url
 from .bridge_state import STATE_SEAMS, BridgeState
 from .checkpoint_directory import RUN_CONFIG, save_roots

@@ -10,10 +10,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from perdure import Round
-
 from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ...checkpoint_io.format.names import DCP_METADATA, TRACKER
+from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.checkpoint_choice import Candidate, NativeCheckpointFormat, Relation
 from ...worker_runtime.training.boundary.files import is_url
 from .checkpoint_directory import (

@@ -13,11 +13,11 @@ from typing import Any
 
 import torch.distributed.checkpoint
 
-from perdure import Round, report_checkpoint
-
 from ...checkpoint_io.format.names import committed_name
 from ...protocol.host.slurm import runs_in_turn
 from ...protocol.patching.patches import Patches
+from ...worker_runtime import Round
+from ...worker_runtime.training.job_requests import report_checkpoint
 from .checkpoint_directory import LOAD_FAILED
 from .checkpoint_option import has_foreign_manager
 from .checkpoint_origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_evaluation

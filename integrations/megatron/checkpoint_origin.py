@@ -12,10 +12,9 @@ from typing import Any
 
 import msgspec
 
-from perdure import Round
-
 from ...checkpoint_io.format.names import committed_name
 from ...checkpoint_io.random_state import launched_world_size
+from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.checkpointer import checkpointer_of
 

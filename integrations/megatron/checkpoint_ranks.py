@@ -5,7 +5,8 @@ from typing import Any, TypeVar
 
 import torch
 
-from perdure import PerdureError, forbid_restart
+from ...protocol.errors import PerdureError
+from ...worker_runtime.training.job_requests import forbid_restart
 
 _T = TypeVar("_T")
 distributed: Any = torch.distributed

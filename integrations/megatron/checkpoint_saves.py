@@ -17,12 +17,12 @@ from pathlib import Path
 from time import monotonic
 from typing import Any
 
-from perdure import Round, report_checkpoint
-
 from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ...checkpoint_io.format.names import TRACKER, committed_name
 from ...protocol.patching.patches import Patches
+from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.files import is_url
+from ...worker_runtime.training.job_requests import report_checkpoint
 from .checkpoint_directory import (
     LAST_FILES,
     beyond_most_recent,

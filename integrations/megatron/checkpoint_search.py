@@ -10,11 +10,10 @@ from functools import partial
 from itertools import groupby
 from pathlib import Path
 
-from perdure import Round
-
 from ...checkpoint_io.directory.catalog import inspect_committed
 from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ...checkpoint_io.format.names import TRACKER, committed_name
+from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.checkpoint_choice import find_checkpoint
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.checkpointer import checkpointer_of

@@ -9,8 +9,7 @@ import os
 from collections.abc import Callable
 from typing import Any, ClassVar
 
-from perdure import Round
-
+from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.runtime_notes import report_training_stage
 from .checkpoint_loads import CheckpointLoad

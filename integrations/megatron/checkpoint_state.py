@@ -16,12 +16,11 @@ from typing import Any
 
 import torch
 
-from perdure import Round
-
 from ...checkpoint_io.api.early_check import check_savable
 from ...checkpoint_io.format.extra_files import EXTRA_FILES, TRAIN_STATE, pack_files
 from ...checkpoint_io.state.flatten import OneValue
 from ...checkpoint_io.state.sharded import ShardedState
+from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.updates import RecordedState, StateParts
 from ...worker_runtime.training.checkpointer import checkpointer_of
 from .checkpoint_origin import ORIGIN, ORIGIN_FILE, Origin

@@ -17,12 +17,12 @@ from typing import Any, cast
 
 import torch
 
-from perdure import Round, Saving
-
 from ...checkpoint_io.format.names import saving_name
+from ...checkpoint_io.saving.handle import Saving
 from ...checkpoint_io.storage.commits.tracker import read_tracker
 from ...protocol.checkpoints import Tier
 from ...protocol.patching.patches import Patches
+from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.updates import LongWork, MarkedUpdates
 from .checkpoint_directory import (
     beyond_most_recent,

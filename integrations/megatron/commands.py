@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from inspect import signature
 from typing import Any
 
-from perdure import Round, limit_commands
-
 from ...protocol.patching.patches import Patches
+from ...worker_runtime import Round
+from ...worker_runtime.training.job_requests import limit_commands
 
 LIVE_SETTINGS = ("save_interval", "non_persistent_save_interval", "most_recent_k")
 SAVE_NOW = "save_checkpoint_and_time"

@@ -15,9 +15,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from perdure import Round
-
 from ...protocol.patching.patches import Patches
+from ...worker_runtime import Round
 from ...worker_runtime.training.data.resizing import WorldSizeMismatch, refuse_unless_allowed
 from .checkpoint_directory import read_origin
 from .checkpoint_origin import BatchSplit, Origin, ResumeCandidate, read_resumed_origin

@@ -9,8 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-from perdure import Round
-
+from ...worker_runtime import Round
 from .checkpoint_origin import Origin, ResumeCandidate
 from .checkpoint_state import MegatronState, WrittenState
 

@@ -11,10 +11,9 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-from perdure import Round
-
 from ...protocol.patching.internals import Internals
 from ...protocol.patching.patches import Patches, argument, ignored
+from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.files import is_url
 from .checkpoint_loads import LOCAL_MANAGER
 from .checkpoint_option import WriterChoice, objection_to_default

@@ -5,10 +5,9 @@ from collections.abc import Mapping
 from importlib import import_module
 from typing import Any
 
-from perdure import Round
-
 from ...checkpoint_io.format.extra_files import EXTRA_FILES, unpack_files
 from ...protocol.patching.patches import Patches, ignored
+from ...worker_runtime import Round
 from ...worker_runtime.training.checkpointer import checkpointer_of
 from .checkpoint_directory import RUN_CONFIG
 from .checkpoint_origin import Origin

@@ -20,10 +20,10 @@ from inspect import signature
 from types import SimpleNamespace
 from typing import Any
 
-from perdure import Round, configure
-
 from ...protocol.patching.internals import Internals
 from ...protocol.patching.patches import PERMANENT, Call, Patches, argument, fields_of, ignored
+from ...worker_runtime import Round
+from ...worker_runtime.training.job_requests import configure
 from .autograd_graphs import RoundGraphs
 from .checkpoint_origin import BatchSplit, current_split, split_of
 from .checkpoint_stage import RoundCheckpoints, StageCheckpoints

@@ -18,9 +18,10 @@ from functools import cache
 from importlib import import_module
 from typing import Any
 
-from perdure import Round, RoundInterrupted, current_round, forbid_restart
-
 from ...protocol.patching.patches import Patches, ignored
+from ...worker_runtime import Round, RoundInterrupted
+from ...worker_runtime.rank.process_hooks import current_round
+from ...worker_runtime.training.job_requests import forbid_restart
 
 DEFAULT_STEP_TIMEOUT = "step=180"
 SCHEDULES = "megatron.core.pipeline_parallel.schedules"

@@ -19,7 +19,9 @@ from typing import Any, Literal, NoReturn, cast
 
 import torch
 
-from perdure import PeerResultRejected, ResultRejected, StepChecker
+from ...worker_runtime.results.agreement import PeerResultRejected
+from ...worker_runtime.results.steps import ResultRejected
+from ...worker_runtime.training.step_checker import StepChecker
 
 _logger = logging.getLogger("RerunStateMachine")
 

@@ -11,10 +11,9 @@ import signal
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from perdure import Round, resilient
-
 from ...protocol.control.script_requests import MEGATRON_BLOCKS
 from ...protocol.patching.patches import fields_of
+from ...worker_runtime import Round, resilient
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.runtime_notes import current_run, report_warning, restartable
 from .checkpoint_option import is_scripts_save

@@ -16,8 +16,8 @@ import os
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-from perdure import PerdureError, Round
-
+from ...protocol.errors import PerdureError
+from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.runtime_notes import report_warning
 from .checkpoint_option import as_training_fields, is_scripts_save, jobs_training_fields

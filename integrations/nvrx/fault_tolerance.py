@@ -15,14 +15,10 @@ from dataclasses import asdict, dataclass, field, replace
 from enum import Enum
 from typing import Any
 
-from perdure import (
-    MonitorStatus,
-    NotSupervised,
-    PerdureError,
-    ProgressMonitor,
-    exclude_node,
-    forbid_restart,
-)
+from ...protocol.errors import PerdureError
+from ...worker_runtime import NotSupervised
+from ...worker_runtime.rank.heartbeats.progress import MonitorStatus, ProgressMonitor
+from ...worker_runtime.training.job_requests import exclude_node, forbid_restart
 
 TIMEOUTS = "current_timeouts"
 """The only key in the result of `state_dict`."""

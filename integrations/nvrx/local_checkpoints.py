@@ -18,7 +18,8 @@ from typing import Any
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from perdure import Round, StateMismatch
+from ...checkpoint_io.restore.plan import StateMismatch
+from ...worker_runtime import Round
 
 try:
     # Imported by name because the package has no type annotations.

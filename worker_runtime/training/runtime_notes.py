@@ -6,7 +6,7 @@ from ...protocol.host.source import parsed_source
 from ..identity.output_directory import is_placeholder, note_training, refusal_in
 from ..identity.record import current as current_run
 from ..rank.entry import restartable
-from ..rank.round import declare_boundary, scope_of
+from ..rank.round import scope_of
 from .job_requests import (
     report_added_checkpoint,
     report_last_step,
@@ -17,7 +17,6 @@ from .job_requests import (
 __all__ = [
     "ResizingState",
     "current_run",
-    "declare_boundary",
     "is_iterator",
     "is_placeholder",
     "note_training",

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
-from perdure import PerdureError
+from ....protocol.errors import PerdureError
 
 
 class NotSupported(PerdureError, NotImplementedError):

@@ -9,8 +9,8 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
-from perdure import Round, configure, resilient
-
+from ....worker_runtime import Round, resilient
+from ....worker_runtime.training.job_requests import configure
 from .hooks import Compose, FrozenState, Hook, NotSupported, settings_of
 
 StateHook = Callable[[FrozenState], FrozenState | None]
