@@ -23,7 +23,7 @@ def describe_outcome(settings: Settings) -> str:
         return f"will be refused (inexact_data={settings.inexact_data})"
     if settings.inexact_data == "allow":
         return "may not be exact"
-    return "may not be exact, and is refused if a repeated step has another loss for the same inputs"
+    return "may not be exact, and may be refused if a repeated step has another loss for the same inputs"
 
 
 class LostChange(NamedTuple):
