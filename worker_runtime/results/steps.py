@@ -147,6 +147,7 @@ class CheckedSteps:
         recorder = Recorder(modules) if modules and self._replayed.begin(step) else None
         scaling = LossScaling()
         once = partial(self._once, step, modules, device, recorder, scaling)
+        current_check().note_first_run()
         first = yield from once()
         for each in inputs:
             each.check()

@@ -170,13 +170,19 @@ class RoundCheck:
             self._recorder.note_update(optimizer)
 
     @_guarded
+    def note_first_run(self) -> None:
+        """Note that the next backward passes may be rerun."""
+        if self._recorder is not None:
+            self._recorder.draft.settled = self._recorder.draft.passes
+
+    @_guarded
     def note_rerun(self) -> None:
         """Forget the step's losses, which may have been corrupt, because it runs again."""
         if self._recorder is not None:
             draft = self._recorder.draft
-            draft.record.losses = []
-            draft.copies = []
-            draft.passes = 0
+            del draft.record.losses[draft.settled :]
+            del draft.copies[draft.settled :]
+            draft.passes = draft.settled
 
     @_guarded
     def end_step(self, step: int) -> None:
@@ -207,7 +213,10 @@ class RoundCheck:
             self.begin(resume.step, resume.save)
 
     def note_step(self, step: int) -> None:
-        if not self.is_declared:
+        if self.is_declared:
+            return
+        # A loop may ask about the resumed step before it trains. The passes so far have only warmed up.
+        if self._report is None or step != self._report.resumed_step:
             self.end_step(step)
 
     def note_copy(self, save: SaveId, plan: SavePlan) -> None:

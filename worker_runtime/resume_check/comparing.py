@@ -4,11 +4,12 @@ The loss comes first. If it has the same bits, whatever differs in the batch or 
 model, as with a timestamp. A close loss proves less, because a trained model has about the same loss on any batch.
 """
 
+from itertools import product
 from math import inf, isclose
 from typing import NamedTuple
 
 from ...protocol.reports.resume_check import Comparison
-from .records import Conditions, Entry, StepRecord
+from .records import ITEMS, Conditions, Entry, StepRecord
 
 TOLERANCE = 0.01
 """The relative difference up to which kernels that are not deterministic explain another loss."""
@@ -55,9 +56,12 @@ def _tolerance(earlier: Conditions, now: Conditions, index: int) -> float:
 
 
 def _compare_steps(recorded: StepRecord, step: StepRecord, tolerance: float) -> Finding:
-    if None in recorded.losses:  # that may have been the fault
+    losses = [loss for loss in recorded.losses if loss is not None]
+    if losses != recorded.losses:  # that may have been the fault
         return Finding(Comparison.NO_RECORD, "the earlier loss was not finite")
-    pairs = _paired_losses(recorded, step)
+    if warm_ups := _count_warm_ups(losses, step.losses, tolerance):
+        step = StepRecord(step.losses[warm_ups:], rates=step.rates)  # the inputs were those of the warm-up
+    pairs = list(zip(losses, step.losses, strict=False))
     batches = list(zip(recorded.batches, step.batches, strict=False))
     has_other_data = any(then.largest != now.largest for then, now in batches)
     if not pairs:
@@ -84,15 +88,15 @@ def _compare_steps(recorded: StepRecord, step: StepRecord, tolerance: float) -> 
     return Finding(Comparison.SAME_LOSS, "", *worst)
 
 
-def _paired_losses(recorded: StepRecord, step: StepRecord) -> list[tuple[float, float | None]]:
-    """Pair the losses of both runs. The first step of a round may begin with further passes that only warm up."""
-    then = [loss for loss in recorded.losses if loss is not None]
-    now = step.losses
-    further = len(now) - len(then)
-    if then and further > 0:
-        start = min(range(further + 1), key=lambda index: _distance((then[0], now[index])))
-        now = now[start:]
-    return list(zip(then, now, strict=False))
+def _count_warm_ups(recorded: list[float], losses: list[float | None], tolerance: float) -> int:
+    """Return how many further backward passes precede the recorded ones, as when a set-up warms up the model."""
+    further = len(losses) - len(recorded)
+    if len(losses) == ITEMS:  # the step has had more passes than a record holds
+        further = ITEMS - 1
+    for limit, count in product((0.0, tolerance), range(further + 1)):
+        if recorded and _distance((recorded[0], losses[count])) <= limit:
+            return count
+    return 0
 
 
 def _distance(losses: tuple[float, float | None]) -> float:

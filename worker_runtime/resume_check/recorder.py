@@ -20,10 +20,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from xxhash import xxh3_64_intdigest
 
 from ...checkpoint_io.random_state import basic_streams, digest_of
-from .records import Batch, StepRecord
+from .records import ITEMS, Batch, StepRecord
 
-ITEMS = 16
-"""The most losses, batches and updates in the record of a step, and the most values of a batch that are hashed."""
 ELEMENTS = 256
 DEPTH = 4
 SLOTS = 64 * ITEMS
@@ -36,12 +34,14 @@ class Draft:
 
     step: The number of the step, as far as that is known.
     copies: The pinned memory of each loss that comes from a GPU.
+    settled: The number of passes that a rerun does not repeat.
     expected_rates: The first update's learning rates, if they were known at the first backward pass.
     """
 
     step: int
     record: StepRecord = field(default_factory=StepRecord)
     passes: int = 0
+    settled: int = 0
     copies: list[Any] = field(default_factory=list[Any])
     expected_rates: list[float] | None = None
 

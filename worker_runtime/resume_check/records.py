@@ -24,6 +24,8 @@ from ...protocol.settings import Settings
 
 FORMAT = 1
 IN_RUN_DIRECTORY = "step-records"
+ITEMS = 16
+"""The most losses, batches and updates in the record of a step, and the most values of a batch that are hashed."""
 WAIT_S = 2.0
 """How long a restore waits for the file to be read, and the end of a round for it to be written."""
 POLL_S = 0.001

@@ -51,6 +51,7 @@ class Trainer:
         random.seed()
         if warms_up:
             self.check.note_backward([torch.zeros(())])
+            self.check.note_step(3)
         loss = scale * (self.model(inputs) + torch.rand(2, 1)).square().mean()
         self.optimizer.zero_grad()
         self.check.note_backward([loss])
@@ -134,13 +135,15 @@ def test_a_rerun_replaces_a_corrupt_loss_and_frequent_local_checkpoints_displace
     with trainer.round() as check:
         check.begin(0, None)
         for step in range(1, 100):
+            check.note_backward([torch.tensor(0.5)])
+            check.note_first_run()
             check.note_backward([torch.tensor(-1.0)])
             check.note_rerun()
             check.note_backward([torch.tensor(float(step))])
             check.note_checkpoint(SaveId(step, 7, 0), "durable" if step == 3 else "local")
     (path,) = tmp_path.glob("*/*")
     durable, *local = records.decode(path.read_bytes())
-    assert [step.losses for step in durable.steps] == [[4.0], [5.0]]
+    assert [step.losses for step in durable.steps] == [[0.5, 4.0], [0.5, 5.0]]
     assert [entry.checkpoint.step for entry in local] == list(range(91, 99))
 
 
@@ -211,6 +214,7 @@ NEAR = {"losses": [2.5001]}
         (NEAR | {"batches": [Batch(1, 9)]}, {"kernels": ""}, "CLOSE_LOSS"),
         (NEAR | {"batches": [Batch(8, 9)]}, {"kernels": ""}, "OTHER_BATCH"),
         (NEAR, {"kernels": "another cpu"}, "CLOSE_LOSS"),
+        ({"losses": [9.0, 2.5001], "generators": {"torch": 9}}, {"kernels": ""}, "CLOSE_LOSS"),  # after a warm-up
         ({"losses": [3.0]}, {"kernels": ""}, "OTHER_LOSS"),
         ({"losses": [None]}, {"kernels": ""}, "OTHER_LOSS"),
         ({"rates": []}, {}, "SAME_LOSS"),  # a gradient scaler has skipped the update
