@@ -93,7 +93,7 @@ def test_faults_and_a_preemption_change_no_bit(script, framework, ranks):
 @pytest.mark.not_exact
 @pytest.mark.parametrize("save", [True, in_release(False)])
 def test_a_counter_in_a_closure_makes_a_trainers_resume_not_exact_at_either_level(script, save):
-    run = script("huggingface", 1, hidden_counter=True, args={"max_steps": 8, "save_steps": 6})
+    run = script("huggingface", 1, hidden_counter=True, args={"max_steps": 8, "save_steps": 6, "eval_strategy": "no"})
     job = run.run_job({"step 8": "raise 0"}, save=save)
     checks = [(line["result"], line["comparison"]) for line in job.log("resume_check")]
     assert checks[-1] == ("not_exact", "other_loss")
@@ -134,7 +134,8 @@ def test_an_operators_commands_change_no_bit(script, framework):
 def test_the_checkpoints_can_be_in_a_bucket(s3, script, framework, tmp_path):
     run = script(framework, 1)
     run.env["PERDURE_SIGNING_KEY"] = "the signing key of this test"
-    run.run_job({"step 5": "raise 0"}, save=s3.url, exit_interval=8)
+    job = run.run_job({"step 5": "raise 0"}, save=s3.url, exit_interval=8)
+    assert [line["result"] for line in job.log("resume_check")] == ["verified"]
     run.run_job({}, save=s3.url)
     assert run.digests() == run.run_alone()
     assert (run.first_steps(), list(tmp_path.rglob("s3:*"))) == ([1, 5], [])

@@ -21,14 +21,14 @@ def scaling(factor):
 
 class Samples:
     def __len__(self):
-        return 21
+        return 30
 
     def __getitem__(self, index):
         return DATA[index % 20].numpy() + (index >= 18) * noise.random(), time.time()
 
 noise = random.Random(0)
 count = closure(1, lambda value: value + 1)
-decay = closure(1.0, lambda value: value * 0.99999)
+decay = closure(1.0, lambda value: value * 0.9999)
 model = nn.Linear(3, 1)
 model.recent = queue.Queue()
 head = nn.Identity()

@@ -15,10 +15,13 @@ from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.reports.resume_check import Comparison
 from perdure.protocol.settings import Settings
+from perdure.worker_runtime.collectives.hooks import TorchHooks
+from perdure.worker_runtime.collectives.waits import Waits
 from perdure.worker_runtime.resume_check import records
 from perdure.worker_runtime.resume_check.check import Doubt, RoundCheck
 from perdure.worker_runtime.resume_check.comparing import compare
 from perdure.worker_runtime.resume_check.records import Batch, Conditions, Entry, StepRecord
+from perdure.worker_runtime.shared.beat_page import BeatPage
 
 SAVED = SaveId(3, 7, 0)
 SAMPLE = Path(__file__).parents[2] / "stored" / "step-records-1.json"
@@ -195,6 +198,35 @@ def test_an_error_ends_only_the_check(trainer):
         trainer.step(4)
     assert [report.comparison for report in trainer.reports] == [Comparison.NO_RECORD]
     assert len(trainer.warnings) == 1
+
+
+@pytest.mark.release
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method`")  # from an import within the compiler
+def test_a_compiled_step_is_recorded_and_compiled_only_once(trainer, tmp_path):
+    graphs = []
+    waits = Waits(BeatPage.create())
+    hooks = TorchHooks(makers=waits.makers)
+
+    @torch.compile(backend=lambda graph, inputs: graphs.append(graph) or graph)
+    def train_step():
+        trainer.model(torch.ones(4)).sum().backward()
+        trainer.optimizer.step()
+
+    counts = []
+    hooks.install()
+    try:
+        for _ in range(2):
+            with trainer.round() as waits.listener:
+                trainer.check.begin(0, None)
+                for step in range(1, 5):
+                    train_step()
+                    trainer.check.note_checkpoint(SaveId(step, 7, 0), "durable")
+                    counts.append(len(graphs))
+    finally:
+        hooks.remove()
+    assert (len(set(counts)), trainer.warnings) == (1, []), counts
+    record = records.decode(next(tmp_path.glob("*/*")).read_bytes())[0].steps[0]
+    assert (len(record.losses), record.rates) == (1, [[0.1]])
 
 
 STEP = StepRecord([2.5], [Batch(1, 2)], {"torch": 3}, [[0.1]])
