@@ -60,7 +60,8 @@ def test_goodput_and_costs_match_the_trainers_stopwatch_across_a_failover(launch
     def status_when(condition):
         return job.wait_for(lambda: next((each for each in ask("status")[1] if condition(each)), None), "a status")
 
-    job = launch(TRAINER, nproc=2, head="", soft_timeout=3, hard_timeout=30, save=str(tmp_path / "save"))
+    # soft_timeout also covers the start of the checkpoint writer.
+    job = launch(TRAINER, nproc=2, head="", soft_timeout=6, hard_timeout=30, save=str(tmp_path / "save"))
     status_when(lambda status: status["round"] == 2 and status["step"] > 50)
     os.kill(job.controller_pid(), signal.SIGKILL)
     status = status_when(lambda status: status["step"] == 100 and status["gap_count"] and status["checkpoints"])
@@ -81,7 +82,7 @@ def test_goodput_and_costs_match_the_trainers_stopwatch_across_a_failover(launch
         "productive": sum(first_runs.values()) + tail_s,
         "recomputed": sum(until - began for began, until, _ in steps) - sum(first_runs.values()),
         "checkpoint": sum(until - began for part, began, until, _ in noted if part == "checkpoint"),
-        "detection": 3.0,
+        "detection": 6.0,
         "unknown": 0.0,
     }
     assert {part: seconds[part] for part in expected} == pytest.approx(expected, abs=margin_s)
