@@ -57,11 +57,14 @@ def main(arguments: list[str] | None = None) -> None:
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument("--unreached", action="store_true", help="list the lines that no test reaches")
     choice.add_argument("--only", metavar="REGEX", help="list the lines that only the matching tests reach")
+    parser.add_argument("--without", metavar="REGEX", help="ignore the matching tests")
     options = parser.parse_args(arguments)
 
     matching = set()
     others = set()
     for test, reached in read_reached(options.directory):
+        if options.without and re.search(options.without, test):
+            continue
         positions = (match.start() for match in re.finditer(b"\1", reached))
         if options.only and re.search(options.only, test):
             matching.update(positions)

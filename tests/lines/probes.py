@@ -33,6 +33,8 @@ def probed_statements(node, function=None):
     import ast
 
     if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        if any(isinstance(child, ast.If) and "is_compiling" in ast.unparse(child.test) for child in node.body):
+            return  # torch.compile traces this function, and a probe would break its graph
         function = node
     for field in ("body", "handlers", "cases", "orelse", "finalbody"):
         block = getattr(node, field, [])

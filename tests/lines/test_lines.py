@@ -50,3 +50,4 @@ def test_lines_of_killed_and_forked_processes_count_for_their_test(tmp_path, cap
     assert report("--only", "forking") == ["sample.py:2 work: 7", "sample.py:8 fork: whole function"]
     assert report("--unreached") == ["sample.py:2 work: 6", "sample.py:12 unused: whole function"]
     assert report()[-1].split() == ["total", "6", "of", "8", "75.0%"]
+    assert report("--without", "forking")[-1].split() == ["total", "2", "of", "8", "25.0%"]
