@@ -7,6 +7,7 @@ import pytest
 
 from perdure.protocol.exit_codes import ExitCode
 
+from ..suites import in_release
 from .pods import Cluster, load
 
 MANIFESTS = ("indexed-job.yaml", "kubeflow-trainer.yaml")
@@ -80,7 +81,7 @@ def deploy(tmp_path):
 
     def start(manifest):
         try:
-            made.append(Cluster(load(manifest), tmp_path, MODEL + TRAINER, pods=4))
+            made.append(Cluster(load(manifest), tmp_path, MODEL + TRAINER, pods=5))
         except RuntimeError as error:
             pytest.skip(f"no network namespaces can be made here: {error}")
         return made[0]
@@ -112,7 +113,7 @@ def assert_ends_as_without_faults(cluster, *pods):
 
 
 @pytest.mark.netns
-@pytest.mark.parametrize("manifest", MANIFESTS[:2])
+@pytest.mark.parametrize("manifest", [MANIFESTS[0], in_release(MANIFESTS[1])])
 def test_evicting_and_replacing_each_pod_changes_no_bit(deploy, manifest):
     cluster = deploy(manifest)
     second = cluster.start(1)  # before the first pod's name resolves
@@ -131,15 +132,17 @@ def test_evicting_and_replacing_each_pod_changes_no_bit(deploy, manifest):
     assert trains(cluster, second, 1)[:2] == (step, 1)
     assert "ERROR" not in first.output
 
-    if manifest == MANIFESTS[0]:
-        step = evict(cluster, first)
-    else:  # the node fails without warning, some steps after the checkpoint
-        first.signal(signal.SIGKILL)
-        cluster.wait_exit(first)
+    step = evict(cluster, first)
     first = cluster.start(0)
-    resumed = trains(cluster, second, 2)[0]
-    assert resumed == step if manifest == MANIFESTS[0] else resumed >= step
-    assert "new attempt" in second.output
+    assert trains(cluster, second, 2)[0] == step
+    attempts = second.output.count("new attempt")
+    assert attempts > 0
+
+    first.signal(signal.SIGKILL)  # the node fails without warning, some steps after the checkpoint
+    cluster.wait_exit(first)
+    first = cluster.start(0)
+    assert trains(cluster, second, 3)[0] >= step
+    assert second.output.count("new attempt") > attempts
     assert_ends_as_without_faults(cluster, first, second)
 
 
