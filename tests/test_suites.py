@@ -267,6 +267,14 @@ def test_the_everyday_commands_install_nothing_beyond_the_setup(checkout, words)
     assert checkout.calls(".venv/bin/python -m pytest")
 
 
+@pytest.mark.parametrize("words", [(), ("--all",)])
+@pytest.mark.parametrize(("program", "failure"), [("pyright", "exit 1"), ("python", '[ "$2" != pytest ]')])
+def test_a_type_error_or_a_failed_test_fails_the_suite(checkout, words, program, failure):
+    assert checkout.run(*words).returncode == 0
+    checkout.mock(f".venv/bin/{program}", failure)
+    assert checkout.run(*words).returncode == 1
+
+
 def test_the_cuda_build_is_installed_for_selected_tests_that_need_it(checkout):
     checkout.add_compiler()
     assert checkout.run("tests/gpu").returncode == 0
