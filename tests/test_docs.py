@@ -30,10 +30,11 @@ from perdure.protocol.frameworks import EXACT_VERSIONS
 from perdure.protocol.log_events.catalog import SUBJECTS
 from perdure.protocol.settings import KNOBS
 
+from .faults.test_integrations import PRELOADED
 from .suites import in_release
 from .surface import FRAMEWORKS
 from .tree import ROOT, tracked, tracked_in
-from .warm import WarmPopen, run_warm
+from .warm import WITH_TORCH, WarmPopen, run_warm
 
 DOCS = ROOT / "docs"
 PAGES = [*tracked_in(ROOT, ".md"), *tracked_in(DOCS, ".md")]
@@ -342,8 +343,11 @@ RECIPES = dict(re.findall(r"^## (.*?)\n.*?^```diff\n(.*?)^```", (DOCS / "recipes
 
 
 @pytest.mark.fault
+@pytest.mark.xdist_group("integrations")
 @pytest.mark.parametrize("title", RECIPES)
-def test_a_recipe_keeps_the_bits_of_the_original_script(tmp_path: Path, title: str) -> None:
+def test_a_recipe_keeps_the_bits_of_the_original_script(tmp_path: Path, title: str, monkeypatch) -> None:
+    if re.search("from (accelerate|lightning)", RECIPES[title]):  # otherwise four processes would import them
+        monkeypatch.setattr(WarmPopen, "imports", (*WITH_TORCH, *PRELOADED))
     lines = RECIPES[title].splitlines()
     assert sum(line[:1] == "+" for line in lines) <= 5
     before, after = ("\n".join(line[1:] for line in lines if line[:1] != omitted) for omitted in "+-")

@@ -5,10 +5,11 @@ import pytest
 from perdure.protocol.exit_codes import ExitCode
 
 from ..suites import in_release
+from ..warm import WITH_TORCH, WarmPopen
 from .rescue_results import assert_same_bits
-from .test_integrations import ON_GPUS, _preload, script  # noqa: F401  # fixtures
+from .test_integrations import ON_GPUS, PRELOADED, script  # noqa: F401  # a fixture
 
-pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
+pytestmark = pytest.mark.fault
 
 TRAINER = """
 import hashlib, math, torch, torch.distributed as dist
@@ -146,7 +147,9 @@ def test_no_step_after_a_flipped_bit_is_restored(start):
     ],
     ids=["huggingface", "lightning", "torchtitan"],
 )
-def test_a_framework_with_fsdp_loses_no_finished_step(script, tmp_path, framework, options):  # noqa: F811
+@pytest.mark.xdist_group("integrations")
+def test_a_framework_with_fsdp_loses_no_finished_step(script, tmp_path, monkeypatch, framework, options):  # noqa: F811
+    monkeypatch.setattr(WarmPopen, "imports", (*WITH_TORCH, *PRELOADED))
     run = script(framework, standby=True, **options)
     local = {"non_persistent_local_ckpt_dir": tmp_path / "local", "non_persistent_save_interval": "auto"}
     faults = {"step 4": "kill 1", "step 9": "raise 0", "step 15": "kill 0"}

@@ -5,9 +5,10 @@ import sys
 
 import pytest
 
+from ....faults.test_integrations import _preload  # noqa: F401  # its template has imported transformers
 from ....warm import run_warm
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("integrations")]
 
 # Each case runs twice in its own directory: once as the round that leaves the files, and then under a guard.
 PROGRAM = """
