@@ -35,7 +35,7 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
     ping = timeline.points[-1][-1] if timeline.points else None
     header = current.header
     failed = failed_saves(attempts)
-    resumes = list(_lines(attempts, "resume_check"))
+    resumes = list(_resume_lines(attempts))
     return JobModel(
         job=header.job,
         attempt=header.attempt,
@@ -68,7 +68,7 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         newest_checkpoints=newest,
         goodput=timeline.goodput,
         heat_map=tuple(_heat_map(attempts)),
-        requests=tuple((line.at, line.text) for line in _lines(attempts, "operator", "stacks")),
+        requests=tuple(_requests(attempts)),
         resumes=tuple(CheckedResume(line.at, ResumeResult(line.fields["result"]), line.text) for line in resumes),
         exactness=msgspec.convert(resumes[-1].fields["exactness"], Exactness) if resumes else NO_EVIDENCE,
         quoted_run_dir=run_dir,
@@ -86,10 +86,18 @@ def _step(attempts: Sequence[AttemptHistory], abandoned: AbandonedSteps) -> int 
     return None
 
 
-def _lines(attempts: Sequence[AttemptHistory], *events: str) -> Iterator[LoggedLine]:
+def _requests(attempts: Sequence[AttemptHistory]) -> Iterator[tuple[float, str]]:
     for attempt in attempts:
         for round in (attempt.forming, *attempt.rounds):
-            yield from (line for line in round.lines if line.event in events)
+            yield from ((line.at, line.text) for line in round.lines if line.event in ("operator", "stacks"))
+
+
+def _resume_lines(attempts: Sequence[AttemptHistory]) -> Iterator[LoggedLine]:
+    """Yield the result of each resume. A round has a further line only if late evidence has corrected the first."""
+    for attempt in attempts:
+        for round in attempt.rounds:
+            lines = [line for line in round.lines if line.event == "resume_check"]
+            yield from lines[-1:]
 
 
 def attempts_of_job(attempts: Sequence[AttemptHistory]) -> Sequence[AttemptHistory]:

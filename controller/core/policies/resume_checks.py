@@ -60,6 +60,8 @@ def decide(job: JobState) -> bool:
 
     result = _result_of(job, check)
     resume.is_open = False
+    if resume.result is not None:
+        job.resumes.counts[resume.result] -= 1
     resume.result = result
     job.resumes.counts[result] += 1
     finding = _describe(rank, check)

@@ -21,6 +21,7 @@ class RoundResume:
     """The ranks that compare no further step."""
     decisive: tuple[int, ResumeCheck] | None = None
     """The report that describes the resume best, with its rank."""
+    has_doubt: bool = False
     equal_steps: int = 0
     """The most steps after which a rank's loss has agreed with its record."""
 
@@ -32,9 +33,12 @@ class RoundResume:
             self.finished.add(rank)
         if check.comparison in (Comparison.SAME_LOSS, Comparison.CLOSE_LOSS):
             self.equal_steps = max(self.equal_steps, check.count)
-        # A first difference counts even if it comes after the deadline.
-        if self.result is None or (check.comparison.differs and self.difference is None):
+        # The first difference and the first doubt correct a result that was decided without them.
+        is_bad_news = check.comparison.differs or (check.doubt and not self.has_doubt)
+        if self.result is None or (is_bad_news and self.difference is None):
             self.is_open = True
+        if check.doubt:
+            self.has_doubt = True
         if self.decisive is None or _weight(rank, check) > _weight(*self.decisive):
             self.decisive = rank, check
 

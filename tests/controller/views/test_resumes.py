@@ -17,9 +17,9 @@ from ..synthetic_history import running
 def test_all_views_show_the_counts_and_the_doubt_as_text(tmp_path):
     past = running(tmp_path)
     exactness = {"inexact_step": None, "doubted_step": 10, "doubt": "[red]<lambda>"}
-    for result in ("verified", "verified", "unverified"):
+    for round, result in ((0, "verified"), (1, "verified"), (2, "verified"), (2, "unverified")):
         fields = {"result": result, "exactness": exactness}
-        past.store([LoggedLine(past.wall, "resume_check", "the line", round=0, fields=fields)])
+        past.store([LoggedLine(past.wall, "resume_check", "the line", round=round, fields=fields)])
     model = past.model()
 
     for view in (status_screen, summary):
@@ -35,7 +35,7 @@ def test_all_views_show_the_counts_and_the_doubt_as_text(tmp_path):
     record = status_record(model)
     assert (record["resumes"]["verified"], record["exactness"]) == (2, exactness)
     history = past.read()
-    assert json.loads(encode_round(history, history.rounds[0]))["resume_check"] == fields
+    assert json.loads(encode_round(history, history.rounds[2]))["resume_check"] == fields
     found = samples(model)
     assert [found["perdure_resumes_total", result] for result in ("verified", "not_exact")] == [2, 0]
     assert [found[(f"perdure_training_{name}",)] for name in ("may_not_be_exact", "not_exact")] == [1, 0]

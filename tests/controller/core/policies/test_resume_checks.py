@@ -107,6 +107,14 @@ def test_a_silent_rank_is_named_at_the_deadline_and_its_late_difference_still_co
     assert "not exact" in last_line(core)
 
 
+def test_a_doubt_after_the_result_corrects_it():
+    core = Resumed()
+    core.all_compare("no_record")
+    core.all_compare("no_record", **LOST_HOOK)
+    assert "may not be exact" in last_line(core)
+    assert sum(core.finished.resumes.values()) == 1
+
+
 def test_a_round_that_ends_before_its_first_step_is_unverified():
     core = Resumed()
     core.restart()
