@@ -23,6 +23,7 @@ from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.job_requests import report_checkpoint
+from . import checkpoint_records
 from .checkpoint_directory import (
     LAST_FILES,
     beyond_most_recent,
@@ -128,6 +129,8 @@ class MegatronSaves:
             retain_interval=retain_interval,
             fire=after_commit,
         )
+        if is_trainings:
+            checkpoint_records.note_own_save(step)
         self.lines.hold(step)
         with self._round.section("checkpointing"):
             self._clear_leftovers(save)

@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.runtime_notes import report_training_stage
+from . import checkpoint_records
 from .checkpoint_loads import CheckpointLoad
 from .checkpoint_option import AS_DEFAULT, WriterChoice, has_foreign_manager
 from .checkpoint_origin import Origin, is_same_directory, omitted_state
@@ -50,6 +51,7 @@ class RoundCheckpoints:
         chosen = self.load.chosen
         if self._round.rank == 0:
             report_training_stage(has_ended=True, step=self.load.finished_step())
+        checkpoint_records.note_load(self._round, self._framework.step, chosen, self._framework.config.checkpoint)
         if chosen is None:
             return
         if self._round.rank == 0:

@@ -45,6 +45,10 @@ def resumed_from(job):
     return [each["step"] for each in reports(job, "begin") if each["rank"] == 0]
 
 
+def resume_results(job):
+    return [line["result"] for line in job.log("resume_check")]
+
+
 def processes(job):
     """Return the number of processes that have trained."""
     return len({report["pid"] for report in reports(job, "begin")})

@@ -14,6 +14,7 @@ from .jobs import (
     options,
     processes,
     reports,
+    resume_results,
     resumed_from,
     size_of,
     tracked_step,
@@ -50,6 +51,7 @@ def test_in_process_restart_with_a_spare_survives_each_kind_of_fault(pretrain, u
     job = pretrain(given, nproc=size + 1)
     assert job.wait_end(DEADLINE_S) == 128 + signal.SIGTERM
     assert resumed_from(job) == [0, 1, 4, 7]
+    assert resume_results(job) == ["unverified", "verified", "unverified"], "only the kill repeats a loss"
     assert tracked_step(job) == 9
     second, third = ({each["pid"] for each in reports(job, "begin") if each["step"] == step} for step in (1, 4))
     assert second == {each["pid"] for each in reports(job, "begin") if each["step"] == 0}
@@ -78,6 +80,7 @@ def test_sections_find_a_hang_and_async_checkpoints_survive_a_kill_in_a_save(pre
     job = pretrain(given, nproc=size_of(layout), rank_section_timeouts="step=8")
     assert job.wait_end(DEADLINE_S) == 75
     assert resumed_from(job)[:2] == [0, 2]
+    assert resume_results(job)[0] == "verified"
     assert processes(job) == 3 * size_of(layout), "each round has new processes"
     assert any("in section 'step'" in line["text"] for line in job.log())
     assert "Scheduling async checkpoint save" in job.output()
@@ -272,3 +275,18 @@ def test_the_example_runs(pretrain, tmp_path, old):
     job = pretrain({}, script=script, old=old)
     assert job.wait_end(DEADLINE_S) == 0
     assert (job.folder / "checkpoints" / "latest_checkpointed_iteration.txt").read_text() == "20"
+
+
+@pytest.mark.not_exact
+def test_a_callbacks_hidden_state_makes_a_pipelines_resume_not_exact(pretrain):
+    faults = ("raise:1:5", "drift:1:6:always", "drift:1:7:always", "raise:1:8")
+    model = {**LAYOUTS["pp"], "deallocate_pipeline_outputs": True}
+    checkpoint = {**BRIDGES, "save_interval": 3, "async_save": False}
+    given = options(
+        faults=faults, model=model, train={"train_iters": 8}, checkpoint=checkpoint, inprocess_restart={"enabled": True}
+    )
+    job = pretrain(given)
+    assert job.wait_end(DEADLINE_S) == 0
+    assert resumed_from(job) == [0, 3, 6, 6]
+    assert resume_results(job) == ["verified", "retried", "not_exact"]
+    assert "not exact" in logged(job, "ended")[-1]

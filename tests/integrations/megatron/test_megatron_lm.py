@@ -9,7 +9,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from ...faults.test_operating import ask, steps_in
 from ...suites import in_release
-from .jobs import DEADLINE_S, processes, reports, resumed_from, tracked_step, weights
+from .jobs import DEADLINE_S, processes, reports, resume_results, resumed_from, tracked_step, weights
 from .test_checkpoint_loads import largest_shard
 from .test_checkpoint_writer import lines, steps
 from .test_commands_in_jobs import holds, release, save, saved, wait_before
@@ -71,6 +71,7 @@ def test_a_job_obeys_commands_and_survives_faults_and_plain_megatron_continues(p
     release(job, 6)
     assert job.wait_end(DEADLINE_S) == 128 + signal.SIGTERM, job.output()[-6000:]
     assert resumed_from(job) == [0, 4, 3, 6]
+    assert resume_results(job)[1] == "verified", "the rollback repeats step 4"
     assert {each["nvls"] for each in reports(job, "begin")} == {None}
     assert len({each["start_time"] for each in reports(job, "begin") if each["rank"] == 0}) == 1
     assert {(line["step"], line["verdict"]) for line in job.log("result")} == {(2, "transient")}

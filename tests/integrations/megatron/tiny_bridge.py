@@ -113,6 +113,8 @@ def last_layer(context):
 class Faults(Callback):
     def __init__(self, faults=(), step_s=0.0, slow_rank=None):
         self.faults, self.step_s, self.slow_rank = faults, step_s, slow_rank
+        self.drift = 1
+        """State that no checkpoint has."""
 
     def report(self, word, context):
         weights = b"".join(each.detach().float().cpu().numpy().tobytes() for each in context.model[0].parameters())
@@ -178,6 +180,9 @@ class Faults(Callback):
         self.disturb_forward(context, step)
 
     def disturb_forward(self, context, step):
+        if self.is_due("drift", step):
+            self.drift *= 10
+            self.corrupt(context, self.drift, runs=1)
         if self.is_due("raise_in_forward", step):
             last_layer(context).register_forward_hook(lambda *arguments: 1 / 0)
         for kind, factor in (("nan", float("nan")), ("spike", 1e4)):

@@ -1,0 +1,63 @@
+"""Gives the check of a resume what it cannot see by itself: Megatron's loads, its own saves, and a pipeline's passes.
+
+The check finds the batches, the learning rates and perdure's checkpoints without help. Only the last stage of a
+pipeline has a loss, and that loss depends on the state of all stages.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from ...protocol.checkpoints import SaveId
+from ...protocol.patching.patches import Patches
+from ...worker_runtime import Round
+from ...worker_runtime.resume_check.check import current_check
+from ...worker_runtime.resume_check.records import native_id
+from .checkpoint_directory import save_roots
+from .checkpoint_origin import ResumeCandidate, is_same_directory
+
+
+def follow_passes(patches: Patches, schedules: object) -> None:
+    """Report each microbatch after its forward pass. Call this before Megatron loads.
+
+    The backward pass would be too late: a pipeline has freed the values of its outputs by then, even that of the loss.
+    """
+    current_check().is_declared = True
+    if hasattr(schedules, "forward_step"):
+        patches.wrap(schedules, "forward_step", _forward_and_note)
+
+
+def _forward_and_note(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    result = original(*args, **kwargs)
+    match result:
+        case ([output], _) | (output, _) if getattr(output, "requires_grad", False):  # not in an evaluation
+            current_check().note_backward([output])
+        case _:
+            pass
+    return result
+
+
+def note_load(round: Round, step: int, chosen: ResumeCandidate | None, config: Any) -> None:
+    """Begin to record after `step`. `config` has the checkpoint options."""
+    current_check().begin(step, _recorded_as(round, chosen, config))
+
+
+def _recorded_as(round: Round, chosen: ResumeCandidate | None, config: Any) -> SaveId | None:
+    """Return the ID under which an earlier round has kept the steps after `chosen`, if one may have."""
+    if chosen is None:
+        return None
+    if not chosen.root and round.resume is not None:
+        return round.resume.save
+    # Such an ID names only the step, so it must not be given to a checkpoint from another writer or directory.
+    if chosen.origin is None or chosen.origin.layout:
+        return None
+    if any(is_same_directory(chosen.root, root) for root in save_roots(config)):
+        return native_id(chosen.step)
+    return None
+
+
+def note_own_save(step: int) -> None:
+    current_check().note_checkpoint(native_id(step), "durable")
+
+
+def end_step(step: int) -> None:
+    current_check().end_step(step)
