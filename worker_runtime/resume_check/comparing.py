@@ -11,8 +11,11 @@ from typing import NamedTuple
 from ...protocol.reports.resume_check import Comparison
 from .records import ITEMS, Conditions, Entry, StepRecord
 
-TOLERANCE = 0.01
-"""The relative difference up to which kernels that are not deterministic explain another loss."""
+TOLERANCE = 0.03
+"""The relative difference up to which kernels that are not deterministic explain another loss.
+
+This is twice the largest difference that `benchmarks/tolerance.py` has measured.
+"""
 SMALLEST_LOSS = 1e-3
 """A smaller loss gets the tolerance of this one, because it may be a difference of large terms."""
 
