@@ -267,7 +267,7 @@ def test_exit_interval_stops_at_its_next_multiple() -> None:
     with trainer(ASKS) as rank:
         rank.settings = msgspec.structs.replace(rank.settings, exit_interval=700)
         rank.start()
-        assert rank.expect(Returned) == Returned(0)
+        assert rank.expect(Returned) == Returned(0, exit_step=700)
         assert rank.finish()[:2] == (0, "700\n")
     settings = Settings(exit_interval=700)
     seat = Enter(0, 0, 1, 0, 1, "", 0, "job", resume=Resume(SaveId(700, 1, 0), 1, b""), settings=settings)
