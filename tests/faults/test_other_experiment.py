@@ -98,3 +98,35 @@ def test_another_fold_is_refused_and_an_evaluation_continues(launch, tmp_path, f
     assert "--evaluate, --token" in output
     assert "no step ran" in verdict
     assert [path for path in tmp_path.rglob("*") if path.is_file() and b"hunter" in path.read_bytes()] == []
+
+
+RESHUFFLES = """
+class Row:
+    def __init__(self, number):
+        self.number = number
+
+class Rows(torch.utils.data.Dataset):
+    def __init__(self):
+        self.rows = [Row(number) for number in range(300)]
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        return self.rows[index].number
+
+data = Rows()
+for _ in perdure.steps(3, loader=DataLoader(data), model=torch.nn.Linear(1, 1)):
+    data.rows = data.rows[::-1]
+"""
+
+
+@pytest.mark.release
+def test_an_order_that_the_training_has_changed_is_not_other_data(launch, tmp_path):
+    for argument in ("--train", "--evaluate"):
+        script = tmp_path / "reshuffles.py"
+        script.write_text(HEAD + RESHUFFLES)
+        command = attached("loop", [sys.executable, str(script), argument], os.environ)
+        job = launch("", command=command, env=OFFLINE, torch=True, nproc=1, save=tmp_path / "saved")
+        assert job.wait_end() == 0, job.output()
+    assert "no step ran" in job.reason()

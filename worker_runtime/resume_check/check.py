@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
 from ...checkpoint_io.save_plan import SavePlan, SaveReason
+from ...protocol.arguments import arguments_of, digest_of
 from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.host.text import clean, shortened
 from ...protocol.messages.agent_rank import Enter
@@ -345,12 +346,16 @@ class RoundCheck:
         self._report = report
         self._send_with_doubt(report)
 
-    def _send_with_doubt(self, report: ResumeCheck) -> None:
+    def doubts(self) -> list[Doubt]:
+        """Return the doubts about this round's resume that have not been withdrawn."""
         doubts: list[Doubt] = []
         for find in self._doubts:
             with suppress(Exception):  # it reads the trainer's objects
                 doubts += filter(None, [find()])
-        doubt = max(doubts, key=lambda doubt: bool(doubt.refusal), default=Doubt(""))
+        return doubts
+
+    def _send_with_doubt(self, report: ResumeCheck) -> None:
+        doubt = max(self.doubts(), key=lambda doubt: bool(doubt.refusal), default=Doubt(""))
         self._send(replace(report, doubt=_for_log(doubt.text), refusal=_for_log(doubt.refusal)))
 
 
@@ -369,7 +374,7 @@ def _hash_program() -> tuple[int, int]:
     with suppress(OSError, IndexError):
         if Path(sys.argv[0]).is_file():
             source = Path(sys.argv[0]).read_bytes()
-    return xxh3_64_intdigest(source), xxh3_64_intdigest(ascii(sys.argv[1:]).encode())
+    return xxh3_64_intdigest(source), int(digest_of(arguments_of(sys.argv[1:])), 16)
 
 
 def _for_log(text: str) -> str:

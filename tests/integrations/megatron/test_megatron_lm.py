@@ -129,6 +129,9 @@ def test_the_last_step_is_saved_although_a_fault_precedes_the_final_save(pretrai
     given = {"arguments": f"{SAVES} {LOCAL} {OVERLAPS} {writer} --train-iters 6", "dies_at_end": True}
     job = run(pretrain, given, nproc=1)
     assert (resumed_from(job), tracked_step(job)) == ([0, 6], 6)
+    assert "no step ran" not in job.reason()
+    if not writer:
+        assert "no step ran" in run(pretrain, {"arguments": given["arguments"]}, nproc=1).reason()
 
 
 @pytest.mark.release

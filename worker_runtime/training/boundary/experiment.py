@@ -15,6 +15,7 @@ import torch.distributed as dist
 from ....protocol.training import DataSample
 from ...identity.record import current as current_run
 from ...rank.round import Round
+from ...resume_check.check import current_check
 from ..data import data_sample
 from ..data.fingerprints import fingerprint
 from ..data.resizing import DataMismatch
@@ -45,7 +46,9 @@ def refuse_other_experiment(round: Round, step: int, sample: DataSample | None) 
     end = run and run.end_to_compare
     if end is None or end.step != step:
         return
-    if _from_rank_zero(round, differs=end.has_other_data(sample)):
+    # A change that the resume lacks, such as a shuffle in place, may be why the same dataset now has other items.
+    differs = end.has_other_data(sample) and not current_check().doubts()
+    if _from_rank_zero(round, differs=differs):
         raise DataMismatch(
             f"the checkpoint of step {step} ends a training with other arguments and other training data, so this "
             "launch would run no step and get that training's model: give each experiment its own --save, or pass "
