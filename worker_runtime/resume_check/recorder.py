@@ -241,7 +241,8 @@ def _values_in(batch: Any, depth: int) -> Iterator[Any]:
         parts = batch[:ITEMS]
     elif issubclass(kind, Mapping):
         # Sorted, because the order of keys that come from a set differs between processes.
-        parts = (batch[key] for key in sorted(islice(batch, ELEMENTS), key=str))
+        keys: list[Any] = list(islice(batch, ELEMENTS))
+        parts = (batch[key] for key in sorted(keys, key=str))
     elif is_dataclass(kind):
         parts = getattr(batch, "__dict__", {}).values()
     if depth:

@@ -84,9 +84,9 @@ class RestoredNumbers:
 
 def _number_in(node: Node, key: Any) -> float:
     """Return NaN if the slot holds no number."""
-    value = node.value
+    value: Any = node.value
     if key is not MISSING and value is not MISSING:
-        value = slots_of(value).get(key)
+        value = slots_of(value).get(key, MISSING)
     if class_of(value) is Tensor and value.numel() == 1 and not value.is_meta:
         value = value.item()
     elif is_a(value, list | deque):
@@ -106,7 +106,8 @@ def _shares_of(number: _Restored) -> Iterator[float]:
 
 
 def _can_stop(node: Node) -> bool:
-    members = (member for kind in class_of(node.value).__mro__ for member in vars(kind).values())
+    kinds: Any = class_of(node.value).__mro__
+    members: Iterator[Any] = (member for kind in kinds for member in vars(kind).values())
     methods = (inspect.unwrap(member) for member in members if inspect.isfunction(member))
     codes = (method.__code__ for method in methods if inspect.isfunction(method))
     return any(_STOP_FLAGS.intersection(code.co_names) and is_user_code(code) for code in codes)
