@@ -12,15 +12,12 @@ folds. It restores a training that has ended only if the script repeats a call t
 | any other case | is refused |
 
 The place does not count once the script has run to its end, because it has then shown that it has only one training.
-The present time in a directory's name does not count either, because it differs in each launch of one training.
 """
 
 import ast
 import inspect
 import json
 import os
-import re
-import time
 import traceback
 from contextlib import suppress
 from types import FrameType
@@ -34,9 +31,6 @@ from ...worker_runtime.training.small_files import read_file, remove_file, write
 
 FORMAT = 1
 _LOOPS = (ast.For, ast.AsyncFor, ast.While, ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
-_TIME_OF_DAY = r"\D?\d\d([-_:.]?)\d\d(?:\1\d\d)?"
-_SETUP_S = 3600
-"""How long before its training a script may have read the clock."""
 
 
 class Call(NamedTuple):
@@ -81,19 +75,6 @@ def _is_in_loop(frame: FrameType, line: int) -> bool:
     )
 
 
-def _at_any_time(directory: str) -> str:
-    """Return a pattern for `directory` in which today's date and time, or the Unix time, may have any digits."""
-    moments = (time.time(), time.time() - _SETUP_S)
-    days = (calendar(moment) for moment in moments for calendar in (time.localtime, time.gmtime))
-    dates = "|".join(time.strftime(r"%Y\D?%m\D?%d", day) for day in days)
-    unix_times = "|".join(rf"{int(moment) // 10_000}\d{{4}}(?:\.\d+)?" for moment in moments)
-    stamp = re.search(rf"(?:{dates})(?:{_TIME_OF_DAY})?|{unix_times}", directory)
-    if stamp is None:
-        return re.escape(directory)
-    any_digits = re.sub(r"\d+", r"\\d+", re.escape(stamp[0]))
-    return re.escape(directory[: stamp.start()]) + any_digits + _at_any_time(directory[stamp.end() :])
-
-
 class FirstTraining:
     """One process's view of the file that exists from the end of the first training. Only rank 0 changes it."""
 
@@ -130,7 +111,7 @@ class FirstTraining:
 
     def _doubt(self, first: Call, call: Call) -> str:
         """Return why `call` may be another training than the finished `first`, or an empty string."""
-        if not re.fullmatch(_at_any_time(call.directory), first.directory):
+        if call.directory != first.directory:
             return f"in {call.directory}"
         if first.loops or call.loops:
             return "in a loop, whose iterations may be different trainings"

@@ -1,6 +1,5 @@
 """Which call of a trainer gets the job's checkpoints."""
 
-import time
 from pathlib import Path
 from unittest.mock import MagicMock
 
@@ -119,16 +118,3 @@ def test_directories_that_differ_only_in_a_date_or_a_hash_are_different():
 
 def test_a_stored_file_opens():
     assert not is_first(Path(__file__).parents[2] / "stored/framework-1", B)
-
-
-@pytest.mark.parametrize("stamp", ["%Y%m%d-%H%M%S", "%Y-%m-%d/%H-%M-%S", "%Y-%m-%d", "%Y%m%d_%H%M", "%s"])
-def test_only_the_present_time_may_differ_in_the_directory_of_a_later_job(tmp_path, stamp):
-    def call(days_ago, fold="01"):
-        moment = time.localtime(time.time() - days_ago * 90_000)
-        return A._replace(directory=time.strftime(f"/out/{stamp}_{fold}", moment))
-
-    after(tmp_path, call(days_ago=40)).end_script()
-    for other in (call(days_ago=0, fold="02"), call(days_ago=9)):
-        with pytest.raises(ValueError, match=other.directory):
-            is_first(tmp_path, other)
-    assert is_first(tmp_path, call(days_ago=0))
