@@ -330,6 +330,8 @@ class RoundCheck:
         if entry is not None and draft.is_pending and not self._is_frozen:
             await_queued_work()
         finding = compare(entry, report.count, draft.read(), self._conditions(recorder))
+        if finding.doubt:
+            self._doubts.append(lambda: Doubt(finding.doubt))
         if entry is not None and finding.comparison is not Comparison.NO_RECORD:
             count = report.count + 1
             is_final = finding.comparison.differs or count >= len(entry.steps)

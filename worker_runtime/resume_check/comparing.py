@@ -27,6 +27,7 @@ class Finding(NamedTuple):
     detail: str = ""
     recorded_loss: float | None = None
     loss: float | None = None
+    doubt: str = ""
 
 
 def compare(entry: Entry | None, index: int, step: StepRecord, conditions: Conditions) -> Finding:
@@ -39,14 +40,14 @@ def compare(entry: Entry | None, index: int, step: StepRecord, conditions: Condi
     finding = _compare_steps(entry.steps[index], step, _tolerance(earlier, conditions, index))
     if not finding.comparison.differs:
         return finding
-    # What the user has changed on purpose is no fault of the resume.
+    # What the user has changed on purpose may explain the difference, but need not: a run's name would not.
     is_new_launch = earlier.attempt != conditions.attempt
     if earlier.script != conditions.script:
-        return Finding(Comparison.NO_RECORD, "the step differs, but the script has changed")
+        return Finding(Comparison.NO_RECORD, doubt="the step differs, but the script has changed")
     if is_new_launch and earlier.arguments != conditions.arguments:
-        return Finding(Comparison.NO_RECORD, "the step differs, but the script's arguments have changed")
+        return Finding(Comparison.NO_RECORD, doubt="the step differs, but the script's arguments have changed")
     if is_new_launch and finding.comparison is Comparison.OTHER_RATES:
-        return Finding(Comparison.NO_RECORD, f"this launch has the learning rate {finding.detail}")
+        return Finding(Comparison.NO_RECORD, doubt=f"this launch has the learning rate {finding.detail}")
     return finding
 
 

@@ -217,7 +217,8 @@ def hash_batch(batch: object) -> Batch | None:
     if not values:
         return None
     sizes = [prod(getattr(value, "shape", [0])) for value in values]
-    largest = _sample(values[sizes.index(max(sizes))])
+    # All values of that size count, because the first may be an attention mask that every batch has.
+    largest = b"".join(_sample(value) for value, size in zip(values, sizes, strict=True) if size == max(sizes))
     if not largest:
         return None
     if not any(sizes):

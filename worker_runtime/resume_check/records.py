@@ -38,7 +38,7 @@ LISTED: dict[Kind, int] = {"durable": RESUME_CANDIDATES, "local": 8, "standby": 
 
 
 class Batch(NamedTuple):
-    """Hashes of a batch's largest tensor and of its other values too, which may include a worker's ID."""
+    """Hashes of a batch's largest tensors and of its other values too, which may include a worker's ID."""
 
     largest: int
     whole: int

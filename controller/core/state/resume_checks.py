@@ -24,6 +24,8 @@ class RoundResume:
     has_doubt: bool = False
     equal_steps: int = 0
     """The most steps after which a rank's loss has agreed with its record."""
+    has_close_loss: bool = False
+    """Whether a loss was only close. That clears no doubt, because a lost hook may change the loss by less."""
 
     def note(self, rank: int, check: ResumeCheck) -> None:
         if self.checks.get(rank) == check:
@@ -33,6 +35,8 @@ class RoundResume:
             self.finished.add(rank)
         if check.comparison in (Comparison.SAME_LOSS, Comparison.CLOSE_LOSS):
             self.equal_steps = max(self.equal_steps, check.count)
+        if check.comparison is Comparison.CLOSE_LOSS:
+            self.has_close_loss = True
         # The first difference and the first doubt correct a result that was decided without them.
         is_bad_news = check.comparison.differs or (check.doubt and not self.has_doubt)
         if self.result is None or (is_bad_news and self.difference is None):
@@ -63,7 +67,8 @@ class RoundResume:
     def open_doubt(self) -> str:
         """Return a change that a rank could not restore and that equal steps have not cleared, or an empty string."""
         for _, check in sorted(self.checks.items()):
-            if check.doubt and min(check.count, self.equal_steps) < STEPS_COMPARED:
+            is_cleared = min(check.count, self.equal_steps) >= STEPS_COMPARED and not self.has_close_loss
+            if check.doubt and not is_cleared:
                 return check.doubt
         return ""
 

@@ -20,6 +20,7 @@ from perdure.worker_runtime.collectives.waits import Waits
 from perdure.worker_runtime.resume_check import records
 from perdure.worker_runtime.resume_check.check import Doubt, RoundCheck
 from perdure.worker_runtime.resume_check.comparing import compare
+from perdure.worker_runtime.resume_check.recorder import hash_batch
 from perdure.worker_runtime.resume_check.records import Batch, Conditions, Entry, StepRecord
 from perdure.worker_runtime.shared.beat_page import BeatPage
 
@@ -227,6 +228,18 @@ def test_a_compiled_step_is_recorded_and_compiled_only_once(trainer, tmp_path):
     assert (len(set(counts)), trainer.warnings) == (1, []), counts
     record = records.decode(next(tmp_path.glob("*/*")).read_bytes())[0].steps[0]
     assert (len(record.losses), record.rates) == (1, [[0.1]])
+
+
+def test_a_constant_mask_does_not_hide_other_tokens():
+    batches = [{"attention_mask": torch.ones(2, 8), "input_ids": torch.full((2, 8), token)} for token in (3, 4)]
+    assert hash_batch(batches[0]).largest != hash_batch(batches[1]).largest
+
+
+def test_a_difference_after_a_change_by_the_user_remains_a_doubt(trainer):
+    trainer.train()
+    assert trainer.resume({"attempt_id": 9}, rate=0.5) == ["NO_RECORD"]
+    assert "learning rate" in trainer.reports[-1].doubt
+    assert not trainer.reports[-1].refusal
 
 
 STEP = StepRecord([2.5], [Batch(1, 2)], {"torch": 3}, [[0.1]])

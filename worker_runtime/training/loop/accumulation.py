@@ -4,6 +4,7 @@ A loss that is divided by a constant would change its scale with that number. So
 `keep_global_batch=True`, or without that argument if the loop's body divides by `len(batches)`.
 """
 
+from ...resume_check.check import Doubt, current_check
 from ..data.resizing import GlobalBatch, log_once
 
 
@@ -33,7 +34,10 @@ class Accumulation:
             if self._keeps:
                 log_once(text)
             else:
-                log_once(f"{text}; unless the loss is divided by that length, pass keep_global_batch=False", "warning")
+                # The division may only be for the log, and a resize leaves no record that would show that.
+                doubt = f"{text}; pass keep_global_batch=True if the loss is divided by that length, and else False"
+                log_once(doubt, "warning")
+                current_check().note_doubt(lambda: Doubt(doubt))
         elif self._keeps is None and not batch.adjustable:
             log_once(
                 f"accumulate={self._count} applies in a world of any size; to keep the global batch instead, divide "

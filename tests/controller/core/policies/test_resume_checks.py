@@ -199,7 +199,13 @@ def test_a_retry_from_a_checkpoint_with_the_wrong_step_is_not_exact():
 
 @pytest.mark.parametrize(
     ("comparison", "count", "remains"),
-    [("no_record", 0, True), ("same_loss", 1, True), ("same_inputs", 2, True), ("same_loss", 2, False)],
+    [
+        ("no_record", 0, True),
+        ("same_loss", 1, True),
+        ("same_inputs", 2, True),
+        ("close_loss", 2, True),
+        ("same_loss", 2, False),
+    ],
 )
 def test_only_two_equal_steps_clear_a_doubt(comparison, count, remains):
     core = Resumed()
