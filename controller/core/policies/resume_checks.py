@@ -4,7 +4,7 @@
     the same loss, or a close one            verified
     another batch or other random numbers    not exact
     the same inputs and another loss         retried, else refused if a rank names a lost change, else not exact
-    other learning rates                     retried, else not exact
+    other learning rates                     not exact
     no recorded loss on any rank             unverified
 
 A *retry* discards the round and resumes from the same checkpoint in new processes, because an earlier round may have
@@ -100,11 +100,11 @@ def _result_of(job: JobState, check: ResumeCheck) -> ResumeResult:
         return ResumeResult.VERIFIED if resume.equal_steps else ResumeResult.UNVERIFIED
     if _may_be_wrong_record(job, check):
         return ResumeResult.UNVERIFIED
-    if job.phase not in IN_THE_FUNCTION or check.comparison in (Comparison.OTHER_BATCH, Comparison.OTHER_RANDOM):
+    if job.phase not in IN_THE_FUNCTION or check.comparison is not Comparison.OTHER_LOSS:
         return ResumeResult.NOT_EXACT
     if _may_retry(job, check):
         return ResumeResult.RETRIED
-    if check.comparison is Comparison.OTHER_LOSS and resume.refusal():
+    if resume.refusal():
         return ResumeResult.REFUSED
     return ResumeResult.NOT_EXACT
 

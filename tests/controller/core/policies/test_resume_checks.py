@@ -72,7 +72,7 @@ def last_line(core):
         (("other_batch", "other_loss"), "not_exact", "another batch on rank 0"),
         (("other_loss", "other_random"), "not_exact", "other random numbers on rank 1"),
         (("no_record", "other_loss"), "retried", "on rank 1"),
-        (("other_rates", "other_rates"), "retried", "learning rates on rank 0"),
+        (("other_rates", "other_rates"), "not_exact", "learning rates on rank 0"),
     ],
 )
 def test_the_reports_of_all_ranks_give_one_line_in_any_order(comparisons, result, words, order):
