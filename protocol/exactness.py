@@ -25,6 +25,14 @@ class Exactness(msgspec.Struct, frozen=True):
     doubted_step: int | None = None
     doubt: str = ""
 
+    def up_to(self, step: int) -> "Exactness":
+        """Return the evidence that remains if the training goes back to `step`, as in a rollback."""
+        if self.doubted_step is not None and self.doubted_step > step:
+            return Exactness()  # a doubt is only recorded before the first inexact resume
+        if self.inexact_step is not None and self.inexact_step > step:
+            return msgspec.structs.replace(self, inexact_step=None)
+        return self
+
     @property
     def warning(self) -> str:
         """The words for the job's last line; empty if there is no such evidence."""

@@ -179,10 +179,12 @@ def _exactness_after(job: JobState, check: ResumeCheck, result: ResumeResult) ->
     known = job.resumes.exactness
     step = check.resumed_step
     resume = job.round.resume
+    if job.completed == 0:  # a later function counts its steps anew
+        known = known.up_to(step)
     if known.inexact_step is not None or (resume.is_discarded and not _has_saved_since(job, step)):
         return known
     if result in (ResumeResult.NOT_EXACT, ResumeResult.REFUSED):
-        return Exactness(inexact_step=step)
+        return replace(known, inexact_step=step)
     # A further resume from the same checkpoint replaces the steps of the doubted one.
     if known.doubted_step not in (None, step):
         return known

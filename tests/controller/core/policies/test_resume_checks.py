@@ -224,6 +224,19 @@ def test_a_later_resume_clears_a_doubt_only_if_it_repeats_the_doubted_one(step, 
     assert ("may not be exact" in last_line(core)) == remains
 
 
+@pytest.mark.parametrize(("step", "remains"), [(5, ""), (15, "may not be exact"), (25, "is not exact")])
+def test_going_back_forgets_only_the_abandoned_resumes(step, remains):
+    core = Resumed()
+    core.all_compare("no_record", **LOST_HOOK)
+    core.restart()
+    core.all_compare("other_batch", resumed_step=20)
+    core.restart()
+    core.all_compare("same_loss", 2, resumed_step=step)
+    line = last_line(core)
+    assert remains in line
+    assert ("exact" in line) == bool(remains)
+
+
 def test_an_inexact_resume_outlasts_verified_ones_a_failover_and_a_killed_job():
     core = Resumed()
     core.all_compare("other_batch")
