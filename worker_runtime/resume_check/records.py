@@ -159,11 +159,14 @@ class RecordFile:
     def _serve(self) -> None:
         while True:
             self._wakeups.get()
+            if self._added is not self._written:
+                # All ranks add an entry in the same step, so they take turns.
+                self._closing.wait(self._enter.rank / WRITES_PER_S)
             if self._closing.is_set():
                 break
             self._synchronize()
             self._attempts += 1
-            self._closing.wait((self._enter.world_size - 1) / WRITES_PER_S)
+            self._closing.wait((self._enter.world_size - 1 - self._enter.rank) / WRITES_PER_S)
         if self._added is not self._written:
             self._synchronize()
 
