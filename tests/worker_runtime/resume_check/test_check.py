@@ -237,7 +237,7 @@ def test_a_constant_mask_does_not_hide_other_tokens():
 
 def test_a_difference_after_a_change_by_the_user_remains_a_doubt(trainer):
     trainer.train()
-    assert trainer.resume({"attempt_id": 9}, rate=0.5) == ["NO_RECORD"]
+    assert trainer.resume({"epoch": 9 << 32}, rate=0.5) == ["NO_RECORD"]
     assert "learning rate" in trainer.reports[-1].doubt
     assert not trainer.reports[-1].refusal
 
