@@ -59,5 +59,5 @@ def note_own_save(step: int) -> None:
     current_check().note_checkpoint(native_id(step), "durable")
 
 
-def end_step(step: int) -> None:
+def end_recorded_step(step: int) -> None:
     current_check().end_step(step)

@@ -23,7 +23,6 @@ from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.job_requests import report_checkpoint
-from . import checkpoint_records
 from .checkpoint_directory import (
     LAST_FILES,
     beyond_most_recent,
@@ -38,6 +37,7 @@ from .checkpoint_directory import (
 from .checkpoint_formats import UNCOMMITTED, MegatronFormat
 from .checkpoint_origin import Origin, ResumeCandidate, omitted_state
 from .checkpoint_ranks import distributed
+from .checkpoint_records import note_own_save
 from .framework import Framework
 from .save_lines import SaveLines
 from .save_workers import schedule_async_save, tracking_workers
@@ -130,7 +130,7 @@ class MegatronSaves:
             fire=after_commit,
         )
         if is_trainings:
-            checkpoint_records.note_own_save(step)
+            note_own_save(step)
         self.lines.hold(step)
         with self._round.section("checkpointing"):
             self._clear_leftovers(save)

@@ -12,10 +12,10 @@ from typing import Any, ClassVar
 from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.runtime_notes import report_training_stage
-from . import checkpoint_records
 from .checkpoint_loads import CheckpointLoad
 from .checkpoint_option import AS_DEFAULT, WriterChoice, has_foreign_manager
 from .checkpoint_origin import Origin, is_same_directory, omitted_state
+from .checkpoint_records import note_load
 from .checkpoint_saves import MegatronSaves
 from .checkpoint_writer import PerdureWriter, log_delegation
 from .commands import OWN_ROLLBACK, declare_limits
@@ -51,7 +51,7 @@ class RoundCheckpoints:
         chosen = self.load.chosen
         if self._round.rank == 0:
             report_training_stage(has_ended=True, step=self.load.finished_step())
-        checkpoint_records.note_load(self._round, self._framework.step, chosen, self._framework.config.checkpoint)
+        note_load(self._round, self._framework.step, chosen, self._framework.config.checkpoint)
         if chosen is None:
             return
         if self._round.rank == 0:

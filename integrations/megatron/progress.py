@@ -22,7 +22,7 @@ from ...protocol.patching.patches import Patches, ignored
 from ...worker_runtime import Round, RoundInterrupted
 from ...worker_runtime.rank.process_hooks import current_round
 from ...worker_runtime.training.job_requests import forbid_restart
-from . import checkpoint_records
+from .checkpoint_records import end_recorded_step, follow_passes
 
 DEFAULT_STEP_TIMEOUT = "step=180"
 SCHEDULES = "megatron.core.pipeline_parallel.schedules"
@@ -126,7 +126,7 @@ class LoopProgress:
 
     def finish_step(self, step: int) -> bool:
         """Report that `step` is complete, and return whether all ranks stop after it."""
-        checkpoint_records.end_step(step)
+        end_recorded_step(step)
         self._report_step(step)
         self.must_save = self._round.must_save(step)
         self.stops = self._round.should_stop(step)
@@ -145,7 +145,7 @@ class LoopProgress:
             if hasattr(fault_tolerance, name):
                 patches.before(fault_tolerance, name, getattr(self, name))
         schedules = sys.modules.get(SCHEDULES)
-        checkpoint_records.follow_passes(patches, schedules)
+        follow_passes(patches, schedules)
         if hasattr(schedules, "forward_step"):
             patches.before(schedules, "forward_step", self._report_activity)
         patches.replace(handler, "__enter__", enter)

@@ -23,7 +23,6 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Directive, Kill, Phase, Stage
 from ....protocol.names import NO_ROUND
 from ....protocol.training import TrainingRecord
-from ..policies.resizing import is_elastic
 from ..saves import launches
 from ..saves.orders import first_rank
 from ..state.commands import SendDirective
@@ -31,6 +30,7 @@ from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
+from .script_requests import SCRIPT
 
 _PHASES: dict[JobPhase, Phase] = {
     JobPhase.FORMING: Phase.HOLD,
@@ -181,7 +181,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         warm_up_is_set="section_warmup_timeout" in job.sources,
         soft_is_set="soft_timeout" in job.sources,
         interval_is_off=_is_interval_off(job),
-        is_elastic=is_elastic(job),
+        is_elastic=_is_elastic(job),
         inquiry=round.stall.inquiry,
         logs_stacks=round.stall.shown,
         spans=job.script.spans,
@@ -328,3 +328,12 @@ def _has_nothing_to_finish(job: JobState) -> bool:
     if recovery.is_single_use or job.round.rescue.is_possible:
         return False
     return recovery.restarts_processes(job.settings)
+
+
+def _is_elastic(job: JobState) -> bool:
+    """Whether the user has asked for a world that may be smaller than the full one."""
+    source = job.sources.get("min_world_size")
+    least = job.settings.min_world_size
+    if source == SCRIPT and least == job.script.asked.get("active_world_size"):
+        return False  # the script has asked for a fixed size, even if the launcher has raised that
+    return source is not None and least < job.full_size

@@ -14,18 +14,8 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.job import PlannedEvent
 from ..state.job_state import JobState
 from .placement import CannotPlace, world_size
-from .script_requests import SCRIPT
 
 SETTING = "inexact_data"
-
-
-def is_elastic(job: JobState) -> bool:
-    """Whether the user has asked for a world that may be smaller than the full one."""
-    source = job.sources.get("min_world_size")
-    least = job.settings.min_world_size
-    if source == SCRIPT and least == job.script.asked.get("active_world_size"):
-        return False  # the script has asked for a fixed size, even if the launcher has raised that
-    return source is not None and least < job.full_size
 
 
 def return_to_saved_size(job: JobState, cause: Fault) -> bool:

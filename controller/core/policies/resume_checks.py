@@ -97,7 +97,9 @@ def _result_of(job: JobState, check: ResumeCheck) -> ResumeResult:
     if _continues_discarded_steps(job, check):
         return ResumeResult.NOT_EXACT
     if not check.comparison.differs:
-        return ResumeResult.VERIFIED if resume.equal_steps else ResumeResult.UNVERIFIED
+        if resume.equal_steps:
+            return ResumeResult.VERIFIED
+        return ResumeResult.UNVERIFIED
     if _may_be_wrong_record(job, check):
         return ResumeResult.UNVERIFIED
     if job.phase not in IN_THE_FUNCTION or check.comparison is not Comparison.OTHER_LOSS:
@@ -206,7 +208,9 @@ def _describe(rank: int, check: ResumeCheck) -> str:
     step = check.step if check.step >= 0 else check.resumed_step + 1
     template = _FINDINGS[check.comparison]
     text = template.format(step=step, rank=rank, loss=check.loss or 0.0, recorded=check.recorded_loss or 0.0)
-    return f"{text} ({check.detail})" if check.detail else text
+    if check.detail:
+        text += f" ({check.detail})"
+    return text
 
 
 def _log(job: JobState, check: ResumeCheck, result: ResumeResult, notes: list[str]) -> None:
