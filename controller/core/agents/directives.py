@@ -30,7 +30,7 @@ from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
-from .script_requests import SCRIPT
+from ..state.script import SCRIPT
 
 _PHASES: dict[JobPhase, Phase] = {
     JobPhase.FORMING: Phase.HOLD,

@@ -28,11 +28,9 @@ from ..saves.directories import unwritable
 from ..state.events import DirectoriesUnwritable, RestartRestricted, ScriptConfigured
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
+from ..state.script import SCRIPT
 from . import chaos, optional_save
 from .operator_settings import OPERATOR
-
-SCRIPT = "script"
-"""The source of a setting that the script has set."""
 
 REMEMBERED_SETTINGS = 16
 """How many different settings the job recognizes. A script may call `perdure.configure` several times."""

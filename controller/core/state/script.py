@@ -8,6 +8,9 @@ from ....protocol.control.script_requests import CommandLimits, PlannedSteps, Tr
 from ....protocol.reports.observation import TrainingSpan
 from ....protocol.settings import Settings
 
+SCRIPT = "script"
+"""The source of a setting that the script has set."""
+
 
 @dataclass(slots=True)
 class ScriptState:
