@@ -12,7 +12,6 @@ STRETCHED_S = 10.0
 UPDATES = "perdure.worker_runtime.rank.rescue.updates"
 
 LIMITS = {
-    "perdure.checkpoint_io.daemon.process": ("FLUSH_S",),
     "perdure.checkpoint_io.daemon.training": ("FINISH_S",),
     "perdure.controller.monitor": ("FLUSH_TIMEOUT_S",),
     "perdure.worker_runtime.agent.daemon_link": ("EXIT_WAIT_S", "FINISH_S"),
@@ -21,7 +20,8 @@ LIMITS = {
 }
 """Module -> its limits that should expire only if something hangs.
 
-No limit of the controller's core belongs here, because tests replay a job's journal with the real values.
+No limit of the controller's core belongs here, because tests replay a job's journal with the real values. Nor
+does one of a module that is started with `-m`, which executes the module again.
 """
 
 PRECAUTIONS = "perdure.checkpoint_io.saving.precautions"
