@@ -168,6 +168,7 @@ def test_training_continues_on_a_stalled_file_system(memory: Path, launch: Calla
 
 
 @pytest.mark.release
+@pytest.mark.cold  # with the real time limits
 def test_the_job_ends_despite_a_stopped_checkpoint_daemon(memory: Path, launch: Callable[..., Job]) -> None:
     """The last checkpoint is never committed, and the log names the lost step."""
     folder = memory / "saves"
