@@ -3,22 +3,31 @@
 The trainers of tests and benchmarks import their shared code under these names, in processes that may have any
 directory and any PYTHONPATH. The wheel has neither package. The setup scripts run this file with the Python of each
 environment, and it copies itself into that environment.
+
+It also keeps a checkout that is named `perdure` from hiding the editable install: a script beside that directory would
+import it as an empty namespace package.
 """
 
 import os
 import sys
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import spec_from_file_location
 
 NAME = "_perdure_checkout"
 
 
 class CheckoutFinder:
-    """The `sys.meta_path` finder for the two packages."""
+    """The `sys.meta_path` finder for these packages."""
 
     def __init__(self, root):
+        self._root = root
         self._directories = {f"perdure.{name}": os.path.join(root, name) for name in ("examples", "tests")}
 
     def find_spec(self, name, path=None, target=None):
+        if name == "perdure":
+            found = PathFinder.find_spec(name)
+            if found is not None and found.origin is None:
+                return spec_from_file_location(name, os.path.join(self._root, "api", "__init__.py"))
         if name not in self._directories:
             return None
         spec = ModuleSpec(name, loader=None, is_package=True)
@@ -27,7 +36,7 @@ class CheckoutFinder:
 
 
 def add_finder(root):
-    sys.meta_path.append(CheckoutFinder(root))
+    sys.meta_path.insert(0, CheckoutFinder(root))
 
 
 def install():

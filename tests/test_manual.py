@@ -63,6 +63,7 @@ def test_the_first_example_of_a_page_resumes_exactly(tmp_path, page, indent):
     fault = "now = perdure.current_round(); assert (now.index, now.rank, step) != (0, 1, 20); optimizer.zero_grad()"
     result = "print('result', getattr(perdure.current_round().resume, 'step', 0), model.module.weight.tolist())"
     loop = loop.replace("optimizer.step()", f"optimizer.step()\n{indent}{result}").replace("1000", "40")
+    loop = f"import torch\nfrom perdure.tests.steady import stretch_limits\nstretch_limits()\n{loop}"
     results = []
     for name, script in (("healthy", loop), ("faulty", loop.replace("optimizer.zero_grad()", fault))):
         (tmp_path / f"{name}.py").write_text(script)

@@ -91,6 +91,11 @@ def test_a_moved_module_is_found_in_its_moved_package(tmp_path):
     subprocess.run([sys.executable, "-c", imports], cwd=tmp_path, check=True, timeout=300)
 
 
+def test_a_checkout_named_perdure_does_not_hide_its_own_install(tmp_path):
+    (tmp_path / "perdure").symlink_to(Path(__file__).parents[1])
+    subprocess.run([sys.executable, "-c", "from perdure import PerdureError"], cwd=tmp_path, check=True, timeout=300)
+
+
 def test_exceptions_are_caught_through_their_old_import_paths():
     assert import_module("perdure.protocol.settings_rules").ConfigurationError is perdure.ConfigurationError
     assert import_module("perdure.worker_runtime.results.replay").CannotReplay is perdure.CannotReplay

@@ -1,4 +1,4 @@
-"""`round.steps` in real jobs. tests/integrations/loop has the variants."""
+"""`round.steps` in real jobs. tests/worker_runtime/training/loop has the variants."""
 
 import pytest
 

@@ -8,7 +8,9 @@ TRAINER = """
 import errno, hashlib, signal, torch, torch.distributed as dist
 from perdure.checkpoint_io.saving import precautions, saver, streaming, writer_client
 from perdure.checkpoint_io.storage.directory import DirectoryStorage
+from perdure.tests.steady import stretch_limits
 
+stretch_limits()
 precautions.pays = lambda stakes: False
 
 def encode(order, encode=writer_client.encode):

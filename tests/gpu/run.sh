@@ -16,7 +16,7 @@ unset PERDURE_VENV PYTHONDONTWRITEBYTECODE "${!SLURM@}"
 # Adds this checkout and what the tests' scripts import to the user's environment, and replaces no other package.
 install_into() {
     local pip=("$1" -m pip --disable-pip-version-check)
-    local check='import os, perdure, pynvml, pytest; assert os.path.samefile(perdure.__path__[0], ".")'
+    local check='import os, perdure, pynvml, pytest; assert os.path.samefile(perdure.__path__[0], "api")'
     if ! "$1" -P -c 'import torch; assert torch.version.cuda' 2>/dev/null; then
         echo "test: ERROR: PERDURE_VENV=$given has no CUDA build of torch. Install one there, or unset PERDURE_VENV" >&2
         return 1

@@ -49,6 +49,17 @@ REGISTER = "_register_process_group"
 STORE = ("torch.distributed.rendezvous", "_create_c10d_store")
 DDP = ("torch.nn.parallel.distributed", "DistributedDataParallel.__init__")
 
+_NOT_COMPILED = (
+    "collectives",
+    "cpython",
+    "identity",
+    "own_loop",
+    "rank",
+    "rehearsal",
+    "results",
+    "resume_check",
+    "shared",
+)
 COMPILER_RULES = "torch._dynamo.trace_rules"
 """The module that lists the files which `torch.compile` skips."""
 
@@ -301,7 +312,9 @@ def _around_ddp(original: Callable[..., Any]) -> Callable[..., Any]:
 
 def _exclude_from_compile(rules: Any) -> None:
     if hasattr(rules, "add"):
-        rules.add(__name__.rpartition(".collectives.")[0])
+        # The hooks in `training/` may run inside a compiled model, where a skipped function would break the graph.
+        for name in _NOT_COMPILED:
+            rules.add(f"perdure.worker_runtime.{name}")
 
 
 def _owner(module: ModuleType, path: str) -> tuple[Any, str]:
