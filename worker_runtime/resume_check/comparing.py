@@ -64,6 +64,9 @@ def _compare_steps(recorded: StepRecord, step: StepRecord, tolerance: float) -> 
     if losses != recorded.losses:  # that may have been the fault
         return Finding(Comparison.NO_RECORD, "the earlier loss was not finite")
     if warm_ups := _count_warm_ups(losses, step.losses, tolerance):
+        if any(then.largest != now.largest for then, now in zip(recorded.batches, step.batches, strict=False)):
+            # A loader that has resumed a few batches too early looks the same.
+            return Finding(Comparison.NO_RECORD, doubt="the step begins with further passes on other batches")
         step = StepRecord(step.losses[warm_ups:], rates=step.rates)  # the inputs were those of the warm-up
     pairs = list(zip(losses, step.losses, strict=False))
     batches = list(zip(recorded.batches, step.batches, strict=False))

@@ -260,6 +260,7 @@ NEAR = {"losses": [2.5001]}
         (NEAR | {"batches": [Batch(8, 9)]}, {"kernels": ""}, "OTHER_BATCH"),
         (NEAR, {"kernels": "another cpu"}, "CLOSE_LOSS"),
         ({"losses": [9.0, 2.5001], "generators": {"torch": 9}}, {"kernels": ""}, "CLOSE_LOSS"),  # after a warm-up
+        ({"losses": [9.0, 2.5], "batches": [Batch(8, 9), Batch(1, 2)]}, {}, "NO_RECORD"),  # one batch too early
         ({"losses": [3.0]}, {"kernels": ""}, "OTHER_LOSS"),
         ({"losses": [None]}, {"kernels": ""}, "OTHER_LOSS"),
         ({"rates": []}, {}, "SAME_LOSS"),  # a gradient scaler has skipped the update
