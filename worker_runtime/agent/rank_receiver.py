@@ -75,6 +75,8 @@ class RankReceiver:
                 packet = process.sock.recv(RANK_MESSAGE_LIMIT)
             except BlockingIOError:
                 return True
+            except ConnectionResetError:  # the rank died with orders unread; the last reports follow
+                continue
             except OSError:
                 return False
             if not packet:
