@@ -92,7 +92,7 @@ class WarmPopen(Popen):
     python: str = sys.executable
 
     def _execute_child(self, command: Sequence[Any], *more: Any) -> None:
-        _, before_exec, _, kept, cwd, given, _, _, _, *pipes, _, _, _, _, _, own_session, _ = more
+        _, before_exec, _, kept, cwd, given, _, _, _, *pipes, _, _, _, _, _, own_session, group = more
         command, env = [*map(str, command)], dict(os.environ if given is None else given)
         if os.path.basename(command[0]) == "perdure":
             command.insert(0, self.python)
@@ -101,7 +101,7 @@ class WarmPopen(Popen):
         streams = enumerate((pipes[0], pipes[3], pipes[5]))
         descriptors = {number: number if fd == -1 else fd for number, fd in streams} | {fd: fd for fd in kept}
         request = {"command": command, "env": env, "cwd": str(cwd or os.getcwd()), "own_session": own_session}
-        request |= {"numbers": [*descriptors], "is_parent": _is_parent(command)}
+        request |= {"numbers": [*descriptors], "is_parent": _is_parent(command), "own_group": group == 0}
         with _asking, open("/proc/thread-self/ns/net") as network:
             self.pid = _ask(self.template(env), request, [*descriptors.values(), network.fileno()])
         self._child_created = True
@@ -267,6 +267,8 @@ def _become(request: dict[str, Any], descriptors: list[int], said: int) -> list[
         subprocess.Popen = OfParent
     if request["own_session"]:
         os.setsid()
+    if request["own_group"]:
+        os.setpgid(0, 0)
     os.chdir(request["cwd"])
     os.environ.clear()
     os.environ.update(env)

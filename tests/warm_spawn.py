@@ -43,7 +43,7 @@ def _request(template, command, descriptors):
     descriptors = sorted(set(descriptors))
     env = os.environ | {BLOCKED: json.dumps([*signal.pthread_sigmask(signal.SIG_BLOCK, ())])}
     request = {"command": command, "env": env, "cwd": os.getcwd(), "numbers": descriptors}
-    request |= {"own_session": False, "is_parent": False}
+    request |= {"own_session": False, "own_group": False, "is_parent": False}
     with open("/proc/thread-self/ns/net") as network:
         return warm._ask(template, request, [*descriptors, network.fileno()])
 

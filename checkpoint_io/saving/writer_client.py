@@ -285,12 +285,22 @@ class Child:
             self.pidfd = -1
 
 
-def _launch(*descriptors: int) -> int:
+def _launch(end: int, agent: int, readers: int) -> int:
+    descriptors = (end, agent, readers)
     command = [sys.executable, "-P", "-m", MODULE, *map(str, descriptors)]
     passed = [descriptor for descriptor in descriptors if descriptor >= 0]
+    group = None
+    if agent >= 0:
+        group = 0  # a new one, because the agent may kill the rank's group while the writer is still importing
     # Block all signals: in the child until it ignores the job's stop signals, and here so that the round's interrupt
     # cannot abort the start.
-    return start(command, stdout=subprocess.DEVNULL, pass_fds=passed, blocking=signal.valid_signals())
+    return start(
+        command,
+        stdout=subprocess.DEVNULL,
+        pass_fds=passed,
+        process_group=group,
+        blocking=signal.valid_signals(),
+    )
 
 
 class EarlyWriter:

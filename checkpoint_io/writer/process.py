@@ -629,8 +629,6 @@ def _await_death_of_rank(end: socket.socket, agent_pid: int) -> None:
 
 def main(descriptor: int, agent: int, readers: int = -1) -> None:
     """Serve the rank on the socket `descriptor`. See `ShardWriter` for the other sockets, which may be -1."""
-    if agent >= 0:
-        os.setpgid(0, 0)  # the agent kills the rank's group
     for number in IGNORED:
         signal.signal(number, signal.SIG_IGN)
     # The parent blocked these signals, so that none could arrive before they are ignored. `sigwaitinfo` needs its own

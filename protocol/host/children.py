@@ -28,6 +28,7 @@ def start(
     stderr: int | None = None,
     pass_fds: Sequence[int] = (),
     own_session: bool = False,
+    process_group: int | None = None,
     ignoring: Iterable[int] = (),
     blocking: Iterable[int] = (),
 ) -> int:
@@ -53,6 +54,7 @@ def start(
             stderr=stderr,
             pass_fds=pass_fds,
             start_new_session=own_session,
+            process_group=process_group,
         )
         # Without a return code, Popen's destructor would reap the child and the caller would lose its exit status.
         process.returncode = 0

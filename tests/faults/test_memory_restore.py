@@ -10,6 +10,9 @@ from ..suites import in_release
 
 pytestmark = pytest.mark.fault
 
+HERE = Path(__file__).parent
+HELD_WRITES = {"FAULTS_SLOW": json.dumps([[999, 999]] * 4), "PYTHONPATH": f"{HERE / 'injected'}{os.pathsep}{HERE}"}
+
 TRAINER = """
 import hashlib, os, signal, torch, torch.distributed as dist
 from trainer_kit import set_flag
@@ -85,12 +88,49 @@ CASES = {
 
 @pytest.mark.parametrize(("kind", "faults", "interval", "knobs", "resumed"), CASES.values(), ids=CASES)
 def test_the_next_round_does_not_wait_for_the_disk(launch, tmp_path, kind, faults, interval, knobs, resumed):
-    here = Path(__file__).parent
-    env = {"FAULTS_SLOW": json.dumps([[999, 999]] * 4), "PYTHONPATH": f"{here / 'injected'}{os.pathsep}{here}"}
     script = f"KIND, FAULTS = {kind!r}, {faults!r}{TRAINER}"
-    job = launch(script, env=env, save=tmp_path / "save", save_interval=interval, nproc=2, **knobs)
+    job = launch(script, env=HELD_WRITES, save=tmp_path / "save", save_interval=interval, nproc=2, **knobs)
     assert job.wait_end(120) == 0, job.output()
     assert [each.more["step"] for each in job.events("resumed", rank=0)] == [0, *resumed]
     assert {each.more["is_exact"] for each in job.events("finished")} == {True}
     assert [each["step"] for each in job.log("checkpoint")] == resumed
+    assert job.log("write_wait") == []
+
+
+LEAVES_A_CHILD = """
+import fcntl, os, subprocess, torch, perdure
+from events_and_flags import append, set_flag
+
+round = perdure.current_round()
+lock = open("lock", "w")
+fcntl.flock(lock, fcntl.LOCK_EX)  # waits until the agent has killed the previous round's child
+generation = int(os.environ["PERDURE_GENERATION"])
+set_flag(f"writer-{generation - 1}")
+if round.index < 2:
+    command = ["sh", "-c", "trap '' TERM; echo; exec sleep 600"]
+    subprocess.Popen(command, stdin=lock, stdout=subprocess.PIPE).stdout.readline()
+
+model = torch.nn.Linear(3, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+loader = torch.utils.data.DataLoader(torch.ones(6, 3))
+for step, inputs in perdure.steps(9, model=model, optimizer=optimizer, loader=loader):
+    if (round.index, step) in [(0, 6), (1, 9)]:
+        raise OSError("injected")
+    if round.index == 2:
+        set_flag(f"writer-{generation}")
+        set_flag("release")
+    optimizer.zero_grad()
+    model(inputs).sum().backward()
+    optimizer.step()
+    append("trained", round=round.index, rank=0, world=1, step=step)
+"""
+
+
+def test_a_writer_that_is_still_starting_survives_the_kill_of_its_ranks_process_group(launch, tmp_path):
+    """The rescues rely on the precaution of step 5 and on the periodic checkpoint of step 8."""
+    env = HELD_WRITES | {"FAULTS_LATE_WRITER": "1"}
+    job = launch(LEAVES_A_CHILD, head="", env=env, save=tmp_path / "save", save_interval=8, nproc=1)
+    assert job.wait_end(120) == 0, job.output()
+    assert [each.more["step"] for each in job.events("trained")] == list(range(1, 10)), job.output()
+    assert 8 in [each["step"] for each in job.log("checkpoint")]
     assert job.log("write_wait") == []

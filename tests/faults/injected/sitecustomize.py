@@ -1,7 +1,7 @@
 """Fault injection for checkpoints and the journal: kills processes at chosen file operations, or slows down disks.
 
 Every Python process of a job imports this module if its directory is in PYTHONPATH. It acts only if FAULTS_KILLS,
-FAULTS_SLOW, FAULTS_ECHO, FAULTS_SUSPEND or FAULTS_SYNCED is set.
+FAULTS_SLOW, FAULTS_LATE_WRITER, FAULTS_ECHO, FAULTS_SUSPEND or FAULTS_SYNCED is set.
 
 FAULTS_KILLS names a JSON file with a list of kills, which happen in order, once each. A kill happens just before the
 first matching file operation of the named program, provided that a checkpoint has been committed since the previous
@@ -10,6 +10,8 @@ flag.
 
 FAULTS_SLOW is a list with one pair per rank: the time to write the first shard, and each later shard. Times are in
 training steps, not seconds. The trainer reports its progress with the flags `at-<rank>-<step>`.
+
+FAULTS_LATE_WRITER holds each writer process before its imports, until the flag `writer-<generation>` is set.
 """
 
 import contextlib
@@ -199,6 +201,8 @@ if "FAULTS_ECHO" in os.environ and "controller" in sys.orig_argv:
     echo_while_syncing(os.environ["FAULTS_FOLDER"])
 if "FAULTS_SUSPEND" in os.environ and "controller" in sys.orig_argv:
     suspend_while_working(os.environ["FAULTS_FOLDER"])
+if "FAULTS_LATE_WRITER" in os.environ and "checkpoint_io.writer" in " ".join(sys.orig_argv):
+    wait_for_flag(f"writer-{os.environ['PERDURE_GENERATION']}")
 if "FAULTS_SLOW" in os.environ:
     slow_down(json.loads(os.environ["FAULTS_SLOW"]), os.environ["FAULTS_FOLDER"])
 if "FAULTS_KILLS" in os.environ:
