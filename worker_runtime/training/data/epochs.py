@@ -170,7 +170,10 @@ class EpochReader:
         at, problem, note = continuation(saved, now, is_new_rank=launched_rank() >= size)
         outcome = f"Epoch {at.epoch} continues after {at.position} batches per rank, and had used {saved.position}"
         if problem:
-            refuse_unless_allowed(problem, "use the data, the seeds and the batch size of the saved run", outcome, size)
+            fix = (
+                "give another experiment its own --save, or use the data, the seeds and the batch size of the saved run"
+            )
+            refuse_unless_allowed(problem, fix, outcome, size)
         elif at.position and self._is_unordered:
             note_other_batches(_UNORDERED, "train with in_order=True", outcome, size)
         elif note:
