@@ -143,7 +143,7 @@ def test_integrations_use_only_the_public_api_and_the_training_layer() -> None:
         if module != "perdure.protocol.control.script_requests.MEGATRON_BLOCKS"  # a key for `perdure.configure`
         if not module.startswith("perdure.protocol.rehearsal")  # the interface of a rehearsal's adapters
         if not module.startswith(("perdure.integrations.", "perdure.protocol.patching."))
-        if not module.startswith("perdure.worker_runtime.training.")
+        if not module.startswith(("perdure.worker_runtime.training.", "perdure.worker_runtime.resume_check."))
     ]
     assert wrong == []
 

@@ -16,6 +16,7 @@ from importlib import import_module
 from typing import Any
 
 from ...protocol.patching.patches import Around, Patches, fields_of
+from ...worker_runtime.resume_check.check import current_check
 from ...worker_runtime.training.boundary.training import FrameworkRound
 
 OPTIONAL_INTERNALS = ("_early_exit", "_LRFinder")
@@ -96,9 +97,11 @@ class Searches:
                 patches.wrap(self._module(f"tuner.{name}"), "lightning_setattr", partial(_assign, assigned))
             try:
                 self.running = finder
+                current_check().is_in_trial = True
                 original(finder, trainer, pl_module)
             finally:
                 self.running = None
+                current_check().is_in_trial = False
         self._results[finder.state_key] = {"assigned": assigned, **self._result_of(finder)}
 
     def _result_of(self, finder: Any) -> dict[str, Any]:

@@ -78,6 +78,8 @@ class RoundCheck:
         self.is_open = False
         self.is_declared = False
         """An integration calls `begin` and `end_step`, so nothing is inferred."""
+        self.is_in_trial = False
+        """The backward passes belong to no step, because a framework will undo them."""
         self._file: RecordFile | None = None
         self._recorder: Recorder | None = None
         self._is_frozen = False
@@ -159,7 +161,7 @@ class RoundCheck:
     def note_backward(self, roots: Sequence[Any]) -> None:
         """Note that a backward pass begins at these tensors."""
         recorder = self._recorder
-        if recorder is None or self._is_frozen:
+        if recorder is None or self._is_frozen or self.is_in_trial:
             return
         if recorder.draft.record.rates and not self.is_declared:
             self.end_step(recorder.draft.step)
