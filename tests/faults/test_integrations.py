@@ -209,6 +209,7 @@ def test_other_parallelisms_of_torchtitan_resume_exactly(script, degree):
 
 
 @frameworks("huggingface", "lightning", "torchtitan")
+@pytest.mark.not_exact
 def test_without_a_directory_restarts_and_stops_use_the_frameworks_checkpoints(script, framework):
     """The script never asks for a resume, and the step section has a timeout."""
     run = script(framework, resumes=False)

@@ -8,7 +8,6 @@ file is lost, damaged or too new, a resume is merely unverified.
 import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from pathlib import Path
 from queue import SimpleQueue
 from threading import Event, Thread
 from time import monotonic, sleep
@@ -179,7 +178,8 @@ class RecordFile:
             directory = STEP_RECORDS
             if save is None:
                 directory = IN_RUN_DIRECTORY
-            if isinstance(root, Path) and not root.is_dir():
+            mounted = storage(root).mounted_path()
+            if mounted is not None and not mounted.is_dir():
                 return  # a write would create a directory that is only unmounted
             path = rank_file(root, directory, self._enter.function, self._enter.rank)
             if self._earlier is None:

@@ -13,7 +13,7 @@ from perdure.checkpoint_io.restore.restore import StateMismatch
 from perdure.checkpoint_io.state.walk import worker_copies
 
 from ...restore.test_target import saved  # noqa: F401
-from .test_restoring import log  # noqa: F401
+from .test_restoring import log, strict  # noqa: F401
 from .trainers import Shift
 
 # ruff: noqa: F811
@@ -70,7 +70,7 @@ def test_a_change_reaches_the_workers_when_it_would_have(saved, log, persistent_
     assert log() == ""
 
 
-def test_a_copy_that_is_too_large_is_refused_unless_the_epoch_is_over(saved, log, monkeypatch):
+def test_a_copy_that_is_too_large_is_refused_unless_the_epoch_is_over(saved, log, strict, monkeypatch):
     monkeypatch.setattr(worker_copies, "KEPT_BYTES", 0)
     run(saved, [EPOCH], change)
     with pytest.raises(StateMismatch, match=r"dataset\.order has changed since the workers.*end of an epoch"):
