@@ -223,7 +223,10 @@ class RoundCheck:
             self.end_step(step)
 
     def note_copy(self, save: SaveId, plan: SavePlan) -> None:
-        if plan.reason is SaveReason.STANDBY:
+        if plan.reason is SaveReason.LAST:
+            self.end_step(save.step)
+            self.end_training()
+        elif plan.reason is SaveReason.STANDBY:
             self.note_checkpoint(save, "standby")
         elif Tier.DURABLE in plan.tiers:
             self.note_checkpoint(save, "durable")
@@ -255,6 +258,13 @@ class RoundCheck:
             checkpoint = SaveId(step, self._enter.epoch, self._enter.round)
             self._followed.append(_Followed(checkpoint, "durable", [self._after_boundary.pop(step)]))
         self._store_followed()
+
+    @_guarded
+    def end_training(self) -> None:
+        """Add no further step to the checkpoints so far. A later pass, as of a linear probe, would not be repeated."""
+        self._store_followed()
+        self._followed = []
+        self._after_boundary = {}
 
     def freeze(self, wait_s: float = 0.0) -> None:
         """Take no further loss after `wait_s`, because an aborted collective yields garbage. For any thread."""

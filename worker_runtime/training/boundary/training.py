@@ -365,6 +365,7 @@ class FrameworkRound:
         self._first_step = None
         if first_step is None:
             return
+        current_check().end_training()
         sample = None
         if self.has_directory:
             sample = take_sample(self.round, data, "" if self.saves else self._output_directory)
