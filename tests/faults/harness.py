@@ -135,7 +135,7 @@ def shortest_timeout(options: Sequence[str]) -> float:
     a dead controller.
     """
     line = re.sub(r"(stall|exit-timeout|takeover-timeout)=[0-4](\.\d+)?\b", rf"\1={ALONE_BELOW_S}", " ".join(options))
-    values = " ".join(re.findall(r"(?<!warmup.)timeouts?[= ](\S+)", line))
+    values = " ".join(re.findall(r"(?<!warmup.)timeouts?[= ](?!--)(\S+)", line))
     timeouts = [float(number) for number in re.findall(r"\d+(?:\.\d+)?", values)]
     return min((timeout for timeout in timeouts if timeout > 0), default=float("inf"))
 

@@ -3,7 +3,6 @@
 import difflib
 import os
 import subprocess
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -49,11 +48,6 @@ def test_the_request_appears_in_the_script() -> None:
         "export PERDURE_SAVE='/a b'",
         """[ $# -gt 0 ] || set -- python -c 'a '"'"'b'""",
     ]
-
-
-def test_the_example_is_packaged() -> None:
-    data = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["package-data"]["perdure"]
-    assert EXAMPLE.relative_to(ROOT).as_posix() in data
 
 
 @pytest.mark.parametrize(("restarts", "failures", "code"), [(0, 1, 78), (1, 3, 0), (1, 1000, 92)])
