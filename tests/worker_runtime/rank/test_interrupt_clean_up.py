@@ -268,10 +268,10 @@ LOGS = """
             def flush(self): pass
         null = os.open("/dev/null", os.O_WRONLY)
         log = logging.getLogger("job"); log.setLevel(logging.INFO); log.addHandler(logging.StreamHandler(Quiet()))
-        lines = 0
+        import ctypes
+        lines = ctypes.c_long()  # a plain global would count as changed by the set-up
         def other():
-            global lines
-            while True: log.info("metrics"); lines += 1
+            while True: log.info("metrics"); lines.value += 1
 """
 
 
@@ -299,8 +299,8 @@ def test_a_standard_library_lock_is_never_leaked() -> None:
         threading.Thread(target=other, daemon=True).start()
         @perdure.resilient
         def train(round):
-            before, end = lines, time.monotonic() + 20
-            while lines < before + 2:
+            before, end = lines.value, time.monotonic() + 20
+            while lines.value < before + 2:
                 assert time.monotonic() < end, "the other thread is stuck"
                 time.sleep(0.001)
             round.ping(1)

@@ -99,13 +99,21 @@ def _detach_files(kept: int) -> None:
         path = f"/proc/self/fd/{descriptor}"
         if not os.path.lexists(path):  # that of the listing
             continue
-        if os.path.isfile(path) and not fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_WRONLY:
-            own = os.open(path, os.O_RDONLY)
-            os.lseek(own, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
-        else:
+        try:
+            own = _reopen(path, descriptor)
+        except OSError:  # some files of /proc have no position, or are gone
             own = os.open(os.devnull, os.O_RDWR)
         os.dup2(own, descriptor)
         os.close(own)
+
+
+def _reopen(path: str, descriptor: int) -> int:
+    if not os.path.isfile(path) or fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_WRONLY:
+        return os.open(os.devnull, os.O_RDWR)
+    position = os.lseek(descriptor, 0, os.SEEK_CUR)
+    own = os.open(path, os.O_RDONLY)
+    os.lseek(own, position, os.SEEK_SET)
+    return own
 
 
 def _exit_before_write(event: str, arguments: tuple[Any, ...]) -> None:

@@ -62,6 +62,11 @@ def test_files_and_sockets_are_left_alone(tmp_path):
         assert (file.tell(), peer.recv(99), path.stat().st_size) == (0, b"parent", 1000)
 
 
+def test_an_open_file_without_a_position_does_not_prevent_the_sample():
+    with open("/proc/self/ns/net", "rb", buffering=0):
+        assert hash_of_data([Items(str)])
+
+
 def test_a_stream_is_not_read(monkeypatch):
     monkeypatch.delattr(os, "fork")
     assert hash_of_data([DataLoader(ChainDataset([])), iter([1]), range(9), None]) == ""
