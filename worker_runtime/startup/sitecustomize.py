@@ -88,8 +88,8 @@ class ImportWatch:
     def _report_latest(self) -> None:
         """Report the module that was looked up last, if that was an import of a library.
 
-        Only the next lookup can tell. A module that is being imported is then in `sys.modules`. One that the script has
-        only searched for, to see whether it is installed, is not.
+        This runs at the next lookup, when a module that is being imported is in `sys.modules`. A module that the script
+        has only searched for, to see whether it is installed, is not there.
         """
         latest = self._latest
         self._latest = None

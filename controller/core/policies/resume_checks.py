@@ -181,7 +181,7 @@ def _exactness_after(job: JobState, check: ResumeCheck, result: ResumeResult) ->
     known = job.resumes.exactness
     step = check.resumed_step
     resume = job.round.resume
-    if job.completed == 0:  # a later function counts its steps anew
+    if job.completed == 0:  # a later function has step numbers of its own
         known = known.up_to(step)
     if known.inexact_step is not None or (resume.is_discarded and not _has_saved_since(job, step)):
         return known
