@@ -106,8 +106,9 @@ def _shares_of(number: _Restored) -> Iterator[float]:
 
 
 def _can_stop(node: Node) -> bool:
-    kinds: Any = class_of(node.value).__mro__
-    members: Iterator[Any] = (member for kind in kinds for member in vars(kind).values())
+    members: list[Any] = []
+    for kind in inspect.getmro(class_of(node.value)):
+        members += kind.__dict__.values()
     methods = (inspect.unwrap(member) for member in members if inspect.isfunction(member))
     codes = (method.__code__ for method in methods if inspect.isfunction(method))
     return any(_STOP_FLAGS.intersection(code.co_names) and is_user_code(code) for code in codes)
