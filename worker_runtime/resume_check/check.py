@@ -223,7 +223,8 @@ class RoundCheck:
             self.end_step(step)
 
     def note_copy(self, save: SaveId, plan: SavePlan) -> None:
-        if plan.reason is SaveReason.LAST:
+        # An integration reports the end itself. Megatron saves each step outside its interval as if it were the last.
+        if plan.reason is SaveReason.LAST and not self.is_declared:
             self.end_step(save.step)
             self.end_training()
         elif plan.reason is SaveReason.STANDBY:

@@ -349,6 +349,7 @@ class FrameworkRound:
         self.native.note_ended(step)
         self.phases.end_training()
         if is_stop:
+            current_check().end_training()
             self.report_stage(has_ended=True)
         else:
             self.finish(data)
