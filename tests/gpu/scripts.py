@@ -10,6 +10,8 @@ KINDS = {"raise": "exception", "sticky": "exception", "kill": "signal", "stall":
 """The kind of root cause that the log must name for each fault of framework_kit.py."""
 FATAL = ("sticky", "kill", "hold")
 """The faults that cost the rank its process."""
+AFTER_STICKY_WITH_DDP = (12, 13)
+"""Where DDP resumes after a sticky error in step 14. If torch aborts the process, its replica rescues step 13."""
 
 
 class ScriptPopen(CudaPopen):

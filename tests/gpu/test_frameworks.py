@@ -2,7 +2,7 @@
 
 import pytest
 
-from .scripts import GpuScript, ScriptPopen
+from .scripts import AFTER_STICKY_WITH_DDP, GpuScript, ScriptPopen
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("frameworks on GPUs")]
 
@@ -25,7 +25,7 @@ def test_ddp(launch, tmp_path, gpus, framework):
     run = GpuScript(launch, tmp_path, gpus, SCRIPTS[framework], popen=FrameworksPopen)
     resumed = run.survive(FAULTS, framework=framework)
     assert run.digests() == run.run_alone()
-    assert resumed == [4, 7, 11, 12, 16]
+    assert resumed in [[4, 7, 11, step, 16] for step in AFTER_STICKY_WITH_DDP]
 
 
 @pytest.mark.release

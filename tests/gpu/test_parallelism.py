@@ -2,7 +2,7 @@
 
 import pytest
 
-from .scripts import GpuScript, nodes_with_a_spare
+from .scripts import AFTER_STICKY_WITH_DDP, GpuScript, nodes_with_a_spare
 
 pytestmark = pytest.mark.fault
 
@@ -17,7 +17,7 @@ def test_ddp_on_two_nodes_and_a_hot_spare(launch, tmp_path, memory, gpus):
     run.env["TMPDIR"] = str(memory)  # a killed process leaves the directory of its loader's sockets
     resumed = run.survive(FAULTS, **nodes_with_a_spare(gpus))
     assert run.digests() == run.run_alone()
-    assert resumed == [4, 7, 10, 12, 16]
+    assert resumed in [[4, 7, 10, step, 16] for step in AFTER_STICKY_WITH_DDP]
 
 
 @pytest.mark.gpus(3)
