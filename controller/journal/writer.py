@@ -64,12 +64,6 @@ class JournalWriter:
         """Whether the journal on disk lacks events that only a snapshot can restore."""
         return self._file is None or self._is_dropping
 
-    @property
-    def end(self) -> int:
-        """The size of the journal file, without queued events."""
-        file = self._file
-        return file.end if file is not None else 0
-
     def is_written(self, name: str) -> bool:
         """Whether the file that was passed to `keep` is on disk."""
         return name in self._files and name not in self._unwritten

@@ -191,16 +191,13 @@ class MegatronLM(Framework):
     def written_state(self, round: Round, origin: Origin, model: list[Any]) -> WrittenState:
         common = from_rank_zero(partial(saved_configuration, round))
         if not common:
+            assert round.resume is not None
             raise refuse_resume(
-                f"perdure has saved step {self._chosen_step()} for Bridge: to continue with Megatron-LM, start a job "
+                f"perdure has saved step {round.resume.step} for Bridge: to continue with Megatron-LM, start a job "
                 f"with --load {self.config.checkpoint.save} and another --save"
             )
         common["checkpoint_version"] = origin.checkpoint_version
         return WrittenState(round, model, common, import_module(f"{TRAINING}.state").TrainState().state_dict())
-
-    def _chosen_step(self) -> int:
-        assert self._round.resume is not None
-        return self._round.resume.step
 
     def state(self, context: Any, origin: Origin, rank: int) -> MegatronLMState:
         return MegatronLMState(context, self.config, origin, rank)
