@@ -19,6 +19,7 @@ from ..protocol.host.host_lists import compress, is_plain_name
 from ..protocol.host.text import counted, excerpt, shortened
 from .job_list import FailedNode, ListedJob, failed_nodes, list_jobs
 from .job_selection import RUNS, is_run_dir
+from .options import positive_integer
 from .printing import print_lines
 
 NAME_WIDTH = 60
@@ -35,7 +36,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--min-jobs",
-        type=_positive,
+        type=positive_integer,
         default=2,
         metavar="N",
         help="List the nodes that failed in at least N jobs. (default: 2)",
@@ -46,12 +47,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     form.add_argument("--json", action="store_true", help="Print one line of JSON with all jobs and those nodes.")
     parser.epilog = "The exit code is 1 if a directory is unreadable or damaged. The other jobs are still listed."
-
-
-def _positive(text: str) -> int:
-    if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a positive integer; give the number of jobs, such as 2")
-    return int(text)
 
 
 def main(args: argparse.Namespace) -> int:

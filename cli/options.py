@@ -120,6 +120,12 @@ class Parser(argparse.ArgumentParser):
         return found
 
 
+def positive_integer(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a positive integer, such as 2")
+    return int(text)
+
+
 def nearest(name: str, known: Iterable[str], similarity: float = 0.6) -> str | None:
     """Return the known name that is most similar to `name`, or None if none is similar."""
     found = difflib.get_close_matches(name[:100], known, n=1, cutoff=similarity)

@@ -32,7 +32,7 @@ from ...protocol.host.text import printable
 from ...protocol.host.urls import local_path
 from ...protocol.run_files.changed_settings import read_changed
 from ...protocol.settings import LOCAL, SAVE
-from .. import configuration, job_selection
+from .. import configuration, job_selection, printing
 from ..options import Parser
 from . import exporting
 from .copying import CommittedSource, CopyError, copy, take_key
@@ -463,10 +463,4 @@ def show(rows: list[Row], args: argparse.Namespace, directories: TierDirectories
 
 
 def print_lines(*lines: str) -> None:
-    try:
-        for line in lines:
-            tqdm.write(line)
-        sys.stdout.flush()
-    except BrokenPipeError:
-        # The reader, such as `head`, has exited. Redirect stdout so that Python's final flush does not fail.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    printing.print_lines(lines, write=tqdm.write)

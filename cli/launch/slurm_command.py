@@ -19,6 +19,7 @@ from ...protocol.exit_codes import ExitCode
 from ...protocol.host.text import printable
 from ...protocol.settings import KNOBS, Settings
 from .. import configuration
+from ..options import positive_integer
 from . import framework_option, job_paths, nested_launchers
 
 DERIVED_OPTIONS = {"--nodes": "--nodes N", "--signal": "--preempt-time TIME"}
@@ -33,10 +34,12 @@ FIXED_OPTIONS = {"--kill-on-bad-exit": "0", "--wait": "0", "--no-kill": ""}
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     nodes = "Train on N nodes, and on fewer only if --min-world-size permits it. (default: 1)"
-    parser.add_argument("--nodes", type=count, default=1, metavar="N", help=nodes)
-    parser.add_argument("--nproc", type=count, default=1, metavar="K", help="Start K ranks per node. (default: 1)")
+    parser.add_argument("--nodes", type=positive_integer, default=1, metavar="N", help=nodes)
+    parser.add_argument(
+        "--nproc", type=positive_integer, default=1, metavar="K", help="Start K ranks per node. (default: 1)"
+    )
     reserves = "Allocate R extra nodes as hot spares. (default: none)"
-    parser.add_argument("--reserves", type=count, default=0, metavar="R", help=reserves)
+    parser.add_argument("--reserves", type=positive_integer, default=0, metavar="R", help=reserves)
     further = "Add an sbatch option, such as time=8:00:00. May be repeated."
     parser.add_argument("--sbatch", type=sbatch_option, action="append", default=[], metavar="NAME=VALUE", help=further)
     further = "Add an srun option, such as container-image=IMAGE. perdure then runs only in the step. May be repeated."
@@ -48,12 +51,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "program", nargs=argparse.REMAINDER, metavar="-- COMMAND", help="The command that each rank runs."
     )
-
-
-def count(text: str) -> int:
-    if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a positive integer")
-    return int(text)
 
 
 def sbatch_option(text: str) -> tuple[str, str]:

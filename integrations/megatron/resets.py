@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from ...protocol.patching.patches import fields_of
+from ...protocol.patching.patches import fields_of, imported_value
 
 OPTIONAL_INTERNALS = ("_unset_checkpointing", "_GLOBAL_TENSORBOARD_WRITER")
 CORE = "megatron.core"
@@ -54,19 +54,12 @@ def reset_global_state() -> None:
 
 def _resets() -> Iterator[Callable[[], object]]:
     for module, paths in RESETS.items():
-        yield from filter(None, (_find(module, path) for path in paths))
+        yield from filter(None, (imported_value(module, path) for path in paths))
     for module, path in CREATED_ON_DEMAND.items():
         owner, _, name = path.rpartition(".")
-        if _find(module, path) is not None:
-            yield functools.partial(setattr, _find(module, owner), name, None)
+        if imported_value(module, path) is not None:
+            yield functools.partial(setattr, imported_value(module, owner), name, None)
     yield _clear_cached_functions
-
-
-def _find(module: str, path: str) -> Any:
-    found: Any = sys.modules.get(module)
-    for name in path.split("."):
-        found = getattr(found, name, None)
-    return found
 
 
 def _clear_cached_functions() -> None:

@@ -232,6 +232,14 @@ def attribute(owner: Any, name: str) -> Any:
     return getattr(owner, name)
 
 
+def imported_value(module: str, path: str) -> Any:
+    """Return the value at the dotted `path`, or None if the module is not imported or its version has no such name."""
+    found: Any = sys.modules.get(module)
+    for name in path.split("."):
+        found = getattr(found, name, None)
+    return found
+
+
 def fields_of(holder: object) -> dict[str, Any]:
     """Return a copy of the attributes of a framework's object."""
     return dict(vars(holder))

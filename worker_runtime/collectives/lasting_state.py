@@ -12,8 +12,8 @@ import gc
 import os
 import sys
 from collections.abc import Callable
-from typing import Any
 
+from ...protocol.patching.patches import imported_value
 from ..shared.environment_rules import NVLS
 from .backends import C10D, backends
 
@@ -28,21 +28,13 @@ ENGINE = "transformer_engine.pytorch"
 CORE = "megatron.core"
 
 
-def _find(module: str, path: str) -> Any:
-    """Return the value at the dotted `path`, or None if the module is not imported or its version has no such name."""
-    found: Any = sys.modules.get(module)
-    for name in path.split("."):
-        found = getattr(found, name, None)
-    return found
-
-
 def _holds(module: str, *paths: str) -> Callable[[], bool]:
     """Return a test of whether any of these variables of a module is set and not empty."""
-    return lambda: any(_find(module, path) for path in paths)
+    return lambda: any(imported_value(module, path) for path in paths)
 
 
 def _has_symmetric_memory() -> bool:
-    if _find(SYMMETRIC, "_use_implicit_mempool") is not None:  # the first allocation sets it to True or False
+    if imported_value(SYMMETRIC, "_use_implicit_mempool") is not None:  # the first allocation sets it to True or False
         return True
     return _holds(SYMMETRIC, "_group_name_to_store", "_group_name_to_workspace_tensor", "_symm_mem_pools")()
 
@@ -63,7 +55,7 @@ def _has_nvls() -> bool:
 
 def _has_deep_ep_buffer() -> bool:
     """Whether a buffer of DeepEP or HybridEP exists. The package keeps no list of them."""
-    kinds = [_find("deep_ep", name) for name in ("Buffer", "ElasticBuffer", "HybridEPBuffer")]
+    kinds = [imported_value("deep_ep", name) for name in ("Buffer", "ElasticBuffer", "HybridEPBuffer")]
     classes = tuple(kind for kind in kinds if isinstance(kind, type))
     if not classes:
         return False
@@ -75,20 +67,20 @@ def _has_torchcomms() -> bool:
     if "torchcomms" not in sys.modules:
         return False
     has_backend = any(name.startswith("torchcomms._comms_") for name in list(sys.modules))
-    return has_backend or bool(_find(C10D, "_world.comms"))
+    return has_backend or bool(imported_value(C10D, "_world.comms"))
 
 
 def _has_old_megatron_state() -> bool:
     """Whether a megatron-core before 0.21 has CUDA graphs or rematerialized weights. Later versions release both."""
-    if _find(f"{CORE}.parallel_state", "register_model_parallel_teardown"):
+    if imported_value(f"{CORE}.parallel_state", "register_model_parallel_teardown"):
         return False
-    iterations: dict[str, int] = _find(f"{CORE}.full_cuda_graph", "FullCudaGraphWrapper.curr_iteration") or {}
+    iterations: dict[str, int] = imported_value(f"{CORE}.full_cuda_graph", "FullCudaGraphWrapper.curr_iteration") or {}
     traces = (
         *iterations.values(),
-        _find(f"{CORE}.optimizer.optimizer_cuda_graph", "OptimizerCudaGraphWrapper.curr_iteration"),
-        _find(f"{CORE}.transformer.cuda_graphs", "_CudagraphGlobalRecord.cudagraph_created"),
-        _find(f"{CORE}.transformer.cuda_graphs", "CudaGraphManager.global_mempool"),
-        _find(f"{CORE}.tensor_parallel.generalized_tensor_parallelism", "_GTP_PARAMS"),
+        imported_value(f"{CORE}.optimizer.optimizer_cuda_graph", "OptimizerCudaGraphWrapper.curr_iteration"),
+        imported_value(f"{CORE}.transformer.cuda_graphs", "_CudagraphGlobalRecord.cudagraph_created"),
+        imported_value(f"{CORE}.transformer.cuda_graphs", "CudaGraphManager.global_mempool"),
+        imported_value(f"{CORE}.tensor_parallel.generalized_tensor_parallelism", "_GTP_PARAMS"),
     )
     return any(traces)
 

@@ -9,9 +9,10 @@ Rules:
 """
 
 from collections.abc import Mapping
-from typing import Any, cast
+from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from ....protocol.config.changeable import OF_CHECKPOINTS, refusal_of
 from ....protocol.config.knobs import MAX_SECTIONS, OFF, Value, limits_of, show, written_limits
@@ -58,7 +59,7 @@ def refusal(job: JobState, asked: Mapping[str, Value]) -> str:
         return f"invalid settings: {error}"
     sources = {**job.sources, **dict.fromkeys(asked, OPERATOR)}
     stand_in = {SAVE: settings.save or settings.trainer_save_dir} if limits.saves_itself else {}
-    found = violations(_with(settings, stand_in), sources)
+    found = violations(replace(settings, **stand_in), sources)
     broken = (violation for violation in found if values.keys() & violation.knobs)
     wrong = "; ".join("{}: {}; {}".format(*violation.parts) for violation in broken)
     return _checkpoint_refusal(job, asked) or wrong or _timeout_refusal(job, settings)
@@ -110,7 +111,7 @@ def apply(job: JobState, asked: Mapping[str, Value]) -> str:
     """Change settings that `refusal` accepts, and describe the changes. `directory_move.py` stores a new `save`."""
     before = job.settings
     values = _completed(job, asked)
-    job.settings = _with(before, values)
+    job.settings = replace(before, **values)
     job.sources = {**job.sources, **dict.fromkeys(asked, OPERATOR)}
     job.operator.values = job.operator.values | values
     job.script.changed = job.script.changed | values
@@ -151,12 +152,12 @@ def with_changes(job: JobState, event: Opened) -> tuple[Settings, Mapping[str, s
         state.launched = event.settings
         state.values = {name: change.value for name, change in state.stored.items()}
         if state.values:
-            state.values |= derived_timeouts(_with(event.settings, state.values), {*event.sources, *state.values})
+            state.values |= derived_timeouts(replace(event.settings, **state.values), {*event.sources, *state.values})
     if state.stored or event.changed:
         job.commands.append(KeepSettings(dict(state.stored)))
     own = {*state.stored, *(name for name, source in job.sources.items() if source == OPERATOR)}
     values = {name: value for name, value in state.values.items() if name in own or name not in event.sources}
-    return _with(event.settings, values), {**event.sources, **dict.fromkeys(sorted(own), OPERATOR)}
+    return replace(event.settings, **values), {**event.sources, **dict.fromkeys(sorted(own), OPERATOR)}
 
 
 def _inherited(job: JobState, event: Opened) -> dict[str, ChangedSetting]:
@@ -166,8 +167,8 @@ def _inherited(job: JobState, event: Opened) -> dict[str, ChangedSetting]:
         return show(getattr(event.settings, name)) == show(event.changed[name].replaces)
 
     kept = {name: change for name, change in event.changed.items() if is_current(name)}
-    settings = _with(event.settings, {name: change.value for name, change in kept.items()})
-    settings = _with(settings, derived_timeouts(settings, {*event.sources, *kept}))
+    settings = replace(event.settings, **{name: change.value for name, change in kept.items()})
+    settings = replace(settings, **derived_timeouts(settings, {*event.sources, *kept}))
     # A conflict with a default does not count, because the script's settings are still to come.
     broken = (violation.knobs for violation in order_violations(settings))
     conflicting = {name for knobs in broken if event.sources.keys() & knobs for name in knobs}
@@ -185,7 +186,3 @@ def _inherited(job: JobState, event: Opened) -> dict[str, ChangedSetting]:
 
 
 _ORDERED = {name for smaller, knob in KNOBS.items() for larger in knob.less_than for name in (smaller, larger)}
-
-
-def _with(settings: Settings, values: Mapping[str, Value]) -> Settings:
-    return msgspec.structs.replace(settings, **cast(dict[str, Any], values))

@@ -13,9 +13,8 @@ Rules for settings:
 """
 
 from collections.abc import Iterator, Mapping
-from typing import Any, cast
 
-import msgspec
+from msgspec.structs import replace
 
 from ....protocol.checkpoints import Tier
 from ....protocol.config.knobs import Value, show
@@ -74,7 +73,7 @@ def on_settings(job: JobState, event: ScriptConfigured) -> None:
         job.touch_all()
     if values != script.asked:
         script.asked = values
-        _apply(job, msgspec.structs.replace(event, values=values))
+        _apply(job, replace(event, values=values))
 
 
 def _warn_of_unused(job: JobState, values: Mapping[str, Value]) -> None:
@@ -112,11 +111,11 @@ def _apply(job: JobState, event: ScriptConfigured) -> None:
     before = job.settings
     sources = {name: source for name, source in job.sources.items() if source != SCRIPT}
     # Start again from the launcher's settings, so that a value which the script no longer sets returns to its default.
-    launchers = _with(before, {name: KNOBS[name].default for name in job.sources.keys() - sources.keys()})
+    launchers = replace(before, **{name: KNOBS[name].default for name in job.sources.keys() - sources.keys()})
     asked = optional_save.resolve(job, event.values, sources)
     taken = _yield_to_launcher(job, asked, launchers, sources)
-    taken |= derived_timeouts(_with(launchers, taken), {*sources, *taken})
-    settings = _with(launchers, taken)
+    taken |= derived_timeouts(replace(launchers, **taken), {*sources, *taken})
+    settings = replace(launchers, **taken)
     sources = sources | dict.fromkeys(taken, SCRIPT)
     changed = [name for name in KNOBS if getattr(settings, name) != getattr(before, name)]
     if wrong := [*_conflicts(settings), *_too_late(job, settings, changed)]:
@@ -144,7 +143,7 @@ def _apply(job: JobState, event: ScriptConfigured) -> None:
 def merged(job: JobState, asked: Mapping[str, Value]) -> Settings:
     """Return the job's settings with those of the script's values that the launcher has not set."""
     free = (name for name in asked if name in KNOBS and job.sources.get(name, SCRIPT) == SCRIPT)
-    return _with(job.settings, {name: asked[name] for name in free})
+    return replace(job.settings, **{name: asked[name] for name in free})
 
 
 def with_script_settings(
@@ -152,13 +151,9 @@ def with_script_settings(
 ) -> tuple[Settings, Mapping[str, str]]:
     """Return a new controller's settings and sources with those of the script, which does not send them again."""
     kept = [name for name, source in job.sources.items() if source == SCRIPT and name not in sources]
-    settings = _with(settings, {name: getattr(job.settings, name) for name in kept})
+    settings = replace(settings, **{name: getattr(job.settings, name) for name in kept})
     job.script.changed = {name: getattr(settings, name) for name in job.script.changed}
     return settings, {**sources, **dict.fromkeys(kept, SCRIPT)}
-
-
-def _with(settings: Settings, values: Mapping[str, Value]) -> Settings:
-    return msgspec.structs.replace(settings, **cast(dict[str, Any], values))
 
 
 def _conflicts(settings: Settings) -> list[Violation]:
@@ -172,7 +167,9 @@ def _yield_to_launcher(
     taken = {name: value for name, value in asked.items() if name in KNOBS and name not in sources}
     overruled = {name: name for name in asked if name in sources and asked[name] != getattr(launchers, name)}
     # A dropped value falls back to its default, which may conflict with the launcher's in turn.
-    while clashes := [rule.knobs for rule in _conflicts(_with(launchers, taken)) if sources.keys() & set(rule.knobs)]:
+    while clashes := [
+        rule.knobs for rule in _conflicts(replace(launchers, **taken)) if sources.keys() & set(rule.knobs)
+    ]:
         lost = {name: other for knobs in clashes for name in knobs for other in knobs if other in sources}
         lost = {name: other for name, other in lost.items() if name in taken}
         if not lost:
