@@ -14,9 +14,9 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
-from ..host.text import clean, clip
 from .agent_rank import RANK_MESSAGE_LIMIT, FromRank, ToRank
 from .controller_agent import PROTOCOL_VERSION, FromAgent, FromController
+from .sanitizing import sanitized
 
 MESSAGE_LIMIT = 1 << 20
 """Maximum bytes of a frame between controller and agent. Sockets reject longer frames from their header."""
@@ -27,8 +27,6 @@ _BODY_LIMIT = MESSAGE_LIMIT - _ENVELOPE_LIMIT
 _TEXT_LIMITS = (1 << 30, 8192, 2048, 512)
 """The maximum string length for each successive attempt to fit a message."""
 
-_INT_MIN = -(1 << 63)
-_INT_MAX = (1 << 63) - 1
 
 T = TypeVar("T")
 
@@ -128,7 +126,7 @@ def _encode(message: object, limit: int) -> bytes:
     for text_limit in _TEXT_LIMITS:
         if isinstance(length, bytes):
             return length
-        length = _try_encode(_sanitized(message, text_limit), limit)
+        length = _try_encode(sanitized(message, text_limit), limit)
     if isinstance(length, bytes):
         return length
     raise BadMessage(
@@ -144,31 +142,6 @@ def _try_encode(message: object, limit: int) -> bytes | int:
     except (UnicodeEncodeError, OverflowError):
         return 0
     return data if len(data) <= limit else len(data)
-
-
-def _sanitized(value: object, text_limit: int) -> object:
-    """Return a copy in which all strings and integers are encodable, and no string exceeds `text_limit`."""
-    if isinstance(value, str):
-        return value if _is_enum(value) else clip(clean(value), text_limit)
-    if isinstance(value, int) and not isinstance(value, bool):
-        return min(max(value, _INT_MIN), _INT_MAX)
-    if isinstance(value, msgspec.Struct):
-        fields = {name: _sanitized(getattr(value, name), text_limit) for name in value.__struct_fields__}
-        return type(value)(**fields)
-    return _sanitized_container(value, text_limit)
-
-
-def _sanitized_container(value: object, text_limit: int) -> object:
-    if isinstance(value, dict):
-        items = cast("dict[object, object]", value)
-        return {_sanitized(key, text_limit): _sanitized(item, text_limit) for key, item in items.items()}
-    if isinstance(value, tuple | list):
-        return tuple(_sanitized(item, text_limit) for item in cast("tuple[object, ...]", value))
-    return value
-
-
-def _is_enum(value: str) -> bool:
-    return type(value) is not str and hasattr(value, "value")
 
 
 def _decode(decoder: "msgspec.msgpack.Decoder[T]", data: msgspec.Raw | bytes, limit: int) -> T:
