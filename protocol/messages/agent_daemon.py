@@ -28,10 +28,10 @@ from ..checkpoints import (
     UnusableDirectory,
 )
 from ..host.process_id import ProcessId
-from ..host.text import clean
 from ..run_files.keys import JobKeys
 from ..training import TrainingScan
 from .log_line import LogLine
+from .sanitizing import sanitized
 
 FRAME_LIMIT = 4 << 20
 """Maximum bytes of a frame between agent and daemon. An agent's orders arrive in a directive of at most 1 MiB."""
@@ -217,19 +217,7 @@ def encode(message: ToDaemon | FromDaemon | Read | Piece | ReadRefused) -> bytes
     try:
         return _encoder.encode(message)
     except UnicodeEncodeError:
-        return _encoder.encode(_cleaned(message))
-
-
-def _cleaned(message: Any) -> Any:
-    if isinstance(message, FoundSaves | SaveReports):
-        reports = tuple(msgspec.structs.replace(report, why=clean(report.why)) for report in message.reports)
-        return msgspec.structs.replace(message, reports=reports)
-    if isinstance(message, DirectoryProblems):
-        return DirectoryProblems(
-            tuple(msgspec.structs.replace(directory, why=clean(directory.why)) for directory in message.bad)
-        )
-    texts = {name: getattr(message, name) for name in ("why", "text") if hasattr(message, name)}
-    return msgspec.structs.replace(message, **{name: clean(text) for name, text in texts.items()})
+        return _encoder.encode(sanitized(message, FRAME_LIMIT))
 
 
 def decode_to_daemon(data: bytes) -> ToDaemon:
