@@ -167,9 +167,7 @@ def _yield_to_launcher(
     taken = {name: value for name, value in asked.items() if name in KNOBS and name not in sources}
     overruled = {name: name for name in asked if name in sources and asked[name] != getattr(launchers, name)}
     # A dropped value falls back to its default, which may conflict with the launcher's in turn.
-    while clashes := [
-        rule.knobs for rule in _conflicts(replace(launchers, **taken)) if sources.keys() & set(rule.knobs)
-    ]:
+    while clashes := [rule.knobs for rule in _conflicts(replace(launchers, **taken)) if sources.keys() & rule.knobs]:
         lost = {name: other for knobs in clashes for name in knobs for other in knobs if other in sources}
         lost = {name: other for name, other in lost.items() if name in taken}
         if not lost:
