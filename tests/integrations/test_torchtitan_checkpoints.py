@@ -17,3 +17,17 @@ def test_the_newest_complete_checkpoint_of_either_manager_is_loaded(tmp_path, ma
     manager = SimpleNamespace(folder=str(tmp_path))
     loaded = TitanCheckpoints(training, manager, 20).load(lambda step: (manager.folder, step), -1)
     assert loaded == (str(tmp_path), 8)
+
+
+@pytest.mark.parametrize(("load_only", "expected"), [(False, [7]), (True, [])])
+def test_a_requested_save_ignores_the_interval_once(tmp_path, load_only, expected):
+    saved = []
+
+    def save(step):
+        if step % manager.interval == 0:
+            saved.append(step)
+
+    manager = SimpleNamespace(folder=str(tmp_path), interval=10, load_only=load_only, save=save)
+    TitanCheckpoints(None, manager, 20).save_now(7)
+    manager.save(8)
+    assert saved == expected

@@ -7,6 +7,7 @@ import traceback
 import pytest
 
 from perdure.checkpoint_io.storage import client, objects
+from perdure.checkpoint_io.storage.commits.marker import sweep
 from perdure.checkpoint_io.storage.location import location_of, storage
 from perdure.protocol.host.files import TRANSIENT
 from perdure.protocol.host.memory import AvailableMemory
@@ -44,6 +45,10 @@ def test_both_kinds_of_storage_behave_alike(root, tmp_path, kind):
     storage(folder / "two").remove()
     with pytest.raises(FileNotFoundError):
         storage(folder / "two").stat()
+    assert storage(folder).check_space(1) == ""
+    storage(folder / "note").write_note("/new home")
+    assert storage(folder / "note").read_note() == "/new home"
+    assert storage(folder).changed_at(witness="one") >= storage(folder / "one").stat().modified
     assert (folder.exists(), storage(folder).delete(), folder.exists()) == (True, [], False)
 
 
@@ -191,3 +196,20 @@ def test_other_services_get_requests_and_their_errors_hide_the_token(s3, monkeyp
     refused = s3.proxy.refuse("AccessDenied")
     problem = location_of(url).check()
     assert (refused.hits, "403 AccessDenied" in problem, "dummy" in problem) == (1, True, False), problem
+
+
+def test_two_schemes_of_one_service_name_the_same_place(tmp_path):
+    place = location_of("s3://bucket/run")
+    assert place.is_same(location_of("s3a://bucket/run"))
+    for other in ("s3://bucket/run2", "gs://bucket/run", str(tmp_path)):
+        assert not place.is_same(storage(location_of(other)))
+
+
+def test_a_sweep_removes_a_test_object_only_when_it_is_old(root, monkeypatch):
+    for name in (f"{objects.TRIAL}1", "other"):
+        (root / name).write(b"")
+    sweep.sweep(root, None)
+    assert len(root.names()) == 2
+    monkeypatch.setattr(sweep, "TRIAL_KEPT_S", -600.0)
+    sweep.sweep(root, None)
+    assert root.names() == ["other"]

@@ -215,3 +215,8 @@ def test_memory_stays_within_a_shard_even_for_a_larger_tensor(memory):
     done = run_warm([sys.executable, "-c", MEASURED], cwd=memory)
     assert done.returncode == 0, done.stderr
     assert int(done.stdout.split()[-1]) < 64 << 10
+
+
+def test_small_tensors_of_format_1_are_compared_although_they_have_no_checksums(export):
+    found = export(STORED / "checkpoints" / "format1-sharded")
+    torch.testing.assert_close(found, {"weight": torch.full((1, 2), 0.999), "bias": torch.full((1,), 0.999)})

@@ -1,6 +1,7 @@
 """The controller's defaults that depend on the scheduler: job retries, and the address to listen on."""
 
 import argparse
+import signal
 
 import pytest
 
@@ -61,3 +62,18 @@ def test_the_name_of_the_host_chooses_its_network(words, host, address, monkeypa
     monkeypatch.setattr(controller_command, "own_address", lambda name: addresses.get(name, ""))
     add_arguments(parser := argparse.ArgumentParser())
     assert advertised_address(parser.parse_args(words.split()), host, {"SLURMD_NODENAME": "n0"}) == address
+
+
+def test_a_waiting_controller_survives_sigusr1(capsys):
+    before = signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+    try:
+        controller_command._announce_standby("another controller")
+        signal.raise_signal(signal.SIGUSR1)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert "SIGUSR1" in capsys.readouterr().err
+
+
+def test_refusals_are_found_in_nested_nurseries():
+    first, second = ValueError(), OSError()
+    assert controller_command._leaves(ExceptionGroup("", [ExceptionGroup("", [first]), second])) == [first, second]

@@ -280,3 +280,7 @@ def test_a_rerun_rewinds_the_iterator_that_the_step_has_packed() -> None:
         machine.validate_result(torch.tensor(nan if len(runs) == 1 else 1.0), torch.isnan, message="loss")
     first, second = runs
     assert first == second
+
+
+def test_the_data_iterator_works_in_a_for_loop():
+    assert list(RerunDataIterator(iter([1, 2]))) == [1, 2]

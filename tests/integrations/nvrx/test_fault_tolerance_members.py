@@ -1,6 +1,7 @@
 """`RankMonitorClient` has the public members of the original, and its requests reach the controller."""
 
 import warnings
+from unittest.mock import Mock
 
 import pytest
 
@@ -78,3 +79,25 @@ def test_a_script_excludes_its_node_and_then_ends_the_job(launch):  # noqa: F811
     assert job.wait_end() == 1
     assert "not restarting, as requested by a rank on n0: on purpose" in job.reason()
     assert job.events("started")[-1].more == {"size": 1, "node": "n0"}
+
+
+def test_the_client_shows_the_timeouts_and_whether_they_are_learned(monkeypatch):
+    monitor = Mock()
+    monitor.status.return_value = ours.MonitorStatus({"step": 1.0}, 2.0, 3.0, 4.0, True, {"step": 0}, 1)
+    monkeypatch.setattr(ours, "ProgressMonitor", lambda: monitor)
+    client = ours.RankMonitorClient()
+    assert (client.is_initialized, client.cfg) == (False, None)
+    client.init_workload_monitoring()
+    assert client.is_initialized
+    assert (client.cfg.rank_section_timeouts, client.cfg.rank_out_of_section_timeout) == ({"step": 1.0}, 2.0)
+    assert (client.cfg.initial_rank_heartbeat_timeout, client.cfg.rank_heartbeat_timeout) == (3.0, 4.0)
+    assert not client.section_timeouts.were_calculated
+    assert not client.calculate_and_set_hb_timeouts(skip_if_not_ready=True)
+    with pytest.raises(ours.RankMonitorClientError, match="two heartbeats"):
+        client.calculate_and_set_hb_timeouts()
+
+    monitor.status.return_value = ours.MonitorStatus({"step": 1.0}, 2.0, 3.0, 4.0, True, {"step": 2}, 2)
+    assert client.calculate_and_set_hb_timeouts()
+    assert client.calculate_and_set_section_timeouts()
+    assert client.hb_timeouts.were_calculated
+    assert client.section_timeouts.were_calculated

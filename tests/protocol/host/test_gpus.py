@@ -1,7 +1,10 @@
 """Counting AMD GPUs from sysfs."""
 
+from importlib.machinery import ModuleSpec
+
 import pytest
 
+from perdure.protocol.host import gpus
 from perdure.protocol.host.gpus import count_gpus
 
 
@@ -26,3 +29,11 @@ def test_a_container_with_three_of_four_amd_gpus(tmp_path, environ, count):
     assert count_gpus(environ, ["kfd"], tmp_path) == count
     assert count_gpus({}, ["kfd", "nvidia0"], tmp_path) == 1
     assert count_gpus(environ, [], tmp_path) == 0
+
+
+def test_a_rocm_build_is_recognized_by_its_library(tmp_path, monkeypatch):
+    monkeypatch.setattr(gpus, "find_spec", lambda name: ModuleSpec(name, None, origin=str(tmp_path / "__init__.py")))
+    (tmp_path / "lib").mkdir()
+    assert not gpus.torch_has_rocm()
+    (tmp_path / "lib/libtorch_hip.so").touch()
+    assert gpus.torch_has_rocm()

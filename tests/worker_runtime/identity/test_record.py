@@ -77,3 +77,16 @@ def test_a_newer_format_is_not_used(tmp_path):
     warnings = []
     assert record(tmp_path, 1, warn=warnings.append).get("id") is None
     assert "format 2 needs a newer perdure" in warnings[0]
+
+
+def test_a_continued_mlflow_run_gets_only_its_new_parameters(monkeypatch):
+    monkeypatch.setattr(trackers._Process, "mlflow_parameters", {"continued": {"began"}})
+    logged = []
+
+    def log_param(client, run_id, key, value):
+        logged.append((run_id, key))
+        return value
+
+    for run, key in [("continued", "began"), ("continued", "rate"), ("new", "began")]:
+        assert trackers._log_parameter(None, log_param, "client", run, key, value=5) == 5
+    assert logged == [("continued", "rate"), ("new", "began")]

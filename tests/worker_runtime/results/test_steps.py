@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from perdure.protocol.reports.checked_step import CheckedStep, Rejection
+from perdure.worker_runtime.rank.entry import unsupervised_round
 from perdure.worker_runtime.results.baseline import MIN_VALUES, Baseline
 from perdure.worker_runtime.results.checks import Rule
 from perdure.worker_runtime.results.determinism import Determinism
@@ -252,3 +253,16 @@ def test_labels_may_be_taken_out_of_a_batch_like_those_of_hugging_face() -> None
     for _ in range(2):
         assert next(batches).pop("labels") == 1
         batches.rewind()
+
+
+def test_without_an_agent_a_rejected_step_runs_again_and_is_printed(capfd):
+    round = unsupervised_round()
+    losses = iter([9.0, 1.0])
+    seen = []
+    for batches in round.replayable(7, iter([1, 2]), nn.Linear(1, 1)):
+        seen.append(list(batches))
+        round.validate("loss", next(losses), rejects=lambda loss: loss > 5, fatal=False)
+    assert seen == [[1, 2], [1, 2]]
+    printed = capfd.readouterr().err
+    assert "step 7" in printed
+    assert "loss" in printed

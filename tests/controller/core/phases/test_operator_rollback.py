@@ -296,3 +296,13 @@ def test_a_later_attempt_does_not_recommend_the_abandoned_step():
     core.published(15)
     lines = next_attempt(core).logged("older_branch")
     assert lines == ["resuming from step 15, not step 30, which a rollback has abandoned"]
+
+
+def test_a_scan_that_never_ends_fails_the_command_but_not_the_job():
+    core = trained()
+    core.ask(Action.ROLLBACK, step=5)
+    assert core.outcome() is None
+    core.wait()
+    assert core.outcome().startswith("ERROR")
+    assert "save_timeout" in core.outcome()
+    assert core.phase is JobPhase.RUNNING

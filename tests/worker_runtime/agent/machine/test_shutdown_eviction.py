@@ -5,6 +5,7 @@ import signal
 import msgspec
 import pytest
 
+from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.messages.controller_agent import Directive, Phase, StopRequest
 from perdure.protocol.names import NO_ROUND
 from perdure.protocol.settings import Settings
@@ -67,3 +68,26 @@ def test_before_the_first_round_an_evicted_agent_does_not_wait_for_its_ranks():
     agent.signalled(signal.SIGTERM, None, 1.0)
     agent.directed(1, msgspec.structs.replace(hold, drained=True), 2.0)
     assert agent.directive.phase is Phase.END
+
+
+def objecting(directive):
+    """Return an agent that cannot run ranks, and its stop requests."""
+    agent = AgentMachine("n0", JobTerms("job", Settings()), 1)
+    actions = agent.start(0.0)
+    actions += agent.welcomed(1, Settings(), "no such interface")
+    actions += agent.directed(1, directive, 0.0)
+    actions += agent.directed(1, directive, 1.0)
+    return agent, [action for action in actions if isinstance(action, StopRequest)]
+
+
+def test_a_node_that_cannot_run_ranks_ends_a_new_job_even_without_an_answer():
+    agent, requests = objecting(Directive(NO_ROUND, Phase.HOLD, world_size=2))
+    assert requests == [StopRequest(ExitCode.USAGE, "no such interface")]
+    agent.tick({}, agent.deadline())
+    assert (agent.directive.phase, agent.directive.code) == (Phase.END, ExitCode.USAGE)
+
+
+def test_a_late_node_that_cannot_run_ranks_ends_only_itself():
+    agent, requests = objecting(RUN)
+    assert requests == []
+    assert (agent.directive.phase, agent.directive.code) == (Phase.END, ExitCode.USAGE)

@@ -373,3 +373,22 @@ time.sleep(1000)
         assert sent == [(child, RANK_IS_DYING)]
 
     run(main)
+
+
+def test_a_child_that_cannot_be_watched_is_killed(run, env, monkeypatch):
+    released = []
+
+    def fail(pid):
+        raise OSError("no descriptor")
+
+    async def main():
+        with pytest.raises(OSError, match="no descriptor"):
+            await spawn(["/bin/sleep", "60"], SLOT, 1, env)
+        (pid,) = released
+        _, status = await trio.to_thread.run_sync(os.waitpid, pid, 0)
+        release_child(pid)
+        assert os.waitstatus_to_exitcode(status) == -signal.SIGKILL
+
+    monkeypatch.setattr(processes, "pidfd_open", fail)
+    monkeypatch.setattr(processes, "release_child", released.append)  # so that the reaper leaves it to this test
+    run(main)
