@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-SAMPLE = Path(__file__).parent / "epoch-1"
 UNDISTURBED = (
     "result: [[-592.145263671875, -682.52392578125]] [(0, (-80034.0, [1, 2, 3, 4], 120.0)), "
     "(1, (-361800.94921875, [1, 2, 3, 4], -41017.21875)), (2, (-580386.5901794434, [1, 2, 3, 4], -52832.658630371094))]"
@@ -13,10 +12,16 @@ UNDISTURBED = (
 
 
 @pytest.mark.fault
-def test_the_epoch_continues_exactly(launch, tmp_path):
-    with tarfile.open(SAMPLE / "saves.tar.xz") as archive:
+@pytest.mark.parametrize(
+    ("name", "step", "result"),
+    [("epoch-1", 6, UNDISTURBED), ("epoch-1-process", 2, "result: -15.0 5 True")],
+    ids=["first", "process"],
+)
+def test_the_epoch_continues_exactly(launch, tmp_path, name, step, result):
+    sample = Path(__file__).parent / name
+    with tarfile.open(sample / "saves.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
-    job = launch((SAMPLE / "train.py").read_text(), head="", nproc=1, save=tmp_path / "saves")
+    job = launch((sample / "train.py").read_text(), head="", nproc=1, save=tmp_path / "saves")
     assert job.wait_end() == 0, job.output()
-    assert "resumes from step 6" in job.output()
-    assert UNDISTURBED in job.output()
+    assert f"resumes from step {step}" in job.output()
+    assert result in job.output()
