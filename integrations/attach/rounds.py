@@ -19,9 +19,9 @@ from typing import Any, NamedTuple, NoReturn
 from ...protocol.frameworks import FIRST_TRAINING, FRAMEWORKS, LOOP, NOT_A_RANK
 from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.reuse import InitialWeights
-from ...worker_runtime.training.boundary.training import FrameworkRound, running
+from ...worker_runtime.training.boundary.training import SCRIPT_TRAININGS, FrameworkRound, running
 from ...worker_runtime.training.job_requests import forbid_restart
-from ...worker_runtime.training.runtime_notes import is_placeholder, restartable, scope_of
+from ...worker_runtime.training.runtime_notes import is_placeholder, restartable
 from .execs import Exec, ExecCarrier, refuse_in_round
 from .first_training import LOOP_CALL, Call, FirstTraining, call_with
 from .program import Program
@@ -135,9 +135,8 @@ class _Attachment:
         training = self.training
         if self._framework == "torchtitan":  # its trainer's module is the program, and is not imported by it
             import_module(FRAMEWORKS["torchtitan"][0])
-        scope = scope_of(training.round)
-        scope.training = training  # a script may use perdure's loop under any `--framework`
-        training.patches.callback(setattr, scope, "training", None)
+        training.patches.callback(SCRIPT_TRAININGS.pop, training.round, None)
+        SCRIPT_TRAININGS[training.round] = training  # a script may use perdure's loop under any `--framework`
         if self._framework == LOOP:
             training.check_loop = self._check_loop
         else:

@@ -116,7 +116,6 @@ class FunctionScope(ExitStack):
 
     Attributes:
         kept: Values that last for all rounds of the function in this process.
-        training: The `FrameworkRound` that the loop uses, if perdure runs the whole script in each round.
         is_elastic: See `Directive`.
         has_loop: Whether a loop has begun in this round.
         is_leaving: Returns whether the trainer has learned of a stop, from `must_save` or in a signal handler.
@@ -129,7 +128,6 @@ class FunctionScope(ExitStack):
     def __init__(self, is_leaving: Callable[[], bool]) -> None:
         super().__init__()
         self.kept: dict[str, Any] = {}
-        self.training: Any = None
         self.is_elastic = False
         self.has_loop = False
         self.is_in_step: Callable[[], bool] = lambda: False

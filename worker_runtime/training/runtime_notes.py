@@ -6,7 +6,6 @@ from ...protocol.host.source import parsed_source
 from ..identity.output_directory import is_placeholder, note_training, refusal_in
 from ..identity.record import current as current_run
 from ..rank.entry import restartable
-from ..rank.round import scope_of
 from .job_requests import (
     report_added_checkpoint,
     report_last_step,
@@ -27,5 +26,4 @@ __all__ = [
     "report_training_stage",
     "report_warning",
     "restartable",
-    "scope_of",
 ]

@@ -38,6 +38,8 @@ from .phases import TrainingPhases
 from .reuse import InitialWeights
 from .updates import ForecastingSource
 
+SCRIPT_TRAININGS: dict[Round, "FrameworkRound"] = {}
+"""The training that perdure's loop uses, during a round in which perdure runs the whole script."""
 _calls = itertools.count()
 """Numbers the calls of decorated functions, which all processes make in the same order."""
 

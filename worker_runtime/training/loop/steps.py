@@ -28,7 +28,7 @@ from ...rank.round import Round
 from ...rank.steps import FunctionScope
 from ..boundary.backends import has_save_interval
 from ..boundary.reuse import InitialWeights
-from ..boundary.training import FrameworkRound
+from ..boundary.training import SCRIPT_TRAININGS, FrameworkRound
 from ..data.loader import ResumableLoader, loader_behind
 from ..job_requests import forbid_restart
 from ..state.variables import LoopVariables
@@ -97,7 +97,7 @@ class TrainingLoop:
         if loader is not None:
             self._batches = StepBatches(self._wrapped(loader), 1 if is_one_shot(loader) else self._epochs)
         self._initial: InitialWeights = scope.kept.setdefault("weights", InitialWeights())
-        self._training: FrameworkRound = scope.training or FrameworkRound(round, name, 0, self._initial, rescue=True)
+        self._training = SCRIPT_TRAININGS.get(round) or FrameworkRound(round, name, 0, self._initial, rescue=True)
         self._generators = PassedGenerators(name)
         self._hooks = Patches()
         """Removed when the loop ends. The patches of `_training` last until the function exits."""
@@ -240,7 +240,7 @@ class TrainingLoop:
         checksums: list[str] = []
         for module in self._contents.modules.values():
             checksums += self._initial.check(module)
-        is_script = self._scope.training is not None
+        is_script = self._round in SCRIPT_TRAININGS
         if not is_script or not self._training.saves:
             return
         if has_resumed_by_itself(checksums, self._contents.optimizers.values(), self._round.world_size):
