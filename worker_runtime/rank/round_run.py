@@ -28,7 +28,6 @@ from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.config.knobs import limits_of
 from ...protocol.control.chaos import PlannedFault
 from ...protocol.control.rank_orders import NcclTimeout, RankOrders
-from ...protocol.control.script_requests import RestartRequest
 from ...protocol.faults import Fault, FaultKind
 from ...protocol.host.text import USER_TEXT_LIMIT, shortened
 from ...protocol.log_events.faults import RestartModeEvent
@@ -152,7 +151,7 @@ class RankRuntime:
         self._compatibility = Compatibility(self.link.warn_once)
         self._nccl_limit_s = inf
         self.torch = self._make_torch_hooks()
-        self.setup = SetupWatch(inputs, partial(self.link.note, "info"), self.link.warn_once, self._forbid_restart)
+        self.setup = SetupWatch(inputs, partial(self.link.note, "info"), self.link.warn_once)
 
         # What the members of `Round` use.
         self.checkpoints = Checkpoints(
@@ -217,9 +216,6 @@ class RankRuntime:
             kind = error.error
         fault = self.faults.unhealthy(text, str(error.__cause__ or ""), round, self.pinged_step())
         return msgspec.structs.replace(fault, error=kind)
-
-    def _forbid_restart(self, reason: str) -> None:
-        self.link.send(RestartRequest(ends_job=True, reason=shortened(reason, USER_TEXT_LIMIT)))
 
     def _report_save(self, report: SaveReport) -> None:
         self.link.send(SaveReports((report,)))

@@ -30,7 +30,6 @@ class Check:
         repeated: The variables that the set-up has changed a second time. The next round needs their first values.
         skipped: The likely options that the set-up has not changed again. The next round needs their former values.
         doubtful: The other variables that may be wrong. Only a new process is sure to get them right.
-        ends_job: A repeated variable has lost its first value, and no new process can take over.
     """
 
     def __init__(self, known: Mapping[Key, Change], setup: Setup) -> None:
@@ -40,7 +39,6 @@ class Check:
         self.repeated: list[Variable] = []
         self.skipped: list[Variable] = []
         self.doubtful: list[Variable] = []
-        self.ends_job = False
         for key, difference in setup.differences.items():
             change = self.changes.get(key)
             if change is None or (change.is_stale and change.is_put_back):
@@ -80,21 +78,12 @@ class Check:
             change.place = self._setup.place
 
     def _correct(self, change: Change, difference: Difference) -> None:
-        """Demand the first value of a variable. If nothing can provide it, that ends the job, which takes evidence."""
-        ends_job = is_lost(change.first) and not self._setup.is_replaceable
-        if ends_job and not self._uses_old_value(difference):
+        """Demand the first value of a variable. If nothing can provide it, the training continues with a doubt."""
+        if is_lost(change.first) and not self._setup.is_replaceable:
             self.doubtful.append(difference.variable)
         else:
             change.role = Role.OPTION
             self.repeated.append(difference.variable)
-            self.ends_job |= ends_job
-
-    def _uses_old_value(self, difference: Difference) -> bool:
-        """Whether the code shows it, as in `data /= 255`. A call such as `data.copy_(new)` shows nothing."""
-        parent = difference.variable.owner.parent
-        if difference.key is None and parent is not None:
-            difference = difference._replace(variable=parent, key=parent.key)
-        return Assignment.UPDATE in self._setup.assignments(difference)
 
     def _may_use_old_value(self, difference: Difference) -> bool:
         """An incomplete set-up is not judged, because the one that leads to training will make the same change."""

@@ -45,18 +45,11 @@ class SetupWatch:
     _counters: ClassVar[set[Key]] = set()
     """The counters of the process's earlier functions."""
 
-    def __init__(
-        self,
-        call: functools.partial[Any],
-        log: Callable[[str], None],
-        warn: Callable[[str], None],
-        forbid_restart: Callable[[str], None],
-    ) -> None:
+    def __init__(self, call: functools.partial[Any], log: Callable[[str], None], warn: Callable[[str], None]) -> None:
         """call: the function with its arguments. The log shows each text of `log` and `warn` only once."""
         self._history = SetupHistory(call, self._counters)
         self._log = log
         self._warn = warn
-        self._forbid_restart = forbid_restart
         self._patches = Patches()
         self._strongest = _Sign.NONE
         """The strongest sign of the earlier rounds."""
@@ -137,12 +130,9 @@ class SetupWatch:
         """Return why only a new process can run the next round, or an empty string."""
         if not self._is_replaceable:
             return ""
-        return self._describe_loss() or self._doubt
-
-    def _describe_loss(self) -> str:
         lost = self._history.lost()
         if not lost:
-            return ""
+            return self._doubt
         return f"its set-up changes {names_of(lost)}, and the first value cannot be put back; {FIX}"
 
     def close(self) -> None:
@@ -192,9 +182,6 @@ class SetupWatch:
             )
         if self._is_replaceable:
             self._problem = self._problem or self._doubt
-        elif found.ends_job:
-            self._problem = f"no new process can replace this one, but {self._describe_loss()}"
-            self._forbid_restart(self._problem)
         elif self._doubt and ending.is_complete and not self._problem:
             self._report_doubt(self._doubt)
         self._is_reviewed = True

@@ -34,12 +34,11 @@ class Process:
         self.lines = []
         self.warnings = []
         self.doubts = []
-        self.refusals = []
         self.restarts = 0
         self._is_replaceable = is_replaceable
         self._arguments = getattr(script, "ARGS", ())
         call = functools.partial(script.setup, None, *self._arguments)
-        self.watch = SetupWatch(call, self.lines.append, self.warnings.append, self.refusals.append)
+        self.watch = SetupWatch(call, self.lines.append, self.warnings.append)
 
     def attempt(self, world=2):
         self.watch.begin_round((0, world), ["RANK"], self.doubts.append, is_replaceable=self._is_replaceable)
@@ -509,12 +508,11 @@ def test_an_omegaconf_configuration(start, monkeypatch):
     assert process.restarts == 0
 
 
-UPDATED_DATA = [
+CHANGED_DATA = [
     ("data = list(range(5000))", "global data; data = data[::world]"),
     ("import numpy; data = numpy.ones((100, 100))", "global data; data /= 255"),
     ("import numpy; box = Model(); box.data = numpy.ones(10)", "box.data *= 2"),
-]
-CHANGED_DATA = [
+    ("import numpy; data = numpy.ones(10)\ndef update(p):\n    p.data -= 0.1", "data.fill(random.random())"),
     ("import numpy; data = numpy.ones(1000)", "data[5] *= 2"),
     ("import numpy; ARGS = [numpy.ones(10)]", "given[0][:] *= 2"),
     ("data = list(range(5000))", "data.reverse()"),
@@ -522,7 +520,7 @@ CHANGED_DATA = [
 ]
 
 
-@pytest.mark.parametrize(("top", "body"), UPDATED_DATA + CHANGED_DATA)
+@pytest.mark.parametrize(("top", "body"), CHANGED_DATA)
 def test_data_that_cannot_be_put_back_needs_a_new_process(start, top, body):
     process = start(top, body)
     process.attempt()
@@ -530,25 +528,14 @@ def test_data_that_cannot_be_put_back_needs_a_new_process(start, top, body):
     with pytest.raises(SetupRepeated, match=r"data|args"):
         process.attempt()
     assert process.watch.why_replace()
-    assert process.refusals == process.doubts == []
-
-
-@pytest.mark.parametrize(("top", "body"), UPDATED_DATA)
-def test_without_a_new_process_data_that_is_updated_twice_ends_the_job(start, top, body):
-    process = start(top, body, is_replaceable=False)
-    process.attempt()
-    with pytest.raises(SetupRepeated, match="data"):
-        process.attempt()
-    assert process.refusals
-    assert not process.watch.why_replace()
+    assert process.doubts == []
 
 
 @pytest.mark.parametrize(("top", "body"), CHANGED_DATA)
-def test_without_a_new_process_other_changes_of_data_are_doubts(start, top, body):
-    process = start(f"{top}; files = []", f"{body}; files.extend('ab'); return len(files)", is_replaceable=False)
+def test_without_a_new_process_changes_of_data_are_doubts(start, top, body):
+    process = start(f"{top}\nfiles = []", f"{body}; files.extend('ab'); return len(files)", is_replaceable=False)
     assert [process.round(), process.round(), process.round()] == [2, 2, 2]
     assert re.search("data|args", process.doubts[0])
-    assert process.refusals == []
 
 
 def test_without_a_new_process_a_cache_of_another_world_is_a_doubt(start):
@@ -556,7 +543,6 @@ def test_without_a_new_process_a_cache_of_another_world_is_a_doubt(start):
     process = start(top, "prepare(); return data[0]", is_replaceable=False)
     assert [process.attempt(2), process.attempt(4)] == [4999, 4999]
     assert "data" in process.doubts[0]
-    assert process.refusals == []
 
 
 @pytest.mark.parametrize(
