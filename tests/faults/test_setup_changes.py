@@ -70,7 +70,7 @@ def test_options_are_scaled_once(launch, way):
     assert {step["attempts"] for step in steps} == {1, 2, 3}
     assert len(job.events("loaded")) == 1
     assert "set-up has changed arguments or globals: args.lr, attempts, micro_batches;" in job.output()
-    assert len(re.findall(r"WARN.*args\.lr, micro_batches.*round\.index", job.output())) == 1
+    assert not re.search(r"WARN.*args\.lr", job.output())
 
 
 def test_data_that_set_up_changes_in_place_needs_a_new_process(launch):

@@ -60,6 +60,7 @@ class Check:
             return
         change.may_be_progress |= change.began_blank or difference.is_stepped
         change.role = guess_role(difference, self._setup, began_blank=change.began_blank)
+        change.is_update = Assignment.UPDATE in self._setup.assignments(difference)
         self.changes[variable.identity] = change
 
     def _check_held(self, holder: Change, difference: Difference) -> None:

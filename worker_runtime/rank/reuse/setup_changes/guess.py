@@ -60,6 +60,7 @@ class Change:
         place: Where a set-up has last changed it, or None once the process has left that place.
         began_blank: It has begun as a placeholder, a zero or a flag.
         may_be_progress: It belongs to the training if the training changes it too.
+        is_update: The code seems to compute it from its old value, as in `lr *= 2`. This only spares a warning.
         is_put_back: It had its first value when the present round began.
     """
 
@@ -70,6 +71,7 @@ class Change:
     began_blank: bool
     may_be_progress: bool
     role: Role = Role.PROGRESS
+    is_update: bool = False
     is_put_back: bool = False
 
     @classmethod

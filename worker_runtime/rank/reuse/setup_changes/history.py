@@ -76,7 +76,7 @@ class SetupHistory:
         self._result = None
 
     def _prepare(self, change: Change) -> bool:
-        """Give a variable its value for the next round. Return whether that undoes an option or a flag."""
+        """Give a variable its value for the next round. Return whether that undoes what may be meant to last."""
         variable = change.variable
         key = variable.identity
         if key in self._displaced:
@@ -91,7 +91,7 @@ class SetupHistory:
         is_data_cache = change.is_stale and not is_plain(variable.read())
         is_restored = change.goes_back and variable.write(change.first)
         change.is_put_back = change.has_first_value()
-        return is_restored and not is_data_cache
+        return is_restored and not is_data_cache and not change.is_update
 
     def add_module(self, module: ModuleType) -> None:
         """Note a module that the set-up has just imported."""

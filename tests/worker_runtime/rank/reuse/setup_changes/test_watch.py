@@ -567,6 +567,13 @@ def test_a_change_that_may_be_meant_for_later_rounds_is_undone_with_a_warning(st
     assert re.findall(r"args\.load|table|attempts|round\.index", warning) == ["args.load", "round.index"]
 
 
+@pytest.mark.parametrize("name", ["global", "namespace", "beside a model", "text"])
+def test_an_option_that_is_computed_from_itself_is_undone_without_a_warning(start, name):
+    process = start(*OPTIONS[name])
+    assert process.attempt() == process.attempt()
+    assert process.warnings == []
+
+
 def test_nothing_large_is_kept_alive(start):
     top = """
         teacher, bundle, models, outputs = Model(), {"model": Model()}, [Model()], []
