@@ -26,6 +26,7 @@ from ...cpython.control_flow import ForStatement, consumer, is_breaking, running
 from ...cpython.self_test import Feature, works
 from ...rank.round import Round
 from ...rank.steps import FunctionScope
+from ...resume_check.lost_changes import refuses_doubts
 from ..boundary.backends import has_save_interval
 from ..boundary.reuse import InitialWeights
 from ..boundary.training import SCRIPT_TRAININGS, FrameworkRound
@@ -43,6 +44,7 @@ from .long_work import Evaluations, LoopForecast
 from .observer import StepObserver, uncompiled
 from .side_loaders import SideLoaders
 from .state import ENTRY, LoopProgress, LoopState
+from .unset_variables import UnsetVariables
 
 LONG_ACCUMULATION = 1024
 """After this many steps without a boundary, a warning is logged."""
@@ -87,6 +89,8 @@ class TrainingLoop:
         self._variables = LoopVariables(entries)
         self._entries = checked_entries(entries, self._variables.keywords.values(), name)
         self._iterated = [loader_behind(entry) for entry in entries.values()]
+        others = entries.keys() - self._variables.keywords.values()
+        self._unset = UnsetVariables([keyword for keyword in others if entries[keyword] is None])
         self._total = _count(name, "total", total, least=0)
         self._epochs = _count(name, "epochs", epochs, least=0)
         self._accumulate = _count(name, "accumulate", accumulate, least=1)
@@ -444,8 +448,15 @@ class TrainingLoop:
         elif self._observer.is_accumulating:
             self._postpone_boundary()
         else:
-            self._variables.read()
+            self._read_variables()
             self._training.end_step(self.step, self._state)
+
+    def _read_variables(self) -> None:
+        self._variables.read()
+        if self._training.saves and (problem := self._unset.take_problem()):
+            if refuses_doubts(self._round.settings):
+                self._refuse(problem)
+            self._warn(problem)
 
     def _end_step_without_boundary(self) -> None:
         """End a step after which the state cannot be saved. No step is rescued until the next boundary."""
@@ -491,7 +502,7 @@ class TrainingLoop:
             self._training.phases.end_step()
             self._round.ping(self.step)  # until a ping, an earlier pause makes this rank count as working, not waiting
             confirm_last_step(self._round, self.step)
-        self._variables.read()
+        self._read_variables()
         self._training.end_last_step(self.step, self._state, [self._loader], is_stop=is_stop)
         self._stage = _Stage.ENDED
         if self._batches is not None:

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from msgspec.structs import replace
 
 from perdure.checkpoint_io.restore.plan import StateMismatch
 from perdure.worker_runtime.training.state.variables import LoopVariables
@@ -88,11 +89,51 @@ def test_a_changed_variable_that_is_no_longer_passed_is_refused():
         Run(renamed, Run(summing).saved, 2)
 
 
-def test_a_none_under_another_name_does_not_end_the_job_when_training_replaces_it():
+class WithDefault:
+    best = None
+
+
+def under_another_name(round):
+    best_loss = None
+    for step, _ in round.steps(4, best=best_loss):
+        best_loss = step
+
+
+def in_a_class(round):
+    trainer = WithDefault()
+    for step, _ in round.steps(4, best=trainer.best):
+        trainer.best = step
+
+
+def in_an_enclosing_function(round):
+    best = None
+
+    def train():
+        nonlocal best
+        for step, _ in round.steps(4, best=best):
+            best = step
+
+    train()
+
+
+@pytest.mark.parametrize("train", [under_another_name, in_a_class, in_an_enclosing_function])
+def test_a_none_that_could_not_be_restored_is_named_once_it_changes(train, capfd):
+    def strictly(round):
+        round.settings = replace(round.settings, inexact_data="refuse")
+        train(round)
+
+    assert Run(train).last == [4]
+    assert capfd.readouterr().err.count("has assigned to") == 1
+    with pytest.raises(RuntimeError, match=r"has assigned to .*best"):
+        Run(strictly)
+
+
+def test_a_none_that_stays_may_have_any_name(capfd):
     def train(round):
-        best_loss = None
-        for step, _ in round.steps(4, best=best_loss, scheduler=None):
-            best_loss = step
-        return best_loss
+        model_ema = loss = None
+        for step, _ in round.steps(4, ema=model_ema, scheduler=None):
+            loss = step
+        return loss
 
     assert Run(train).result == 4
+    assert "has assigned to" not in capfd.readouterr().err
