@@ -40,7 +40,7 @@ def take_sample(round: Round, data: Sequence[Any], directory: str) -> DataSample
     return DataSample(f"format {data_sample.FORMAT}, {round.world_size} ranks, {kernels}, {place:x}", digest)
 
 
-def refuse_other_experiment(round: Round, step: int, sample: DataSample | None) -> None:
+def refuse_other_experiment(round: Round, step: int, data: Sequence[Any], sample: DataSample | None) -> None:
     """Call this on all ranks of a round that has resumed from `step`, and has run no step. Raises DataMismatch."""
     run = current_run()
     end = run and run.end_to_compare
@@ -48,6 +48,8 @@ def refuse_other_experiment(round: Round, step: int, sample: DataSample | None) 
         return
     # A change that the resume lacks, such as a shuffle in place, may be why the same dataset now has other items.
     differs = end.has_other_data(sample) and not current_check().doubts()
+    if differs and end.sample is not None:
+        differs = data_sample.lacks_sample(data, end.sample.digest)
     if _from_rank_zero(round, differs=differs):
         raise DataMismatch(
             f"the checkpoint of step {step} ends a training with other arguments and other training data, so this "

@@ -373,7 +373,7 @@ class FrameworkRound:
         if self.has_directory:
             sample = take_sample(self.round, data, "" if self.saves else self._output_directory)
         if self.step == first_step:
-            refuse_other_experiment(self.round, self.step, sample)
+            refuse_other_experiment(self.round, self.step, data, sample)
         if self.round.rank == 0:
             report_training_stage(has_ended=True, step=self.step, sample=sample)
 

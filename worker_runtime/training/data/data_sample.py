@@ -15,7 +15,7 @@ import sys
 import threading
 import time
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any, NoReturn
 
@@ -26,16 +26,49 @@ from torch.utils.data import DataLoader, IterableDataset
 from .fingerprints import fingerprint
 from .loader import ResumableLoader
 
-FORMAT = 1
+FORMAT = 2
 """Samples are stored, so raise this number if the same data gets another hash."""
 ITEMS = 32
 READ_LIMIT_S = 3.0
 """The child begins no further item after this time."""
 KILL_AFTER_S = 10.0
+SEARCH_LIMIT_S = 30.0
 
 
 def hash_of_data(sources: Sequence[Any]) -> str:
-    """Return a hash of evenly spaced items of these loaders or datasets. It is empty unless two readings agree."""
+    """Return hashes of the lengths and of some items of these loaders or datasets, or "" unless two readings agree."""
+
+    def read_twice(datasets: Sequence[Any]) -> str:
+        until = time.monotonic() + READ_LIMIT_S
+        sample = _read(datasets, until)
+        if sample != _read(datasets, until):
+            return ""
+        return sample
+
+    return _in_child(read_twice, sources, KILL_AFTER_S)
+
+
+def lacks_sample(sources: Sequence[Any], sample: str) -> bool:
+    """Return whether the data is shown to differ from that of an earlier `hash_of_data`, in more than its order.
+
+    A dataset that is built from a set or a directory's listing may have another order in each launch.
+    """
+
+    def find_missing(datasets: Sequence[Any]) -> str:
+        lengths, *items = sample.split()
+        if lengths != _hash_lengths(datasets):
+            return lengths
+        missing = set(items)
+        for dataset in datasets:
+            for index in range(len(dataset)):
+                missing.discard(_hash_item(dataset, index))
+        return " ".join(missing)
+
+    return bool(_in_child(find_missing, sources, SEARCH_LIMIT_S))
+
+
+def _in_child(read: Callable[[Sequence[Any]], str], sources: Sequence[Any], limit_s: float) -> str:
+    """Return the result of `read` for the map-style datasets, or an empty string if it fails or takes too long."""
     datasets = [dataset for dataset in map(_dataset_of, sources) if _has_items(dataset)]
     if not datasets:
         return ""
@@ -45,12 +78,12 @@ def hash_of_data(sources: Sequence[Any]) -> str:
         with open(writing, "wb"), warnings.catch_warnings(action="ignore"):  # Python warns of a fork beside threads
             pid = os.fork()
             if pid == 0:
-                _run_child(datasets, writing)
+                _run_child(read, datasets, writing)
             stack.callback(_end_child, pid)
         waiter = select.poll()
         waiter.register(reading, select.POLLIN)
-        if waiter.poll(KILL_AFTER_S * 1000):
-            return os.read(reading, 64).decode()
+        if waiter.poll(limit_s * 1000):
+            return os.read(reading, select.PIPE_BUF).decode()
     return ""
 
 
@@ -78,17 +111,14 @@ def _end_child(pid: int) -> None:
     reaper.join(1.0)
 
 
-def _run_child(datasets: Sequence[Any], pipe: int) -> NoReturn:
+def _run_child(read: Callable[[Sequence[Any]], str], datasets: Sequence[Any], pipe: int) -> NoReturn:
     try:
         gc.disable()  # a finalizer could delete the parent's temporary files
         _detach_files(kept=pipe)
         sys.dont_write_bytecode = True
         sys.addaudithook(_exit_before_write)
         torch.set_num_threads(1)  # the threads of OpenMP do not survive a fork
-        until = time.monotonic() + READ_LIMIT_S
-        digest = _read(datasets, until)
-        if digest == _read(datasets, until):
-            os.write(pipe, f"{digest:016x}".encode())
+        os.write(pipe, read(datasets).encode())
     finally:
         os._exit(0)
 
@@ -123,16 +153,25 @@ def _exit_before_write(event: str, arguments: tuple[Any, ...]) -> None:
         os._exit(0)
 
 
-def _read(datasets: Sequence[Any], until: float) -> int:
-    """Hash the items with fixed global seeds, so that the usual random augmentations repeat."""
+def _read(datasets: Sequence[Any], until: float) -> str:
+    """Hash evenly spaced items. The datasets take turns, so that their number does not enlarge the sample."""
+    hashes = [_hash_lengths(datasets)]
+    for number in range(ITEMS):
+        if time.monotonic() > until:
+            raise TimeoutError
+        dataset = datasets[number % len(datasets)]
+        last = len(dataset) - 1
+        hashes.append(_hash_item(dataset, last * number // (ITEMS - 1)))
+    return " ".join(hashes)
+
+
+def _hash_lengths(datasets: Sequence[Any]) -> str:
+    return f"{fingerprint([len(dataset) for dataset in datasets]):x}"
+
+
+def _hash_item(dataset: Any, index: int) -> str:
+    """Read with fixed global seeds, so that the usual random augmentations repeat at any index."""
     random.seed(0)
     np.random.seed(0)
     torch.default_generator.manual_seed(0)
-    digest = 0
-    for dataset in datasets:
-        last = len(dataset) - 1
-        for number in range(ITEMS):
-            if time.monotonic() > until:
-                raise TimeoutError
-            digest = fingerprint(dataset[last * number // (ITEMS - 1)], digest)
-    return digest
+    return f"{fingerprint(dataset[index]):x}"

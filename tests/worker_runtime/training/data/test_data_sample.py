@@ -13,7 +13,7 @@ from torch.utils.data import ChainDataset, DataLoader, Subset
 
 from perdure import ResumableLoader
 from perdure.worker_runtime.training.data import data_sample
-from perdure.worker_runtime.training.data.data_sample import hash_of_data
+from perdure.worker_runtime.training.data.data_sample import hash_of_data, lacks_sample
 
 
 class Items:
@@ -42,6 +42,19 @@ def test_folds_differ_but_batches_and_augmentations_do_not():
     assert (torch.get_rng_state().tolist(), random.getstate()) == before
     data[0]
     assert hash_of_data([ResumableLoader(DataLoader(folds[0], 7, shuffle=True))]) == hashes[0]
+
+
+def test_another_order_is_not_other_data():
+    data = Items(lambda index: torch.rand(2) + index)
+    sample = hash_of_data([Subset(data, range(900))])
+    assert not lacks_sample([Subset(data, random.sample(range(900), 900))], sample)
+    assert lacks_sample([Subset(data, range(100, 1000))], sample)
+    assert lacks_sample([data], sample)
+
+
+def test_an_unfinished_search_is_no_evidence(monkeypatch):
+    monkeypatch.setattr(data_sample, "SEARCH_LIMIT_S", 0.2)
+    assert not lacks_sample([Items(lambda _: signal.pause())], hash_of_data([Items(str)]))
 
 
 def test_a_dataset_with_state_keeps_it_and_has_no_sample():
