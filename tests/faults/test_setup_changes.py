@@ -69,7 +69,6 @@ def test_options_are_scaled_once(launch, way):
     assert {tuple(step["values"]) for step in steps} == {(4, 0.5)}
     assert {step["attempts"] for step in steps} == {1, 2, 3}
     assert len(job.events("loaded")) == 1
-    assert "set-up has changed arguments or globals: args.lr, attempts, micro_batches;" in job.output()
     assert not re.search(r"WARN.*args\.lr", job.output())
 
 

@@ -151,7 +151,7 @@ class RankRuntime:
         self._compatibility = Compatibility(self.link.warn_once)
         self._nccl_limit_s = inf
         self.torch = self._make_torch_hooks()
-        self.setup = SetupWatch(inputs, partial(self.link.note, "info"), self.link.warn_once)
+        self.setup = SetupWatch(inputs, self.link.warn_once)
 
         # What the members of `Round` use.
         self.checkpoints = Checkpoints(

@@ -15,7 +15,6 @@ from .values import Items, Kept, Remembered, is_a, is_lost, is_plain
 
 MAX_NAMES = 8
 """How many variables one line of the log names."""
-_NAMED = (Role.COUNTER, Role.LIKELY_OPTION)
 _COUNTING = (Role.COUNTER, Role.PROGRESS)
 
 
@@ -139,11 +138,6 @@ class SetupHistory:
         """Return the variables whose first values the next round needs, and which no longer exist."""
         needed = [change for change in self._changes.values() if change.goes_back]
         return [change.variable for change in needed if is_lost(change.first)]
-
-    def changed(self) -> list[Variable]:
-        """Return the options that set-up has changed, and the counters, which might be options too."""
-        changes = self._changes.values()
-        return [change.variable for change in changes if not change.began_blank or change.role in _NAMED]
 
     def counters(self) -> set[Key]:
         """Return the counters, which the process's next function would otherwise take for options."""

@@ -45,10 +45,9 @@ class SetupWatch:
     _counters: ClassVar[set[Key]] = set()
     """The counters of the process's earlier functions."""
 
-    def __init__(self, call: functools.partial[Any], log: Callable[[str], None], warn: Callable[[str], None]) -> None:
-        """call: the function with its arguments. The log shows each text of `log` and `warn` only once."""
+    def __init__(self, call: functools.partial[Any], warn: Callable[[str], None]) -> None:
+        """call: the function with its arguments. The log shows each text of `warn` only once."""
         self._history = SetupHistory(call, self._counters)
-        self._log = log
         self._warn = warn
         self._patches = Patches()
         self._strongest = _Sign.NONE
@@ -185,12 +184,6 @@ class SetupWatch:
         elif self._doubt and ending.is_complete and not self._problem:
             self._report_doubt(self._doubt)
         self._is_reviewed = True
-        changed = self._history.changed()
-        if changed and ending is Ending.TRAINING and self._strongest is _Sign.NONE:
-            self._log(
-                f"set-up has changed arguments or globals: {names_of(changed)}; after a fault, what it has "
-                f"overwritten is put back, while caches, flags and counters keep their values; {FIX_TO_LAST}"
-            )
 
     def _raise_problem(self) -> None:
         """Raise at each opportunity, in case the script catches the error."""

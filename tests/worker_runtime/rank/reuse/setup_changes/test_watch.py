@@ -31,14 +31,13 @@ class Process:
 
     def __init__(self, script, *, is_replaceable=True):
         self.script = script
-        self.lines = []
         self.warnings = []
         self.doubts = []
         self.restarts = 0
         self._is_replaceable = is_replaceable
         self._arguments = getattr(script, "ARGS", ())
         call = functools.partial(script.setup, None, *self._arguments)
-        self.watch = SetupWatch(call, self.lines.append, self.warnings.append)
+        self.watch = SetupWatch(call, self.warnings.append)
 
     def attempt(self, world=2):
         self.watch.begin_round((0, world), ["RANK"], self.doubts.append, is_replaceable=self._is_replaceable)
@@ -242,9 +241,6 @@ def test_caches_counters_flags_and_records_last(start):
     assert (script.attempts, script.counts["rounds"], script.loads, script.worlds) == (3, 3, [1], [2, 2, 2])
     assert (script.tokens, script.left, script.faults, script.is_first) == (60, 2, [1], False)
     assert (script.lr, process.restarts) == (0.1 * 2, 0)
-    assert [line.replace("script.", "").split(";")[0] for line in process.lines] == [
-        "set-up has changed arguments or globals: attempts, counts['rounds'], loads, lr, tokens, worlds"
-    ]
     process.round(3)
     assert (script.attempts, script.loads, script.worlds, script.tokens) == (4, [2], [2, 2, 2, 3], 80)
     assert process.restarts == 0
@@ -305,7 +301,10 @@ def test_the_global_generator_and_torchs_wrapper_of_step_are_no_changes_of_the_s
     top = "from random import randint\nimport torch\nclass Own(torch.optim.SGD):\n    def step(self): pass"
     process = start(top, "randint(0, 9); Own([torch.zeros(1)])")
     process.attempt()
-    assert process.lines == []
+    wrapper = process.script.Own.step
+    process.attempt()
+    assert process.script.Own.step is wrapper
+    assert process.warnings == []
 
 
 def test_a_deeply_nested_tuple_ends_no_round(start):
@@ -475,7 +474,6 @@ def test_a_module_that_set_up_imports(start, tmp_path):
     importlib.invalidate_caches()
     process = start("", "import late_config as c; c.n //= world; c.attempts += 1; return c.n, c.attempts")
     assert [process.round(), process.round()] == [(4, 1), (4, 2)]
-    assert "late_config.attempts, late_config.n;" in process.lines[0]
 
 
 def test_a_later_function_shares_the_counters_and_caches_of_an_earlier_one(start):
