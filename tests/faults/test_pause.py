@@ -184,7 +184,7 @@ def test_a_new_rank_gets_the_changes_of_an_old_one_but_not_its_lazy_setup(launch
         assert job.wait_end(200) == 0
         return job
 
-    assert '"model.grown": a step leaves over' in " ".join(line["text"] for line in run(3, nproc=2).log())
+    run(3, nproc=2)
     job = run(4, nproc=3)
     seen = sorted(event.more["seen"] for event in job.events("result"))
     assert seen == [[1, 0, 2, 1], [1, 0, 2, 1], [2, 1, 2, 1]]

@@ -135,7 +135,6 @@ class Encoder:
     Attributes:
         objects: See `Record`.
         tensors: The tensors that are saved beside the record, by name.
-        kept: The places of the large tensors that a step has left in a model.
         omits_large: A tensor, an array or a container of over 64 KiB counts as too large.
         most_items: A longer container counts as too large.
     """
@@ -146,7 +145,6 @@ class Encoder:
         """
         self.objects: list[Any] = []
         self.tensors: dict[str, Tensor] = {}
-        self.kept: list[str] = []
         self.omits_large = False
         self.most_items = ITEMS
         self._graph = graph
@@ -359,8 +357,6 @@ class Encoder:
 
     def _scratch(self, tensor: Tensor) -> Tensor | str:
         """Store a tensor that a step has computed, such as an activation that a layer keeps."""
-        if self._purpose.part is Part.MODEL and self._purpose.name not in self.kept:
-            self.kept.append(self._purpose.name)
         size = tensor.nbytes
         if size < tensor.untyped_storage().nbytes() or self._inline_bytes + size > _INLINE_BYTES:
             return self._staged(tensor, PER_RANK)

@@ -49,11 +49,10 @@ OPTIONAL_INTERNALS = ("_tensor_name",)
 
 
 class Recorded(NamedTuple):
-    """A record, the tensors that are saved beside it, and `Encoder.kept`."""
+    """A record, and the tensors that are saved beside it."""
 
     record: Record
     tensors: dict[str, Tensor]
-    kept: list[str]
 
 
 def is_reparametrization(hook: object) -> bool:
@@ -237,7 +236,7 @@ class _Recording:
                 self._record_workers(node)
         changes = self._recorder.lazy_setup.marked(self._changes, differences)
         record = Record(changes, self._encoder.objects, self._losses, sorted(tracker.dropped))
-        return Recorded(record, self._encoder.tensors, self._encoder.kept)
+        return Recorded(record, self._encoder.tensors)
 
     def _is_in_checkpoint(self, node: Node) -> bool:
         return node.place.keeper is Keeper.CHECKPOINT and not self._recorder.stands_alone

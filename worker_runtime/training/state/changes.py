@@ -21,7 +21,6 @@ from torch.optim import Optimizer
 from xxhash import xxh32_intdigest
 
 from ....checkpoint_io.format.names import named
-from ....checkpoint_io.format.sidecar import SMALL_BYTES
 from ....checkpoint_io.state.kinds import LateState, entries_of, objects_in, refuse_endless_entries
 from ....checkpoint_io.state.options import APPLY, InitialValues, dict_options, listed, override
 from ....checkpoint_io.state.values import unpacked
@@ -36,7 +35,6 @@ from ....checkpoint_io.state.walk.recording import Recorder
 from ....checkpoint_io.state.walk.restoring import Restoration
 from ....checkpoint_io.state.walk.survivors import Undo, undo, undos_of
 from ....checkpoint_io.state.walk.tracker import Tracker
-from ....protocol.host.text import size
 from ....protocol.settings import Settings
 from ...rank.process_hooks import current_round
 from ...rank.round import Round, scope_of
@@ -89,7 +87,6 @@ class Changes(LateState):
         self._inherited: list[Loss] = []
         """Those that the set-up has repeated. Another set-up may not, so later checkpoints list them too."""
         self._reported = set[str]()
-        self._has_reported_kept = False
         self._saved_losses = set[str]()
         self._recorded_losses: list[Loss] = []
         self._settings = Settings(inexact_data="allow")  # outside a job, a lost change causes only a warning
@@ -146,8 +143,7 @@ class Changes(LateState):
     def state_dict_beside(self, saved: object, *, is_quick: bool = False) -> dict[str, Any]:
         self._snapshots += is_quick
         is_thorough = not is_quick or self._snapshots <= THOROUGH_SNAPSHOTS
-        record, tensors, kept = self._recorder.record(saved, is_quick=is_quick, is_thorough=is_thorough)
-        self._report_kept(kept)
+        record, tensors = self._recorder.record(saved, is_quick=is_quick, is_thorough=is_thorough)
         record.losses.extend(self._rebound(saved))
         self._report(record.losses)
         self._recorded_losses = list(record.losses)
@@ -187,18 +183,6 @@ class Changes(LateState):
         if new[0].severity > Severity.WARNING:
             outcome = describe_outcome(self._settings)
         _warn(f"{_listed(new)}. A resume that does not repeat such a change {outcome}. To avoid that, {new[0].fix}")
-
-    def _report_kept(self, names: list[str]) -> None:
-        """Only their use in the next step would distinguish activations from a recurrent state, so both are saved."""
-        round = current_round()
-        if not names or self._has_reported_kept or round is None or round.world_size == 1:
-            return
-        self._has_reported_kept = True
-        _warn(
-            f"{named(names)}: a step leaves over {size(SMALL_BYTES)} there, which each checkpoint holds. If that "
-            "differs between ranks, the death of a rank loses the steps since the last checkpoint. If the next step "
-            "does not need it, set it to None before the step ends"
-        )
 
     def objection(self) -> str:
         if refuses_doubts(self._settings) and (missing := self._refusable(self._pending)):

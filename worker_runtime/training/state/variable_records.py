@@ -93,7 +93,7 @@ class WalkedVariables:
         self._records += 1
         is_thorough = not is_quick or self._records <= _THOROUGH_RECORDS
         began_s = time.thread_time()
-        record, tensors, _ = self.recorder.record(None, is_quick=is_quick, is_thorough=is_thorough)
+        record, tensors = self.recorder.record(None, is_quick=is_quick, is_thorough=is_thorough)
         if not is_thorough:
             self._note_cost(time.thread_time() - began_s)
         self.losses = [loss for loss in record.losses if not loss.is_quiet]
