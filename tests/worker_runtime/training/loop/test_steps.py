@@ -30,9 +30,9 @@ def dump(entry):
 
 def load(state, saved):
     for key, each in saved.items():
-        if hasattr(state[key], "load_state_dict"):
+        if hasattr(state.get(key), "load_state_dict"):
             state[key].load_state_dict(each)
-        elif isinstance(state[key], dict):
+        elif isinstance(state.get(key), dict):
             load(state[key], each)
         else:
             state[key] = each
@@ -66,7 +66,10 @@ class Run:
 
     @property
     def restorer(self):
-        return SimpleNamespace(read=lambda state, **_: load(state, {key: self.saved[self._step][key] for key in state}))
+        def read(state, **_):
+            load(state, {key: self.saved[self._step][key] for key in state})
+
+        return SimpleNamespace(read=read, note_options=lambda state: None)
 
     def check(self, state):
         self.checks += 1

@@ -131,3 +131,20 @@ def test_a_loaded_optimizer_state_is_stored_once(saved, source):
     assert size_of(path) < 1.1 * first_size
     checkpoint_io.load(path, third)
     equal(third["optimizer"].state_dict(), first["optimizer"].state_dict())
+
+
+def test_the_parameter_groups_of_a_released_checkpoint_are_added():
+    model = nn.Linear(2, 2)
+    optimizer = torch.optim.SGD([model.bias])
+    groups = perdure.exact_state(model=model, optimizer=optimizer)["perdure"]["groups"]
+    groups.load_state_dict({"names_v1": ({"optimizer": [["model.bias"], ["model.weight"]]},)})
+    assert optimizer.param_groups[1]["params"][0] is model.weight
+
+
+def test_a_replaced_parameter_keeps_its_values_if_training_still_refers_to_it(saved):
+    old, new = (perdure.exact_state(model=nn.Linear(2, 2)) for _ in range(2))
+    model = old["model"]
+    model.earlier = model.weight
+    model.weight = nn.Parameter(torch.ones(2, 2))
+    checkpoint_io.load(saved(old), new)
+    equal(new["model"].state_dict(), model.state_dict())

@@ -28,3 +28,12 @@ def test_a_list_of_many_tensors_is_left_out_of_the_steps_but_not_of_a_checkpoint
     resumed = {"losses": []}
     walk(resumed).restore(walked.changes(), skips=lambda key, first: False)
     assert torch.stack(resumed["losses"]).tolist() == list(range(5000))
+
+
+def test_a_large_tensor_in_a_variable_is_restored():
+    saved = {"hidden": None}
+    walked = walk(saved)
+    saved["hidden"] = torch.arange(100_000.0)[1:]
+    resumed = {"hidden": None}
+    walk(resumed).restore(walked.changes(), skips=lambda key, first: False)
+    assert torch.equal(resumed["hidden"], saved["hidden"])

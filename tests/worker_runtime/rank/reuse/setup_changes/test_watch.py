@@ -198,6 +198,19 @@ def test_another_world_has_the_values_of_a_new_process(start, monkeypatch, name,
     assert [process.round(world), process.round(world)] == [expected] * 2
 
 
+@pytest.mark.parametrize(
+    ("top", "body"),
+    [
+        ("import numpy; rng = numpy.random.default_rng(3)", "return rng.random()"),
+        ("import numpy; rng = numpy.random.RandomState(3)", "return rng.random()"),
+        ("import torch; rng = torch.Generator()", "return torch.rand(1, generator=rng).item()"),
+    ],
+)
+def test_the_generator_of_a_library_is_put_back(start, top, body):
+    process = start(top, body)
+    assert process.attempt() == process.attempt() == process.attempt()
+
+
 def test_a_toggled_flag_is_an_option(start):
     process = start("flip = False", "global flip; flip = not flip; return flip")
     assert [process.round() for _ in range(3)] == [True] * 3
