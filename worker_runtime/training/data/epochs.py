@@ -30,7 +30,8 @@ from ....checkpoint_io.state.walk.worker_copies import WorkerCopy
 from ...rank.process_hooks import current_round
 from .dealing import Division, division_of, global_order, length_of, order_rule
 from .loader_parts import LoaderParts, samplers_of
-from .positions import LoaderShape, Method, Position, continuation, decoded, from_format_1
+from .own_state import has_shuffle_buffer, method_of, only_counts
+from .positions import LoaderShape, Position, continuation, decoded, from_format_1
 from .replay import END, Recorder, Recording
 from .resizing import (
     global_seeds,
@@ -40,8 +41,7 @@ from .resizing import (
     refuse_unless_allowed,
     seeds_of_new_rank,
 )
-from .seeking import Indices, SeekingLoader, is_torchdata_loader, iterates_like_dataloader
-from .shuffle_buffers import has_shuffle_buffer
+from .seeking import Indices, SeekingLoader, is_torchdata_loader
 
 _UNORDERED = "with in_order=False, it is not known which batches were used"
 _REPEATABLE = (
@@ -281,7 +281,7 @@ class EpochReader:
         else:
             is_new = getattr(self._loader, "next_iter_state", None) is None
             self._batches = seeking.open(None, is_first_epoch=not at.epoch)
-            if is_new and at.method == "own" and self._only_counts():
+            if is_new and at.method == "own" and only_counts(self._loader, is_stream=at.shape.is_stream):
                 self.at = replace(at, method="batches")
             if self.at.method == "batches":
                 recorder.items = self._batches
@@ -298,51 +298,7 @@ class EpochReader:
         )
         division = division_of(loader)
         self._as_built = self._as_built or (*shape, *(division or ()))
-        return Position(shape, division, as_built=self._as_built, method=self._method(is_stream=is_stream))
-
-    def _method(self, *, is_stream: bool) -> Method:
-        loader = self._loader
-        if not _is_stateful(loader):
-            return "indices" if iterates_like_dataloader(loader) and not is_stream else "batches"
-        if is_stream and self._must_refill_buffer():
-            return "batches"
-        if is_stream or not (is_torchdata_loader(loader) and is_torchdata_loader(loader, "state_dict")):
-            return "own"
-        parts = (
-            each for each in (loader.dataset, *samplers_of(loader)) if "torchdata" not in each.__class__.__module__
-        )
-        is_loaded = loader.next_iter_state is not None or getattr(loader, "_initial_iter_for_state_dict", False)
-        return "own" if is_loaded or any(map(_is_stateful, parts)) else "indices"
-
-    def _must_refill_buffer(self) -> bool:
-        """Whether to read a stream again although it has a state dict, because that lacks a shuffle buffer."""
-        loader = self._loader
-        round = current_round()
-        if round is not None and round.settings.inexact_data == "allow":
-            return False
-        if isinstance(loader, IterableDataset):
-            return has_shuffle_buffer(self._loader)
-        # A loader with a `state_dict` method of its own may save more than its position.
-        is_torchdatas = is_torchdata_loader(loader, "state_dict") and loader.next_iter_state is None
-        return is_torchdatas and has_shuffle_buffer(loader)
-
-    def _only_counts(self) -> bool:
-        """Whether torchdata would resume by reading the stream again, without its random numbers and unchecked."""
-        loader = self._loader
-        if not (self.at.shape.is_stream and is_torchdata_loader(loader, "state_dict")) or _is_stateful(loader.dataset):
-            return False
-        return not _has_entry(loader.state_dict(), "dataset_iter_state")
-
-
-def _is_stateful(value: object) -> bool:
-    # accelerate's loaders always have these methods, which work only around a StatefulDataLoader.
-    works = getattr(value, "use_stateful_dataloader", True)
-    return works and hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
-
-
-def _has_entry(state: Any, name: str) -> bool:
-    is_dict = state.__class__ is dict
-    return is_dict and (state.get(name) is not None or any(_has_entry(each, name) for each in state.values()))
+        return Position(shape, division, as_built=self._as_built, method=method_of(loader, is_stream=is_stream))
 
 
 def _pickled(workers: Mapping[int, Any]) -> dict[int, bytes]:

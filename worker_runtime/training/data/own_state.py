@@ -1,0 +1,90 @@
+"""Decides whether a loader continues from its own state.
+
+The state dict of a stream of Hugging Face's `datasets` lacks the samples in its shuffle buffer.
+"""
+
+import sys
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from ...rank.process_hooks import current_round
+from .loader_parts import samplers_of
+from .positions import Method
+from .seeking import is_torchdata_loader, iterates_like_dataloader
+
+_MODULE = "datasets.iterable_dataset"
+_BUFFER = "BufferShuffledExamplesIterable"
+_WIDTH = 256
+"""The most entries of a list or dict that are searched for further streams."""
+
+
+def method_of(loader: Any, *, is_stream: bool) -> Method:
+    if not _is_stateful(loader):
+        return "indices" if iterates_like_dataloader(loader) and not is_stream else "batches"
+    if is_stream and _must_refill_buffer(loader):
+        return "batches"
+    if is_stream or not (is_torchdata_loader(loader) and is_torchdata_loader(loader, "state_dict")):
+        return "own"
+    parts = (each for each in (loader.dataset, *samplers_of(loader)) if "torchdata" not in each.__class__.__module__)
+    is_loaded = loader.next_iter_state is not None or getattr(loader, "_initial_iter_for_state_dict", False)
+    return "own" if is_loaded or any(map(_is_stateful, parts)) else "indices"
+
+
+def _must_refill_buffer(loader: Any) -> bool:
+    """Whether to read a stream again although it has a state dict, because that lacks a shuffle buffer."""
+    round = current_round()
+    if round is not None and round.settings.inexact_data == "allow":
+        return False
+    if isinstance(loader, IterableDataset):
+        return has_shuffle_buffer(loader)
+    # A loader with a `state_dict` method of its own may save more than its position.
+    is_torchdatas = is_torchdata_loader(loader, "state_dict") and loader.next_iter_state is None
+    return is_torchdatas and has_shuffle_buffer(loader)
+
+
+def only_counts(loader: Any, *, is_stream: bool) -> bool:
+    """Whether torchdata would resume by reading the stream again, without its random numbers and unchecked."""
+    if not (is_stream and is_torchdata_loader(loader, "state_dict")) or _is_stateful(loader.dataset):
+        return False
+    return not _has_entry(loader.state_dict(), "dataset_iter_state")
+
+
+def _is_stateful(value: object) -> bool:
+    # accelerate's loaders always have these methods, which work only around a StatefulDataLoader.
+    works = getattr(value, "use_stateful_dataloader", True)
+    return works and hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+
+
+def _has_entry(state: Any, name: str) -> bool:
+    is_dict = state.__class__ is dict
+    return is_dict and (state.get(name) is not None or any(_has_entry(each, name) for each in state.values()))
+
+
+def has_shuffle_buffer(loader: object) -> bool:
+    """Return whether `loader` reads such a stream, also through other streams that wrap or mix it."""
+    if _MODULE not in sys.modules:
+        return False
+    streams = [loader]
+    seen = {id(loader)}
+    for stream in streams:
+        if (type(stream).__module__, type(stream).__name__) == (_MODULE, _BUFFER):
+            return True
+        for inner in _members(stream):
+            is_stream = issubclass(inner.__class__, DataLoader | IterableDataset) or type(inner).__module__ == _MODULE
+            if is_stream and id(inner) not in seen:
+                seen.add(id(inner))
+                streams.append(inner)
+    return False
+
+
+def _members(stream: object) -> list[Any]:
+    members: list[Any] = []
+    for value in getattr(stream, "__dict__", {}).values():
+        if value.__class__ in (list, tuple):
+            members += value[:_WIDTH]
+        elif value.__class__ is dict and len(value) <= _WIDTH:
+            members += value.values()
+        else:
+            members.append(value)
+    return members
