@@ -16,6 +16,7 @@ LIMITS = {
     "perdure.controller.monitor": ("FLUSH_TIMEOUT_S",),
     "perdure.worker_runtime.agent.daemon_link": ("EXIT_WAIT_S", "FINISH_S"),
     "perdure.worker_runtime.agent.processes.fork_server": ("REPLY_S",),
+    "perdure.worker_runtime.training.data.data_sample": ("READ_LIMIT_S",),
     UPDATES: ("LEAST_SHIELD_S",),
 }
 """Module -> its limits that should expire only if something hangs.
@@ -34,6 +35,14 @@ def stretch_limits():
     for module in LIMITS.keys() & sys.modules.keys():
         for name in LIMITS[module]:
             setattr(sys.modules[module], name, STRETCHED_S)
+
+
+def stretch_wait_for_records():
+    """Keep a slow fsync from making a resume unverified. Call this in a script whose test asserts a resume's result.
+
+    This limit is not in `LIMITS`, because the tests of storage that hangs need it to expire.
+    """
+    importlib.import_module("perdure.worker_runtime.resume_check.records").WAIT_S = STRETCHED_S
 
 
 def ignore_measured_times():

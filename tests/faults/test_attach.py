@@ -36,7 +36,7 @@ def run_through_faults(launch, folder, framework, ranks, words, packages, env=()
     run.command = [sys.executable, str(SCRIPTS / words[0]), *words[1:]]
     expected = run.run_alone()
     run.command = attached(framework, run.command, os.environ)
-    run.run_job(FAULTS[ranks], ExitCode.TERMINATED)
+    run.run_job(FAULTS[ranks], ExitCode.TERMINATED, recovery_timeout=60)  # this includes the trackers' flush
     assert run.first_steps() == FIRST_STEPS[ranks], "no finished step is repeated"
     run.run_job({})
     assert [each.split()[0] for each in run.digests()] == [each.split()[0] for each in expected]

@@ -109,6 +109,10 @@ def test_a_lost_hook_is_reported_and_refused_without_evidence_only_on_request(la
 
 
 DOUBTFUL = """
+from perdure.tests.steady import stretch_wait_for_records
+
+stretch_wait_for_records()
+
 class Resampled(torch.utils.data.IterableDataset):
     def __iter__(self):
         while True:

@@ -8,6 +8,9 @@ pytestmark = pytest.mark.fault
 
 HIDDEN_STATE = """
 import ctypes, queue
+from perdure.tests.steady import stretch_wait_for_records
+
+stretch_wait_for_records()
 
 def closure(value, change):
     def advance():
@@ -56,6 +59,10 @@ for step, (inputs, _) in perdure.steps(21, model=model, optimizer=optimizer, loa
 """
 
 HAND_WRITTEN = """
+from perdure.tests.steady import stretch_wait_for_records
+
+stretch_wait_for_records()
+
 @perdure.resilient
 def train(round):
     dist.init_process_group("gloo")

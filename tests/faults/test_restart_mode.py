@@ -49,6 +49,7 @@ def test_processes_that_have_used_symmetric_memory_save_and_are_replaced_without
             model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
             optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
             for step, _ in round.steps(4, model=model, optimizer=optimizer):
+                dist.barrier()  # both ranks have finished the previous step
                 if (round.index, round.rank, step) == (0, 1, 4):
                     raise RuntimeError("boom")
                 emit("trained", round, number=step, aborts=os.environ["TORCHCOMM_ABORT_ON_ERROR"])

@@ -16,7 +16,8 @@ import torch
 import perdure
 from perdure.checkpoint_io.saving import cadence, interval, overlap, precautions, saver
 from perdure.tests.faults import standby_kit
-from perdure.tests.steady import stretch_limits
+from perdure.tests.steady import stretch_limits, stretch_wait_for_records
+from perdure.worker_runtime.identity import trackers
 
 OPTIONS = json.loads(os.environ.get("SCRIPT_OPTIONS", "{}"))
 FAULTS = json.loads(os.environ.get("SCRIPT_FAULTS", "{}"))
@@ -26,6 +27,8 @@ SAVE_EVERY = 10
 SLOW_S = 6.0
 
 stretch_limits()
+stretch_wait_for_records()
+trackers.FLUSH_LIMIT_S = 30.0  # W&B waits for a process of its own, which a busy machine delays
 precautions.pays = lambda stakes: OPTIONS.get("precautions", False)  # no measured time decides which steps are saved
 
 

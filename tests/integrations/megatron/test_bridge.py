@@ -279,7 +279,8 @@ def test_the_example_runs(pretrain, tmp_path, old):
 
 @pytest.mark.not_exact
 def test_a_callbacks_hidden_state_makes_a_pipelines_resume_not_exact(pretrain):
-    faults = ("raise:1:5", "drift:1:6:always", "drift:1:7:always", "raise:1:8")
+    # The hang holds the third round until the retry interrupts it. Otherwise Bridge could save step 8 first.
+    faults = ("raise:1:5", "drift:1:6:always", "drift:1:7:always", "raise:1:8", "hang:1:8")
     model = {**LAYOUTS["pp"], "deallocate_pipeline_outputs": True}
     checkpoint = {**BRIDGES, "save_interval": 3, "async_save": False}
     given = options(

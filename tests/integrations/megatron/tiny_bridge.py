@@ -32,9 +32,10 @@ from megatron.core.num_microbatches_calculator import get_num_microbatches
 
 from perdure.checkpoint_io.saving import precautions
 from perdure.examples.megatron_bridge import tiny_gpt
-from perdure.tests.steady import stretch_limits
+from perdure.tests.steady import stretch_limits, stretch_wait_for_records
 
 stretch_limits()
+stretch_wait_for_records()
 precautions.pays = lambda stakes: False  # no measured time decides which steps are saved
 
 if template := sys.modules.get(f"{bridge_imports.__package__}.bridge_template"):
