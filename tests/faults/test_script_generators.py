@@ -137,9 +137,8 @@ def test_an_epoch_may_read_a_generator_before_its_batch_loop(launch, tmp_path):
         ("batches = iter(source)", "cannot continue the iterator batches"),
         ("batches = cycle(source); reader = enumerate(batches)", "no step has called next(batches)"),
         ("saved = perdure.ResumableLoader(source); batches = cycle(saved)", "would advance it twice"),
-        ("batches = vars(os).setdefault('kept', cycle(source))", "an earlier round has advanced the generator"),
     ],
-    ids=["iterator", "bypassed", "saved source", "outlives the round"],
+    ids=["iterator", "bypassed", "saved source"],
 )
 def test_data_that_a_resume_could_not_continue_is_refused(launch, tmp_path, setup, message):
     source = f"""
@@ -156,6 +155,24 @@ def test_data_that_a_resume_could_not_continue_is_refused(launch, tmp_path, setu
     script = Script(launch, tmp_path, source)
     script.run_job({"step 2": "raise"}, code=1)
     assert message in script.job.output()
+
+
+@pytest.mark.release
+def test_a_generator_from_outside_a_resilient_function_is_refused_after_a_restart(launch, tmp_path):
+    source = """
+    batches = (batch for batch in DataLoader(DATA, 2))
+
+    @perdure.resilient
+    def train(round):
+        for step, _ in round.steps(3, batches=batches):
+            next(batches)
+            fault("step", step)
+
+    train()
+    """
+    script = Script(launch, tmp_path, source)
+    script.run_job({"step 2": "raise"}, code=1)
+    assert "an earlier round has advanced the generator" in script.job.output()
 
 
 IN_EACH_EPOCH = """

@@ -5,6 +5,7 @@ import os
 import random
 import signal
 import socket
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -42,6 +43,12 @@ def test_folds_differ_but_batches_and_augmentations_do_not():
     assert (torch.get_rng_state().tolist(), random.getstate()) == before
     data[0]
     assert hash_of_data([ResumableLoader(DataLoader(folds[0], 7, shuffle=True))]) == hashes[0]
+
+
+def test_the_same_data_keeps_its_stored_sample():
+    stored = Path(__file__).parents[3] / "stored" / f"data-sample-{data_sample.FORMAT}.txt"
+    data = [(torch.arange(3) + index, str(index)) for index in range(100)]
+    assert hash_of_data([data]) == stored.read_text().strip()
 
 
 def test_another_order_is_not_other_data():
