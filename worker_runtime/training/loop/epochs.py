@@ -5,6 +5,9 @@ step the code after it. So a step boundary is where either `for` statement asks 
 
 A boundary within an epoch is useful only if a resume can continue the batch loop there. `training/state/epoch_state.py`
 describes how that works. If there is no evidence for it, the epoch's saves and stops wait for its end.
+
+A batch loop may take several batches before its first backward pass. A step then lasts until the next batch in which
+the script computes. Such a loop either collects the batches of one update, or reads ahead of its updates.
 """
 
 import os
@@ -98,9 +101,25 @@ class _Pass(Iterator[Any]):
         self.statements: list[ForStatement] = []
         self.obstacle = ""
         """Why the pass has no step boundaries. Empty if it has them."""
-        self.has_trained = False
+        self.lead = 0
+        """The number of batches that had been taken at the first backward pass or update. 0 before that."""
+        self.may_read_ahead = False
         self.computations = 0
         """The observer's count when the latest batch was taken."""
+
+    def note_computation(self) -> None:
+        """Note that the script has computed since it took the latest batch.
+
+        A generator around the loader may keep batches where no checkpoint has them. It shows that it reads ahead by
+        taking more batches for the first step than for the second.
+        """
+        if not self.lead:
+            self.lead = self.taken
+            self.may_read_ahead = self.lead > 1 and len(self.statements) > 1
+        elif self.may_read_ahead:
+            self.may_read_ahead = False
+            if self.taken != 2 * self.lead:
+                self.obstacle = self.obstacle or "takes its batches through a generator that reads ahead"
 
     def __len__(self) -> int:
         """A DataLoader's iterator has the length of its loader."""
@@ -350,7 +369,7 @@ class EpochLoop(TrainingLoop):
         if epoch is None or self._round.over:
             return self._iterate_without_steps()
         latest = epoch.batch_loop
-        if latest is not None and (latest.has_trained or self._has_computed(latest)):
+        if latest is not None and (latest.lead or self._has_computed(latest)):
             if epoch.computations is None and latest.is_exhausted:
                 epoch.computations = self._observer.computations
             return self._iterate_without_steps()
@@ -438,7 +457,7 @@ class EpochLoop(TrainingLoop):
         entry.continue_batches(variables, wrappers, self._restore, self._round)
         variables.write()
         wrappers.set_counts([self._resumable.position + offset for offset in place.offsets])
-        batches.has_trained = True
+        batches.lead = place.lead
         self._start()
         self._begin_step()
         batches.batches = iter(self._resumable)
@@ -449,20 +468,22 @@ class EpochLoop(TrainingLoop):
             raise self._error
         if current_thread() is not main_thread():
             return
-        has_computed = self._has_computed(batches)
-        if not batches.has_trained and not has_computed and self._entry is not None:
-            batches.obstacle = batches.obstacle or "takes a second batch before its first backward pass"
-        batches.has_trained = batches.has_trained or has_computed
+        if self._has_computed(batches):
+            batches.note_computation()
+        elif batches.obstacle or (batches.lead != 1 and epoch.tracking is not None):
+            return
         is_in_body = running_statements(frame) != batches.statements
-        if is_in_body or (batches.obstacle and not has_computed) or not self._resumable.has_next():
+        if is_in_body or not self._resumable.has_next():
             return
         if epoch.tracking is not None:
             epoch.tracking.variables.forget_earlier_values()
         if batches.obstacle:
             self._warn_of_obstacle(batches.obstacle)
             self._end_step_without_boundary()
+        elif batches.may_read_ahead:
+            self._end_step_without_boundary()
         else:
-            self._note_place(epoch)
+            self._note_place(epoch, batches)
             self._end_step()
         self._begin_step()
 
@@ -475,13 +496,13 @@ class EpochLoop(TrainingLoop):
             f"{self._name}, and write `for batch in loader`, with at most enumerate and tqdm"
         )
 
-    def _note_place(self, epoch: _Epoch) -> None:
+    def _note_place(self, epoch: _Epoch, batches: _Pass) -> None:
         if epoch.tracking is None:
             return
         entry, variables, wrappers = epoch.tracking
         variables.read()
         position = self._resumable.position
-        entry.place = Place(epoch.passes, tuple(count - position for count in wrappers.counts()))
+        entry.place = Place(epoch.passes, tuple(count - position for count in wrappers.counts()), batches.lead)
 
     def _end_batches(self, batches: _Pass) -> None:
         epoch = self._epoch

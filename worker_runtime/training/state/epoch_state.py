@@ -74,10 +74,12 @@ class Place(NamedTuple):
 
     earlier_passes: how often the preamble has iterated over the loader.
     offsets: for each `enumerate` around the loader, its count minus the loader's position.
+    lead: the number of batches that the batch loop had taken at its first backward pass or update.
     """
 
     earlier_passes: int
     offsets: tuple[int, ...]
+    lead: int = 1
 
 
 class EpochEntry(LateState):

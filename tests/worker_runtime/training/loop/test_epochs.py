@@ -1,6 +1,9 @@
-"""The ways to leave `round.epochs`, in one process. tests/faults/test_script_loops.py has the real jobs."""
+"""`round.epochs` in one process. tests/faults/test_script_loops.py has the real jobs."""
+
+from types import SimpleNamespace
 
 import pytest
+import torch
 
 from .test_steps import Run, build, update, weights
 
@@ -28,3 +31,49 @@ def test_a_resumed_epoch_must_reach_its_batch_loop():
     saved = Run(stopping_early).saved
     with pytest.raises(RuntimeError, match="not reached its batch loop"):
         Run(lambda round: stopping_early(round, skips_batches=True), saved, 2)
+
+
+def directly(batches, outside):
+    return batches
+
+
+def passed_on(batches, outside):
+    yield from batches
+
+
+def prefetched(batches, outside):
+    for batch in batches:
+        outside.held.append(batch)
+        if len(outside.held) > 1:
+            yield outside.held.pop(0)
+    yield outside.held.pop()
+
+
+@pytest.mark.parametrize(
+    ("wrapper", "group", "saved_steps"),
+    [
+        (directly, 2, [1, 2, 3, 4, 5, 6]),
+        (directly, 3, [1, 2, 3, 4]),
+        (passed_on, 2, [2, 3, 5, 6]),
+        (prefetched, 1, [4, 8]),
+        (prefetched, 2, [2, 4]),
+    ],
+)
+def test_collected_batches_are_saved_after_their_update_unless_they_are_read_ahead(wrapper, group, saved_steps):
+    def train(round):
+        model, optimizer, loader = build()
+        outside = SimpleNamespace(held=[])
+        loop = round.epochs(2, model=model, optimizer=optimizer, loader=loader)
+        for _, batches in loop:
+            collected = []
+            for number, batch in enumerate(wrapper(batches, outside), 1):
+                collected.append(batch)
+                if number % group == 0:
+                    update(model, optimizer, torch.cat(collected))
+                    collected = []
+        return weights(model), loop.step
+
+    first = Run(train)
+    assert list(first.saved) == saved_steps
+    for step in saved_steps:
+        assert Run(train, first.saved, step).result == first.result
