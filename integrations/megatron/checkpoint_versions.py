@@ -15,8 +15,6 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from ...checkpoint_io.format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
 from ...checkpoint_io.format.names import TRACKER, committed_name
 from ...protocol.patching.patches import Call, Patches, ignored
@@ -163,7 +161,8 @@ class TrialSave:
             patches.replace(self._checkpoint, "most_recent_k", -1)
             patches.wrap(self._module, "generate_state_dict", self._generate)
             patches.wrap(self._module.dist_checkpointing, "save", self._save)
-            patches.replace(torch.distributed, "barrier", ignored)  # an error of one rank must not strand the others
+            # An error of one rank must not strand the others.
+            patches.replace(import_module("torch.distributed"), "barrier", ignored)
             save(patches)
 
     def _generate(self, original: Callable[..., dict[str, Any]], *args: Any, **kwargs: Any) -> dict[str, Any]:

@@ -15,6 +15,7 @@ import builtins, os, subprocess, sys
 hop = int(sys.argv[1])
 python, then = sys.executable, str(hop + 1)
 assert "perdure.integrations.megatron" in sys.modules, hop
+assert hop == 0 or "torch" not in sys.modules, hop  # a script may set variables that torch reads at import
 assert "PERDURE_HANDOVER" not in os.environ and os.environ["PYTHONPATH"].endswith("own"), hop
 assert "startup" not in os.environ["PYTHONPATH"], hop
 if hop not in (0, 3):
