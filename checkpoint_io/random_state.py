@@ -172,6 +172,8 @@ def generator_like(state: Any) -> Any:
 
 def seeded_like(state: Any, seed: int) -> Any:
     """Return the state that a generator of the same kind has after it is seeded with the 64-bit `seed`."""
+    if isinstance(state, int | float):  # a loader's count in shared memory
+        return state
     if isinstance(state, bytes):
         if len(state) > MERSENNE_BYTES:
             return state_bytes(torch.Generator().manual_seed(seed).get_state())

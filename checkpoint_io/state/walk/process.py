@@ -37,7 +37,12 @@ _PACKAGES = (
     *("aim", "clearml", "comet_ml", "loguru", "mlflow", "neptune", "rich", "tensorboardX", "tqdm", "wandb"),
     *("boto3", "botocore", "fsspec", "h5py", "lmdb", "requests"),
     *("accelerate", "sentencepiece", "tiktoken", "tokenizers", "transformers.tokenization_utils_base"),
-    "transformers.utils.output_capturing",
+    *("transformers.trainer", "transformers.utils.output_capturing"),
+    *(
+        f"{root}.{name}"
+        for root in ("lightning.pytorch", "pytorch_lightning")
+        for name in ("trainer.trainer", "loggers")
+    ),
     *_MANAGERS,
 )
 _MODULE_FIELDS = frozenset({"_output_capturing_hooks_installed", "_require_grads_hook", "_require_grads_hooks"})
@@ -122,6 +127,14 @@ def _decides(base: type, kind: type) -> bool:
     if not issubclass(kind, nn.Module):
         return True
     return issubclass(base, nn.Module) and is_importable(base)
+
+
+def is_trained(value: Any) -> bool:
+    """Return whether `value` is an optimizer or a model. A transform may be a module too, but learns nothing."""
+    kind: Any = type(value)  # pyright: ignore[reportUnknownVariableType]
+    if issubclass(kind, nn.Module) and "_parameters" in vars(value):
+        return any(parameter.requires_grad for parameter in nn.Module.parameters(value))
+    return issubclass(kind, Optimizer)
 
 
 def is_local_module(name: str) -> bool:

@@ -1,17 +1,23 @@
 """Finds the state that a loader's samplers, datasets and transforms keep in their attributes.
 
 That state is their own random generators, and their *counters*: integers such as an epoch, and sequences that are
-shuffled in place, whose order depends on all earlier epochs. A part is named by its class, because the nesting differs
-between world sizes. State that is not found here makes a resume fail its check (`replay.py`).
+shuffled in place, whose order depends on all earlier epochs. State that is not found here makes a resume fail its
+check (`replay.py`).
+
+A *part* is whatever the loader holds, except a model, a trainer, an object of the process and a long container.
+
+Without workers, a `multiprocessing.Value` is saved and rewound like a generator. Workers run ahead, and the rank must
+not write it while they do. So it is then a counter, and each worker reports with a batch what it has last written.
 """
 
 import copy
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
-from types import GeneratorType
-from typing import Any, cast
+from multiprocessing.sharedctypes import Synchronized
+from types import GeneratorType, MethodType
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -26,17 +32,36 @@ from ....checkpoint_io.random_state import (
     set_state,
     set_streams,
 )
+from ....checkpoint_io.state.kinds import SCALARS
+from ....checkpoint_io.state.walk.nodes import is_a, items_in, items_of
+from ....checkpoint_io.state.walk.process import Locality, is_trained
 from .fingerprints import fingerprint
 
 OPTIONAL_INTERNALS = ("_indices",)
 
-_INNER = ("sampler", "dataset", "loader", "transform", "augment", "collat")
-"""An attribute with one of these words in its name holds a part."""
-_LAZY = ("generator", "rng")
-"""The endings of attributes that may be None until their generator is first used."""
-_WATCHED = 8
+_NUMBERED = ("sampler", "dataset", "loader", "transform", "augment", "collat")
+"""Stored positions call the parts in attributes with these words `Class#n`. Other parts are named by their path."""
+_HAS_PATHS = "/"
+"""Marks counters that cover the parts with a path. Those of earlier releases do not."""
+_DATA = (Dataset, Sampler, DataLoader)
+_SEARCHED = 4096
+_WATCHED = 32
 _PARTS, _SHUFFLED = 256, 100_000
-"""The most parts, and the longest sequence whose order is saved."""
+"""The most numbered parts or entries of a searched container, and the longest sequence whose order is saved."""
+
+
+class _Part(NamedTuple):
+    name: str
+    value: Any
+    attributes: dict[Any, Any]
+
+
+class _WorkerValue(Synchronized):  # pyright: ignore[reportMissingTypeArgument]
+    """A shared value in a worker. One that only the rank writes, such as an epoch, is not the worker's to restore."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(name, value)
+        vars(self)["written"] = value
 
 
 class LoaderParts:
@@ -49,37 +74,57 @@ class LoaderParts:
         self._counters: dict[str, tuple[dict[str, Any], str, Any]] = {}
         """Each counter's place and first value."""
         self._beside_stream: list[tuple[dict[str, Any], str]] = []
-        """The counters of the other parts that run again when a stream is read again, such as the collator."""
-        parts = list(_walk(roots))
-        has_stream = any(issubclass(part.__class__, IterableDataset) for _, part, _ in parts)
-        for name, part, attributes in parts:
-            is_ordering = _decides_order(part)
-            is_beside_stream = has_stream and not is_ordering and not issubclass(part.__class__, DataLoader | Sampler)
-            for key, value in attributes.items():
-                if type(value) is int and (is_ordering or "epoch" in key):
-                    self._counters[f"{name}.{key}"] = attributes, key, value
-                elif type(value) in (int, float) and is_beside_stream:
-                    self._counters[f"{name}.{key}"] = attributes, key, value
-                    self._beside_stream.append((attributes, key))
-                elif orders and is_ordering and _may_be_shuffled(value):
-                    self._counters[f"{name}.{key}"] = attributes, key, _copy(value)
+        """The counters that the trainer may set too, such as those of a stream's collator."""
+        self._shared_streams: dict[str, Any] = {}
+        self._shared_counters: dict[str, tuple[Any, float]] = {}
+        self._is_worker = torch.utils.data.get_worker_info() is not None
+        parts = _walk(roots)
+        self._has_stream = any(is_a(part.value, IterableDataset) for part in parts if not _is_path(part.name))
+        has_workers = any(is_a(part.value, DataLoader) and part.attributes.get("num_workers") for part in parts)
+        for part in parts:
+            if not is_a(part.value, Synchronized):
+                self._find_counters(part, orders=orders)
+            elif self._is_worker:
+                object.__setattr__(part.value, "__class__", _WorkerValue)
+                self._shared_counters[part.name] = part.value, 0
+            elif has_workers:
+                number = part.value.get_obj()  # without its lock, which a killed worker may hold
+                self._shared_counters[part.name] = number, number.value
+            else:
+                self._shared_streams[part.name] = part.value.get_obj()
+        self._has_paths = any(map(_is_path, self._counters | self._shared_counters))
         self.find_generators()
 
+    def _find_counters(self, part: _Part, *, orders: bool) -> None:
+        is_ordering = _decides_order(part.value)
+        is_beside_stream = self._has_stream and not is_ordering and not is_a(part.value, DataLoader | Sampler)
+        for key, value in part.attributes.items():
+            name = f"{part.name}.{key}"
+            is_count = type(value) is int and (is_ordering or "epoch" in str(key))
+            if is_count or (type(value) in (int, float) and is_beside_stream and type(key) is str):
+                self._counters[name] = part.attributes, key, value
+                if not is_count or _is_path(name):
+                    self._beside_stream.append((part.attributes, key))
+            elif orders and is_ordering and _may_be_shuffled(value):
+                self._counters[name] = part.attributes, key, _copy(value)
+
     def find_generators(self) -> None:
+        # A part keeps its first path, even if the list that holds it is shuffled.
+        known = {(id(where), key) for name, (where, key) in self._slots.items() if _is_path(name)}
         for name, part, attributes in _walk(self._roots):
-            if isinstance(part, GeneratorType) and part.gi_suspended:
-                continue  # only its arguments exist when a resume begins to read it
+            if _is_suspended(part):
+                continue
             for key, value in attributes.items():
-                if is_generator(value) or (value is None and key.endswith(_LAZY)):
+                may_be_generator = value is None or is_generator(value)  # it may be created at its first use
+                if may_be_generator and (id(attributes), key) not in known:
                     self._slots[f"{name}.{key}"] = attributes, key
 
     def for_sampling(self, samplers: Iterable[object]) -> "LoaderParts":
-        """Return a view that is cheap to read for each batch: among many generators, only those of `samplers`."""
-        if len(self._slots) <= _WATCHED:
-            return self
+        """Return a view that is cheap to read for each batch: the first generators, and those of `samplers`."""
         view = copy.copy(self)
         own = {id(getattr(each, "__dict__", None)) for each in samplers}
         view._slots = {name: slot for name, slot in self._slots.items() if id(slot[0]) in own or "Sampler" in name}
+        view._slots.update(list(self._slots.items())[:_WATCHED])
         return view
 
     def name_of(self, generator: object) -> str:
@@ -88,7 +133,8 @@ class LoaderParts:
     def generators(self) -> Streams:
         """Return the states of the parts' own generators."""
         found = ((name, where.get(key)) for name, (where, key) in self._slots.items())
-        return {name: get_state(each) for name, each in found if each is not None and is_generator(each)}
+        states = {name: get_state(each) for name, each in found if each is not None and is_generator(each)}
+        return states | {name: number.value for name, number in self._shared_streams.items()}
 
     def streams(self) -> Streams:
         """Return the states of all generators from which the loader may draw."""
@@ -99,12 +145,16 @@ class LoaderParts:
             if name in streams:
                 where[key] = where.get(key) or generator_like(streams[name])
                 set_state(where[key], streams[name])
+        for name in self._shared_streams.keys() & streams.keys():
+            self._shared_streams[name].value = streams[name]
         set_streams(streams)
 
     @contextmanager
     def using(self, streams: Mapping[str, Any]) -> Generator[None]:
         """Run a block with `streams`, and then undo all changes to any generator."""
         before = self.streams()
+        if streams:  # a position of an earlier release lacks these generators, so only its replay can advance them
+            before = {name: state for name, state in before.items() if name in streams or not _is_path(name)}
         try:
             self.set_streams(streams)
             yield
@@ -120,11 +170,25 @@ class LoaderParts:
                 found |= {name: value} if value != first or key == "epoch" else {}
             elif type(value) is type(first) and (order := _order(first, value)):
                 found[name] = order
+        for name, (number, first) in self._shared_counters.items():
+            if self._is_worker and hasattr(number, "written"):
+                found[name] = type(number.get_obj().value)(number.written)
+            elif not self._is_worker and number.value != first:
+                found[name] = number.value
+        if self._has_paths:
+            found[_HAS_PATHS] = 1
         return found
 
     def set_counters(self, counters: Mapping[str, float | bytes]) -> None:
         changed = self.counters()
+        for name, (number, first) in self._shared_counters.items():
+            if name in counters and (self._is_worker or name not in changed):
+                number.value = counters[name]
+            elif self._has_stream and _HAS_PATHS in counters and not self._is_worker:
+                number.value = counters.get(name, first)  # a restored count would count the stream's batches twice
         for name, (where, key, first) in self._counters.items():
+            if _is_path(name) and _HAS_PATHS not in counters:
+                continue
             value = counters.get(name)
             if isinstance(first, int | float):
                 where[key] = value if isinstance(value, int | float) else first if name in changed else where.get(key)
@@ -150,7 +214,7 @@ class LoaderParts:
     def selection(self) -> tuple[int, int]:
         """Return hashes of the indices of all subsets, and of the integer tensors that datasets consist of."""
         split = labels = 0
-        for _, part, attributes in _walk(self._roots):
+        for _, part, attributes in _numbered(self._roots):
             if isinstance(part, Subset | SubsetRandomSampler):
                 split = fingerprint(attributes.get("indices"), split)
             elif isinstance(part, TensorDataset):  # preprocessed floats may differ between processors
@@ -183,8 +247,69 @@ def has_exact_length(loader: object) -> bool:
     return packages <= {"builtins", "torch", "torchdata", "accelerate"}
 
 
-def _walk(roots: Iterable[object]) -> Iterator[tuple[str, Any, dict[str, Any]]]:
-    """Yield the name, the object and the attributes of each part."""
+def _walk(roots: Iterable[object]) -> list[_Part]:
+    """Return the parts, breadth first. A path begins at a numbered part."""
+    parts = list(_numbered(roots))
+    seen = {id(part.value) for part in parts}
+    locality = Locality()
+    for part in parts:
+        for key, value in _held_by(part).items():
+            if len(seen) >= _SEARCHED:
+                return parts
+            if type(value) in SCALARS or type(key) not in (str, int) or id(value) in seen:
+                continue
+            seen.add(id(value))
+            with suppress(Exception):  # a proxy may raise any error when it is examined
+                if _is_part(value, locality):
+                    parts.append(_Part(f"{part.name}/{key}", value, _entries(value)))
+    return parts
+
+
+def _is_path(name: str) -> bool:
+    return "/" in name
+
+
+def _is_suspended(part: Any) -> bool:
+    """Only a generator's arguments exist when a resume begins to read it."""
+    return type(part) is GeneratorType and part.gi_suspended
+
+
+def _held_by(part: _Part) -> dict[Any, Any]:
+    value = part.value
+    if is_a(value, MethodType):
+        return {"self": value.__self__}
+    if is_a(value, partial):
+        return {"func": value.func, "args": value.args, **value.keywords}
+    if _is_suspended(value) or is_a(value, Synchronized) or is_trained(value):
+        return {}
+    return dict(part.attributes)
+
+
+def _is_part(value: Any, locality: Locality) -> bool:
+    if is_a(value, _DATA):
+        return True
+    if is_a(value, Synchronized):
+        return type(value.get_obj().value) in (int, float)
+    if is_a(value, dict | list | tuple):
+        return 0 < len(value) <= _PARTS
+    if is_a(value, GeneratorType) or is_generator(value) or is_trained(value) or locality.is_local(value):
+        return False
+    is_trainer = any(map(is_trained, _attributes(value).values()))
+    return not is_trainer
+
+
+def _entries(part: Any) -> dict[Any, Any]:
+    if type(part) is dict:
+        return cast("dict[Any, Any]", part)
+    if is_a(part, dict):
+        return items_of(part)
+    if is_a(part, list | tuple) and not is_a(part, _DATA):
+        return dict(enumerate(items_in(part)))
+    return _attributes(part)
+
+
+def _numbered(roots: Iterable[object]) -> Iterator[_Part]:
+    """Yield the parts that are named by their class, because their nesting differs between world sizes."""
     parts: list[Any] = list(roots)
     seen = set(map(id, parts))
     counts = Counter[str]()
@@ -192,12 +317,12 @@ def _walk(roots: Iterable[object]) -> Iterator[tuple[str, Any, dict[str, Any]]]:
         attributes = _attributes(part)
         kind = type(part).__name__
         counts[kind] += 1
-        yield kind if counts[kind] == 1 else f"{kind}#{counts[kind]}", part, attributes
-        for key, value in () if getattr(part.__class__, "gi_frame", None) and part.gi_suspended else attributes.items():
+        yield _Part(kind if counts[kind] == 1 else f"{kind}#{counts[kind]}", part, attributes)
+        for key, value in () if _is_suspended(part) else attributes.items():
             is_list = value.__class__ in (list, tuple) and key.endswith("s")
-            is_part = issubclass(value.__class__, Dataset | Sampler | DataLoader) or any(w in key for w in _INNER)
+            is_part = issubclass(value.__class__, _DATA) or any(word in key for word in _NUMBERED)
             for each in (value[:_PARTS] if is_list else [value]) if is_part else ():
-                if id(each) not in seen and len(parts) < _PARTS and _attributes(each):
+                if id(each) not in seen and len(parts) < _PARTS and _attributes(each) and not is_a(each, Synchronized):
                     seen.add(id(each))
                     parts.append(each)
 
