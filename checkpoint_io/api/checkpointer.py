@@ -14,6 +14,7 @@ from ..saving.handle import Saving
 from ..saving.pipeline import Note, OnReport
 from ..saving.saver import Saver, step_number
 from ..settings import CheckpointSettings
+from ..state.entry_errors import refusing_broken_entries
 from ..state.flatten import Flat, Uninitialized
 from ..state.round_context import RoundContext
 from ..state.statefuls import without_side_effects
@@ -160,7 +161,7 @@ class Checkpointer:
     def _prepare_checked(self, state: Mapping[str, Any]) -> None:
         pipeline = self.saver.pipeline
         context = pipeline.current_context()
-        with suppress(Uninitialized):  # the first save lays out the buffers instead
+        with refusing_broken_entries(), suppress(Uninitialized):  # the first save lays out the buffers instead
             flat = pipeline.flatten(state, context.rank)
             check_savable(flat)
             pipeline.buffers.prepare(flat, context)

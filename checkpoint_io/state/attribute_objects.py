@@ -13,17 +13,28 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from copy import copy
 from functools import cached_property
+from multiprocessing.sharedctypes import Synchronized
 from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset
 
 from ..deepspeed_engines import is_engine
 from .comparing import memory_of, overlaps_itself, same_bits
 from .engines import stand_in
+from .entry_errors import naming_entry
 from .in_place import CannotUpdate, is_resource, reused, update_in_place, with_entries
-from .kinds import SCALARS, UnsavableState, attributes_of, entries_of, is_attribute_object, is_stateful, nested_entries
+from .kinds import (
+    SCALARS,
+    UnsavableState,
+    attributes_of,
+    entries_of,
+    is_attribute_object,
+    is_stateful,
+    needs_arguments,
+    nested_entries,
+)
 from .subclasses import address_of, is_wrapper, plain_parts
 
 CLASS = "__object_v1__"
@@ -43,7 +54,7 @@ def _is_bound(value: Any, seen: dict[int, object]) -> bool:
     if type(value) in SCALARS or id(value) in seen:
         return False
     seen[id(value)] = value
-    if isinstance(value, Tensor | torch.Generator | DataLoader) or is_stateful(value):
+    if isinstance(value, Tensor | torch.Generator | DataLoader | Synchronized) or is_stateful(value):
         return True
     inside = nested_entries(value).values()
     if is_attribute_object(value):
@@ -145,7 +156,12 @@ class AttributeAdapter:
         if is_stateful(value) and self._references.stand_in(value, name) is not value:
             return _UNSAVED
         if is_stateful(value):
-            return {_STATE_DICT: value.state_dict()}
+            with naming_entry(name):
+                return {_STATE_DICT: value.state_dict()}
+        if parents and issubclass(value.__class__, Dataset) and needs_arguments(value.__class__):
+            return _UNSAVED  # its loader saves it
+        if issubclass(value.__class__, Synchronized):
+            return value.get_obj().value
         if issubclass(value.__class__, DataLoader):
             raise UnsavableState(
                 f"{name!r} is a DataLoader, which does not know its position: wrap it in perdure.ResumableLoader"
@@ -185,6 +201,9 @@ class _Update:
             return given if self._references.name_of(given) == saved else self._references.resolve(saved, given)
         if self._references.name_of(given):
             given = None  # the attribute no longer refers to the model, which must not be overwritten
+        if issubclass(given.__class__, Synchronized):
+            cast("Any", given).get_obj().value = saved
+            return given
         if isinstance(saved, Tensor):
             return self._tensor(given, saved) if isinstance(given, Tensor) else saved
         kind = saved.__class__

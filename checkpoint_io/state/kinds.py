@@ -13,7 +13,8 @@
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from types import MemberDescriptorType, SimpleNamespace
+from inspect import signature
+from types import FunctionType, MemberDescriptorType, SimpleNamespace
 from typing import Any, cast
 
 from torch import Tensor, nn
@@ -103,7 +104,7 @@ def late_entries(state: Any, name: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def is_stateful(value: Any) -> bool:
-    """Like `isinstance(value, Stateful)`, but False for a class.
+    """Like `isinstance(value, Stateful)`, but False for a class, and if `state_dict` needs arguments.
 
     For a mapping or list the class is inspected, because many dict subclasses treat any attribute as a key.
     """
@@ -111,7 +112,25 @@ def is_stateful(value: Any) -> bool:
     if kind in SCALARS or kind in _CONTAINERS or isinstance(value, Tensor | type):
         return False
     where = kind if isinstance(value, Mapping | list) else value
-    return callable(getattr(where, "state_dict", None)) and callable(getattr(where, "load_state_dict", None))
+    has_methods = callable(getattr(where, "state_dict", None)) and callable(getattr(where, "load_state_dict", None))
+    return has_methods and not needs_arguments(kind)
+
+
+def has_state_dict(value: object) -> bool:
+    """Like `is_stateful`, but runs no code of the instance."""
+    kind = type(value)
+    return hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict") and not needs_arguments(kind)
+
+
+@cache_by_class
+def needs_arguments(kind: Any) -> bool:
+    """Whether the class has a `state_dict` that only its owner can call, as litdata's datasets do."""
+    method = getattr(kind, "state_dict", None)
+    if not isinstance(method, FunctionType):
+        return False
+    parameters = list(signature(method, follow_wrapped=False).parameters.values())[1:]
+    named = (one for one in parameters if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD))
+    return any(parameter.default is parameter.empty for parameter in named)
 
 
 def is_ordinary(value: Any) -> bool:

@@ -18,9 +18,19 @@ from torch import Generator, Tensor
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from .attribute_objects import AttributeAdapter, References, needs_adapter
+from .entry_errors import naming_entry
 from .flatten import is_one_value
 from .in_place import with_entries
-from .kinds import SCALARS, LateState, UnsavableState, all_scalars, entries_of, is_stateful, nested_entries
+from .kinds import (
+    SCALARS,
+    LateState,
+    UnsavableState,
+    all_scalars,
+    entries_of,
+    has_state_dict,
+    is_stateful,
+    nested_entries,
+)
 from .zero import ZeroPartition, is_partitioned
 
 _COUNTER_ELEMENTS = 4096
@@ -49,7 +59,8 @@ def unwrapped(state: Mapping[str, Any]) -> Any:
 def _state_dict_of(name: str, stateful: Any) -> Any:
     if isinstance(stateful, LateState):
         return {}
-    return stateful.state_dict()
+    with naming_entry(name):
+        return stateful.state_dict()
 
 
 def with_late_entries(state: Any, saved: Any, replace: Callable[[LateState], Any]) -> Any:
@@ -176,15 +187,11 @@ class _Finder(pickle.Pickler):
     found = ""
 
     def reducer_override(self, obj: Any, /) -> Any:
-        if isinstance(obj, Tensor | Generator) or (not isinstance(obj, Mapping) and _has_stateful_class(obj)):
+        if isinstance(obj, Tensor | Generator) or (not isinstance(obj, Mapping) and has_state_dict(obj)):
             self.found = self.found or type(obj).__name__
         if obj is not tuple and (self.found or (isinstance(obj, np.ndarray) and not cast("Any", obj).dtype.hasobject)):
             return tuple, ()  # nothing more to find in it
         return NotImplemented
-
-
-def _has_stateful_class(value: object) -> bool:
-    return hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")
 
 
 def _hidden_in(value: object) -> str:

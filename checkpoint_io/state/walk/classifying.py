@@ -15,7 +15,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from ...random_state import is_generator
-from ..kinds import attributes_of, is_attribute_object, is_ordinary
+from ..kinds import attributes_of, has_state_dict, is_attribute_object, is_ordinary
 from .iterators import is_iterator
 from .nodes import (
     HOOKS,
@@ -28,7 +28,6 @@ from .nodes import (
     Place,
     class_of,
     has_slots,
-    has_state_dict,
     is_a,
     is_bulk,
 )

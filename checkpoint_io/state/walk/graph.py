@@ -16,7 +16,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from ..kinds import SCALARS, attributes_of, is_attribute_object
+from ..kinds import SCALARS, attributes_of, has_state_dict, is_attribute_object
 from .classifying import classify
 from .nodes import (
     HOOKS,
@@ -31,7 +31,6 @@ from .nodes import (
     class_of,
     description,
     has_slots,
-    has_state_dict,
     is_a,
     is_leaf,
     items_in,

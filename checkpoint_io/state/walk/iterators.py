@@ -15,8 +15,8 @@ from typing import Any
 
 from torch.utils.data import dataloader
 
-from ..kinds import has_plain_attributes
-from .nodes import HasWorkers, class_of, has_state_dict, is_a, is_leaf
+from ..kinds import has_plain_attributes, has_state_dict
+from .nodes import HasWorkers, class_of, is_a, is_leaf
 
 OPTIONAL_INTERNALS = ("_BaseDataLoaderIter", "_num_yielded")
 

@@ -266,10 +266,6 @@ def has_slots(kind: type) -> bool:
     return any(vars(base).get("__slots__") for base in kind.__mro__)
 
 
-def has_state_dict(value: object) -> bool:
-    return hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")
-
-
 def is_bulk(container: Any, part: Part) -> bool:
     if len(container) <= WIDTH:
         return False

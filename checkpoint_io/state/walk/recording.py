@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 
 from ..comparing import is_same_view
 from ..dtensors import is_dtensor
+from ..kinds import has_state_dict
 from ..subclasses import address_of
 from .caches import Followers
 from .classifying import is_structure_slot
@@ -35,7 +36,6 @@ from .nodes import (
     Slot,
     class_of,
     description,
-    has_state_dict,
     is_a,
     is_leaf,
     is_same,

@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from ..comparing import overlaps_itself, same_value
-from ..kinds import has_plain_attributes
+from ..kinds import has_plain_attributes, has_state_dict
 from .contents import look_at_all
 from .decoding import Decoder, Undecodable, copy_into, put, refill, replace_data, slots_of
 from .nodes import (
@@ -31,7 +31,6 @@ from .nodes import (
     Part,
     class_of,
     description,
-    has_state_dict,
     is_a,
     is_leaf,
     is_same,

@@ -12,6 +12,7 @@ import ctypes
 import io
 import pickle
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from time import thread_time
 from typing import Any, NamedTuple, cast
@@ -27,6 +28,7 @@ from ....checkpoint_io.format.sidecar import SMALL_BYTES
 from ....checkpoint_io.saving.copying import is_raw_memory
 from ....checkpoint_io.state.attribute_objects import AttributeAdapter
 from ....checkpoint_io.state.comparing import bytes_of
+from ....checkpoint_io.state.entry_errors import naming_entry, refusing_broken_entries
 from ....checkpoint_io.state.kinds import LateState, UnsavableState, is_ordinary
 from ....checkpoint_io.state.statefuls import map_statefuls, with_late_entries, without_side_effects
 from ....checkpoint_io.state.subclasses import address_of
@@ -130,6 +132,7 @@ class Snapshots:
         """hashes_arrays: the snapshots are only compared, so an `ArrayHash` stands for each large NumPy array."""
         self._hashes_arrays = hashes_arrays
         self._modules: dict[int, ModuleParts] = {}
+        self._collecting: Callable[[], AbstractContextManager[None]] = refusing_broken_entries
 
     def forget_modules(self) -> None:
         """Look for the modules' parameters and buffers again in the next snapshot."""
@@ -138,7 +141,9 @@ class Snapshots:
     def take(self, state: Mapping[str, Any]) -> Snapshot:
         """Raises UnsavableState if `state` cannot be pickled."""
         snapshot = Snapshot()
-        tree = dict(map_statefuls(state, lambda name, each: self._stateful(each, name, snapshot)))
+        with self._collecting():
+            tree = dict(map_statefuls(state, lambda name, each: self._stateful(each, name, snapshot)))
+        self._collecting = nullcontext
         if snapshot.late:
             began = thread_time()
             with_late_entries(state, tree, lambda late: Saved(late.state_dict_beside(tree, is_quick=True)))
@@ -170,7 +175,8 @@ class Snapshots:
             snapshot.objects.append(value)
             groups = enumerate(value.param_groups)
             return Live(number, {at: {key: v for key, v in group.items() if key != "params"} for at, group in groups})
-        saved = Saved(_state_dict_of(value))
+        with naming_entry(name):
+            saved = Saved(_state_dict_of(value))
         if isinstance(value, LRScheduler) and hasattr(value, "last_epoch"):
             snapshot.schedules[name] = value, value.last_epoch
         else:

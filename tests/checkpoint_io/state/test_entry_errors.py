@@ -1,0 +1,55 @@
+"""What happens if an entry's `state_dict` cannot be called, or fails."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from perdure import UnsavableState
+from perdure.checkpoint_io.state.statefuls import unwrapped
+from perdure.worker_runtime.rank.rescue.snapshot import Snapshots
+
+
+class Failing(SimpleNamespace):
+    def state_dict(self):
+        if self.error:
+            raise self.error
+        return {}
+
+    def load_state_dict(self, state):
+        pass
+
+
+class Shards(Failing, torch.utils.data.Dataset):
+    def state_dict(self, samples):
+        pytest.fail("only its loader calls this")
+
+
+def test_a_state_dict_that_needs_arguments_is_not_called():
+    wrapper = SimpleNamespace(dataset=Shards(), loader=Failing(error=None), passes=2)
+    assert unwrapped({"state": {"data": wrapper}})["state"]["data"]["passes"] == 2
+
+
+@pytest.mark.parametrize("kind", [KeyError, RuntimeError, NotImplementedError])
+def test_only_the_first_collection_refuses_an_entry(kind):
+    entry, snapshots = Failing(error=kind()), Snapshots()
+    state = {"state": {"data": SimpleNamespace(inner=entry)}}
+    with pytest.raises(UnsavableState, match=r"state\.data\.inner"):
+        snapshots.take(state)
+    entry.error = None
+    snapshots.take(state)
+    entry.error = kind()
+    for collect in (snapshots.take, unwrapped):
+        with pytest.raises(kind, match=r"state\.data\.inner"):
+            collect(state)
+
+
+@pytest.mark.parametrize("kind", [torch.OutOfMemoryError, torch.distributed.DistError, OSError, KeyboardInterrupt])
+def test_a_transient_error_stays_a_fault(kind):
+    with pytest.raises(kind):
+        Snapshots().take({"entry": Failing(error=kind())})
+
+
+def test_an_error_of_native_code_stays_a_fault():
+    with pytest.raises(RuntimeError, match="allocate"):
+        Snapshots().take({"entry": Failing(state_dict=lambda: torch.empty(1 << 58))})
