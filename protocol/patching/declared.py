@@ -156,7 +156,11 @@ WATCHED = (
                 *members("ProcessGroup", "_device_types _get_backend"),
                 "torch._C._distributed_c10d.Backend.Options._timeout",
             ),
-            "torch.utils.data.dataloader": ("DataLoader._iterator", "_BaseDataLoaderIter._reset"),
+            "torch.utils.data.dataloader": (
+                *members("DataLoader", "_iterator _index_sampler"),
+                "_BaseDataLoaderIter._reset",
+                "_MultiProcessingDataLoaderIter._next_data",
+            ),
         },
         "Process groups or data loaders cannot be cleaned up; set restart_mode=process",
     ),

@@ -92,7 +92,7 @@ from .process_hooks import registered_resets, set_current_round
 from .rehearsing import rehearsed
 from .rescue.rescuing import RescueServices, Rescuing
 from .results import Results
-from .reuse.data_loaders import renew_workers
+from .reuse.data_loaders import LOADER_INIT, noting_loaders, renew_workers
 from .reuse.flushing import BARRIER_SHARE, await_threads, flush_files
 from .reuse.leftover_groups import LeftoverGroups
 from .reuse.setup_changes.watch import SetupWatch
@@ -185,6 +185,7 @@ class RankRuntime:
             **self.graphs.makers,
             **peer_aborts.uncounted.makers,
             **self.shutdowns.makers,
+            LOADER_INIT: noting_loaders,
             leaks.OPTIMIZER: self.leaks.tracking,
             (ENGINE_MODULE, "DeepSpeedEngine.__init__"): deepspeed_state.tracking,
         }

@@ -1,12 +1,29 @@
-"""Repairs DataLoaders with `persistent_workers` that were created outside the training function.
+"""Lists the script's DataLoaders, and repairs those with `persistent_workers` that outlive a round.
 
 Such a loader starts each epoch by waiting for an acknowledgement from its workers. If an interrupt or a worker's death
 ends that wait, the loader mistakes late acknowledgements for data in all later rounds. So it needs new workers.
 """
 
+import functools
 import traceback
+from collections.abc import Callable
+from typing import Any
+from weakref import WeakValueDictionary
 
 from ..failure import chain
+
+LOADER_INIT = ("torch.utils.data.dataloader", "DataLoader.__init__")
+BUILT = WeakValueDictionary[int, Any]()
+"""The DataLoaders whose construction perdure has seen, by ID and in that order."""
+
+
+def noting_loaders(original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def initialize(self: object, /, *args: Any, **kwargs: Any) -> None:
+        original(self, *args, **kwargs)
+        BUILT[id(self)] = self
+
+    return initialize
 
 
 def renew_workers(error: BaseException) -> None:

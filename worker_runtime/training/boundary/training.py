@@ -27,6 +27,7 @@ from ...rank.entry import resilient
 from ...rank.round import Round, declare_boundary
 from ...resume_check.check import current_check
 from ...resume_check.records import native_id
+from ..data.histories import LoaderHistories, patch_dataloader
 from ..job_requests import declare_own_checkpoints, forbid_restart
 from ..runtime_notes import ResizingState, note_training, refusal_in, report_last_step, report_training_stage
 from ..state.random_state import preserved_random
@@ -110,6 +111,7 @@ class FrameworkRound:
         """The step at which training began or ended, which needs no further last checkpoint."""
         self._backend: CheckpointBackend
         if self.has_directory:
+            patch_dataloader()  # the set-up may already start workers
             self._backend = ExactBackend(round, self.phases, rescue=rescue)
         else:
             self._backend = FallbackBackend(self.native, self.phases, needs_new_processes=False)
@@ -175,6 +177,8 @@ class FrameworkRound:
         self.phases.resume_timeouts()
         self._stage = _Stage.FIRST_STEP
         self._can_fall_back = False
+        if self.saves:
+            self.patches.enter_context(LoaderHistories().following())
 
     def cancel_training(self) -> None:
         """Undo `begin_training`, because the framework will fail before its first step. The script may try again."""

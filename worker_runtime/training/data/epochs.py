@@ -29,6 +29,7 @@ from ....checkpoint_io.random_streams import reseeded
 from ....checkpoint_io.state.walk.worker_copies import WorkerCopy
 from ...rank.process_hooks import current_round
 from .dealing import Division, division_of, global_order, length_of, order_rule
+from .histories import LoaderHistories
 from .loader_parts import LoaderParts, samplers_of
 from .own_state import has_shuffle_buffer, method_of, only_counts
 from .positions import LoaderShape, Position, continuation, decoded, from_format_1
@@ -41,7 +42,7 @@ from .resizing import (
     refuse_unless_allowed,
     seeds_of_new_rank,
 )
-from .seeking import Indices, SeekingLoader, is_torchdata_loader
+from .seeking import Indices, SeekingLoader, is_torchdata_loader, iterates_like_dataloader
 
 _UNORDERED = "with in_order=False, it is not known which batches were used"
 _REPEATABLE = (
@@ -64,6 +65,8 @@ class EpochReader:
         self.readers: int | None = getattr(loader, "dp_world_size", None)
         self._selection = self.parts.selection()
         self._seeking = SeekingLoader(loader)
+        is_bare = iterates_like_dataloader(loader) or is_torchdata_loader(loader)
+        self._inner = LoaderHistories() if is_bare else LoaderHistories(loader)
         self._recorder = Recorder(self.parts, Recording())
         self._batches: Iterator[Any] = iter(())
         self._seeds: dict[str, int] = {}
@@ -83,14 +86,21 @@ class EpochReader:
     @property
     def has_separate_iterators(self) -> bool:
         """Whether a new iterator leaves an older one alone. torch resets the one iterator of persistent workers."""
-        return not hasattr(self._loader, "__next__") and not getattr(self._loader, "persistent_workers", False)
+        return not hasattr(self._loader, "__next__") and not self._keeps_workers()
+
+    def _keeps_workers(self) -> bool:
+        return getattr(self._loader, "persistent_workers", False) or self._inner.has_persistent_workers()
+
+    def _inner_histories(self) -> tuple[Any, ...]:
+        """A generator is read again from its very first item, which repeats the histories of its loaders."""
+        return () if self._is_one_pass else self._inner.record()
 
     def worker_copy(self, lookahead: int) -> WorkerCopy:
         """Return what the workers have copied."""
         at = self.at
         copied = self._seeking.copied
         has_batches = at.running and (lookahead > 0 or (not at.exhausted and at.position != at.shape.length))
-        copied.is_in_use = has_batches or getattr(self._loader, "persistent_workers", False)
+        copied.is_in_use = has_batches or self._keeps_workers()
         return copied
 
     def fork(self) -> "EpochReader":
@@ -107,7 +117,7 @@ class EpochReader:
         if self._is_unordered and not self.at.epoch:
             log_once(f"{_UNORDERED}, so a resume within an epoch cannot be exact: train with in_order=True", "warning")
         self.parts.find_generators()
-        if not getattr(self._loader, "persistent_workers", False):
+        if not self._keeps_workers():
             self._seeking.workers = {}
             self._seeking.copied = WorkerCopy()
         now = self._describe()
@@ -119,10 +129,12 @@ class EpochReader:
             counters=self.parts.counters(),
             start_workers=dict(self._seeking.workers) if now.shape.is_stream else {},
             rule=order_rule(self._loader),
+            inner=self._inner_histories(),
         )
         if not self._is_one_pass:
             self._recorder = Recorder(self.parts, Recording())
-        self._open()
+        with self._inner.following():
+            self._open()
 
     def read(self) -> Any:
         """Return the next batch, or END."""
@@ -130,7 +142,8 @@ class EpochReader:
         skipped = self._has_failed and self.at.method == "indices"
         self._has_failed = True
         self.at = replace(self.at, position=self.at.position + 1) if skipped else self.at
-        batch = next(self._batches, END)
+        with self._inner.following():
+            batch = next(self._batches, END)
         self._has_failed = False
         self.at = replace(self.at, position=self.at.position + (batch is not END), exhausted=batch is END)
         return batch
@@ -147,6 +160,7 @@ class EpochReader:
             at,
             counters=at.counters if at.running else self.parts.counters(),
             recording=self._recorder.recording if at.running or self._is_one_pass else Recording(),
+            inner=at.inner if at.running else self._inner_histories(),
             generators=self.parts.generators(),
             workers=dict(self._seeking.workers),
             seeding=self._seeking.seeding,
@@ -192,6 +206,7 @@ class EpochReader:
         if at.own_state is not None:
             self._loader.load_state_dict(at.own_state)
         if not at.running:  # now, because the trainer may call `set_epoch` before the next iteration
+            self._inner.restore(at.inner)
             self._set_counters()
             self.parts.set_streams({} if self._is_one_pass else self.at.generators)
 
@@ -216,7 +231,8 @@ class EpochReader:
         self._seeking.workers = dict(at.start_workers) if is_read_again else _pickled(at.workers)
         self.parts.find_generators()
         if at.running or at.recording.reads:
-            with self.parts.using(at.start), self.parts.rewound(self._set_counters):
+            with self.parts.using(at.start), self.parts.rewound(self._set_counters), self._inner.following():
+                self._inner.restore(at.inner)
                 self._open(self._dealt_indices(saved_size))
             self.parts.find_generators()
             self.parts.set_streams(at.generators)
@@ -261,6 +277,7 @@ class EpochReader:
         at = self.at
         recorder = self._recorder
         seeking = self._seeking
+        self._inner.copied = seeking.copied
         if at.method == "none":
             self._batches = iter(())
         elif at.method == "indices":
@@ -277,6 +294,8 @@ class EpochReader:
             start = at.position - (at.deal.first if at.deal else 0)
             recorder.skip = start - (discarded := seeking.discarded(start))
             self._batches = seeking.open(indices, discarded, is_first_epoch=not at.epoch)
+            if start:  # a loader without workers has not asked for indices yet
+                recorder.replay()
             deque(islice(self._batches, discarded), maxlen=0)
         else:
             is_new = getattr(self._loader, "next_iter_state", None) is None

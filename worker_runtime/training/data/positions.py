@@ -7,8 +7,8 @@ from ....checkpoint_io.random_state import Streams, streams_of, with_arrays, wit
 from .dealing import Division
 from .replay import Recording
 
-FORMAT = 3
-"""Format 2 had NumPy's arrays in place of lists, and empty bytes in place of None."""
+FORMAT = 4
+"""Format 3 had no `inner`. Format 2 had NumPy's arrays in place of lists, and empty bytes in place of None."""
 
 Method = Literal["indices", "batches", "own", "none"]
 """How a position is reached: by skipping indices, by loading the batches again, or by the loader's `load_state_dict`.
@@ -60,6 +60,7 @@ class Position:
     refetch: the generators for each operation that the saved run had done ahead of the position.
     habits: see `prefetching.ReadingHabits`.
     as_built: the shape and the division when the loader was wrapped.
+    inner: the histories of the DataLoaders that a wrapper reads, from the same moment as `counters`.
     """
 
     shape: LoaderShape
@@ -82,6 +83,7 @@ class Position:
     refetch: tuple[Streams, ...] = ()
     habits: tuple[int, ...] = ()
     as_built: tuple[Any, ...] = ()
+    inner: tuple[Any, ...] = ()
 
 
 _RECORDS = {"shape": LoaderShape, "division": Division, "recording": Recording, "deal": Deal}
@@ -98,7 +100,7 @@ def encoded(position: Position) -> dict[str, Any]:
 
 def decoded(saved: dict[str, Any]) -> Position:
     values = dict(saved)
-    if (version := values.pop("format")) not in (2, FORMAT):
+    if (version := values.pop("format")) not in (2, 3, FORMAT):
         raise ValueError(f"the loader's position has format {version}, not {FORMAT}: upgrade perdure")
     values |= {name: with_arrays(values[name]) for name in _GENERATORS if name in values}
     values |= {name: values[name] and kind(*values[name]) for name, kind in _RECORDS.items()}

@@ -11,13 +11,17 @@ batches are loaded and discarded. Everything is done on a copy of the loader, wh
 import copy
 import pickle
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from functools import lru_cache, partial
+from typing import Any, cast
 
 import torch
-from torch.utils.data import DataLoader, get_worker_info
+from torch.utils.data import DataLoader, dataloader, get_worker_info
 
 from ....checkpoint_io.host_random import state_bytes, state_tensor
+from ....checkpoint_io.random_state import without_arrays
+from ....checkpoint_io.state.kinds import Bookkeeping
 from ....checkpoint_io.state.walk.worker_copies import Outdated, WorkerCopy, take_back
+from ...rank.process_hooks import current_round
 from .loader_parts import LoaderParts
 
 OPTIONAL_INTERNALS = ("_get_iterator", "_initial_iter_for_state_dict")
@@ -91,6 +95,89 @@ class _LentIterator:
         loader._iterator = loader._get_iterator()
 
 
+class PersistentWorkers(Bookkeeping):
+    """The state of the workers that a loader keeps by itself. Until they start, this stands for the loader's iterator.
+
+    Attributes:
+        seeding, states, copied: As `seeding`, `workers` and `copied` of `SeekingLoader`.
+    """
+
+    def __init__(self, seeding: bytes = b"", states: Mapping[int, bytes] | None = None) -> None:
+        self.seeding = seeding
+        self.states = dict(states or {})
+        self.copied: WorkerCopy | None = None
+        self.round_index = round_index()
+
+    def record(self) -> tuple[bytes, dict[int, Any]]:
+        return self.seeding, {worker: _as_plain_data(state) for worker, state in sorted(self.states.items())}
+
+    def _reset(self, loader: Any) -> None:
+        """Start the workers. torch calls this to begin a pass."""
+        outdated: list[Outdated] = []
+        if self.copied is not None:
+            self.copied.take({"dataset": loader.dataset, "collate_fn": loader.collate_fn})
+            outdated = self.copied.inherited
+        random = _WorkerRandom(loader, self.states, 0, outdated)
+        options: dict[str, Any] = {"worker_init_fn": random.initialize, "collate_fn": random.collate}
+        if self.seeding:  # an undisturbed run draws no seed in this pass, and starts the sampler only once
+            options["generator"] = torch.Generator().set_state(state_tensor(self.seeding))
+            given = _GivenSampler(loader._index_sampler)
+            given.indices = partial(iter, loader._index_sampler)
+            given.ignores_next = True
+            options["_index_sampler"] = given
+        else:
+            self.seeding = state_bytes((loader.generator or torch.default_generator).get_state())
+        loader.check_worker_number_rationality()
+        loader._iterator = _ReportingIterator(_WithOptions(loader, options))
+        loader._iterator.reported = self
+
+
+class _WithOptions:
+    """Shows a loader to its new iterator with other attributes. A copy would run the `__del__` of a subclass."""
+
+    def __init__(self, loader: Any, options: Mapping[str, Any]) -> None:
+        self._loader = loader
+        vars(self).update(options)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+
+class _ReportingIterator(vars(dataloader)["_MultiProcessingDataLoaderIter"]):
+    reported: PersistentWorkers
+
+    def _next_data(self) -> Any:
+        batch, worker, state = cast("Any", super())._next_data()
+        self.reported.states[worker] = state
+        return batch
+
+
+@lru_cache(maxsize=256)  # the state is collected in every step, but changes only in a pass
+def _as_plain_data(state: bytes) -> Any:
+    return without_arrays(pickle.loads(state))
+
+
+def round_index() -> int:
+    round = current_round()
+    return 0 if round is None else round.index
+
+
+def can_report(loader: Any) -> bool:
+    """Whether a DataLoader has persistent workers that torch's own iterator runs."""
+    is_of_torch = loader.__class__._get_iterator is vars(DataLoader)["_get_iterator"]
+    return is_of_torch and loader.persistent_workers and loader.num_workers > 0
+
+
+def workers_of(loader: Any) -> PersistentWorkers | None:
+    if isinstance(loader._iterator, PersistentWorkers):
+        return loader._iterator
+    return getattr(loader._iterator, "reported", None)
+
+
+def is_seeking_copy(loader: object) -> bool:
+    return "is_seeking_copy" in vars(loader)
+
+
 def iterates_like_dataloader(loader: object) -> bool:
     return vars(DataLoader)["__iter__"] is getattr(type(loader), "__iter__", None)
 
@@ -145,8 +232,8 @@ class SeekingLoader:
             loader._iterator = latest
 
     def discarded(self, start: int) -> int:
-        """Return how many batches before batch `start` must be loaded. Without workers, one starts the sampler."""
-        return start % self._loader.num_workers if self._loader.num_workers else min(start, 1)
+        """Return how many batches before batch `start` must be loaded."""
+        return start % max(self._loader.num_workers, 1)
 
     def open(self, indices: Indices | None, discarded: int = 0, *, is_first_epoch: bool) -> Iterator[Any]:
         """Begin an epoch.
@@ -196,6 +283,7 @@ class SeekingLoader:
         loader = self._loader
         source = copy.copy(loader)
         source._iterator = None
+        source.is_seeking_copy = True
         if is_torchdata_loader(loader):
             loader.next_iter_state = None
             source._initial_iter_for_state_dict = loader._initial_iter_for_state_dict = False

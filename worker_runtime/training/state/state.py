@@ -5,6 +5,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from ..data.histories import FOLLOWING
 from ..data.readers import READERS, Readers
 from ..data.stateful_loaders import follow_world_size
 from .changes import Changes, changes_of
@@ -67,6 +68,8 @@ def state_with(
         "modules": ReleasedModules(entries),
         "groups": ReleasedGroups(entries),
     }
+    if (histories := FOLLOWING.get()) is not None:  # perdure's loop follows the loaders that were not passed
+        added["loaders"] = histories
     if changes is not None:
         added[READERS] = Readers({**entries, **(counters or {})}, ADDED, changes.graph)
         added["changes"] = changes

@@ -224,7 +224,7 @@ def test_a_map_style_dataset_is_not_loaded_again():
     fresh = perdure.ResumableLoader(DataLoader(Augmented(), 1, shuffle=True))
     fresh.load_state_dict(loader.state_dict())
     assert len(list(fresh)) == 2
-    assert fresh.dataset.loaded == 3
+    assert fresh.dataset.loaded == 2
 
 
 @pytest.mark.parametrize("kind", ["shuffled", "iterable", "stateful", "buffer", "buckets", "stateful cursor"])

@@ -1,0 +1,146 @@
+"""DataLoaders behind a wrapper, and those that a script does not pass, continue as if there had been no restart."""
+
+import gc
+import multiprocessing
+import pickle
+from pathlib import Path
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+import perdure
+from perdure.worker_runtime.rank.reuse.data_loaders import BUILT
+from perdure.worker_runtime.training.data.histories import LoaderHistories, patch_dataloader
+
+from .test_loader import Augmented, Buckets, check_resumes, noise, seed
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:This DataLoader will create")]
+
+STORED = Path(__file__).parents[3] / "stored"
+
+
+def persistent(kind=DataLoader, workers=1):
+    return kind(Augmented(), 2, shuffle=True, num_workers=workers, persistent_workers=True)
+
+
+class Prefetcher:
+    """Is one batch ahead, and draws random numbers for each."""
+
+    def __init__(self, source):
+        self.source = source
+
+    def __iter__(self):
+        batches = (batch + noise() for batch in self.source)
+        held = next(batches)
+        for batch in batches:
+            yield held
+            held = batch
+        yield held
+
+
+class Doubling(DataLoader):
+    def __iter__(self):
+        return (2 * batch for batch in super().__iter__())
+
+
+def in_closure():
+    loader = persistent()
+
+    class Hiding:
+        def __iter__(self):
+            return iter(loader)
+
+    return Hiding()
+
+
+class Rebuilding:
+    def __iter__(self):
+        self.loader = persistent()
+        return iter(self.loader)
+
+
+WRAPPERS = {
+    "prefetcher": lambda: Prefetcher(persistent(workers=2)),
+    "subclass": lambda: persistent(Doubling),
+    "closure": in_closure,
+    "rebuilding": Rebuilding,
+    "sampler that draws at once": lambda: Prefetcher(
+        DataLoader(Augmented(), batch_sampler=Buckets(), num_workers=1, persistent_workers=True)
+    ),
+    "accelerate": lambda: pytest.importorskip("accelerate.data_loader").prepare_data_loader(persistent()),
+    "fabric": lambda: pytest.importorskip("lightning.fabric.wrappers")._FabricDataLoader(persistent()),
+}
+
+
+@pytest.fixture(autouse=True)
+def _end_workers():
+    patch_dataloader()
+    yield
+    for loader in list(BUILT.values()):
+        loader._iterator = None
+
+
+@pytest.mark.parametrize("kind", WRAPPERS)
+def test_persistent_workers_continue_behind_a_wrapper(kind):
+    check_resumes(WRAPPERS[kind], (2, 5, 10))
+
+
+def validate(loader):
+    """Return the batches, and the random number that the training would draw after them."""
+    seed(3)
+    return [batch.tolist() for batch in loader], noise()
+
+
+def test_loaders_that_look_alike_keep_their_own_histories_through_two_restarts():
+    def build():
+        return persistent(), persistent(), DataLoader(Augmented(), 2, shuffle=True, generator=torch.Generator())
+
+    unused, *used = build()
+    for loader in used:
+        validate(loader)
+    expected = [validate(loader) for loader in (unused, *used)]
+    unused, *used = build()
+    histories = LoaderHistories()
+    with histories.following():
+        for loader in used:
+            validate(loader)
+    for _ in range(2):
+        record = histories.record()
+        loaders = build()
+        persistent()  # a temporary one
+        histories = LoaderHistories()
+        histories.restore(record)
+    with histories.following():
+        assert [validate(loader) for loader in loaders] == expected
+
+
+def test_a_loader_that_each_epoch_builds_inherits_nothing():
+    histories = LoaderHistories()
+    with histories.following():
+        loader = persistent()
+        expected = validate(loader)
+    resumed = LoaderHistories()
+    resumed.restore(histories.record())
+    with resumed.following():
+        assert validate(persistent()) == expected
+
+
+def test_workers_end_when_the_script_drops_their_loader(request):
+    request.addfinalizer(gc.enable)
+    gc.disable()
+    earlier = set(multiprocessing.active_children())
+    loader = persistent()
+    with LoaderHistories().following():
+        validate(loader)
+        del loader
+        assert set(multiprocessing.active_children()) <= earlier
+
+
+@pytest.mark.parametrize("name", ["loader-position-3-wrapper", "loader-position-4"])
+def test_a_wrappers_stored_position_resumes(name):
+    position, generators, rest = pickle.loads((STORED / f"{name}.pickle").read_bytes())
+    loader = perdure.ResumableLoader(Prefetcher(persistent()))
+    loader.load_state_dict(position)
+    perdure.RandomState().load_state_dict(generators)
+    assert [batch.tolist() for batch in loader] == rest
