@@ -37,6 +37,7 @@ def test_lightnings_searches_are_neither_saved_nor_repeated(searching):
 
 
 @pytest.mark.release
+@pytest.mark.not_exact  # Lightning's own checkpoint lacks the loader's position
 def test_lightnings_own_checkpoints_hold_the_results_of_the_searches(searching):
     run = searching(fallback=True)
     job = run.run_job({"step 11": "raise 0"}, framework="lightning")

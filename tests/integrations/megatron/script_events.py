@@ -80,6 +80,7 @@ def before_step(step):
         raise RuntimeError("on purpose")
     if is_due("sticky", step):
         torch.zeros(1, device="cuda")[torch.tensor([5], device="cuda")]  # a kernel's assertion fails
+        torch.cuda.synchronize()  # otherwise a destructor may meet the error first, and abort the process
     if is_due("slow", step):
         time.sleep(LONG_STEP_S)
     if is_due("hold", step):
