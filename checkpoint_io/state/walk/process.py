@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping
 from functools import partial
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import numpy as np
 from torch import Generator, Tensor, nn
@@ -23,6 +24,8 @@ OPTIONAL_INTERNALS = (
 
 LocalFields = Mapping[type, Collection[str] | None]
 """For each class, the attributes of its instances that belong to the process. None stands for the whole instance."""
+ADAPTER_FIELDS = WeakKeyDictionary[type, Collection[str] | None]()
+"""What the adapters have listed so far. A loader may refer to a framework's objects, but does not know the adapter."""
 
 _MANAGERS = ("torch.distributed.fsdp.fully_sharded_data_parallel", "deepspeed", "fairscale", "megatron")
 """These replace the parameters of the layers inside their modules as they see fit."""
@@ -37,12 +40,8 @@ _PACKAGES = (
     *("aim", "clearml", "comet_ml", "loguru", "mlflow", "neptune", "rich", "tensorboardX", "tqdm", "wandb"),
     *("boto3", "botocore", "fsspec", "h5py", "lmdb", "requests"),
     *("accelerate", "sentencepiece", "tiktoken", "tokenizers", "transformers.tokenization_utils_base"),
-    *("transformers.trainer", "transformers.utils.output_capturing"),
-    *(
-        f"{root}.{name}"
-        for root in ("lightning.pytorch", "pytorch_lightning")
-        for name in ("trainer.trainer", "loggers")
-    ),
+    "transformers.utils.output_capturing",
+    *("lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer"),
     *_MANAGERS,
 )
 _MODULE_FIELDS = frozenset({"_output_capturing_hooks_installed", "_require_grads_hook", "_require_grads_hooks"})

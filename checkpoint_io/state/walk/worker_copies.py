@@ -17,7 +17,7 @@ from ..kinds import Bookkeeping
 from .contents import has_data
 from .decoding import copy_into, put, refill
 from .nodes import MISSING, Form, Keeper, Node, Part, is_a
-from .process import Locality, is_trained
+from .process import ADAPTER_FIELDS, Locality, is_trained
 from .tracker import Difference, Tracker
 
 KEPT_BYTES = 16 << 20
@@ -46,7 +46,7 @@ class WorkerCopy(Bookkeeping):
 
     def take(self, parts: Mapping[str, Any]) -> None:
         """Note that workers start now, and copy these objects."""
-        tracker = Tracker(Locality(), is_watched=_is_private, is_foreign=is_trained)
+        tracker = Tracker(Locality(ADAPTER_FIELDS), is_watched=_is_private, is_foreign=is_trained)
         tracker.watch(parts, Keeper.STATE_DICT, Part.DATA)
         self._objects = [node.value for node in tracker.graph.nodes.values()]
         self._kept = dict(_kept_contents(tracker.contents))

@@ -34,7 +34,7 @@ from ....checkpoint_io.random_state import (
 )
 from ....checkpoint_io.state.kinds import SCALARS
 from ....checkpoint_io.state.walk.nodes import is_a, items_in, items_of
-from ....checkpoint_io.state.walk.process import Locality, is_trained
+from ....checkpoint_io.state.walk.process import ADAPTER_FIELDS, Locality, is_trained
 from .fingerprints import fingerprint
 
 OPTIONAL_INTERNALS = ("_indices",)
@@ -251,7 +251,7 @@ def _walk(roots: Iterable[object]) -> list[_Part]:
     """Return the parts, breadth first. A path begins at a numbered part."""
     parts = list(_numbered(roots))
     seen = {id(part.value) for part in parts}
-    locality = Locality()
+    locality = Locality(ADAPTER_FIELDS)
     for part in parts:
         for key, value in _held_by(part).items():
             if len(seen) >= _SEARCHED:

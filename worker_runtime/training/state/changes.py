@@ -29,7 +29,7 @@ from ....checkpoint_io.state.walk.graph import Graph
 from ....checkpoint_io.state.walk.lazy_setup import without_lazy_setup
 from ....checkpoint_io.state.walk.losses import Presence, presence_of
 from ....checkpoint_io.state.walk.nodes import MISSING, Form, Keeper, Node, Part, class_of, is_a, is_leaf, is_same
-from ....checkpoint_io.state.walk.process import LocalFields, Locality
+from ....checkpoint_io.state.walk.process import ADAPTER_FIELDS, LocalFields, Locality
 from ....checkpoint_io.state.walk.record import Aspect, Loss, Record, Severity, read_record
 from ....checkpoint_io.state.walk.recording import Recorder
 from ....checkpoint_io.state.walk.restoring import Restoration
@@ -73,6 +73,7 @@ class Changes(LateState):
         at_boundary: see `Recorder`.
         """
         refuse_endless_entries(entries)
+        ADAPTER_FIELDS.update(local or {})
         self._tracker = Tracker(Locality(local))
         self._recorder = Recorder(self._tracker)
         self._recorder.at_boundary = at_boundary

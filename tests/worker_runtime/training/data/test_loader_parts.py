@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, Dataset, Subset
 import perdure
 from perdure.checkpoint_io.state.walk.worker_copies import WorkerCopy
 from perdure.worker_runtime.training.data.loader_parts import LoaderParts
+from perdure.worker_runtime.training.state.changes import Changes
 
 from .test_loader import Augmented, Stream, check_resumes
 
@@ -108,7 +109,9 @@ def test_only_the_data_of_a_data_module_becomes_outdated_in_workers(package):
     data = Noise()
     data.trainer = type("Trainer", (), {"__module__": f"{package}.trainer.trainer"})()
     data.model = torch.nn.Linear(1, 1)
+    data.progress = type("Progress", (), {})()
+    Changes({}, local={type(data.progress): None})
     copied = WorkerCopy()
     copied.take({"collate_fn": data.collate})
-    data.trainer.step = data.model.step = data.step = 1
+    data.trainer.step = data.progress.step = data.model.step = data.step = 1
     assert [owner for owner, *_ in copied.outdated_slots()] == [data]
