@@ -198,11 +198,10 @@ class TrainingLoop:
                 break
             self._end_item()
         # The `for` statement has dropped this generator, by `break`, `return` or an exception.
-        if self._round.over or not works(Feature.FOR_STATEMENTS) or not is_breaking(consumer(), statements):
-            return
         try:
-            self._leave(is_step_finished=skips_no_code(consumer(), statements))
-        except BaseException as error:
+            if not self._round.over and works(Feature.FOR_STATEMENTS) and is_breaking(consumer(), statements):
+                self._leave(is_step_finished=skips_no_code(consumer(), statements))
+        except BaseException as error:  # also the round's interrupt, which often follows an exception
             self._error = error
 
     # ---- the start ------------------------------------------------------------------------------------------------

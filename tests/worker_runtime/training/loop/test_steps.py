@@ -270,6 +270,20 @@ def test_a_training_continues_after_a_break_on_request():
     assert Run(lambda round: breaks(round, continues=True), Run(breaks).saved, 3).last == [6]
 
 
+def test_an_interrupt_while_an_exception_closes_the_loop_prints_nothing(monkeypatch):
+    def train(round):
+        for _ in round.steps(2):
+            raise OSError("a peer has died")
+
+    printed = []
+    monkeypatch.setattr(sys, "unraisablehook", printed.append)
+    interrupt = patch("perdure.worker_runtime.training.loop.steps.is_breaking", side_effect=KeyboardInterrupt)
+    with interrupt as interrupted, pytest.raises(OSError, match="a peer"):
+        Run(train)
+    assert interrupted.called
+    assert not printed
+
+
 def test_a_stored_record_of_format_1_resumes():
     saved = Run(breaks).saved
     saved[3]["perdure_loop"] = pickle.loads((Path(__file__).parents[3] / "stored" / "loop-1.pickle").read_bytes())
