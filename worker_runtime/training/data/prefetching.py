@@ -14,7 +14,7 @@ from .resizing import log_once, note_other_batches
 OPTIONAL_INTERNALS = ("_words",)
 
 _AHEAD = "a thread takes batches from the loader ahead of the steps"
-_FIX = "wrap the prefetcher instead, or use ResumableLoader(loader, prefetches=True) if it is one batch ahead"
+_FIX = "put ResumableLoader around the prefetcher instead of the loader inside it, and save that one"
 
 
 class ReadingHabits(NamedTuple):

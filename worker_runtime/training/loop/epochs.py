@@ -316,8 +316,8 @@ class EpochLoop(TrainingLoop):
         if epoch.batch_loop is not None or epoch.first_computations == self._observer.computations:
             return
         self._refuse(
-            f"epoch {self.epoch} has not iterated over the loader that {self._name} yields: write `for epoch, loader "
-            f"in {self._name}(..., loader=loader)`, and use that variable in the batch loop"
+            f"epoch {self.epoch} has not iterated over the loader that {self._name} yields: assign that loader to the "
+            "variable or attribute from which the batch loop gets its own, as in `for epoch, data.loader in ...`"
         )
 
     def _describe_skipped_batch_loop(self) -> str:
@@ -492,8 +492,9 @@ class EpochLoop(TrainingLoop):
             return  # the self-test has warned, and no change of the script would help
         self._warn_once(
             f"the batch loop {obstacle}, so a resume could not continue within an epoch, and saves and stops wait for "
-            f"the epoch's end. To avoid that, pass one iterable that yields all data of a step as the loader of "
-            f"{self._name}, and write `for batch in loader`, with at most enumerate and tqdm"
+            "the epoch's end. To avoid that, move that code into a class whose __iter__ yields all data of a step, "
+            f"pass an instance as the loader of {self._name}, and iterate over the yielded one. Give the class what "
+            "the script uses of its loader, such as __len__ and sampler"
         )
 
     def _note_place(self, epoch: _Epoch, batches: _Pass) -> None:

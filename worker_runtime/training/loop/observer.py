@@ -139,8 +139,8 @@ class StepObserver:
 
     def _refuse_missing(self, subject: str, name: str) -> None:
         self._refuse(
-            f"{subject} was not passed to {self._loop}, so a restart would lose its state: create it before the loop, "
-            f"and pass it under any name, as in {self._loop}(..., {name}={name})"
+            f"{subject} was not passed to {self._loop}, so a restart would lose its state: add it to that call "
+            f"under any unused name, as in my_{name}={name}. It must exist before the loop"
         )
 
 
