@@ -1,4 +1,7 @@
-"""A batch loop that runs all backward passes of an update at its last batch, as open_clip does."""
+"""A batch loop that runs all backward passes of an update at its last batch, as open_clip does.
+
+Its sampler has no length, so the loop looks ahead, which advances a curriculum.
+"""
 
 # ruff: noqa: E501
 
@@ -10,6 +13,14 @@ pytestmark = pytest.mark.fault
 
 CONTRASTIVE = """
     from types import SimpleNamespace
+
+    class Shuffled:
+        def __iter__(self):
+            return iter(torch.randperm(len(DATA)).tolist())
+
+    def collate(samples):
+        curriculum["level"] += 1
+        return torch.stack(samples).clamp(max=curriculum["level"] / 20)
 
     def train(model, data, epoch, optimizer):
         inputs, features, sums = [], {}, {}
@@ -36,8 +47,9 @@ CONTRASTIVE = """
 
     model = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3), nn.Dropout(0.2))
     optimizer = torch.optim.Adam(model.parameters())
-    data, history = {"train": SimpleNamespace(loader=DataLoader(DATA, 3, shuffle=True))}, []
-    for epoch, data["train"].loader in perdure.epochs(3, loader=data["train"].loader, model=model, optimizer=optimizer, history=history):  # was: for epoch in range(3):
+    data, history = {"train": SimpleNamespace(loader=DataLoader(DATA, 3, sampler=Shuffled(), collate_fn=collate))}, []
+    curriculum = {"level": 0}
+    for epoch, data["train"].loader in perdure.epochs(3, loader=data["train"].loader, model=model, optimizer=optimizer, history=history, curriculum=curriculum):  # was: for epoch in range(3):
         history.append(train(model, data, epoch, optimizer))
     report(model, history, model[1].running_mean.tolist())
     """

@@ -193,9 +193,9 @@ class ResumableLoader(HasWorkers, Generic[T]):
         if self._restored is not None:
             self.set_sampler_epoch()
             self._advance()
-        shape = self._reader.at.shape
-        if shape.length is not None and not shape.is_stream and has_exact_length(self._loader):
-            return self.position < shape.length
+        length = self._exact_length()
+        if length is not None:
+            return self.position < length
         if not self._peeked:
             self._peeked = [self._operate(self._reader.read, is_read=True, records=True)]
         return self._peeked[0] is not END
@@ -252,6 +252,12 @@ class ResumableLoader(HasWorkers, Generic[T]):
         self._restored = saved
         self._loaded = at
         self._return_to(at)
+
+    def _exact_length(self) -> int | None:
+        shape = self._reader.at.shape
+        if shape.is_stream or not has_exact_length(self._loader):
+            return None
+        return shape.length
 
     def _worker_copy(self) -> WorkerCopy:
         return self._reader.worker_copy(self._lookahead)
@@ -357,6 +363,15 @@ class IteratorControl:
     def awaits_iterator(self) -> bool:
         """Whether the next iterator would continue a restored epoch."""
         return self._loader._continues
+
+    @property
+    def knows_length(self) -> bool:
+        """Whether `has_next` needs to load no batch."""
+        return self._loader._exact_length() is not None
+
+    @property
+    def has_looked_ahead(self) -> bool:
+        return bool(self._loader._peeked)
 
     def iterator(self) -> Iterator[Any] | None:
         """Return the iterator of the running epoch, if the script still has it."""

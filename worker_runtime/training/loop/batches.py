@@ -5,6 +5,7 @@ from itertools import islice
 from typing import Any
 
 from ..data.loader import ResumableLoader, recorded_length
+from .look_ahead import LookAhead
 
 
 def is_one_shot(loader: object) -> bool:
@@ -24,6 +25,7 @@ class StepBatches:
 
     def __init__(self, loader: ResumableLoader[Any], epochs: int | None) -> None:
         self.loader = loader
+        self.look_ahead = LookAhead(loader)
         self.epoch = 0
         self.index = 0
         self.starts_epoch = False
@@ -44,7 +46,7 @@ class StepBatches:
             starts_epoch = not loader.running
             if self._running is None:
                 self._set_epoch()
-                self._running = iter(loader)
+                self._running = self.look_ahead.iterate()
                 self._expected_length = recorded_length(loader) or self._expected_length
             index = loader.position
             batches = list(islice(self._running, count))
@@ -101,4 +103,4 @@ class StepBatches:
         return left <= steps * self._count
 
     def ends_epoch(self) -> bool:
-        return self._running is None or not self.loader.has_next()
+        return self._running is None or not self.look_ahead.has_next()

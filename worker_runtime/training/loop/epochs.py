@@ -190,6 +190,7 @@ class EpochLoop(TrainingLoop):
         assert self._batches is not None
         self._note_batch = self._batches.note_batch
         self._resumable = self._batches.loader
+        self._look_ahead = self._batches.look_ahead
         self._numbers = numbers
         self._progress.epoch = numbers.start
         self._epoch: _Epoch | None = None
@@ -206,7 +207,7 @@ class EpochLoop(TrainingLoop):
 
     @property
     def ends_epoch(self) -> bool:
-        return self._epoch is not None and not self._resumable.has_next()
+        return self._epoch is not None and not self._look_ahead.has_next()
 
     # ---- the start ------------------------------------------------------------------------------------------------
 
@@ -460,7 +461,7 @@ class EpochLoop(TrainingLoop):
         batches.lead = place.lead
         self._start()
         self._begin_step()
-        batches.batches = iter(self._resumable)
+        batches.batches = self._look_ahead.iterate()
 
     def _end_batch(self, epoch: _Epoch, batches: _Pass, frame: FrameType | None) -> None:
         """End the step of the previous batch, unless that was the epoch's last one."""
@@ -473,7 +474,7 @@ class EpochLoop(TrainingLoop):
         elif batches.obstacle or (batches.lead != 1 and epoch.tracking is not None):
             return
         is_in_body = running_statements(frame) != batches.statements
-        if is_in_body or not self._resumable.has_next():
+        if is_in_body or not self._look_ahead.has_next():
             return
         if epoch.tracking is not None:
             epoch.tracking.variables.forget_earlier_values()

@@ -17,6 +17,7 @@ from ..state.variable_records import VARIABLES, VariablesEntry
 from ..state.variables import LoopVariables, PassedVariables
 from .carryover import Carryover
 from .long_work import Evaluations, LoopForecast
+from .look_ahead import LookAhead
 from .values import stateful_dicts
 
 ENTRY = "perdure_loop"
@@ -46,6 +47,7 @@ class _Record:
     carryover: Carryover
     options: InitialValues
     evaluations: Evaluations
+    look_ahead: LookAhead | None = None
     loaded: dict[str, Any] | None = field(default_factory=dict[str, Any])
 
     def state_dict(self) -> dict[str, Any]:
@@ -56,6 +58,7 @@ class _Record:
             "batch": self.batch.state_dict(),
             "options": self.options.state_dict()["digests"],
             "evaluations": self.evaluations.record(),
+            "look_ahead": self.look_ahead and self.look_ahead.record(),
             **self.carryover.record(),
         }
 
@@ -72,6 +75,8 @@ class _Record:
             self.options.load_state_dict({"digests": state["options"]})
         if "evaluations" in state:
             self.evaluations.restore(state["evaluations"])
+        if self.look_ahead is not None and state.get("look_ahead"):
+            self.look_ahead.restored = state["look_ahead"]
 
 
 class LoopState:
@@ -106,6 +111,10 @@ class LoopState:
 
     def add(self, name: str, entry: object) -> None:
         self._state[name] = entry
+
+    def add_look_ahead(self, look_ahead: LookAhead) -> None:
+        look_ahead.watch(self.changes.graph)
+        self._record.look_ahead = look_ahead
 
     def restore(self, round: Round) -> int:
         """Return the step to resume after. Raises TypeError for an entry that the restore could only replace."""

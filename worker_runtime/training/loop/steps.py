@@ -312,6 +312,8 @@ class TrainingLoop:
         self._global_batch = self._accumulation.global_batch(loader, divides_by_length=self._uses_length)
         carryover = Carryover(self._contents, self._observer)
         self._state = LoopState(entries, self._variables, self._progress, self._global_batch, carryover, self._forecast)
+        if self._batches is not None and self._training.saves:
+            self._state.add_look_ahead(self._batches.look_ahead)
 
     def _advance_generators(self) -> None:
         """After the last step, a generator advances only if the code after the loop reads it."""
