@@ -158,7 +158,7 @@ class AttributeAdapter:
         if is_stateful(value):
             with naming_entry(name):
                 return {_STATE_DICT: value.state_dict()}
-        if parents and issubclass(value.__class__, Dataset) and needs_arguments(value.__class__):
+        if parents and Dataset in value.__class__.__mro__ and needs_arguments(value.__class__):
             return _UNSAVED  # its loader saves it
         if issubclass(value.__class__, Synchronized):
             return value.get_obj().value
@@ -202,7 +202,7 @@ class _Update:
         if self._references.name_of(given):
             given = None  # the attribute no longer refers to the model, which must not be overwritten
         if issubclass(given.__class__, Synchronized):
-            cast("Any", given).get_obj().value = saved
+            given.get_obj().value = saved
             return given
         if isinstance(saved, Tensor):
             return self._tensor(given, saved) if isinstance(given, Tensor) else saved

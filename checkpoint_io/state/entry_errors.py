@@ -5,7 +5,8 @@ Only the first collection of a state can refuse. A method that has worked before
 
 from collections.abc import Generator
 from contextlib import contextmanager
-from dis import opname
+from linecache import getline
+from traceback import walk_tb
 
 from .kinds import UnsavableState
 from .walk.process import is_local_module
@@ -41,15 +42,12 @@ def refusing_broken_entries() -> Generator[None]:
 
 def _may_be_transient(error: Exception) -> bool:
     """Whether the cause may be memory, a device, a disk or another process."""
-    origin = error.__traceback__
-    assert origin is not None
-    while origin.tb_next is not None:
-        origin = origin.tb_next
-    modules = (str(origin.tb_frame.f_globals.get("__name__")), type(error).__module__)
+    *_, (frame, line) = walk_tb(error.__traceback__)
+    modules = (str(frame.f_globals.get("__name__")), type(error).__module__)
     if isinstance(error, OSError | MemoryError | EOFError) or any(map(is_local_module, modules)):
         return True
     if not isinstance(error, RuntimeError):
         return False
     # gloo and CUDA raise a plain RuntimeError from native code, which has no frame of its own.
-    is_native = opname[origin.tb_frame.f_code.co_code[origin.tb_lasti]] != "RAISE_VARARGS"
+    is_native = not getline(frame.f_code.co_filename, line).lstrip().startswith("raise ")
     return is_native or any(module.partition(".")[0] == "torch" for module in modules)

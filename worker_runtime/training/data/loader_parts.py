@@ -191,7 +191,10 @@ class LoaderParts:
                 continue
             value = counters.get(name)
             if isinstance(first, int | float):
-                where[key] = value if isinstance(value, int | float) else first if name in changed else where.get(key)
+                if isinstance(value, int | float):
+                    where[key] = value
+                elif name in changed:
+                    where[key] = first
             elif isinstance(value, bytes) and len(order := np.frombuffer(value, np.int32).tolist()) == len(first):
                 where[key][:] = [first[index] for index in order] if first.__class__ is list else first[order]
             elif name in changed:
