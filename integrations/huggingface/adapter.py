@@ -241,6 +241,7 @@ class _TrainerAdapter:
             "sums": self._unlogged if is_reset else sums,
             "loader": self._data.position(),
             "loaded_with": self._data.loaded_with(),
+            "evaluation_histories": self._evaluation.histories(),
             "generations": generations_of(trainer),
         }
         progress: dict[str, Any] = {
@@ -275,6 +276,7 @@ class _TrainerAdapter:
         loss, flos = (0.0, 0.0) if shared["is_reset"] else own["sums"]
         progress = shared["progress"] | {"loss": loss, "flos": flos, "loader": own["loader"], "random": random}
         progress |= {"generations": own["generations"]} if own["generations"] else {}
+        progress["evaluation_histories"] = own["evaluation_histories"]
         progress["loaded_with"] = own["loaded_with"]
         progress["state"] = json.dumps(dataclasses.asdict(state))
         return {**self._without_frozen(objects), "trainer": SavedProgress(progress), **self._export}
@@ -422,7 +424,8 @@ class _TrainerAdapter:
         return original(*args, **kwargs) if self._restored is None else None
 
     def _restore_evaluation(self, progress: dict[str, Any]) -> None:
-        self._evaluation.restore(progress["persistent"], progress.get("evaluation_orders"))
+        histories = progress.get("evaluation_histories")
+        self._evaluation.restore(progress["persistent"], progress.get("evaluation_orders"), histories)
 
     def _skip_batches(self, original: Any, loader: Any, *args: Any, **kwargs: Any) -> Any:
         return loader if self._data.is_tracked else original(loader, *args, **kwargs)

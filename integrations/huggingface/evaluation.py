@@ -17,6 +17,7 @@ from torch.utils.data import IterableDataset
 
 from ...protocol.patching.patches import Patches
 from ...worker_runtime.training.data.fingerprints import fingerprint
+from ...worker_runtime.training.data.histories import LoaderHistories
 from ...worker_runtime.training.data.loader_parts import LoaderParts, samplers_of
 from ...worker_runtime.training.state.random_state import (
     get_random,
@@ -48,6 +49,7 @@ class EvaluationLoaders:
         """The result of `_hash_samples` for those datasets."""
         self._pending: dict[str, dict[str, Any]] = {}
         """The saved history of each loader that has not been created again yet."""
+        self._histories: dict[str, LoaderHistories] = {}
         patches.wrap(trainer, "get_eval_dataloader", self._get_loader)
 
     def names(self) -> list[str]:
@@ -70,8 +72,17 @@ class EvaluationLoaders:
             return None
         return {"format": FORMAT, "loaders": loaders}
 
-    def restore(self, names: list[str], orders: dict[str, Any] | None) -> None:
-        """Restore the loaders, given the results of `names` and `orders`. Earlier versions have saved no orders."""
+    def histories(self) -> dict[str, Any]:
+        """Return this rank's states of the workers, for the loaders of the trainer's own datasets."""
+        return {name: self._history_of(name).record() for name in self._kept() if name not in self._foreign}
+
+    def _history_of(self, name: str) -> LoaderHistories:
+        if name not in self._histories:
+            self._histories[name] = LoaderHistories(self._kept()[name])
+        return self._histories[name]
+
+    def restore(self, names: list[str], orders: dict[str, Any] | None, histories: dict[str, Any] | None = None) -> None:
+        """Restore the loaders, given the results of the three methods. Earlier versions have saved only names."""
         if orders is not None and orders["format"] != FORMAT:
             raise ValueError(f"the evaluation's loaders have format {orders['format']}, not {FORMAT}: upgrade perdure")
         for name in names:
@@ -80,6 +91,8 @@ class EvaluationLoaders:
                 saved = orders["loaders"][name]
             if saved.get("is_foreign"):
                 self._foreign.setdefault(name, None)
+            if histories and name in histories:
+                saved = saved | {"history": histories[name]}
             self._pending[name] = saved
             if name in self._kept():
                 self._resume(name)
@@ -139,7 +152,8 @@ class EvaluationLoaders:
                 f"the trainer's evaluation loader had {saved['length']} samples before the restart, and would now have "
                 f"{_length(loader)}. {_FIX}"
             )
-        if saved.get("is_started", True):
+        self._history_of(name).restore(saved.get("history"))
+        if saved.get("is_started", True) and getattr(_base(loader), "_iterator", None) is None:
             with preserved_random():
                 iter(_base(loader))  # this also draws from the sampler, so its state is restored afterwards
         contents = saved.get("contents")

@@ -20,6 +20,7 @@ from importlib.util import find_spec
 from itertools import chain, compress
 from pathlib import Path
 from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
 from ...checkpoint_io.restore.optimizer_casts import optimizer_dtypes_kept
 from ...protocol.patching.patches import Patches, ignored
@@ -27,6 +28,7 @@ from ...worker_runtime.training.boundary import files
 from ...worker_runtime.training.boundary.training import FrameworkRound, SavedProgress, SavedValue, resilient_main
 from ...worker_runtime.training.boundary.updates import LongWork, StateParts
 from ...worker_runtime.training.data.dealing import length_of
+from ...worker_runtime.training.data.histories import LoaderHistories
 from ...worker_runtime.training.data.loader import FrameworkLoader
 from ...worker_runtime.training.data.resizing import GlobalBatch, read_entry
 from ...worker_runtime.training.small_files import has_flag, set_flag
@@ -129,6 +131,8 @@ class _FitAdapter:
         self._searches = searches
         self._is_sharded = isinstance(trainer.strategy, package.strategies.ModelParallelStrategy)
         self._loaders: list[FrameworkLoader[Any]] = []
+        self._histories = WeakKeyDictionary[Any, LoaderHistories]()
+        """By the `CombinedLoader` of the validation, which Lightning may replace."""
         self._buckets: Mapping[str, Any] = {}
         self._batch: GlobalBatch | None = None
         self._in_epoch = False
@@ -185,7 +189,7 @@ class _FitAdapter:
 
     def state(self) -> Mapping[str, Any]:
         checkpoint = self._dump(with_tensors=not self._is_sharded)
-        progress = self._progress() | {"loaders": self._positions(), "random": get_random()}
+        progress = self._progress() | self._data_state() | {"random": get_random()}
         return _state(self._sharded_objects() | self._changes_entry(), checkpoint, progress)
 
     def _changes_entry(self) -> dict[str, Any]:
@@ -214,7 +218,7 @@ class _FitAdapter:
                     checkpoint["callbacks"][each.state_key] = None
         objects = self._sharded_objects() or {"model": trainer.lightning_module, "optimizers": list(trainer.optimizers)}
         objects |= self._changes_entry()
-        return StateParts(objects, {"loaders": self._positions()}, {"checkpoint": checkpoint, "progress": progress})
+        return StateParts(objects, self._data_state(), {"checkpoint": checkpoint, "progress": progress})
 
     def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
         objects, own, shared, _ = parts
@@ -234,6 +238,18 @@ class _FitAdapter:
                 patches.replace(self._trainer.strategy, "lightning_module_state_dict", dict)
                 patches.replace(self._trainer.strategy, "optimizer_state", ignored)
             return self._trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
+
+    def _data_state(self) -> dict[str, Any]:
+        state: dict[str, Any] = {"loaders": self._positions(), "validation": None}
+        if self._validation_loaders():
+            state["validation"] = self._validation_histories().record()
+        return state
+
+    def _validation_histories(self) -> LoaderHistories:
+        combined = self._trainer.fit_loop.epoch_loop.val_loop._combined_loader
+        if combined not in self._histories:
+            self._histories[combined] = LoaderHistories(*combined.flattened)
+        return self._histories[combined]
 
     def _positions(self) -> list[dict[str, Any]]:
         unused = len(getattr(self._trainer.fit_loop._data_fetcher, "batches", ())) if self._in_epoch else 0
@@ -419,13 +435,17 @@ class _FitAdapter:
             if name in kept:
                 tensor.detach().copy_(kept[name])
 
-    def _start_validation_workers(self, started: list[bool]) -> None:
-        """Start persistent workers before the generators are restored, because only their start draws a seed."""
-        if any(started):
-            self._trainer.validating = True
-            self._trainer.fit_loop.epoch_loop.val_loop.setup_data()
-            self._trainer.training = True
-            for loader in compress(self._validation_loaders(), started):
+    def _restore_validation(self, started: list[bool], histories: tuple[Any, ...] | None) -> None:
+        """Persistent workers without a history start here, so that they draw no seed from the restored generators."""
+        if not any(started) and not histories:
+            return
+        self._trainer.validating = True
+        self._trainer.fit_loop.epoch_loop.val_loop.setup_data()
+        self._trainer.training = True
+        if self._validation_loaders():
+            self._validation_histories().restore(histories)
+        for loader in compress(self._validation_loaders(), started):
+            if getattr(loader, "_iterator", None) is None:
                 iter(loader)
 
     def _forget_restart(self) -> None:
@@ -550,7 +570,7 @@ class _FitAdapter:
             self._start_epoch(original)
             return
         loop._last_train_dl_reload_epoch = saved["reloaded"]
-        self._start_validation_workers(saved["persistent"])
+        self._restore_validation(saved["persistent"], saved.get("validation"))
         if not saved["in_epoch"]:
             self._changes.complete()
             self._restore_position(saved)

@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader, Sampler
 
 from perdure.integrations.huggingface.evaluation import EvaluationLoaders
 from perdure.protocol.patching.patches import Patches
+from perdure.worker_runtime.training.data.histories import LoaderHistories
 
 STORED = Path(__file__).parents[1] / "stored" / "evaluation-orders-1.pickle"
 
@@ -65,7 +66,7 @@ class Trainer:
 
     def restarted(self):
         resumed = type(self)(self.eval_dataset)
-        resumed.loaders.restore(self.loaders.names(), self.loaders.orders())
+        resumed.loaders.restore(self.loaders.names(), self.loaders.orders(), self.loaders.histories())
         return resumed
 
 
@@ -120,6 +121,26 @@ def test_another_dataset_of_the_same_length_is_refused_but_random_augmentation_i
     trainer.restarted().evaluate(Augmented(0))
     with pytest.raises(ValueError, match="had other samples before the restart"):
         trainer.restarted().restarted().evaluate(Augmented(100))
+
+
+@pytest.mark.slow
+def test_persistent_workers_continue_with_their_random_numbers():
+    prepare = pytest.importorskip("accelerate.data_loader").prepare_data_loader
+
+    class WithWorkers(Trainer):
+        def get_eval_dataloader(self, eval_dataset=None):
+            loader = DataLoader(self.eval_dataset, 3, num_workers=1, persistent_workers=True)
+            return self._eval_dataloaders.setdefault("eval", prepare(loader))
+
+    trainer = WithWorkers(Augmented(0))
+    with LoaderHistories().following():  # makes the workers report, as they do in a round
+        trainer.evaluate()
+    resumed = trainer.restarted().restarted()
+    try:
+        assert next_evaluation(resumed, None) == next_evaluation(trainer, None)
+    finally:
+        for each in (trainer, resumed):
+            each._eval_dataloaders["eval"].base_dataloader._iterator = None
 
 
 def test_a_subclass_may_keep_a_named_dataset_under_another_name():

@@ -25,7 +25,8 @@ class Augmented(Dataset):
         return len(self.rows)
 
     def __getitem__(self, index):
-        return self.rows[index] + (noise() if len(self) > 6 else 0)  # not for the validation
+        is_random = len(self) > 6 or torch.utils.data.get_worker_info()  # in the validation, only workers draw
+        return self.rows[index] + (noise() if is_random else 0)
 
 
 class Stream(IterableDataset):

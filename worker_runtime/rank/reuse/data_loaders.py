@@ -17,6 +17,12 @@ BUILT = WeakValueDictionary[int, Any]()
 """The DataLoaders whose construction perdure has seen, by ID and in that order."""
 
 
+class FailedRounds:
+    """Workers that are older than the latest of these rounds may have served steps that will be repeated."""
+
+    count = 0
+
+
 def noting_loaders(original: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(original)
     def initialize(self: object, /, *args: Any, **kwargs: Any) -> None:
@@ -28,6 +34,7 @@ def noting_loaders(original: Callable[..., Any]) -> Callable[..., Any]:
 
 def renew_workers(error: BaseException) -> None:
     """Discard the persistent workers of each DataLoader whose start of an epoch was cut short by `error`."""
+    FailedRounds.count += 1
     for each in chain(error):
         for frame, _ in traceback.walk_tb(each.__traceback__):
             if frame.f_code.co_name != "_reset":

@@ -65,8 +65,10 @@ class EpochReader:
         self.readers: int | None = getattr(loader, "dp_world_size", None)
         self._selection = self.parts.selection()
         self._seeking = SeekingLoader(loader)
-        is_bare = iterates_like_dataloader(loader) or is_torchdata_loader(loader)
-        self._inner = LoaderHistories() if is_bare else LoaderHistories(loader)
+        if iterates_like_dataloader(loader) or is_torchdata_loader(loader):
+            self._inner = LoaderHistories()
+        else:
+            self._inner = LoaderHistories(loader)
         self._recorder = Recorder(self.parts, Recording())
         self._batches: Iterator[Any] = iter(())
         self._seeds: dict[str, int] = {}
@@ -93,7 +95,9 @@ class EpochReader:
 
     def _inner_histories(self) -> tuple[Any, ...]:
         """A generator is read again from its very first item, which repeats the histories of its loaders."""
-        return () if self._is_one_pass else self._inner.record()
+        if self._is_one_pass:
+            return ()
+        return self._inner.record()
 
     def worker_copy(self, lookahead: int) -> WorkerCopy:
         """Return what the workers have copied."""

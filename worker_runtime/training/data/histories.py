@@ -24,10 +24,10 @@ from ....checkpoint_io.state.kinds import Bookkeeping, OptionalState
 from ....checkpoint_io.state.walk.worker_copies import WorkerCopy
 from ....protocol.patching.patches import PERMANENT
 from ...rank.process_hooks import current_round
-from ...rank.reuse.data_loaders import BUILT, noting_loaders
+from ...rank.reuse.data_loaders import BUILT, FailedRounds, noting_loaders
 from .loader_parts import LoaderParts, parts_of
 from .resizing import launched_rank
-from .seeking import PersistentWorkers, can_report, is_seeking_copy, round_index, workers_of
+from .seeking import PersistentWorkers, can_report, is_seeking_copy, workers_of
 
 FORMAT = 1
 
@@ -52,8 +52,9 @@ class LoaderHistories(OptionalState, Bookkeeping):
         self._followed: dict[str, LoaderParts] = {}
         self._unclaimed: dict[str, Any] = {}
         """The restored histories of the loaders that have not been seen yet."""
-        for loader in dataloaders_in(*owners):
-            self._follow(loader)
+        for owner in owners:
+            for loader in _dataloaders_in(owner):
+                self._follow(loader)
         for loader in reversed(list(BUILT.values())):  # so that the leftovers of an earlier round shift no number
             self._name(loader)
 
@@ -77,18 +78,22 @@ class LoaderHistories(OptionalState, Bookkeeping):
     def has_persistent_workers(self) -> bool:
         return any(loader.persistent_workers for name, loader in self._loaders.items() if name in self._followed)
 
-    def record(self) -> tuple[Any, ...]:
-        """Return the histories as plain data."""
+    def record(self, *, is_between_passes: bool = True) -> tuple[Any, ...]:
+        """Return the histories as plain data, which is empty if no loader has one."""
         histories = dict(self._unclaimed)
         for name, parts in list(self._followed.items()):
             loader = self._loaders.get(name)
             if loader is None:
                 del self._followed[name]
                 continue
+            if is_between_passes and hasattr(loader._iterator, "await_prefetched"):
+                loader._iterator.await_prefetched()
             workers = workers_of(loader)
             generators = without_arrays(parts.generators())
             if generators or (can_report(loader) and (workers or loader._iterator is None)):
                 histories[name] = {"generators": generators, "workers": workers and workers.record()}
+        if not histories:
+            return ()
         return FORMAT, dict(sorted(histories.items()))
 
     def restore(self, record: tuple[Any, ...] | None) -> None:
@@ -107,7 +112,8 @@ class LoaderHistories(OptionalState, Bookkeeping):
                 _set_workers(loader, self._unclaimed.pop(name)["workers"])
 
     def state_dict(self) -> dict[str, Any]:
-        return {"histories": self.record()}
+        """The script may read a loader in every step, and a wait for its workers would then slow the training."""
+        return {"histories": self.record(is_between_passes=False)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self.restore(state.get("histories"))
@@ -120,7 +126,7 @@ class LoaderHistories(OptionalState, Bookkeeping):
             stand_in = SimpleNamespace(**{source: getattr(loader, source, None) for source in sources})
             self._followed[name] = LoaderParts(stand_in, orders=False)
             workers = workers_of(loader)
-            if workers is not None and workers.round_index != round_index():  # they have served steps that are repeated
+            if workers is not None and workers.failed_rounds != FailedRounds.count:
                 loader._iterator = None
         return name
 
@@ -138,9 +144,16 @@ class LoaderHistories(OptionalState, Bookkeeping):
         return name
 
 
-def dataloaders_in(*owners: object) -> list[Any]:
-    """`isinstance` would also accept Accelerate's wrapper, and a subclass may be a wrapper that has no dataset."""
-    return [part for part in parts_of(*owners) if issubclass(type(part), DataLoader) and "_iterator" in vars(part)]
+def _dataloaders_in(owner: object) -> list[Any]:
+    """Leave out the further loaders of a data module whose method is the collator."""
+    loaders: list[Any] = []
+    further = set[int]()
+    for part in parts_of(owner):
+        # `isinstance` would accept Accelerate's wrapper, and a subclass may be a wrapper that has no dataset.
+        if issubclass(type(part), DataLoader) and "_iterator" in vars(part) and id(part) not in further:
+            loaders.append(part)
+            further.update(map(id, parts_of(loaders[-1].dataset, loaders[-1].collate_fn)))
+    return loaders
 
 
 def _set_workers(loader: Any, record: tuple[bytes, dict[int, Any]] | None) -> None:

@@ -10,21 +10,23 @@ batches are loaded and discarded. Everything is done on a copy of the loader, wh
 
 import copy
 import pickle
+import threading
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache, partial
 from typing import Any, cast
 
 import torch
-from torch.utils.data import DataLoader, dataloader, get_worker_info
+from torch.utils.data import DataLoader, IterableDataset, dataloader, get_worker_info
 
 from ....checkpoint_io.host_random import state_bytes, state_tensor
 from ....checkpoint_io.random_state import without_arrays
 from ....checkpoint_io.state.kinds import Bookkeeping
 from ....checkpoint_io.state.walk.worker_copies import Outdated, WorkerCopy, take_back
-from ...rank.process_hooks import current_round
+from ...rank.reuse.data_loaders import FailedRounds
 from .loader_parts import LoaderParts
 
-OPTIONAL_INTERNALS = ("_get_iterator", "_initial_iter_for_state_dict")
+OPTIONAL_INTERNALS = ("_get_iterator", "_initial_iter_for_state_dict", "_shutdown", "_tasks_outstanding")
 
 Indices = Callable[[], Iterator[Any]]
 
@@ -106,7 +108,7 @@ class PersistentWorkers(Bookkeeping):
         self.seeding = seeding
         self.states = dict(states or {})
         self.copied: WorkerCopy | None = None
-        self.round_index = round_index()
+        self.failed_rounds = FailedRounds.count
 
     def record(self) -> tuple[bytes, dict[int, Any]]:
         return self.seeding, {worker: _as_plain_data(state) for worker, state in sorted(self.states.items())}
@@ -128,8 +130,7 @@ class PersistentWorkers(Bookkeeping):
         else:
             self.seeding = state_bytes((loader.generator or torch.default_generator).get_state())
         loader.check_worker_number_rationality()
-        loader._iterator = _ReportingIterator(_WithOptions(loader, options))
-        loader._iterator.reported = self
+        loader._iterator = _ReportingIterator(_WithOptions(loader, options), self)
 
 
 class _WithOptions:
@@ -144,9 +145,39 @@ class _WithOptions:
 
 
 class _ReportingIterator(vars(dataloader)["_MultiProcessingDataLoaderIter"]):
-    reported: PersistentWorkers
+    """torch's iterator, for workers that send their state with each batch."""
+
+    def __init__(self, loader: Any, reported: PersistentWorkers) -> None:
+        self.reported = reported
+        self._received = deque[Any]()
+        self._newest: dict[int, bytes] = {}
+        # A worker whose stream has ended leaves its tasks unanswered.
+        self._can_wait = not isinstance(loader.dataset, IterableDataset)
+        cast("Any", super()).__init__(loader)
+
+    def await_prefetched(self) -> None:
+        """Report the states in which the next pass will find the workers, if this one has been left early."""
+        if not self._can_wait or getattr(self, "_shutdown", True):
+            return
+        while len(self._received) < getattr(self, "_tasks_outstanding", 0):
+            self._received.append(self._receive())
+        self.reported.states |= self._newest
+
+    def _receive(self) -> Any:
+        index, result = cast("Any", super())._get_data()
+        if result.__class__ in (tuple, list):  # not an error or an acknowledgement
+            _, worker, state = result
+            self._newest[worker] = state
+        return index, result
+
+    def _get_data(self) -> Any:
+        if self._received:
+            return self._received.popleft()
+        return self._receive()
 
     def _next_data(self) -> Any:
+        if threading.current_thread() is not threading.main_thread():
+            self._can_wait = False  # this thread could take the awaited batch
         batch, worker, state = cast("Any", super())._next_data()
         self.reported.states[worker] = state
         return batch
@@ -155,11 +186,6 @@ class _ReportingIterator(vars(dataloader)["_MultiProcessingDataLoaderIter"]):
 @lru_cache(maxsize=256)  # the state is collected in every step, but changes only in a pass
 def _as_plain_data(state: bytes) -> Any:
     return without_arrays(pickle.loads(state))
-
-
-def round_index() -> int:
-    round = current_round()
-    return 0 if round is None else round.index
 
 
 def can_report(loader: Any) -> bool:

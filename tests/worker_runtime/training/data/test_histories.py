@@ -3,6 +3,7 @@
 import gc
 import multiprocessing
 import pickle
+from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -54,6 +55,11 @@ def in_closure():
     return Hiding()
 
 
+class Shortened(Prefetcher):
+    def __iter__(self):
+        return islice(self.source, 3)
+
+
 class Rebuilding:
     def __iter__(self):
         self.loader = persistent()
@@ -63,6 +69,7 @@ class Rebuilding:
 WRAPPERS = {
     "prefetcher": lambda: Prefetcher(persistent(workers=2)),
     "subclass": lambda: persistent(Doubling),
+    "left early": lambda: Shortened(persistent(workers=2)),
     "closure": in_closure,
     "rebuilding": Rebuilding,
     "sampler that draws at once": lambda: Prefetcher(
@@ -83,6 +90,7 @@ def _end_workers():
 
 @pytest.mark.parametrize("kind", WRAPPERS)
 def test_persistent_workers_continue_behind_a_wrapper(kind):
+    WRAPPERS[kind]()  # the import of a framework may draw random numbers
     check_resumes(WRAPPERS[kind], (2, 5, 10))
 
 
