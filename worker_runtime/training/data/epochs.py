@@ -19,7 +19,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import islice
 from types import FunctionType
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch.utils.data import IterableDataset
@@ -30,10 +30,11 @@ from ....checkpoint_io.state.walk.worker_copies import WorkerCopy
 from ...rank.process_hooks import current_round
 from .dealing import Division, division_of, global_order, length_of, order_rule
 from .histories import LoaderHistories
+from .lazy_loaders import LazyLoader
 from .loader_parts import LoaderParts, samplers_of
-from .own_state import has_shuffle_buffer, method_of, only_counts
+from .own_state import forget_loaded_state, has_incomplete_state, method_of, only_counts, skip_to_epoch
 from .positions import LoaderShape, Position, continuation, decoded, from_format_1
-from .replay import END, Recorder, Recording
+from .replay import END, Recorder, Recording, TimedBatches
 from .resizing import (
     global_seeds,
     launched_rank,
@@ -69,6 +70,7 @@ class EpochReader:
             self._inner = LoaderHistories()
         else:
             self._inner = LoaderHistories(loader)
+        self._lazy = LazyLoader.of(loader)
         self._recorder = Recorder(self.parts, Recording())
         self._batches: Iterator[Any] = iter(())
         self._seeds: dict[str, int] = {}
@@ -124,7 +126,11 @@ class EpochReader:
         if not self._keeps_workers():
             self._seeking.workers = {}
             self._seeking.copied = WorkerCopy()
+        if self.at.own_state is not None:
+            forget_loaded_state(self._loader)
         now = self._describe()
+        if self._lazy is not None:
+            now = replace(now, method="batches", own_state=self._lazy.state() if self.at.start else None)
         self.at = replace(
             now,
             epoch=self.at.epoch,
@@ -150,6 +156,11 @@ class EpochReader:
             batch = next(self._batches, END)
         self._has_failed = False
         self.at = replace(self.at, position=self.at.position + (batch is not END), exhausted=batch is END)
+        if self.at.position == 1 and self.at.method == "batches":  # a stream may have replaced its generators
+            self.parts.find_generators()
+        if self._lazy is not None and self._lazy.can_seek and self.at.method == "batches":
+            self.at = replace(self.at, method="own")
+            self._batches = cast("TimedBatches", self._recorder.items).batches
         return batch
 
     def end(self) -> None:
@@ -168,9 +179,16 @@ class EpochReader:
             generators=self.parts.generators(),
             workers=dict(self._seeking.workers),
             seeding=self._seeking.seeding,
-            # Before the first epoch, StatefulDataLoader.state_dict would start the workers and draw random numbers.
-            own_state=self._seeking.own_state() if at.method == "own" and at.start else None,
+            own_state=self._own_state(),
         )
+
+    def _own_state(self) -> Any:
+        at = self.at
+        if not at.start:  # StatefulDataLoader.state_dict would start the workers and draw random numbers
+            return None
+        if self._lazy is None:
+            return self._seeking.own_state() if at.method == "own" else None
+        return at.own_state if at.running and at.method == "batches" else self._lazy.state()
 
     # ---- restoring --------------------------------------------------------------------------------------------
 
@@ -196,9 +214,9 @@ class EpochReader:
             note_other_batches(_UNORDERED, "train with in_order=True", outcome, size)
         elif note:
             log_once(note)
-        if at.running and at.method == "own" and has_shuffle_buffer(self._loader):
+        if at.running and at.method == "own" and has_incomplete_state(self._loader):
             log_once(
-                "the loader continues from its own state, which lacks the samples in its shuffle buffer", "warning"
+                "the loader continues from its own state, which lacks its shuffle buffer or its mixture", "warning"
             )
         if self.readers != 1:
             self._seeds = seeds_of_new_rank("loader", size, self.parts.generators(), at.generators)
@@ -207,7 +225,7 @@ class EpochReader:
     def return_to(self, at: Position) -> None:
         """Make `resume` continue at a position that `load` has chosen."""
         self.at = at
-        if at.own_state is not None:
+        if at.own_state is not None and self._lazy is None:
             self._loader.load_state_dict(at.own_state)
         if not at.running:  # now, because the trainer may call `set_epoch` before the next iteration
             self._inner.restore(at.inner)
@@ -234,12 +252,19 @@ class EpochReader:
         is_read_again = at.running and at.method == "batches"
         self._seeking.workers = dict(at.start_workers) if is_read_again else _pickled(at.workers)
         self.parts.find_generators()
+        if at.own_state is None and not self._is_one_pass:
+            skip_to_epoch(self._loader, at.epoch)
         if at.running or at.recording.reads:
             with self.parts.using(at.start), self.parts.rewound(self._set_counters), self._inner.following():
                 self._inner.restore(at.inner)
+            with self.parts.using(at.start), self.parts.rewound(self._set_counters):
+                if self._lazy is not None:
+                    self._lazy.load(at, self.parts)
                 self._open(self._dealt_indices(saved_size))
             self.parts.find_generators()
             self.parts.set_streams(at.generators)
+        elif self._lazy is not None:
+            self._lazy.load(at, self.parts)
         elif at.own_state is not None:
             with self.parts.using({}):
                 self._seeking.skip_loaded_epoch(is_exhausted=at.exhausted)
@@ -249,7 +274,7 @@ class EpochReader:
 
     def _set_counters(self) -> None:
         counters = self.at.counters
-        if counters is not None and self.at.method != "own":
+        if counters is not None and (self.at.method != "own" or self._lazy is not None):
             # A sampler that the saved world did not have keeps the epoch that the trainer has set.
             epochs = {name: each for name, each in self.parts.counters().items() if name.endswith(".epoch")}
             self.parts.set_counters(epochs | counters)
@@ -304,10 +329,12 @@ class EpochReader:
         else:
             is_new = getattr(self._loader, "next_iter_state", None) is None
             self._batches = seeking.open(None, is_first_epoch=not at.epoch)
-            if is_new and at.method == "own" and only_counts(self._loader, is_stream=at.shape.is_stream):
+            if self._lazy is not None:
+                self._batches = self._lazy.open(self._batches, at)
+            elif is_new and at.method == "own" and only_counts(self._loader, is_stream=at.shape.is_stream):
                 self.at = replace(at, method="batches")
             if self.at.method == "batches":
-                recorder.items = self._batches
+                recorder.items = TimedBatches(self._batches, at.recording.reads)
                 self._batches = recorder
                 recorder.replay()
 

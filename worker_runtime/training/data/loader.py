@@ -111,6 +111,8 @@ class ResumableLoader(HasWorkers, Generic[T]):
     """
 
     def __init__(self, loader: Iterable[T], *, lookahead: int = 0, prefetches: bool = False) -> None:
+        if self.__class__ is ResumableLoader and hasattr(loader, "__next__"):
+            self.__class__ = _LoaderWithNext
         self._loader: Any = loader
         self._reader = EpochReader(loader)
         self.epoch = self.position = 0
@@ -344,6 +346,16 @@ class ResumableLoader(HasWorkers, Generic[T]):
             result = operation()
         self._operations.append(_Operation(streams, before, is_read and result is not END))
         return result
+
+
+class _LoaderWithNext(ResumableLoader[T]):
+    """Wraps a loader on which the script calls `next`. No other wrapper may look like an iterator."""
+
+    _batches: Iterator[T] | None = None
+
+    def __next__(self) -> T:
+        self._batches = IteratorControl(self).iterator() or iter(self)
+        return next(self._batches)
 
 
 def loader_behind(value: object) -> ResumableLoader[Any] | None:

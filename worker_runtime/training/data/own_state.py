@@ -1,26 +1,27 @@
 """Decides whether a loader continues from its own state.
 
-The state dict of a stream of Hugging Face's `datasets` lacks the samples in its shuffle buffer.
+The state dict of a stream of Hugging Face's `datasets` lacks the samples in its shuffle buffer. That of litdata's
+mixture lacks how far each worker has read each dataset.
 """
 
-import sys
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from ....checkpoint_io.state.kinds import is_stateful
 from ...rank.process_hooks import current_round
 from .loader_parts import samplers_of
 from .positions import Method
 from .seeking import is_torchdata_loader, iterates_like_dataloader
 
 _MODULE = "datasets.iterable_dataset"
-_BUFFER = "BufferShuffledExamplesIterable"
+_INCOMPLETE = ("datasets.BufferShuffledExamplesIterable", "litdata.CombinedStreamingDataset")
 _WIDTH = 256
 """The most entries of a list or dict that are searched for further streams."""
 
 
 def method_of(loader: Any, *, is_stream: bool) -> Method:
-    if not _is_stateful(loader):
+    if not has_own_state(loader):
         return "indices" if iterates_like_dataloader(loader) and not is_stream else "batches"
     if is_stream and _must_refill_buffer(loader):
         return "batches"
@@ -28,32 +29,31 @@ def method_of(loader: Any, *, is_stream: bool) -> Method:
         return "own"
     parts = (each for each in (loader.dataset, *samplers_of(loader)) if "torchdata" not in each.__class__.__module__)
     is_loaded = loader.next_iter_state is not None or getattr(loader, "_initial_iter_for_state_dict", False)
-    return "own" if is_loaded or any(map(_is_stateful, parts)) else "indices"
+    return "own" if is_loaded or any(map(has_own_state, parts)) else "indices"
 
 
 def _must_refill_buffer(loader: Any) -> bool:
     """Whether to read a stream again although it has a state dict, because that lacks a shuffle buffer."""
-    round = current_round()
-    if round is not None and round.settings.inexact_data == "allow":
+    if allows_incomplete_state():
         return False
     if isinstance(loader, IterableDataset):
-        return has_shuffle_buffer(loader)
+        return has_incomplete_state(loader)
     # A loader with a `state_dict` method of its own may save more than its position.
     is_torchdatas = is_torchdata_loader(loader, "state_dict") and loader.next_iter_state is None
-    return is_torchdatas and has_shuffle_buffer(loader)
+    return is_torchdatas and has_incomplete_state(loader)
 
 
 def only_counts(loader: Any, *, is_stream: bool) -> bool:
     """Whether torchdata would resume by reading the stream again, without its random numbers and unchecked."""
-    if not (is_stream and is_torchdata_loader(loader, "state_dict")) or _is_stateful(loader.dataset):
+    if not (is_stream and is_torchdata_loader(loader, "state_dict")) or has_own_state(loader.dataset):
         return False
     return not _has_entry(loader.state_dict(), "dataset_iter_state")
 
 
-def _is_stateful(value: object) -> bool:
+def has_own_state(value: object) -> bool:
     # accelerate's loaders always have these methods, which work only around a StatefulDataLoader.
     works = getattr(value, "use_stateful_dataloader", True)
-    return works and hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+    return works and is_stateful(value)
 
 
 def _has_entry(state: Any, name: str) -> bool:
@@ -61,21 +61,44 @@ def _has_entry(state: Any, name: str) -> bool:
     return is_dict and (state.get(name) is not None or any(_has_entry(each, name) for each in state.values()))
 
 
-def has_shuffle_buffer(loader: object) -> bool:
-    """Return whether `loader` reads such a stream, also through other streams that wrap or mix it."""
-    if _MODULE not in sys.modules:
-        return False
+def has_incomplete_state(loader: object) -> bool:
+    return any(_class_name(stream) in _INCOMPLETE for stream in _streams(loader))
+
+
+def forget_loaded_state(loader: object) -> None:
+    """Keep a stream of `datasets` from beginning each later epoch at the position that it has loaded."""
+    for stream in _streams(loader):
+        if _class_name(stream) == "datasets.IterableDataset":
+            stream.load_state_dict(None)
+
+
+def skip_to_epoch(loader: object, epoch: int) -> None:
+    """Advance a dataset of MosaicML in another loader than its own. It counts its epochs in shared memory."""
+    for stream in _streams(loader):
+        if any(kind.__module__ == "streaming.base.dataset" for kind in stream.__class__.__mro__):
+            stream.next_epoch = max(stream.next_epoch, epoch)
+
+
+def allows_incomplete_state() -> bool:
+    round = current_round()
+    return round is not None and round.settings.inexact_data == "allow"
+
+
+def _class_name(value: object) -> str:
+    return f"{type(value).__module__.partition('.')[0]}.{type(value).__name__}"
+
+
+def _streams(loader: object) -> list[Any]:
+    """Return a loader and the streams that it reads, also through other streams that wrap or mix them."""
     streams = [loader]
     seen = {id(loader)}
     for stream in streams:
-        if (type(stream).__module__, type(stream).__name__) == (_MODULE, _BUFFER):
-            return True
         for inner in _members(stream):
             is_stream = issubclass(inner.__class__, DataLoader | IterableDataset) or type(inner).__module__ == _MODULE
             if is_stream and id(inner) not in seen:
                 seen.add(id(inner))
                 streams.append(inner)
-    return False
+    return streams
 
 
 def _members(stream: object) -> list[Any]:

@@ -8,11 +8,12 @@ the rest of its epoch, which bounds the size of the position. That happens with 
 A running hash of the items shows whether the second reading has yielded the same ones.
 """
 
+import multiprocessing
 import threading
 import time
 from collections import deque
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -25,6 +26,8 @@ from .resizing import log_once
 STATES = 128
 READ_LIMIT_S = 600.0
 """The time for reading one item again, after which the job's timeouts apply."""
+SLOW_REPLAY_S = 60.0
+"""A warning is logged once reading again would take this long."""
 
 END: Any = object()
 """Stands for the end of an iterator."""
@@ -146,6 +149,51 @@ class Recorder:
             head += (fingerprint(item),)
         self.recording = Recording(reads + 1, fingerprint(item, digest or 0), states, separate, head)
         return item
+
+
+class TimedBatches(Iterator[Any]):
+    """Projects how long a resume would take to read an iterator again."""
+
+    def __init__(self, batches: Iterator[Any], repeated: int) -> None:
+        """repeated: the number of reads that a resume is about to repeat."""
+        self.batches = batches
+        self._repeated = repeated
+        self._reads = 0
+        self._waited = 0.0
+        self._cpu_at_start = _cpu_seconds_of_workers()
+        self._projected_at = time.monotonic()
+
+    def __next__(self) -> Any:
+        began = time.monotonic()
+        batch = next(self.batches)
+        if self._reads:  # every start pays for the first read
+            self._waited += time.monotonic() - began
+        self._reads += 1
+        if began > self._projected_at + SLOW_REPLAY_S / 20:
+            self._projected_at = began
+            # Workers load during the steps, so the trainer may never wait for them. A resume does.
+            worked = [now - self._cpu_at_start.get(pid, 0) for pid, now in _cpu_seconds_of_workers().items()]
+            if max([self._waited * max(self._repeated / self._reads, 1), *worked]) > SLOW_REPLAY_S:
+                _log_slow_replay()
+        return batch
+
+
+def _cpu_seconds_of_workers() -> dict[int, float]:
+    seconds: dict[int, float] = {}
+    for pid in filter(None, (worker.pid for worker in multiprocessing.active_children())):
+        with suppress(OSError):
+            seconds[pid] = time.clock_gettime(~pid << 3 | 2)  # Linux's clock_getcpuclockid, which Python lacks
+    return seconds
+
+
+@cache
+def _log_slow_replay() -> None:
+    log_once(
+        f"a resume reads the loader's earlier batches again, which by now takes over {SLOW_REPLAY_S:g} s. To seek "
+        "instead, pass a loader whose state_dict() and load_state_dict() cover its whole position, without a wrapper "
+        'of your own: see "Loaders that can seek" in docs/data.md',
+        "warning",
+    )
 
 
 @cache  # once per process, not in every epoch
