@@ -14,7 +14,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache, partial
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset, dataloader, get_worker_info
@@ -153,7 +153,7 @@ class _ReportingIterator(vars(dataloader)["_MultiProcessingDataLoaderIter"]):
         self._newest: dict[int, bytes] = {}
         # A worker whose stream has ended leaves its tasks unanswered.
         self._can_wait = not isinstance(loader.dataset, IterableDataset)
-        cast("Any", super()).__init__(loader)
+        super().__init__(loader)
 
     def await_prefetched(self) -> None:
         """Report the states in which the next pass will find the workers, if this one has been left early."""
@@ -164,7 +164,7 @@ class _ReportingIterator(vars(dataloader)["_MultiProcessingDataLoaderIter"]):
         self.reported.states |= self._newest
 
     def _receive(self) -> Any:
-        index, result = cast("Any", super())._get_data()
+        index, result = super()._get_data()
         if result.__class__ in (tuple, list):  # not an error or an acknowledgement
             _, worker, state = result
             self._newest[worker] = state
@@ -178,7 +178,7 @@ class _ReportingIterator(vars(dataloader)["_MultiProcessingDataLoaderIter"]):
     def _next_data(self) -> Any:
         if threading.current_thread() is not threading.main_thread():
             self._can_wait = False  # this thread could take the awaited batch
-        batch, worker, state = cast("Any", super())._next_data()
+        batch, worker, state = super()._next_data()
         self.reported.states[worker] = state
         return batch
 
