@@ -130,7 +130,7 @@ class EpochReader:
             forget_loaded_state(self._loader)
         now = self._describe()
         if self._lazy is not None:
-            now = replace(now, method="batches", own_state=self._lazy.state() if self.at.start else None)
+            now = replace(now, method="batches", own_state=self._own_state())
         self.at = replace(
             now,
             epoch=self.at.epoch,
@@ -188,7 +188,9 @@ class EpochReader:
             return None
         if self._lazy is None:
             return self._seeking.own_state() if at.method == "own" else None
-        return at.own_state if at.running and at.method == "batches" else self._lazy.state()
+        if at.running and at.method == "batches":
+            return at.own_state
+        return self._lazy.state()
 
     # ---- restoring --------------------------------------------------------------------------------------------
 

@@ -53,7 +53,9 @@ class LazyLoader:
     def state(self) -> Any:
         if self._loaded is not None:
             return self._loaded
-        return copy.deepcopy(self._owner.state_dict()) if self._has_position else {}
+        if not self._has_position:
+            return {}
+        return copy.deepcopy(self._owner.state_dict())
 
     def load(self, at: Position, parts: LoaderParts) -> None:
         source = self._source

@@ -41,9 +41,11 @@ def test_the_manuals_example_reads_no_earlier_batch(step):
     saved = perdure.ResumableLoader(names["Batches"]())
     assert list(itertools.islice(saved, step)) == list(range(step))
     reads.clear()
+    began = time.perf_counter()
     resumed = perdure.ResumableLoader(names["Batches"]())
     resumed.load_state_dict(saved.state_dict())
     assert next(iter(resumed)) == step
+    print(f"a resume at step {step} took {1000 * (time.perf_counter() - began):.1f} ms")
     assert reads == [step]
 
 
