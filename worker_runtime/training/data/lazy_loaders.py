@@ -102,7 +102,7 @@ class LazyLoader:
         return at.method == "own" and self._owner is not self._source and at.own_state.get("_iterator_finished")
 
     def _first_batch(self, batches: Iterator[Any], options: dict[str, Any]) -> Iterator[Any]:
-        attributes = vars(self._source)
+        attributes: dict[str, Any] = self._source.__dict__
         originals = {name: attributes[name] for name in options}
         try:
             attributes.update(options)

@@ -112,7 +112,7 @@ class ResumableLoader(HasWorkers, Generic[T]):
 
     def __init__(self, loader: Iterable[T], *, lookahead: int = 0, prefetches: bool = False) -> None:
         if self.__class__ is ResumableLoader and hasattr(loader, "__next__"):
-            self.__class__ = _LoaderWithNext
+            self.__class__ = cast("Any", _LoaderWithNext)
         self._loader: Any = loader
         self._reader = EpochReader(loader)
         self.epoch = self.position = 0

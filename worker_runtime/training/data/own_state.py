@@ -36,7 +36,7 @@ def _must_refill_buffer(loader: Any) -> bool:
     """Whether to read a stream again although it has a state dict, because that lacks a shuffle buffer."""
     if allows_incomplete_state():
         return False
-    if isinstance(loader, IterableDataset):
+    if issubclass(loader.__class__, IterableDataset):
         return has_incomplete_state(loader)
     # A loader with a `state_dict` method of its own may save more than its position.
     is_torchdatas = is_torchdata_loader(loader, "state_dict") and loader.next_iter_state is None
