@@ -259,7 +259,6 @@ class EpochReader:
         if at.running or at.recording.reads:
             with self.parts.using(at.start), self.parts.rewound(self._set_counters), self._inner.following():
                 self._inner.restore(at.inner)
-            with self.parts.using(at.start), self.parts.rewound(self._set_counters):
                 if self._lazy is not None:
                     self._lazy.load(at, self.parts)
                 self._open(self._dealt_indices(saved_size))
