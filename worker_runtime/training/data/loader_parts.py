@@ -14,7 +14,7 @@ import copy
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from multiprocessing.sharedctypes import Synchronized
 from types import GeneratorType, MethodType
 from typing import Any, NamedTuple, cast
@@ -45,7 +45,7 @@ _HAS_PATHS = "/"
 """Marks counters that cover the parts with a path. Those of earlier releases do not."""
 _DATA = (Dataset, Sampler, DataLoader)
 _SEARCHED = 4096
-_WATCHED = 32
+_WATCHED = 8
 _PARTS, _SHUFFLED = 256, 100_000
 """The most numbered parts or entries of a searched container, and the longest sequence whose order is saved."""
 
@@ -123,17 +123,24 @@ class LoaderParts:
         """Return a view that is cheap to read for each batch: the first generators, and those of `samplers`."""
         view = copy.copy(self)
         own = {id(getattr(each, "__dict__", None)) for each in samplers}
-        view._slots = {name: slot for name, slot in self._slots.items() if id(slot[0]) in own or "Sampler" in name}
-        view._slots.update(list(self._slots.items())[:_WATCHED])
+        view._slots = dict(self._slots)
+        for name in list(self._existing())[_WATCHED:]:
+            where, _ = self._slots[name]
+            if id(where) not in own and "Sampler" not in name:
+                del view._slots[name]
         return view
+
+    def _existing(self) -> dict[str, Any]:
+        found = ((name, where.get(key)) for name, (where, key) in self._slots.items())
+        return {name: each for name, each in found if each is not None and is_generator(each)}
 
     def name_of(self, generator: object) -> str:
         return next((name for name, (where, key) in self._slots.items() if where.get(key) is generator), "")
 
     def generators(self) -> Streams:
         """Return the states of the parts' own generators."""
-        found = ((name, where.get(key)) for name, (where, key) in self._slots.items())
-        states = {name: get_state(each) for name, each in found if each is not None and is_generator(each)}
+        state_of = cache(get_state)  # all transforms of a pipeline may share one generator
+        states = {name: state_of(each) for name, each in self._existing().items()}
         return states | {name: number.value for name, number in self._shared_streams.items()}
 
     def streams(self) -> Streams:
@@ -167,7 +174,9 @@ class LoaderParts:
         for name, (where, key, first) in self._counters.items():
             value: Any = where.get(key)
             if type(value) in (int, float) and type(first) in (int, float):
-                found |= {name: value} if value != first or key == "epoch" else {}
+                # A part with a path may be the script's options, whose `epoch` is the length of the training.
+                if value != first or (key == "epoch" and not _is_path(name)):
+                    found[name] = value
             elif type(value) is type(first) and (order := _order(first, value)):
                 found[name] = order
         for name, (number, first) in self._shared_counters.items():

@@ -2,6 +2,7 @@
 
 import logging
 import multiprocessing
+import pickle
 import random
 from functools import partial
 from types import SimpleNamespace
@@ -115,3 +116,32 @@ def test_only_the_data_of_a_data_module_becomes_outdated_in_workers(package):
     copied.take({"collate_fn": data.collate})
     data.trainer.step = data.progress.step = data.model.step = data.step = 1
     assert [owner for owner, *_ in copied.outdated_slots()] == [data]
+
+
+def test_a_resume_keeps_an_option_that_is_called_epoch():
+    def build(epochs):
+        dataset = Holding(shared=SimpleNamespace(value=0), args=SimpleNamespace(epoch=epochs))
+        return perdure.ResumableLoader(DataLoader(dataset))
+
+    first, longer = build(1), build(5)
+    list(first)
+    longer.load_state_dict(first.state_dict())
+    list(longer)
+    assert longer.dataset.args.epoch == 5
+
+
+@pytest.mark.parametrize("unset_options", [0, 50])
+def test_a_sampler_is_watched_with_the_first_few_generators(unset_options):
+    options = {f"option{number}": None for number in range(unset_options)}
+    dataset = Holding(**options, rng=random.Random(), transforms=[Noise() for _ in range(100)])
+    watched = LoaderParts(dataset).for_sampling([]).generators()
+    assert "Holding.rng" in watched
+    assert len(watched) <= 8
+
+
+def test_a_generator_that_many_transforms_share_is_reported_once():
+    shared = random.Random()
+    dataset = Holding(pipeline=[SimpleNamespace(source=shared) for _ in range(50)])
+    states = LoaderParts(dataset).generators()
+    assert len(states) == 50
+    assert len(pickle.dumps(states)) < 2 * len(pickle.dumps(shared))
