@@ -1,7 +1,9 @@
 """A batch that a loop has loaded before a save advances the state only once."""
 
 import copy
+import pickle
 import random
+from pathlib import Path
 
 import pytest
 import torch
@@ -99,3 +101,21 @@ def test_a_collator_counts_each_batch_once(loop, kind):
     assert first.result[0]["count"] == 8
     for step in range(1, 8):
         assert Run(train, first.saved, step).result == first.result, step
+
+
+def in_pairs(round):
+    model, optimizer, _ = build()
+    collator = Collator()
+    loader = DataLoader(SAMPLES, batch_sampler=Packing(4), collate_fn=collator)
+    loop = round.epochs(1, model=model, optimizer=optimizer, loader=loader, collator=collator)
+    for _, batches in loop:
+        for number, batch in enumerate(batches):
+            if number % 2:
+                update(model, optimizer, batch)
+    return loop.step, collator.count
+
+
+def test_a_stored_look_ahead_and_lead_resume():
+    saved = Run(in_pairs).saved
+    saved[1] |= pickle.loads((Path(__file__).parents[3] / "stored" / "look-ahead-1.pickle").read_bytes())
+    assert Run(in_pairs, saved, 1).result == (2, 4)
