@@ -71,15 +71,24 @@ IN_FABRIC = """
             print(*rows, file=file)
         return DATA[rows]
 
-    def cycle(loader):
-        while True:
-            yield from loader
+    class Cycle:
+        def __init__(self, source):
+            self.source, self.batches = source, ()
+
+        def __iter__(self):
+            return self
+
+        def __next__(self):
+            for batch in self.batches:
+                return batch
+            self.batches = iter(self.source)
+            return next(self.batches)
 
     model = nn.Sequential(nn.Linear(3, 3), nn.Dropout(0.2))
     optimizer = torch.optim.Adam(model.parameters())
     loader = _FabricDataLoader(litdata.StreamingDataLoader(litdata.StreamingDataset("chunks", shuffle=True), batch_size=2, collate_fn=collate))
     state = {"model": model, "optimizer": optimizer, "train_dataloader": loader, "iter_num": 0}
-    for step, batch in perdure.steps(20, loader=loader, state=state):  # was: for step, batch in zip(range(1, 21), cycle(loader)):
+    for step, batch in perdure.steps(20, loader=loader, state=state):  # was: for step, batch in zip(range(1, 21), Cycle(loader)):
         fault("step", step)
         state["iter_num"] += 1
         optimizer.zero_grad()
@@ -111,3 +120,12 @@ def test_litdata_seeks_inside_fabrics_wrapper_that_is_also_in_the_state(launch, 
     script.assert_struck(faults)
     first, *later = (script.work / "rows").read_text().splitlines()
     assert first not in later
+
+
+def test_a_loader_in_the_state_is_not_advanced_twice_by_the_iterator_around_it(launch, tmp_path):
+    head = f"import sys\nsys.path.append({python_path('loaders')!r})\n"
+    script = Script(launch, tmp_path, head + textwrap.dedent(IN_FABRIC).replace("=loader,", "=Cycle(loader),"))
+    expected = script.run_original(1)
+    faults = {"step 7": "raise", "step 14": "raise"}
+    assert script.run_job(faults) == expected
+    script.assert_struck(faults)

@@ -15,9 +15,11 @@ from torch import nn
 
 from ..data.loader import EpochsLoader
 from ..data.loader_parts import parts_of
+from ..data.own_state import has_own_state
 from ..data.resizing import read_entry
 from ..runtime_notes import is_iterator
 from ..state.variables import LoopVariables, attributes_in
+from .batches import is_one_shot
 
 
 class GeneratorLoader(EpochsLoader[Any]):
@@ -122,6 +124,13 @@ class PassedGenerators:
                     f"the generator {keyword} has started, but no step has called next({keyword}), so {self._loop} "
                     "cannot count its items: take them from the variable that you pass, or pass the generator as loader"
                 )
+
+
+def must_catch_up(loader: object) -> bool:
+    """Whether to read `loader` again before the restore, which would otherwise advance its source a second time."""
+    if type(loader) is GeneratorType:
+        return True
+    return is_one_shot(loader) and not has_own_state(loader) and any(map(has_own_state, parts_of(loader)))
 
 
 def _is_source(value: object) -> bool:

@@ -15,7 +15,6 @@ from contextlib import AbstractContextManager
 from operator import index
 from threading import current_thread, main_thread
 from time import monotonic
-from types import GeneratorType
 from typing import Any, NoReturn, cast
 
 import torch
@@ -38,7 +37,7 @@ from .batches import StepBatches, is_one_shot
 from .carryover import Carryover
 from .contents import StateContents, checked_entries
 from .first_start import has_resumed_by_itself
-from .generators import GeneratorLoader, PassedGenerators
+from .generators import GeneratorLoader, PassedGenerators, must_catch_up
 from .last_step import confirm_last_step
 from .long_work import Evaluations, LoopForecast
 from .observer import StepObserver, uncompiled
@@ -125,7 +124,7 @@ class TrainingLoop:
     def _wrapped(self, loader: Iterable[Any]) -> ResumableLoader[Any]:
         if isinstance(loader, ResumableLoader):
             return loader
-        if isinstance(loader, GeneratorType):
+        if must_catch_up(loader):
             return GeneratorLoader(cast("Iterator[Any]", loader))
         return self._resumable_form(loader)
 
