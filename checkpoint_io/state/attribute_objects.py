@@ -18,7 +18,7 @@ from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader
 
 from ..deepspeed_engines import is_engine
 from .comparing import memory_of, overlaps_itself, same_bits
@@ -31,8 +31,8 @@ from .kinds import (
     attributes_of,
     entries_of,
     is_attribute_object,
+    is_saved_by_loader,
     is_stateful,
-    needs_arguments,
     nested_entries,
 )
 from .subclasses import address_of, is_wrapper, plain_parts
@@ -158,8 +158,8 @@ class AttributeAdapter:
         if is_stateful(value):
             with naming_entry(name):
                 return {_STATE_DICT: value.state_dict()}
-        if parents and Dataset in value.__class__.__mro__ and needs_arguments(value.__class__):
-            return _UNSAVED  # its loader saves it
+        if parents and is_saved_by_loader(value):
+            return _UNSAVED
         if issubclass(value.__class__, Synchronized):
             return value.get_obj().value
         if issubclass(value.__class__, DataLoader):

@@ -133,6 +133,11 @@ def needs_arguments(kind: Any) -> bool:
     return any(parameter.default is parameter.empty for parameter in named)
 
 
+def is_saved_by_loader(value: object) -> bool:
+    """Whether `value` is a dataset whose state only its loader can save, whatever else refers to it."""
+    return issubclass(type(value), Dataset) and needs_arguments(type(value))
+
+
 def is_ordinary(value: Any) -> bool:
     """Whether `value` is a module or optimizer whose state dict no override and no hook of the trainer changes."""
     if isinstance(value, nn.Module):

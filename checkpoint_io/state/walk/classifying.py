@@ -15,7 +15,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from ...random_state import is_generator
-from ..kinds import attributes_of, has_state_dict, is_attribute_object, is_ordinary
+from ..kinds import attributes_of, has_state_dict, is_attribute_object, is_ordinary, is_saved_by_loader
 from .iterators import is_iterator
 from .nodes import (
     HOOKS,
@@ -143,7 +143,8 @@ def _place_of(value: Any, outer: Place, *, is_local: bool, is_manager: bool) -> 
 
 
 def _keeper_of(value: Any, outer: Keeper, part: Part, *, is_local: bool) -> Keeper:
-    if outer is Keeper.CHECKPOINT and not has_state_dict(value) and not is_local:
+    has_own_state = has_state_dict(value) or is_saved_by_loader(value)
+    if outer is Keeper.CHECKPOINT and not has_own_state and not is_local:
         if is_attribute_object(value) and value.__class__.__getstate__ is object.__getstate__:
             return Keeper.CHECKPOINT
         return Keeper.NOBODY

@@ -1,11 +1,12 @@
 """What happens if an entry's `state_dict` cannot be called, or fails."""
 
+import struct
 from types import SimpleNamespace
 
 import pytest
 import torch
 
-from perdure import UnsavableState
+from perdure import UnsavableState, exact_state
 from perdure.checkpoint_io.state.statefuls import unwrapped
 from perdure.worker_runtime.rank.rescue.snapshot import Snapshots
 
@@ -28,6 +29,27 @@ class Shards(Failing, torch.utils.data.Dataset):
 def test_a_state_dict_that_needs_arguments_is_not_called():
     wrapper = SimpleNamespace(dataset=Shards(), loader=Failing(error=None), passes=2)
     assert unwrapped({"state": {"data": wrapper}})["state"]["data"]["passes"] == 2
+
+
+class Decoder:
+    header = None
+
+    def __getstate__(self):
+        return {}
+
+
+class Stream(Shards, torch.utils.data.IterableDataset):
+    def __iter__(self):
+        self.decoder.header = struct.Struct("i")
+        yield 0
+
+
+def test_what_a_stream_opens_is_no_lost_change_if_the_state_has_its_loaders_wrapper(recwarn):
+    stream = Stream(decoder=Decoder())
+    state = exact_state(state={"data": SimpleNamespace(dataset=stream, loader=Failing(error=None))})
+    list(stream)
+    unwrapped(state)
+    assert [str(warning.message) for warning in recwarn if "header" in str(warning.message)] == []
 
 
 @pytest.mark.parametrize("kind", [KeyError, RuntimeError, NotImplementedError])
