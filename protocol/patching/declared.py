@@ -159,7 +159,7 @@ WATCHED = (
             "torch.utils.data.dataloader": (
                 *members("DataLoader", "_iterator _index_sampler"),
                 "_BaseDataLoaderIter._reset",
-                *members("_MultiProcessingDataLoaderIter", "_next_data _get_data"),
+                *members("_MultiProcessingDataLoaderIter", "_next_data _get_data _next_index"),
             ),
         },
         "Process groups or data loaders cannot be cleaned up; set restart_mode=process",

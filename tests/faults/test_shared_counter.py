@@ -55,3 +55,12 @@ def test_the_masks_are_exact_after_an_exception_a_kill_and_a_stop(launch, tmp_pa
     second = launch(TRAINER, **options)
     assert second.wait_end() == 0, second.output()
     assert second.wait_event("resumed").more["result"] == second.wait_event("plain").more["result"]
+
+
+def test_the_last_line_names_a_count_for_which_workers_race(launch, tmp_path):
+    trainer = TRAINER.replace("num_workers=1", "num_workers=2").replace("epochs(4,", "epochs(1,")
+    options = {"nproc": 1, "torch": True, "save": tmp_path / "saved"}
+    assert launch(trainer, exit_interval=3, **options).wait_end() == 0
+    resumed = launch(trainer, **options)
+    assert resumed.wait_end() == 0, resumed.output()
+    assert "race to write Masks/count" in resumed.log("ended")[-1]["text"]

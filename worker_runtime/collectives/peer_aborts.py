@@ -75,14 +75,14 @@ class FinishedCollectives:
 
         `interrupted_at` is the monotonic time at which the interrupt arrived, or 0.
         """
-        count = _launched()
+        count = launched_collectives()
         if not interrupted_at or monotonic() - interrupted_at < TRUSTED_S or not backends():
             self._count = count
             return True
         return count is not None and count == self._count
 
 
-def _launched() -> int | None:
+def launched_collectives() -> int | None:
     """Return how many collectives this process has launched, or None if a backend does not count them."""
     world: Any = getattr(sys.modules.get(C10D), "_world", None)
     try:

@@ -4,6 +4,7 @@
 |---|---|
 | a DataLoader or StatefulDataLoader with a map-style dataset | skipping indices (`seeking.py`) |
 | has `state_dict` and `load_state_dict` that hold more than a count | those methods |
+| a simple wrapper around such a DataLoader with workers | skipping indices behind it (`shortcuts.py`) |
 | anything else, and a stream whose state dict lacks its shuffle buffer | loading the epoch's earlier batches again |
 
 The order of an epoch depends on the generators and counters when its iterator is created, and on the random numbers
@@ -15,9 +16,10 @@ import pickle
 import weakref
 from collections import deque
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import islice
+from itertools import islice, repeat
 from types import FunctionType
 from typing import Any, cast
 
@@ -28,8 +30,9 @@ from ....checkpoint_io.random_state import launched_world_size
 from ....checkpoint_io.random_streams import reseeded
 from ....checkpoint_io.state.walk.worker_copies import WorkerCopy
 from ...rank.process_hooks import current_round
+from ...resume_check.check import Doubt, current_check
 from .dealing import Division, division_of, global_order, length_of, order_rule
-from .histories import LoaderHistories
+from .histories import LoaderHistories, dataloaders_in
 from .lazy_loaders import LazyLoader
 from .loader_parts import LoaderParts, samplers_of
 from .own_state import forget_loaded_state, has_incomplete_state, method_of, only_counts, skip_to_epoch
@@ -44,8 +47,10 @@ from .resizing import (
     seeds_of_new_rank,
 )
 from .seeking import Indices, SeekingLoader, is_torchdata_loader, iterates_like_dataloader
+from .shortcuts import Shortcut, WrapperPass, can_skip
 
 _UNORDERED = "with in_order=False, it is not known which batches were used"
+_RACE = "several workers race to write {}, so whatever depends on that value is not exact: use at most one worker"
 _REPEATABLE = (
     "create the loader again after each restart, from the same data, seeds and number of workers, or give it "
     "state_dict() and load_state_dict()"
@@ -71,6 +76,7 @@ class EpochReader:
         else:
             self._inner = LoaderHistories(loader)
         self._lazy = LazyLoader.of(loader)
+        self._pass: WrapperPass | None = None
         self._recorder = Recorder(self.parts, Recording())
         self._batches: Iterator[Any] = iter(())
         self._seeds: dict[str, int] = {}
@@ -166,6 +172,7 @@ class EpochReader:
     def end(self) -> None:
         self.at = replace(self.at, running=False, position=0, epoch=self.at.epoch + 1, deal=None)
         self._batches = iter(())
+        self._pass = None
         self._has_failed = False
 
     def snapshot(self) -> Position:
@@ -180,7 +187,13 @@ class EpochReader:
             workers=dict(self._seeking.workers),
             seeding=self._seeking.seeding,
             own_state=self._own_state(),
+            shortcut=self._shortcut(),
         )
+
+    def _shortcut(self) -> tuple[Any, ...]:
+        if self._pass is None:
+            return ()
+        return self._pass.shortcut()
 
     def _own_state(self) -> Any:
         at = self.at
@@ -220,6 +233,9 @@ class EpochReader:
             log_once(
                 "the loader continues from its own state, which lacks its shuffle buffer or its mixture", "warning"
             )
+        for name in self.parts.shared_values:
+            if sum(name in counters for _, counters in at.workers.values()) > 1:
+                current_check().note_doubt(partial(Doubt, _RACE.format(name)))
         if self.readers != 1:
             self._seeds = seeds_of_new_rank("loader", size, self.parts.generators(), at.generators)
         self.return_to(replace(at, generators=reseeded(at.generators, self._seeds)))
@@ -250,6 +266,7 @@ class EpochReader:
         )
         self._seeking = SeekingLoader(self._loader, self._seeking.copied)
         self._recorder = Recorder(self.parts, at.recording)
+        self._pass = None
         self._seeking.seeding = at.seeding
         is_read_again = at.running and at.method == "batches"
         self._seeking.workers = dict(at.start_workers) if is_read_again else _pickled(at.workers)
@@ -257,11 +274,8 @@ class EpochReader:
         if at.own_state is None and not self._is_one_pass:
             skip_to_epoch(self._loader, at.epoch)
         if at.running or at.recording.reads:
-            with self.parts.using(at.start), self.parts.rewound(self._set_counters), self._inner.following():
-                self._inner.restore(at.inner)
-                if self._lazy is not None:
-                    self._lazy.load(at, self.parts)
-                self._open(self._dealt_indices(saved_size))
+            if not self._take_shortcut(saved_size):
+                self._reopen(saved_size)
             self.parts.find_generators()
             self.parts.set_streams(at.generators)
         elif self._lazy is not None:
@@ -272,6 +286,41 @@ class EpochReader:
         if self._recorder.differs:
             problem = f"the first {at.position} batches of epoch {at.epoch} are not those that the saved run has read"
             note_other_batches(problem, _REPEATABLE, "The epoch continues after them", saved_size)
+
+    def _reopen(self, saved_size: int, shortcut: Shortcut | None = None) -> None:
+        at = self.at
+        with self.parts.using(at.start), self.parts.rewound(self._set_counters), self._inner.following():
+            self._inner.restore(at.inner)
+            if self._lazy is not None:
+                self._lazy.load(at, self.parts)
+            self._open(self._dealt_indices(saved_size), shortcut)
+
+    def _take_shortcut(self, saved_size: int) -> bool:
+        """Return whether the position's shortcut has led to the saved run's last batch."""
+        at = self.at
+        if not (at.shortcut and at.recording.digest and at.method == "batches") or self._skipping_source() is None:
+            return False
+        shortcut = Shortcut(*at.shortcut)
+        with suppress(Exception):  # if the copies are not the cause, the complete reading raises the error again
+            self._reopen(saved_size, shortcut)
+            if self._pass is not None and self._pass.evidence() == shortcut.evidence:
+                self._recorder.recording = at.recording
+                self._recorder.differs = False
+                return True
+        self._batches = iter(())  # this ends the wrapper's generator before the next one begins
+        self._recorder = Recorder(self.parts, at.recording)
+        return False
+
+    def _skipping_source(self) -> Any:
+        """Return the DataLoader that may skip batches, if the loader wraps just one and can begin an epoch again."""
+        loader = self._loader
+        if iterates_like_dataloader(loader) or hasattr(loader, "__next__") or self._lazy or self.parts.shared_values:
+            return None
+        match dataloaders_in(loader):
+            case [source] if can_skip(source):
+                return source
+            case _:
+                return None
 
     def _set_counters(self) -> None:
         counters = self.at.counters
@@ -303,11 +352,12 @@ class EpochReader:
 
     # ---- opening ----------------------------------------------------------------------------------------------
 
-    def _open(self, dealt: Indices | None = None) -> None:
+    def _open(self, dealt: Indices | None = None, shortcut: Shortcut | None = None) -> None:
         at = self.at
         recorder = self._recorder
         seeking = self._seeking
         self._inner.copied = seeking.copied
+        self._pass = None
         if at.method == "none":
             self._batches = iter(())
         elif at.method == "indices":
@@ -327,6 +377,13 @@ class EpochReader:
             if start:  # a loader without workers has not asked for indices yet
                 recorder.replay()
             deque(islice(self._batches, discarded), maxlen=0)
+        elif at.method == "batches" and (source := self._skipping_source()) is not None:
+            self._pass = WrapperPass(self._loader, source, shortcut)
+            with self._pass.running():
+                items = map(self._pass.read, repeat(iter(self._loader)))
+            recorder.items = TimedBatches(items, at.recording.reads, self._pass.shortcut)
+            self._batches = recorder
+            recorder.replay()
         else:
             is_new = getattr(self._loader, "next_iter_state", None) is None
             self._batches = seeking.open(None, is_first_epoch=not at.epoch)

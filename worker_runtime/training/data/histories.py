@@ -7,7 +7,6 @@ Every pass begins in `DataLoader.__iter__`, whatever wraps the loader. A patch t
 report their state (`seeking.py`), and adds the loader to the `LoaderHistories` of the code that reads it.
 """
 
-import pickle
 from collections import Counter
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager, suppress
@@ -27,7 +26,8 @@ from ...rank.process_hooks import current_round
 from ...rank.reuse.data_loaders import BUILT, FailedRounds, noting_loaders
 from .loader_parts import LoaderParts, parts_of
 from .resizing import launched_rank
-from .seeking import PersistentWorkers, can_report, is_seeking_copy, workers_of
+from .seeking import ReportingWorkers, can_report, is_seeking_copy, workers_of
+from .shortcuts import READING
 
 FORMAT = 1
 
@@ -53,7 +53,7 @@ class LoaderHistories(OptionalState, Bookkeeping):
         self._unclaimed: dict[str, Any] = {}
         """The restored histories of the loaders that have not been seen yet."""
         for owner in owners:
-            for loader in _dataloaders_in(owner):
+            for loader in dataloaders_in(owner):
                 self._follow(loader)
         for loader in reversed(list(BUILT.values())):  # so that the leftovers of an earlier round shift no number
             self._name(loader)
@@ -144,7 +144,7 @@ class LoaderHistories(OptionalState, Bookkeeping):
         return name
 
 
-def _dataloaders_in(owner: object) -> list[Any]:
+def dataloaders_in(owner: object) -> list[Any]:
     """Leave out the further loaders of a data module whose method is the collator."""
     loaders: list[Any] = []
     further = set[int]()
@@ -161,9 +161,7 @@ def _set_workers(loader: Any, record: tuple[bytes, dict[int, Any]] | None) -> No
         if workers_of(loader) is not None:
             loader._iterator = None
     elif can_report(loader):
-        seeding, states = record
-        pickled = {worker: pickle.dumps(with_arrays(state)) for worker, state in states.items()}
-        loader._iterator = PersistentWorkers(seeding, pickled)
+        loader._iterator = ReportingWorkers.of(*record)
 
 
 @cache
@@ -179,10 +177,12 @@ def _begin_pass(original: Callable[[Any], Any], loader: Any) -> Any:
         return original(loader)
     if histories is not None:
         histories.note_pass(loader)
-    if not can_report(loader):
-        return original(loader)
-    if loader._iterator is None and (histories is not None or current_round() is not None):
-        loader._iterator = PersistentWorkers()
-    if isinstance(loader._iterator, PersistentWorkers):
-        loader._iterator.copied = histories and histories.copied
+    if can_report(loader):
+        if loader._iterator is None and (histories is not None or current_round() is not None):
+            loader._iterator = ReportingWorkers()
+        if isinstance(loader._iterator, ReportingWorkers):
+            loader._iterator.copied = histories and histories.copied
+    wrapper = READING.get()
+    if wrapper is not None and wrapper.source is loader:
+        return wrapper.begin(original)
     return original(loader)

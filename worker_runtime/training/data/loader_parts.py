@@ -108,6 +108,11 @@ class LoaderParts:
             elif orders and is_ordering and _may_be_shuffled(value):
                 self._counters[name] = part.attributes, key, _copy(value)
 
+    @property
+    def shared_values(self) -> list[str]:
+        """The names of the counters that are in memory which the workers share."""
+        return list(self._shared_counters)
+
     def find_generators(self) -> None:
         # A part keeps its first path, even if the list that holds it is shuffled.
         known = {(id(where), key) for name, (where, key) in self._slots.items() if _is_path(name)}

@@ -8,7 +8,7 @@ from .dealing import Division
 from .replay import Recording
 
 FORMAT = 4
-"""Format 3 had no `inner`. Format 2 had NumPy's arrays in place of lists, and empty bytes in place of None."""
+"""Format 3 had no `inner` and no `shortcut`. Format 2 had NumPy's arrays for lists, and empty bytes for None."""
 
 Method = Literal["indices", "batches", "own", "none"]
 """How a position is reached: by skipping indices, by loading the batches again, or by the loader's `load_state_dict`.
@@ -61,6 +61,7 @@ class Position:
     habits: see `prefetching.ReadingHabits`.
     as_built: the shape and the division when the loader was wrapped.
     inner: the histories of the DataLoaders that a wrapper reads, from the same moment as `counters`.
+    shortcut: see `shortcuts.Shortcut`; empty if there is none.
     """
 
     shape: LoaderShape
@@ -84,6 +85,7 @@ class Position:
     habits: tuple[int, ...] = ()
     as_built: tuple[Any, ...] = ()
     inner: tuple[Any, ...] = ()
+    shortcut: tuple[Any, ...] = ()
 
 
 _RECORDS = {"shape": LoaderShape, "division": Division, "recording": Recording, "deal": Deal}

@@ -12,7 +12,7 @@ import multiprocessing
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from functools import cache
 from typing import Any, NamedTuple
@@ -154,8 +154,11 @@ class Recorder:
 class TimedBatches(Iterator[Any]):
     """Projects how long a resume would take to read an iterator again."""
 
-    def __init__(self, batches: Iterator[Any], repeated: int) -> None:
-        """repeated: the number of reads that a resume is about to repeat."""
+    def __init__(self, batches: Iterator[Any], repeated: int, can_skip: Callable[[], object] = bool) -> None:
+        """repeated: the number of reads that a resume is about to repeat.
+        can_skip: returns whether a resume would now have a shortcut.
+        """
+        self._can_skip = can_skip
         self.batches = batches
         self._repeated = repeated
         self._reads = 0
@@ -173,7 +176,8 @@ class TimedBatches(Iterator[Any]):
             self._projected_at = began
             # Workers load during the steps, so the trainer may never wait for them. A resume does.
             worked = [now - self._cpu_at_start.get(pid, 0) for pid, now in _cpu_seconds_of_workers().items()]
-            if max([self._waited * max(self._repeated / self._reads, 1), *worked]) > SLOW_REPLAY_S:
+            projected = max([self._waited * max(self._repeated / self._reads, 1), *worked])
+            if projected > SLOW_REPLAY_S and not self._can_skip():
                 _log_slow_replay()
         return batch
 

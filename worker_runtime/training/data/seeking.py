@@ -20,7 +20,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, dataloader, get_worker_info
 
 from ....checkpoint_io.host_random import state_bytes, state_tensor
-from ....checkpoint_io.random_state import without_arrays
+from ....checkpoint_io.random_state import with_arrays, without_arrays
 from ....checkpoint_io.state.kinds import Bookkeeping
 from ....checkpoint_io.state.walk.worker_copies import Outdated, WorkerCopy, take_back
 from ...rank.reuse.data_loaders import FailedRounds
@@ -97,11 +97,12 @@ class _LentIterator:
         loader._iterator = loader._get_iterator()
 
 
-class PersistentWorkers(Bookkeeping):
-    """The state of the workers that a loader keeps by itself. Until they start, this stands for the loader's iterator.
+class ReportingWorkers(Bookkeeping):
+    """The state of a loader's own workers. Until persistent ones start, this stands for the loader's iterator.
 
     Attributes:
         seeding, states, copied: As `seeding`, `workers` and `copied` of `SeekingLoader`.
+        skipped: The number of batches whose indices the next pass leaves out.
     """
 
     def __init__(self, seeding: bytes = b"", states: Mapping[int, bytes] | None = None) -> None:
@@ -109,12 +110,22 @@ class PersistentWorkers(Bookkeeping):
         self.states = dict(states or {})
         self.copied: WorkerCopy | None = None
         self.failed_rounds = FailedRounds.count
+        self.skipped = 0
+
+    @classmethod
+    def of(cls, seeding: bytes, states: dict[int, Any]) -> "ReportingWorkers":
+        """The inverse of `record`."""
+        return cls(seeding, {worker: pickle.dumps(with_arrays(state)) for worker, state in states.items()})
 
     def record(self) -> tuple[bytes, dict[int, Any]]:
         return self.seeding, {worker: _as_plain_data(state) for worker, state in sorted(self.states.items())}
 
     def _reset(self, loader: Any) -> None:
-        """Start the workers. torch calls this to begin a pass."""
+        """torch calls this to begin a pass."""
+        loader._iterator = self.start(loader)
+
+    def start(self, loader: Any) -> Any:
+        """Start the workers, and return their iterator."""
         outdated: list[Outdated] = []
         if self.copied is not None:
             self.copied.take({"dataset": loader.dataset, "collate_fn": loader.collate_fn})
@@ -130,7 +141,7 @@ class PersistentWorkers(Bookkeeping):
         else:
             self.seeding = state_bytes((loader.generator or torch.default_generator).get_state())
         loader.check_worker_number_rationality()
-        loader._iterator = _ReportingIterator(_WithOptions(loader, options), self)
+        return _ReportingIterator(_WithOptions(loader, options), self)
 
 
 class _WithOptions:
@@ -147,7 +158,7 @@ class _WithOptions:
 class _ReportingIterator(vars(dataloader)["_MultiProcessingDataLoaderIter"]):
     """torch's iterator, for workers that send their state with each batch."""
 
-    def __init__(self, loader: Any, reported: PersistentWorkers) -> None:
+    def __init__(self, loader: Any, reported: ReportingWorkers) -> None:
         self.reported = reported
         self._received = deque[Any]()
         self._newest: dict[int, bytes] = {}
@@ -162,6 +173,12 @@ class _ReportingIterator(vars(dataloader)["_MultiProcessingDataLoaderIter"]):
         while len(self._received) < getattr(self, "_tasks_outstanding", 0):
             self._received.append(self._receive())
         self.reported.states |= self._newest
+
+    def _next_index(self) -> Any:
+        while self.reported.skipped:
+            self.reported.skipped -= 1
+            super()._next_index()
+        return super()._next_index()
 
     def _receive(self) -> Any:
         index, result = super()._get_data()
@@ -188,14 +205,17 @@ def _as_plain_data(state: bytes) -> Any:
     return without_arrays(pickle.loads(state))
 
 
+def runs_torch_workers(loader: Any) -> bool:
+    """Whether a DataLoader has workers that torch's own iterator runs."""
+    return loader.__class__._get_iterator is vars(DataLoader)["_get_iterator"] and loader.num_workers > 0
+
+
 def can_report(loader: Any) -> bool:
-    """Whether a DataLoader has persistent workers that torch's own iterator runs."""
-    is_of_torch = loader.__class__._get_iterator is vars(DataLoader)["_get_iterator"]
-    return is_of_torch and loader.persistent_workers and loader.num_workers > 0
+    return runs_torch_workers(loader) and loader.persistent_workers
 
 
-def workers_of(loader: Any) -> PersistentWorkers | None:
-    if isinstance(loader._iterator, PersistentWorkers):
+def workers_of(loader: Any) -> ReportingWorkers | None:
+    if isinstance(loader._iterator, ReportingWorkers):
         return loader._iterator
     return getattr(loader._iterator, "reported", None)
 
