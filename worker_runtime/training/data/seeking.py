@@ -29,6 +29,7 @@ from .loader_parts import LoaderParts
 OPTIONAL_INTERNALS = ("_get_iterator", "_initial_iter_for_state_dict", "_shutdown", "_tasks_outstanding")
 
 Indices = Callable[[], Iterator[Any]]
+_TorchIterator: Any = vars(dataloader)["_MultiProcessingDataLoaderIter"]
 
 
 class _GivenSampler:
@@ -155,7 +156,7 @@ class _WithOptions:
         return getattr(self._loader, name)
 
 
-class _ReportingIterator(vars(dataloader)["_MultiProcessingDataLoaderIter"]):
+class _ReportingIterator(_TorchIterator):
     """torch's iterator, for workers that send their state with each batch."""
 
     def __init__(self, loader: Any, reported: ReportingWorkers) -> None:
@@ -164,7 +165,7 @@ class _ReportingIterator(vars(dataloader)["_MultiProcessingDataLoaderIter"]):
         self._newest: dict[int, bytes] = {}
         # A worker whose stream has ended leaves its tasks unanswered.
         self._can_wait = not isinstance(loader.dataset, IterableDataset)
-        super().__init__(loader)
+        _TorchIterator.__init__(self, loader)
 
     def await_prefetched(self) -> None:
         """Report the states in which the next pass will find the workers, if this one has been left early."""
@@ -177,11 +178,11 @@ class _ReportingIterator(vars(dataloader)["_MultiProcessingDataLoaderIter"]):
     def _next_index(self) -> Any:
         while self.reported.skipped:
             self.reported.skipped -= 1
-            super()._next_index()
-        return super()._next_index()
+            _TorchIterator._next_index(self)
+        return _TorchIterator._next_index(self)
 
     def _receive(self) -> Any:
-        index, result = super()._get_data()
+        index, result = _TorchIterator._get_data(self)
         if result.__class__ in (tuple, list):  # not an error or an acknowledgement
             _, worker, state = result
             self._newest[worker] = state
@@ -195,7 +196,7 @@ class _ReportingIterator(vars(dataloader)["_MultiProcessingDataLoaderIter"]):
     def _next_data(self) -> Any:
         if threading.current_thread() is not threading.main_thread():
             self._can_wait = False  # this thread could take the awaited batch
-        batch, worker, state = super()._next_data()
+        batch, worker, state = _TorchIterator._next_data(self)
         self.reported.states[worker] = state
         return batch
 
