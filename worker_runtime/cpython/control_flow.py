@@ -75,9 +75,17 @@ def is_for_statement(statement: ForStatement) -> bool:
 
 def running_statements(frame: FrameType | None) -> list[ForStatement]:
     """Return the `for` statements that wait for an item: that of `frame`, and those beyond wrappers like tqdm."""
-    return [
-        ForStatement(id(each), each.f_code, instruction_start(each.f_code, each.f_lasti)) for each in _consumers(frame)
-    ]
+    return [ForStatement(id(each), each.f_code, _stable_offset(each)) for each in _consumers(frame)]
+
+
+def _stable_offset(frame: FrameType) -> int:
+    """Python 3.11 calls `next` from `CALL` at first, and from the preceding `PRECALL` once the code is warm."""
+    code = frame.f_code
+    offset = instruction_start(code, frame.f_lasti)
+    previous = instruction_start(code, max(offset - 2, 0))
+    if dis.opname[code.co_code[previous]] == "PRECALL":
+        return previous
+    return offset
 
 
 def is_breaking(frame: FrameType | None, statements: list[ForStatement]) -> bool:

@@ -33,6 +33,19 @@ def test_a_resumed_epoch_must_reach_its_batch_loop():
         Run(lambda round: stopping_early(round, skips_batches=True), saved, 2)
 
 
+def test_a_batch_loop_with_next_counts_every_step_while_python_optimizes_it():
+    def train(round):
+        model, optimizer, loader = build()
+        loop = round.epochs(2, model=model, optimizer=optimizer, loader=list(loader) * 4)
+        for _, batches in loop:
+            iterator = iter(batches)
+            for _ in range(len(batches)):
+                update(model, optimizer, next(iterator))
+        return loop.step
+
+    assert Run(train).result == 40
+
+
 def directly(batches, outside):
     return batches
 
