@@ -14,7 +14,7 @@ from ..saving.handle import Saving
 from ..saving.pipeline import Note, OnReport
 from ..saving.saver import Saver, step_number
 from ..settings import CheckpointSettings
-from ..state.entry_errors import refusing_broken_entries
+from ..state.entry_errors import may_need_preparation, refusing_broken_entries
 from ..state.flatten import Flat, Uninitialized
 from ..state.round_context import RoundContext
 from ..state.statefuls import without_side_effects
@@ -108,9 +108,8 @@ class Checkpointer:
             return
         try:
             self.check(state)
-        except (RuntimeError, AssertionError, AttributeError, LookupError) as error:
-            # An object may need preparation that the trainer does only before a save.
-            if type(error).__module__ != "builtins":
+        except Exception as error:
+            if not may_need_preparation(error):
                 raise
 
     def postpone(self, step: SupportsIndex) -> None:
@@ -161,7 +160,8 @@ class Checkpointer:
     def _prepare_checked(self, state: Mapping[str, Any]) -> None:
         pipeline = self.saver.pipeline
         context = pipeline.current_context()
-        with refusing_broken_entries(), suppress(Uninitialized):  # the first save lays out the buffers instead
+        # If the state is uninitialized, the first save lays out the buffers instead.
+        with refusing_broken_entries(is_first=context.resume is None), suppress(Uninitialized):
             flat = pipeline.flatten(state, context.rank)
             check_savable(flat)
             pipeline.buffers.prepare(flat, context)

@@ -1,6 +1,6 @@
 """Names the entry whose `state_dict` has failed, and refuses one that a restart would not repair.
 
-Only the first collection of a state can refuse. A method that has worked before may work again after a restart.
+Only a training's first collection can refuse. A method that has worked before may work again after a restart.
 """
 
 from collections.abc import Generator
@@ -27,17 +27,26 @@ def naming_entry(name: str) -> Generator[None]:
 
 
 @contextmanager
-def refusing_broken_entries() -> Generator[None]:
-    """Wrap the first collection of a state. Raises UnsavableState."""
+def refusing_broken_entries(*, is_first: bool) -> Generator[None]:
+    """Wrap the collection of a state. Raises UnsavableState."""
     try:
         yield
     except Exception as error:
-        if _ENTRY not in vars(error) or _may_be_transient(error):
+        if not is_first or _ENTRY not in vars(error) or _may_be_transient(error):
             raise
         raise UnsavableState(
             f"{vars(error)[_ENTRY]!r} cannot be saved, because its state_dict() raised {error!r}: make that method"
             " work between any two steps, or leave the object out of the state"
         ) from error
+
+
+def may_need_preparation(error: BaseException) -> bool:
+    """Whether a hand-written loop may avoid this error by what it does before a save, such as a consolidation."""
+    cause = error.__cause__
+    if isinstance(error, UnsavableState) and cause is not None and _ENTRY in vars(cause):
+        error = cause
+    is_builtin = type(error).__module__ == "builtins"
+    return is_builtin and isinstance(error, RuntimeError | AssertionError | AttributeError | LookupError)
 
 
 def _may_be_transient(error: Exception) -> bool:

@@ -37,3 +37,20 @@ def test_lazily_created_state_is_checked(checkpointer, wrapped, entry):
     optimizer.state[model[0].weight]["odd"] = entry
     with pytest.raises(UnsavableState, match=r"state\.0\.odd"):
         checkpointer.due(1) if wrapped else checkpointer.check_optimizers()
+
+
+def test_an_entry_may_need_a_preparation_that_only_the_saves_get(checkpointer):
+    calls = []
+
+    class Sharded(App):
+        def state_dict(self):
+            calls.append(self)
+            raise RuntimeError("not consolidated")
+
+    state = {"x": Sharded(*build())}
+    checkpointer.restore(state)
+    for step in range(3):
+        checkpointer.due(step)
+    assert calls
+    with pytest.raises(UnsavableState, match="'x' cannot be saved"):
+        checkpointer.check(state)

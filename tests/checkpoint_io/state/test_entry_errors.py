@@ -54,14 +54,14 @@ def test_what_a_stream_opens_is_no_lost_change_if_the_state_has_its_loaders_wrap
 
 @pytest.mark.parametrize("kind", [KeyError, RuntimeError, NotImplementedError])
 def test_only_the_first_collection_refuses_an_entry(kind):
-    entry, snapshots = Failing(error=kind()), Snapshots()
+    entry, snapshots = Failing(error=kind()), Snapshots(is_new_training=True)
     state = {"state": {"data": SimpleNamespace(inner=entry)}}
     with pytest.raises(UnsavableState, match=r"state\.data\.inner"):
         snapshots.take(state)
     entry.error = None
     snapshots.take(state)
     entry.error = kind()
-    for collect in (snapshots.take, unwrapped):
+    for collect in (snapshots.take, Snapshots().take, unwrapped):
         with pytest.raises(kind, match=r"state\.data\.inner"):
             collect(state)
 
@@ -69,9 +69,9 @@ def test_only_the_first_collection_refuses_an_entry(kind):
 @pytest.mark.parametrize("kind", [torch.OutOfMemoryError, torch.distributed.DistError, OSError, KeyboardInterrupt])
 def test_a_transient_error_stays_a_fault(kind):
     with pytest.raises(kind):
-        Snapshots().take({"entry": Failing(error=kind())})
+        Snapshots(is_new_training=True).take({"entry": Failing(error=kind())})
 
 
 def test_an_error_of_native_code_stays_a_fault():
     with pytest.raises(RuntimeError, match="allocate"):
-        Snapshots().take({"entry": Failing(state_dict=lambda: torch.empty(1 << 58))})
+        Snapshots(is_new_training=True).take({"entry": Failing(state_dict=lambda: torch.empty(1 << 58))})

@@ -145,7 +145,7 @@ class Rescuing:
 
         if not is_assembled(state):
             self._services.checkpoints.require_restored_entries(entries_of_state(state, is_first=True))
-        self._updates = Updates(self)
+        self._updates = Updates(self, is_new_training=self._enter.resume is None)
         if self.rank == 0:
             self._services.send(CanRescue(self._enter.round))
 

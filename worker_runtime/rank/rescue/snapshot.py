@@ -12,7 +12,6 @@ import ctypes
 import io
 import pickle
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from time import thread_time
 from typing import Any, NamedTuple, cast
@@ -128,11 +127,11 @@ def is_copied(tensor: Tensor) -> bool:
 class Snapshots:
     """Takes the snapshots of one round."""
 
-    def __init__(self, *, hashes_arrays: bool = False) -> None:
+    def __init__(self, *, hashes_arrays: bool = False, is_new_training: bool = False) -> None:
         """hashes_arrays: the snapshots are only compared, so an `ArrayHash` stands for each large NumPy array."""
         self._hashes_arrays = hashes_arrays
         self._modules: dict[int, ModuleParts] = {}
-        self._collecting: Callable[[], AbstractContextManager[None]] = refusing_broken_entries
+        self._is_first = is_new_training
 
     def forget_modules(self) -> None:
         """Look for the modules' parameters and buffers again in the next snapshot."""
@@ -141,9 +140,9 @@ class Snapshots:
     def take(self, state: Mapping[str, Any]) -> Snapshot:
         """Raises UnsavableState if `state` cannot be pickled."""
         snapshot = Snapshot()
-        with self._collecting():
+        with refusing_broken_entries(is_first=self._is_first):
             tree = dict(map_statefuls(state, lambda name, each: self._stateful(each, name, snapshot)))
-        self._collecting = nullcontext
+        self._is_first = False
         if snapshot.late:
             began = thread_time()
             with_late_entries(state, tree, lambda late: Saved(late.state_dict_beside(tree, is_quick=True)))

@@ -136,13 +136,13 @@ class Updates:
         is_off: Whether the ranks have given up rescues for this round.
     """
 
-    def __init__(self, hooks: RoundHooks) -> None:
+    def __init__(self, hooks: RoundHooks, *, is_new_training: bool = False) -> None:
         self.hooks = hooks
         self.step: Step | None = None
         self.count = 0
         self.surveyed = Snapshot()
         self.is_off = False
-        self._snapshots = Snapshots()
+        self._snapshots = Snapshots(is_new_training=is_new_training)
         self._assembled = AssembledStates(self._snapshots, hooks.refuse)
         self._sampler = Sampler()
         self._gradients = PendingGradients()
