@@ -15,9 +15,10 @@ from typing import Any, NamedTuple, Self
 
 from torch.utils.data import IterableDataset
 
+from ....checkpoint_io.random_state import basic_streams, digest_of
 from ...collectives.peer_aborts import launched_collectives
 from .fingerprints import fingerprint
-from .loader_parts import parts_of
+from .loader_parts import has_exact_length, parts_of
 from .seeking import ReportingWorkers, runs_torch_workers, workers_of
 
 LEAD = 1
@@ -62,13 +63,16 @@ class WrapperPass:
         self._items = 0
         self._last_batch = 0
         self._last_item = 0
+        self._is_distinct = False
+        """Whether the last two batches have different hashes. Otherwise a resume's check would prove nothing."""
+        self._may_draw = not has_exact_length(source)  # torch's samplers draw only when they start
 
     def evidence(self) -> tuple[int, ...]:
         return self._batches, self._last_batch, self._items, self._last_item
 
     def shortcut(self) -> tuple[Any, ...]:
         """Return a `Shortcut` as plain data, or an empty tuple."""
-        if not self._is_simple or self._attributes() != self._first_attributes:
+        if not self._is_simple or not self._is_distinct or self._attributes() != self._first_attributes:
             return ()
         for skipped, workers in reversed(self._marks):
             if 0 < skipped <= self._batches - REAL:
@@ -119,11 +123,23 @@ class WrapperPass:
             return _Batches(self, iterate(source), skipped)
         return _Batches(self, workers.start(source), skipped)
 
+    def fetch(self, iterator: Iterator[Any]) -> Any:
+        """Return torch's next batch. A sampler that draws between the steps would get other numbers when it skips."""
+        if not (self._is_simple and self._may_draw):
+            return next(iterator)
+        before = digest_of(basic_streams())
+        batch = next(iterator)
+        if digest_of(basic_streams()) != before:
+            self._is_simple = False
+        return batch
+
     def note_batch(self, batch: object, workers: ReportingWorkers) -> None:
         if READING.get() is not self:  # another thread has taken it
             self._is_simple = False
         self._batches += 1
+        previous = self._last_batch
         self._last_batch = self._hash(batch)
+        self._is_distinct = self._last_batch != previous
         latest, _ = self._marks[-1]
         if self._batches == latest + self.source.num_workers:
             self._marks.append((self._batches, ReportingWorkers(states=workers.states)))
@@ -159,7 +175,7 @@ class _Batches:
 
     def __next__(self) -> Any:
         if not self._first:
-            self._first.append(next(self._iterator))
+            self._first.append(self._watcher.fetch(self._iterator))
         if self._copies:
             self._copies -= 1
             batch = deepcopy(self._first[0])  # the wrapper may change a batch in place

@@ -4,6 +4,7 @@ import mmap
 import pickle
 from itertools import islice
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -142,6 +143,28 @@ def test_a_wrapper_with_a_collective_has_no_shortcut(request):
         train(loader, 10)
         (position,) = loader.state_dict()["position"]
         assert bool(position["shortcut"]) == (wrapper is Prefetcher)
+
+
+class Passing(Prefetcher):
+    def __iter__(self):
+        return iter(self.source)
+
+
+class Drawing:
+    def __iter__(self):
+        return ([index] * int(torch.randint(1, 3, ())) for index in range(LENGTH))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"batch_sampler": Drawing()}, {"collate_fn": lambda samples: SimpleNamespace(samples=samples)}],
+    ids=["sampler that draws", "opaque batches"],
+)
+def test_there_is_no_shortcut_that_could_pass_its_check_by_chance(options):
+    loader = perdure.ResumableLoader(Passing(DataLoader(range(LENGTH), num_workers=1, **options)))
+    for _ in islice(loader, 10):
+        (position,) = loader.state_dict()["position"]
+        assert not position["shortcut"]
 
 
 def test_a_stored_shortcut_resumes():
