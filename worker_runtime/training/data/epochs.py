@@ -119,6 +119,7 @@ class EpochReader:
         """Return a reader for further epochs. This one keeps the running epoch, until `reinstate` continues it."""
         other = copy.copy(self)
         other._seeking = SeekingLoader(self._loader)
+        other._lazy = copy.copy(self._lazy)
         return other
 
     def reinstate(self) -> None:
@@ -178,7 +179,7 @@ class EpochReader:
     def snapshot(self) -> Position:
         """Return the complete position. The workers' states in it are still pickled."""
         at = self.at
-        return replace(
+        at = replace(
             at,
             counters=at.counters if at.running else self.parts.counters(),
             recording=self._recorder.recording if at.running or self._is_one_pass else Recording(),
@@ -189,6 +190,10 @@ class EpochReader:
             own_state=self._own_state(),
             shortcut=self._shortcut(),
         )
+        if at.running and at.method == "own" and self._lazy is not None and self._lazy.must_read_again():
+            recording = Recording(at.position, None, at.recording.states)
+            return replace(at, method="batches", own_state=None, recording=recording)
+        return at
 
     def _shortcut(self) -> tuple[Any, ...]:
         if self._pass is None:

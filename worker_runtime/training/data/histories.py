@@ -58,6 +58,10 @@ class LoaderHistories(OptionalState, Bookkeeping):
         for loader in reversed(list(BUILT.values())):  # so that the leftovers of an earlier round shift no number
             self._name(loader)
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy of a `ResumableLoader` has other loaders, and finds them in their first pass."""
+        return LoaderHistories, ()
+
     @contextmanager
     def following(self) -> Generator[None]:
         outer = FOLLOWING.get()

@@ -125,6 +125,9 @@ class ReportingWorkers(Bookkeeping):
         """torch calls this to begin a pass."""
         loader._iterator = self.start(loader)
 
+    def _shutdown_workers(self) -> None:
+        """Scripts call this on a loader's iterator. No worker has started yet."""
+
     def start(self, loader: Any) -> Any:
         """Start the workers, and return their iterator."""
         outdated: list[Outdated] = []

@@ -134,6 +134,21 @@ def test_a_loader_that_each_epoch_builds_inherits_nothing():
         assert validate(persistent()) == expected
 
 
+def test_a_script_may_shut_down_restored_workers_that_have_not_started():
+    saved, restored = persistent(), persistent()
+    histories = LoaderHistories(saved)
+    with histories.following():
+        validate(saved)
+    LoaderHistories(restored).restore(histories.record())
+    restored._iterator._shutdown_workers()
+    assert validate(restored) == validate(saved)
+
+
+def test_an_unread_loader_can_be_pickled():
+    loader = pickle.loads(pickle.dumps(perdure.ResumableLoader(DataLoader(range(3), collate_fn=sum))))
+    assert list(loader) == [0, 1, 2]
+
+
 def test_workers_end_when_the_script_drops_their_loader(request):
     request.addfinalizer(gc.enable)
     gc.disable()
