@@ -533,6 +533,14 @@ class Settings(msgspec.Struct, frozen=True):
             "save_timeout is set explicitly."
         ),
     ] = "auto"
+    rescue: Annotated[
+        Literal["auto", "on", "off"],
+        Knob(
+            "Let perdure's loops and integrations record each step, so that a fault loses no finished step. auto "
+            "stops if that keeps taking more than both 10 ms and 1 percent of a step.",
+            aliases={"true": "on", "false": "off", "off": "off"},
+        ),
+    ] = "auto"
     require_stored: Annotated[
         bool, Knob("Exit with code 99 instead of 0 if the last checkpoint is missing or has failed.")
     ] = True

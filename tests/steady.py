@@ -2,7 +2,8 @@
 
 perdure has short time limits that are not settings, and takes some decisions from measured times. A busy machine
 stalls a healthy process for seconds, so the templates of warm starts (tests/warm.py) replace both for all their
-processes. Unit tests check the real values. A script that may start cold calls `stretch_limits` itself.
+processes. Unit tests check the real values. A script that may start cold calls `stretch_limits` itself, and the
+harness gives cold jobs `rescue = on`.
 """
 
 import importlib
@@ -17,6 +18,7 @@ LIMITS = {
     "perdure.worker_runtime.agent.daemon_link": ("EXIT_WAIT_S", "FINISH_S"),
     "perdure.worker_runtime.agent.processes.fork_server": ("REPLY_S",),
     "perdure.worker_runtime.training.data.data_sample": ("READ_LIMIT_S",),
+    "perdure.worker_runtime.rank.rescue.assembled": ("FREE_S",),
     UPDATES: ("LEAST_SHIELD_S",),
 }
 """Module -> its limits that should expire only if something hangs.

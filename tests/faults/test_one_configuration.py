@@ -57,6 +57,7 @@ SET: dict[str, Any] = {
     "exit_duration_in_mins": 600,
     "exit_interval": 1_000_000,
     "exit_timeout": 1.5,
+    "rescue": "on",
     "require_stored": False,
     "straggler_detection": True,
     "calc_relative_gpu_perf": True,

@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
+from ...checkpoint_io.format.sidecar import SMALL_BYTES
 from ...checkpoint_io.state.kinds import UnsavableState
 from ...checkpoint_io.state.round_context import RoundContext
 from ...checkpoint_io.state.statefuls import map_statefuls
@@ -56,7 +57,7 @@ class OwnLoop:
         """That of the latest `Round.update`."""
         self._own_search: BoundarySearch | None = None
         self._hooks = ExitStack()
-        self._snapshots = Snapshots(hashes_arrays=True)
+        self._snapshots = Snapshots(small_array_bytes=SMALL_BYTES)
         self._count = 0
         """The number of updates that have begun."""
         self._due_calls = 0

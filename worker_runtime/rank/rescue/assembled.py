@@ -8,19 +8,15 @@ The user has not asked for these snapshots. So a state that cannot be recorded, 
 of the training.
 """
 
-from collections.abc import Callable, Mapping
-from math import inf
-from time import monotonic, thread_time
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Mapping
+from math import ceil
+from time import monotonic
+from typing import Any, cast
 
-if TYPE_CHECKING:  # a rank imports this module before it has torch
-    from .snapshot import Snapshot, Snapshots
-
-JUDGED_SNAPSHOTS = 20
-FREE_S, AFFORDED_SHARE = 0.01, 0.03
-"""The snapshot of a step is too slow if its CPU time is above both this time and this share of the step."""
-FREE_CHANGES_S = 0.04
-"""This much of the search for changes does not count, so that a model of many modules keeps its rescues."""
+JUDGED_STEPS = 20
+FREE_S = 0.01
+AFFORDED_SHARE = 0.01
+"""A step boundary is too slow if its CPU time is above both FREE_S and this share of the step."""
 
 
 def is_assembled(state: object) -> bool:
@@ -39,38 +35,30 @@ def is_too_slow(cost_s: float, step_s: float) -> bool:
     return cost_s > max(FREE_S, AFFORDED_SHARE * step_s)
 
 
-class AssembledStates:
-    """Takes the snapshots of such functions in one round."""
+class BoundaryCost:
+    """Decides whether `rescue = auto` gives up.
 
-    def __init__(self, snapshots: "Snapshots", refuse: Callable[[str], None]) -> None:
-        self._snapshots = snapshots
-        self._refuse = refuse
-        self._count = 0
+    Of each JUDGED_STEPS boundaries only the cheapest counts, so that neither a full scan nor a garbage collection does.
+
+    Attributes:
+        excessive_ms: The cost of a boundary once that is found too high, and 0 until then.
+    """
+
+    def __init__(self) -> None:
+        self.excessive_ms = 0
+        self._costs: list[float] = []
         self._began = monotonic()
-        self._cheapest_s = inf
 
-    def take(self, state: Any) -> "Snapshot | None":
-        """Return a snapshot, which is empty after a refusal, or None if `state` is of another kind."""
-        if not is_assembled(state):
-            return None
-        began = thread_time()
-        try:
-            snapshot = self._snapshots.take(state())
-        except (TypeError, ValueError, AttributeError, LookupError) as error:
-            self._refuse(f"has a state that cannot be recorded in every step: {error}")
-            return self._snapshots.take({})
-        self.note_cost(thread_time() - began, snapshot.late_s)
-        return snapshot
+    def note(self, cpu_s: float) -> None:
+        self._costs.append(cpu_s)
+        if len(self._costs) < JUDGED_STEPS:
+            return
+        if self.is_about_to_give_up:
+            self.excessive_ms = ceil(1000 * min(self._costs))
+        self._costs = []
+        self._began = monotonic()
 
-    def note_cost(self, cost_s: float, late_s: float) -> None:
-        """Count the CPU time of a snapshot, or of the part that the user has not asked for. It includes `late_s`."""
-        cost_s -= min(late_s, FREE_CHANGES_S)
-        self._count += 1
-        self._cheapest_s = min(self._cheapest_s, cost_s)
-        if self._count % JUDGED_SNAPSHOTS == 0:
-            cost_s = self._cheapest_s
-            step_s = (monotonic() - self._began) / JUDGED_SNAPSHOTS
-            if is_too_slow(cost_s, step_s):
-                self._refuse(f"has a state that takes {cost_s:.3f} s to record in each step of {step_s:.3f} s")
-            self._began = monotonic()
-            self._cheapest_s = inf
+    @property
+    def is_about_to_give_up(self) -> bool:
+        steps = len(self._costs)
+        return steps >= JUDGED_STEPS - 1 and is_too_slow(min(self._costs), (monotonic() - self._began) / steps)

@@ -133,7 +133,9 @@ class Rescuing:
 
     def update(self, step: int, state: "State") -> Update:
         """See `Round.update`."""
-        if self._updates is None and self._services.checkpoints.keeps:
+        if self._enter.settings.rescue == "off" and is_assembled(state):
+            self._services.checkpoints.before_update()
+        elif self._updates is None and self._services.checkpoints.keeps:
             self._begin_updates(state)
         if self._updates is None:
             return Update(None, step, state)
@@ -143,9 +145,12 @@ class Rescuing:
     def _begin_updates(self, state: "State") -> None:
         from .updates import Updates, entries_of_state  # the trainer has imported torch by now
 
+        setting = self._enter.settings.rescue
         if not is_assembled(state):
             self._services.checkpoints.require_restored_entries(entries_of_state(state, is_first=True))
-        self._updates = Updates(self, is_new_training=self._enter.resume is None)
+        if setting == "off":  # the block may also defer the script's saves, on which their exactness depends
+            self.warn("rescue = off does not apply to the script's own round.update: remove that block to end rescues")
+        self._updates = Updates(self, is_new_training=self._enter.resume is None, limits_cost=setting == "auto")
         if self.rank == 0:
             self._services.send(CanRescue(self._enter.round))
 
@@ -186,13 +191,17 @@ class Rescuing:
     def note_shield(self, *, is_shielded: bool) -> None:
         self._services.words[W_SHIELDED] = is_shielded
 
-    def refuse(self, why: str) -> None:
-        """Give up rescues for all later rounds, and log why. why: a phrase that follows "the trainer"."""
+    def refuse(self, why: str, *, is_exact: bool = False) -> None:
+        """Give up rescues for all later rounds, and log why.
+
+        why: a phrase that follows "the trainer".
+        is_exact: the reason casts no doubt on earlier rescues.
+        """
         if self.refusal:
             return
         self._services.refusal = _for_log(why)
         text = f"faults will lose the steps since the last checkpoint, because the trainer {self.refusal}"
-        if self._enter.resume is not None:
+        if self._enter.resume is not None and not is_exact:
             text += _EARLIER_RESCUES
         self.warn(text)
 

@@ -4,6 +4,9 @@ Parameters and optimizer moments change only in an update, so they stay valid un
 reference. Everything else may change during the next forward pass, and is pickled: random number generators, the
 loader's position, small buffers, the optimizer's hyperparameters, and other values.
 
+A large NumPy array is kept by reference too. It has no version counter, and a sample would miss a new row of a replay
+buffer, so it is hashed whole.
+
 This runs in every step. So an ordinary module or optimizer is not asked for its state dict: only its small
 buffers or its hyperparameters are pickled, and `rewound` writes them back into the object.
 """
@@ -11,9 +14,8 @@ buffers or its hyperparameters are pickled, and `rewound` writes them back into 
 import ctypes
 import io
 import pickle
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from time import thread_time
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -31,6 +33,9 @@ from ....checkpoint_io.state.entry_errors import naming_entry, refusing_broken_e
 from ....checkpoint_io.state.kinds import LateState, UnsavableState, is_ordinary
 from ....checkpoint_io.state.statefuls import map_statefuls, with_late_entries, without_side_effects
 from ....checkpoint_io.state.subclasses import address_of
+
+SMALL_ARRAY_BYTES = 1 << 20
+"""A NumPy array of up to this size is copied, so that a sampler's indices still reach the replicas."""
 
 
 class Saved(NamedTuple):
@@ -78,10 +83,11 @@ class Snapshot:
     objects: the ordinary modules, as `ModuleParts`, and the ordinary optimizers.
     modules, optimizers: all modules and optimizers.
     large: the other tensors that are kept by reference.
+    arrays: the NumPy arrays that are kept by reference, and `array_hashes` their hashes.
     copied: the addresses of the tensors in `data`.
     wrappers: the other objects with a state dict, by name. They may hold parameters.
     schedules: each learning rate scheduler with its `last_epoch`, by name.
-    late: the entries that record what the others leave out, and `late_s` the CPU time that they have taken.
+    late: the entries that record what the others leave out.
     """
 
     data: bytes = b""
@@ -89,11 +95,12 @@ class Snapshot:
     modules: list[ModuleParts] = field(default_factory=list[ModuleParts])
     optimizers: list[Optimizer] = field(default_factory=list[Optimizer])
     large: list[Tensor] = field(default_factory=list[Tensor])
+    arrays: list[Any] = field(default_factory=list[Any])
+    array_hashes: list[int] = field(default_factory=list[int])
     copied: list[int] = field(default_factory=list[int])
     wrappers: dict[str, Any] = field(default_factory=dict[str, Any])
     schedules: dict[str, tuple[Any, int]] = field(default_factory=dict[str, tuple[Any, int]])
     late: list[LateState] = field(default_factory=list[LateState])
-    late_s: float = 0.0
 
     def changed_schedule(self) -> str:
         """Return the name of a scheduler that has stepped since this snapshot, or an empty string."""
@@ -110,12 +117,12 @@ class Snapshot:
 
     def tree(self, data: bytes | None = None) -> Any:
         """Unpickle this snapshot, or the `data` of a replica's snapshot with this rank's large tensors."""
-        return _SnapshotReader(self.data if data is None else data, self.large.__getitem__).load()
+        return _SnapshotReader(self.data if data is None else data, self).load()
 
 
 def small_tree(data: bytes) -> Any:
-    """Unpickle the `data` of any snapshot, with None in place of each large tensor."""
-    return _SnapshotReader(data, lambda number: None).load()
+    """Unpickle the `data` of any snapshot, with None for each large tensor and an `ArrayHash` for each large array."""
+    return _SnapshotReader(data, None).load()
 
 
 def is_copied(tensor: Tensor) -> bool:
@@ -127,9 +134,8 @@ def is_copied(tensor: Tensor) -> bool:
 class Snapshots:
     """Takes the snapshots of one round."""
 
-    def __init__(self, *, hashes_arrays: bool = False, is_new_training: bool = False) -> None:
-        """hashes_arrays: the snapshots are only compared, so an `ArrayHash` stands for each large NumPy array."""
-        self._hashes_arrays = hashes_arrays
+    def __init__(self, *, small_array_bytes: int = SMALL_ARRAY_BYTES, is_new_training: bool = False) -> None:
+        self._small_array_bytes = small_array_bytes
         self._modules: dict[int, ModuleParts] = {}
         self._is_first = is_new_training
 
@@ -144,11 +150,9 @@ class Snapshots:
             tree = dict(map_statefuls(state, lambda name, each: self._stateful(each, name, snapshot)))
         self._is_first = False
         if snapshot.late:
-            began = thread_time()
             with_late_entries(state, tree, lambda late: Saved(late.state_dict_beside(tree, is_quick=True)))
-            snapshot.late_s = thread_time() - began
         file = io.BytesIO()
-        pickler = _SnapshotWriter(file, snapshot.large, hashes_arrays=self._hashes_arrays)
+        pickler = _SnapshotWriter(file, snapshot, self._small_array_bytes)
         try:
             pickler.dump(tree)
         except (pickle.PicklingError, TypeError, AttributeError) as error:
@@ -284,41 +288,58 @@ def _large(number: int) -> Tensor:
     raise NotImplementedError
 
 
-def _is_large_array(value: Any) -> bool:
-    return value.__class__ is np.ndarray and value.nbytes > SMALL_BYTES and not value.dtype.hasobject
+def _array(number: int, digest: int) -> Any:
+    raise NotImplementedError
+
+
+def hash_array(array: Any) -> int:
+    return xxh3_64_intdigest(array.ravel().view(np.uint8))
 
 
 class _SnapshotWriter(pickle.Pickler):
-    """Leaves tensors out of the pickle: those to copy go to `small`, and the others to `large`."""
+    """Leaves tensors out of the pickle: those to copy go to `small`, and the others to the snapshot."""
 
-    def __init__(self, file: io.BytesIO, large: list[Tensor], *, hashes_arrays: bool) -> None:
+    def __init__(self, file: io.BytesIO, snapshot: Snapshot, small_array_bytes: int) -> None:
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
         self.small: list[Tensor] = []
-        self._large = large
-        self._hashes_arrays = hashes_arrays
+        self._snapshot = snapshot
+        self._small_array_bytes = small_array_bytes
 
     def reducer_override(self, obj: Any, /) -> Any:
-        if self._hashes_arrays and _is_large_array(obj):
-            return ArrayHash, (xxh3_64_intdigest(obj.ravel().view(np.uint8)),)
+        snapshot = self._snapshot
+        if obj.__class__ is np.ndarray and obj.nbytes > self._small_array_bytes and not obj.dtype.hasobject:
+            snapshot.arrays.append(obj)
+            snapshot.array_hashes.append(hash_array(obj))
+            return _array, (len(snapshot.arrays) - 1, snapshot.array_hashes[-1])
         if not isinstance(obj, Tensor):
             return NotImplemented
         if is_copied(obj):
             self.small.append(obj)
             return _small, (len(self.small) - 1, obj.dtype, tuple(obj.shape), obj.device.type)
-        self._large.append(obj)
-        return _large, (len(self._large) - 1,)
+        snapshot.large.append(obj)
+        return _large, (len(snapshot.large) - 1,)
 
 
 class _SnapshotReader(pickle.Unpickler):
-    def __init__(self, data: bytes, large: Callable[[int], Tensor | None]) -> None:
-        pickled, self._small = pickle.loads(data)
+    def __init__(self, data: bytes, snapshot: Snapshot | None) -> None:
+        pickled, self._copies = pickle.loads(data)
         super().__init__(io.BytesIO(pickled))
-        self._own: dict[str, Callable[..., Tensor | None]] = {"_small": self._copy, "_large": large}
+        self._snapshot = snapshot
 
     def find_class(self, module: str, name: str, /) -> Any:
-        return self._own[name] if module == __name__ and name in self._own else super().find_class(module, name)
+        if module == __name__ and hasattr(self, name):
+            return getattr(self, name)
+        return super().find_class(module, name)
 
-    def _copy(self, number: int, dtype: torch.dtype, shape: tuple[int, ...], device: str) -> Tensor:
-        data = self._small[number]
+    def _large(self, number: int) -> Tensor | None:
+        return self._snapshot and self._snapshot.large[number]
+
+    def _array(self, number: int, digest: int) -> Any:
+        if self._snapshot is None:
+            return ArrayHash(digest)
+        return self._snapshot.arrays[number]
+
+    def _small(self, number: int, dtype: torch.dtype, shape: tuple[int, ...], device: str) -> Tensor:
+        data = self._copies[number]
         flat = torch.frombuffer(bytearray(data), dtype=dtype) if data else torch.empty(0, dtype=dtype)
         return flat.reshape(shape).to(device, copy=True)

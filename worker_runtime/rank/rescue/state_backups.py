@@ -37,6 +37,7 @@ class UpdateBarrierResult(NamedTuple):
     outdated: the replicas must be searched for, as when they have diverged or a connection has failed.
     refused: a rank has found that a rescue would not be exact.
     is_asked: a stop has asked a rank which step it could save.
+    excessive_ms: see `BoundaryCost`.
     votes: the maximum of each further number that the ranks have passed.
     """
 
@@ -45,6 +46,7 @@ class UpdateBarrierResult(NamedTuple):
     outdated: bool
     refused: bool
     is_asked: bool = False
+    excessive_ms: int = 0
     votes: Sequence[int] = ()
 
 
@@ -106,14 +108,16 @@ class BackupExchange:
         self.replicas = [self._own]
 
     def pass_gate(
-        self, step: int, *, outdated: bool, refused: bool, is_asked: bool, votes: Sequence[int]
+        self, step: int, *, outdated: bool, refused: bool, is_asked: bool, excessive_ms: int, votes: Sequence[int]
     ) -> UpdateBarrierResult:
         """Wait for all ranks. This is a collective call."""
         outdated = outdated or self.has_diverged or self._links.is_broken
-        maxima = maximum([-step, step, outdated, refused, is_asked, *votes], self._device)
+        maxima = maximum([-step, step, outdated, refused, is_asked, excessive_ms, *votes], self._device)
         self._check()
-        first, last, any_outdated, any_refused, any_asked, *highest_votes = maxima
-        return UpdateBarrierResult(-first, last, bool(any_outdated), bool(any_refused), bool(any_asked), highest_votes)
+        first, last, any_outdated, any_refused, any_asked, cost_ms, *highest_votes = maxima
+        return UpdateBarrierResult(
+            -first, last, bool(any_outdated), bool(any_refused), bool(any_asked), cost_ms, highest_votes
+        )
 
     def send(self, backup: StateBackup) -> None:
         self._fingerprints.append((backup.step, backup.fingerprint))

@@ -15,7 +15,7 @@ one, so results count only if they were complete before the abort began.
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
-from time import monotonic
+from time import monotonic, thread_time
 from typing import Any, NamedTuple, Protocol, cast
 
 import torch.distributed as dist
@@ -26,7 +26,7 @@ from ...collectives.devices import await_queued_work
 from ...results.agreement import StepsDiffer
 from ...results.device import compute_device
 from ...resume_check.check import current_check
-from .assembled import AssembledStates, assembled, is_assembled
+from .assembled import BoundaryCost, assembled, is_assembled
 from .backup_links import StateBackup
 from .sampling import Sampler
 from .snapshot import Snapshot, Snapshots, rewound
@@ -96,7 +96,7 @@ class RoundHooks(Protocol):
     def note_shield(self, *, is_shielded: bool) -> None:
         """Record for the agent whether an update defers the interrupt."""
 
-    def refuse(self, why: str) -> None: ...
+    def refuse(self, why: str, *, is_exact: bool = False) -> None: ...
     def warn(self, text: str) -> None: ...
     def is_to_update(self, step: int, error: BaseException) -> bool: ...
 
@@ -136,14 +136,16 @@ class Updates:
         is_off: Whether the ranks have given up rescues for this round.
     """
 
-    def __init__(self, hooks: RoundHooks, *, is_new_training: bool = False) -> None:
+    def __init__(self, hooks: RoundHooks, *, is_new_training: bool = False, limits_cost: bool = False) -> None:
+        """limits_cost: give up rescues if the declared boundaries are too slow."""
         self.hooks = hooks
         self.step: Step | None = None
         self.count = 0
         self.surveyed = Snapshot()
         self.is_off = False
         self._snapshots = Snapshots(is_new_training=is_new_training)
-        self._assembled = AssembledStates(self._snapshots, hooks.refuse)
+        self._limits_cost = limits_cost
+        self._cost = BoundaryCost()
         self._sampler = Sampler()
         self._gradients = PendingGradients()
         self._modes = Modes()
@@ -165,11 +167,14 @@ class Updates:
             self._exchange.close()
 
     def take_snapshot(self, state: State) -> Snapshot:
-        snapshot = self._assembled.take(state)
-        if snapshot is None:
-            snapshot = self._snapshots.take(entries_of_state(state))
-            self._assembled.note_cost(snapshot.late_s, snapshot.late_s)
-        return snapshot
+        """If an integration's state cannot be recorded, end the rescues and return an empty snapshot."""
+        try:
+            return self._snapshots.take(entries_of_state(state))
+        except (TypeError, ValueError, AttributeError, LookupError) as error:
+            if not is_assembled(state):
+                raise
+            self.hooks.refuse(f"has a state that cannot be recorded in every step: {error}")
+            return self._snapshots.take({})
 
     def await_device(self) -> None:
         """Wait for the work that is queued on the GPU. Raises an error if its results may be those of an abort."""
@@ -193,7 +198,7 @@ class Updates:
             self._survey(state)
         self._check_previous(step)
         gate = self._pass_gate(step, state, votes)
-        if gate is not None and (gate.refused or gate.first != gate.last):
+        if gate is not None and (gate.refused or gate.excessive_ms or gate.first != gate.last):
             self._turn_off(step, gate)
             return ()
         if gate is not None and self.hooks.readiness.must_wait(is_any_rank_asked=gate.is_asked):
@@ -213,6 +218,9 @@ class Updates:
         self.is_off = True
         self.step = None
         self.close()
+        if gate.excessive_ms:  # all ranks have the same text, so the log gets one line
+            cost = f"takes {gate.excessive_ms} ms to record in each step, which is over both 10 ms and 1 % of a step"
+            self.hooks.refuse(f"has a state that {cost}: set rescue = on to accept that cost", is_exact=True)
         if gate.first != gate.last:
             raise StepsDiffer(
                 f"this rank updates its model for step {step}, and the ranks are at steps from {gate.first} to "
@@ -283,9 +291,14 @@ class Updates:
             self._searches = 0
         hooks = self.hooks
         gate = exchange.pass_gate(
-            step, outdated=outdated, refused=bool(hooks.refusal), is_asked=hooks.readiness.is_asked, votes=votes
+            step,
+            outdated=outdated,
+            refused=bool(hooks.refusal),
+            is_asked=hooks.readiness.is_asked,
+            excessive_ms=self._cost.excessive_ms,
+            votes=votes,
         )
-        if gate.outdated and hooks.world_size > 1:
+        if gate.outdated and not gate.refused and hooks.world_size > 1:
             self._search_replicas(exchange, state)
         return gate
 
@@ -335,8 +348,11 @@ class Updates:
         if step is None:
             return
         self.reach_boundary()
+        began = thread_time()
         self.record(self.take_snapshot(step.state))
         self.finish()
+        if self._limits_cost:
+            self._cost.note(thread_time() - began)
         self.hooks.call.raise_if_wanted()
 
     def leave_before_boundary(self) -> None:
@@ -377,7 +393,8 @@ class Updates:
         if self._gradients.exist(snapshot):
             obstacle = "has gradients that no optimizer has used yet, and a checkpoint does not hold them"
         if not obstacle and not self.hooks.refusal:
-            self._exchange.send(StateBackup(step.number, watch.fingerprint, snapshot.data))
+            fingerprint = abs(hash((watch.fingerprint, *snapshot.array_hashes)))
+            self._exchange.send(StateBackup(step.number, fingerprint, snapshot.data))
         self._fastest_s = min(self._fastest_s, monotonic() - step.began)
         self.end_step(obstacle)
 

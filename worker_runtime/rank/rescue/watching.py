@@ -23,7 +23,7 @@ from ....checkpoint_io.state.dtensors import is_dtensor
 from ...results.reading import read
 from ...results.signature import signature
 from .sampling import Sampler, has_storage, sample
-from .snapshot import ModuleParts, Snapshot, is_copied
+from .snapshot import ModuleParts, Snapshot, hash_array, is_copied
 
 _FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 _ORDINARY_TYPES = frozenset({Tensor, nn.Parameter})
@@ -63,6 +63,9 @@ class TensorWatch:
         for tensor, old, new in zip(self._tensors, self._versions, now._versions, strict=True):
             if old != new:
                 return _describe(tensor, snapshot)
+        for array, digest in zip(snapshot.arrays, snapshot.array_hashes, strict=True):
+            if hash_array(array) != digest:
+                return f"a NumPy array of shape {list(array.shape)}"
         is_same = (now.fingerprint, now._addresses) == (self.fingerprint, self._addresses)
         return "" if is_same else "a parameter or another large tensor"
 
@@ -119,7 +122,8 @@ def hash_inputs(snapshot: Snapshot, large_buffers: list[tuple[str, int]]) -> int
     """Hash the tensors that an update reads, and the large buffers. Ranks with the same hash are replicas."""
     tensors = referenced(snapshot)
     held = [each for wrapper in snapshot.wrappers.values() for each in tensors_held_by(wrapper)]
-    return xxh3_64_intdigest(f"{hash_whole([*tensors, *_gradients([*tensors, *held])])} {large_buffers}".encode()) >> 1
+    digest = hash_whole([*tensors, *_gradients([*tensors, *held])])
+    return xxh3_64_intdigest(f"{digest} {large_buffers} {snapshot.array_hashes}".encode()) >> 1
 
 
 def has_nan(snapshot: Snapshot) -> bool:

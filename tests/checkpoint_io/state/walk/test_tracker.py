@@ -3,8 +3,6 @@
 import sys
 import weakref
 from collections import OrderedDict
-from contextlib import closing
-from itertools import count
 from unittest.mock import patch
 
 import numpy as np
@@ -13,14 +11,10 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
-import perdure
 from perdure import ResumableLoader
 from perdure.checkpoint_io.state.walk import contents
 from perdure.checkpoint_io.state.walk.nodes import Keeper
-from perdure.worker_runtime.rank.rescue.assembled import JUDGED_SNAPSHOTS
 from perdure.worker_runtime.training.state.changes import THOROUGH_SNAPSHOTS, Changes
-
-from ....worker_runtime.own_loop.test_inferred_steps import Trainer
 
 
 def settled(**entries):
@@ -183,18 +177,6 @@ def test_a_tensor_that_cannot_be_read_does_not_end_the_job():
     torch.vmap(lambda row: setattr(model, "latest", row) or row)(torch.ones(2, 1))
     with pytest.warns(RuntimeWarning, match="model.latest"):
         snapshot(changes)
-
-
-def test_changes_that_are_too_slow_to_record_end_the_rescues():
-    trainer = Trainer()
-    state = perdure.exact_state(model=trainer.model)
-    with (
-        closing(trainer.updates),
-        patch("perdure.worker_runtime.rank.rescue.snapshot.thread_time", count(0, 60).__next__),
-    ):
-        for _ in range(JUDGED_SNAPSHOTS):
-            trainer.updates.take_snapshot(state)
-    assert "to record in each step" in trainer.refusal
 
 
 def test_a_scheduler_that_training_creates_leaves_no_loss_in_its_optimizer():

@@ -5,8 +5,9 @@ from types import SimpleNamespace
 
 import torch
 
-from perdure.worker_runtime.rank.rescue.assembled import AssembledStates, is_too_slow
+from perdure.worker_runtime.rank.rescue.assembled import is_too_slow
 from perdure.worker_runtime.rank.rescue.snapshot import Snapshots
+from perdure.worker_runtime.rank.rescue.updates import Updates
 from perdure.worker_runtime.training.boundary.updates import MarkedUpdates, StateParts
 
 
@@ -54,6 +55,6 @@ def test_a_block_that_misses_its_boundary_is_torn():
 def test_a_state_that_cannot_be_recorded_ends_the_rescues_and_not_the_training():
     rank, refusals = Rank(0).train(), []
     rank.position = lambda: None
-    assert AssembledStates(Snapshots(), refusals.append).take(rank.updates).tree() == {}
+    assert Updates(SimpleNamespace(refuse=refusals.append)).take_snapshot(rank.updates).tree() == {}
     assert "cannot be recorded in every step" in refusals[0]
     assert [is_too_slow(*each) for each in ((0.005, 0.01), (0.02, 0.2), (0.02, 2))] == [False, True, False]
