@@ -4,8 +4,6 @@ These are the model, the optimizer, the scheduler, the datasets, the collator, t
 attributes of a subclass. They count as built once the trainer has prepared its model and optimizer.
 """
 
-from collections.abc import Generator
-from contextlib import contextmanager
 from importlib import import_module
 from typing import Any
 
@@ -41,23 +39,11 @@ def _local_fields(trainer: Any) -> LocalFields:
     return {**dict.fromkeys(wholly), trainer.__class__: OPTIONAL_INTERNALS}
 
 
-@contextmanager
-def _in_training_mode(model: Any) -> Generator[None]:
-    """Each step turns that mode on, so a pretrained model would otherwise differ in all its layers."""
-    evaluating = [layer for layer in model.modules() if not layer.training]
-    for layer in evaluating:
-        layer.training = True
-    yield
-    for layer in evaluating:
-        layer.training = False
-
-
 def trainer_changes(round: Round, trainer: Any, objects: dict[str, Any], loader: Any) -> FrameworkChanges:
     """Take a trainer's objects as built. objects: those whose state dicts are saved, with the entry `model`."""
-    with _in_training_mode(objects["model"]):
-        changes = FrameworkChanges(round, objects, _local_fields(trainer), length=trainer.state.max_steps)
-        data = {name: getattr(trainer, name) for name in ("data_collator", "train_dataset", "eval_dataset")}
-        changes.watch_others(data | {"train_dataloader": loader}, is_data=True)
-        callbacks = trainer.callback_handler.callbacks
-        changes.watch_others(by_class("callbacks", callbacks) | {"callbacks": callbacks, "trainer": trainer})
+    changes = FrameworkChanges(round, objects, _local_fields(trainer), length=trainer.state.max_steps)
+    data = {name: getattr(trainer, name) for name in ("data_collator", "train_dataset", "eval_dataset")}
+    changes.watch_others(data | {"train_dataloader": loader}, is_data=True)
+    callbacks = trainer.callback_handler.callbacks
+    changes.watch_others(by_class("callbacks", callbacks) | {"callbacks": callbacks, "trainer": trainer})
     return changes

@@ -60,6 +60,13 @@ def test_a_record_of_format_1_is_restored(sample):
     assert picture(**state) == picture(**expected)
 
 
+def test_the_modes_of_format_2_are_restored():
+    model = nn.Sequential(nn.Dropout().eval(), nn.Dropout(), nn.Dropout())
+    changes = perdure.exact_state(model=model)["perdure"]["changes"]
+    changes.load_state_dict(pickle.loads((Path(__file__).parent / "changes-2.pickle").read_bytes()))
+    assert [layer.training for layer in model] == [True, False, True]
+
+
 def start_framework():
     """Return a model and a callback as they are built, and the entry of an adapter for them."""
     model = nn.Linear(1, 1)

@@ -10,7 +10,7 @@ are saved, so constant data costs no storage, and a later job keeps the options 
 | Stage | Module | Its helpers |
 |---|---|---|
 | Walk the built objects | `graph` | `nodes`, `classifying`, `process` |
-| Find the differences | `tracker` | `contents`, `iterators` |
+| Find the differences | `tracker` | `contents`, `iterators`, `following` |
 | Decide what is saved | `recording` | `encoding`, `record`, `caches`, `lazy_setup`, `severities`, `worker_copies` |
 | Apply the record | `restoring` | `decoding` |
 | The same in a framework's order | `stages` | `repeats`, `earlier_values` |
@@ -26,5 +26,6 @@ are saved, so constant data costs no storage, and a later job keeps the options 
 - *Bulk*: a container that is too long for its items to be nodes.
 - *Local*: belonging to the process, like a logger, and so neither saved nor reported.
 - *Loss*: a change that cannot come back.
+- *Followed*: compared in every step. The other nodes are compared in the first steps, for a checkpoint and at a fault.
 - *Quick*: made in every step, for a rescue. *Thorough*: made for a checkpoint, and reading contents.
 """

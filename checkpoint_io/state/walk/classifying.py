@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Iterable
-from functools import partial
+from functools import cache, partial
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -80,7 +80,7 @@ def _classify_object(node: Node, locality: Locality) -> None:
     traits = locality.traits(class_of(value))
     node.ignored = traits.local_fields
     if is_a(value, nn.Module):
-        node.ignored = traits.local_fields | _TORCH_FIELDS
+        node.ignored = _with_torch_fields(traits.local_fields)
     if is_a(
         value, LazyModuleMixin | ScriptModule
     ):  # a lazy module's first call changes its class, also after a restore
@@ -91,6 +91,11 @@ def _classify_object(node: Node, locality: Locality) -> None:
         wrapped = (name for name, inner in attributes_of(value).items() if is_a(inner, _WRAPPED))
         node.only = (*wrapped, "collate_fn", "_loader")
     node.place = _place_of(value, node.place, is_local=traits.is_local, is_manager=traits.is_manager)
+
+
+@cache
+def _with_torch_fields(fields: frozenset[str]) -> frozenset[str]:
+    return fields | _TORCH_FIELDS
 
 
 def is_structure_slot(owner: Node | None, key: Any) -> bool:

@@ -1,11 +1,12 @@
 """Notices that the contents of a tensor, an array, a random generator, an iterator or a bulk container have changed.
 
-A *quick* look is for every step. It samples only buffers and written tensors, so the data's size does not matter.
+A *quick* look samples only buffers and written tensors, so the data's size does not matter. A step leaves out those
+that would make it wait for a GPU again and again, and keeps `BoundarySamples` of them instead.
 A *thorough* look is for a checkpoint. It reads everything up to a `_Budget`, and a sample of the rest.
 """
 
-from collections.abc import Iterable, Sequence
-from itertools import islice
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import compress, islice
 from operator import is_
 from typing import Any
 
@@ -20,15 +21,14 @@ from ..comparing import blocks_of, bytes_of, sample_of
 from ..dtensors import local_of
 from ..subclasses import address_of, plain_parts
 from .iterators import position_of
-from .nodes import Form, Node, Part, builtin_of, class_of, is_a, is_same, items_in, items_of
+from .nodes import Form, Node, builtin_of, class_of, is_a, is_same, items_in, items_of
 
 ITEMS = 200_000
 """Of a longer container, only the length and a sample are compared, and a change cannot be saved."""
 _SAMPLE = 64
 _ARRAY_SAMPLE = 4096
 _QUICK_BYTES = 4096
-_QUICK_DATA = 128
-"""A quick look covers this many of a dataset's tensors, arrays and containers."""
+_BOUNDARY_BYTES = 1024
 
 
 class _Budget:
@@ -54,13 +54,15 @@ class Contents:
 
     Attributes:
         has_changed: Stays true once a look has found a change.
-        is_quick: Quick looks cover it.
     """
 
     def __init__(self, node: Node) -> None:
         self.node = node
-        self.is_quick = True
         self.has_changed = False
+
+    def is_due_in_step(self) -> bool:
+        """Whether a step that follows the node takes a quick look."""
+        return not self.has_changed
 
     def look(self, *, is_thorough: bool) -> None:
         """Update `has_changed`."""
@@ -88,9 +90,16 @@ class TensorContents(Contents):
         if _is_large_constant(node.value) and (not node.value.is_cpu or budget.spend_bytes(node.value.nbytes)):
             self._sum = _sum_of(node.value)
 
+    def is_due_in_step(self) -> bool:
+        return not self.has_changed and self._was_written() and (self.node.value.is_cpu or not self._is_rewritten)
+
+    def is_volatile(self) -> bool:
+        """Whether any step may write it. DDP's broadcast leaves no sign in a buffer, and garbage if it is aborted."""
+        return self._is_rewritten or self.node.keys[-2:-1] == ("_buffers",)
+
     def needs_sample(self) -> bool:
-        """Whether a quick look reads it. DDP's broadcast leaves no sign in a buffer, and garbage if it is aborted."""
-        return self.node.keys[-2:-1] == ("_buffers",) or self._was_written()
+        """Whether a quick look reads it."""
+        return self.is_volatile() or self._was_written()
 
     def _was_written(self) -> bool:
         tensor = self.node.value
@@ -175,6 +184,39 @@ def read_samples(tensors: Sequence[Tensor]) -> list[bytes]:
     return found
 
 
+class BoundarySamples:
+    """Samples volatile tensors with one operation per device. The samples stay there, and only a fault reads them.
+
+    They show that a tensor was as built at the step boundary, whatever the interrupted step has left in it. An example
+    is a count of each expert's tokens, which every update sets to zero again.
+    """
+
+    def __init__(self, watched: Iterable[Contents]) -> None:
+        """watched: have just been looked at."""
+        self._views: dict[torch.device, dict[Node, Tensor]] = {}
+        self._storages: list[torch.UntypedStorage] = []
+        for contents in watched:
+            tensor = contents.node.value
+            if contents.has_changed or not isinstance(contents, TensorContents) or not contents.is_volatile():
+                continue
+            if type(tensor) is Tensor and has_data(tensor) and tensor.is_contiguous():
+                view = bytes_of(tensor)[:: tensor.nbytes // _BOUNDARY_BYTES | 1]
+                self._views.setdefault(tensor.device, {})[contents.node] = view
+                self._storages.append(view.untyped_storage())
+        self._built = self.take()
+
+    def take(self) -> list[Tensor]:
+        if not all(map(torch.UntypedStorage.nbytes, self._storages)):  # offloading frees a tensor's memory
+            return []
+        return [torch.cat(list(views.values())) for views in self._views.values()]
+
+    def changed(self, samples: list[Tensor]) -> Iterator[Node]:
+        """Yield the tensors that were not as built in a result of `take`."""
+        for views, built, sample in zip(self._views.values(), self._built, samples, strict=False):
+            differences = built.cpu().ne(sample.cpu()).split_with_sizes(list(map(len, views.values())))
+            yield from compress(views, map(Tensor.any, differences))
+
+
 class ArrayContents(Contents):
     def __init__(self, node: Node, budget: _Budget) -> None:
         super().__init__(node)
@@ -193,7 +235,9 @@ class ArrayContents(Contents):
             return 0
         if self._is_sampled:
             array = array.flat[:: array.size // _ARRAY_SAMPLE | 1]
-        return xxh3_64_intdigest(array.tobytes())
+        if array.dtype.hasobject:
+            return xxh3_64_intdigest(array.tobytes())
+        return xxh3_64_intdigest(np.asarray(array).ravel("K").view(np.uint8).data)
 
 
 class GeneratorContents(Contents):
@@ -273,9 +317,6 @@ def watch_all(nodes: Iterable[Node]) -> list[Contents]:
             watched.append(IteratorContents(node))
         elif node.form in kinds:
             watched.append(kinds[node.form](node, budget))
-    data = (contents for contents in watched if contents.node.place.part is Part.DATA)
-    for contents in islice(data, _QUICK_DATA, None):
-        contents.is_quick = False
     tensors = [contents for contents in watched if isinstance(contents, TensorContents)]
     for contents, sample in zip(tensors, read_samples([contents.node.value for contents in tensors]), strict=True):
         contents.sample = sample
@@ -284,7 +325,7 @@ def watch_all(nodes: Iterable[Node]) -> list[Contents]:
 
 def look_at_all(watched: Iterable[Contents], *, is_thorough: bool) -> None:
     """Update `has_changed` of each."""
-    unchanged = [contents for contents in watched if not contents.has_changed and (is_thorough or contents.is_quick)]
+    unchanged = [contents for contents in watched if not contents.has_changed]
     tensors = [contents for contents in unchanged if isinstance(contents, TensorContents)]
     if not is_thorough:
         tensors = [contents for contents in tensors if contents.needs_sample()]

@@ -15,12 +15,9 @@ from .tracker import Tracker
 
 def record_small_parts(recorder: Recorder) -> tuple[Any, ...]:
     """Return a stored record of what differs from the set-up now, without anything that is large."""
-    own = Recorder(recorder.tracker)
+    own = recorder.copy()
     own.at_boundary = True
     own.stands_alone = True
-    own.positions = recorder.positions
-    own.lazy = dict(recorder.lazy)
-    own.known_slots = recorder.known_slots
     return own.record(None, is_quick=False, is_thorough=False).record.stored()
 
 
@@ -34,7 +31,6 @@ def restore_small_parts(tracker: Tracker, stored: tuple[Any, ...]) -> list[Loss]
 
 def pin_differences(tracker: Tracker) -> None:
     """Make all later records include what differs from the set-up now."""
-    known = sum(map(len, tracker.pinned.values()))
     for node, difference in tracker.scan().items():
         if node.form is not Form.HOOKS and node.place.keeper in (Keeper.STATE_DICT, Keeper.NOBODY):
             for key in filter(is_leaf, difference.keys):
@@ -42,5 +38,3 @@ def pin_differences(tracker: Tracker) -> None:
     for node in tracker.changed_tensors(is_thorough=False):
         if node.value.requires_grad != tracker.tensors[node].requires_grad:
             tracker.pin_requires_grad(node)
-    if sum(map(len, tracker.pinned.values())) > known:
-        tracker.arrange()

@@ -4,9 +4,8 @@ The walk is breadth first, and enters each object once. It calls no `state_dict`
 of the trainer. A long container is one node whose items are not entered, so the size of a dataset does not matter.
 """
 
-from collections import Counter, deque
-from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import contextmanager
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import islice
 from types import MethodType
@@ -52,6 +51,7 @@ _OWN_CONTAINERS = {
     **dict.fromkeys(HOOKS, Form.HOOKS),
     NOT_PERSISTENT: Form.SET,
 }
+_EMPTY_DESCRIPTIONS: dict[type, str] = {kind: description(kind()) for kind in (dict, OrderedDict, set)}
 
 
 class Graph:
@@ -169,7 +169,7 @@ class Graph:
             path += "(wrapper)"
         while path in self.nodes:
             path += "'"
-        node = Node(value, Form.OPAQUE, path, "", (key,), place, description(value))
+        node = Node(value, Form.OPAQUE, path, "", (key,), place, description(value), {})
         if parent is not None:
             node.parent = parent.path
             node.keys = (*parent.keys, key)
@@ -183,8 +183,10 @@ class Graph:
         """Classify a new node, and decide when it is entered."""
         value = node.value
         place = node.place
-        with _opaque_if_unreadable(node):
+        try:
             classify(node, parent, key, self.locality)
+        except Exception:  # a proxy or a lazy container may raise any error, which must not end a job
+            node.form = Form.OPAQUE
         if self._is_shallow:
             node.place = place
         if is_a(value, nn.Module) or node.is_registry:
@@ -206,23 +208,25 @@ class Graph:
         elif is_a(node.value, torch.jit.ScriptModule):
             self._others.append(node)
         elif node.form is Form.ATTRIBUTES:
-            for name, form in _OWN_CONTAINERS.items():
-                self._reach_own_container(node, name, form)
+            self._reach_own_containers(node)
             self._others.append(node)
 
-    def _reach_own_container(self, module: Node, name: str, form: Form) -> None:
+    def _reach_own_containers(self, module: Node) -> None:
         """A shortcut of `_reach` for the empty containers of a module, which are most of a model's nodes."""
-        value = own_dict(module.value).get(name)
-        if value is None or (module.only is not None and name not in module.only and form is Form.HOOKS):
-            return
-        path = f"{module.path}.{name}"
-        if len(value) or id(value) in self._by_id or path in self.nodes:
-            self._reach(value, path, module, name, module.place)
-            return
-        node = Node(value, form, path, module.path, (*module.keys, name), module.place, description(value))
-        node.is_structure = form is not Form.HOOKS
-        self.nodes[path] = node
-        self._by_id[id(value)] = node
+        attributes = own_dict(module.value)
+        for name, form in _OWN_CONTAINERS.items():
+            value = attributes.get(name)
+            if value is None or (module.only is not None and name not in module.only and form is Form.HOOKS):
+                continue
+            path = f"{module.path}.{name}"
+            if len(value) or id(value) in self._by_id or path in self.nodes:
+                self._reach(value, path, module, name, module.place)
+                continue
+            text = _EMPTY_DESCRIPTIONS.get(value.__class__) or description(value)
+            node = Node(value, form, path, module.path, (*module.keys, name), module.place, text, {})
+            node.is_structure = form is not Form.HOOKS
+            self.nodes[path] = node
+            self._by_id[id(value)] = node
 
     def _enter(self, node: Node) -> None:
         if len(node.keys) > _DEPTH and not node.is_structure:
@@ -230,9 +234,11 @@ class Graph:
             return
         if node.form is Form.OPTIMIZER_STATE or (not node.is_structure and self._is_exhausted(node)):
             return
-        entries: dict[Any, Any] = {}
-        with _opaque_if_unreadable(node):
+        try:
             entries = self.entries(node)
+        except Exception:  # as in `_schedule`
+            node.form = Form.OPAQUE
+            return
         if node.form is Form.SET:
             node.built = entries
             return
@@ -292,16 +298,7 @@ class Graph:
             is_saved = key == "state"
         else:
             is_saved = node.only is not None
-        return place._replace(has_saved_weights=is_saved)
-
-
-@contextmanager
-def _opaque_if_unreadable(node: Node) -> Generator[None]:
-    """A proxy or a lazy container may raise any error when it is examined. That must not end a job."""
-    try:
-        yield
-    except Exception:
-        node.form = Form.OPAQUE
+        return Place(place.part, place.keeper, is_saved, place.is_managed)
 
 
 def _attributes(node: Node) -> dict[str, Any]:

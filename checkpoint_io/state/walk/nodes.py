@@ -7,7 +7,7 @@ import fractions
 import uuid
 from collections import OrderedDict, deque
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import PurePath
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
@@ -132,7 +132,7 @@ class Node:
     keys: tuple[Any, ...]
     place: Place
     description: str
-    built: dict[Any, Any] = field(default_factory=dict[Any, Any])
+    built: dict[Any, Any]
     only: Collection[str] | None = None
     ignored: Collection[str] = ()
     is_structure: bool = False

@@ -1,13 +1,16 @@
-"""The stored form of the changes: format 1. It consists of data, tensors, and the classes of new objects.
+"""The stored form of the changes: format 2. It consists of data, tensors, and the classes of new objects.
 
 A leaf (`nodes.is_leaf`) stands for itself. Any other value is a list that starts with a `Tag`. The objects that
 training has created are listed once in `Record.objects`, so aliases and cycles survive.
 """
 
 import enum
+import json
+import zlib
 from typing import Any, NamedTuple
 
-FORMAT = 1
+FORMAT = 2
+"""Format 1 had no `Action.MODES`."""
 
 
 class Tag:
@@ -86,6 +89,8 @@ class Action:
     """Keep these hooks, and add those that are new."""
     WORKERS = "workers"
     """Let this loader's workers start with an earlier state of an object; see `worker_copies.Outdated`."""
+    MODES = "modes"
+    """Stands for a SET of `training` in any number of modules; see `packed_modes`."""
 
 
 class Change(NamedTuple):
@@ -169,9 +174,27 @@ class Record(NamedTuple):
         return FORMAT, list(map(tuple, self.changes)), self.objects, list(map(tuple, self.losses)), self.dropped
 
 
+def packed_modes(modes: dict[str, bool]) -> list[Change]:
+    """Return at most one change for the modes of the modules at these paths.
+
+    Each step pickles its record, and all layers of a model that was built in evaluation mode differ for good.
+    """
+    if not modes:
+        return []
+    return [Change("", Action.MODES, None, zlib.compress(json.dumps(modes).encode()))]
+
+
+def _unpacked(change: Change) -> list[Change]:
+    if change.action != Action.MODES:
+        return [change]
+    modes = json.loads(zlib.decompress(change.value))
+    return [Change(path, Action.SET, "training", mode) for path, mode in modes.items()]
+
+
 def read_record(stored: Any) -> Record:
     """Invert `Record.stored`. Raises ValueError for a later format."""
-    if stored[0] != FORMAT:
+    if stored[0] not in (1, FORMAT):
         raise ValueError(f"the record of changes has format {stored[0]}, not {FORMAT}: upgrade perdure")
     _, changes, objects, losses, dropped = stored
-    return Record([Change(*change) for change in changes], objects, [Loss(*loss) for loss in losses], dropped)
+    changes = [single for change in changes for single in _unpacked(Change(*change))]
+    return Record(changes, objects, [Loss(*loss) for loss in losses], dropped)

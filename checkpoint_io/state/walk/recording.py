@@ -9,7 +9,7 @@
 - Everything else is saved if it can be encoded, and is otherwise a `Loss`.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -18,12 +18,14 @@ from torch.optim import Optimizer
 
 from ..comparing import is_same_view
 from ..dtensors import is_dtensor
+from ..garbage import collection_paused
 from ..kinds import has_state_dict
 from ..subclasses import address_of
 from .caches import Followers
 from .classifying import is_structure_slot
-from .contents import ITEMS, BulkContents, Contents, are_same, look_at_all, sample_items
+from .contents import ITEMS, BoundarySamples, BulkContents, Contents, are_same, look_at_all, sample_items
 from .encoding import Coverage, Encoder, Obstacle, Purpose, Unencodable, pickled_data
+from .following import Following, switched
 from .iterators import has_own_position, is_iterator
 from .lazy_setup import LazySetup
 from .nodes import (
@@ -40,12 +42,12 @@ from .nodes import (
     is_leaf,
     is_same,
 )
-from .record import Action, Aspect, Change, Loss, Record, Severity, Tag, is_tagged
+from .record import Action, Aspect, Change, Loss, Record, Severity, Tag, is_tagged, packed_modes
 from .severities import REPEAT, RESTART_WORKERS, lost_contents, lost_position, lost_slot
-from .tracker import Difference, Tracker, describe_hooks, hooks_of
+from .tracker import Difference, TensorFacts, Tracker, describe_hooks, hooks_of
 from .worker_copies import Outdated, worker_copy_of
 
-OPTIONAL_INTERNALS = ("_tensor_name",)
+OPTIONAL_INTERNALS = ("_tensor_name", "_backward_hooks")
 
 
 class Recorded(NamedTuple):
@@ -53,6 +55,34 @@ class Recorded(NamedTuple):
 
     record: Record
     tensors: dict[str, Tensor]
+
+
+class _FullScan(NamedTuple):
+    """What the steps take over from the latest full scan.
+
+    modes: the recorded `training` of each module by its path, and `packed_modes` the same as changes.
+    followed_modes: see `Following.modes`.
+    """
+
+    modes: dict[str, bool]
+    packed_modes: list[Change]
+    followed_modes: dict[Node, Any]
+    samples: BoundarySamples
+
+
+class _Boundary(NamedTuple):
+    """What a quick record has covered. A checkpoint that follows it may find more.
+
+    nodes: those that it has compared.
+    altered: the tensors whose facts it has.
+    settled: the watched nodes whose contents it has, or that are known to have changed only after it.
+    """
+
+    scan: _FullScan
+    nodes: Collection[Node]
+    altered: set[Node]
+    settled: set[Node]
+    samples: list[Tensor]
 
 
 def is_reparametrization(hook: object) -> bool:
@@ -90,14 +120,52 @@ class Recorder:
         self.sharing: dict[Node, Node] = {}
         """The watched tensors that have the memory of another parameter, as after `weight.data = copy.data`."""
         self._addresses: dict[int, bool] | None = None
-        self._missed: list[Node] = []
+        self._following = Following(tracker)
+        self._scan = _FullScan({}, [], {}, BoundarySamples(()))
+        self._boundary: _Boundary | None = None
 
+    def copy(self) -> "Recorder":
+        """Return a recorder that decides like this one, and whose records do not affect it."""
+        other = Recorder(self.tracker)
+        other.at_boundary = self.at_boundary
+        other.positions = self.positions
+        other.lazy = dict(self.lazy)
+        other.known_slots = self.known_slots
+        return other
+
+    @collection_paused()
     def record(self, saved: object, *, is_quick: bool, is_thorough: bool) -> Recorded:
-        """Return what has changed. saved: the rest of the checkpoint. See `Encoder` and `contents.py` for the flags."""
+        """Return what has changed. saved: the rest of the checkpoint. See `Encoder` and `contents.py` for the flags.
+
+        A record that is quick and not thorough usually covers only the followed nodes; see `missed_change`.
+        """
+        nodes = self._following.nodes
+        differences = None
         if is_thorough:
             self._addresses = None
-        self._missed = []
-        return _Recording(self, saved, is_quick=is_quick, is_thorough=is_thorough).run()
+        elif is_quick:
+            differences = self._following.scan()
+        is_full = differences is None
+        if differences is None:
+            differences = self.tracker.scan()
+            nodes = dict.fromkeys(self.tracker.graph.nodes.values())
+        recording = _Recording(self, saved, nodes, is_quick=is_quick, is_thorough=is_thorough, is_full=is_full)
+        recorded = recording.run(differences)
+        watched = self.uncovered(nodes)
+        if is_full:
+            self._following.note_full_scan(differences, recorded.record)
+            modes = recording.modes
+            self._scan = _FullScan(modes, packed_modes(modes), self._following.modes, BoundarySamples(watched))
+        recorded.record.changes.extend(self._scan.packed_modes)
+        if is_quick:
+            settled = {contents.node for contents in watched if contents.has_changed}
+            self._boundary = _Boundary(self._scan, nodes, set(self.tracker.altered), settled, self._scan.samples.take())
+        return recorded
+
+    def uncovered(self, nodes: Iterable[Node]) -> list[Contents]:
+        """Return the watched contents of those nodes that are not left to a state dict."""
+        watched = self.tracker.contents
+        return [watched[node] for node in nodes if node in watched and node not in self.covered]
 
     def note_first_step(self, differences: dict[Node, Difference] | None = None) -> None:
         """Set `positions` if anything has been read yet."""
@@ -148,24 +216,66 @@ class Recorder:
         pairs = ((node, owners[address_of(node.value)]) for node in copies)
         return {node: owner for node, owner in pairs if owner is not node and _is_shared(node, owner)}
 
+    # ---- after a fault --------------------------------------------------------------------------------------------
+
+    @collection_paused()
     def missed_change(self) -> str:
-        """Return the path of contents that have changed without a sign that a quick record sees, or an empty string."""
-        contents = self.tracker.contents.values()
-        unnoticed = [watched for watched in contents if not watched.has_changed and watched.node not in self.covered]
-        look_at_all(unnoticed, is_thorough=False)  # what this finds has happened since the latest record
-        unnoticed = [watched for watched in unnoticed if not watched.has_changed]
-        look_at_all(unnoticed, is_thorough=True)
-        missed = self._missed  # a second call finds nothing new
-        missed += [watched.node for watched in unnoticed if watched.has_changed]
-        missed += self.find_sharing().keys() - self.sharing.keys()
-        known = set(self.tracker.changed_tensors(is_thorough=False))
-        altered = self.tracker.changed_tensors(is_thorough=True)
-        missed += [node for node in altered if node not in known and not _is_managed(node)]
+        """Scan fully, and return the path of a change that the latest quick record may lack, or an empty string.
+
+        A change outside of what that record has compared counts even if the interrupted step has made it, because
+        nothing shows its time.
+        """
+        boundary = self._boundary
+        if boundary is None:
+            return ""
+        paths = [node.path for node in (*self._missed_contents(boundary), *self._missed_facts(boundary))]
+        paths += self._missed_slots(boundary)
+        return min(paths, default="")
+
+    def _missed_slots(self, boundary: _Boundary) -> Iterator[str]:
+        graph = self.tracker.graph
+        others = [node for node in graph.nodes.values() if node not in boundary.nodes]
+        recording = _Recording(self.copy(), None, others, is_quick=True, is_thorough=False, is_full=True)
+        yield from recording.record_objects(self.tracker.scan(others))
+        # The interrupted step has called `train` or `eval` on these, and will do so again after the resume.
+        overwritten = switched(boundary.scan.followed_modes)
+        for path, _ in recording.modes.items() ^ boundary.scan.modes.items():
+            node = graph.nodes.get(path)
+            if node is not None and node not in boundary.nodes and overwritten.isdisjoint(graph.ancestors(node)):
+                yield node.name_of("training")
+
+    def _missed_facts(self, boundary: _Boundary) -> Iterator[Node]:
+        for node in set(self.tracker.changed_tensors(is_thorough=True)) - boundary.altered:
+            built = self.tracker.tensors[node]
+            has_other_flag = node not in boundary.nodes and node.value.requires_grad != built.requires_grad
+            if has_other_flag or _is_reshaped(node, built):
+                yield node
+
+    def _missed_contents(self, boundary: _Boundary) -> Iterator[Node]:
+        samples = boundary.scan.samples
+        earlier = set(samples.changed(boundary.samples)) - boundary.settled
+        due = _due_in_step(self.uncovered(boundary.nodes))
+        look_at_all(due, is_thorough=False)  # the record has looked too, so what this finds has happened since
+        later = {contents.node for contents in due if contents.has_changed}
+        later.update(samples.changed(samples.take()))
+        boundary.settled.update(later - earlier)
+        unknown = self.uncovered(self.tracker.contents.keys() - boundary.settled)
+        look_at_all(unknown, is_thorough=True)
+        yield from earlier
+        yield from (contents.node for contents in unknown if contents.has_changed)
+        yield from self.find_sharing().keys() - self.sharing.keys()
         for node, (sample, data) in self.pickles.items():
             is_stale = node.value is not MISSING and are_same(sample, sample_items(node.value))
             if is_stale and _as_bytes(data) != pickled_data(node.value, is_quick=False):
-                missed.append(node)
-        return min((node.path for node in missed), default="")
+                yield node
+
+
+def _due_in_step(watched: list[Contents]) -> list[Contents]:
+    return [contents for contents in watched if contents.is_due_in_step()]
+
+
+def _is_reshaped(node: Node, built: TensorFacts) -> bool:
+    return (node.value.shape, node.value.dtype) != (built.shape, built.dtype) and not _is_managed(node)
 
 
 def _is_left_alone(node: Node) -> bool:
@@ -190,7 +300,20 @@ def _as_bytes(data: Any) -> bytes | None:
 class _Recording:
     """One call of `Recorder.record`."""
 
-    def __init__(self, recorder: Recorder, saved: object, *, is_quick: bool, is_thorough: bool) -> None:
+    def __init__(
+        self,
+        recorder: Recorder,
+        saved: object,
+        nodes: Collection[Node],
+        *,
+        is_quick: bool,
+        is_thorough: bool,
+        is_full: bool,
+    ) -> None:
+        """nodes: those to compare. is_full: they are not only the followed ones."""
+        self.modes: dict[str, bool] = {}
+        self._nodes = nodes
+        self._is_full = is_full
         self._recorder = recorder
         self._tracker = recorder.tracker
         self._graph = recorder.tracker.graph
@@ -210,21 +333,13 @@ class _Recording:
         self._slots = set[Slot]()
         self._evaluating: dict[Node, bool] = {}
 
-    def run(self) -> Recorded:
+    def run(self, differences: dict[Node, Difference]) -> Recorded:
         tracker = self._tracker
-        differences = tracker.scan()
         self._recorder.note_first_step(differences)
         self._recorder.followers.observe(differences)
-        for node, difference in differences.items():
-            self._record_difference(node, difference)
-        self._record_flags()
-        self._recorder.known_slots = self._slots
-        for node in tracker.changed_tensors(is_thorough=self._is_thorough):
+        self.record_objects(differences)
+        for node in tracker.changed_tensors(self._nodes, is_thorough=self._is_thorough):
             self._record_facts(node)
-        for node in tracker.hooked_tensors():
-            self._record_tensor_hooks(node)
-        for node in tracker.changed_classes():
-            self._record_class(node)
         self._record_contents()
         for node in tracker.optimizer_states:
             self._record_optimizer_state(node)
@@ -237,6 +352,20 @@ class _Recording:
         changes = self._recorder.lazy_setup.marked(self._changes, differences)
         record = Record(changes, self._encoder.objects, self._losses, sorted(tracker.dropped))
         return Recorded(record, self._encoder.tensors)
+
+    def record_objects(self, differences: dict[Node, Difference]) -> list[str]:
+        """Record the slots, hooks and classes, and return the paths of the objects with any change but of the mode."""
+        tracker = self._tracker
+        for node, difference in differences.items():
+            self._record_difference(node, difference)
+        self._record_flags()
+        self._recorder.known_slots = self._slots
+        for node in self._nodes:
+            if node in tracker.tensors and (node.value._backward_hooks or node in tracker.tensor_hooks):
+                self._record_tensor_hooks(node)
+            elif node in tracker.classes and type(node.value) is not tracker.classes[node]:
+                self._record_class(node)
+        return [item.path for item in (*self._changes, *self._losses)]
 
     def _is_in_checkpoint(self, node: Node) -> bool:
         return node.place.keeper is Keeper.CHECKPOINT and not self._recorder.stands_alone
@@ -256,7 +385,9 @@ class _Recording:
             recorded = len(self._changes)
             for key in difference.keys:
                 value = entries.get(key, MISSING)
-                if self._is_ours(node, key, value):
+                if type(value) is bool and key == "training" and is_a(node.value, nn.Module):
+                    self._record_mode(node)
+                elif self._is_ours(node, key, value):
                     self._record_slot(node, key, value)
             is_ours = not self._is_in_checkpoint(node) and (len(self._changes) > recorded or not difference.keys)
             if difference.is_reordered and is_ours:
@@ -269,8 +400,6 @@ class _Recording:
         """Return whether a changed slot is for the record, and not for a loader, a wrapper or the checkpoint itself."""
         built = node.built.get(key, MISSING)
         place = node.place
-        if key == "training" and is_a(node.value, nn.Module):
-            return self._recorder.at_boundary or not self._is_evaluating(node)
         if node.only is not None:
             return key == "collate_fn"
         if key == "state" and is_a(node.value, Optimizer) and self._is_loaded_state(node, value):
@@ -294,6 +423,10 @@ class _Recording:
         if not is_a(state, dict) or self._graph.node_of(state) is not None:
             return False
         return optimizer.place.has_saved_weights or self._is_in_state_dict(state)
+
+    def _record_mode(self, node: Node) -> None:
+        if self._is_full and (self._recorder.at_boundary or not self._is_evaluating(node)):
+            self.modes[node.path] = node.value.training
 
     def _is_evaluating(self, node: Node) -> bool:
         *_, model = (outer for outer in self._graph.ancestors(node) if is_a(outer.value, nn.Module))
@@ -397,17 +530,19 @@ class _Recording:
     # ---- contents -------------------------------------------------------------------------------------------------
 
     def _record_contents(self) -> None:
-        covered = self._recorder.covered
-        watched: list[Contents] = list(self._tracker.contents.values())
+        recorder = self._recorder
         if self._is_thorough:
-            covered.clear()
-            covered.update(contents.node for contents in watched if self._is_covered(contents.node))
-            self._recorder.sharing = self._recorder.find_sharing()
+            recorder.covered = set(filter(self._is_covered, self._tracker.contents))
+            recorder.sharing = recorder.find_sharing()
         self._record_sharing()
-        look_at_all((contents for contents in watched if contents.node not in covered), is_thorough=self._is_thorough)
+        watched = recorder.uncovered(self._nodes)
+        due = watched
+        if not self._is_full:
+            due = _due_in_step(watched)
+        look_at_all(due, is_thorough=self._is_thorough)
         for contents in watched:
             node = contents.node
-            if not contents.has_changed or node in covered:
+            if not contents.has_changed:
                 continue
             if node.form is Form.ITERATOR:
                 self._record_position(node)
@@ -498,8 +633,12 @@ class _Recording:
         if not copy.is_in_use:
             return
         contents = copy.outdated_contents(self._may_be_changed_data, is_thorough=self._is_thorough)
-        for outdated in (*copy.outdated_slots(), *contents, *copy.inherited):
+        for outdated in (*copy.outdated_slots(self._is_compared), *contents, *copy.inherited):
             self._record_outdated(loader, outdated)
+
+    def _is_compared(self, value: object) -> bool:
+        node = self._graph.node_of(value)
+        return node is None or node in self._nodes
 
     def _may_be_changed_data(self, value: object) -> bool:
         node = self._graph.node_of(value)
@@ -532,7 +671,7 @@ class _Recording:
     def _record_facts(self, node: Node) -> None:
         tensor = node.value
         built = self._tracker.tensors[node]
-        if (tensor.shape, tensor.dtype) != (built.shape, built.dtype) and not _is_managed(node):
+        if _is_reshaped(node, built):
             form = tuple(tensor.shape), tensor.dtype
             self._changes.append(Change(node.path, Action.RESHAPE, None, form, is_structure=True))
         has_changed = tensor.requires_grad != built.requires_grad or node in self._tracker.pinned_flags

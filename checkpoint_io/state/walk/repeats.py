@@ -77,13 +77,12 @@ class RepeatedHooks:
                 self.changed.update(((node, key), (node, MISSING)))
                 if is_start and node.form is Form.HOOKS:
                     self.hooked.add(node.path)
-                if node.form in (Form.ATTRIBUTES, Form.DICT) and not node.is_structure:
+                if node.form in (Form.ATTRIBUTES, Form.DICT) and not node.is_structure and key != "training":
                     self.assigned[node, key] = Assignment(value, is_start, _timing(value, spans))
         for node in tracker.changed_tensors(is_thorough=False):
             if node.value.requires_grad != flags.get(node, tracker.tensors[node].requires_grad):
                 tracker.pin_requires_grad(node)
         look_at_all(tracker.contents.values(), is_thorough=False)
-        tracker.arrange()
 
     def _changes_of(self, node: Node, before: Difference | None) -> dict[Any, Any]:
         if node.value is MISSING:

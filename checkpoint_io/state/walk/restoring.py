@@ -92,7 +92,6 @@ class Restoration:
             self._apply(change)
         self._before = {}
         self._merged = {}
-        self._tracker.arrange()
 
     # ---- applying changes -----------------------------------------------------------------------------------------
 
@@ -239,7 +238,7 @@ class Restoration:
     def _repair_copies(self) -> None:
         for node, before in self._before.items():
             is_repairable = node.place.keeper is Keeper.STATE_DICT and node.form in _REPAIRED and not node.is_registry
-            if not is_repairable or node.only is not None:
+            if not before or not is_repairable or node.only is not None:
                 continue
             for key, loaded in self._graph.entries(node).items():
                 if loaded is not before.get(key, loaded):

@@ -131,7 +131,6 @@ class StagedRestoration(Restoration):
             self._apply(change)
             if slot is not None and change.action == Action.REQUIRES_GRAD:
                 self._tracker.pin_requires_grad(slot[0])
-        self._tracker.arrange()
 
     def _slot_of(self, change: Change) -> Slot | None:
         node = self._graph.nodes.get(change.path)

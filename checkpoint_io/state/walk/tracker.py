@@ -1,25 +1,26 @@
-"""Finds the attributes and entries that differ from a graph as it was built. Fast enough for every step.
+"""Finds the attributes and entries that differ from a graph as it was built.
 
-Most containers never change. Their keys and values are kept in one flat table, which is compared by identity without a
-Python loop. Only the containers that have differed before are compared entry by entry.
+A *full scan* compares every node, which takes too long for each step of a large model. See `following.py`.
 """
 
 import sys
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from itertools import chain, compress
-from operator import attrgetter, is_, itemgetter, ne
+from itertools import accumulate
+from operator import attrgetter, is_
 from typing import Any, NamedTuple
 
 from torch import nn
 from torch.nn.parameter import is_lazy
 
 from ..clocks import is_clock_seed
+from ..garbage import collection_paused
 from .contents import Contents, look_at_all, watch_all
 from .graph import Graph
 from .nodes import (
     MISSING,
+    WIDTH,
     Form,
     HasWorkers,
     Keeper,
@@ -32,21 +33,19 @@ from .nodes import (
     is_bulk,
     is_leaf,
     is_same,
-    own_dict,
 )
 from .process import Locality
 
 OPTIONAL_INTERNALS = ("_backward_hooks",)
 
-_SCANNED = (Form.ATTRIBUTES, Form.DICT, Form.SEQUENCE, Form.SET, Form.HOOKS)
-_SETTLED = 64
-"""The table is built again once this many containers are back to what they were, as after an evaluation."""
-_VALUE = attrgetter("value")
+_SIZED = (Form.DICT, Form.SEQUENCE, Form.SET)
+_CONTAINERS = (Form.HOOKS, *_SIZED)
+_SCANNED = (Form.ATTRIBUTES, *_CONTAINERS)
+_OUTERMOST_SLOTS = 1000
+"""The outermost nodes of each `Part` of a walk have at most this many slots, which a model of 50 modules reaches."""
+_CONTENTS_SLOTS = 8
+"""A quick look at a node's contents counts as this many slots."""
 _TENSOR_FACTS = attrgetter("value.requires_grad", "value.shape", "value.dtype")
-_REQUIRES_GRAD = attrgetter("value.requires_grad")
-_TENSOR_HOOKS = attrgetter("value._backward_hooks")
-_DICT_VALUES: Any = vars(dict)["values"]
-_DICT_KEYS: Any = vars(dict)["keys"]
 
 
 class Difference(NamedTuple):
@@ -81,60 +80,6 @@ def hooks_of(graph: Graph, node: Node) -> list[Any]:
     return [hook for hook in dict(node.value._backward_hooks or {}).values() if not graph.locality.is_local(hook)]
 
 
-class _Table:
-    """The values of unchanged objects and containers, side by side."""
-
-    def __init__(self, nodes: list[Node]) -> None:
-        is_spare = {node: _is_spare(node) for node in nodes}
-        self._empty = [node.value for node in nodes if is_spare[node]]
-        self._objects = [node for node in nodes if node.form is Form.ATTRIBUTES]
-        self._attributes = [own_dict(node.value) for node in self._objects]
-        self._dicts = [node for node in nodes if node.form in (Form.DICT, Form.HOOKS) and not is_spare[node]]
-        self._others = [node for node in nodes if node.form in (Form.SEQUENCE, Form.SET) and not is_spare[node]]
-        self._ordered = [node.value for node in self._dicts if _has_own_order(node)]
-        self._lengths, items = self._read()
-        self._items = list(items)
-
-    def _read(self) -> tuple[list[int], Iterable[Any]]:
-        """Return the length of each container, and all their values, followed by the keys of the dicts.
-
-        The keys of an `OrderedDict` appear twice, because the methods of `dict` do not follow `move_to_end`.
-        """
-        dicts = list(map(_VALUE, self._dicts))
-        others = list(map(_VALUE, self._others))
-        lengths = [*map(len, self._attributes), *map(len, dicts), *map(len, others)]
-        parts = chain(map(_DICT_VALUES, self._attributes), map(_DICT_VALUES, dicts), others, map(_DICT_KEYS, dicts))
-        return lengths, chain.from_iterable(chain(parts, self._ordered))
-
-    def is_intact(self) -> bool:
-        if any(self._empty) or not all(map(is_, map(vars, map(_VALUE, self._objects)), self._attributes)):
-            return False
-        lengths, items = self._read()
-        return lengths == self._lengths and all(map(is_, items, self._items))
-
-    def upset(self) -> Iterator[Node]:
-        """Yield the nodes that have other values than the table."""
-        begin = 0
-        for node, length in zip((*self._objects, *self._dicts, *self._others), self._lengths, strict=True):
-            values: Any = node.value
-            if node.form is Form.ATTRIBUTES:
-                values = own_dict(values)
-            if is_a(values, dict):
-                values = _DICT_VALUES(values)
-            if len(values) != length or not all(map(is_, values, self._items[begin : begin + length])):
-                yield node
-            begin += length
-
-
-def _has_own_order(node: Node) -> bool:
-    return class_of(node.value) is OrderedDict and node.form is Form.DICT and not node.is_structure
-
-
-def _is_spare(node: Node) -> bool:
-    """Return whether a node is one of the empty containers that every module has."""
-    return (node.is_structure or node.form is Form.HOOKS) and not len(node.value)
-
-
 class Tracker:
     """Compares the objects of a state with their graph.
 
@@ -143,6 +88,8 @@ class Tracker:
         pinned: The keys of each node that count as changed whatever their value, such as a seed from the clock.
         restored: The slots that a record has set.
         dropped: The paths of the objects to which the trainer has no reference any more.
+        outermost: The paths of the nodes that are nearest to the entries.
+        revision: Rises with each full scan, and whenever nodes are added, forgotten or first found `altered`.
     """
 
     def __init__(
@@ -173,11 +120,10 @@ class Tracker:
         self.classes: dict[Node, type] = {}
         """The class of each module."""
         self.loaders: dict[Node, None] = {}
-        self._table = _Table([])
-        self._apart: dict[Node, None] = {}
-        """The nodes that are compared entry by entry."""
-        self._restless = set[Node]()
-        """The nodes that never go into the table, such as those that get equal values again and again."""
+        self.outermost = set[str]()
+        self.revision = 0
+        self._unchanged: dict[Node, list[Any]] = {}
+        """The keys and values with which each node was last found without a difference."""
         self._detached = set[Node]()
         """The nodes that have lost a place in the graph."""
 
@@ -192,20 +138,32 @@ class Tracker:
             if name in new and root.keys == (name,):  # what it contains may be in the new entry too, and stays built
                 self._detached.update(_nodes_among(root.built.values()))
                 self.forget(root)
-        self._table = _Table([])
         self._release_detached({})
-        self._note_all_built(graph.add(new, keeper, part))
-        self.arrange()
+        with collection_paused():
+            self._note_all_built(graph.add(new, keeper, part))
 
     def _note_all_built(self, nodes: list[Node]) -> None:
         self.dropped.difference_update(node.path for node in nodes)
         for node in nodes:
             self._note_built(node)
         self.watch_contents(filter(self._is_watched, nodes))
+        self._note_outermost([node for node in nodes if len(node.built) <= WIDTH])
+
+    def _note_outermost(self, nodes: list[Node]) -> None:
+        """Take only whole levels, because a few of a model's many layers would tell little."""
+        for part in Part:
+            inside = [node for node in nodes if node.place.part is part]
+            slots = Counter[int]()
+            for node in inside:
+                slots[len(node.keys)] += 1 + len(node.built) + _CONTENTS_SLOTS * (node in self.contents)
+            totals = accumulate(slots[depth] for depth in range(max(slots, default=0) + 1))
+            levels = sum(total <= _OUTERMOST_SLOTS for total in totals)
+            self.outermost.update(node.path for node in inside if len(node.keys) < levels)
 
     def watch_contents(self, nodes: Iterable[Node]) -> None:
         """Take the present contents of these nodes as built."""
         self.contents.update((contents.node, contents) for contents in watch_all(nodes))
+        self.revision += 1
 
     @contextmanager
     def accepting(self) -> Generator[None]:
@@ -214,7 +172,7 @@ class Tracker:
         altered = set(self.changed_tensors(is_thorough=True))
         look_at_all(self.contents.values(), is_thorough=True)
         yield
-        self._table = _Table([])
+        self._unchanged.clear()
         added: list[Node] = []
         for node in list(self.graph.nodes.values()):
             if node.form in (Form.ATTRIBUTES, Form.DICT):
@@ -223,7 +181,6 @@ class Tracker:
             self.tensors[node] = TensorFacts(*_TENSOR_FACTS(node))
         self.watch_contents([node for node, contents in self.contents.items() if not contents.has_changed])
         self._note_all_built(added)
-        self.arrange()
 
     def _accept(self, node: Node, earlier: Difference | None) -> list[Node]:
         difference = self.difference(node)
@@ -246,15 +203,13 @@ class Tracker:
             self.loaders[node] = None
         if node.form is Form.TENSOR and not is_lazy(value) and not value.is_nested:
             self.tensors[node] = TensorFacts(*_TENSOR_FACTS(node))
-            if _TENSOR_HOOKS(node):
+            if value._backward_hooks:
                 self.tensor_hooks[node] = hooks_of(self.graph, node)
         elif node.form is Form.OPTIMIZER_STATE and not node.place.has_saved_weights:
             self.optimizer_states[node] = None
-        elif node.form in _SCANNED:
+        elif node.built and node.form in _SCANNED:
             if is_a(value, nn.Module) and node.only is None:
                 self.classes[node] = class_of(value)
-            if not _fits_table(node):
-                self._restless.add(node)
             clocks = {key for key, built in node.built.items() if is_clock_seed(built)}
             if clocks and node.place.keeper is not Keeper.CHECKPOINT:
                 self.pinned[node] = clocks
@@ -269,55 +224,53 @@ class Tracker:
 
     def forget(self, node: Node) -> None:
         """Stop watching a node. If its object is still in use, it counts as one that training has created."""
-        for known in (self.contents, self.pinned, self.tensors, self.tensor_hooks, self.classes, self._apart):
+        for known in (self.contents, self.pinned, self.tensors, self.tensor_hooks, self.classes, self.altered):
             known.pop(node, None)
         self.optimizer_states.pop(node, None)
-        self.altered.pop(node, None)
         self.loaders.pop(node, None)
         self.pinned_flags.discard(node)
-        self._restless.discard(node)
         self._detached.discard(node)
+        self._unchanged.clear()
         self.graph.forget(node)
-
-    def arrange(self) -> None:
-        """Build the table from the nodes that do not differ. Call this after `forget` or `pin`."""
-        scanned = [node for node in self.graph.nodes.values() if node.form in _SCANNED]
-        self._apart = {node: None for node in scanned if self._must_stay_apart(node)}
-        self._table = _Table([node for node in scanned if node not in self._apart])
-
-    def _must_stay_apart(self, node: Node) -> bool:
-        if node in self._restless or node in self.pinned:
-            return True
-        is_empty = not node.built and node.form is not Form.ATTRIBUTES and not len(node.value)
-        return not is_empty and self.difference(node) is not None
+        self.revision += 1
 
     # ---- comparing ------------------------------------------------------------------------------------------------
 
-    def scan(self) -> dict[Node, Difference]:
-        """Return the containers and objects that differ from their nodes."""
-        if not self._table.is_intact():
-            self._note_restless()
-            self.arrange()
-        found = self._differences()
+    def scan(self, nodes: Iterable[Node] | None = None) -> dict[Node, Difference]:
+        """Return the containers and objects that differ from their nodes. Without `nodes`, this is a full scan."""
+        if nodes is None:
+            nodes = self.graph.nodes.values()
+            self.revision += 1
+        found = self._differences(nodes)
         if self._release_detached(found):
-            self.arrange()
-            found = self._differences()
-        elif len(self._apart) - len(found) - len(self._restless) > _SETTLED:
-            self.arrange()
+            return self._differences(found)
         return found
 
-    def _note_restless(self) -> None:
-        """Find the nodes that have upset the table without a difference, so that they do not do so in every step."""
-        upset = (node for node in self._table.upset() if node.form is not Form.HOOKS)
-        self._restless.update(node for node in upset if self.difference(node) is None)
+    def _differences(self, nodes: Iterable[Node]) -> dict[Node, Difference]:
+        found: dict[Node, Difference] = {}
+        for node in nodes:
+            if node.value is MISSING or node.form not in _SCANNED:
+                continue
+            if node not in self.pinned and self._is_untouched(node):
+                continue
+            self._unchanged.pop(node, None)  # it would keep a replaced object alive
+            difference = self.difference(node)
+            if difference is not None:
+                found[node] = difference
+            elif _is_plain(node):
+                self._unchanged[node] = _raw_items(node)
+        return found
 
-    def _differences(self) -> dict[Node, Difference]:
-        compared = ((node, self.difference(node)) for node in self._apart)
-        return {node: difference for node, difference in compared if difference is not None}
+    def _is_untouched(self, node: Node) -> bool:
+        """A shortcut of `difference`. Most nodes are the empty containers that every module has."""
+        earlier = self._unchanged.get(node)
+        if earlier is None:
+            return not node.built and node.form in _CONTAINERS and not len(node.value)
+        items = _raw_items(node)
+        return len(items) == len(earlier) and all(map(is_, items, earlier))
 
     def difference(self, node: Node) -> Difference | None:
-        is_container = node.form in (Form.DICT, Form.SEQUENCE, Form.SET)
-        if is_container and not node.is_structure and is_bulk(node.value, node.place.part):
+        if node.form in _SIZED and not node.is_structure and is_bulk(node.value, node.place.part):
             return Difference(None, [])
         entries = self.graph.entries(node)
         built = node.built
@@ -332,22 +285,18 @@ class Tracker:
             return None
         return Difference(entries, keys, is_reordered)
 
-    def changed_tensors(self, *, is_thorough: bool) -> list[Node]:
-        """Return the tensors whose facts may have changed. Only a thorough look finds a first change of a shape."""
-        if is_thorough:
-            differs = map(ne, map(_TENSOR_FACTS, self.tensors), self.tensors.values())
-        else:
-            differs = map(ne, map(_REQUIRES_GRAD, self.tensors), map(itemgetter(0), self.tensors.values()))
-        self.altered.update(dict.fromkeys(compress(self.tensors, differs)))
+    def changed_tensors(self, nodes: Iterable[Node] | None = None, *, is_thorough: bool) -> list[Node]:
+        """Look at `nodes` or all tensors, and return `altered`. Only a thorough look finds a first new shape."""
+        if nodes is None:
+            nodes = self.tensors
+        for node in nodes:
+            built = self.tensors.get(node)
+            if built is None or node in self.altered:
+                continue
+            if node.value.requires_grad != built.requires_grad or (is_thorough and _TENSOR_FACTS(node) != built):
+                self.altered[node] = None
+                self.revision += 1
         return list(self.altered)
-
-    def hooked_tensors(self) -> Iterator[Node]:
-        """Yield the tensors that have hooks, or were built with any."""
-        hooked = compress(self.tensors, map(_TENSOR_HOOKS, self.tensors))
-        return iter(dict.fromkeys(chain(hooked, self.tensor_hooks)))
-
-    def changed_classes(self) -> Iterator[Node]:
-        return compress(self.classes, map(ne, map(type, map(_VALUE, self.classes)), self.classes.values()))
 
     # ---- letting go -----------------------------------------------------------------------------------------------
 
@@ -362,7 +311,6 @@ class Tracker:
             if node.value is MISSING:
                 self._detached.discard(node)
             elif sys.getrefcount(node.value) <= 2:  # the node, and the argument of the call
-                self._table = _Table([])  # it refers to the children
                 children = list(_nodes_among(node.built.values()))
                 self.dropped.add(node.path)
                 self.forget(node)
@@ -376,16 +324,22 @@ def _nodes_among(built: Iterable[Any]) -> Iterator[Node]:
     return (item for item in built if type(item) is Node and item.value is not MISSING)
 
 
-def _fits_table(node: Node) -> bool:
-    """The table must not keep a wrapper's resources alive, and cannot see slots or what a subclass adds."""
+def _is_plain(node: Node) -> bool:
+    """Return whether `_raw_items` has all slots of a node, and no resource of the process that it would keep alive."""
+    if node.form is not Form.ATTRIBUTES:
+        return type(node.value) in (dict, OrderedDict, list)
+    return (
+        node.only is None and not has_slots(class_of(node.value)) and (not node.ignored or is_a(node.value, nn.Module))
+    )
+
+
+def _raw_items(node: Node) -> list[Any]:
+    slots = node.value
+    if node.form is Form.SEQUENCE:
+        return list(slots)
     if node.form is Form.ATTRIBUTES:
-        is_filtered = node.only is not None or (bool(node.ignored) and not is_a(node.value, nn.Module))
-        return not is_filtered and not has_slots(class_of(node.value))
-    if node.form is Form.HOOKS:
-        return True
-    if is_a(node.value, OrderedDict):
-        return node.is_structure or _has_own_order(node)
-    return class_of(node.value).__module__ in ("builtins", "collections")
+        slots = slots.__dict__
+    return [*slots, *slots.values()]
 
 
 def _has_unsaved_contents(node: Node) -> bool:

@@ -52,9 +52,10 @@ class WorkerCopy(Bookkeeping):
         self._kept = dict(_kept_contents(tracker.contents))
         self._tracker = tracker
 
-    def outdated_slots(self) -> Iterator[Outdated]:
+    def outdated_slots(self, may_differ: Callable[[object], bool]) -> Iterator[Outdated]:
         """Yield the attributes and short containers that have changed since the workers started."""
-        for node, difference in self._tracker.scan().items():
+        nodes = [node for node in self._tracker.graph.nodes.values() if may_differ(node.value)]
+        for node, difference in self._tracker.scan(nodes).items():
             if node.form is not Form.HOOKS:
                 yield _as_built(node, difference)
 

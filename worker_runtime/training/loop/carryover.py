@@ -6,6 +6,9 @@
   allocated.
 - Which other parameters have a gradient. They get zeros, because after `zero_grad(set_to_none=False)` an optimizer
   updates even a parameter that the next step does not use.
+
+That last list matters only if the trainer keeps its gradients allocated, and then it only grows. So between two
+checkpoints, a step reads only the gradients of the parameters that are not listed yet.
 """
 
 from collections.abc import Iterable, Mapping
@@ -17,6 +20,9 @@ from torch.optim import Optimizer
 
 from .contents import StateContents, parameters_of
 from .observer import StepObserver
+
+_COMPARED = 64
+"""A step compares this many parameters of each group by identity."""
 
 
 class Carryover:
@@ -30,33 +36,58 @@ class Carryover:
     def _note_parameters(self) -> None:
         self._parameters = self._contents.parameters()
         self._optimized = _ids_of([*self._contents.optimizers.values(), *self._observer.applied])
+        self.forget_allocated()
+
+    def forget_allocated(self) -> None:
+        """Make the next record read every gradient."""
+        self._conditions: object = None
+        self._applied = set[int]()
+        self._unlisted = dict(self._parameters)
+        self._listed = ""
+        self._first_listed: Tensor | None = None
 
     def _find_parameters(self) -> None:
         self._contents.refresh()
         self._note_parameters()
 
-    def record(self) -> dict[str, Any]:
-        stepped = self._observer.applied
-        applied = _ids_of(stepped)
-        others = _ids_of(optimizer for optimizer in self._contents.optimizers.values() if optimizer not in stepped)
-        if not self._optimized.issuperset(applied) or not self._optimized.issuperset(others):
+    def _follow_optimizers(self) -> None:
+        """List the gradients anew if the trainer has freed them, or the optimizers have changed."""
+        observer = self._observer
+        optimizers = [*self._contents.optimizers.values(), *observer.applied]
+        groups = [group["params"] for optimizer in optimizers for group in optimizer.param_groups]
+        conditions = len(observer.kept.optimizers), [(len(group), *map(id, group[:_COMPARED])) for group in groups]
+        is_freed = self._first_listed is not None and self._first_listed.grad is None
+        if conditions == self._conditions and not is_freed:
+            return
+        if not self._optimized.issuperset(_ids_of(optimizers)):
             self._find_parameters()  # training has added or replaced parameters
+        self.forget_allocated()
+        self._conditions = conditions
+        self._applied = _ids_of(observer.applied)
+
+    def record(self) -> dict[str, Any]:
+        self._follow_optimizers()
         kept = _ids_of(self._observer.kept.optimizers)
         pending: dict[str, Tensor] = {}
-        allocated: list[str] = []
-        for name, parameter in self._parameters.items():
+        kept_names: list[str] = []
+        new_names: list[str] = []
+        for name, parameter in self._unlisted.items():
             gradient = parameter.grad
             # FSDP1 manages the gradients of its parameters itself.
             if gradient is None or hasattr(parameter, "_fsdp_flattened"):
                 continue
-            if kept and id(parameter) in kept and gradient.layout is torch.strided:
+            if id(parameter) in kept and gradient.layout is torch.strided:
                 pending[name] = gradient.detach()
-                allocated.append(name)
-            elif id(parameter) not in applied:
+                kept_names.append(name)
+            elif id(parameter) not in self._applied:
                 pending[name] = gradient.detach()
             elif gradient.layout is torch.strided and gradient.dtype == parameter.dtype:
-                allocated.append(name)
-        return {"allocated": "\n".join(allocated), "gradients": pending}
+                new_names.append(name)
+        listed = [self._unlisted.pop(name) for name in new_names]
+        if listed and not self._listed:
+            self._first_listed = listed[0]
+        self._listed = _lines(self._listed, *new_names)
+        return {"allocated": _lines(self._listed, *kept_names), "gradients": pending}
 
     def restore(self, record: Mapping[str, Any]) -> None:
         self._find_parameters()
@@ -76,6 +107,10 @@ class Carryover:
                 self._observer.kept.optimizers.add(optimizer)
             elif allocated:
                 self._observer.kept.note_unsaved(optimizer)
+
+
+def _lines(*texts: str) -> str:
+    return "\n".join(filter(None, texts))
 
 
 def _ids_of(optimizers: Iterable[Optimizer]) -> set[int]:

@@ -138,6 +138,7 @@ class LoopState:
         return step
 
     def state(self) -> Mapping[str, Any]:
+        self._record.carryover.forget_allocated()
         return self._state
 
     def save_natively(self) -> None:

@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from xxhash import xxh32_intdigest
 
 from ....checkpoint_io.format.names import named
+from ....checkpoint_io.state.garbage import collection_paused
 from ....checkpoint_io.state.kinds import LateState, entries_of, objects_in, refuse_endless_entries
 from ....checkpoint_io.state.options import APPLY, InitialValues, dict_options, listed, override
 from ....checkpoint_io.state.values import unpacked
@@ -48,7 +49,7 @@ from .variables import PassedVariables
 __all__ = ["Changes", "InitialValues", "LocalFields", "changes_of", "dict_options"]
 
 THOROUGH_SNAPSHOTS = 3
-"""In this many snapshots of a round, all contents are read, to learn which ones change without a sign."""
+"""In this many snapshots of a round, everything is compared, to learn what the later ones must follow."""
 _UNDOS = "undos of changes"
 _KNOWN = "changes"
 _KNOWN_ENTRIES = 8
@@ -117,6 +118,7 @@ class Changes(LateState):
     def undos(self) -> list[Undo]:
         return undos_of(self._tracker, self._recorder.lazily_filled())
 
+    @collection_paused()
     def watch(self, entries: Mapping[str, Any], keeper: Keeper = Keeper.CHECKPOINT, part: Part = Part.OTHER) -> None:
         """Take further entries as built, or other objects in place of earlier ones."""
         names = len(self._tracker.graph.roots)
@@ -194,7 +196,7 @@ class Changes(LateState):
             return f"has made a change that no checkpoint can hold: {critical.name} {critical.why}"
         path = self._recorder.missed_change()
         if path:
-            return f"has changed the contents of {path} for the first time since the last checkpoint"
+            return f"has changed {path} for the first time since the last checkpoint"
         return ""
 
     # ---- restoring ------------------------------------------------------------------------------------------------
@@ -294,9 +296,10 @@ class Changes(LateState):
     def _built_values(self) -> Iterator[tuple[str, Node, Any, Any]]:
         """Yield the numbers and texts that a launch may set, and that a state dict or the record may override."""
         for node in self._tracker.graph.nodes.values():
-            is_of_torch = str(class_of(node.value).__module__).startswith("torch.nn.")
-            if node.place.keeper is Keeper.STATE_DICT and node.form is not Form.SET and not is_of_torch:
-                leaves = ((key, built) for key, built in node.built.items() if is_leaf(key) and is_leaf(built))
+            if not node.built or node.place.keeper is not Keeper.STATE_DICT or node.form is Form.SET:
+                continue
+            if not str(class_of(node.value).__module__).startswith("torch.nn."):
+                leaves = ((key, built) for key, built in node.built.items() if type(built) is not Node and is_leaf(key))
                 yield from ((node.name_of(key), node, key, built) for key, built in leaves if key != "training")
 
     def _log_differences(self, restoration: Restoration, first: Mapping[str, int]) -> None:

@@ -115,7 +115,7 @@ class WalkedVariables:
     def objection(self) -> str:
         """See `LateState`."""
         if path := self.recorder.missed_change():
-            return f"has changed the contents of {_as_written(path)} for the first time since the last checkpoint"
+            return f"has changed {_as_written(path)} for the first time since the last checkpoint"
         return ""
 
     def numbers_and_tensors(self, omitted: Collection[tuple[str, str]]) -> Values:
@@ -133,7 +133,6 @@ class WalkedVariables:
             if node.place.part is Part.OTHER and node.form in (Form.DICT, Form.SEQUENCE, Form.ATTRIBUTES):
                 for key in _keys_of_numbers(node, omitted):
                     tracker.pin(node, key)
-        tracker.arrange()
         return self.changes()
 
     def _is_foreign_view(self, node: Node) -> bool:

@@ -1,0 +1,130 @@
+"""A step compares little of a large model, and the scan at a fault finds what that has missed."""
+
+import pickle
+import tracemalloc
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from perdure.checkpoint_io.state.walk import contents
+from perdure.worker_runtime.training.state.changes import Changes
+
+from .test_tracker import python_calls, settled, snapshot
+
+
+def build(layers=100):
+    """Return a model with so many layers that none is among the outermost nodes."""
+    model = nn.Sequential(*(nn.Linear(1, 1) for _ in range(layers)))
+    for layer in model:
+        layer.rate = 0.0
+        layer.total = torch.zeros(1)
+        layer.register_buffer("counts", torch.zeros(4), persistent=False)
+    return model
+
+
+def picture(model):
+    return [
+        (layer.rate, layer.training, layer.bias.requires_grad, layer.total.item(), layer.counts.tolist())
+        for layer in model
+    ]
+
+
+def restored(entry, model):
+    Changes({"model": model}).load_state_dict(entry)
+    return picture(model)
+
+
+CHANGES = {
+    "attribute": lambda layer: setattr(layer, "rate", layer.rate + 1),
+    "mode": lambda layer: layer.eval(),
+    "flag": lambda layer: layer.bias.requires_grad_(not layer.bias.requires_grad),
+    "tensor": lambda layer: layer.total.add_(1),
+    "buffer": lambda layer: layer.counts.data.add_(1),
+}
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_a_first_change_of_a_layer_prevents_rescues_until_a_checkpoint_has_found_it(name):
+    changes = settled(model=(model := build()))
+    CHANGES[name](model[7])
+    snapshot(changes)
+    assert "model.7" in changes.objection()
+    assert restored(changes.state_dict(), build()) == picture(model)
+    assert "model.7" in changes.objection()  # the snapshot still lacks it
+    CHANGES[name](model[7])
+    assert restored(snapshot(changes), build()) == picture(model)
+    assert changes.objection() == ""
+
+
+def test_a_new_hook_of_a_layer_prevents_the_rescue():
+    changes = settled(model=(model := build()))
+    model[7].register_forward_hook(print)
+    snapshot(changes)
+    assert "model.7" in changes.objection()
+
+
+def test_a_first_change_of_an_outer_object_leads_to_a_full_scan():
+    changes = settled(model=(model := build()))
+    model.is_frozen = True
+    model.requires_grad_(False)
+    assert restored(snapshot(changes), build()) == picture(model)
+    assert changes.objection() == ""
+
+
+@pytest.mark.parametrize("mode", [False, True])
+def test_the_mode_of_the_boundary_is_recorded_and_that_of_the_interrupted_step_costs_no_rescue(mode):
+    changes = settled(model=(model := build().train(not mode)))
+    model.train(mode)
+    for _ in range(2):
+        assert restored(snapshot(changes), build().train(not mode)) == picture(model)
+    model.train(not mode)
+    assert changes.objection() == ""
+
+
+def test_a_step_costs_the_same_for_any_number_of_layers_that_were_built_in_evaluation_mode():
+    def cost(layers):
+        changes = settled(model=(model := build(layers).eval()))
+        model.train()
+        size = len(pickle.dumps(snapshot(changes)))
+        return python_calls(changes), size
+
+    few_calls, few_bytes = cost(100)
+    calls, size = cost(200)
+    assert calls == few_calls
+    assert size - few_bytes < 5 * 100
+
+
+def test_a_buffer_that_each_step_resets_is_not_read_and_costs_no_rescue():
+    changes = settled(model=(model := build()))
+    model[7].counts.add_(1).zero_()
+    with patch.object(torch.Tensor, "cpu", side_effect=AssertionError("waits for the device")):
+        snapshot(changes)
+    model[7].counts.add_(1)
+    assert changes.objection() == ""
+
+
+def test_a_step_does_not_sample_a_buffer_whose_memory_was_freed():
+    changes = settled(model=(model := build()))
+    model[7].counts.untyped_storage().resize_(0)
+    assert snapshot(changes)["tensors"] == {}
+
+
+def test_a_large_array_is_never_copied_and_a_step_does_not_hash_it():
+    model = nn.Identity()
+    model.constant = np.zeros(1 << 20)
+    model.ring = np.zeros(1 << 20)
+    changes = settled(model=model)
+    model.ring[0] = 1
+    tracemalloc.start()
+    try:
+        changes.state_dict()
+        with patch.object(contents, "xxh3_64_intdigest", side_effect=AssertionError("hashes it")):
+            (tensor,) = snapshot(changes)["tensors"].values()
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < model.ring.nbytes / 2
+    assert tensor.data_ptr() == model.ring.ctypes.data
