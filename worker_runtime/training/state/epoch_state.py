@@ -170,11 +170,6 @@ class EpochEntry(LateState):
     def _needed(self, losses: list[Loss]) -> list[Loss]:
         return [loss for loss in losses if loss.name not in self._dispensable]
 
-    def omission(self) -> str:
-        if self._walked is None:
-            return ""
-        return self._walked.omission()
-
     def objection(self) -> str:
         if self._walked is None:
             return ""

@@ -6,7 +6,6 @@ Objects that belong to the state, or to code outside the loop, get a path but ar
 
 import re
 import sys
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from numbers import Number
 from typing import Any, NamedTuple
@@ -22,12 +21,11 @@ from ....checkpoint_io.state.walk.earlier_states import restore_small_parts
 from ....checkpoint_io.state.walk.graph import Graph
 from ....checkpoint_io.state.walk.nodes import MISSING, Form, Keeper, Node, Part, is_a, is_leaf, is_same
 from ....checkpoint_io.state.walk.process import Locality
-from ....checkpoint_io.state.walk.record import Action, Change, Loss, Record, read_record
+from ....checkpoint_io.state.walk.record import Action, Change, Loss, read_record
 from ....checkpoint_io.state.walk.recording import Recorder
 from ....checkpoint_io.state.walk.restoring import Restoration
 from ....checkpoint_io.state.walk.tracker import Tracker
 from ...rank.process_hooks import current_round
-from ...rank.rescue.assembled import is_too_slow
 from ...resume_check.lost_changes import LostChange
 from ..data.resizing import log_once, read_entry
 from .doubts import note_lost_change, refuse_lost_change, warn_of_lost_change
@@ -38,8 +36,6 @@ FORMAT = 1
 
 _THOROUGH_RECORDS = 3
 """In this many records of a walk, all contents are read, to learn which ones change without a sign."""
-_COSTLY_RECORDS = 5
-"""After this many slow records in a row, a walk makes no more for rescues. A growing list would only get slower."""
 _ROOT = "variables"
 _FIX = "Keep only numbers, tensors and containers of those in the variables that you pass"
 
@@ -77,8 +73,6 @@ class WalkedVariables:
         self.recorder.at_boundary = True
         self.recorder.most_items = sys.maxsize  # a list of predictions has an item for each sample
         self._records = 0
-        self._costly_records = 0
-        self._recorded_at = time.monotonic()
         self.losses: list[Loss] = []
         self.misfits: list[Loss] = []
 
@@ -88,29 +82,11 @@ class WalkedVariables:
 
     def changes(self, *, is_quick: bool = False) -> Values:
         """Return what has changed. is_quick: the result is for a rescue, and is pickled at once."""
-        if is_quick and self.omission():
-            return Values(Record([], [], [], []).stored(), {})
         self._records += 1
         is_thorough = not is_quick or self._records <= _THOROUGH_RECORDS
-        began_s = time.thread_time()
         record, tensors = self.recorder.record(None, is_quick=is_quick, is_thorough=is_thorough)
-        if not is_thorough:
-            self._note_cost(time.thread_time() - began_s)
         self.losses = [loss for loss in record.losses if not loss.is_quiet]
         return Values(record.stored(), {_per_rank(name): tensor for name, tensor in tensors.items()})
-
-    def _note_cost(self, cpu_s: float) -> None:
-        step_s = time.monotonic() - self._recorded_at
-        self._recorded_at += step_s
-        self._costly_records += 1
-        if not is_too_slow(cpu_s, step_s):
-            self._costly_records = 0
-
-    def omission(self) -> str:
-        """See `LateState`."""
-        if self._costly_records < _COSTLY_RECORDS:
-            return ""
-        return "has variables that are too slow to copy in every step, such as a list that keeps each step's tensors"
 
     def objection(self) -> str:
         """See `LateState`."""
@@ -306,9 +282,6 @@ class VariablesEntry(LateState):
         lines += listed(overridden, "to apply a new value, assign it at the top of the loop's body")
         for line in lines:
             log_once(f"restore: {line}", "warning")
-
-    def omission(self) -> str:
-        return self._walked.omission()
 
     def objection(self) -> str:
         return self._walked.objection()

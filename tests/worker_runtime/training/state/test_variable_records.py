@@ -18,13 +18,10 @@ def test_a_list_with_an_item_for_each_sample_is_restored():
     assert resumed == saved
 
 
-def test_a_list_of_many_tensors_is_left_out_of_the_steps_but_not_of_a_checkpoint():
+def test_a_list_of_many_tensors_is_restored():
     saved = {"losses": []}
     walked = walk(saved)
     saved["losses"] += torch.arange(5000).unbind()
-    for _ in range(100):
-        walked.changes(is_quick=True)
-    assert "too slow to copy in every step" in walked.omission()
     resumed = {"losses": []}
     walk(resumed).restore(walked.changes(), skips=lambda key, first: False)
     assert torch.stack(resumed["losses"]).tolist() == list(range(5000))
