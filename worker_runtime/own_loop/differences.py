@@ -13,7 +13,7 @@ from ...checkpoint_io.state.clocks import is_near_unix_time
 from ...checkpoint_io.state.kinds import LateState
 from ...checkpoint_io.state.statefuls import map_statefuls
 from ..rank.rescue.snapshot import ArrayHash, Live, Saved, Snapshots, read_bytes, small_tree
-from ..rank.rescue.watching import TensorWatch, hash_whole, referenced, versions
+from ..rank.rescue.watching import hash_samples, hash_whole, referenced, versions
 from .local_state import is_loader
 from .skipped_changes import WHOLE, Hashes, Kind
 
@@ -33,7 +33,7 @@ def hashes_of(state: Mapping[str, Any], snapshots: Snapshots, whole: Collection[
     for key, entry in map_statefuls(state, _if_hashed).items():
         snapshot = snapshots.take({key: entry})
         if key != "perdure" and referenced(snapshot):
-            found[str(key)] = "tensor", TensorWatch(snapshot).fingerprint
+            found[str(key)] = "tensor", hash_samples(snapshot)
             if f"{key}{WHOLE}" in whole:
                 found[f"{key}{WHOLE}"] = "tensor", hash_whole(snapshot.large)
             else:

@@ -14,7 +14,7 @@ from ...protocol.checkpoints import SaveId
 from ..cpython.loops import Loop
 from ..rank.rescue.snapshot import Snapshots, has_fsdp1
 from ..rank.rescue.updates import EARLY_STEPS, State, Step, Updates, entries_of_state
-from ..rank.rescue.watching import TensorWatch, sample_trained
+from ..rank.rescue.watching import hash_samples, sample_trained
 from .boundary import BoundarySearch
 from .deferred_save import DeferredSaving
 from .differences import have_same_tensors
@@ -87,13 +87,13 @@ class InferredSteps:
 
     def small_state(self) -> object:
         snapshot = self.updates.take_snapshot(self._step.state)
-        return snapshot.data, TensorWatch(snapshot).fingerprint
+        return snapshot.data, hash_samples(snapshot)
 
     def finish(self) -> None:
         step = self._step
         assert step.recorded is not None
-        snapshot, watch = step.recorded
-        obstacle = self._own.compare(step.number, snapshot, watch)
+        snapshot = step.recorded.snapshot
+        obstacle = self._own.compare(step.number, snapshot)
         is_nested = self.search is not None and self.search.is_nested
         if is_nested and not self._is_asked and not self._own.resumes_in_inner_loop(snapshot):
             obstacle = "has called neither due nor save in its inner loop, so it may be unable to resume there"

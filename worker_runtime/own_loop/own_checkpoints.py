@@ -9,7 +9,7 @@ from typing import Any
 
 from ...checkpoint_io.state.kinds import entries_of
 from ..rank.rescue.snapshot import Saved, Snapshot, small_tree
-from ..rank.rescue.watching import TensorWatch
+from ..rank.rescue.watching import hash_samples
 from .deferred_save import DeferredSaving
 from .differences import differences
 from .local_state import is_loader
@@ -50,7 +50,7 @@ class OwnCheckpoints:
 
     def note_call(self, snapshot: Snapshot, *, copies: bool) -> None:
         if self._copied is None and (copies or not self._at_call):
-            self._at_call, self._copied = snapshot.data, TensorWatch(snapshot).fingerprint if copies else None
+            self._at_call, self._copied = snapshot.data, hash_samples(snapshot) if copies else None
 
     def may_defer(self, step: int, snapshot: Snapshot) -> bool:
         """False until an earlier step has shown that no step counter advances after the call; see `compare`."""
@@ -59,7 +59,7 @@ class OwnCheckpoints:
         others = _without_own_counter(snapshot)
         return not any(_holds(each, step) for name, each in small_tree(snapshot.data).items() if name not in others)
 
-    def compare(self, step: int, snapshot: Snapshot, watch: TensorWatch) -> str:
+    def compare(self, step: int, snapshot: Snapshot) -> str:
         """Compare the call with the boundary. Return the obstacle to a rescue, if any."""
         if not self._at_call:
             return ""
@@ -69,7 +69,7 @@ class OwnCheckpoints:
             if is_own and type(then) is type(now) is int and (then, now) == (step, step + 1):
                 # A resumed trainer probably adds one to the saved counter, which is wrong for a state of the boundary.
                 self._refuse(f"advances {name!r} after its call of due or save: {SAVE_LAST}")
-        if self._copied is None or (not found and self._copied == watch.fingerprint):
+        if self._copied is None or (not found and self._copied == hash_samples(snapshot)):
             return ""
         what = repr(found[0][0]) if found else "a parameter or another large tensor"
         # The shards of a rescue would be mixed with the saved ones.

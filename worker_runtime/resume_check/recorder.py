@@ -19,7 +19,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from xxhash import xxh3_64_intdigest
 
-from ...checkpoint_io.random_state import basic_streams, digest_of
+from ...checkpoint_io.random_state import Streams, basic_streams, digest_of
 from .records import ITEMS, Batch, StepRecord
 
 ELEMENTS = 256
@@ -36,6 +36,8 @@ class Draft:
     copies: The pinned memory of each loss that comes from a GPU.
     settled: The number of passes that a rerun does not repeat.
     expected_rates: The first update's learning rates, if they were known at the first backward pass.
+    generators: Their states at the first backward pass, and `earlier_generators` at that of the previous step. Only
+        `read` hashes them, because most drafts are never read.
     """
 
     step: int
@@ -44,6 +46,8 @@ class Draft:
     settled: int = 0
     copies: list[Any] = field(default_factory=list[Any])
     expected_rates: list[float] | None = None
+    generators: Streams = field(default_factory=Streams)
+    earlier_generators: Streams = field(default_factory=Streams)
 
     @property
     def has_begun(self) -> bool:
@@ -67,7 +71,8 @@ class Draft:
         rates = list(record.rates)
         if not rates and self.expected_rates is not None:
             rates = [self.expected_rates]
-        return StepRecord(losses, list(record.batches), record.generators, rates)
+        used = _hashes_of(self.generators) - _hashes_of(self.earlier_generators)
+        return StepRecord(losses, list(record.batches), dict(used), rates)
 
 
 class Recorder:
@@ -82,7 +87,7 @@ class Recorder:
         self.loaded: object = None
         self._has_reported_batches = False
         self._gpu: torch.device | None = None
-        self._generators = _generator_hashes()
+        self._generators = basic_streams()
         self._optimizer: Callable[[], Any] = lambda: None
         self._rates_at_pass: list[float] = []
         self._early_rates: list[float] | None = None
@@ -128,9 +133,9 @@ class Recorder:
             self._note_loss(draft, root.detach())
 
     def _note_inputs(self, draft: Draft) -> None:
-        hashes = _generator_hashes()
-        draft.record.generators = dict(hashes.items() - self._generators.items())
-        self._generators = hashes
+        draft.earlier_generators = self._generators
+        draft.generators = basic_streams()
+        self._generators = draft.generators
         # An interrupted step has had no update. Rates that have not changed yet may still be set before it.
         self._rates_at_pass = _rates_of(self._optimizer())
         if self._early_rates not in (None, self._rates_at_pass):
@@ -201,8 +206,8 @@ def _finite(loss: float) -> float | None:
     return float(loss)
 
 
-def _generator_hashes() -> dict[str, int]:
-    return {name: digest_of(state) for name, state in basic_streams().items()}
+def _hashes_of(generators: Streams) -> set[tuple[str, int]]:
+    return {(name, digest_of(state)) for name, state in generators.items()}
 
 
 def _rates_of(optimizer: Any) -> list[float]:
@@ -217,14 +222,15 @@ def hash_batch(batch: object) -> Batch | None:
     if not values:
         return None
     sizes = [prod(getattr(value, "shape", [0])) for value in values]
+    samples = list(map(_sample, values))
     # All values of that size count, because the first may be an attention mask that every batch has.
-    largest = b"".join(_sample(value) for value, size in zip(values, sizes, strict=True) if size == max(sizes))
+    largest = b"".join(sample for sample, size in zip(samples, sizes, strict=True) if size == max(sizes))
     if not largest:
         return None
     if not any(sizes):
         largest = b""
     # A timestamp needs double precision, which training data rarely has.
-    samples = [_sample(value) for value in values if not _is_double(value)]
+    samples = [sample for sample, value in zip(samples, values, strict=True) if not _is_double(value)]
     return Batch(xxh3_64_intdigest(largest), xxh3_64_intdigest(b",".join(samples)))
 
 

@@ -33,6 +33,7 @@ from ....checkpoint_io.state.entry_errors import naming_entry, refusing_broken_e
 from ....checkpoint_io.state.kinds import LateState, UnsavableState, is_ordinary
 from ....checkpoint_io.state.statefuls import map_statefuls, with_late_entries, without_side_effects
 from ....checkpoint_io.state.subclasses import address_of
+from .sampling import representatives
 
 SMALL_ARRAY_BYTES = 1 << 20
 """A NumPy array of up to this size is copied, so that a sampler's indices still reach the replicas."""
@@ -64,6 +65,7 @@ class ArrayHash(int):
 class ModuleParts(NamedTuple):
     """The contents of a module.
 
+    sampled: the parameters that each step samples.
     buffers: the owner and the name of each persistent buffer, by its qualified name.
     has_custom_state: its state dict has more than parameters and buffers.
     """
@@ -71,6 +73,7 @@ class ModuleParts(NamedTuple):
     module: nn.Module
     submodules: list[nn.Module]
     parameters: list[Tensor]
+    sampled: list[Tensor]
     buffers: dict[str, tuple[Any, str]]
     has_custom_state: bool
 
@@ -167,7 +170,7 @@ class Snapshots:
             return Saved({})
         number = len(snapshot.objects)
         if isinstance(value, nn.Module):
-            snapshot.modules.append(self._parts_of(value))
+            snapshot.modules.append(self.parts_of(value))
         if isinstance(value, nn.Module) and not (parts := snapshot.modules[-1]).has_custom_state:
             snapshot.objects.append(parts)
             buffers = {key: owner._buffers.get(inner) for key, (owner, inner) in parts.buffers.items()}
@@ -186,7 +189,7 @@ class Snapshots:
             snapshot.wrappers[name] = value
         return saved
 
-    def _parts_of(self, module: nn.Module) -> ModuleParts:
+    def parts_of(self, module: nn.Module) -> ModuleParts:
         if id(module) not in self._modules:
             self._modules[id(module)] = _parts(module)
         return self._modules[id(module)]
@@ -204,7 +207,8 @@ def _parts(module: nn.Module) -> ModuleParts:
         if name not in owner._non_persistent_buffers_set
     }
     is_deferred = (is_ordinary(module) and not scripted) or has_fsdp1(inside.values())
-    return ModuleParts(module, list(inside.values()), list(module.parameters()), buffers, not is_deferred)
+    parameters: list[Tensor] = list(module.parameters())
+    return ModuleParts(module, list(inside.values()), parameters, representatives(parameters), buffers, not is_deferred)
 
 
 def has_fsdp1(modules: Iterable[nn.Module]) -> bool:

@@ -19,7 +19,9 @@ from .watching import are_zero, versions
 class PendingGradients:
     """Finds gradients that a later step may use: those computed after the update, or for an optimizer that sat it out.
 
-    Gradients that an optimizer has used may stay until the next step clears them.
+    Gradients that an optimizer has used may stay until the next step clears them. To recognize them takes a list
+    of all gradients in every step, so only hand-written loops get one (`note_update`). perdure's loops save the
+    gradients of an optimizer that sits a step out, and the frameworks clear them.
     """
 
     def __init__(self) -> None:
@@ -43,12 +45,9 @@ class PendingGradients:
         """Whether there are any that `snapshot` lacks. The state of `Round.steps` includes them."""
         found = False
         for each in self._optimizers:
-            gradients = each.gradients()
             if each.has_stepped:
-                each.note_used(gradients)
-            elif not gradients:
                 each.note_used([])
-            elif not found:
+            elif not found and (gradients := each.gradients()):
                 found = not each.has_used(gradients) and not are_zero(_unsaved(gradients, snapshot))
         return found
 
@@ -115,11 +114,6 @@ class Modes:
         """Whether the finished step has set modes that the next one has not reset, and is not known to reset."""
         is_new = self._resumed is not None and self._at_boundary not in (self._at_update, self._before_update)
         return is_new and _modes(snapshot) != self._at_update
-
-
-def modules_of(snapshot: Snapshot) -> Snapshot:
-    """Return the part that `Modes` needs: the modules, and the entry of `exact_state` that saves their modes."""
-    return Snapshot(modules=snapshot.modules, late=snapshot.late)
 
 
 def _modes(snapshot: Snapshot) -> list[bool]:

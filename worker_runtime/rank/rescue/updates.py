@@ -28,10 +28,9 @@ from ...results.device import compute_device
 from ...resume_check.check import current_check
 from .assembled import BoundaryCost, assembled, is_assembled
 from .backup_links import StateBackup
-from .sampling import Sampler
 from .snapshot import Snapshot, Snapshots, rewound
 from .state_backups import BackupExchange, UpdateBarrierResult
-from .unsaved import Modes, PendingGradients, modules_of
+from .unsaved import Modes, PendingGradients
 from .watching import TensorWatch, has_nan, hash_inputs, hash_large_buffers, host_bytes, referenced
 
 State = Mapping[str, Any] | Callable[[], Mapping[str, Any]]
@@ -40,6 +39,8 @@ SURVEY_EVERY = 100
 """The number of updates after which the modules are searched again for their parameters, buffers and hooks."""
 EARLY_STEPS = 3
 """In this many steps of a round, further checks look for habits that would prevent every rescue."""
+SCAN_EVERY = 1000
+"""After the early steps, the number of updates between two thorough watches (`watching.py`)."""
 MISSES_LOGGED = 10
 """A warning is logged when this many steps in a row could not have been rescued."""
 SEARCHES = 4
@@ -132,7 +133,7 @@ class Updates:
     Attributes:
         step: None before the first update, and once `is_off`.
         count: The number of updates that have begun.
-        surveyed: A snapshot that has only the state's modules.
+        surveyed: A snapshot that has only the state's modules, and the entries that may save their modes.
         is_off: Whether the ranks have given up rescues for this round.
     """
 
@@ -146,13 +147,15 @@ class Updates:
         self._snapshots = Snapshots(is_new_training=is_new_training)
         self._limits_cost = limits_cost
         self._cost = BoundaryCost()
-        self._sampler = Sampler()
+        self._writes_silently = False
+        """Whether the trainer has changed a tensor before an update without advancing a version counter."""
         self._gradients = PendingGradients()
         self._modes = Modes()
         self._exchange: BackupExchange | None = None
         self._doubted_step = -1
         self._gate_error: BaseException | None = None
         """The error of a failed gate, which is raised at the boundary."""
+        self._survey_at = SURVEY_EVERY
         self._searches = 0
         self._misses = 0
         """The number of steps in a row that could not have been rescued."""
@@ -194,8 +197,8 @@ class Updates:
         if self.is_off:
             return ()
         self.hooks.call.await_device()
-        if self.count % SURVEY_EVERY == 0:
-            self._survey(state)
+        if self._exchange is None:
+            self._begin(state)
         self._check_previous(step)
         gate = self._pass_gate(step, state, votes)
         if gate is not None and (gate.refused or gate.excessive_ms or gate.first != gate.last):
@@ -227,16 +230,18 @@ class Updates:
                 f"{gate.last}: all ranks must mark the same steps"
             )
 
-    def _survey(self, state: State) -> None:
+    def _survey(self, snapshot: Snapshot) -> None:
+        """Call this before an update, because FSDP leaves other parameters in a module after an evaluation."""
+        modules = [self._snapshots.parts_of(parts.module) for parts in snapshot.modules]
+        self.surveyed = Snapshot(modules=modules, late=snapshot.late)
+        self._gradients.watch(snapshot)
+
+    def _begin(self, state: State) -> None:
         hooks = self.hooks
-        self._snapshots.forget_modules()
         snapshot = self.take_snapshot(state)
         if any(isinstance(wrapper, EngineState) for wrapper in snapshot.wrappers.values()):
             hooks.refuse("uses DeepSpeed, whose update needs all ranks")
-        self.surveyed = modules_of(snapshot)
-        self._gradients.watch(snapshot)
-        if self._exchange is not None:
-            return
+        self._survey(snapshot)
         if hooks.world_size > 1 and not (dist.is_initialized() and dist.get_world_size() == hooks.world_size):
             raise RuntimeError(
                 f"saving at a fault needs a default process group of all {hooks.world_size} ranks: call "
@@ -254,6 +259,8 @@ class Updates:
         if step <= previous.number:
             fix = "use one block for each step, with all optimizers in it, and keep counting across epochs"
             self.hooks.refuse(f"updates its model for step {step} after step {previous.number}: {fix}")
+        if previous.recorded is not None:
+            self._learn_from(previous.recorded)
         if previous.obstacle:
             self._misses += 1
             if self._misses == MISSES_LOGGED:
@@ -264,6 +271,18 @@ class Updates:
             change = _changed_tensor(previous)
             if change:
                 self.hooks.warn(f"{_FALLS_BACK} {change}")
+
+    def _learn_from(self, previous: Record) -> None:
+        if self._is_scan_due and not previous.watch.was_written() and previous.watch.has_other_samples():
+            self._writes_silently = True
+        if self.count >= self._survey_at:
+            self._survey_at = self.count + SURVEY_EVERY
+            self._snapshots.forget_modules()
+            self._survey(previous.snapshot)
+
+    @property
+    def _is_scan_due(self) -> bool:
+        return self.count <= EARLY_STEPS or self.count % SCAN_EVERY == 0
 
     def _pass_gate(self, step: int, state: State, votes: Sequence[int]) -> UpdateBarrierResult | None:
         """Pass the gate and shield the update. Return None if the gate has failed but the update is to run."""
@@ -359,7 +378,7 @@ class Updates:
         """End the block of a step that continues. The caller must later call the methods for the boundary."""
         step = self.step
         assert step is not None
-        self._gradients.note_update()  # at a boundary, `finish` does that
+        self._gradients.note_update()
         self.await_device()
         step.is_inferred = True
         step.obstacle = f"did not finish the code after the update of step {step.number}, which a resume would skip"
@@ -373,7 +392,8 @@ class Updates:
 
     def record(self, snapshot: Snapshot) -> None:
         assert self.step is not None
-        self.step.recorded = Record(snapshot, TensorWatch(snapshot, self._sampler))
+        watch = TensorWatch(snapshot, is_thorough=self._is_scan_due or self._writes_silently)
+        self.step.recorded = Record(snapshot, watch)
 
     def finish(self, obstacle: str = "") -> None:
         """Take the last record as the state of the finished step, and send it to the replicas if it can be rescued.
@@ -393,8 +413,7 @@ class Updates:
         if self._gradients.exist(snapshot):
             obstacle = "has gradients that no optimizer has used yet, and a checkpoint does not hold them"
         if not obstacle and not self.hooks.refusal:
-            fingerprint = abs(hash((watch.fingerprint, *snapshot.array_hashes)))
-            self._exchange.send(StateBackup(step.number, fingerprint, snapshot.data))
+            self._exchange.send(StateBackup(step.number, watch.fingerprint, snapshot.data))
         self._fastest_s = min(self._fastest_s, monotonic() - step.began)
         self.end_step(obstacle)
 
@@ -502,7 +521,7 @@ def _unfinished(step: int, state: State) -> str:
 def _changed_tensor(step: Step) -> str:
     """Describe a large tensor that has changed since the step's boundary, or return an empty string."""
     assert step.recorded is not None
-    tensor = step.recorded.watch.changed(step.recorded.snapshot)
+    tensor = step.recorded.watch.changed()
     if not tensor:
         return ""
     examples = "as swapped-in averages, weight clipping or an embedding's max_norm do"

@@ -2,15 +2,16 @@
 
 Hashing them in every step would cost as much as a checkpoint. Three cheaper checks are combined:
 
-- The identity, the address and the version counter of every tensor. They miss writes through `.data`.
-- A sample of every tensor, spread over its rows and columns. It misses such a write to a few other elements.
+- The identity and the version counter of every parameter and large tensor, which miss writes through `.data`. An
+  optimizer's state is reset or offloaded as a whole, so that of some parameters stands for all.
+- The address and a sample of some representative tensors, or in a *thorough* watch of all the above. They miss such a
+  write to other tensors or elements.
 - A hash of the large buffers, which must not change at all, at the first update of a round and after a fault. Their
   version counters are useless, because DDP broadcasts them in each forward pass.
 """
 
+import sys
 from collections.abc import Iterable, Sequence
-from itertools import chain
-from operator import attrgetter
 from typing import Any, cast
 
 import torch
@@ -22,85 +23,112 @@ from ....checkpoint_io.restore.allocate import tensors_held_by
 from ....checkpoint_io.state.dtensors import is_dtensor
 from ...results.reading import read
 from ...results.signature import signature
-from .sampling import Sampler, has_storage, sample
-from .snapshot import ModuleParts, Snapshot, hash_array, is_copied
+from .sampling import representatives, samples_of, spread
+from .snapshot import ModuleParts, Snapshot, hash_array, is_copied, read_bytes
+
+WATCHED_STATES = 32
+"""The number of parameters whose optimizer state is watched."""
 
 _FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 _ORDINARY_TYPES = frozenset({Tensor, nn.Parameter})
-_KIND = attrgetter("layout", "is_quantized")
-_DENSE = (torch.strided, False)
-_DICT_VALUES: Any = vars(dict)["values"]
+
+
+class _Samples:
+    """The addresses and the samples of some tensors at one moment."""
+
+    def __init__(self, tensors: list[Tensor]) -> None:
+        parts = _readable(tensors)
+        self._tensors = tensors
+        self._addresses = [part.data_ptr() for part in parts]
+        self.values = read_bytes(samples_of(parts))
+
+    def have_changed(self) -> bool:
+        now = _Samples(self._tensors)
+        return now._addresses != self._addresses or now.values != self.values
 
 
 class TensorWatch:
-    """The evidence about a snapshot's referenced tensors.
+    """The evidence about a snapshot's referenced tensors and arrays."""
 
-    fingerprint: a hash of the samples, which is equal on replicas.
-    """
-
-    def __init__(self, snapshot: Snapshot, sampler: Sampler | None = None) -> None:
-        """sampler: the one that the previous step has used, which saves time."""
-        if sampler is None:
-            sampler = Sampler()
-        self._sampler = sampler
-        self._tensors = referenced(snapshot)
+    def __init__(self, snapshot: Snapshot, *, is_thorough: bool) -> None:
+        self._snapshot = snapshot
+        self._tensors = referenced(snapshot, WATCHED_STATES)
         self._versions = versions(self._tensors)
-        self._optimized = [list(map(id, group["params"])) for group in _parameter_groups(snapshot)]
-        parts = _plain(self._tensors)
-        buffers = _plain(list(_large_buffers(snapshot).values()))
-        self.fingerprint = xxh3_64_intdigest(sampler.sample(parts + buffers))
-        self._addresses = sampler.addresses[: len(parts)]
+        self._optimized = _optimized(snapshot)
+        sampled = representatives([*snapshot.large, *_large_buffers(snapshot).values()])
+        for owner in snapshot.objects:
+            if isinstance(owner, Optimizer):
+                _collect(spread(owner.state.values(), 1), sampled)
+            else:
+                sampled += owner.sampled
+        self._samples = [_Samples(sampled)]
+        if is_thorough:
+            self._samples.append(_Samples(self._tensors))
+
+    @property
+    def fingerprint(self) -> int:
+        """A hash that is equal on replicas, even if only one of their watches is thorough."""
+        return xxh3_64_intdigest(b"".join(self._samples[0].values), sum(self._snapshot.array_hashes))
 
     def was_written(self) -> bool:
         """Return whether a version counter has changed. Unlike `changed`, this never waits for a device."""
         return versions(self._tensors) != self._versions
 
-    def changed(self, snapshot: Snapshot) -> str:
-        """Return a phrase for a tensor of `snapshot` that has changed, or an empty string."""
-        now = TensorWatch(snapshot, self._sampler)
-        if list(map(id, now._tensors)) != list(map(id, self._tensors)) or now._optimized != self._optimized:
+    def has_other_samples(self) -> bool:
+        return any(samples.have_changed() for samples in self._samples)
+
+    def changed(self) -> str:
+        """Return a phrase for a tensor or an array that has changed, or an empty string."""
+        snapshot = self._snapshot
+        tensors = referenced(snapshot, WATCHED_STATES)
+        if list(map(id, tensors + _optimized(snapshot))) != list(map(id, self._tensors + self._optimized)):
             return "the tensors of an optimizer"
-        for tensor, old, new in zip(self._tensors, self._versions, now._versions, strict=True):
+        for tensor, old, new in zip(tensors, self._versions, versions(tensors), strict=True):
             if old != new:
                 return _describe(tensor, snapshot)
         for array, digest in zip(snapshot.arrays, snapshot.array_hashes, strict=True):
             if hash_array(array) != digest:
                 return f"a NumPy array of shape {list(array.shape)}"
-        is_same = (now.fingerprint, now._addresses) == (self.fingerprint, self._addresses)
-        return "" if is_same else "a parameter or another large tensor"
+        return "a parameter or another large tensor" if self.has_other_samples() else ""
 
 
-def referenced(snapshot: Snapshot) -> list[Tensor]:
-    """Return the parameters, the optimizers' tensors, and the other large tensors of a snapshot."""
+def hash_samples(snapshot: Snapshot) -> int:
+    """Hash a sample of every tensor that a snapshot does not copy."""
+    return xxh3_64_intdigest(sample([*referenced(snapshot), *_large_buffers(snapshot).values()]))
+
+
+def sample(tensors: list[Tensor]) -> bytes:
+    return b"".join(_Samples(tensors).values)
+
+
+def referenced(snapshot: Snapshot, states: int = sys.maxsize) -> list[Tensor]:
+    """Return the large tensors and parameters of a snapshot, and each optimizer's state for `states` parameters."""
     tensors = list(snapshot.large)
     for each in snapshot.objects:
         if isinstance(each, Optimizer):
-            _collect(each.state.values(), tensors)
+            _collect(spread(each.state.values(), states), tensors)
         else:
             tensors += each.parameters
     return tensors
 
 
 def _collect(values: Iterable[Any], tensors: list[Tensor]) -> None:
-    items = list(values)
-    kinds = set(map(type, items))
-    if kinds == {dict}:  # the usual state of an optimizer needs no loop in Python
-        _collect(chain.from_iterable(map(_DICT_VALUES, items)), tensors)
-        return
-    if all(issubclass(kind, Tensor) for kind in kinds):
-        tensors += items
-        return
-    for item in items:
-        if isinstance(item, Tensor):
-            tensors.append(item)
-        elif isinstance(item, dict):
+    for item in values:
+        if isinstance(item, dict):
             _collect(cast("Any", item).values(), tensors)
+        elif isinstance(item, Tensor):
+            tensors.append(item)
         elif isinstance(item, list | tuple):
             _collect(cast("Any", item), tensors)
 
 
-def _parameter_groups(snapshot: Snapshot) -> list[Any]:
-    return [group for each in snapshot.objects if isinstance(each, Optimizer) for group in each.param_groups]
+def _optimized(snapshot: Snapshot) -> list[Tensor]:
+    parameters: list[Tensor] = []
+    for owner in snapshot.objects:
+        if isinstance(owner, Optimizer):
+            for group in owner.param_groups:
+                parameters += group["params"]
+    return parameters
 
 
 def _large_buffers(snapshot: Snapshot) -> dict[tuple[int, str], Tensor]:
@@ -143,7 +171,7 @@ def sample_trained(snapshot: Snapshot) -> bytes:
     """Sample the first and last trained parameter of each module, which shows whether other weights are swapped in."""
     orders = (order for parts in snapshot.modules for order in (parts.parameters, reversed(parts.parameters)))
     ends = (next((each for each in order if each.requires_grad), None) for order in orders)
-    return sample(_readable(each for each in ends if each is not None))
+    return sample([each for each in ends if each is not None])
 
 
 def host_bytes(snapshot: Snapshot) -> int:
@@ -163,30 +191,24 @@ def hash_whole(tensors: Sequence[Tensor]) -> int:
 
 
 def _readable(tensors: Iterable[Tensor]) -> list[Tensor]:
-    return list(filter(has_storage, _plain(list(tensors))))
-
-
-def _plain(tensors: list[Tensor]) -> list[Tensor]:
     """Return the plain tensors that hold the data, such as a DTensor's shard, or the codes of a quantized tensor."""
-    if not _ORDINARY_TYPES.issuperset(map(type, tensors)):
-        return _plain(list(chain.from_iterable(map(_inner_tensors, tensors))))
-    if set(map(_KIND, tensors)) <= {_DENSE}:
-        return tensors
     parts: list[Tensor] = []
     for tensor in tensors:
-        if _KIND(tensor) == _DENSE:
-            parts.append(tensor)
+        if type(tensor) not in _ORDINARY_TYPES:
+            parts += _readable(_inner_tensors(tensor))
         elif tensor.is_sparse:
-            parts += _plain([cast("Any", tensor)._values()])
-        elif tensor.is_quantized and has_storage(tensor):
+            parts += _readable([cast("Any", tensor)._values()])
+        elif tensor.layout is not torch.strided or not tensor.untyped_storage().data_ptr():
+            continue  # FSDP frees the storage of the parameters that it has gathered
+        elif tensor.is_quantized:
             parts.append(tensor.int_repr())
+        else:
+            parts.append(tensor)
     return parts
 
 
 def _inner_tensors(tensor: Any) -> list[Tensor]:
     """Remove one level of wrapping."""
-    if type(tensor) in _ORDINARY_TYPES:
-        return [tensor]
     if is_dtensor(tensor):
         return [cast("Any", tensor)._local_tensor]  # several times as fast as `to_local`
     inside: list[Any]

@@ -12,7 +12,7 @@ from perdure.protocol.config.knobs import parse
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.settings import KNOBS, Settings
 from perdure.worker_runtime.rank.interrupt import FunctionCall, NoAbort
-from perdure.worker_runtime.rank.rescue import assembled, updates
+from perdure.worker_runtime.rank.rescue import assembled, updates, watching
 from perdure.worker_runtime.rank.rescue.rescuing import RescueServices, Rescuing
 
 from ....mentions import Mentions
@@ -99,3 +99,53 @@ def test_a_large_array_is_not_copied_and_any_later_write_prevents_the_rescue():
     assert rank.updates.state_of(0)["replay"]["rows"] is rows
     rows[12_345, 1] = 1
     assert rank.updates.objection() == Mentions("NumPy array", "50000")
+
+
+def test_a_later_step_samples_few_tensors(monkeypatch):
+    rank = Rank(layers=200).train(updates.EARLY_STEPS + 1)
+    monkeypatch.setattr(watching, "samples_of", Mock(wraps=watching.samples_of))
+    assert rank.train(1).updates.can_save(rank.step)
+    assert sum(len(call.args[0]) for call in watching.samples_of.call_args_list) < 20
+
+
+def swap_trained(rank):
+    for parameter in rank.model.parameters():
+        if parameter.requires_grad:
+            parameter.data = parameter.data.clone()
+
+
+HABITS = {
+    "averages copied in": lambda rank: [parameter.data.fill_(1) for parameter in rank.model.parameters()],
+    "averages of an adapter swapped in": swap_trained,
+    "a critic clipped": lambda rank: [parameter.data.clamp_(0, 1e-9) for parameter in rank.model[10:20].parameters()],
+    "a logit scale clipped": lambda rank: rank.model[7].scale.data.clamp_(max=0),
+    "max_norm": lambda rank: nn.functional.embedding(torch.tensor([0]), rank.model[7].weight, max_norm=1e-9),
+    "moments reset": lambda rank: [state["momentum_buffer"].data.zero_() for state in rank.optimizer.state.values()],
+}
+
+
+@pytest.mark.parametrize("habit", HABITS)
+def test_a_common_write_prevents_the_rescue_even_if_it_begins_late(habit):
+    rank = Rank(layers=50)
+    rank.model[7].scale = nn.Parameter(torch.ones(()))
+    rank.model.requires_grad_(False)[7].bias.requires_grad_()
+    assert rank.train(updates.EARLY_STEPS + 2).updates.objection() == ""
+    HABITS[habit](rank)
+    assert "before the next update" in rank.updates.objection()
+
+
+@pytest.mark.parametrize("healthy_steps", [1, 10])
+def test_once_a_scan_has_seen_a_write_through_data_all_parameters_are_sampled(monkeypatch, healthy_steps):
+    monkeypatch.setattr(updates, "SCAN_EVERY", 10)
+    rank = Rank(layers=50).train(healthy_steps).train(1, before=lambda rank: rank.model[1].bias.data.add_(1))
+    assert rank.train(4).updates.objection() == ""
+    rank.model[2].bias.data.add_(1)
+    assert "before the next update" in rank.updates.objection()
+
+
+def test_a_new_buffer_prevents_rescues_only_until_the_next_survey():
+    rank = Rank().train(1)
+    rank.model.register_buffer("late", torch.ones(1))
+    assert "added" in rank.train(1).updates.objection()
+    assert rank.train(updates.SURVEY_EVERY).updates.objection() == ""
+    assert rank.records == rank.step + 1
