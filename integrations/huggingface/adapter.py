@@ -10,7 +10,6 @@ import copy
 import dataclasses
 import inspect
 import json
-import math
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -208,7 +207,6 @@ class _TrainerAdapter:
         self._began = time.monotonic()
         self._earlier_s = 0.0
         """How long the restored steps took."""
-        self._unlogged = (0.0, 0.0)
         """This rank's sums of losses and of floating-point operations before the latest update."""
         patches = training.patches
         self._evaluation = EvaluationLoaders(trainer, patches)
@@ -232,13 +230,8 @@ class _TrainerAdapter:
 
     def parts(self, *, is_updated: bool) -> StateParts:
         trainer = self._trainer
-        sums = trainer._tr_loss.item(), trainer.current_flos
-        # Logging resets the sums on all ranks. That is recorded apart, so that it can be repeated for a dead rank.
-        is_reset = is_updated and sums == (0, 0) and math.isfinite(self._unlogged[0])
-        if not is_updated:
-            self._unlogged = sums
         own = {
-            "sums": self._unlogged if is_reset else sums,
+            "sums": (trainer._tr_loss.detach(), trainer.current_flos),  # to read the loss would wait for the GPU
             "loader": self._data.position(),
             "loaded_with": self._data.loaded_with(),
             "evaluation_histories": self._evaluation.histories(),
@@ -261,7 +254,6 @@ class _TrainerAdapter:
             progress["evaluation_orders"] = orders
         shared: dict[str, Any] = {
             "progress": progress,
-            "is_reset": is_reset,
             # A dead rank gets a replica's TrainerState, as all ranks get that of rank 0 in the trainer's own resume.
             "state": vars(trainer.state) | {"log_history": None} if is_updated else None,
             # The history only grows, and may be long.
@@ -273,8 +265,8 @@ class _TrainerAdapter:
         objects, own, shared, _ = parts
         state = copy.copy(self._trainer.state)
         state.__dict__.update(shared["state"], log_history=state.log_history[: shared["log_history"][0]])
-        loss, flos = (0.0, 0.0) if shared["is_reset"] else own["sums"]
-        progress = shared["progress"] | {"loss": loss, "flos": flos, "loader": own["loader"], "random": random}
+        loss, flos = own["sums"]
+        progress = shared["progress"] | {"loss": loss.item(), "flos": flos, "loader": own["loader"], "random": random}
         progress |= {"generations": own["generations"]} if own["generations"] else {}
         progress["evaluation_histories"] = own["evaluation_histories"]
         progress["loaded_with"] = own["loaded_with"]

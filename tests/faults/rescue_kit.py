@@ -20,7 +20,7 @@ from trainer_kit import emit, has_flag, set_flag, wait_flag
 
 import perdure
 from perdure.checkpoint_io.saving import rescue
-from perdure.tests.steady import stretch_limits
+from perdure.tests.steady import await_backup, stretch_limits
 from perdure.worker_runtime.rank.rescue import state_backups
 
 WIDTH = 160
@@ -86,6 +86,7 @@ class Training:
 def strike(round, how):
     emit("strikes", round, how=how)
     if how == "kill":
+        await_backup()
         os.kill(os.getpid(), signal.SIGKILL)
     elif how == "node":
         wait_flag("never", round)  # the test ends the agent

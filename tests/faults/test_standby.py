@@ -15,6 +15,7 @@ TRAINER = """
 import hashlib, math, torch, torch.distributed as dist
 from perdure.checkpoint_io.saving import overlap
 from perdure.tests.faults import standby_kit
+from perdure.tests.steady import await_backup
 from trainer_kit import has_flag, set_flag
 
 standby_kit.write_only_first_steps()
@@ -44,6 +45,7 @@ def inject_fault(round, model, step):
     if not how or has_flag(f"injected-{step}") or (how == "wait" and round.index):
         return
     round.checkpointer.saver.pipeline.overlap.finish()
+    await_backup()
     set_flag(f"there-{step}-{round.rank}")
     if rank == round.rank:
         wait_flag(f"there-{step}-{1 - rank}", round)

@@ -24,3 +24,108 @@ def test_no_step_is_lost_unless_a_device_has_failed(launch_on_gpus, tmp_path):
     assert_same_bits(job)
     assert lost_steps(job) == [0, 0, 0, 0, 0, 0, 2]
     assert reasons(job) == ["the device of rank 1 has failed"]
+
+
+@pytest.mark.newest
+def test_a_healthy_step_with_ddp_and_fsdp2_waits_for_the_gpu_once(launch_on_gpus, tmp_path):
+    source = """
+        import warnings
+        import torch, torch.distributed as dist
+        from torch import nn
+        from torch.distributed.fsdp import fully_shard
+
+        @perdure.resilient
+        def train(round):
+            torch.cuda.set_device(round.local_rank)
+            dist.init_process_group("nccl")
+            replicated = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4)).cuda()
+            model = nn.Sequential(nn.parallel.DistributedDataParallel(replicated), fully_shard(nn.Linear(4, 4)))
+            optimizer = torch.optim.AdamW([{"params": part.parameters()} for part in model])
+            with warnings.catch_warnings(record=True, action="always") as caught:
+                for step, _ in round.steps(10, model=model, optimizer=optimizer):
+                    torch.cuda.set_sync_debug_mode("warn" if step in (8, 9) else "default")
+                    optimizer.zero_grad()
+                    model(torch.rand(2, 4, device="cuda")).sum().backward()
+                    optimizer.step()
+            waits = [each for each in caught if "called a synchronizing" in str(each.message)]
+            emit("waits", round, files=[os.path.basename(each.filename) for each in waits])
+        train()
+    """
+    job = launch_on_gpus(source, save=tmp_path / "save", save_interval=1000)
+    assert job.wait_end() == 0, job.output()
+    assert [each.more["files"] for each in job.events("waits")] == [["agreement.py"] * 2] * 2
+
+
+@pytest.mark.stub
+def test_work_counts_only_if_the_gpu_has_finished_it_before_an_abort(run_on_gpus):
+    """The stream is held until the test sets a flag, so any further wait for it would never end."""
+    run_on_gpus(
+        """
+        import ctypes
+        from unittest.mock import Mock, patch
+        from perdure.tests.steady import await_backup
+        from perdure.worker_runtime.collectives import peer_aborts
+        from perdure.worker_runtime.rank.interrupt import FunctionCall, NoAbort, RoundInterrupted
+        from perdure.worker_runtime.rank.rescue import state_backups
+        from perdure.worker_runtime.rank.rescue.updates import Updates
+
+        init_alone()
+        model = torch.nn.BatchNorm1d(1).cuda()
+        dist.all_reduce(model.running_var)
+        pinned = torch.zeros(1, dtype=torch.int32).pin_memory()
+        may_run = ctypes.c_int32.from_address(pinned.data_ptr())
+        peer_aborts.ABORT_DELAY_S = peer_aborts.QUEUED_UPDATE_S = peer_aborts.TRUSTED_S = 0
+        send = state_backups.BackupExchange.send = Mock()
+
+        def hold():
+            may_run.value = 0
+            assert ctypes.CDLL("libcuda.so.1").cuStreamWaitValue32_v2(None, ctypes.byref(may_run), 1, 0) == 0
+
+        def release():
+            may_run.value = 1
+            torch.cuda.synchronize()
+            await_backup()
+
+        def train(update=hold):
+            hooks = Mock(rank=0, world_size=1, node="n0", refusal="", call=FunctionCall(0, NoAbort(), Mock()))
+            hooks.readiness.must_wait.return_value = hooks.is_to_update.return_value = False
+            updates = Updates(hooks)
+            updates.enter(1, {"model": model})
+            update()
+            model.running_mean.fill_(1)
+            send.reset_mock()
+            updates.leave_at_boundary()
+            model.running_mean.fill_(2)
+            return updates
+
+        updates = train()
+        assert not send.called
+        release()
+        assert send.called and updates.offer(0, has_raised=False).refusal == ""
+        assert updates.state_of(0)["model"].running_mean.item() == 1
+
+        updates = train()
+        peer_aborts.delay_abort()
+        release()
+        assert not send.called and "on its GPU" in updates.offer(0, has_raised=False).refusal
+
+        with patch.object(FunctionCall, "await_device", autospec=True, side_effect=FunctionCall.await_device) as wait:
+            train(lambda: (dist.all_reduce(model.running_var), wait.reset_mock()))
+            assert wait.called, "another rank's abort could end that collective"
+
+        def interrupted_gate(numbers, device):
+            if has_gradients:
+                release()
+            updates.hooks.call.request("a fault")
+            release()
+            return numbers
+
+        for has_gradients in (False, True):
+            updates = train()
+            updates.hooks.world_size = 2
+            with patch.object(state_backups, "maximum", interrupted_gate), pytest.raises(RoundInterrupted):
+                updates.enter(2, {"model": model})
+            assert updates.hooks.is_to_update.called == has_gradients
+        dist.destroy_process_group()
+        """
+    )

@@ -51,20 +51,16 @@ def select_device_with_context() -> None:
             sys.modules["torch"].cuda.set_device(devices[0])
 
 
-def await_queued_work() -> bool:
+def await_queued_work() -> None:
     """Wait for the work that the calling thread has queued on its current CUDA streams. An abort ends the wait.
 
     Other streams are not waited for: a receive that is pending there may depend on what this rank does next.
-
-    Returns:
-        Whether the process uses a GPU.
     """
     devices = devices_with_context()
     torch: Any = sys.modules.get("torch")
     if devices and not torch.cuda.is_current_stream_capturing():
         for index in devices:
             torch.cuda.current_stream(index).synchronize()
-    return bool(devices)
 
 
 def has_queued_work() -> bool:

@@ -22,15 +22,19 @@ from typing import Any
 from ...protocol.patching.patches import Decorator
 from .backends import C10D, backends
 from .devices import uses_cuda
+from .stream_marks import after_update
 
 ABORT_DELAY_S = 0.5
 TRUSTED_S = 0.2
+QUEUED_UPDATE_S = 2.0
+"""The abort waits this much longer for an update that the host has left behind on the GPU."""
 
 
 def delay_abort() -> None:
     """Give the interrupt time to reach the other ranks, if this rank's abort could end their collectives."""
     if uses_cuda() and backends():
         sleep(ABORT_DELAY_S)
+        after_update.expire(QUEUED_UPDATE_S)
 
 
 class UncountedOperations:
@@ -75,11 +79,13 @@ class FinishedCollectives:
 
         `interrupted_at` is the monotonic time at which the interrupt arrived, or 0.
         """
-        count = launched_collectives()
         if not interrupted_at or monotonic() - interrupted_at < TRUSTED_S or not backends():
-            self._count = count
+            self._count = launched_collectives()
             return True
-        return count is not None and count == self._count
+        return self.are_all_confirmed()
+
+    def are_all_confirmed(self) -> bool:
+        return self._count is not None and launched_collectives() == self._count
 
 
 def launched_collectives() -> int | None:

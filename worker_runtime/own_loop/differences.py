@@ -12,7 +12,8 @@ from xxhash import xxh3_64_intdigest
 from ...checkpoint_io.state.clocks import is_near_unix_time
 from ...checkpoint_io.state.kinds import LateState
 from ...checkpoint_io.state.statefuls import map_statefuls
-from ..rank.rescue.snapshot import ArrayHash, Live, Saved, Snapshots, read_bytes, small_tree
+from ..rank.rescue.snapshot import ArrayHash, Live, Saved, Snapshots, small_tree
+from ..rank.rescue.transfers import read_bytes
 from ..rank.rescue.watching import hash_samples, hash_whole, referenced, versions
 from .local_state import is_loader
 from .skipped_changes import WHOLE, Hashes, Kind

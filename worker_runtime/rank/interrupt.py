@@ -37,8 +37,9 @@ from types import FrameType
 from typing import Protocol, TypeVar, cast
 
 from ...checkpoint_io.collective_errors import check_collectives
-from ..collectives.devices import await_queued_work
+from ..collectives.devices import await_queued_work, devices_with_context
 from ..collectives.peer_aborts import FinishedCollectives
+from ..collectives.stream_marks import after_backward
 from ..cpython.handlers import finishes
 from .failure import frame_in_collective, user_place
 from .interrupts.swallow import FrameLocation, spots, swallower
@@ -177,7 +178,7 @@ class FunctionCall:
         """The monotonic time until which the interrupt and the abort are deferred."""
         self.waits_since = 0.0
         """The monotonic time at which the handler first deferred the interrupt, or 0 if it is not deferred."""
-        self._collectives = FinishedCollectives()
+        self.collectives = FinishedCollectives()
         self._outer: BaseException | None = None
         """The exception that was already being handled when the function was called. It does not indicate cleanup."""
         self._cleanup = _Cleanup()
@@ -218,6 +219,7 @@ class FunctionCall:
             if self.wanted is None:
                 self.wanted = cause
                 self.wanted_at = monotonic()
+                after_backward.expire()
                 # Record the location now, because the abort will move the main thread out of its collective.
                 self.record_location(_frame_of_main_thread())
                 self.stop.wake()
@@ -250,8 +252,13 @@ class FunctionCall:
 
     def await_device(self) -> None:
         """Wait for the work that is queued on a GPU. Raise an exception if a collective's result may be incomplete."""
-        uses_gpu = await_queued_work()
-        is_doubtful = uses_gpu and (self.aborts_backends or not self._collectives.confirm(self.wanted_at))
+        await_queued_work()
+        self.check_results()
+
+    def check_results(self) -> None:
+        """Like `await_device`, for a caller that has just waited."""
+        uses_gpu = bool(devices_with_context())
+        is_doubtful = uses_gpu and (self.aborts_backends or not self.collectives.confirm(self.wanted_at))
         if is_doubtful or self.abort.has_ended_waits:
             raise RoundInterrupted(self.wanted)  # even in an `except` or `finally` block, which might save that result
         if uses_gpu:

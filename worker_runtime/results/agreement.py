@@ -10,6 +10,7 @@ from xxhash import xxh3_64_intdigest
 
 from ...protocol.errors import PerdureError
 from ...protocol.host.text import counted
+from ..collectives.stream_marks import pinned_bytes
 from .device import collective_device
 
 MAX_VALUE_BYTES = 200
@@ -108,9 +109,10 @@ def maximum(numbers: list[int], device: torch.device) -> list[int]:
         dist.all_to_all_single(received, sent)  # pyright: ignore[reportUnknownMemberType]
         found = cast(list[int], received.tolist())  # pyright: ignore[reportUnknownMemberType]
         return [max(found[column :: len(numbers)]) for column in range(len(numbers))]
-    tensor = torch.tensor(numbers, device=device)
+    tensor = torch.tensor(numbers, device="cpu").to(device, non_blocking=True)  # only reading the result waits
     dist.all_reduce(tensor, op=dist.ReduceOp.MAX)  # pyright: ignore[reportUnknownMemberType]
-    return cast(list[int], tensor.tolist())  # pyright: ignore[reportUnknownMemberType]
+    # The wait may last until an abort. A copy to pageable memory would spend it inside the driver's copy call.
+    return pinned_bytes(maximum, tensor.nbytes).view(tensor.dtype).copy_(tensor).tolist()
 
 
 def gather(numbers: list[int], device: torch.device) -> list[list[int]]:

@@ -16,7 +16,7 @@ import torch
 import perdure
 from perdure.checkpoint_io.saving import cadence, interval, overlap, precautions, saver
 from perdure.tests.faults import standby_kit
-from perdure.tests.steady import stretch_limits, stretch_wait_for_records
+from perdure.tests.steady import await_backup, stretch_limits, stretch_wait_for_records
 from perdure.worker_runtime.identity import trackers
 
 OPTIONS = json.loads(os.environ.get("SCRIPT_OPTIONS", "{}"))
@@ -88,6 +88,8 @@ def reach(place, step):
     done = Path(f"fault-{place}-{step}")
     if not kind or int(victim) != rank() or done.exists():
         return
+    if kind == "hold":
+        await_backup()
     done.touch()
     inject(kind, step)
 
@@ -110,6 +112,7 @@ def inject(kind, step):
     if kind in ("hang", "slow"):
         time.sleep(SLOW_S if kind == "slow" else 600)
         return
+    await_backup()
     os.kill(os.getpid(), signal.SIGKILL if kind == "kill" else signal.SIGTERM)
     if kind == "preempt":  # the order to hold must arrive before the remaining steps are done
         stop = perdure.current_round()._stop

@@ -11,10 +11,9 @@ This runs in every step. So an ordinary module or optimizer is not asked for its
 buffers or its hyperparameters are pickled, and `rewound` writes them back into the object.
 """
 
-import ctypes
 import io
 import pickle
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, cast
 
@@ -26,14 +25,13 @@ from torch.optim.lr_scheduler import LRScheduler
 from xxhash import xxh3_64_intdigest
 
 from ....checkpoint_io.format.sidecar import SMALL_BYTES
-from ....checkpoint_io.saving.copying import is_raw_memory
 from ....checkpoint_io.state.attribute_objects import AttributeAdapter
-from ....checkpoint_io.state.comparing import bytes_of
 from ....checkpoint_io.state.entry_errors import naming_entry, refusing_broken_entries
 from ....checkpoint_io.state.kinds import LateState, UnsavableState, is_ordinary
 from ....checkpoint_io.state.statefuls import map_statefuls, with_late_entries, without_side_effects
 from ....checkpoint_io.state.subclasses import address_of
 from .sampling import representatives
+from .transfers import Reader, read_bytes
 
 SMALL_ARRAY_BYTES = 1 << 20
 """A NumPy array of up to this size is copied, so that a sampler's indices still reach the replicas."""
@@ -82,18 +80,20 @@ class ModuleParts(NamedTuple):
 class Snapshot:
     """A trainer's state at one moment.
 
-    data: the pickled part, which refers to `objects` and `large` by index.
+    pickled: refers to `small`, `objects`, `large` and `arrays` by index.
+    small: the bytes of the copied tensors, which may still be on their way (`transfers.py`).
     objects: the ordinary modules, as `ModuleParts`, and the ordinary optimizers.
     modules, optimizers: all modules and optimizers.
     large: the other tensors that are kept by reference.
     arrays: the NumPy arrays that are kept by reference, and `array_hashes` their hashes.
-    copied: the addresses of the tensors in `data`.
+    copied: the addresses of the tensors in `small`.
     wrappers: the other objects with a state dict, by name. They may hold parameters.
     schedules: each learning rate scheduler with its `last_epoch`, by name.
     late: the entries that record what the others leave out.
     """
 
-    data: bytes = b""
+    pickled: bytes = b""
+    small: list[bytes] = field(default_factory=list[bytes])
     objects: list[ModuleParts | Optimizer] = field(default_factory=list[ModuleParts | Optimizer])
     modules: list[ModuleParts] = field(default_factory=list[ModuleParts])
     optimizers: list[Optimizer] = field(default_factory=list[Optimizer])
@@ -104,6 +104,11 @@ class Snapshot:
     wrappers: dict[str, Any] = field(default_factory=dict[str, Any])
     schedules: dict[str, tuple[Any, int]] = field(default_factory=dict[str, tuple[Any, int]])
     late: list[LateState] = field(default_factory=list[LateState])
+
+    @property
+    def data(self) -> bytes:
+        """All that is not kept by reference."""
+        return pickle.dumps((self.pickled, self.small), pickle.HIGHEST_PROTOCOL)
 
     def changed_schedule(self) -> str:
         """Return the name of a scheduler that has stepped since this snapshot, or an empty string."""
@@ -146,7 +151,7 @@ class Snapshots:
         """Look for the modules' parameters and buffers again in the next snapshot."""
         self._modules = {}
 
-    def take(self, state: Mapping[str, Any]) -> Snapshot:
+    def take(self, state: Mapping[str, Any], read: Reader = read_bytes) -> Snapshot:
         """Raises UnsavableState if `state` cannot be pickled."""
         snapshot = Snapshot()
         with refusing_broken_entries(is_first=self._is_first):
@@ -160,7 +165,8 @@ class Snapshots:
             pickler.dump(tree)
         except (pickle.PicklingError, TypeError, AttributeError) as error:
             raise UnsavableState(f"values in the state must be picklable: {error}") from error
-        snapshot.data = pickle.dumps((file.getvalue(), read_bytes(pickler.small)), pickle.HIGHEST_PROTOCOL)
+        snapshot.pickled = file.getvalue()
+        snapshot.small = read(pickler.small)
         snapshot.copied = [each.data_ptr() for each in pickler.small]
         return snapshot
 
@@ -261,27 +267,6 @@ def _set_buffer(owner: Any, name: str, saved: Tensor | None) -> None:
 
 
 # ---- pickling ---------------------------------------------------------------------------------------------------
-
-
-def read_bytes(tensors: Sequence[Tensor]) -> list[bytes]:
-    """Return the bytes of each tensor, with one copy from each GPU."""
-    found = [b""] * len(tensors)
-    by_device: dict[torch.device, list[int]] = {}
-    for number, tensor in enumerate(tensors):
-        if not tensor.numel():
-            continue
-        if tensor.is_cpu and is_raw_memory(tensor):
-            found[number] = ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
-        else:
-            by_device.setdefault(tensor.device, []).append(number)
-    for numbers in by_device.values():
-        parts = [bytes_of(tensors[number]) for number in numbers]
-        data = torch.cat(parts).cpu().numpy().tobytes()
-        at = 0
-        for number, part in zip(numbers, parts, strict=True):
-            found[number] = data[at : at + len(part)]
-            at += len(part)
-    return found
 
 
 def _small(number: int, dtype: torch.dtype, shape: tuple[int, ...], device: str) -> Tensor:

@@ -120,6 +120,7 @@ class BackupExchange:
         )
 
     def send(self, backup: StateBackup) -> None:
+        """Another thread may call this during `pass_gate`, but during no other method."""
         self._fingerprints.append((backup.step, backup.fingerprint))
         if len(backup.data) <= BACKUP_LIMIT:
             self._links.send(backup)
@@ -142,4 +143,4 @@ class BackupExchange:
         return [(rank, each) for rank, backups in self._links.received.items() for each in backups.copy()]
 
     def _differs(self, backup: StateBackup) -> bool:
-        return any(step == backup.step and own != backup.fingerprint for step, own in self._fingerprints)
+        return any(step == backup.step and own != backup.fingerprint for step, own in self._fingerprints.copy())

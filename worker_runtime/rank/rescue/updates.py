@@ -8,28 +8,35 @@ a limited time, because the code may contain a collective that needs an abort to
 A rank whose gate fails is *in doubt*: it has complete gradients, and other ranks may have passed the gate. It asks the
 controller, and finishes the step only if the rescue is of this step.
 
-On a GPU, the entry and the boundary wait for the current stream. An aborted NCCL collective looks like a successful
-one, so results count only if they were complete before the abort began.
+An aborted NCCL collective looks like a successful one, so results count only if they were complete before the abort
+began. The host waits for its GPU once per step, for the result of the gate, which is queued behind the backward pass.
+A declared boundary only queues its copies (`transfers.py`), unless a further collective has followed the gate. After a
+fault, marks in the stream show what was complete in time (`collectives/stream_marks.py`).
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 from time import monotonic, thread_time
 from typing import Any, NamedTuple, Protocol, cast
 
+import torch
 import torch.distributed as dist
 
 from ....checkpoint_io.state.engines import EngineState
 from ....protocol.reports.rescue import RescueOffer
-from ...collectives.devices import await_queued_work
+from ...collectives.devices import await_queued_work, devices_with_context
+from ...collectives.stream_marks import after_backward
 from ...results.agreement import StepsDiffer
-from ...results.device import compute_device
+from ...results.device import CPU, collective_device, compute_device
 from ...resume_check.check import current_check
+from ..interrupt import FunctionCall
 from .assembled import BoundaryCost, assembled, is_assembled
 from .backup_links import StateBackup
 from .snapshot import Snapshot, Snapshots, rewound
 from .state_backups import BackupExchange, UpdateBarrierResult
+from .transfers import Reader, Transfer, read_bytes
 from .unsaved import Modes, PendingGradients
 from .watching import TensorWatch, has_nan, hash_inputs, hash_large_buffers, host_bytes, referenced
 
@@ -58,15 +65,6 @@ _FALLS_BACK = "faults lose the steps since the last checkpoint while the trainer
 _MODES = "has changed requires_grad or a module's training mode, which a resume might not repeat"
 
 
-class InterruptControl(Protocol):
-    """The part of `FunctionCall` that defers and raises the round's interrupt."""
-
-    def await_device(self) -> None: ...
-    def shield(self, limit_s: float, *, even_if_wanted: bool = False) -> None: ...
-    def unshield(self) -> None: ...
-    def raise_if_wanted(self) -> None: ...
-
-
 class Readiness(Protocol):
     """The part of `RescueReadiness` that holds an update back for the interrupt of a stop."""
 
@@ -86,7 +84,7 @@ class RoundHooks(Protocol):
     secret: str
 
     @property
-    def call(self) -> InterruptControl: ...
+    def call(self) -> FunctionCall: ...
     @property
     def readiness(self) -> Readiness: ...
     @property
@@ -116,6 +114,7 @@ class Step:
     Attributes:
         obstacle: Why it cannot be rescued, as in `RescueOffer.refusal`; empty once it is finished.
         recorded: Its state at the boundary, or until then at a deferred `save`.
+        transfer: Completes that record, if the boundary is declared.
         is_inferred: Its boundary is searched for in the trainer's loop.
     """
 
@@ -124,6 +123,7 @@ class Step:
     began: float
     obstacle: str
     recorded: Record | None = None
+    transfer: Transfer = field(default_factory=Transfer)
     is_inferred: bool = False
 
 
@@ -152,6 +152,8 @@ class Updates:
         self._gradients = PendingGradients()
         self._modes = Modes()
         self._exchange: BackupExchange | None = None
+        self._device = CPU
+        """The device on which the gate runs."""
         self._doubted_step = -1
         self._gate_error: BaseException | None = None
         """The error of a failed gate, which is raised at the boundary."""
@@ -166,13 +168,14 @@ class Updates:
     def close(self) -> None:
         """Stop observing the trainer and the replicas. A rescue is still possible."""
         self._gradients.close()
+        self._end_transfer()
         if self._exchange is not None:
             self._exchange.close()
 
-    def take_snapshot(self, state: State) -> Snapshot:
+    def take_snapshot(self, state: State, read: Reader = read_bytes) -> Snapshot:
         """If an integration's state cannot be recorded, end the rescues and return an empty snapshot."""
         try:
-            return self._snapshots.take(entries_of_state(state))
+            return self._snapshots.take(entries_of_state(state), read)
         except (TypeError, ValueError, AttributeError, LookupError) as error:
             if not is_assembled(state):
                 raise
@@ -186,6 +189,18 @@ class Updates:
         else:
             self.hooks.call.await_device()
 
+    @property
+    def _has_one_stream(self) -> bool:
+        """Whether all of this process's work runs on the gate's GPU, so that one stream orders it."""
+        return devices_with_context() == [self._device.index] and not torch.cuda.is_current_stream_capturing()
+
+    def _end_transfer(self) -> None:
+        """Complete the record of the last boundary. Call this after a wait for the GPU."""
+        step = self.step
+        if step is not None and not step.transfer.end():
+            step.obstacle = f"did not finish the update of step {step.number} on its GPU"
+            step.recorded = None
+
     def note_checkpoint(self) -> None:
         """Note that a checkpoint is being saved, from which a later round could resume."""
         self._modes.note_checkpoint()
@@ -196,10 +211,11 @@ class Updates:
         """Begin the update of `step`. Return the maxima of all ranks' `votes`, or nothing without a passed gate."""
         if self.is_off:
             return ()
-        self.hooks.call.await_device()
         if self._exchange is None:
             self._begin(state)
-        self._check_previous(step)
+        if self.step is not None and step <= self.step.number:
+            fix = "use one block for each step, with all optimizers in it, and keep counting across epochs"
+            self.hooks.refuse(f"updates its model for step {step} after step {self.step.number}: {fix}")
         gate = self._pass_gate(step, state, votes)
         if gate is not None and (gate.refused or gate.excessive_ms or gate.first != gate.last):
             self._turn_off(step, gate)
@@ -218,9 +234,9 @@ class Updates:
     def _turn_off(self, step: int, gate: UpdateBarrierResult) -> None:
         """Give up rescues, as all ranks do after this gate. Raises StepsDiffer if that is the reason."""
         self._unshield()
+        self.close()
         self.is_off = True
         self.step = None
-        self.close()
         if gate.excessive_ms:  # all ranks have the same text, so the log gets one line
             cost = f"takes {gate.excessive_ms} ms to record in each step, which is over both 10 ms and 1 % of a step"
             self.hooks.refuse(f"has a state that {cost}: set rescue = on to accept that cost", is_exact=True)
@@ -238,6 +254,7 @@ class Updates:
 
     def _begin(self, state: State) -> None:
         hooks = self.hooks
+        hooks.call.await_device()
         snapshot = self.take_snapshot(state)
         if any(isinstance(wrapper, EngineState) for wrapper in snapshot.wrappers.values()):
             hooks.refuse("uses DeepSpeed, whose update needs all ranks")
@@ -249,16 +266,14 @@ class Updates:
             )
         self._large_buffers = hash_large_buffers(snapshot)
         self._first_shield_s += host_bytes(snapshot) / HOST_BYTES_PER_S
-        device = compute_device(referenced(snapshot))
-        self._exchange = BackupExchange(hooks.rank, hooks.node, device, hooks.call.await_device, hooks.warn)
+        self._device = collective_device(compute_device(referenced(snapshot)))
+        self._exchange = BackupExchange(hooks.rank, hooks.node, self._device, hooks.call.check_results, hooks.warn)
 
-    def _check_previous(self, step: int) -> None:
+    def _check_previous(self) -> None:
+        self._end_transfer()
         previous = self.step
         if previous is None:
             return
-        if step <= previous.number:
-            fix = "use one block for each step, with all optimizers in it, and keep counting across epochs"
-            self.hooks.refuse(f"updates its model for step {step} after step {previous.number}: {fix}")
         if previous.recorded is not None:
             self._learn_from(previous.recorded)
         if previous.obstacle:
@@ -286,10 +301,19 @@ class Updates:
 
     def _pass_gate(self, step: int, state: State, votes: Sequence[int]) -> UpdateBarrierResult | None:
         """Pass the gate and shield the update. Return None if the gate has failed but the update is to run."""
+        is_marked = self.hooks.world_size > 1 and self._has_one_stream
+        if is_marked:
+            after_backward.queue(self._device)
+        if not is_marked or self.hooks.call.wanted is not None:  # an earlier interrupt has not expired the mark
+            is_marked = False
+            self.hooks.call.await_device()
         try:
             gate = self._communicate(step, state, votes)
             self._shield()
         except BaseException as error:
+            if is_marked and not after_backward.is_trusted:  # the gradients may be those of an abort
+                self._unshield()
+                raise
             self._doubted_step = step
             try:
                 if not self.hooks.is_to_update(step, error):
@@ -317,6 +341,7 @@ class Updates:
             excessive_ms=self._cost.excessive_ms,
             votes=votes,
         )
+        self._check_previous()
         if gate.outdated and not gate.refused and hooks.world_size > 1:
             self._search_replicas(exchange, state)
         return gate
@@ -366,13 +391,25 @@ class Updates:
         step = self.step
         if step is None:
             return
-        self.reach_boundary()
+        waits = self._must_wait_at_boundary()
+        if waits:
+            self.await_device()
+        self._shield(even_if_wanted=True)
         began = thread_time()
-        self.record(self.take_snapshot(step.state))
-        self.finish()
+        self.record(self.take_snapshot(step.state, step.transfer.add), step.transfer.add)
+        if waits:
+            step.transfer.copy_now()
+        self.finish(has_arrived=waits)
         if self._limits_cost:
             self._cost.note(thread_time() - began)
         self.hooks.call.raise_if_wanted()
+
+    def _must_wait_at_boundary(self) -> bool:
+        call = self.hooks.call
+        if not self._has_one_stream or call.wanted is not None or self._gate_error is not None:
+            return True
+        # A `state_dict` that reads from the GPU spins until the update is done, which must not count as a cost.
+        return self._cost.is_about_to_give_up or not call.collectives.are_all_confirmed()
 
     def leave_before_boundary(self) -> None:
         """End the block of a step that continues. The caller must later call the methods for the boundary."""
@@ -390,21 +427,21 @@ class Updates:
         self.await_device()
         self._shield(even_if_wanted=True)  # an evaluation may have used the first shield up
 
-    def record(self, snapshot: Snapshot) -> None:
+    def record(self, snapshot: Snapshot, read: Reader = read_bytes) -> None:
         assert self.step is not None
-        watch = TensorWatch(snapshot, is_thorough=self._is_scan_due or self._writes_silently)
+        watch = TensorWatch(snapshot, read, is_thorough=self._is_scan_due or self._writes_silently)
         self.step.recorded = Record(snapshot, watch)
 
-    def finish(self, obstacle: str = "") -> None:
+    def finish(self, obstacle: str = "", *, has_arrived: bool = True) -> None:
         """Take the last record as the state of the finished step, and send it to the replicas if it can be rescued.
 
         obstacle: the caller's reason why it cannot, if any.
+        has_arrived: if not, the record's bytes are still to be copied from the GPU.
         """
         step = self.step
         assert step is not None
         assert step.recorded is not None
-        assert self._exchange is not None
-        snapshot, watch = step.recorded
+        snapshot = step.recorded.snapshot
         current_check().note_boundary(step.number)
         self._modes.note_boundary(self.surveyed)
         if not obstacle and self._modes.have_changed:
@@ -412,10 +449,18 @@ class Updates:
         obstacle = obstacle or max((late.omission() for late in snapshot.late), default="")
         if self._gradients.exist(snapshot):
             obstacle = "has gradients that no optimizer has used yet, and a checkpoint does not hold them"
-        if not obstacle and not self.hooks.refusal:
-            self._exchange.send(StateBackup(step.number, watch.fingerprint, snapshot.data))
+        send = partial(self._send_backup, step.number, step.recorded, obstacle)
+        if has_arrived:
+            send()
+        else:
+            step.transfer.start(self._device, send)
         self._fastest_s = min(self._fastest_s, monotonic() - step.began)
         self.end_step(obstacle)
+
+    def _send_backup(self, step: int, record: Record, obstacle: str) -> None:
+        assert self._exchange is not None
+        if not obstacle and not self.hooks.refusal:
+            self._exchange.send(StateBackup(step, record.watch.fingerprint, record.snapshot.data))
 
     def end_step(self, obstacle: str) -> None:
         """Allow the interrupt again, and raise the error of a failed gate. obstacle: see `Step`."""
@@ -447,6 +492,8 @@ class Updates:
 
         has_raised: the trainer has raised an exception of its own, perhaps because it has noticed a bad step.
         """
+        await_queued_work()
+        self._end_transfer()
         backups = ()
         if self._exchange is not None:
             self._exchange.close()

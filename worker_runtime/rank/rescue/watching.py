@@ -24,7 +24,8 @@ from ....checkpoint_io.state.dtensors import is_dtensor
 from ...results.reading import read
 from ...results.signature import signature
 from .sampling import representatives, samples_of, spread
-from .snapshot import ModuleParts, Snapshot, hash_array, is_copied, read_bytes
+from .snapshot import ModuleParts, Snapshot, hash_array, is_copied
+from .transfers import Reader, read_bytes
 
 WATCHED_STATES = 32
 """The number of parameters whose optimizer state is watched."""
@@ -36,11 +37,11 @@ _ORDINARY_TYPES = frozenset({Tensor, nn.Parameter})
 class _Samples:
     """The addresses and the samples of some tensors at one moment."""
 
-    def __init__(self, tensors: list[Tensor]) -> None:
+    def __init__(self, tensors: list[Tensor], reader: Reader = read_bytes) -> None:
         parts = _readable(tensors)
         self._tensors = tensors
         self._addresses = [part.data_ptr() for part in parts]
-        self.values = read_bytes(samples_of(parts))
+        self.values = reader(samples_of(parts))
 
     def have_changed(self) -> bool:
         now = _Samples(self._tensors)
@@ -50,7 +51,7 @@ class _Samples:
 class TensorWatch:
     """The evidence about a snapshot's referenced tensors and arrays."""
 
-    def __init__(self, snapshot: Snapshot, *, is_thorough: bool) -> None:
+    def __init__(self, snapshot: Snapshot, reader: Reader = read_bytes, *, is_thorough: bool) -> None:
         self._snapshot = snapshot
         self._tensors = referenced(snapshot, WATCHED_STATES)
         self._versions = versions(self._tensors)
@@ -61,9 +62,9 @@ class TensorWatch:
                 _collect(spread(owner.state.values(), 1), sampled)
             else:
                 sampled += owner.sampled
-        self._samples = [_Samples(sampled)]
+        self._samples = [_Samples(sampled, reader)]
         if is_thorough:
-            self._samples.append(_Samples(self._tensors))
+            self._samples.append(_Samples(self._tensors, reader))
 
     @property
     def fingerprint(self) -> int:

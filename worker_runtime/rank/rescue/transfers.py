@@ -1,0 +1,98 @@
+"""Copies small tensors to the host, with one copy from each GPU, either at once or while training continues."""
+
+import ctypes
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from threading import Thread
+from time import sleep
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from ....checkpoint_io.saving.copying import is_raw_memory
+from ....checkpoint_io.state.comparing import bytes_of
+from ...collectives.stream_marks import POLL_S, after_update, pinned_bytes
+
+Reader = Callable[[Sequence[Tensor]], list[bytes]]
+"""`read_bytes` or `Transfer.add`."""
+
+
+def read_bytes(tensors: Sequence[Tensor]) -> list[bytes]:
+    """Return the bytes of each tensor."""
+    transfer = Transfer()
+    values = transfer.add(tensors)
+    transfer.copy_now()
+    return values
+
+
+class _Item(NamedTuple):
+    """A tensor whose `size` bytes belong into `values[number]`."""
+
+    size: int
+    values: list[bytes]
+    number: int
+
+
+class Transfer:
+    """Call `add`, and then either `copy_now`, or `start` and later `end`. Only one may be started at a time."""
+
+    def __init__(self) -> None:
+        self._sources = defaultdict[torch.device, list[Tensor]](list)
+        self._items = defaultdict[torch.device, list[_Item]](list)
+        self._thread: Thread | None = None
+        self._has_ended = False
+        self._is_lost = False
+
+    def add(self, tensors: Sequence[Tensor]) -> list[bytes]:
+        """Return a list that has the bytes of each tensor once they have arrived."""
+        values = [b""] * len(tensors)
+        for number, tensor in enumerate(tensors):
+            if tensor.is_cpu and is_raw_memory(tensor):
+                values[number] = ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
+            elif tensor.numel():
+                self._sources[tensor.device].append(bytes_of(tensor))
+                self._items[tensor.device].append(_Item(tensor.nbytes, values, number))
+        return values
+
+    def copy_now(self) -> None:
+        for device, items in self._items.items():
+            _distribute(torch.cat(self._sources.pop(device)).cpu(), items)
+
+    def start(self, gpu: torch.device, on_arrival: Callable[[], None]) -> None:
+        """Queue the copy from `gpu`. A thread calls `on_arrival` when it arrives, unless an abort comes first."""
+        items = self._items.pop(gpu, [])
+        self.copy_now()
+        size = sum(item.size for item in items)
+        target = pinned_bytes(Transfer, 1 << size.bit_length())[:size]
+        if items:
+            target.copy_(torch.cat(self._sources.pop(gpu)), non_blocking=True)
+        after_update.queue(gpu)
+
+        def receive() -> None:
+            while not after_update.is_reached and not self._has_ended:
+                sleep(POLL_S)
+            if after_update.is_trusted:
+                _distribute(target, items)
+                self._is_lost = False
+                on_arrival()
+
+        self._is_lost = True
+        thread = Thread(target=receive, name="perdure-transfer", daemon=True)
+        thread.start()
+        self._thread = thread
+
+    def end(self) -> bool:
+        """Stop expecting the copy, and return whether it has arrived. This does not wait for the GPU."""
+        self._has_ended = True
+        if self._thread is not None:
+            self._thread.join()
+        return not self._is_lost
+
+
+def _distribute(joined: Tensor, items: list[_Item]) -> None:
+    data = joined.numpy().tobytes()
+    begin = 0
+    for size, values, number in items:
+        values[number] = data[begin : begin + size]
+        begin += size
