@@ -85,10 +85,6 @@ class LateState(OptionalState, Bookkeeping):
         """Complete the restore, after all other state dicts are loaded."""
         raise NotImplementedError
 
-    def omission(self) -> str:
-        """Return why the snapshot that was just taken is incomplete and must not be saved, or an empty string."""
-        return ""
-
     def objection(self) -> str:
         """After a fault, return why the latest snapshot must not be saved, or an empty string."""
         raise NotImplementedError

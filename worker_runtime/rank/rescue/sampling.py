@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from ....checkpoint_io.saving.copying import is_raw_memory
+from ....checkpoint_io.state.garbage import collection_paused
 
 T = TypeVar("T")
 
@@ -34,6 +35,7 @@ def representatives(tensors: Sequence[Tensor]) -> list[Tensor]:
     return [*kinds.values(), *spread(tensors)]
 
 
+@collection_paused()
 def samples_of(tensors: Sequence[Tensor]) -> list[Tensor]:
     """Return vectors with the samples of plain dense tensors that have their storage.
 

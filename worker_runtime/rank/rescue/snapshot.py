@@ -27,6 +27,7 @@ from xxhash import xxh3_64_intdigest
 from ....checkpoint_io.format.sidecar import SMALL_BYTES
 from ....checkpoint_io.state.attribute_objects import AttributeAdapter
 from ....checkpoint_io.state.entry_errors import naming_entry, refusing_broken_entries
+from ....checkpoint_io.state.garbage import collection_paused
 from ....checkpoint_io.state.kinds import LateState, UnsavableState, is_ordinary
 from ....checkpoint_io.state.statefuls import map_statefuls, with_late_entries, without_side_effects
 from ....checkpoint_io.state.subclasses import address_of
@@ -201,6 +202,7 @@ class Snapshots:
         return self._modules[id(module)]
 
 
+@collection_paused()
 def _parts(module: nn.Module) -> ModuleParts:
     inside: dict[str, Any] = dict(cast("Any", module).named_modules())
     # TorchScript keeps its buffers in C++, so only the state dict reaches them.
@@ -297,16 +299,28 @@ class _SnapshotWriter(pickle.Pickler):
     def reducer_override(self, obj: Any, /) -> Any:
         snapshot = self._snapshot
         if obj.__class__ is np.ndarray and obj.nbytes > self._small_array_bytes and not obj.dtype.hasobject:
-            snapshot.arrays.append(obj)
-            snapshot.array_hashes.append(hash_array(obj))
-            return _array, (len(snapshot.arrays) - 1, snapshot.array_hashes[-1])
+            return _array, self._add_array(obj)
         if not isinstance(obj, Tensor):
             return NotImplemented
         if is_copied(obj):
             self.small.append(obj)
             return _small, (len(self.small) - 1, obj.dtype, tuple(obj.shape), obj.device.type)
+        if _is_view_of_array(obj):
+            self._add_array(obj.numpy())
         snapshot.large.append(obj)
         return _large, (len(snapshot.large) - 1,)
+
+    def _add_array(self, array: Any) -> tuple[int, int]:
+        digest = hash_array(array)
+        self._snapshot.arrays.append(array)
+        self._snapshot.array_hashes.append(digest)
+        return len(self._snapshot.arrays) - 1, digest
+
+
+def _is_view_of_array(tensor: Tensor) -> bool:
+    """The search for changes presents an array as a vector of bytes, whose version counter misses NumPy's writes."""
+    is_bytes = type(tensor) is Tensor and tensor.type() == "torch.ByteTensor"
+    return is_bytes and tensor.ndim == 1 and not tensor.untyped_storage().resizable()
 
 
 class _SnapshotReader(pickle.Unpickler):

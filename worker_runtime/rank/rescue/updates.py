@@ -446,7 +446,6 @@ class Updates:
         self._modes.note_boundary(self.surveyed)
         if not obstacle and self._modes.have_changed:
             obstacle = _MODES
-        obstacle = obstacle or max((late.omission() for late in snapshot.late), default="")
         if self._gradients.exist(snapshot):
             obstacle = "has gradients that no optimizer has used yet, and a checkpoint does not hold them"
         send = partial(self._send_backup, step.number, step.recorded, obstacle)

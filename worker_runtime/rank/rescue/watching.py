@@ -27,7 +27,7 @@ from .sampling import representatives, samples_of, spread
 from .snapshot import ModuleParts, Snapshot, hash_array, is_copied
 from .transfers import Reader, read_bytes
 
-WATCHED_STATES = 32
+WATCHED_STATES = 8
 """The number of parameters whose optimizer state is watched."""
 
 _FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)

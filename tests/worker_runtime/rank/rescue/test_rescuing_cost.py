@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import nn
 
+import perdure
 from perdure.protocol.config.knobs import parse
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.settings import KNOBS, Settings
@@ -99,6 +100,15 @@ def test_a_large_array_is_not_copied_and_any_later_write_prevents_the_rescue():
     assert rank.updates.state_of(0)["replay"]["rows"] is rows
     rows[12_345, 1] = 1
     assert rank.updates.objection() == Mentions("NumPy array", "50000")
+
+
+def test_a_write_to_an_array_in_a_layer_prevents_the_rescue():
+    rank = Rank()
+    rank.model.rows = np.zeros((50_000, 4))
+    rank.entries = perdure.exact_state(**rank.entries)
+    assert rank.train(5, after=lambda rank: rank.model.rows[rank.step].fill(1)).updates.objection() == ""
+    rank.model.rows[12_345, 1] = 1
+    assert "NumPy array" in rank.updates.objection()
 
 
 def test_a_later_step_samples_few_tensors(monkeypatch):
