@@ -43,6 +43,8 @@ _CONTAINERS = (Form.HOOKS, *_SIZED)
 _SCANNED = (Form.ATTRIBUTES, *_CONTAINERS)
 _OUTERMOST_SLOTS = 1000
 """The outermost nodes of each `Part` of a walk have at most this many slots, which a model of 50 modules reaches."""
+_LARGE_MODEL_SLOTS = 250
+"""The limit for a model that exceeds the first one. It is meant to leave out the stack of layers."""
 _CONTENTS_SLOTS = 8
 """A quick look at a node's contents counts as this many slots."""
 _TENSOR_FACTS = attrgetter("value.requires_grad", "value.shape", "value.dtype")
@@ -156,8 +158,11 @@ class Tracker:
             slots = Counter[int]()
             for node in inside:
                 slots[len(node.keys)] += 1 + len(node.built) + _CONTENTS_SLOTS * (node in self.contents)
+            limit = _OUTERMOST_SLOTS
+            if part is Part.MODEL and slots.total() > limit:
+                limit = _LARGE_MODEL_SLOTS
             totals = accumulate(slots[depth] for depth in range(max(slots, default=0) + 1))
-            levels = sum(total <= _OUTERMOST_SLOTS for total in totals)
+            levels = sum(total <= limit for total in totals)
             self.outermost.update(node.path for node in inside if len(node.keys) < levels)
 
     def watch_contents(self, nodes: Iterable[Node]) -> None:

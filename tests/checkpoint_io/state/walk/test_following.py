@@ -91,8 +91,8 @@ def test_a_step_costs_the_same_for_any_number_of_layers_that_were_built_in_evalu
         size = len(pickle.dumps(snapshot(changes)))
         return python_calls(changes), size
 
-    few_calls, few_bytes = cost(100)
-    calls, size = cost(200)
+    few_calls, few_bytes = cost(40)
+    calls, size = cost(140)
     assert calls == few_calls
     assert size - few_bytes < 5 * 100
 
