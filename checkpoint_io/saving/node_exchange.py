@@ -9,8 +9,9 @@ A wait limits the time without progress: it restarts when another rank arrives, 
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable, Iterable, Sequence, Set
 from contextlib import suppress
+from itertools import chain
 from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import Any, Literal, NamedTuple
@@ -29,7 +30,6 @@ KEPT = 8
 """The keys of an exchange are deleted after this many later ones."""
 PROGRESS_S = 1.0
 """How often a rank reports its progress, and a waiting rank looks for that of the others."""
-_SKIPS = "skips"
 
 
 class NodeChecksums(NamedTuple):
@@ -50,12 +50,14 @@ class Contribution(NamedTuple):
 
     checksums: None if the rank skips the checkpoint.
     expected: the ranks to wait for, up to `wait_s` seconds without progress; None for all that take part on this node.
+    unique: further checksums, which are stored separately because no other rank has the same ones.
     """
 
     topic: str
     checksums: Iterable[bytes] | None
     wait_s: float
     expected: Set[int] | None = None
+    unique: Sequence[bytes] = ()
 
 
 OnChecksums = Callable[[NodeChecksums], object]
@@ -135,19 +137,21 @@ class NodeExchange:
     def _exchange(self, own: Contribution, until: float) -> NodeChecksums:
         store = self._store
         key = f"{self._prefix}/{own.topic}"
-        name = _SKIPS
         while len(self._keys) >= KEPT:
             for old in self._keys.popleft():
                 store.delete_key(old)
-        lists = {_SKIPS: frozenset[bytes]()}
-        if own.checksums is not None:
-            checksums = sorted(own.checksums)
+        lists: dict[str, list[bytes]] = {}
+        parts: list[Iterable[bytes]] = [] if own.checksums is None else [own.checksums]
+        if own.unique:
+            parts.append(own.unique)
+        for part in parts:
+            checksums = sorted(part)
             name = digest_of(data := msgspec.msgpack.encode(checksums)).hex()
-            lists[name] = frozenset(checksums)
+            lists[name] = checksums
             # Replicas have equal lists, so most ranks need not send theirs.
             if not store.check([f"{key}/{name}"]):
                 store.set(f"{key}/{name}", data)
-        self._keys.append([f"{key}/arrivals", f"{key}/members", f"{key}/{name}"])
+        self._keys.append([f"{key}/{name}" for name in ("arrivals", "members", *lists)])
         count = self._expected_count()
 
         def is_complete(ranks: Set[int]) -> bool:
@@ -155,17 +159,18 @@ class NodeExchange:
                 return len(ranks) >= count
             return own.expected <= ranks
 
-        store.append(f"{key}/arrivals", f"{self._context.rank}:{name} ")
+        store.append(f"{key}/arrivals", ":".join((str(self._context.rank), *lists)) + " ")
         arrivals = store.get(f"{key}/arrivals")
         if not is_complete(_parse(arrivals).keys()) and not self._await(key, arrivals, until, own.wait_s):
             return NodeChecksums({})
         names = _parse(store.compare_set(f"{key}/members", "", store.get(f"{key}/arrivals").decode()))
-        if _SKIPS in names.values():
+        if [] in names.values():
             return NodeChecksums({}, is_skipped=True)
-        for other in set(names.values()) - lists.keys():
-            lists[other] = msgspec.msgpack.decode(store.get(f"{key}/{other}"), type=frozenset[bytes])
+        for other in set(chain(*names.values())) - lists.keys():
+            lists[other] = msgspec.msgpack.decode(store.get(f"{key}/{other}"), type=list[bytes])
         self._has_missed_ranks |= not is_complete(names.keys())
-        return NodeChecksums({rank: lists[digest] for rank, digest in names.items()}, is_complete(names.keys()))
+        members = {rank: frozenset(chain(*(lists[name] for name in held))) for rank, held in names.items()}
+        return NodeChecksums(members, is_complete(names.keys()))
 
     def _expected_count(self) -> int:
         """Return how many ranks to wait for. A rank with a small state never takes part, and is awaited only once."""
@@ -192,5 +197,6 @@ class NodeExchange:
         return True
 
 
-def _parse(entries: bytes) -> dict[int, str]:
-    return {int(rank): name for rank, _, name in (entry.partition(":") for entry in entries.decode().split())}
+def _parse(entries: bytes) -> dict[int, list[str]]:
+    """Return the names of each rank's lists. A rank that skips the checkpoint has none."""
+    return {int(rank): names for rank, *names in (entry.split(":") for entry in entries.decode().split())}

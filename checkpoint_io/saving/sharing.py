@@ -4,7 +4,9 @@ A rank may omit a tensor only with proof that another rank stages the same bytes
 returns and the tensor changes. Every save therefore starts afresh, and replicas may diverge at any step:
 
 1. The ranks exchange a small sample of each tensor. This only selects what is worth hashing.
-2. They hash all bytes of the tensors whose samples match, and exchange the checksums.
+2. They hash all bytes of the tensors whose samples match, and exchange the checksums. Only the host can compute the
+   checksum that a sidecar stores. So all ranks hash a GPU's tensor on the GPU (`device_sums.py`), and just one of them
+   reads it, and publishes which checksum belongs to that hash.
 3. Each distinct tensor goes to one of the members that hold it. That depends on names and sizes but not on values, so
    the layout of the staging buffers stays the same from save to save.
 
@@ -15,27 +17,27 @@ require every omitted tensor under its checksum.
 """
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 
 import torch
 from torch import Tensor
 from xxhash import xxh3_64_digest
 
-from ..format.sidecar import SMALL_BYTES
+from ..format.sidecar import DIGEST, SMALL_BYTES, Item
 from ..state.flatten import Flat
 from ..state.layout import Layout
-from ..state.memory import view_of
 from ..state.ownership import writers_of
 from ..state.round_context import RoundContext
 from ..writer.messages import Omitted
-from .copying import as_raw_tensors
+from ..writer.shard_contents import checksum_of
+from .device_sums import hash_on_devices, reduce_on_devices
 from .node_exchange import Contribution, NodeChecksums, NodeExchange
 from .tensor_reader import TensorReader
 
 LEAST_BYTES = 16 << 20
 """Smaller states are staged by every rank, because the exchanges would take longer than the copy."""
 MAX_WORLD_SIZE = 2048
-"""In larger jobs the exchanges, of about 25 requests per rank and save, would keep the store busy for seconds."""
+"""In larger jobs the exchanges, of about 30 requests per rank and save, would keep the store busy for seconds."""
 WAIT_S = 2.0
 """A save waits this long for progress of the node's other ranks, and as long again for each GB, because that is about
 what it takes to allocate their part. Those that have arrived then divide the state among themselves."""
@@ -57,7 +59,7 @@ class NodeSharing:
         self._rank = context.rank
         self._exchange = exchange
         self.checksums: dict[str, bytes] = {}
-        """The checksums that the latest agreement has computed."""
+        """The checksums that the latest agreement has found."""
         self._predictions = 0
         self._predicted: dict[str, int] = {}
         """The sizes of the tensors in the latest prediction."""
@@ -126,10 +128,17 @@ class NodeSharing:
         if not items:
             return ()
         ties = flat.ties
-        checksums = self.checksums = TensorReader(tensors).checksums(items, self._exchange.report_progress)
+        hashes = _device_hashes(items, tensors)
+        unread = hashes.keys() & self._left_to_others({name: samples[name] for name in hashes}, sizes, {}, found)
+        to_read = [item for item in items if item.fqn not in unread]
+        checksums = self.checksums = TensorReader(tensors).checksums(to_read, self._exchange.report_progress)
         expected = {rank for rank, held in found.members.items() if not common.isdisjoint(held)}
-        own = [*checksums.values(), *map(_mark, ties.items())]
-        found = self._exchange.gather(Contribution(f"{topic}/checksums", own, wait_s, expected))
+        own = [*(checksums | hashes).values(), *map(_mark, ties.items())]
+        pairs = [hashes[name] + checksums[name] for name in hashes.keys() - unread]
+        found = self._exchange.gather(Contribution(f"{topic}/checksums", own, wait_s, expected, pairs))
+        found, by_hash = _with_checksums(found)
+        # A tensor that differs from its reader's gets no checksum, so all ranks that hold it stage it.
+        checksums |= {name: by_hash[hashes[name]] for name in unread if hashes[name] in by_hash}
         others = self._left_to_others(checksums, sizes, ties, found)
         self._omitted = others.keys()
         return tuple((name, checksums[name], rank) for name, rank in others.items())
@@ -155,6 +164,24 @@ class NodeSharing:
         return {name: rank for name, rank in assigned.items() if rank != self._rank}
 
 
+def _device_hashes(items: Iterable[Item], tensors: Mapping[str, Tensor]) -> dict[str, bytes]:
+    """Return a hash of the name, shape and bytes of each item on a GPU, or nothing if the GPU's memory is full."""
+    on_gpus = [item for item in items if tensors[item.fqn].is_cuda]
+    try:
+        hashes = hash_on_devices({item.fqn: tensors[item.fqn] for item in on_gpus})
+    except torch.OutOfMemoryError:
+        return {}
+    return {item.fqn: checksum_of(item, [hashes[item.fqn]]) for item in on_gpus}
+
+
+def _with_checksums(found: NodeChecksums) -> tuple[NodeChecksums, dict[bytes, bytes]]:
+    """Replace the members' device hashes by the checksums that are published for them. Also return those by hash."""
+    pairs = sorted(entry for held in found.members.values() for entry in held if len(entry) > DIGEST)
+    by_hash = {pair[:DIGEST]: pair[DIGEST:] for pair in pairs}
+    members = {rank: frozenset(by_hash.get(entry, entry) for entry in held) for rank, held in found.members.items()}
+    return NodeChecksums(members), by_hash
+
+
 def _sizes(flat: Flat) -> dict[str, int]:
     """Return the size of each large plain tensor. DTensors are divided by their mesh instead."""
     sizes = ((name, tensor.nbytes) for name, tensor in flat.tensors.items() if name not in flat.local)
@@ -172,20 +199,10 @@ def _mark(tie: tuple[str, str]) -> bytes:
 
 def _samples(tensors: Mapping[str, Tensor]) -> dict[str, bytes]:
     """Return a checksum of each tensor's name and a few of its elements, with one transfer per device."""
-    by_device: dict[torch.device, dict[str, Tensor]] = {}
-    for name, tensor in tensors.items():
-        by_device.setdefault(tensor.device, {})[name] = tensor
-    samples: dict[str, bytes] = {}
-    for group in by_device.values():
-        with as_raw_tensors():
-            parts = [_sample(tensor) for tensor in group.values()]
-            joined = torch.cat(parts)
-            host = torch.empty(len(joined), dtype=torch.uint8, device="cpu").copy_(joined)
-            for name, part in zip(group, host.split_with_sizes([len(part) for part in parts]), strict=True):
-                samples[name] = xxh3_64_digest(ascii(name).encode() + view_of(part))
-    return samples
+    digests = reduce_on_devices(tensors, _sample)
+    return {name: xxh3_64_digest(ascii(name).encode() + digest) for name, digest in digests.items()}
 
 
-def _sample(tensor: Tensor) -> Tensor:
+def _sample(tensor: Tensor) -> list[Tensor]:
     row = tensor[tuple(size // 2 for size in tensor.shape[:-1])]
-    return row[:: max(len(row) // _SAMPLE, 1)].clone(memory_format=torch.contiguous_format).view(torch.uint8)
+    return [row[:: max(len(row) // _SAMPLE, 1)].clone(memory_format=torch.contiguous_format).view(torch.uint8)]

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from ..format.sidecar import Item
+from ..state.comparing import blocks_of
 from ..state.memory import view_of
 from ..writer.shard_contents import checksum_of
 from .copying import LARGE, as_raw_tensors, copy_all, is_raw_memory, next_of
@@ -47,7 +48,7 @@ class TensorReader:
             yield view_of(tensor)
             return
         with as_raw_tensors():
-            parts = list(_split(tensor))
+            parts = list(blocks_of(tensor, PIECE // tensor.itemsize))
         for part in parts:
             yield self._copy(part)
 
@@ -97,14 +98,3 @@ class TensorReader:
         if errors:
             raise errors.pop()
         return found
-
-
-def _split(tensor: Tensor) -> Iterator[Tensor]:
-    """Yield views of at most PIECE bytes that make up `tensor` in row-major order."""
-    if tensor.nbytes <= PIECE:
-        yield tensor
-    elif rows := PIECE // (tensor.nbytes // len(tensor)):
-        yield from (tensor[at : at + rows] for at in range(0, len(tensor), rows))
-    else:
-        for number in range(len(tensor)):
-            yield from _split(tensor[number])

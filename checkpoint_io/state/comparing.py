@@ -52,14 +52,14 @@ def bytes_of(tensor: Tensor) -> Tensor:
     return flat.view(torch.uint8)
 
 
-def blocks_of(tensor: Tensor) -> Iterator[Tensor]:
+def blocks_of(tensor: Tensor, most_elements: int = _BLOCK_ELEMENTS) -> Iterator[Tensor]:
     """Yield views that cover a plain tensor in order, and are small enough to copy."""
-    if tensor.numel() <= _BLOCK_ELEMENTS:
+    if tensor.numel() <= most_elements:
         yield tensor
         return
-    rows = _BLOCK_ELEMENTS * len(tensor) // tensor.numel()
+    rows = most_elements * len(tensor) // tensor.numel()
     for at in range(0, len(tensor), rows or 1):
-        yield from blocks_of(tensor[at : at + rows] if rows else tensor[at])
+        yield from blocks_of(tensor[at : at + rows] if rows else tensor[at], most_elements)
 
 
 def same_bits(one: Tensor, other: Tensor, *casts: torch.dtype) -> bool:
