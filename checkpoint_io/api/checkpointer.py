@@ -16,6 +16,7 @@ from ..saving.saver import Saver, step_number
 from ..settings import CheckpointSettings
 from ..state.entry_errors import may_need_preparation, refusing_broken_entries
 from ..state.flatten import Flat, Uninitialized
+from ..state.garbage import collection_paused
 from ..state.round_context import RoundContext
 from ..state.statefuls import without_side_effects
 from . import interface
@@ -58,6 +59,7 @@ class Checkpointer:
 
     # ---- for a training function ------------------------------------------------------------------------------
 
+    @collection_paused()
     def restore(self, state: MutableMapping[str, Any], *, trust: bool = False) -> int | None:
         """See `perdure.Checkpointer.restore`."""
         context = self.context
@@ -128,6 +130,7 @@ class Checkpointer:
         """See `perdure.Checkpointer.save`, and `Saver.save` for `into` and `home`."""
         return self.observer.run_save(partial(self._save, step, state, last=last, into=into, home=home))
 
+    @collection_paused()
     def _save(
         self, step: SupportsIndex, state: Mapping[str, Any], *, last: bool, into: str | None, home: str | None
     ) -> Saving | None:
@@ -157,6 +160,7 @@ class Checkpointer:
         with context.pause(self.settings.save_timeout), without_side_effects():
             self._prepare_checked(state)
 
+    @collection_paused()
     def _prepare_checked(self, state: Mapping[str, Any]) -> None:
         pipeline = self.saver.pipeline
         context = pipeline.current_context()

@@ -21,6 +21,7 @@ from ..format.overwritten import has_own_manifest
 from ..format.pieces import COMMON, as_chunk
 from ..format.shards import read_manifest
 from ..format.sidecar import BadFormat, Item, Sidecar
+from ..format.structure import ARRAYS
 from ..restore.locate import Shards, dtype_of
 from ..restore.plan import MismatchReasons
 from ..restore.restore import RestoreError, ShardLocations, StateMismatch, read, restore
@@ -108,7 +109,7 @@ def read_back(
     elif not has_own_manifest(directory) and is_foreign(directory):
         return read_foreign(directory, trust=trust)
     resume = _resume_from(directory)
-    items = _items(resume, where)
+    items = {fqn: item for fqn, item in _items(resume, where).items() if not fqn.startswith(ARRAYS)}
     tensors = {
         fqn: torch.empty(item.shape, dtype=dtype_of(item.dtype))
         for fqn, item in items.items()

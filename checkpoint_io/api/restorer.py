@@ -16,7 +16,9 @@ from ..restore.plan import StateMismatch
 from ..restore.restore import ShardLocations, fill
 from ..saving.pipeline import Note, OnReport
 from ..settings import CheckpointSettings
+from ..state.arrays import with_arrays_as_tensors
 from ..state.flatten import Flat
+from ..state.garbage import collection_paused
 from ..state.options import INITIAL, Attribute, InitialValues, KnownObjects, possible_options
 from ..state.round_context import RoundContext
 from ..state.sharded import ShardedState, Wrappers
@@ -237,8 +239,12 @@ class Restorer:
             )
             raise StateMismatch(resume.save, [f"{why}: call restore on every rank; {other_ways}"])
 
+    @collection_paused()
     def flatten(self, state: Mapping[str, Any], rank: int) -> Flat:
         """Flatten a state for saving. Restored entries stay sharded, and the options' initial values are added."""
         sharded = ShardedState(state, self.wrappers)
         is_new_training = self._context.resume is None and not sharded.entries
-        return sharded.flatten(rank, self._initial.entry_for(state, is_new_training=is_new_training))
+        flat = sharded.flatten(rank, self._initial.entry_for(state, is_new_training=is_new_training))
+        if sharded.entries:  # Megatron's own reader needs whole pickles
+            return flat
+        return with_arrays_as_tensors(flat)

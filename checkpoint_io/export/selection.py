@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from ..format.names import named
-from ..format.structure import RECIPE
+from ..format.structure import ARRAYS, RECIPE
 from ..state.engines import LAYOUT
 
 KeyPath = tuple[str | int, ...]
@@ -13,7 +13,7 @@ KeyPath = tuple[str | int, ...]
 MODEL = "model"
 _USUAL_KEYS = (MODEL, "state_dict", "model_state_dict", "model_state")
 """The keys under which trainers keep their model, the most likely first."""
-_OWN_ENTRIES = ("perdure", "perdure_loop", "perdure_variables", "perdure_epoch", RECIPE)
+_OWN_ENTRIES = ("perdure", "perdure_loop", "perdure_variables", "perdure_epoch", ARRAYS, RECIPE)
 OPTIONAL_INTERNALS = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 _WRAPPERS = frozenset(OPTIONAL_INTERNALS)
 _DDP_RECORDS = ("perdure", "buckets")

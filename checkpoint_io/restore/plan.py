@@ -27,6 +27,7 @@ from ..format.checksums import explain_loss
 from ..format.names import named
 from ..format.pieces import as_chunk, parse_piece
 from ..format.sidecar import SMALL_BYTES, Item, Sidecar
+from ..format.structure import ARRAYS
 from ..state.boxes import Box, intersection, subtract
 from ..state.comparing import overlaps_itself
 from ..state.dtensors import is_dtensor, local_of
@@ -141,6 +142,8 @@ class Plan:
         """
         self.values: dict[int, list[Item]] = {}
         """The values to read from each rank's shard."""
+        self.arrays: dict[int, dict[object, list[Item]]] = {}
+        """The large arrays in each rank's shard, by the name of their value."""
         self.chunks: dict[int, list[ChunkRead]] = {}
         """The tensor parts to read from each rank's shard."""
         self.differing: set[str] = set()
@@ -183,7 +186,7 @@ class Plan:
 
     def __contains__(self, name: object) -> bool:
         """Whether a saved item of this name may be read."""
-        return bool(self._wanting(str(name)))
+        return bool(self._wanting(str(name))) or str(name).startswith(ARRAYS)
 
     def _wanting(self, name: str) -> Sequence[RequiredTensor | None]:
         """Return the tensors that the saved item of this name may fill, or `[None]` if it is a wanted value."""
@@ -204,6 +207,10 @@ class Plan:
 
     def add(self, sidecar: Sidecar) -> None:
         """Record which data to restore a shard has, replacing what was known of another replica. Add `kin` first."""
+        arrays = self.arrays[sidecar.rank] = {}
+        for item in sidecar.items:
+            if item.fqn.startswith(ARRAYS):
+                arrays.setdefault(item.path[1], []).append(item)
         if sidecar.rank == self._kin:
             self._add_own(sidecar)
         nbytes = 0
@@ -214,7 +221,7 @@ class Plan:
             if not (needs := self._wanting(fqn)):
                 self.unwanted.add(fqn)
                 continue
-            digest = item.digest or sidecar.checks.get(fqn, b"")
+            digest = self._digest_of(item, sidecar)
             if digest and self._digests.setdefault((fqn, None if item.is_per_rank else item.offsets), digest) != digest:
                 self.differing.update(need.fqn if need else fqn for need in needs)
             if sidecar.rank != self._kin and item.is_per_rank and not self._is_own(fqn, digest, sidecar.rank):
@@ -236,7 +243,14 @@ class Plan:
             self._sources[item.fqn] = self._kin
             self._left_out.discard(item.fqn)
             if item.is_per_rank:
-                self._own[item.fqn] = item.digest or sidecar.checks.get(item.fqn, b"")
+                self._own[item.fqn] = self._digest_of(item, sidecar)
+
+    def _digest_of(self, item: Item, sidecar: Sidecar) -> bytes:
+        """Return what identifies an item's data, including the large arrays of a value."""
+        digest = item.digest or sidecar.checks.get(item.fqn, b"")
+        for array in self.arrays[sidecar.rank].get(item.fqn, ()):
+            digest += array.digest
+        return digest
 
     def _is_own(self, fqn: str, digest: bytes, rank: int) -> bool:
         """Whether another rank's value or plain tensor may stand for that of the rank being restored (`kin`)."""

@@ -33,6 +33,7 @@ from ..format.pieces import CONTAINERS, PIECES
 from ..format.sidecar import Item, Sidecar
 from ..format.structure import MappingNode, has_tensors
 from ..state.flatten import Flat
+from ..state.garbage import collection_paused
 from ..state.kinds import ResizingState, late_entries
 from ..state.sharded import ShardedState, Wrappers
 from ..state.values import NotData, NoValue, as_data, as_object, packed_in
@@ -53,6 +54,8 @@ _REDISTRIBUTED = (
 )
 """The entries of `ResumableLoader` and `RandomState`, which adapt to another world size themselves."""
 _T = TypeVar("_T")
+_Pickled = tuple[bytes, list[object], FoundShard]
+"""A value's pickle, the bytes of its large arrays, and the shard that both come from."""
 
 
 class Untrusted(RestoreError, PermissionError):
@@ -114,6 +117,7 @@ def restore(
     return restored
 
 
+@collection_paused()
 def fill(
     state: MutableMapping[str, Any],
     resume: Resume,
@@ -383,32 +387,32 @@ class _Passes:
 
     # ---- read -------------------------------------------------------------------------------------------------
 
-    def _read_values(self) -> dict[str, tuple[bytes, FoundShard]]:
-        """Return the pickled bytes and the source shard of each value, by name."""
-        pickled: dict[str, tuple[bytes, FoundShard]] = {}
+    def _read_values(self) -> dict[str, _Pickled]:
+        pickled: dict[str, _Pickled] = {}
 
         def read(shard: FoundShard, items: list[Item]) -> None:
             for fqn, data in self.reader.read_values(shard, items).items():
-                pickled[fqn] = data, shard
+                arrays = self.reader.read_arrays(shard, self._plan.arrays[shard.rank].get(fqn, ()))
+                pickled[fqn] = data, arrays, shard
 
         self._read(self._plan.values, read)
         return pickled
 
-    def _unpickle(self, pickled: Mapping[str, tuple[bytes, FoundShard]], *, trust: bool) -> dict[str, object]:
+    def _unpickle(self, pickled: Mapping[str, _Pickled], *, trust: bool) -> dict[str, object]:
         """Unpickle the checkpoint's non-tensor values, and report all failures in one error."""
         values: dict[str, object] = {}
         reasons: list[str] = []
         untrusted: list[str] = []
-        for fqn, (data, shard) in pickled.items():
+        for fqn, (data, arrays, shard) in pickled.items():
             try:
                 try:
                     values[fqn] = as_data(data)
-                    if self.unpacks and packed_in(values[fqn]):
+                    if (self.unpacks or arrays) and packed_in(values[fqn]):
                         data = packed_in(values[fqn])
-                        values[fqn] = as_data(data)
+                        values[fqn] = as_data(data, arrays)
                 except NotData as unsafe:
                     if trust or self._is_ours(shard):
-                        values[fqn] = as_object(data)
+                        values[fqn] = as_object(data, arrays)
                     else:
                         untrusted.append(f"{described(fqn) or repr(fqn)} ({shard}) holds {unsafe}")
             except NoValue as error:

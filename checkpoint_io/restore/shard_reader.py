@@ -103,6 +103,19 @@ class ShardReader:
         self._read(shard, ranges)
         return found
 
+    def read_arrays(self, shard: FoundShard, items: Iterable[Item]) -> list[object]:
+        """Return the bytes of each of these tensors, which must be in file order. Raises BadShard."""
+        found: list[object] = []
+        ranges: list[Range] = []
+        for item in items:
+            data = np.empty(item.nbytes, np.uint8)
+            found.append(data)
+            end = item.data_at + item.nbytes
+            ranges.append(Range(item.file, item.data_at, end, torch.as_tensor(data, device="cpu")))
+        if ranges:
+            self._read(shard, ranges)
+        return found
+
     def read_chunks(self, shard: FoundShard, chunks: Iterable[ChunkRead]) -> None:
         """Fill tensors from the shard. Raises BadShard, which leaves these parts of the tensors undefined."""
         in_order = sorted(chunks, key=attrgetter("item.file", "item.at"))

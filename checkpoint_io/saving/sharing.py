@@ -23,9 +23,9 @@ import torch
 from torch import Tensor
 from xxhash import xxh3_64_digest
 
-from ..format.sidecar import DIGEST, SMALL_BYTES, Item
+from ..format.sidecar import DIGEST, Item
 from ..state.flatten import Flat
-from ..state.layout import Layout
+from ..state.layout import Layout, is_shareable
 from ..state.ownership import writers_of
 from ..state.round_context import RoundContext
 from ..writer.messages import Omitted
@@ -183,9 +183,7 @@ def _with_checksums(found: NodeChecksums) -> tuple[NodeChecksums, dict[bytes, by
 
 
 def _sizes(flat: Flat) -> dict[str, int]:
-    """Return the size of each large plain tensor. DTensors are divided by their mesh instead."""
-    sizes = ((name, tensor.nbytes) for name, tensor in flat.tensors.items() if name not in flat.local)
-    return {name: nbytes for name, nbytes in sizes if nbytes > SMALL_BYTES}
+    return {name: tensor.nbytes for name, tensor in flat.tensors.items() if is_shareable(flat, name)}
 
 
 def _wait_s(sizes: Mapping[str, int]) -> float:

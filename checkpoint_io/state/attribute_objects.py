@@ -16,6 +16,7 @@ from functools import cached_property
 from multiprocessing.sharedctypes import Synchronized
 from typing import Any, cast
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
@@ -39,6 +40,7 @@ from .subclasses import address_of, is_wrapper, plain_parts
 
 CLASS = "__object_v1__"
 """The key that marks a saved mapping as the attributes of an object. It holds the class, or a local class's name."""
+_UNBOUND = SCALARS | {np.ndarray}
 _STATE_DICT = "__state_dict__"
 _MARK = "<perdure> "
 _UNSAVED, _SAME, _DATA, _ID = (_MARK + each for each in ("not saved", "same as ", "data of ", "id of "))
@@ -46,23 +48,36 @@ _UNSAVED, _SAME, _DATA, _ID = (_MARK + each for each in ("not saved", "same as "
 
 def needs_adapter(value: object) -> bool:
     """Whether `value` is an attribute object that cannot be saved as one pickled value."""
-    return is_attribute_object(value) and _is_bound(value, {})
+    return is_attribute_object(value) and _is_bound([value], {})
 
 
-def _is_bound(value: Any, seen: dict[int, object]) -> bool:
-    """Whether `value` holds something that pickling would duplicate or reject."""
-    if type(value) in SCALARS or id(value) in seen:
-        return False
-    seen[id(value)] = value
-    if isinstance(value, Tensor | torch.Generator | DataLoader | Synchronized) or is_stateful(value):
-        return True
-    inside = nested_entries(value).values()
-    if is_attribute_object(value):
-        inside = attributes_of(value).values()
-        pickles_all = value.__class__.__getstate__ is object.__getstate__
-        if "<" in value.__class__.__qualname__ or (pickles_all and any(map(_cannot_be_pickled, inside))):
+def _is_bound(values: list[Any], seen: dict[int, object]) -> bool:
+    """Whether any of `values` holds something that pickling would duplicate or reject.
+
+    This descends one level at a time, so that the tuples and arrays of a replay buffer cost no call each. The answer
+    is not kept, because an object may gain its first tensor in any step.
+    """
+    inside: list[Any] = []
+    for value in values:
+        kind = cast("type[object]", type(value))
+        if kind in _UNBOUND or id(value) in seen:
+            continue
+        seen[id(value)] = value
+        if kind in (tuple, list, deque):
+            inside.extend(value)
+        elif kind is dict:
+            inside.extend(value.values())
+        elif issubclass(value.__class__, Tensor | torch.Generator | DataLoader | Synchronized) or is_stateful(value):
             return True
-    return any(_is_bound(each, seen) for each in inside)
+        elif is_attribute_object(value):
+            attributes = attributes_of(value).values()
+            pickles_all = kind.__getstate__ is object.__getstate__
+            if "<" in kind.__qualname__ or (pickles_all and any(map(_cannot_be_pickled, attributes))):
+                return True
+            inside.extend(attributes)
+        else:
+            inside.extend(entries_of(value).values())
+    return not _UNBOUND.issuperset(map(type, inside)) and _is_bound(inside, seen)
 
 
 def _cannot_be_pickled(value: Any) -> bool:

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from ..format.sidecar import SMALL_BYTES, Item
-from ..format.structure import encode_structure
+from ..format.structure import ARRAYS, encode_structure
 from .describe import describe
 from .dtensors import is_dtensor
 from .flatten import Flat
@@ -175,6 +175,11 @@ def _may_differ(tensor: Tensor, world_size: int) -> bool:
     return world_size > 1 and not (is_dtensor(tensor) and tensor.device_mesh.size() >= world_size)
 
 
+def is_shareable(flat: Flat, name: str) -> bool:
+    """Whether a tensor is written once if ranks have the same bytes. DTensors are divided by their mesh instead."""
+    return name not in flat.local and flat.tensors[name].nbytes > SMALL_BYTES and not name.startswith(ARRAYS)
+
+
 def _refuse_names(flat: Flat) -> None:
     for fqn in flat.paths:
         try:
@@ -220,6 +225,6 @@ def build_layout(flat: Flat, rank: int, world_size: int, *, atomic: bool, group:
         dtypes=tuple(placement.dtypes),
         signature=flat.signature,
         hashed=hashed,
-        shareable=tuple(n for n in hashed if items[n].is_per_rank and items[n].nbytes > SMALL_BYTES),
+        shareable=tuple(n for n in hashed if is_shareable(flat, items[n].fqn)),
         structure=encode_structure(describe(flat)),
     )

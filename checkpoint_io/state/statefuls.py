@@ -173,7 +173,7 @@ def refuse_hidden_state(name: str, value: Any) -> None:
         entries = cast("Any", value).values() if isinstance(value, Mapping) else cast("Iterable[Any]", value)
         for each in () if all_scalars(entries) else entries:
             refuse_hidden_state(name, each)
-    elif found := _hidden_in(value):
+    elif found := find_in_pickle(value, _is_filled_in_place):
         raise UnsavableState(
             f"{name!r} is or contains a {type(value).__name__} that holds a {found}. The object would be pickled, and a"
             " restore would not fill the tensors that the trainer uses. Give its class state_dict() and"
@@ -181,21 +181,29 @@ def refuse_hidden_state(name: str, value: Any) -> None:
         )
 
 
+def _is_filled_in_place(value: object) -> bool:
+    return isinstance(value, Tensor | Generator) or (has_state_dict(value) and not isinstance(value, Mapping))
+
+
 class _Finder(pickle.Pickler):
-    """Traverses an object as pickling does, and records the first tensor, generator or stateful object in it."""
+    """Traverses an object as pickling does, without the data of its tensors and arrays."""
 
     found = ""
+    is_wanted: Callable[[object], bool]
 
     def reducer_override(self, obj: Any, /) -> Any:
-        if isinstance(obj, Tensor | Generator) or (not isinstance(obj, Mapping) and has_state_dict(obj)):
-            self.found = self.found or type(obj).__name__
-        if obj is not tuple and (self.found or (isinstance(obj, np.ndarray) and not cast("Any", obj).dtype.hasobject)):
+        if not self.found and self.is_wanted(obj):
+            self.found = type(obj).__name__
+        is_array = isinstance(obj, np.ndarray) and not cast("Any", obj).dtype.hasobject
+        if obj is not tuple and (self.found or is_array or isinstance(obj, Tensor)):
             return tuple, ()  # nothing more to find in it
         return NotImplemented
 
 
-def _hidden_in(value: object) -> str:
+def find_in_pickle(value: object, is_wanted: Callable[[object], bool]) -> str:
+    """Return the class name of the first wanted object that a pickle of `value` would hold, or an empty string."""
     finder = _Finder(cast("Any", SimpleNamespace(write=len)))
+    finder.is_wanted = is_wanted
     with suppress(Exception):  # the save reports what cannot be pickled
         finder.dump(value)
     return finder.found

@@ -27,10 +27,10 @@ import uuid
 import weakref
 import zipfile
 from _compat_pickle import IMPORT_MAPPING, NAME_MAPPING
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache, lru_cache, reduce
 from importlib import import_module
-from typing import Any, NoReturn, cast
+from typing import Any, NamedTuple, NoReturn, cast
 
 import numpy
 import torch
@@ -40,13 +40,25 @@ from .kinds import UnsavableState
 __all__ = ["NoValue", "NotData", "as_data", "as_object", "dump", "dump_each", "foreign_in", "packed_in", "unpacked"]
 
 _RECORD = "data.pkl"
-_PACKED_NAMES = ("perdure.changes.record", "perdure_changes.record", "perdure_variables.record", "perdure_epoch.record")
+PACKED_NAMES = ("perdure.changes.record", "perdure_changes.record", "perdure_variables.record", "perdure_epoch.record")
 """The records of `walk/` name the trainer's classes. They are stored as bytes, so that other readers need none."""
 _PACKED = "perdure's packed value"
 _Archive: Any = getattr(import_module("torch._C"), "PyTorchFileReader")  # noqa: B009
 _CACHE_LIMIT = 4096
 _CACHED_BYTES = 2000
 """The maximum size of a cached pickle. Long ones that change at each save would fill the cache."""
+LARGE_ARRAY_BYTES = 4 << 20
+"""A smaller array stays in its pickle, where torch's own tools find it, and where it may grow without a new layout."""
+_ELSEWHERE = pickle.PickleBuffer(bytearray())
+"""Takes the place of a large array's bytes in a pickle; see `arrays.py`."""
+_BUFFER_PROTOCOL = 5
+
+
+class Dumped(NamedTuple):
+    """A value's torch.save bytes, and the names in them that are unsafe to unpickle."""
+
+    data: bytes
+    foreign: frozenset[str]
 
 
 class NotData(Exception):
@@ -172,6 +184,28 @@ class _Written(pickle.Pickler):
             self.foreign.add(f"{module}.{name}")
 
 
+def is_large_array(value: Any) -> bool:
+    return value.__class__ is numpy.ndarray and value.nbytes > LARGE_ARRAY_BYTES and not value.dtype.hasobject
+
+
+class _WithoutArrays(_Written):
+    """Leaves the bytes of large arrays out of the pickle, and appends the arrays to `arrays` as vectors."""
+
+    arrays: list[Any]
+
+    def __init__(self, file: io.BytesIO, protocol: int) -> None:
+        super().__init__(file, _BUFFER_PROTOCOL, buffer_callback=lambda buffer: buffer is not _ELSEWHERE)
+
+    def reducer_override(self, obj: Any, /) -> Any:
+        if is_large_array(obj):
+            order = "F" if obj.flags.f_contiguous else "C"
+            self.arrays.append(obj.ravel(order))
+            return numpy.ndarray, (obj.shape, obj.dtype, _ELSEWHERE, 0, None, order)
+        if obj.__class__ is numpy.ndarray:
+            return obj.__reduce__()  # for this protocol, NumPy would name a function that is not on the allowlist
+        return super().reducer_override(obj)
+
+
 _encode: object = getattr(import_module("_codecs"), "encode")  # noqa: B009
 
 
@@ -225,20 +259,26 @@ def dump_each(values: Mapping[str, object]) -> tuple[dict[str, bytes], dict[str,
     """Return each value's torch.save bytes, and the names in them that are unsafe to unpickle. Raises TypeError."""
     dumped: dict[str, bytes] = {}
     foreign: dict[str, frozenset[str]] = {}
-    for name in values:
-        try:
-            dumped[name], found = dump(values[name])
-        except Exception as error:
-            kind = type(values[name]).__name__
-            text = f"{name}, a {kind}, cannot be saved: {error}; values in the state must be picklable"
-            if "generator" in str(error):
-                text += ": pass a generator of data to the loop by itself, and wrap a DataLoader in ResumableLoader"
-            raise UnsavableState(text) from error
+    for name, value in values.items():
+        dumped[name], found = value if isinstance(value, Dumped) else dump_named(name, value)
         if found:
             foreign[name] = found
-        if name.endswith(_PACKED_NAMES) and not packed_in(values[name]):
-            dumped[name] = _packed(dumped[name])
     return dumped, foreign
+
+
+def dump_named(name: str, value: object, arrays: list[Any] | None = None) -> Dumped:
+    """Dump the state's value `name`. arrays: receives its large arrays, which are left out. Raises UnsavableState."""
+    try:
+        data, foreign = dump(value) if arrays is None else _dump(value, _WithoutArrays, arrays=arrays)
+    except Exception as error:
+        text = f"{name}, a {type(value).__name__}, cannot be saved: {error}; values in the state must be picklable"
+        if "generator" in str(error):
+            text += ": pass a generator of data to the loop by itself, and wrap a DataLoader in ResumableLoader"
+        raise UnsavableState(text) from error
+    # torch's tools must still read the rest of the checkpoint.
+    if arrays or (name.endswith(PACKED_NAMES) and not packed_in(value)):
+        data = _packed(data)
+    return Dumped(data, foreign)
 
 
 @lru_cache(1)  # most steps leave the record unchanged
@@ -262,10 +302,10 @@ def unpacked(value: Any) -> Any:
     return value
 
 
-def _dump(value: object) -> tuple[bytes, frozenset[str]]:
+def _dump(value: object, base: type = _Written, **more: object) -> tuple[bytes, frozenset[str]]:
     foreign: set[str] = set()
     outer: set[str] = set()
-    pickler = type("Pickler", (_Written,), {"foreign": foreign, "outer": outer})
+    pickler = type("Pickler", (base,), {"foreign": foreign, "outer": outer, **more})
     data = _torch_save(value, pickler)
     return data, frozenset(foreign - outer)
 
@@ -418,10 +458,14 @@ def _member(kind: type[enum.Enum], given: tuple[Any, ...]) -> enum.Enum:
 _DATA: Any = types.SimpleNamespace(Unpickler=_DataUnpickler, load=_refuse, __name__=__name__)
 
 
-def as_data(data: bytes) -> object:
-    """Unpickle a value using only allowlisted classes. Raises NotData if it needs others, NoValue if unreadable."""
+def as_data(data: bytes, arrays: Sequence[object] = ()) -> object:
+    """Unpickle a value using only allowlisted classes. Raises NotData if it needs others, NoValue if unreadable.
+
+    arrays: the bytes of the large arrays that the pickle has left out.
+    """
     try:
-        return torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
+        if not arrays:
+            return torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
     except pickle.UnpicklingError:
         pass  # torch's allowlist is shorter than ours
     except Exception as error:
@@ -429,20 +473,20 @@ def as_data(data: bytes) -> object:
     if not _is_archive(data):
         _refuse()
     try:
-        return torch.load(io.BytesIO(data), map_location="cpu", weights_only=False, pickle_module=_DATA)
-    except NotData:
+        return torch.load(io.BytesIO(data), map_location="cpu", weights_only=False, pickle_module=_DATA, buffers=arrays)
+    except NotData as error:
         # Unpickling stops at the first offending name, but the message should list all.
-        raise NotData(foreign_in(data) or ("something unknown",)) from None
+        raise NotData(foreign_in(data) or error.names) from None
     except NoValue:
         raise
     except Exception as error:
         raise NoValue(f"cannot be read: {type(error).__name__}: {error}") from error
 
 
-def as_object(data: bytes) -> object:
+def as_object(data: bytes, arrays: Sequence[object] = ()) -> object:
     """Unpickle a value without restrictions. Raises NoValue."""
     try:
-        return torch.load(io.BytesIO(data), map_location="cpu", weights_only=False)
+        return torch.load(io.BytesIO(data), map_location="cpu", weights_only=False, buffers=arrays)
     except Exception as error:
         raise NoValue(f"cannot be unpickled: {type(error).__name__}: {error}") from error
 
