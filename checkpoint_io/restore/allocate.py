@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cached_property, reduce
+from itertools import chain
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -21,7 +22,7 @@ from ..state.describe import kind_of, mesh_digest, sharding_of
 from ..state.dtensors import is_dtensor, local_of
 from ..state.engines import partitions_of
 from ..state.kinds import entries_of, objects_in
-from ..state.subclasses import address_of, distributed_like, is_wrapper
+from ..state.subclasses import address_of, distributed_like, is_wrapper, new_like
 from ..state.values import NotData, NoValue, as_data
 from .locate import dtype_of
 
@@ -113,7 +114,7 @@ class TensorFactory:
 
     def _device(self, kind: str, like: Tensor | None) -> torch.device:
         if kind != "cpu":
-            for tensor in (like, *self._found) if like is not None else self._found:
+            for tensor in chain([like], self._found):
                 if isinstance(tensor, Tensor) and tensor.device.type == kind:
                     return tensor.device
         return torch.device("cuda" if kind == "cuda" and torch.cuda.is_available() else "cpu")
@@ -198,6 +199,8 @@ def plain_like(tensor: Tensor, dtype: torch.dtype) -> Tensor:
     if is_wrapper(tensor):
         local = local_of(tensor)
         tensor = distributed_like(tensor)(torch.empty(local.shape, dtype=local.dtype, device=local.device))
+    if dtype == tensor.dtype:
+        return new_like(tensor)
     return torch.empty_like(tensor, dtype=dtype)
 
 

@@ -37,7 +37,16 @@ from ..state.attribute_objects import AttributeAdapter
 from ..state.comparing import memory_of, overlaps_itself, same_bits, same_value, sample_of
 from ..state.dtensors import local_of
 from ..state.in_place import CannotUpdate, reused
-from ..state.kinds import OptionalState, is_attribute_object, is_ordinary, loads_by_default, nested_entries, objects_in
+from ..state.kinds import (
+    OptionalState,
+    entries_of,
+    is_attribute_object,
+    is_ordinary,
+    loads_by_default,
+    nested_entries,
+    objects_in,
+    only_copies,
+)
 from ..state.statefuls import without_side_effects
 from ..state.subclasses import address_of, is_wrapper
 from .allocate import tensors_held_by
@@ -159,6 +168,11 @@ class Loader:
     def load(self, loading: Loading, state_dict: Any) -> None:
         """Load one object, and repair what it gets wrong. Raises MismatchReasons if it rejects the state dict."""
         stateful = loading.stateful
+        if isinstance(stateful, nn.Module) and _is_loaded(stateful, state_dict):
+            # Each tensor would be copied onto itself, which is slow for DTensors. FSDP2's hooks still need the call.
+            stateful.load_state_dict({}, strict=False)
+            torch.autograd.graph.increment_version(list(state_dict.values()))
+            return
         loading.saved = _leaves(state_dict, loading.name, {})
         tensors = {name: each for name, each in loading.saved.items() if _is_checked(name, each)}
         if not (isinstance(stateful, Optimizer) and is_ordinary(stateful) and loads_by_default(stateful)):
@@ -301,6 +315,16 @@ def _leaves(value: Any, name: str, found: dict[str, Any]) -> dict[str, Any]:
     if not entries:
         found[name] = value
     return found
+
+
+def _is_loaded(module: nn.Module, state_dict: Any) -> bool:
+    """Whether `state_dict` was read directly into the module's tensors, and loading it would change nothing."""
+    if not only_copies(module):
+        return False
+    own = module.state_dict(keep_vars=True)
+    if own.keys() != entries_of(state_dict).keys() or not all(map(_is_dense, (*own.values(), *state_dict.values()))):
+        return False
+    return all(memory_of(tensor) == memory_of(state_dict[key]) for key, tensor in own.items())
 
 
 def _load(loading: Loading, state_dict: Any) -> None:

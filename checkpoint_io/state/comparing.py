@@ -64,6 +64,8 @@ def blocks_of(tensor: Tensor, most_elements: int = _BLOCK_ELEMENTS) -> Iterator[
 
 def same_bits(one: Tensor, other: Tensor, *casts: torch.dtype) -> bool:
     """Whether this rank's data of two tensors is identical, after converting `one` to each of `casts` in turn."""
+    if one is other and not casts:
+        return True
     ours = plain_parts(one)
     theirs = plain_parts(other)
     if (casts[-1] if casts else one.dtype) != other.dtype or [e.shape for e in ours] != [e.shape for e in theirs]:

@@ -21,10 +21,8 @@ def local_of(tensor: torch.Tensor) -> torch.Tensor:
     """Return this rank's shard of a DTensor, or a plain tensor itself."""
     if not is_dtensor(tensor):
         return tensor
-    if not torch.is_grad_enabled():  # entering no_grad again would take longer than the rest
-        return tensor.to_local()
-    with torch.no_grad():
-        return tensor.to_local()
+    # `to_local` is many times slower, and would record the call for autograd.
+    return tensor._local_tensor  # pyright: ignore[reportPrivateUsage]
 
 
 def is_dtensor_class(kind: type[object]) -> "TypeIs[type[DTensor]]":

@@ -14,6 +14,7 @@ from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from inspect import signature
+from operator import attrgetter
 from types import FunctionType, MemberDescriptorType, SimpleNamespace
 from typing import Any, cast
 
@@ -151,7 +152,8 @@ def _is_ordinary_layer(module: nn.Module) -> bool:
 def _is_neutral(hook: Any) -> bool:
     """Whether a state dict hook is one of torch's that only rename entries, or reshard FSDP2's parameters."""
     home = str(getattr(getattr(hook, "func", hook), "__module__", ""))
-    return home.startswith("torch.distributed.") and home.endswith(("fsdp_param_group", "checkpoint_wrapper"))
+    neutral = "fsdp_param", "fsdp_param_group", "checkpoint_wrapper"
+    return home.startswith("torch.distributed.") and home.endswith(neutral)
 
 
 def _hooks_of(value: object, *registries: str) -> list[Any]:
@@ -160,13 +162,24 @@ def _hooks_of(value: object, *registries: str) -> list[Any]:
 
 def inherits(value: object, base: type, *methods: str) -> bool:
     """Whether neither the class of `value` nor the instance replaces these methods of `base`."""
-    return all(getattr(type(value), name) is getattr(base, name) and name not in vars(value) for name in methods)
+    methods_of = attrgetter(*methods)
+    return methods_of(type(value)) == methods_of(base) and vars(value).keys().isdisjoint(methods)
 
 
 def loads_by_default(optimizer: Optimizer) -> bool:
     """Whether no hook or override takes part in `optimizer.load_state_dict`."""
     hooks = "_optimizer_load_state_dict_pre_hooks", "_optimizer_load_state_dict_post_hooks"
     return inherits(optimizer, Optimizer, "load_state_dict") and not _hooks_of(optimizer, *hooks)
+
+
+def only_copies(module: nn.Module) -> bool:
+    """Whether `module.load_state_dict` does nothing but copy each entry to the tensor that `state_dict` lists."""
+    for layer in module.modules():
+        hooks = _hooks_of(layer, "_load_state_dict_pre_hooks", "_load_state_dict_post_hooks")
+        is_default = inherits(layer, nn.Module, "load_state_dict", "_load_from_state_dict", "set_extra_state")
+        if not (is_default and _is_ordinary_layer(layer) and all(map(_is_neutral, hooks))):
+            return False
+    return True
 
 
 def has_default_loading(module: nn.Module, key: str) -> bool:

@@ -126,6 +126,11 @@ def distributed_like(tensor: Tensor) -> Callable[[Tensor], Tensor]:
     return lambda local: kind.__tensor_unflatten__({shard: local, **rest}, context, shape, stride)
 
 
+def new_like(tensor: Tensor, create: Callable[[Tensor], Tensor] = torch.empty_like) -> Tensor:
+    """Return `create(tensor)` without an operator of DTensor, which takes milliseconds for each new shape and mesh."""
+    return distributed_like(tensor)(create(local_of(tensor)))
+
+
 def plain_parts(tensor: Tensor) -> list[Tensor]:
     """Return the plain tensors that hold this rank's data of any tensor, DTensor or subclass. Nothing is copied."""
     if type(tensor) in _PLAIN_TENSOR_TYPES or not _wraps(tensor := local_of(tensor)):

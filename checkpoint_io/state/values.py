@@ -12,6 +12,7 @@ Rules:
 
 import argparse
 import collections
+import copyreg
 import datetime
 import decimal
 import enum
@@ -28,7 +29,8 @@ import weakref
 import zipfile
 from _compat_pickle import IMPORT_MAPPING, NAME_MAPPING
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cache, lru_cache, reduce
+from contextlib import suppress
+from functools import cache, lru_cache, partial, reduce
 from importlib import import_module
 from typing import Any, NamedTuple, NoReturn, cast
 
@@ -38,6 +40,8 @@ import torch
 from .kinds import UnsavableState
 
 __all__ = ["NoValue", "NotData", "as_data", "as_object", "dump", "dump_each", "foreign_in", "packed_in", "unpacked"]
+
+OPTIONAL_INTERNALS = ("_extension_cache",)
 
 _RECORD = "data.pkl"
 PACKED_NAMES = ("perdure.changes.record", "perdure_changes.record", "perdure_variables.record", "perdure_epoch.record")
@@ -458,11 +462,23 @@ def _member(kind: type[enum.Enum], given: tuple[Any, ...]) -> enum.Enum:
 _DATA: Any = types.SimpleNamespace(Unpickler=_DataUnpickler, load=_refuse, __name__=__name__)
 
 
+class _BuiltInsUnpickler(pickle.Unpickler):
+    """Reads only what `_BuiltIns` writes, many times faster than torch."""
+
+    def find_class(self, module: str, name: str, /) -> object:
+        if (module, name) == ("_codecs", "encode"):
+            return partial(_latin1)  # a new object, because a pickle can set its attributes
+        raise _NotBuiltIn
+
+
 def as_data(data: bytes, arrays: Sequence[object] = ()) -> object:
     """Unpickle a value using only allowlisted classes. Raises NotData if it needs others, NoValue if unreadable.
 
     arrays: the bytes of the large arrays that the pickle has left out.
     """
+    if not getattr(copyreg, "_extension_cache", True):  # its entries would bypass `find_class`
+        with suppress(Exception):  # the readers below take other values, and explain errors
+            return _BuiltInsUnpickler(io.BytesIO(_Archive(io.BytesIO(data)).get_record(_RECORD))).load()
     try:
         if not arrays:
             return torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)

@@ -29,7 +29,8 @@ CHECKPOINTS = Internals(
         "torch._weights_only_unpickler": (),
         "torch.nn.modules.module": members(
             "Module",
-            "_load_from_state_dict _load_state_dict_pre_hooks _modules _state_dict_hooks _state_dict_pre_hooks",
+            "_load_from_state_dict _load_state_dict_post_hooks _load_state_dict_pre_hooks _modules _state_dict_hooks "
+            "_state_dict_pre_hooks",
         ),
         "torch.optim.optimizer": members(
             "Optimizer",

@@ -2,6 +2,7 @@
 
 import collections
 import dataclasses
+import gc
 import itertools
 import random
 
@@ -397,6 +398,29 @@ def test_sharded_state_in_the_same_world_and_in_a_smaller_one(tmp_path):
     for world_size in (4, 2):
         for ended in run_ranks(world_size, SHARDED, str(tmp_path)):
             assert ended.code == 0, ended.stderr
+
+
+def test_a_module_is_not_copied_onto_itself_and_torch_reads_no_built_in_value(saved, monkeypatch):
+    trained, fresh = nn.Linear(2, 2), nn.Linear(2, 2)
+    path = saved({"model": trained, "value": (1, b"\xff")})
+    version = fresh.weight._version
+    monkeypatch.setattr(nn.Parameter, "copy_", lambda *_: pytest.fail("copied"))
+    monkeypatch.delattr(torch, "load")
+    checkpoint_io.load(path, state := {"model": fresh, "value": None})
+    equal(fresh.state_dict(), trained.state_dict())
+    assert state["value"] == (1, b"\xff")
+    assert fresh.weight._version > version
+
+
+def test_a_module_whose_weight_an_earlier_entry_replaces_is_loaded_while_no_collection_runs(saved):
+    class Replacing(Holder):
+        def load_state_dict(self, state):
+            assert not gc.isenabled()
+            fresh.weight = nn.Parameter(torch.zeros(2, 2))
+
+    trained, fresh = nn.Linear(2, 2), nn.Linear(2, 2)
+    checkpoint_io.load(saved({"first": {"a": 1}, "model": trained}), {"first": Replacing({"a": 1}), "model": fresh})
+    equal(fresh.state_dict(), trained.state_dict())
 
 
 def test_the_optimizer_of_a_lazy_module_is_restored(saved):
