@@ -8,7 +8,6 @@ harness gives cold jobs `rescue = on`.
 
 import importlib
 import sys
-import threading
 
 STRETCHED_S = 10.0
 UPDATES = "perdure.worker_runtime.rank.rescue.updates"
@@ -46,13 +45,6 @@ def stretch_wait_for_records():
     This limit is not in `LIMITS`, because the tests of storage that hangs need it to expire.
     """
     importlib.import_module("perdure.worker_runtime.resume_check.records").WAIT_S = STRETCHED_S
-
-
-def await_backup():
-    """Wait until the GPU has finished the last step and the replicas have it. Call this before a planned kill."""
-    for thread in threading.enumerate():
-        if thread.name == "perdure-transfer":
-            thread.join(6 * STRETCHED_S)
 
 
 def ignore_measured_times():

@@ -54,8 +54,8 @@ def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: 
     Args:
         function: Must create the `TrainingArguments`, the model and the trainer. It receives the `Round` only if it has
             a parameter `round`.
-        rescue: Save the last finished step at a fault. This adds a small collective to every step, and on a GPU two
-            waits for the current stream.
+        rescue: Save the last finished step at a fault. This adds a small collective to every step, and on a GPU one
+            wait for the current stream.
         **hooks: The keyword arguments of `perdure.resilient`.
 
     Returns:
@@ -207,7 +207,6 @@ class _TrainerAdapter:
         self._began = time.monotonic()
         self._earlier_s = 0.0
         """How long the restored steps took."""
-        """This rank's sums of losses and of floating-point operations before the latest update."""
         patches = training.patches
         self._evaluation = EvaluationLoaders(trainer, patches)
         patches.wrap(trainer, "set_initial_training_values", self._plan)

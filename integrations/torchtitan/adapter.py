@@ -37,8 +37,8 @@ def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: 
 
     Args:
         function: Must create the trainer. It receives the `Round` only if it has a parameter `round`.
-        rescue: Save the last finished step at a fault. This adds a small collective to every step, and on a GPU two
-            waits for the current stream.
+        rescue: Save the last finished step at a fault. This adds a small collective to every step, and on a GPU one
+            wait for the current stream.
         **hooks: The keyword arguments of `perdure.resilient`.
 
     Returns:

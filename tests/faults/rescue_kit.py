@@ -20,8 +20,9 @@ from trainer_kit import emit, has_flag, set_flag, wait_flag
 
 import perdure
 from perdure.checkpoint_io.saving import rescue
-from perdure.tests.steady import await_backup, stretch_limits
+from perdure.tests.steady import stretch_limits
 from perdure.worker_runtime.rank.rescue import state_backups
+from perdure.worker_runtime.rank.rescue.transfers import await_backup
 
 WIDTH = 160
 """Makes the weight matrices too large to be copied in each step."""

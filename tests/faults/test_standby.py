@@ -15,7 +15,7 @@ TRAINER = """
 import hashlib, math, torch, torch.distributed as dist
 from perdure.checkpoint_io.saving import overlap
 from perdure.tests.faults import standby_kit
-from perdure.tests.steady import await_backup
+from perdure.worker_runtime.rank.rescue.transfers import await_backup
 from trainer_kit import has_flag, set_flag
 
 standby_kit.write_only_first_steps()

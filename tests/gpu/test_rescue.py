@@ -63,10 +63,10 @@ def test_work_counts_only_if_the_gpu_has_finished_it_before_an_abort(run_on_gpus
         """
         import ctypes
         from unittest.mock import Mock, patch
-        from perdure.tests.steady import await_backup
+        from perdure.worker_runtime.rank.rescue.transfers import await_backup
         from perdure.worker_runtime.collectives import peer_aborts
         from perdure.worker_runtime.rank.interrupt import FunctionCall, NoAbort, RoundInterrupted
-        from perdure.worker_runtime.rank.rescue import state_backups
+        from perdure.worker_runtime.rank.rescue import state_backups, transfers
         from perdure.worker_runtime.rank.rescue.updates import Updates
 
         init_alone()
@@ -112,6 +112,13 @@ def test_work_counts_only_if_the_gpu_has_finished_it_before_an_abort(run_on_gpus
         with patch.object(FunctionCall, "await_device", autospec=True, side_effect=FunctionCall.await_device) as wait:
             train(lambda: (dist.all_reduce(model.running_var), wait.reset_mock()))
             assert wait.called, "another rank's abort could end that collective"
+
+        model.register_buffer("offloaded", torch.zeros(1).pin_memory())
+        with patch.object(transfers, "await_queued_work", release):
+            updates = train(lambda: (hold(), model.offloaded.copy_(model.running_var, non_blocking=True)))
+        release()
+        assert updates.state_of(0)["model"].offloaded.item() == 1
+        del model.offloaded
 
         def interrupted_gate(numbers, device):
             if has_gradients:

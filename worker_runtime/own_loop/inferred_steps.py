@@ -5,6 +5,7 @@
 """
 
 from collections.abc import Mapping
+from time import thread_time
 from types import FrameType
 from typing import Any
 
@@ -79,7 +80,9 @@ class InferredSteps:
             self.copy_deferred()
         finally:
             self._is_recording = False
+        began = thread_time()
         self.updates.record(self.updates.take_snapshot(self._step.state))
+        self.updates.note_cost(thread_time() - began)
 
     def copy_deferred(self) -> None:
         if self._own.deferred is not None:

@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from ..rank.rescue.transfers import await_backup
 from .records import FaultRecord, PlannedFault, RehearsalPlan, append_record
 from .tracing import LineTracer
 
@@ -52,6 +53,7 @@ class FaultInjector:
         if fault.kind == "exception":
             raise RehearsalFault(f"injected by perdure rehearse after step {fault.step}")
         if fault.kind == "kill":
+            await_backup()
             os.kill(os.getpid(), signal.SIGKILL)
         self._await_stop()
 

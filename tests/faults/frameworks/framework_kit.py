@@ -16,8 +16,9 @@ import torch
 import perdure
 from perdure.checkpoint_io.saving import cadence, interval, overlap, precautions, saver
 from perdure.tests.faults import standby_kit
-from perdure.tests.steady import await_backup, stretch_limits, stretch_wait_for_records
+from perdure.tests.steady import stretch_limits, stretch_wait_for_records
 from perdure.worker_runtime.identity import trackers
+from perdure.worker_runtime.rank.rescue.transfers import await_backup
 
 OPTIONS = json.loads(os.environ.get("SCRIPT_OPTIONS", "{}"))
 FAULTS = json.loads(os.environ.get("SCRIPT_FAULTS", "{}"))

@@ -53,7 +53,7 @@ class BoundaryCost:
         self._costs.append(cpu_s)
         if len(self._costs) < JUDGED_STEPS:
             return
-        if self.is_about_to_give_up:
+        if self.is_about_to_give_up and not self.excessive_ms:
             self.excessive_ms = ceil(1000 * min(self._costs))
         self._costs = []
         self._began = monotonic()

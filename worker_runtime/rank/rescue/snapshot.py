@@ -4,11 +4,8 @@ Parameters and optimizer moments change only in an update, so they stay valid un
 reference. Everything else may change during the next forward pass, and is pickled: random number generators, the
 loader's position, small buffers, the optimizer's hyperparameters, and other values.
 
-A large NumPy array is kept by reference too. It has no version counter, and a sample would miss a new row of a replay
-buffer, so it is hashed whole.
-
-This runs in every step. So an ordinary module or optimizer is not asked for its state dict: only its small
-buffers or its hyperparameters are pickled, and `rewound` writes them back into the object.
+A NumPy array that is too large for a backup is kept by reference too. It has no version counter, and a sample would
+miss a new row of a replay buffer, so it is hashed whole.
 """
 
 import io
@@ -31,11 +28,9 @@ from ....checkpoint_io.state.garbage import collection_paused
 from ....checkpoint_io.state.kinds import LateState, UnsavableState, is_ordinary
 from ....checkpoint_io.state.statefuls import map_statefuls, with_late_entries, without_side_effects
 from ....checkpoint_io.state.subclasses import address_of
+from .backup_links import BACKUP_LIMIT
 from .sampling import representatives
 from .transfers import Reader, read_bytes
-
-SMALL_ARRAY_BYTES = 1 << 20
-"""A NumPy array of up to this size is copied, so that a sampler's indices still reach the replicas."""
 
 
 class Saved(NamedTuple):
@@ -143,7 +138,7 @@ def is_copied(tensor: Tensor) -> bool:
 class Snapshots:
     """Takes the snapshots of one round."""
 
-    def __init__(self, *, small_array_bytes: int = SMALL_ARRAY_BYTES, is_new_training: bool = False) -> None:
+    def __init__(self, *, small_array_bytes: int = BACKUP_LIMIT, is_new_training: bool = False) -> None:
         self._small_array_bytes = small_array_bytes
         self._modules: dict[int, ModuleParts] = {}
         self._is_first = is_new_training

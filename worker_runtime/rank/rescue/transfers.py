@@ -1,9 +1,9 @@
 """Copies small tensors to the host, with one copy from each GPU, either at once or while training continues."""
 
 import ctypes
+import threading
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from threading import Thread
 from time import sleep
 from typing import NamedTuple
 
@@ -12,7 +12,10 @@ from torch import Tensor
 
 from ....checkpoint_io.saving.copying import is_raw_memory
 from ....checkpoint_io.state.comparing import bytes_of
+from ...collectives.devices import await_queued_work, uses_cuda
 from ...collectives.stream_marks import POLL_S, after_update, pinned_bytes
+
+_THREAD = "perdure-transfer"
 
 Reader = Callable[[Sequence[Tensor]], list[bytes]]
 """`read_bytes` or `Transfer.add`."""
@@ -24,6 +27,19 @@ def read_bytes(tensors: Sequence[Tensor]) -> list[bytes]:
     values = transfer.add(tensors)
     transfer.copy_now()
     return values
+
+
+def await_pinned(tensors: Sequence[Tensor]) -> None:
+    """Call this before the host reads `tensors`, because the trainer may have queued a copy to a pinned one."""
+    if uses_cuda() and any(tensor.is_cpu and tensor.is_pinned() for tensor in tensors):
+        await_queued_work()
+
+
+def await_backup(limit_s: float = 60.0) -> None:
+    """Wait until the GPU has finished the last step and the replicas have it. Call this before a planned kill."""
+    for thread in threading.enumerate():
+        if thread.name == _THREAD:
+            thread.join(limit_s)
 
 
 class _Item(NamedTuple):
@@ -40,12 +56,13 @@ class Transfer:
     def __init__(self) -> None:
         self._sources = defaultdict[torch.device, list[Tensor]](list)
         self._items = defaultdict[torch.device, list[_Item]](list)
-        self._thread: Thread | None = None
+        self._thread: threading.Thread | None = None
         self._has_ended = False
         self._is_lost = False
 
     def add(self, tensors: Sequence[Tensor]) -> list[bytes]:
         """Return a list that has the bytes of each tensor once they have arrived."""
+        await_pinned(tensors)
         values = [b""] * len(tensors)
         for number, tensor in enumerate(tensors):
             if tensor.is_cpu and is_raw_memory(tensor):
@@ -78,7 +95,7 @@ class Transfer:
                 on_arrival()
 
         self._is_lost = True
-        thread = Thread(target=receive, name="perdure-transfer", daemon=True)
+        thread = threading.Thread(target=receive, name=_THREAD, daemon=True)
         thread.start()
         self._thread = thread
 

@@ -138,7 +138,7 @@ class Updates:
     """
 
     def __init__(self, hooks: RoundHooks, *, is_new_training: bool = False, limits_cost: bool = False) -> None:
-        """limits_cost: give up rescues if the declared boundaries are too slow."""
+        """limits_cost: if the boundaries are too slow, give up rescues, or in a hand-written loop only warn."""
         self.hooks = hooks
         self.step: Step | None = None
         self.count = 0
@@ -217,7 +217,7 @@ class Updates:
             fix = "use one block for each step, with all optimizers in it, and keep counting across epochs"
             self.hooks.refuse(f"updates its model for step {step} after step {self.step.number}: {fix}")
         gate = self._pass_gate(step, state, votes)
-        if gate is not None and (gate.refused or gate.excessive_ms or gate.first != gate.last):
+        if gate is not None and (gate.refused or gate.first != gate.last or self._gives_up(gate, state)):
             self._turn_off(step, gate)
             return ()
         if gate is not None and self.hooks.readiness.must_wait(is_any_rank_asked=gate.is_asked):
@@ -231,15 +231,24 @@ class Updates:
             return ()
         return gate.votes
 
+    def _gives_up(self, gate: UpdateBarrierResult, state: State) -> bool:
+        """Return whether rescues end because of their cost. All ranks log the same text, which gives one line."""
+        if not gate.excessive_ms:
+            return False
+        cost = f"takes {gate.excessive_ms} ms to record in each step, which is over both 10 ms and 1 % of a step"
+        why = f"has a state that {cost}: set rescue = on to accept that cost"
+        if is_assembled(state):
+            self.hooks.refuse(why, is_exact=True)
+            return True
+        self.hooks.warn(f"the trainer {why}, or remove round.update")
+        return False
+
     def _turn_off(self, step: int, gate: UpdateBarrierResult) -> None:
         """Give up rescues, as all ranks do after this gate. Raises StepsDiffer if that is the reason."""
         self._unshield()
         self.close()
         self.is_off = True
         self.step = None
-        if gate.excessive_ms:  # all ranks have the same text, so the log gets one line
-            cost = f"takes {gate.excessive_ms} ms to record in each step, which is over both 10 ms and 1 % of a step"
-            self.hooks.refuse(f"has a state that {cost}: set rescue = on to accept that cost", is_exact=True)
         if gate.first != gate.last:
             raise StepsDiffer(
                 f"this rank updates its model for step {step}, and the ranks are at steps from {gate.first} to "
@@ -400,9 +409,12 @@ class Updates:
         if waits:
             step.transfer.copy_now()
         self.finish(has_arrived=waits)
-        if self._limits_cost:
-            self._cost.note(thread_time() - began)
+        self.note_cost(thread_time() - began)
         self.hooks.call.raise_if_wanted()
+
+    def note_cost(self, cpu_s: float) -> None:
+        if self._limits_cost:
+            self._cost.note(cpu_s)
 
     def _must_wait_at_boundary(self) -> bool:
         call = self.hooks.call

@@ -25,7 +25,7 @@ from ...results.reading import read
 from ...results.signature import signature
 from .sampling import representatives, samples_of, spread
 from .snapshot import ModuleParts, Snapshot, hash_array, is_copied
-from .transfers import Reader, read_bytes
+from .transfers import Reader, await_pinned, read_bytes
 
 WATCHED_STATES = 8
 """The number of parameters whose optimizer state is watched."""
@@ -39,6 +39,7 @@ class _Samples:
 
     def __init__(self, tensors: list[Tensor], reader: Reader = read_bytes) -> None:
         parts = _readable(tensors)
+        await_pinned(parts)
         self._tensors = tensors
         self._addresses = [part.data_ptr() for part in parts]
         self.values = reader(samples_of(parts))

@@ -12,6 +12,7 @@ import perdure
 from perdure.protocol.config.knobs import parse
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.settings import KNOBS, Settings
+from perdure.worker_runtime.own_loop import inferred_steps
 from perdure.worker_runtime.rank.interrupt import FunctionCall, NoAbort
 from perdure.worker_runtime.rank.rescue import assembled, updates, watching
 from perdure.worker_runtime.rank.rescue.rescuing import RescueServices, Rescuing
@@ -73,6 +74,17 @@ def test_auto_gives_up_above_both_limits(monkeypatch, rescue, cost_s, step_s, gi
     assert "results differ" not in str(rank.warnings)
 
 
+def test_auto_only_warns_a_hand_written_loop(monkeypatch):
+    monkeypatch.setattr(inferred_steps, "thread_time", count(0, 1000).__next__)
+    rank = Rank("auto")
+    for step in range(assembled.JUDGED_STEPS + 3):
+        with rank.rescuing.update(step, rank.entries):
+            inferred_steps.InferredSteps(rank.updates).record()
+            rank.updates.finish()
+    assert rank.updates.can_save(step)
+    assert rank.warnings == [Mentions("rescue = on", "round.update")]
+
+
 def test_slow_first_steps_do_not_count():
     cost = assembled.BoundaryCost()
     for cpu_s in [1000] * updates.EARLY_STEPS + [0] * assembled.JUDGED_STEPS:
@@ -93,7 +105,7 @@ def test_off_leaves_a_scripts_own_block_alone():
 
 
 def test_a_large_array_is_not_copied_and_any_later_write_prevents_the_rescue():
-    rows = np.zeros((50_000, 4))
+    rows = np.zeros((50_000, 16))
     rank = Rank(replay={"rows": rows}).train(5, after=lambda rank: rows[rank.step].fill(1))
     assert len(rank.updates.step.recorded.snapshot.data) < 10_000
     assert rank.updates.objection() == ""
