@@ -19,7 +19,7 @@ may start an epoch.
 
 import re
 from collections.abc import Generator, Iterable, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, cast
@@ -36,6 +36,7 @@ from ..format.structure import TensorNode
 from ..state.attribute_objects import AttributeAdapter
 from ..state.comparing import memory_of, overlaps_itself, same_bits, same_value, sample_of
 from ..state.dtensors import local_of
+from ..state.garbage import collection_resumed
 from ..state.in_place import CannotUpdate, reused
 from ..state.kinds import (
     OptionalState,
@@ -328,8 +329,11 @@ def _is_loaded(module: nn.Module, state_dict: Any) -> bool:
 
 
 def _load(loading: Loading, state_dict: Any) -> None:
+    # Another object may be a reader that skips millions of samples here.
+    is_brief = issubclass(loading.stateful.__class__, nn.Module | Optimizer | OptionalState)
     try:
-        loading.stateful.load_state_dict(state_dict)
+        with nullcontext() if is_brief else collection_resumed():
+            loading.stateful.load_state_dict(state_dict)
     except CannotUpdate as error:
         raise MismatchReasons([str(error)]) from None
     except _STATE_ERRORS as error:

@@ -29,8 +29,21 @@ def collection_paused() -> Generator[None]:
         gc.disable()
         yield
     finally:
-        gc.enable()
         _pauses.discard(token)
+        gc.enable()
+
+
+@contextmanager
+def collection_resumed() -> Generator[None]:
+    """Suspend a pause for code of the script, which may run for long and make any amount of garbage."""
+    if not _pauses:
+        yield
+        return
+    gc.enable()
+    yield
+    gc.disable()
+    if not _pauses:  # the pause was another thread's, and has ended
+        gc.enable()
 
 
 def _end_pauses() -> None:

@@ -412,15 +412,23 @@ def test_a_module_is_not_copied_onto_itself_and_torch_reads_no_built_in_value(sa
     assert fresh.weight._version > version
 
 
-def test_a_module_whose_weight_an_earlier_entry_replaces_is_loaded_while_no_collection_runs(saved):
+def test_a_module_whose_weight_an_earlier_entry_replaces_is_loaded(saved):
     class Replacing(Holder):
         def load_state_dict(self, state):
-            assert not gc.isenabled()
             fresh.weight = nn.Parameter(torch.zeros(2, 2))
 
     trained, fresh = nn.Linear(2, 2), nn.Linear(2, 2)
     checkpoint_io.load(saved({"first": {"a": 1}, "model": trained}), {"first": Replacing({"a": 1}), "model": fresh})
     equal(fresh.state_dict(), trained.state_dict())
+
+
+def test_garbage_is_collected_only_while_the_scripts_own_object_is_loaded(saved):
+    collects = []
+    state = {"reader": Holder({"a": 1}), "model": nn.Linear(2, 2)}
+    state["reader"].load_state_dict = lambda _: collects.append(gc.isenabled())
+    state["model"].register_load_state_dict_post_hook(lambda *_: collects.append(gc.isenabled()))
+    checkpoint_io.load(saved(state), state)
+    assert [*collects, gc.isenabled()] == [True, False, True]
 
 
 def test_the_optimizer_of_a_lazy_module_is_restored(saved):

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from ....checkpoint_io.state.subclasses import new_like
 from .contents import StateContents, parameters_of
 from .observer import StepObserver
 
@@ -99,7 +100,7 @@ class Carryover:
             elif pending is not None:
                 parameter.grad = pending.to(parameter.device)
             elif name in zeroed and parameter.grad is None and parameter.requires_grad:
-                parameter.grad = torch.zeros_like(parameter)
+                parameter.grad = new_like(parameter, torch.zeros_like)
         names = {id(each): name for name, each in self._parameters.items()}
         for optimizer in self._contents.optimizers.values():
             allocated = zeroed.intersection(names.get(id(each)) for each in parameters_of(optimizer))
