@@ -1,27 +1,31 @@
-"""Turns the events of one job of `goodput.py` into its steps per seed and the cost of each fault. No IO.
+"""Turns the events of one job of `goodput.py` into its normal step and the cost of each fault. No IO.
 
-A step is *finished* when the last rank finishes it for the first time. The time that a fault loses is the time between
-the steps that are finished before and after it, minus one normal step of the same job. It has four parts:
+A step is *finished* when the last rank finishes it for the first time. A fault disturbs the job from the last step that
+is finished before it until `DISTURBED_STEPS` new ones are finished. The mean of all other steps is the *normal step*.
+The fault loses what the disturbed steps take beyond normal ones, so every moment counts once. That time has five parts:
 
 - `system`: from the fault until all ranks have restored their state, without the build. `restore` is a part of it.
 - `build`: the script's build of the model, the optimizer and the loader.
 - `warm_up`: what the first step takes beyond a normal one.
+- `later`: the same for the other new steps, which may share the cores with the start of a spare.
 - `repeated`: the unfinished step, and the finished steps that run again.
 
-The slowest rank ends each part. What the following steps lose, for example to the start of a new spare, is `later`.
+The slowest rank ends each part.
 """
 
-from bisect import bisect_right
-from collections import Counter
+import math
+import statistics
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from goodput_workloads import RANKS
 from harness import Event
 
+DISTURBED_STEPS = 3
+
 
 class Injected(NamedTuple):
-    seed: int
+    phase: float
     t: float
 
 
@@ -29,15 +33,14 @@ class Observed(NamedTuple):
     """What the benchmark saw of a job. The times are those of the monotonic clock.
 
     events: the trainers' events, in time order.
-    settled, began: the start of the quiet steps, and of the first stretch. A step was finished at both times.
+    settled, ended: the measurement begins and ends when these steps are finished.
     failure: why the job did not report its weights.
     """
 
     events: list[Event]
     injected: list[Injected]
-    settled: float
-    began: float
-    ended: float
+    settled: int
+    ended: int
     failure: str | None = None
 
 
@@ -59,90 +62,81 @@ def latest_weights(events: Sequence[Event]) -> dict[str, Any]:
     return {}
 
 
-def progress(finished: dict[int, float], moment: float) -> float:
-    """Return the steps that are finished at `moment`, with the elapsed share of the time until the next one."""
-    steps, times = list(finished), list(finished.values())
-    after = bisect_right(times, moment)
-    if after == len(times):
-        return steps[-1]
-    share = (moment - times[after - 1]) / (times[after] - times[after - 1])
-    return steps[after - 1] + share * (steps[after] - steps[after - 1])
+class Disturbance(NamedTuple):
+    """The steps around a fault.
 
-
-def cost_of(events: Sequence[Event], fault: float, until: float, step_s: float) -> dict[str, Any] | None:
-    """Return the milliseconds and the counts of one fault, or None if no new step was finished after it.
-
-    Args:
-        until: the time of the next fault, or the end of the last stretch.
+    before: the last step that was finished before the fault.
+    first, last: the disturbed new steps.
+    resumed: the time at which all ranks have run a step again, whether new or repeated.
+    recovery: the events from the start of the new round until `last` is finished.
     """
+
+    before: int
+    first: int
+    last: int
+    resumed: float
+    recovery: list[Event]
+
+
+def disturbance_of(events: Sequence[Event], fault: float) -> Disturbance | None:
+    """Return the steps around the fault at this time, or None if the job has not recovered from it."""
     finished = finish_times(events)
-    entered = next((event["t"] for event in events if event["kind"] == "enter" and event["t"] > fault), None)
-    if entered is None:
+    entered = next((event["t"] for event in events if event["kind"] == "enter" and event["t"] > fault), math.inf)
+    later = [event for event in events if event["t"] >= entered]
+    resumed = min(finish_times(later).values(), default=math.inf)
+    new = [step for step, t in finished.items() if t >= resumed]
+    if len(new) < DISTURBED_STEPS:
         return None
-    before = max(step for step, t in finished.items() if t < entered)
-    after = min((step for step in finished if step > before), default=None)
-    recovery = [event for event in events if event["t"] >= entered]
-    resumed = min(finish_times(recovery).values(), default=None)
-    if after is None or resumed is None:
-        return None
-
-    def last(kind: str) -> float:
-        return max((event["t"] for event in recovery if event["kind"] == kind and event["t"] < resumed), default=fault)
-
-    lost_s = finished[after] - finished[before] - (after - before) * step_s
-    build_s = last("built") - last("joined")
-    system_s = last("restored") - fault - build_s
-    warm_up_s = resumed - last("restored") - step_s
-    latest = max((step for step, t in finished.items() if step > after and t <= until), default=after)
-    seconds = {
-        "lost": lost_s,
-        "system": system_s,
-        "restore": last("restored") - last("built"),
-        "build": build_s,
-        "warm_up": warm_up_s,
-        "repeated": lost_s - system_s - build_s - warm_up_s,
-        "later": finished[latest] - finished[after] - (latest - after) * step_s,
-        "next_step": resumed - fault,
-    }
-    own = [event for event in recovery if event["t"] <= max(until, finished[after])]
-    kinds = Counter(event["kind"] for event in own)
-    return {f"{name}_ms": round(1e3 * value, 1) for name, value in seconds.items()} | {
-        "builds": kinds["built"],
-        "graphs": sum(event.get("graphs", 0) for event in own),
-        "repeated_steps": sum(step <= before for step in finish_times(own)),
-    }
+    before = max(step for step, t in finished.items() if t < fault)
+    last = new[DISTURBED_STEPS - 1]
+    return Disturbance(before, new[0], last, resumed, [event for event in later if event["t"] <= finished[last]])
 
 
-def account(observed: Observed, seeds: Sequence[int], stretch_s: float) -> dict[str, Any]:
-    """Return the measurements of a job.
-
-    Returns:
-        `step_ms`: the mean of the quiet steps, with their checkpoints, or of all stretches if there are no quiet steps.
-        `stretches`: for each seed whose stretch has ended, its `steps` and the cost of its `faults`. `injected` also
-        counts the faults after which the job finished no new step. `weights`: see `latest_weights`.
-    """
+def normal_step_s(observed: Observed) -> float:
+    """Return the mean of the undisturbed steps, with their checkpoints."""
     finished = finish_times(observed.events)
-    end = min(observed.began + len(seeds) * stretch_s, observed.ended)
-    quiet_until = observed.began if observed.began > observed.settled else end
-    step_s = (quiet_until - observed.settled) / (progress(finished, quiet_until) - progress(finished, observed.settled))
-    untils = [*(fault.t for fault in observed.injected), end][1:]
-    costs = [
-        (fault.seed, cost_of(observed.events, fault.t, until, step_s))
-        for fault, until in zip(observed.injected, untils, strict=True)
-    ]
-    stretches: list[dict[str, Any]] = []
-    for position, seed in enumerate(seeds):
-        since = observed.began + position * stretch_s
-        if since + stretch_s > observed.ended:
-            break
-        steps = progress(finished, since + stretch_s) - progress(finished, since)
-        own = [cost for fault_seed, cost in costs if fault_seed == seed]
-        faults = [cost for cost in own if cost is not None]
-        stretches.append({"seed": seed, "steps": round(steps, 3), "injected": len(own), "faults": faults})
+    steps = set(range(observed.settled, observed.ended))
+    for fault in observed.injected:
+        if disturbance := disturbance_of(observed.events, fault.t):
+            steps -= set(range(disturbance.before, disturbance.last))
+    return statistics.fmean(finished[step + 1] - finished[step] for step in steps)
+
+
+def cost_of(events: Sequence[Event], fault: Injected, step_s: float) -> dict[str, float] | None:
+    """Return the milliseconds and the counts of one fault, or None if the job has not recovered from it."""
+    if (disturbance := disturbance_of(events, fault.t)) is None:
+        return None
+    before, first, last, resumed, recovery = disturbance
+    finished = finish_times(events)
+    latest = {event["kind"]: event["t"] for event in recovery if event["t"] < resumed}
+
+    def excess_s(since: int) -> float:
+        return finished[last] - finished[since] - (last - since) * step_s
+
+    build_s = latest["built"] - latest["joined"]
+    seconds = {
+        "system": latest["restored"] - fault.t - build_s,
+        "build": build_s,
+        "warm_up": resumed - latest["restored"] - step_s,
+        "later": excess_s(first),
+    }
+    seconds["recovery"] = sum(seconds.values())
+    seconds["repeated"] = excess_s(before) - seconds["recovery"]
+    seconds["restore"] = latest["restored"] - latest["built"]
+    return {f"{name}_ms": round(1e3 * value, 1) for name, value in seconds.items()} | {
+        "phase": fault.phase,
+        "builds": sum(event["kind"] == "built" for event in recovery),
+        "graphs": sum(event.get("graphs", 0) for event in recovery),
+        "repeated_steps": sum(step < first for step in finish_times(recovery)),
+    }
+
+
+def account(observed: Observed) -> dict[str, Any]:
+    """Return a job's normal step, the cost of each fault from which it has recovered, and its `latest_weights`."""
+    step_s = normal_step_s(observed)
     return {
         "step_ms": round(1e3 * step_s, 2),
-        "stretch_s": stretch_s,
-        "stretches": stretches,
+        "faults": [cost for fault in observed.injected if (cost := cost_of(observed.events, fault, step_s))],
         "weights": latest_weights(observed.events),
         "failure": observed.failure,
     }

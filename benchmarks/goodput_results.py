@@ -1,6 +1,7 @@
 """The results file of `goodput.py`, and the figures that follow from it.
 
 `runs` has one record for each job, in the order in which they ran. A job is compared with the last reference before it.
+A *cell* consists of the jobs of one system, workload and kind of fault, with one job from each pass.
 `weights` has the digests of the undisturbed training, by workload and step.
 """
 
@@ -11,10 +12,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from goodput_estimates import Estimate, goodput_of, independent_mean, stratified_mean
 from goodput_systems import PLAIN
-from goodput_workloads import WORKLOADS, Fault, Workload
+from goodput_workloads import MTBF_S, WORKLOADS, Fault, Workload
 
-FORMAT = 3
+FORMAT = 4
 
 Results = dict[str, Any]
 Run = dict[str, Any]
@@ -37,29 +39,11 @@ def store(path: Path, results: Results) -> None:
     unfinished.replace(path)
 
 
-def is_complete(run: Run) -> bool:
-    return "stretches" in run and run["failure"] is None
-
-
-class Spread(NamedTuple):
-    """A figure's median and range over the seeds."""
-
-    median: float
-    low: float
-    high: float
-
-
-def spread_of(values: Sequence[float]) -> Spread | None:
-    return Spread(statistics.median(values), min(values), max(values)) if values else None
-
-
 class Figures(NamedTuple):
-    """What a job has measured.
+    """What the jobs of a cell have measured.
 
-    goodput: the steps of a stretch, as a share of those that the reference finishes in the same time.
-    added_ms: the time added to the reference's step. Only a job without faults has a value for each seed.
-    lost_ms: the mean time lost per fault of a seed.
-    median_faults: the faults of the seed with the median `lost_ms`.
+    added_ms: the time added to the reference's step, with the checkpoints.
+    costs: the means of the entries of `faults`, and `lost_ms`. It is empty without faults.
     is_exact: whether the weights are bit-identical to those of the undisturbed training, or None if that is unknown.
     """
 
@@ -67,68 +51,86 @@ class Figures(NamedTuple):
     label: str
     workload: Workload
     fault: Fault
-    period_s: float
-    reference_ms: float | None
-    goodput: Spread | None
-    added_ms: Spread | None
-    lost_ms: Spread | None
-    faults: list[dict[str, Any]]
-    median_faults: list[dict[str, Any]]
+    reference_ms: float
+    added_ms: Estimate
+    costs: dict[str, Estimate]
+    goodput: Estimate
+    faults: list[dict[str, float]]
     is_complete: bool
     is_exact: bool | None
 
 
-def mean_of(faults: Sequence[dict[str, Any]], key: str) -> float:
-    return statistics.mean(fault[key] for fault in faults)
+def mean_costs(jobs: Sequence[Sequence[dict[str, float]]]) -> dict[str, Estimate]:
+    """Return the mean costs of the faults of several jobs.
+
+    The faults of one job share the machine's present speed, so each job counts as one measurement. Only the repeated
+    work depends on the phase instead.
+    """
+    if not jobs:
+        return {}
+    faults = sorted((fault for job in jobs for fault in job), key=lambda fault: fault["phase"])
+    costs: dict[str, Estimate] = {}
+    for key in faults[0]:
+        if key.startswith("repeated"):
+            costs[key] = stratified_mean([fault[key] for fault in faults])
+        else:
+            costs[key] = independent_mean([statistics.fmean(fault[key] for fault in job) for job in jobs])
+    return costs | {"lost_ms": costs["recovery_ms"].plus(costs["repeated_ms"])}
 
 
-def figures_of(run: Run, reference_ms: float | None, weights: dict[str, list[str]]) -> Figures:
-    stretches, fault = run["stretches"], Fault(run["fault"])
-    stretch_ms = 1e3 * run["stretch_s"]
-    goodput: list[float] = []
-    added_ms: list[float] = []
-    if reference_ms is not None and fault is Fault.NONE:
-        added_ms = [stretch_ms / stretch["steps"] - reference_ms for stretch in stretches if stretch["steps"]]
-    elif reference_ms is not None and fault is Fault.DEATH:
-        added_ms = [run["step_ms"] - reference_ms]
-    if reference_ms is not None and fault in (Fault.NONE, Fault.DEATH):
-        goodput = [stretch["steps"] * reference_ms / stretch_ms for stretch in stretches]
-    seeds = [stretch["faults"] for stretch in stretches if stretch["faults"]]
-    seeds.sort(key=lambda faults: mean_of(faults, "lost_ms"))
-    expected = weights.get(str(run["weights"].get("step")))
+def is_exact(runs: Sequence[Run], weights: dict[str, list[str]]) -> bool | None:
+    compared = [run["weights"] for run in runs if str(run["weights"].get("step")) in weights]
+    if any(found["digests"] != weights[str(found["step"])] for found in compared):
+        return False
+    return True if len(compared) == len(runs) else None
+
+
+def figures_of(cell: Sequence[Run], results: Results) -> Figures | None:
+    """Return the figures of a cell, or None if its jobs or their references have failed too early for any."""
+    workload = WORKLOADS[cell[0]["workload"]]
+    fault = Fault(cell[0]["fault"])
+    runs = [run for run in cell if "step_ms" in run and run["reference_ms"]]
+    costs = mean_costs([run["faults"] for run in runs if run["faults"]])
+    if not runs or (fault is not Fault.NONE and not costs):
+        return None
+    reference_ms = statistics.fmean(run["reference_ms"] for run in runs)
+    added_ms = independent_mean([run["step_ms"] - run["reference_ms"] for run in runs])
     return Figures(
-        system=run["system"],
-        label=run["label"],
-        workload=WORKLOADS[run["workload"]],
+        system=cell[0]["system"],
+        label=cell[0]["label"],
+        workload=workload,
         fault=fault,
-        period_s=run["period_s"],
         reference_ms=reference_ms,
-        goodput=spread_of(goodput),
-        added_ms=spread_of(added_ms),
-        lost_ms=spread_of([mean_of(faults, "lost_ms") for faults in seeds]),
-        faults=[cost for faults in seeds for cost in faults],
-        median_faults=seeds[len(seeds) // 2] if seeds else [],
-        is_complete=is_complete(run) and sum(map(len, seeds)) == run["scheduled"],
-        is_exact=None if expected is None else run["weights"]["digests"] == expected,
+        added_ms=added_ms,
+        costs=costs,
+        goodput=goodput_of(reference_ms, added_ms, costs.get("lost_ms", Estimate(0, 0)), MTBF_S),
+        faults=[cost for run in runs for cost in run["faults"]],
+        is_complete=not any(run["failure"] for run in cell),
+        is_exact=is_exact(runs, results["weights"].get(workload.reference.name, {})),
     )
 
 
-Table = dict[tuple[str, Workload, Fault], Figures]
-
-
-def evaluate(results: Results) -> Table:
-    """Return the figures of the newest job of each system, workload and kind of fault."""
-    references = [run for run in results["runs"] if run["system"] == PLAIN.name and is_complete(run)]
-    reference_ms = {run["workload"]: run["step_ms"] for run in reversed(references)}  # for jobs before the first one
-    table: Table = {}
+def cells_of(results: Results) -> list[list[Run]]:
+    """Return the jobs of each cell's newest measurement, each with its `reference_ms`."""
+    reference_ms: dict[str, float] = {}
+    cells: dict[tuple[str, str, str], dict[str, Run]] = {}
     for run in results["runs"]:
         training = WORKLOADS[run["workload"]].reference.name
-        if run in references:
+        if run["system"] != PLAIN.name:
+            cell = cells.setdefault((run["system"], run["workload"], run["fault"]), {})
+            if run["begins_cell"]:
+                cell.clear()
+            cell[run["name"]] = run | {"reference_ms": reference_ms.get(training)}
+        elif not run["failure"]:
             reference_ms[training] = run["step_ms"]
-        elif run["system"] != PLAIN.name and "stretches" in run:
-            figures = figures_of(run, reference_ms.get(training), results["weights"].get(training, {}))
-            table[figures.system, figures.workload, figures.fault] = figures
-    return table
+    return [list(cell.values()) for cell in cells.values()]
+
+
+def evaluate(results: Results) -> list[Figures]:
+    """Return the figures of all cells, by kind of fault and workload, and then from the best to the worst goodput."""
+    table = filter(None, (figures_of(cell, results) for cell in cells_of(results)))
+    workloads = list(WORKLOADS.values())
+    return sorted(table, key=lambda cell: (cell.fault, workloads.index(cell.workload), -cell.goodput.mean))
 
 
 def unchecked_steps(results: Results) -> dict[Workload, list[int]]:

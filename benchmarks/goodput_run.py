@@ -1,9 +1,10 @@
 """Runs one job of `goodput.py`, injects its faults, and records what happened.
 
-A job starts, settles, and trains its quiet steps. Then come the stretches of its seeds, which have a fixed length in
-seconds, so a slow system takes no longer than a fast one. Last, the ranks report their weights, and the job is killed.
+A job starts, settles, and trains some normal steps before each fault, so recoveries never overlap. Last, the ranks
+report their weights, and the job is killed.
 """
 
+import math
 import os
 import shutil
 import signal
@@ -14,17 +15,30 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
-from goodput_accounting import Injected, Observed, finish_times, latest_weights
-from goodput_plan import Case, Injection, schedule
-from goodput_systems import PLAIN, Aftermath, Setup
+from goodput_accounting import (
+    DISTURBED_STEPS,
+    Injected,
+    Observed,
+    disturbance_of,
+    finish_times,
+    latest_weights,
+    normal_step_s,
+)
+from goodput_plan import Case, Injection
+from goodput_systems import PLAIN, RARE_INTERVAL, Aftermath, Setup
 from goodput_workloads import DURABLE_BYTES_PER_S, RANKS, Fault, Workload
-from harness import BenchmarkFailed, Event, Job
+from harness import BenchmarkFailed, Job
 
 START_S, SETTLING_S, END_S = 75.0, 25.0, 20.0
-"""The limits for the first step, for the imports after it, and for the last step."""
+"""The limits for the first step, for the imports after it, and for a later step or a recovery."""
 BUSY_SHARE = 0.3
 """A process is still starting while it uses more than this share of a core."""
-POLL_S = 0.01
+SAMPLE_S = 0.5
+"""The time over which that share is measured."""
+FIRST_STEPS, QUIET_STEPS, REFERENCE_STEPS = 3, 2, 16
+"""The normal steps with which a job begins, the least further ones before each fault, and those of a reference."""
+LEAD_S = 0.05
+"""Phases count from this long after a step, because the benchmark learns of the step only at its next poll."""
 
 
 @contextmanager
@@ -77,28 +91,26 @@ class Driver:
     def __init__(self, job: Job, case: Case, aftermath: Aftermath | None, patience: float) -> None:
         self.job, self.case, self.aftermath, self.patience = job, case, aftermath, patience
         self.injected: list[Injected] = []
-        self.step_s = case.workload.step_s
+        self.settled = self.ended = 0
 
     def run(self) -> Observed:
-        """Raise BenchmarkFailed if the job fails before its first stretch. A later failure is part of the result."""
+        """Raise BenchmarkFailed if the job fails in its first steps. A later failure is part of the result."""
         self.wait_for_step(1, START_S)
         self.settle()
-        settled = self.wait_for_step(self.newest_step() + 1, END_S)
-        last_quiet = self.newest_step() + self.case.quiet_steps
-        began = self.wait_for_step(last_quiet, END_S + self.case.quiet_steps * self.step_s)
-        if self.case.quiet_steps:
-            self.step_s = (began - settled) / self.case.quiet_steps
-        end = began + len(self.case.seeds) * self.case.stretch_s
-        failure = None
+        self.settled = max(self.newest_step(), DISTURBED_STEPS)
+        self.measure_until(self.settled + FIRST_STEPS)
         try:
-            for injection in schedule(self.case):
-                self.sleep_until(began + injection.at_s)
-                self.inject(injection, end)
-            self.sleep_until(end)
+            if self.case.fault is Fault.NONE:
+                self.measure_until(self.settled + (REFERENCE_STEPS if self.case.system is PLAIN else RARE_INTERVAL))
+            for injection in self.case.injections:
+                self.inject(injection)
             self.order_weights()
         except BenchmarkFailed as error:
-            failure = str(error)
-        return Observed(self.job.events(), self.injected, settled, began, time.monotonic(), failure)
+            return self.observed(str(error))
+        return self.observed()
+
+    def observed(self, failure: str | None = None) -> Observed:
+        return Observed(self.job.events(), self.injected, self.settled, self.ended, failure)
 
     def limit(self, seconds: float) -> float:
         return seconds * self.patience
@@ -111,60 +123,44 @@ class Driver:
         self.job.wait_for(f"step {step}", lambda: step in finish_times(self.job.events("step")), self.limit(limit_s))
         return finish_times(self.job.events("step"))[step]
 
-    def sleep_until(self, moment: float) -> None:
-        while (left_s := moment - time.monotonic()) > 0:
-            if any(process.poll() is not None for process in self.job.essential):
-                raise BenchmarkFailed(f"the job has ended\n{self.job.tail()}")
-            time.sleep(min(left_s, 0.5))
+    def measure_until(self, step: int) -> float:
+        finished = self.wait_for_step(step, END_S + (step - self.ended) * self.case.workload.step_s)
+        self.ended = step
+        return finished
 
     def settle(self) -> None:
         """Wait until only the ranks are busy, because the imports of spares and fork servers take one of two cores."""
         ranks = {event["pid"] for event in self.job.events("step")}
+        busy_s = BUSY_SHARE * SAMPLE_S / self.patience
         deadline = time.monotonic() + self.limit(SETTLING_S)
         while time.monotonic() < deadline:
             before = cpu_seconds(self.job.members())
-            time.sleep(1.0)
+            time.sleep(SAMPLE_S)
             after = cpu_seconds([pid for pid in self.job.members() if pid not in ranks])
-            if all(used_s - before.get(pid, 0.0) < BUSY_SHARE / self.patience for pid, used_s in after.items()):
+            if all(used_s - before.get(pid, 0.0) < busy_s for pid, used_s in after.items()):
                 return
 
-    def inject(self, injection: Injection, end: float) -> None:
-        """Inject a fault at its phase. It is left out if the job does not reach that phase before `end`.
-
-        For a system that returns to a periodic checkpoint, the phase is that within the interval, and otherwise within
-        the step. An exception always comes in the middle of the forward pass's wait.
-        """
-        cycle = self.case.interval if self.case.system.fallback_share == 1 else 1
-        cycle = max(cycle, 1)
-        whole_steps, fraction = divmod(injection.phase * cycle, 1)
-        since = time.monotonic()
-        while (step := self.step_after(since, injection.rank, cycle, int(whole_steps))) is None:
-            if time.monotonic() > end:
-                return
-            self.sleep_until(time.monotonic() + POLL_S)
+    def inject(self, injection: Injection) -> None:
+        """Inject a fault at its phase of a later checkpoint interval or step, and wait until the job has recovered."""
+        cycle = self.case.interval or 1
+        cycle_s = cycle * normal_step_s(self.observed())
+        victim = self.job.events("step", rank=injection.rank)[-1]
+        others = processes_of(self.job, victim["node"]) if self.case.fault is Fault.NODE else []
+        earliest = self.newest_step() + QUIET_STEPS
+        if not self.case.interval:
+            earliest += injection.delay
+        began = self.measure_until(math.ceil(earliest / cycle) * cycle)
+        time.sleep(max(began + LEAD_S + injection.phase * cycle_s - time.monotonic(), 0))
         if self.case.fault is Fault.EXCEPTION:
-            self.order_exception(injection)
-            return
-        victims = processes_of(self.job, step["node"]) if self.case.fault is Fault.NODE else []
-        self.sleep_until(step["t"] + fraction * self.step_s)
-        self.injected.append(Injected(injection.seed, time.monotonic()))
-        kill([*victims, step["pid"]])
+            moment = self.order_exception(injection.rank)
+        else:
+            moment = time.monotonic()
+            kill([*others, victim["pid"]])
         if self.aftermath is not None:
-            self.aftermath(step)
-
-    def step_after(self, since: float, rank: int, cycle: int, position: int) -> Event | None:
-        """Return a step that `rank` has finished after `since` at `position` in the cycle.
-
-        The step must be a new one of the present round, so that recoveries never overlap and a slow system advances.
-        """
-        steps = self.job.events("step", after=since, rank=rank)
-        if not steps or steps[-1]["step"] % cycle != position:
-            return None
-        entered = self.job.events("enter")[-1]["t"]
-        if self.injected and entered < self.injected[-1].t:
-            return None
-        finished = finish_times(self.job.events("step")).get(steps[-1]["step"], 0.0)
-        return steps[-1] | {"t": finished} if finished > entered else None
+            self.aftermath(victim)
+        self.injected.append(Injected(injection.phase, moment))
+        self.job.wait_for("recovery", lambda: bool(disturbance_of(self.job.events(), moment)), self.limit(END_S))
+        self.ended = self.newest_step()
 
     def order_weights(self) -> None:
         """Wait for the weights of a new step, so that they depend on every recovery."""
@@ -176,11 +172,12 @@ class Driver:
 
         self.job.wait_for("weights of a new step", are_reported, self.limit(END_S))
 
-    def order_exception(self, injection: Injection) -> None:
+    def order_exception(self, rank: int) -> float:
+        """Return the time at which the rank has raised it."""
         since = time.monotonic()
-        (self.job.folder / f"raise-{injection.rank}").touch()
+        (self.job.folder / f"raise-{rank}").touch()
         self.job.wait_for("exception", lambda: bool(self.job.events("raised", after=since)), self.limit(END_S))
-        self.injected.append(Injected(injection.seed, self.job.events("raised", after=since)[0]["t"]))
+        return self.job.events("raised", after=since)[0]["t"]
 
 
 @contextmanager

@@ -1,18 +1,17 @@
-"""Starts the training under each system that `goodput.py` compares, with the settings that suit the system best.
+"""Starts the training under each system that `goodput.py` compares, each peer with the settings that suit it best.
 
-The checkpoints for recovery go to tmpfs. A system saves them at Young and Daly's interval for the fault rate.
+The checkpoints for recovery go to tmpfs. A peer saves them at Young and Daly's interval for the fault rate.
 """
 
 import math
 import shutil
-import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from goodput_workloads import DDP, RANKS, Fault, Workload
+from goodput_workloads import DDP, MTBF_S, RANKS, Fault, Workload
 from harness import PEERS, PERDURE, Event, Job, free_port
 from peer_packages import LM_RESILIENCY, NVRX, TORCHFT, Package, Revision, python_path
 
@@ -61,43 +60,38 @@ Aftermath = Callable[[Event], None]
 class System(NamedTuple):
     """A system that is compared.
 
-    importers: the number of processes that import torch at the start, or take as long. It gives the expected duration.
-    save_cost_s: the training time that a periodic checkpoint of `DDP` costs, if the system recovers from those.
+    save_cost_s: the training time that a periodic checkpoint of `DDP` costs, if the benchmark sets their interval.
     faults: the kinds of fault that the benchmark can inject under this system.
-    uses_up_spares: whether it never replaces a process. It then gets a hot spare for each death.
     needs_replicas: whether it recovers only from a rank with the same state.
-    fallback_share: the share of faults that need a periodic checkpoint although the dead rank has a replica. If this
-        is below 1, the system chooses its own interval for a sharded model.
+    fallback_share: the share of faults that the projection sends back to a checkpoint although the state survives.
     """
 
     name: str
     label: str
     start: Callable[[Job, Setup], Aftermath | None]
-    importers: float
     save_cost_s: float | None = None
     package: Package | Revision | None = None
     faults: Sequence[Fault] = (Fault.NONE, Fault.DEATH, Fault.EXCEPTION)
-    uses_up_spares: bool = False
     needs_replicas: bool = False
     fallback_share: float = 1.0
 
     @property
     def is_perdure(self) -> bool:
-        return self.name in (OURS, BASELINE)
+        return self.name.startswith((OURS, BASELINE))
 
     def can_run(self, workload: Workload, fault: Fault) -> bool:
         if workload.is_compiled and not self.is_perdure:  # the peers' trainers do not restore a loader
             return False
         return fault in self.faults and not (self.needs_replicas and workload.is_sharded)
 
-    def interval(self, workload: Workload, mtbf_s: float) -> int:
-        """Return Young and Daly's checkpoint interval in steps, or 0 if the system needs none."""
-        if self.save_cost_s is None or (self.fallback_share < 1 and workload.is_sharded):
+    def interval(self, workload: Workload, fault: Fault) -> int:
+        """Return Young and Daly's checkpoint interval in steps, or 0 if the system needs none or chooses its own."""
+        if self.save_cost_s is None:
             return 0
-        if not mtbf_s:
+        if fault is Fault.NONE:
             return RARE_INTERVAL
         cost_s = self.save_cost_s * workload.rank_bytes / DDP.rank_bytes
-        return max(round(math.sqrt(2 * cost_s * mtbf_s / self.fallback_share) / workload.step_s), 1)
+        return max(round(math.sqrt(2 * cost_s * MTBF_S) / workload.step_s), 1)
 
 
 def start_ranks(job: Job, command: list[str], processes: int, **environment: str) -> None:
@@ -111,19 +105,19 @@ def plain(job: Job, setup: Setup) -> None:
     job.essential += job.processes
 
 
-def perdure(job: Job, setup: Setup, revision: Revision | None = None) -> Aftermath | None:
-    """Start perdure with one spare process, or with reserve nodes if nodes are to be lost."""
-    settings = [f"--active-world-size={RANKS}", f"--non-persistent-local-ckpt-dir={setup.checkpoints}"]
-    interval = setup.interval
+def perdure(job: Job, setup: Setup, script: str, spares: int, revision: Revision | None) -> Aftermath | None:
+    """Start perdure with its defaults and a local tier, whose interval has no default."""
+    settings = [f"--non-persistent-local-ckpt-dir={setup.checkpoints}", "--non-persistent-save-interval=auto"]
+    settings += [f"--run-dir={job.folder / 'run'}"]
     if setup.durable is not None:
         settings += [f"--save={setup.durable}", f"--save-interval={setup.workload.durable_interval}"]
-        interval = min(interval, setup.workload.durable_interval // 2)  # local checkpoints must be more frequent
-    settings += [f"--non-persistent-save-interval={interval or 'auto'}", f"--run-dir={job.folder / 'run'}"]
     environment = {} if revision is None else {"PYTHONPATH": python_path(revision.directory)}
-    trainer = ["--", sys.executable, *setup._replace(durable=None).trainer(job, "perdure")]
+    trainer = ["--", sys.executable, *setup._replace(durable=None).trainer(job, script)]
     if setup.fault is Fault.NODE:
         return perdure_on_nodes(job, setup, settings, trainer, environment)
-    run = [*PERDURE, "run", f"--nproc={RANKS + 1}", "--granularity=rank", *settings, *trainer]
+    if spares:
+        settings += [f"--active-world-size={RANKS}", "--granularity=rank"]
+    run = [*PERDURE, "run", f"--nproc={RANKS + spares}", *settings, *trainer]
     job.essential.append(job.start(run, **environment))
     return None
 
@@ -137,6 +131,7 @@ def perdure_on_nodes(
     """
     nodes = RANKS + setup.losses
     settings = [*settings, f"--job={job.folder.name}", f"--agents={nodes}", "--replication=1"]
+    settings += [f"--active-world-size={RANKS}"]
     job.essential.append(job.start([*PERDURE, "controller", "--host=127.0.0.1", *settings], **environment))
     for number in range(nodes):
         agent = [*PERDURE, "run", "--external-controller", "--nproc=1", *settings, *trainer]
@@ -187,16 +182,16 @@ def nvrx_in_process(job: Job, setup: Setup) -> None:
 
 
 def torchft(job: Job, setup: Setup) -> Aftermath:
+    """Start a hot spare for each death, because here a later one would take a rank's core for its imports."""
     address = f"127.0.0.1:{free_port()}"
     environment = {"PYTHONPATH": python_path(TORCHFT.directory), "TORCHFT_LIGHTHOUSE": f"http://{address}"}
     environment |= {"TORCHFT_USE_OTEL": "false"}
     lighthouse = [sys.executable, str(TORCHFT.directory / "bin" / "torchft_lighthouse"), f"--bind={address}"]
     lighthouse += [f"--min_replicas={RANKS}", "--join_timeout_ms=10", "--quorum_tick_ms=10"]
     job.essential.append(job.start([*lighthouse, "--heartbeat_timeout_ms=500"], **environment))
-
-    def start_spare() -> subprocess.Popen[bytes]:
-        timeout = f"--timeout={max(2, 4 * setup.workload.step_s)}"  # the survivor waits for the new replica's model
-        return job.start([sys.executable, *setup.trainer(job, "torchft", timeout)], commands=True, **environment)
+    timeout = f"--timeout={max(2, 4 * setup.workload.step_s)}"  # the survivor waits for the new replica's model
+    trainer = [sys.executable, *setup.trainer(job, "torchft", timeout)]
+    spares = [job.start(trainer, commands=True, **environment) for _ in range(RANKS + setup.losses)]
 
     def assign(rank: int) -> None:
         commands = spares.pop(0).stdin
@@ -204,39 +199,39 @@ def torchft(job: Job, setup: Setup) -> Aftermath:
         commands.write(f"{rank}\n".encode())
         commands.flush()
 
-    def replace(step: Event) -> None:
-        assign(step["rank"])
-        spares.append(start_spare())
-
-    spares = [start_spare() for _ in range(RANKS + 1)]
     job.wait_for("torchft's processes", lambda: len(job.events("imported")) == len(spares), 120.0)
     for rank in range(RANKS):
         assign(rank)
-    return replace
+    return lambda step: assign(step["rank"])
 
 
-def perdure_system(name: str, label: str, revision: Revision | None = None) -> System:
-    start = partial(perdure, revision=revision)
-    return System(name, label, start, 6.5, 0.04, revision, tuple(Fault), fallback_share=0.05)
+def perdure_system(
+    name: str, label: str, script: str = "perdure", spares: int = 0, revision: Revision | None = None
+) -> System:
+    """Return a variant of perdure. It falls back to a checkpoint after a fault between an update and the step's end."""
+    start = partial(perdure, script=script, spares=spares, revision=revision)
+    return System(name, label, start, package=revision, faults=tuple(Fault), fallback_share=0.05)
 
 
 def baseline(revision: str) -> System:
-    """Return perdure as it was at a git revision."""
+    """Return the resilient function under perdure as it was at a git revision."""
     return perdure_system(BASELINE, f"perdure at {revision}", revision=Revision(revision))
 
 
 BASELINE = "baseline"
 OURS = "perdure"
 ONLY_DEATHS = (Fault.NONE, Fault.DEATH)
-PLAIN = System("plain", "no fault tolerance", plain, 2)
+PLAIN = System("plain", "no fault tolerance", plain)
 SYSTEMS = {
     system.name: system
     for system in (
-        perdure_system(OURS, "perdure, hot spare"),
-        System("torchft", "torchft 0.2.0", torchft, 4, package=TORCHFT, faults=ONLY_DEATHS, needs_replicas=True),
-        System("nvrx", "NVRx 0.7.0, in process", nvrx_in_process, 3, 0.06, NVRX, uses_up_spares=True),
-        System("ft_launcher", "NVRx 0.7.0, ft_launcher", ft_launcher, 4, 0.06, NVRX, ONLY_DEATHS),
-        System("lm-resiliency", "lm-resiliency 0.2.0", lm_resiliency, 2.5, 0.02, LM_RESILIENCY, ONLY_DEATHS),
-        System("torchrun", "torchrun + DCP", torchrun, 2.5, 0.04, faults=ONLY_DEATHS),
+        perdure_system(OURS, "perdure, resilient function"),
+        perdure_system("perdure-script", "perdure, no decorator", script="script"),
+        perdure_system("perdure-spare", "perdure, hot spare", spares=1),
+        System("torchft", "torchft 0.2.0", torchft, None, TORCHFT, ONLY_DEATHS, needs_replicas=True, fallback_share=0),
+        System("nvrx", "NVRx 0.7.0, in process", nvrx_in_process, 0.06, NVRX),
+        System("ft_launcher", "NVRx 0.7.0, ft_launcher", ft_launcher, 0.06, NVRX, ONLY_DEATHS),
+        System("lm-resiliency", "lm-resiliency 0.2.0", lm_resiliency, 0.02, LM_RESILIENCY, ONLY_DEATHS),
+        System("torchrun", "torchrun + DCP", torchrun, 0.04, faults=ONLY_DEATHS),
     )
 }

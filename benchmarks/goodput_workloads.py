@@ -4,6 +4,8 @@ from enum import StrEnum
 from typing import NamedTuple
 
 RANKS = 2
+MTBF_S = 10.0
+"""The time between faults for which the peers are tuned and goodput is computed."""
 DURABLE_BYTES_PER_S = 10_000_000
 
 
@@ -23,17 +25,15 @@ class Workload(NamedTuple):
     """A variant of the training.
 
     step_s: the approximate time of a step, from which checkpoint intervals and limits are derived.
-    wait_s: the fixed wait in each forward pass, which stands for the time in which the host waits for a GPU.
-    quiet_steps: the least number of steps over which a job's normal step is measured before its first fault.
+    wait_s: the fixed time of the forward and backward passes, without their collectives.
     is_compiled: whether the model has compiled transformer blocks and a loader, instead of linear layers.
     durable_interval: if not 0, each system also saves to slow storage after this many steps.
     """
 
     name: str
     title: str
-    step_s: float = 0.2
-    wait_s: float = 0.16
-    quiet_steps: int = 18
+    step_s: float = 0.22
+    wait_s: float = 0.2
     width: int = 1000
     layers: int = 4
     is_sharded: bool = False
@@ -53,21 +53,7 @@ class Workload(NamedTuple):
 
 DDP = Workload("ddp", "DDP")
 FSDP = Workload("fsdp", "FSDP2", step_s=0.25, is_sharded=True)
-LARGE = Workload("large", "480 MB of state", step_s=1.0, wait_s=0.64, quiet_steps=6, width=2000, layers=10)
+LARGE = Workload("large", "480 MB of state", step_s=1.0, wait_s=0.8, width=2000, layers=10)
 SLOW = Workload("slow", "Slow storage", durable_interval=40)
 COMPILED = Workload("compiled", "Compiled FSDP2", step_s=0.25, width=256, is_sharded=True, is_compiled=True)
 WORKLOADS = {workload.name: workload for workload in (DDP, FSDP, LARGE, SLOW, COMPILED)}
-
-
-class Column(NamedTuple):
-    """A column of the goodput chart."""
-
-    workload: Workload
-    fault: Fault
-
-    @property
-    def title(self) -> str:
-        return "No faults" if self.fault is Fault.NONE else self.workload.title
-
-
-COLUMNS = [Column(DDP, Fault.NONE), *(Column(workload, Fault.DEATH) for workload in (DDP, FSDP, LARGE, SLOW))]

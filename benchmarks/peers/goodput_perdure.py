@@ -1,4 +1,4 @@
-"""The training of `goodput.py` under perdure."""
+"""The training of `goodput.py` under perdure, as a resilient function."""
 
 import argparse
 

@@ -20,6 +20,8 @@ from goodput_training import Training, parse_options
 from torchft.checkpointing.pg_transport import PGTransport
 
 RANKS = 2
+REDUCTIONS: list[dist.Work] = []
+"""The all-reduces that run beside the rest of the backward pass, as under the other systems."""
 
 
 class TolerantDataParallel(torchft.DistributedDataParallel):
@@ -27,7 +29,9 @@ class TolerantDataParallel(torchft.DistributedDataParallel):
 
     @staticmethod
     def _comm_hook(state: torchft.Manager, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
-        state.allreduce(bucket.buffer()).wait()
+        REDUCTIONS.append(state.allreduce(bucket.buffer()))
+        while bucket.is_last() and REDUCTIONS:
+            REDUCTIONS.pop(0).wait()
         reduced = torch.futures.Future[torch.Tensor]()
         reduced.set_result(bucket.buffer())
         return reduced

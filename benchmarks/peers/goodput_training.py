@@ -7,7 +7,6 @@ exception, and `weights` for a digest of the weights after each step.
 
 import argparse
 import os
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -17,6 +16,7 @@ import torch._dynamo  # the first optimizer imports this, which would take a hot
 import torch.distributed as dist
 import xxhash
 from events import Events
+from goodput_device import Device, DeviceLinear
 from goodput_durable import WRITER
 from torch import Tensor, nn
 from torch._dynamo.utils import counters
@@ -35,7 +35,7 @@ def parse_options(**more: Any) -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.add_argument("--events", type=Path, required=True)
     parser.add_argument("--steps", type=int, nargs="+", required=True, help="report the weights after these steps")
-    parser.add_argument("--wait", type=float, required=True, help="seconds that the forward pass waits")
+    parser.add_argument("--wait", type=float, required=True, help="seconds of the forward and backward passes")
     parser.add_argument("--checkpoints", type=Path, required=True)
     parser.add_argument("--interval", type=int, required=True, help="steps between checkpoints")
     parser.add_argument("--width", type=int, required=True)
@@ -80,15 +80,13 @@ class Training:
     def __init__(self, options: argparse.Namespace, events: Events, rank: int) -> None:
         self.options, self.events, self.rank = options, events, rank
         self.last_step: int = max(options.steps)
+        self.device = Device(options.events, rank, options.wait / options.layers)
         self.loader: DataLoader[Tensor] | None = None
         self.earlier_graphs = compiled_graphs()
         self.report("enter")
 
     def report(self, kind: str, **fields: Any) -> None:
         self.events.emit(kind, rank=self.rank, **fields)
-
-    def is_ordered(self, order: str) -> bool:
-        return self.options.events.with_name(order).exists()
 
     def build(self, parallelize: Callable[..., nn.Module] = DistributedDataParallel) -> None:
         """Build the model, the optimizer and the loader. Call this once the process group exists."""
@@ -109,7 +107,7 @@ class Training:
     def build_perceptron(self) -> list[nn.Module]:
         """Build the model, and return the modules that FSDP2 shards separately."""
         width = self.options.width
-        blocks = [(nn.Linear(width, width), nn.GELU(), nn.Dropout(0.1)) for _ in range(self.options.layers)]
+        blocks = [(DeviceLinear(width, self.device), nn.GELU(), nn.Dropout(0.1)) for _ in range(self.options.layers)]
         self.model = nn.Sequential(*(layer for block in blocks for layer in block))
         return [linear for linear, *_ in blocks]
 
@@ -118,6 +116,7 @@ class Training:
         blocks: list[nn.Module] = [Block(self.options.width) for _ in range(self.options.layers)]
         for block in blocks:
             block.compile(backend="eager", fullgraph=True)  # Dynamo only, because Inductor needs a C++ compiler
+        blocks = [nn.Sequential(block, DeviceLinear(self.options.width, self.device)) for block in blocks]
         self.model = nn.Sequential(*blocks)
         data: Any = torch.randn(SAMPLES, TOKENS, self.options.width, generator=torch.Generator().manual_seed(5))
         sampler = DistributedSampler(data, dist.get_world_size(), self.rank)
@@ -134,23 +133,13 @@ class Training:
         self.optimizer.zero_grad()
         if batch is None:
             batch = torch.randn(BATCH, self.options.width)
-        loss: Tensor = nn.functional.mse_loss(self.parallel(batch), batch)
-        time.sleep(self.options.wait / 2)  # stands for the time in which the host waits for a GPU
-        self.raise_if_ordered()
-        time.sleep(self.options.wait / 2)
-        return loss
-
-    def raise_if_ordered(self) -> None:
-        if self.is_ordered(order := f"raise-{self.rank}"):
-            self.options.events.with_name(order).unlink()
-            self.report("raised")
-            raise RuntimeError("the benchmark has ordered this exception")
+        return nn.functional.mse_loss(self.parallel(batch), batch)
 
     def finished(self, step: int) -> None:
         graphs = compiled_graphs() - self.earlier_graphs
         self.earlier_graphs += graphs
         self.report("step", step=step, graphs=graphs, node=os.environ.get("PERDURE_NODE"))
-        if step in self.options.steps or self.is_ordered("weights"):
+        if step in self.options.steps or self.options.events.with_name("weights").exists():
             self.report_weights(step)
         if self.options.durable and self.rank == 0 and step % self.options.durable_interval == 0:
             WRITER.save(self.state_dict(), self.options.durable / f"{step}.pt")
