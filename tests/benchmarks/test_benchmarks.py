@@ -2,6 +2,7 @@
 
 import importlib.util
 import json
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -51,6 +52,15 @@ def test_every_benchmark_has_help(script: str) -> None:
     assert shown.returncode == 0
     assert "--json" in shown.stdout
     assert "--quick" in shown.stdout
+
+
+def test_the_patches_that_disable_mechanisms_still_apply(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "harness", harness())
+    mechanisms = runpy.run_path(str(BENCHMARKS / "mechanisms.py"))
+    for case in mechanisms["CASES"].values():
+        for patch in (case.off, *mechanisms["storage_patches"](case)):
+            source = (BENCHMARKS.parent / patch.path).read_text()
+            compile(mechanisms["patched"](source, patch), patch.path, "exec")
 
 
 def test_quick_changes_defaults_but_not_explicit_options(monkeypatch: pytest.MonkeyPatch) -> None:
