@@ -42,7 +42,7 @@ class SaveReason(Enum):
 
 
 class CopyMode(Enum):
-    """How the tensors leave the trainer's memory. Each mode has a stager in `saving/stagers.py`."""
+    """How the tensors leave the trainer's memory; see `saving/stagers.py`."""
 
     BLOCKING = "blocking"
     """Training waits for the copy into a staging buffer."""

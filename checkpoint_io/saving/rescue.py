@@ -10,7 +10,7 @@ That copy comes first, because it also yields the checksums (`rescue_copy.py`). 
 shard waits behind it. All other shards are streamed (`streaming.py`), so a rescue neither needs a staging buffer nor
 waits for one.
 
-The controller's order takes the place of a `SavePlan`. The round has ended, so no interrupt arrives here.
+The round has ended, so no interrupt arrives here.
 """
 
 import os
@@ -26,7 +26,7 @@ from torch import Tensor
 from ...protocol.checkpoints import SaveEvent, SaveReport, Tier
 from ...protocol.host.directory_trial import TRIAL_S, within
 from ...protocol.reports.rescue import RescueOffer, RescueOrder
-from ..save_plan import SaveReason
+from ..save_plan import CopyMode, SavePlan, SaveReason, WhenBusy
 from ..state.flatten import Flat, is_same_view
 from ..state.layout import PAGE, Layout, build_layout
 from ..state.ownership import writers_of
@@ -37,10 +37,13 @@ from ..writer.transfer import Transfer, WriteTimeout
 from .buffers import describe_layout
 from .handle import Saving
 from .pipeline import Pipeline
+from .request import SaveRequest
 from .rescue_copy import RescueCopy
 from .staging_buffer import StagingError
 from .streaming import StreamedShard
 
+PLAN = SavePlan(SaveReason.RESCUE, tuple(Tier), CopyMode.STREAMED, WhenBusy.SKIP)
+"""The controller's order chooses among these tiers, and may allow staging."""
 LAYOUT = -1
 """The id under which the writer process knows the layout of a rescue."""
 PAUSE_S = 5.0
@@ -177,8 +180,13 @@ class RescueWriter:
         self._streamed = streamed
         self._pipeline = pipeline
         self._context = pipeline.current_context()
-        self._settings = pipeline.settings_of(order.step)
-        self._save = self._context.save_id(order.step)
+        self._request = SaveRequest(
+            save=self._context.save_id(order.step),
+            plan=PLAN,
+            context=self._context,
+            began=began,
+            settings=pipeline.settings_of(order.step),
+        )
         self._transfer = Transfer(began, self._context.world_size, order.limit_s, order.total_s)
         self._writers = writers
         self._nodes = nodes
@@ -224,25 +232,8 @@ class RescueWriter:
         }
 
     def _order(self, rank: int, flat: Flat) -> WriteSave:
-        settings = self._settings
         values, foreign = dump_each(flat.values)
-        return WriteSave(
-            save=self._save,
-            rank=rank,
-            world_size=self._context.world_size,
-            layout=0,
-            buffer_id=0,
-            began=self._transfer.began,
-            deadline_s=self._transfer.stall_s,
-            values=tuple((name, flat.paths[name], data) for name, data in values.items()),
-            local_dir=settings.local,
-            durable_dir=settings.save,
-            home=settings.save or settings.local,
-            seal=bool(foreign),
-            node=settings.node,
-            function=self._context.function,
-            reason=SaveReason.RESCUE,
-        )
+        return replace(self._request.order(flat, values, seal=bool(foreign)), rank=rank)
 
     def _divide(self, sizes: Mapping[str, int]) -> _Division:
         """Divide the tensors among the replicas. The result lists them in the order of `sizes`."""
@@ -275,7 +266,7 @@ class RescueWriter:
         pipeline = self._pipeline
         rank = self._context.rank
         # The writer process takes each checkpoint only once, so the shard is streamed instead.
-        if pipeline.writer.is_writing(self._save):
+        if pipeline.writer.is_writing(self._request.save):
             return
         flat = pipeline.flatten(state, rank)
         whole = build_layout(flat, rank, self._context.world_size, atomic=self._is_atomic)
@@ -295,8 +286,6 @@ class RescueWriter:
         self._staged_order = replace(
             order,
             layout=LAYOUT,
-            deadline_s=self._settings.save_timeout,
-            is_total=self._settings.save_is_total,
             omitted=tuple((name, checksums[name], stager) for name, stager in omitted.items()),
             writers=tuple(division.writers[name] for name in (*staged, *omitted)),
             checksums=tuple(checksums.items()),

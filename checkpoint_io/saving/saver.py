@@ -1,6 +1,6 @@
 """Saves an ordinary checkpoint: one copy in the training thread, then a message to the writer process.
 
-`Saver.save` collects the facts about a step, `plan_save` decides how it is saved, and a stager copies it.
+`Saver.save` collects the facts about a step, `plan_save` decides how it is saved, and the stager copies it.
 
 Rules:
 1. `save` waits for the disk only if `async_save` is off, the plan waits for a busy buffer, or no staging buffer fits in
@@ -37,7 +37,7 @@ from .precautions import Precautions
 from .request import SaveRequest, Shard
 from .rescue import Rescues
 from .sharing import PeerSkipped
-from .stagers import NoStagingMemory, make_stagers
+from .stagers import NoStagingMemory, Stager
 from .standby import Standbys
 
 REPLACE_S = 2.0
@@ -85,8 +85,8 @@ class Saver:
             flatten: Flattens a state for the shard of a rank.
         """
         self.pipeline = Pipeline(settings, on_report, note, flatten, agent)
-        self._stagers = make_stagers(self.pipeline)
-        self.standbys = Standbys(self.pipeline, self._stagers)
+        self._stager = Stager(self.pipeline)
+        self.standbys = Standbys(self.pipeline, self._stager)
         self.rescues = Rescues(self.pipeline)
         self.precautions = Precautions()
         self._precaution: Saving | None = None
@@ -201,9 +201,9 @@ class Saver:
             plan=plan_save(facts),
             context=context,
             began=began,
-            local_dir=facts.settings.local,
-            durable_dir=into or facts.settings.save,
-            home=home or facts.settings.save or facts.settings.local,
+            settings=facts.settings,
+            into=into,
+            home=home,
         )
         with context.control.section():
             pipeline.overlap.finish()
@@ -273,11 +273,11 @@ class Saver:
             return pipeline.pending.add(request, tiers)
 
         try:
-            saving = self._stagers[request.plan.copy].stage(request, shard, track, waits=waits)
+            saving = self._stager.stage(request, shard, track, waits=waits)
         except NoStagingMemory as error:
             pipeline.warn_once("streaming", f"training waits while checkpoints are written, because {error}")
             request = replace(request, plan=request.plan.streamed())
-            return self._stagers[request.plan.copy].stage(request, shard, track, waits=True)
+            return self._stager.stream(request, shard, track)
         if not shard.layout.shareable:
             pipeline.abstain(request.save)
         if not pipeline.settings.async_save:

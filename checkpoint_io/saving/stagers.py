@@ -1,17 +1,17 @@
-"""The stagers, which take a shard out of the trainer's memory. There is one for each `CopyMode`.
+"""Takes a shard out of the trainer's memory, in one of the ways that `CopyMode` lists.
 
-A stager decides nothing about a checkpoint, and does not know its client. The client passes a function that starts to
+The stager decides nothing about a checkpoint, and does not know its client. The client passes a function that starts to
 track the checkpoint, which the stager calls before any outcome can arrive.
 
 An interrupt can arrive at any line. So a staging buffer is filled, tracked and handed over in one atomic block, and a
 buffer that was acquired before that block is taken back by the next round (`Staging.take_back`).
 """
 
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from time import monotonic
-from typing import Protocol
+
+from msgspec.structs import replace
 
 from ...protocol.checkpoints import BUSY, Tier
 from ..collective_errors import check_collectives
@@ -39,116 +39,27 @@ TENTATIVE_TRIES = 3
 _NAMES_LOGGED = 5
 
 
-class WriteOrders:
-    """Builds the `WriteSave` messages of one process."""
+class NoStagingMemory(Exception):
+    """No staging buffer fits in memory. The message says why."""
+
+
+class Stager:
+    """Takes the shards of one process out of the trainer's memory, and starts their writes."""
 
     def __init__(self, pipeline: Pipeline) -> None:
         self._pipeline = pipeline
         self._logged_foreign: set[str] = set()
 
-    def build(
-        self, request: SaveRequest, shard: Shard, *, queued_s: float, layout_id: int = 0, buffer_id: int = 0
-    ) -> WriteSave:
-        """Pickle the shard's values that are no tensors, and return the message.
-
-        Args:
-            queued_s: How long the checkpoint has waited for earlier ones.
-            layout_id, buffer_id: The IDs under which the writer process knows the layout and the staging buffer.
-        """
-        settings = self._pipeline.settings
-        context = request.context
-        plan = request.plan
-        values, foreign = dump_each(shard.flat.values)
-        self._log_foreign(foreign)
-        writers = None
-        if plan.reason is SaveReason.STANDBY:
-            writers = ()  # the checksums cannot be compared after a fault
-        return WriteSave(
-            save=request.save,
-            rank=context.rank,
-            world_size=context.world_size,
-            layout=layout_id,
-            buffer_id=buffer_id,
-            began=request.began,
-            deadline_s=settings.save_timeout,
-            values=tuple((name, shard.flat.paths[name], data) for name, data in values.items()),
-            local_dir=request.local_dir if Tier.LOCAL in plan.tiers else None,
-            durable_dir=request.durable_dir if Tier.DURABLE in plan.tiers else None,
-            home=request.home,
-            seal=bool(foreign),
-            node=settings.node,
-            function=context.function,
-            reason=plan.reason,
-            when_busy=plan.when_busy,
-            omitted=shard.omitted,
-            queued_s=queued_s,
-            has_durable=settings.save is not None,
-            is_total=settings.save_is_total,
-            max_tries=TENTATIVE_TRIES if context.orders.is_tentative() else 0,
-            writers=writers,
-        )
-
-    def _log_foreign(self, foreign: Mapping[str, frozenset[str]]) -> None:
-        """Log early which values will need `trust=True`. Each rank logs each name once, as names may differ by rank.
-
-        foreign: for each such value, the names of the classes and functions that its pickle refers to.
-        """
-        if self._logged_foreign.issuperset(foreign):
-            return
-        self._logged_foreign.update(foreign)
-        referenced = sorted({name for names in foreign.values() for name in names})
-        examples = ", ".join(referenced[:_NAMES_LOGGED])
-        key = "thanks to the key in the checkpoint directory"
-        if not holds_keys(location_of(self._pipeline.settings.save or "")):
-            key = "if all nodes have the same PERDURE_SIGNING_KEY or, for a bucket, share the home directory"
-        self._pipeline.log(
-            "debug",
-            f"other users need restore(state, trust=True) for {named(sorted(foreign))}, because unpickling runs code "
-            f"({examples}); this user's later jobs do not, {key}",
-        )
-
-
-class NoStagingMemory(Exception):
-    """No staging buffer fits in memory. The message says why."""
-
-
-class Stager(Protocol):
-    """Takes a shard out of the trainer's memory, and starts its write."""
-
     def stage(self, request: SaveRequest, shard: Shard, track: Track, *, waits: bool) -> Saving:
-        """Return the result of `track`, once the trainer may continue.
+        """Copy a shard into a staging buffer for the writer process, and return the result of `track`.
 
         Args:
             waits: Wait for a staging buffer if all are busy.
 
         Raises:
             Unavailable: All staging buffers are busy.
-            NoStagingMemory: The stager needs a staging buffer, and none fits in memory.
+            NoStagingMemory: No staging buffer fits in memory.
         """
-        ...
-
-
-def make_stagers(pipeline: Pipeline) -> Mapping[CopyMode, Stager]:
-    orders = WriteOrders(pipeline)
-    return {
-        CopyMode.BLOCKING: BlockingStager(pipeline, orders),
-        CopyMode.OVERLAPPED: OverlappedStager(pipeline, orders),
-        CopyMode.STREAMED: StreamedStager(pipeline, orders),
-    }
-
-
-class _BufferStager(ABC):
-    """Copies a shard into a staging buffer, and passes the buffer to the writer process."""
-
-    def __init__(self, pipeline: Pipeline, orders: WriteOrders) -> None:
-        self._pipeline = pipeline
-        self._orders = orders
-
-    @abstractmethod
-    def _fill(self, buffer: StagingBuffer, layout: Layout, request: SaveRequest, shard: Shard) -> BackgroundCopy | None:
-        """Copy tensors into `buffer`. Return the copy of those that are left, if there are any."""
-
-    def stage(self, request: SaveRequest, shard: Shard, track: Track, *, waits: bool) -> Saving:
         pipeline = self._pipeline
         context = request.context
         queued_at = monotonic()
@@ -158,9 +69,8 @@ class _BufferStager(ABC):
             prepared.staging.hold(buffer)
             try:
                 self._register(buffer)
-                order = self._orders.build(
-                    request, shard, queued_s=queued_s, layout_id=prepared.number, buffer_id=buffer.index
-                )
+                order = self._order(request, shard, queued_s)
+                order = replace(order, layout=prepared.number, buffer_id=buffer.index)
                 remaining_copy = self._fill(buffer, prepared.layout, request, shard)
                 # After `_fill`, which has waited for the device, so that a collective that has failed is known.
                 check_collectives()
@@ -211,36 +121,22 @@ class _BufferStager(ABC):
             text = f"using one staging buffer instead of two, so saves cannot overlap: {shortage}"
             self._pipeline.warn_once("memory", text)
 
-
-class BlockingStager(_BufferStager):
-    """Copies all tensors while training waits."""
-
-    def _fill(self, buffer: StagingBuffer, layout: Layout, request: SaveRequest, shard: Shard) -> None:
-        buffer.fill(layout.sources(shard.flat))
-
-
-class OverlappedStager(_BufferStager):
-    """Copies the tensors that change only in an update during the next step, and the others while training waits."""
-
     def _fill(self, buffer: StagingBuffer, layout: Layout, request: SaveRequest, shard: Shard) -> BackgroundCopy | None:
-        return self._pipeline.overlap.fill(buffer, layout, shard.flat, request.context, shard.checksums)
+        """Copy tensors into `buffer`. Return the copy of those that are left for the next step, if there are any."""
+        if request.plan.copy is CopyMode.OVERLAPPED:
+            return self._pipeline.overlap.fill(buffer, layout, shard.flat, request.context, shard.checksums)
+        buffer.fill(layout.sources(shard.flat))
+        return None
 
-
-class StreamedStager:
-    """Writes a shard without a staging buffer while training waits. It always waits for the pending checkpoints."""
-
-    def __init__(self, pipeline: Pipeline, orders: WriteOrders) -> None:
-        self._pipeline = pipeline
-        self._orders = orders
-
-    def stage(self, request: SaveRequest, shard: Shard, track: Track, *, waits: bool) -> Saving:
+    def stream(self, request: SaveRequest, shard: Shard, track: Track) -> Saving:
+        """Wait for the pending checkpoints, and then write a shard without a staging buffer while training waits."""
         pipeline = self._pipeline
         limit_s = pipeline.settings.save_timeout
         layout = shard.layout.without(shard.omitted_names)
         queued_at = monotonic()
         for earlier in pipeline.pending.unfinished():
             pipeline.await_writer(earlier.wait, limit_s)
-        order = self._orders.build(request, shard, queued_s=monotonic() - queued_at)
+        order = self._order(request, shard, queued_s=monotonic() - queued_at)
         stream = StreamedShard(
             order, layout, shard.flat, Transfer.of(order), pipeline.send_report, atomic=pipeline.buffers.is_atomic
         )
@@ -264,3 +160,38 @@ class StreamedStager:
         if replicas is None:
             return ()
         return replicas.await_writers(hashed)
+
+    def _order(self, request: SaveRequest, shard: Shard, queued_s: float) -> WriteSave:
+        """Pickle the values that are no tensors, and return the order. queued_s: the wait for earlier checkpoints."""
+        values, foreign = dump_each(shard.flat.values)
+        self._log_foreign(foreign)
+        writers = None
+        if request.plan.reason is SaveReason.STANDBY:
+            writers = ()  # the checksums cannot be compared after a fault
+        return replace(
+            request.order(shard.flat, values, seal=bool(foreign)),
+            omitted=shard.omitted,
+            queued_s=queued_s,
+            has_durable=self._pipeline.settings.save is not None,
+            max_tries=TENTATIVE_TRIES if request.context.orders.is_tentative() else 0,
+            writers=writers,
+        )
+
+    def _log_foreign(self, foreign: Mapping[str, frozenset[str]]) -> None:
+        """Log early which values will need `trust=True`. Each rank logs each name once, as names may differ by rank.
+
+        foreign: for each such value, the names of the classes and functions that its pickle refers to.
+        """
+        if self._logged_foreign.issuperset(foreign):
+            return
+        self._logged_foreign.update(foreign)
+        referenced = sorted({name for names in foreign.values() for name in names})
+        examples = ", ".join(referenced[:_NAMES_LOGGED])
+        key = "thanks to the key in the checkpoint directory"
+        if not holds_keys(location_of(self._pipeline.settings.save or "")):
+            key = "if all nodes have the same PERDURE_SIGNING_KEY or, for a bucket, share the home directory"
+        self._pipeline.log(
+            "debug",
+            f"other users need restore(state, trust=True) for {named(sorted(foreign))}, because unpickling runs code "
+            f"({examples}); this user's later jobs do not, {key}",
+        )

@@ -22,7 +22,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, Tier
-from ..save_plan import CopyMode, SaveFacts, plan_save
+from ..save_plan import SaveFacts, plan_save
 from ..state.flatten import Flat
 from ..writer.messages import BufferReleased, Failed, WriteSave
 from .buffers import Unavailable
@@ -38,9 +38,9 @@ RELEASE_S = 5.0
 class Standbys:
     """The standby checkpoints of one process. All public methods are for the training thread."""
 
-    def __init__(self, pipeline: Pipeline, stagers: Mapping[CopyMode, Stager]) -> None:
+    def __init__(self, pipeline: Pipeline, stager: Stager) -> None:
         self._pipeline = pipeline
-        self._stagers = stagers
+        self._stager = stager
         self._kept: dict[SaveId, SaveReport] = {}
         """Each with the report that withdraws it from the agent."""
         self._unreleased: dict[SaveId, Saving] = {}
@@ -81,9 +81,7 @@ class Standbys:
             plan=plan_save(facts),
             context=context,
             began=monotonic(),
-            local_dir=settings.local,
-            durable_dir=settings.save,
-            home=settings.save or settings.local,
+            settings=settings,
         )
         self.latest = request.save
         with context.control.section(), suppress(Unavailable):
@@ -100,7 +98,7 @@ class Standbys:
         layout = pipeline.buffers.wait(flat, request.context, pipeline.settings.save_timeout)
         self.give_way(request.save)
         try:
-            self._stagers[request.plan.copy].stage(request, Shard(flat, layout), self._keep, waits=False)
+            self._stager.stage(request, Shard(flat, layout), self._keep, waits=False)
         except NoStagingMemory:
             self._has_failed = True
 

@@ -360,34 +360,32 @@ def _send_packet(end: socket.socket, packet: bytes, descriptor: int) -> None:
 def receive_order(end: socket.socket) -> tuple[ToWriter, int] | None:
     """Return the next message to the writer and its descriptor (or -1), or None at EOF. The caller must close it."""
     try:
-        packet, descriptors, _, _ = socket.recv_fds(end, PACKET_LIMIT, 1, socket.MSG_CMSG_CLOEXEC)
+        return _receive(end, _to_writer)
     except ConnectionResetError:  # the rank died with replies unread; its last requests follow
         return receive_order(end)
-    if not packet:
-        return None
-    descriptor = descriptors[0] if descriptors else -1
-    order = _decode(_to_writer, packet)
-    if not isinstance(order, LargeMessage):
-        return order, descriptor
-    try:
-        return _decode(_to_writer, _read(descriptor, order.size)), -1
-    finally:
-        os.close(descriptor)
 
 
 def receive_reply(end: socket.socket) -> FromWriter | None:
     """Return the next message from the writer, or None at EOF. Raises BlockingIOError if none has arrived."""
-    packet, descriptors, _, _ = socket.recv_fds(end, PACKET_LIMIT, 1)
+    received = _receive(end, _from_writer)
+    if received is None:
+        return None
+    reply, _ = received  # no reply passes a descriptor
+    return cast("FromWriter", reply)
+
+
+def _receive(end: socket.socket, decoder: "msgspec.msgpack.Decoder[T]") -> tuple[T, int] | None:
+    packet, descriptors, _, _ = socket.recv_fds(end, PACKET_LIMIT, 1, socket.MSG_CMSG_CLOEXEC)
+    if not packet:
+        return None
+    descriptor = descriptors[0] if descriptors else -1
+    message = _decode(decoder, packet)
+    if not isinstance(message, LargeMessage):
+        return message, descriptor
     try:
-        if not packet:
-            return None
-        reply = _decode(_from_writer, packet)
-        if isinstance(reply, LargeMessage):
-            return cast("FromWriter", _decode(_from_writer, _read(descriptors[0], reply.size)))
-        return reply
+        return _decode(decoder, _read(descriptor, message.size)), -1
     finally:
-        for descriptor in descriptors:
-            os.close(descriptor)
+        os.close(descriptor)
 
 
 def _read(descriptor: int, size: int) -> bytes:
