@@ -28,6 +28,7 @@ from ...protocol.host.directory_trial import TRIAL_S, within
 from ...protocol.reports.rescue import RescueOffer, RescueOrder
 from ..save_plan import CopyMode, SavePlan, SaveReason, WhenBusy
 from ..state.flatten import Flat, is_same_view
+from ..state.garbage import collection_paused
 from ..state.layout import PAGE, Layout, build_layout
 from ..state.ownership import writers_of
 from ..state.values import dump_each
@@ -101,7 +102,7 @@ class Rescues:
             self._streamed.clear()
         own_checkpoint = pipeline.pending.get(context.save_id(order.step))
         shards = RescueWriter(pipeline, order, began, writers, nodes or {}, self._streamed)
-        with closing(shards):
+        with closing(shards), collection_paused():
             if order.stages and own_checkpoint is None and self._is_writable(order.tiers[0]):
                 shards.stage(state_of(context.rank), order.tiers[0])
             wanted = order.tiers

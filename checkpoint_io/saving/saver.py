@@ -25,6 +25,7 @@ from ..save_plan import SaveFacts, SaveReason, WhenBusy, plan_save
 from ..settings import CheckpointSettings
 from ..state.engines import refuse_accumulating
 from ..state.flatten import Flat
+from ..state.garbage import collection_paused
 from ..state.round_context import RoundContext
 from ..state.sharded import ShardedState
 from ..state.statefuls import fresh_optimizers_kept
@@ -205,7 +206,7 @@ class Saver:
             into=into,
             home=home,
         )
-        with context.control.section():
+        with context.control.section(), collection_paused():
             pipeline.overlap.finish()
             saving = self._save(request, state, before_copy)
         stall_s = monotonic() - began

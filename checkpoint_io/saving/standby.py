@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, Tier
 from ..save_plan import SaveFacts, plan_save
 from ..state.flatten import Flat
+from ..state.garbage import collection_paused
 from ..writer.messages import BufferReleased, Failed, WriteSave
 from .buffers import Unavailable
 from .handle import Saving
@@ -84,7 +85,7 @@ class Standbys:
             settings=settings,
         )
         self.latest = request.save
-        with context.control.section(), suppress(Unavailable):
+        with context.control.section(), collection_paused(), suppress(Unavailable):
             self._stage(request, pipeline.flatten(state_of(), context.rank))
             context.steps.note_copy(request.save, request.plan)
         pipeline.schedule.held(monotonic() - request.began)

@@ -404,6 +404,13 @@ def test_an_incompatible_torch_is_logged_and_does_not_stop_a_save(
     assert torch.equal(read_back(tmp_path / committed_name(2))["w"], torch.ones(4))
 
 
+def test_the_garbage_collector_is_paused_during_a_save(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
+    collecting = []
+    ranks(tmp_path).saver.save(1, state_of(1), before_copy=lambda step: collecting.append(gc.isenabled()))
+    assert collecting == [False]
+    assert gc.isenabled()
+
+
 def test_in_the_foreground(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     rank = ranks(tmp_path, async_save=False)
     saving = rank.saver.save(3, state_of(3))
