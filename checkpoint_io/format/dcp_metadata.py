@@ -2,7 +2,7 @@
 
 The file is a pickled `torch.distributed.checkpoint.metadata.Metadata`. The checkpoint daemon does not import torch, so
 this module emits the pickle opcode by opcode. That needs none of torch's classes, and the file, which may have hundreds
-of megabytes, is never wholly in memory. `dcp_check` compares the result with torch's classes. The output is
+of megabytes, is never wholly in memory. Tests compare the result with the file that torch writes. The output is
 deterministic.
 
 Sidecars do not record the deprecated properties requires_grad and pin_memory, which get DCP's defaults.

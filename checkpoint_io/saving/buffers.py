@@ -8,7 +8,7 @@ agreement. Nothing is allocated before either.
 """
 
 import threading
-from collections.abc import Callable, Set
+from collections.abc import Set
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,7 +18,6 @@ import torch
 
 from ...protocol.checkpoints import ShardFailure
 from ...protocol.host.forking import no_fork
-from ...protocol.host.versions import untested_torch
 from ..memory_budget import NodeDemand
 from ..state.flatten import Flat
 from ..state.layout import Layout, build_layout
@@ -96,11 +95,10 @@ def describe_layout(layout: Layout, number: int, *, atomic: bool) -> UseLayout:
 class Buffers:
     """The staging buffers of one process. All public methods are for the training thread."""
 
-    def __init__(self, writer: Writer, *, atomic: bool, note: Callable[[str, str], None]) -> None:
+    def __init__(self, writer: Writer, *, atomic: bool) -> None:
         """Starts `writer`, and sends it each layout. atomic: stage all that the rank holds, not only its share."""
         self._writer = writer
         self.is_atomic = atomic
-        self._note = note
         self.staging: Staging | None = None
         """None until there is a layout."""
         self._request: _LayoutRequest | None = None
@@ -110,7 +108,6 @@ class Buffers:
         """The id and the layout that the buffers currently have."""
         self._using = threading.Lock()
         self._threads = StoreThreads()
-        self._has_checked_torch = False
         self._follows_write = False
         """Whether a write of an earlier round continues in this one."""
         self.sharing: NodeSharing | None = None
@@ -233,10 +230,6 @@ class Buffers:
         """Build a staging buffer's layout. No reference to the trainer's tensors is kept afterwards."""
         try:
             with no_fork():
-                # The result is the same on all ranks, so one warning is enough.
-                if context.rank == 0:
-                    self._check_torch()
-            with no_fork():
                 request.layout = build_layout(
                     flat, context.rank, context.world_size, atomic=self.is_atomic, group=context.group
                 )
@@ -257,22 +250,6 @@ class Buffers:
             if request.layout is not None and request.omitted is not None:
                 request.prepared = None
                 request.prepared = self._use(request.layout.without(request.omitted))
-
-    def _check_torch(self) -> None:
-        """Warn once, early, if an untested torch cannot read perdure's checkpoints. The check takes a second."""
-        if self._has_checked_torch or not untested_torch(torch.__version__):
-            return
-        self._has_checked_torch = True
-        try:
-            from .dcp_check import check_against_torch
-
-            check_against_torch()
-        except Exception as error:
-            self._note(
-                "warning",
-                "checkpoints: torch.distributed.checkpoint may not be able to load these checkpoints, although "
-                f"perdure can: {error}",
-            )
 
     def _use(self, layout: Layout) -> Prepared:
         """Lay out the staging buffers for `layout`, unless they already have it."""

@@ -59,7 +59,7 @@ class Pipeline:
         self.context: RoundContext | None = None
         self.writer = Writer(self._on_outcome, log, agent, send_report)
         is_atomic = settings.non_persistent_local_ckpt_algo == "atomic" and settings.local is not None
-        self.buffers = Buffers(self.writer, atomic=is_atomic, note=log)
+        self.buffers = Buffers(self.writer, atomic=is_atomic)
         self.overlap = Overlap()
         self.schedule = Schedule(settings, log)
         self.pending = PendingSaves(settings.node, self.schedule, send_report)

@@ -35,8 +35,6 @@ with warnings.catch_warnings():
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
 
-    from perdure.checkpoint_io.saving.dcp_check import TorchDiffers, check_against_torch
-
 SAVE = SaveId(100, 5, 1)
 
 # DCP warns that it saves in a single process when there is no process group.
@@ -292,13 +290,6 @@ def took(call: Any) -> float:
     begun = time.process_time()
     call()
     return time.process_time() - begun
-
-
-def test_this_torch_has_the_classes_that_we_know(monkeypatch: pytest.MonkeyPatch) -> None:
-    check_against_torch()
-    monkeypatch.delattr("torch.distributed.checkpoint.filesystem._StorageInfo")
-    with pytest.raises(TorchDiffers, match=r"use torch 2\.13 to 2\.16.*_StorageInfo"):
-        check_against_torch()
 
 
 def test_needs_no_torch() -> None:

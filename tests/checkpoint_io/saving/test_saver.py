@@ -390,17 +390,13 @@ def test_a_forked_child_cannot_save(tmp_path: Path, ranks: Callable[..., Rank]) 
     rank.saved(2, state_of(2))
 
 
-def test_an_incompatible_torch_is_logged_and_does_not_stop_a_save(
+def test_an_incompatible_torch_does_not_stop_a_save(
     tmp_path: Path, ranks: Callable[..., Rank], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rank = ranks(tmp_path)
-    monkeypatch.setattr("torch.__version__", "99.0.0")  # tested versions skip the check
     monkeypatch.delattr("torch.distributed.checkpoint.filesystem._StorageInfo")
     for step in (1, 2):
         assert rank.saved(step, {"w": torch.ones(4)}) is not None
-    (warning,) = rank.notes
-    assert warning.startswith("warning: checkpoints: torch.distributed.checkpoint may not be able to load")
-    assert "_StorageInfo" in warning
     assert torch.equal(read_back(tmp_path / committed_name(2))["w"], torch.ones(4))
 
 
