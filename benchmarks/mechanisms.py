@@ -54,7 +54,7 @@ class Case(NamedTuple):
     Attributes:
         fault_s: The range of the time from a round's first step to its fault.
         local_s, durable_s: The time that is added to the write of a checkpoint.
-        is_resilient: The training is a resilient function, and a hot spare replaces the rank that is killed.
+        is_resilient: The training is a resilient function, and the job has a hot spare.
     """
 
     off: Patch
@@ -73,7 +73,6 @@ NO_STANDBY = Patch("checkpoint_io/saving/standby.py", "expect", "return")
 NO_STAGING = Patch("controller/core/saves/after_fault/rescue.py", "_is_staged", "return False")
 NO_CARRYING = Patch("controller/core/saves/after_fault/writes.py", "allows_carrying", "return False")
 NO_SPILLS = Patch("controller/core/saves/spills.py", "_next_spill", "return 0")
-NO_PAUSE = Patch("checkpoint_io/saving/rescue.py", "yield_to_setup", "return")
 NO_EARLY_WRITER = Patch("worker_runtime/rank/preloading/preparation.py", "_start_writer", "return")
 
 SCRIPT = (f"--nproc={RANKS}", "--framework=loop")
@@ -90,7 +89,6 @@ CASES = {
     "standby-large": Case(NO_STANDBY, AUTOMATIC, is_sharded=True, fault_s=(2, 3), state_mb=480, setup_s=0, local_s=0),
     "staged-rescue": Case(NO_STAGING, (RARE,), is_sharded=False, fault_s=(6, 8)),
     "staged-rescue-large": Case(NO_STAGING, RARE_LOCAL, is_sharded=False, fault_s=(3, 3.25), **IN_MEMORY),
-    "paused-write": Case(NO_PAUSE, RARE_LOCAL, is_sharded=False, fault_s=(3, 3.25), **IN_MEMORY),
     "early-writer": Case(
         NO_EARLY_WRITER, RARE_LOCAL, is_sharded=False, fault_s=(3, 3.25), **IN_MEMORY | {"state_mb": 48}
     ),

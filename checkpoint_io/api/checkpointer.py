@@ -67,9 +67,6 @@ class Checkpointer:
             raise RuntimeError("no round has begun: restore inside the function that perdure.resilient runs")
         self.saver.pipeline.writer.serves_readers = True
         restored = self.restorer.restore(state, trust=trust)
-        if context.resume is not None and context.resume.writing is not None:
-            with context.atomic():
-                self.saver.pipeline.writer.pause(0.0)
         if self._keeps:
             self._prepare_after_restore(state, restored, context)
             context.steps.note_restore()
@@ -214,7 +211,6 @@ class Checkpointer:
         self._calls = calls or DirectCalls()
         self.context = context
         self.saver.begin(context)
-        self.saver.rescues.yield_to_setup()
 
     def configure(self, settings: CheckpointSettings, *, in_round: bool) -> None:
         """See `Pipeline.configure`."""

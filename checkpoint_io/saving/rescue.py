@@ -13,7 +13,6 @@ waits for one.
 The round has ended, so no interrupt arrives here.
 """
 
-import os
 from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import closing, suppress
 from functools import partial
@@ -47,9 +46,6 @@ PLAN = SavePlan(SaveReason.RESCUE, tuple(Tier), CopyMode.STREAMED, WhenBusy.SKIP
 """The controller's order chooses among these tiers, and may allow staging."""
 LAYOUT = -1
 """The id under which the writer process knows the layout of a rescue."""
-PAUSE_S = 5.0
-PAUSE_SHARE = 0.1
-"""A carried write pauses for the next round's set-up for at most that time, and this fraction of `save_timeout`."""
 
 
 class Rescues:
@@ -123,18 +119,6 @@ class Rescues:
                     wanted = order.tiers[:1]
         if failure is not None:
             raise failure
-
-    def yield_to_setup(self) -> None:
-        """Pause the write of the checkpoint that a new round restores from memory, if it would take a rank's core.
-
-        Only a write that stays on this node is paused, because it would not survive the loss of the node anyway.
-        """
-        context = self._pipeline.current_context()
-        settings = self._pipeline.settings
-        if context.resume is None or context.resume.writing is not Tier.LOCAL or settings.replication:
-            return
-        if len(os.sched_getaffinity(0)) <= context.node_ranks:
-            self._pipeline.writer.pause(min(PAUSE_S, PAUSE_SHARE * settings.save_timeout))
 
     def _covered_tiers(self, own_checkpoint: Saving, order: RescueOrder, began: float) -> frozenset[Tier]:
         """Return the tiers on which the rank's earlier write has not failed. Wait for it, unless the order stages."""

@@ -53,7 +53,6 @@ from ..writer.messages import (
     FromWriter,
     Hashed,
     OfferShards,
-    PauseWrite,
     Supersede,
     UseBuffer,
     UseLayout,
@@ -237,7 +236,7 @@ class Child:
             if flight.is_standby:
                 flight.due = min(flight.due, now + ABANDON_LIMIT_S)
 
-    def try_send(self, order: Abandon | DropSave | Supersede | AssignWriters | OfferShards | PauseWrite) -> None:
+    def try_send(self, order: Abandon | DropSave | Supersede | AssignWriters | OfferShards) -> None:
         with suppress(OSError):  # a dead or stuck process is detected by its pidfd or deadline
             send(self.socket, encode(order))
 
@@ -490,13 +489,6 @@ class Writer:
             for child in self._children:
                 child.replaceable_at = 0.0
                 child.try_send(Supersede())
-
-    def pause(self, limit_s: float) -> None:
-        """Pause a write to the local tier for up to `limit_s` seconds, or until the next request. 0 ends a pause."""
-        with self._open():
-            for child in self._children:
-                if child.flights:
-                    child.try_send(PauseWrite(limit_s))
 
     def is_writing(self, save: SaveId) -> bool:
         """Whether a writer process may still work on `save`, for example because it is stuck in the kernel."""

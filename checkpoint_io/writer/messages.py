@@ -197,12 +197,6 @@ class OfferShards(msgspec.Struct, frozen=True, tag="offer"):
     saves: tuple[SaveId, ...]
 
 
-class PauseWrite(msgspec.Struct, frozen=True, tag="pause"):
-    """Pauses a write to the local tier for up to `limit_s` seconds. Any later message ends the pause."""
-
-    limit_s: float
-
-
 class DropSave(msgspec.Struct, frozen=True, tag="drop"):
     """Cancels a checkpoint unless it is done: its unfinished files are removed, and its staging buffer is released."""
 
@@ -304,16 +298,7 @@ class Hashed(msgspec.Struct, frozen=True, tag="hashed"):
 
 
 ToWriter = (
-    UseLayout
-    | UseBuffer
-    | WriteSave
-    | Abandon
-    | DropSave
-    | Supersede
-    | AssignWriters
-    | OfferShards
-    | PauseWrite
-    | LargeMessage
+    UseLayout | UseBuffer | WriteSave | Abandon | DropSave | Supersede | AssignWriters | OfferShards | LargeMessage
 )
 FromWriter = WriterReady | Written | Failed | Damaged | BufferReleased | LogLine | Hashed | Deadlines
 

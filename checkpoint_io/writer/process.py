@@ -19,8 +19,6 @@ Rules:
   or dies.
 - After a fault, the ranks of the next round can read the staged shards (`offers.py`). The write of a standby
   checkpoint begins only then (`saving/standby.py`).
-- The rank may pause the write while it sets up such a round, unless a shard has yet to reach the durable tier. The
-  pause ends with the rank's next message or its death, so neither a further fault nor a stop has to wait for it.
 - If its rank is gone or dying, the process finishes the pending shards, until the agent closes its socket. Without an
   agent it exits at once. It removes unfinished files, and ignores stop signals: Ctrl-C must not tear a checkpoint.
 - The process is not niced. When trainers use every core, a niced write takes longer, and measured up to twice the total
@@ -76,7 +74,6 @@ from .messages import (
     FromWriter,
     Hashed,
     OfferShards,
-    PauseWrite,
     Supersede,
     ToWriter,
     UseBuffer,
@@ -138,7 +135,6 @@ class ShardWriter:
         self._active: dict[Tier, SaveTask] = {}
         """The task that each tier's thread is working on."""
         self._ended = False
-        self._paused_until = 0.0
         self._logged_key_errors: set[str] = set()
         self._buffer = bytearray()
         self._threads = [
@@ -163,10 +159,8 @@ class ShardWriter:
         while self._await(self._end, select.POLLIN):
             received = receive_order(self._end)
             if received is None:
-                self._pause(0.0)
                 return
             order, descriptor = received
-            self._pause(order.limit_s if isinstance(order, PauseWrite) else 0.0)
             self._handle(order, descriptor)
 
     def _await(self, end: socket.socket, events: int, limit_ms: int | None = None) -> bool:
@@ -263,21 +257,11 @@ class ShardWriter:
                     self._supersede(self._tasks)
                 case AssignWriters():
                     self._assign(order)
-                case _:  # `receive_order` unpacks a `LargeMessage`, and `_serve_rank` handles a `PauseWrite`
+                case _:  # `receive_order` unpacks a `LargeMessage`
                     pass
         finally:
             if descriptor >= 0:
                 os.close(descriptor)
-
-    def _pause(self, limit_s: float) -> None:
-        """Pause the writes for up to `limit_s` seconds from now, which ends an earlier pause."""
-        with self._changed:
-            if self._paused_until:
-                self._paused_until = 0.0
-                self._changed.notify_all()
-            # Only a write that stays on this node may wait, because it would not survive the loss of the node anyway.
-            if limit_s and all(task.order.durable_dir is None for task in self._tasks):
-                self._paused_until = monotonic() + limit_s
 
     def _remember_layout(self, layout: UseLayout) -> None:
         # Evict in the same order as the rank, which does not send a layout again while it remembers it.
@@ -536,7 +520,7 @@ class ShardWriter:
                 sources,
                 sidecar,
                 task.check,
-                partial(self._advance, task),
+                task.transfer.advance,
                 is_optional=order.is_optional(tier),
             )
         except ShardUnwritable as error:
@@ -558,16 +542,6 @@ class ShardWriter:
         reported = self._report_to_agent(report)
         self._reply(Written(order.save, tier, shard.nbytes, shard.digest, report.seconds, reported, report.write_s))
         return None
-
-    def _advance(self, task: SaveTask, nbytes: int) -> None:
-        """Record the progress of a write, and wait while it is paused."""
-        task.transfer.advance(nbytes)
-        if monotonic() < self._paused_until:
-            task.transfer.pause(self._await_end_of_pause)
-
-    def _await_end_of_pause(self) -> None:
-        with self._changed:
-            self._changed.wait_for(lambda: not self._paused_until, self._paused_until - monotonic())
 
     def _find_key(self, task: SaveTask) -> None:
         """Load or create the key that authenticates pickles, for each checkpoint, as its directory may be recreated."""

@@ -61,15 +61,6 @@ class Transfer:
             self._until += self.moved_at - self._queued_at
         self._queued_at = None
 
-    def pause(self, wait: Callable[[], object]) -> None:
-        """Call `wait` in the middle of a tier. Its time counts neither for the deadline nor as time spent writing."""
-        paused_at = monotonic()
-        self._queued_at = paused_at
-        wait()
-        self.dequeue()
-        if self._tier_began is not None:
-            self._tier_began += self.moved_at - paused_at
-
     def begin_tier(self, total_bytes: int) -> None:
         self._tier_began = monotonic()
         self.nbytes = 0

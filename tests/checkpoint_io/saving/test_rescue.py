@@ -1,9 +1,7 @@
-"""A staged rescue reads each tensor once, gives its buffer back after a failure, and lets the next round go first."""
+"""A staged rescue reads each tensor once, and gives its buffer back after a failure."""
 
-import os
 import socket
 from collections import Counter
-from dataclasses import replace
 
 import pytest
 import torch
@@ -104,21 +102,3 @@ def test_a_copy_advances_within_a_tensor_and_may_outlast_its_buffer():
 
     assert rescue_copy.RescueCopy(flat, layout, staging.borrow(layout), advance).run(layout)
     assert len(advances) >= 3
-
-
-@pytest.mark.parametrize(
-    ("cores", "tier", "replication", "pauses"),
-    [(2, Tier.LOCAL, 0, [5.0]), (3, Tier.LOCAL, 0, []), (2, Tier.DURABLE, 0, []), (2, Tier.LOCAL, 1, [])],
-)
-def test_only_a_write_that_stays_on_a_node_without_a_spare_core_is_paused(
-    make_survivor, monkeypatch, cores, tier, replication, pauses
-):
-    survivor = make_survivor(replication=replication)
-    requested = []
-    monkeypatch.setattr(survivor.saver.pipeline.writer, "pause", requested.append)
-    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(cores)))
-    survivor.begin(replace(CONTEXT, round=1, resume=Resume(SAVE, 2, writing=tier, carried=(SAVE,))))
-    assert requested == pauses
-    monkeypatch.setattr(survivor.restorer, "restore", lambda state, trust: None)
-    survivor.restore({})
-    assert requested == [*pauses, 0.0]
