@@ -16,6 +16,7 @@ BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 SCRIPTS = [
     "restart.py",
     "overhead.py",
+    "step_cost.py",
     "scale.py",
     "report_bursts.py",
     "stragglers.py",
