@@ -21,7 +21,6 @@ from typing import Literal
 import msgspec
 
 from ....checkpoint_io.format.directory_key import SIGNING_KEY
-from ....protocol.host.files import write_atomic
 from ....protocol.messages.agent_rank import Enter
 from ...collectives.devices import devices_with_context, has_memory_statistics, uses_cuda
 from ...shared.environment_rules import NVLS
@@ -152,4 +151,5 @@ def _write(report: FirstUses) -> None:
         if path.exists() and path.read_bytes() == data:
             os.utime(path)
         else:
-            write_atomic(path, data, alone=True)
+            # In place, because a killed rank would leave a temporary file. A spare skips a partial report.
+            path.write_bytes(data)
