@@ -225,9 +225,9 @@ class _TrainerAdapter:
     # ---- saving -----------------------------------------------------------------------------------------------
 
     def state(self) -> Mapping[str, Any]:
-        return self.assemble(self.parts(is_updated=True), get_random())
+        return self.assemble(self.parts(), get_random())
 
-    def parts(self, *, is_updated: bool) -> StateParts:
+    def parts(self) -> StateParts:
         trainer = self._trainer
         own = {
             "sums": (trainer._tr_loss.detach(), trainer.current_flos),  # to read the loss would wait for the GPU
@@ -240,7 +240,7 @@ class _TrainerAdapter:
             "callbacks": [each.state().get("attributes", {}) for each in self._stateful_callbacks()],
             "persistent": self._evaluation.names(),
             "totals": {name: getattr(trainer, name) for name in TOTALS + OPTIONAL_INTERNALS if hasattr(trainer, name)},
-            "seconds": self._earlier_s + time.monotonic() - self._began if is_updated else None,
+            "seconds": self._earlier_s + time.monotonic() - self._began,
             **self._data.progress(),
             "buckets": {name: each.state_dict() for name, each in self._buckets.items()},
             # A training that has reached max_steps may be extended.
@@ -254,16 +254,16 @@ class _TrainerAdapter:
         shared: dict[str, Any] = {
             "progress": progress,
             # A dead rank gets a replica's TrainerState, as all ranks get that of rank 0 in the trainer's own resume.
-            "state": vars(trainer.state) | {"log_history": None} if is_updated else None,
+            "state": vars(trainer.state) | {"log_history": None},
             # The history only grows, and may be long.
-            "log_history": (len(trainer.state.log_history), is_updated),
+            "history_length": len(trainer.state.log_history),
         }
         return StateParts(self._objects() | {ENTRY: self._changes}, own, shared)
 
     def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
         objects, own, shared, _ = parts
         state = copy.copy(self._trainer.state)
-        state.__dict__.update(shared["state"], log_history=state.log_history[: shared["log_history"][0]])
+        state.__dict__.update(shared["state"], log_history=state.log_history[: shared["history_length"]])
         loss, flos = own["sums"]
         progress = shared["progress"] | {"loss": loss.item(), "flos": flos, "loader": own["loader"], "random": random}
         progress |= {"generations": own["generations"]} if own["generations"] else {}

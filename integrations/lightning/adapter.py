@@ -203,19 +203,13 @@ class _FitAdapter:
         inert = self._inert_hook_modules
         return [owner for owner in owners if getattr(owner.on_save_checkpoint, "__module__", "") not in inert]
 
-    def parts(self, *, is_updated: bool) -> StateParts:
+    def parts(self) -> StateParts:
         trainer = self._trainer
         hooks = self._save_hooks()
         if hooks:  # they would run twice in every step, and on a checkpoint without tensors
             raise TypeError(f"{type(hooks[0]).__name__} defines on_save_checkpoint, which needs the whole checkpoint")
         checkpoint = self._dump(with_tensors=False)
         progress = self._progress()
-        if not is_updated:
-            # The end of the batch will publish the values that this rank's step has logged.
-            progress["metrics"] |= trainer.fit_loop.epoch_loop._results.metrics(on_step=True)["callback"]
-            for each in trainer.callbacks:
-                if isinstance(each, self._package.callbacks.Timer):  # a dead rank gets a replica's time
-                    checkpoint["callbacks"][each.state_key] = None
         objects = self._sharded_objects() or {"model": trainer.lightning_module, "optimizers": list(trainer.optimizers)}
         objects |= self._changes_entry()
         return StateParts(objects, self._data_state(), {"checkpoint": checkpoint, "progress": progress})

@@ -122,10 +122,7 @@ class MegatronState(ABC):
         """Whether an update has run. Megatron may skip the first ones."""
         return any(each.optimizer.state for each in self._optimizers)
 
-    def parts(self, *, is_updated: bool = True) -> StateParts:
-        """A rank's share of the optimizer has no replica, so nothing from before the update is ever needed."""
-        if not is_updated:
-            return StateParts({"tensors": self._watched}, {}, {})
+    def parts(self) -> StateParts:
         own = {
             "counters": copy(self._counters),
             "scheduler": self._context.scheduler.state_dict(),

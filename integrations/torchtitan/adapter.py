@@ -185,7 +185,7 @@ class _TitanAdapter:
     def state(self) -> dict[str, Any]:
         return self._state(self._engine.model_parts, self._others(), RecordedState(self._data_state()))
 
-    def parts(self, *, is_updated: bool) -> StateParts:
+    def parts(self) -> StateParts:
         # With the optimizers themselves in the parts, a rescue rewinds them, and their container then reads them.
         objects = {
             "models": list(self._engine.model_parts),

@@ -100,7 +100,7 @@ _LIGHTNING_NAMES = {
         "_CheckpointConnector", "_loaded_checkpoint _select_ckpt_path dump_checkpoint resume_start"
     ),
     "trainer.connectors.logger_connector.logger_connector": ("_LoggerConnector._callback_metrics",),
-    "trainer.connectors.logger_connector.result": members("_ResultCollection", "metrics update_metrics"),
+    "trainer.connectors.logger_connector.result": ("_ResultCollection.update_metrics",),
     "trainer.connectors.signal_connector": ("_SignalConnector.register_signal_handlers",),
     "trainer.trainer": members("Trainer", "_checkpoint_connector _logger_connector _run_sanity_check _run_stage"),
     "strategies.strategy": ("_optimizers_to_device",),

@@ -49,8 +49,8 @@ class StateParts(NamedTuple):
 class UpdateSource(Protocol):
     """An adapter's view of its framework around an update."""
 
-    def parts(self, *, is_updated: bool) -> StateParts:
-        """Return the parts at a step boundary, or if not `is_updated`, just before the optimizer's step."""
+    def parts(self) -> StateParts:
+        """Return the parts at a step boundary. A call before an update only serves to find modules and replicas."""
         ...
 
     def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
@@ -136,7 +136,7 @@ class MarkedUpdates:
     def __call__(self) -> Mapping[str, Any]:
         """Return the cheap parts of the state, which `Round.update` records in every step."""
         assert self._source is not None
-        parts = self._source.parts(is_updated=self._is_updated)
+        parts = self._source.parts()
         if parts.is_complete:
             return {"objects": parts.objects}
         return {"objects": parts.objects, "values": RecordedState((parts.own, parts.shared, get_random()))}

@@ -144,7 +144,7 @@ class LoopState:
     def save_natively(self) -> None:
         """Do nothing, because `round.steps` has no checkpoints of its own."""
 
-    def parts(self, *, is_updated: bool = True) -> StateParts:
+    def parts(self) -> StateParts:
         return StateParts(self._state, {}, {}, is_complete=True)
 
     def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:

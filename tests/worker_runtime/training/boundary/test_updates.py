@@ -27,7 +27,7 @@ class Rank:
             raise
         self.trees = [Snapshots().take(state()).tree()]
 
-    def parts(self, *, is_updated):
+    def parts(self):
         return StateParts({}, {"position": self.position}, {"step": self.step})
 
     def assemble(self, parts, random):
