@@ -246,9 +246,7 @@ class Recorder:
 
     def _missed_facts(self, boundary: _Boundary) -> Iterator[Node]:
         for node in set(self.tracker.changed_tensors(is_thorough=True)) - boundary.altered:
-            built = self.tracker.tensors[node]
-            has_other_flag = node not in boundary.nodes and node.value.requires_grad != built.requires_grad
-            if has_other_flag or _is_reshaped(node, built):
+            if _is_reshaped(node, self.tracker.tensors[node]):
                 yield node
 
     def _missed_contents(self, boundary: _Boundary) -> Iterator[Node]:
@@ -338,7 +336,9 @@ class _Recording:
         self._recorder.note_first_step(differences)
         self._recorder.followers.observe(differences)
         self.record_objects(differences)
-        for node in tracker.changed_tensors(self._nodes, is_thorough=self._is_thorough):
+        if self._is_full:  # otherwise `Following.scan` has just looked
+            tracker.changed_tensors(is_thorough=self._is_thorough)
+        for node in tracker.altered:
             self._record_facts(node)
         self._record_contents()
         for node in tracker.optimizer_states:

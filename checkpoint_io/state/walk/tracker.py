@@ -290,15 +290,11 @@ class Tracker:
             return None
         return Difference(entries, keys, is_reordered)
 
-    def changed_tensors(self, nodes: Iterable[Node] | None = None, *, is_thorough: bool) -> list[Node]:
-        """Look at `nodes` or all tensors, and return `altered`. Only a thorough look finds a first new shape."""
-        if nodes is None:
-            nodes = self.tensors
-        for node in nodes:
-            built = self.tensors.get(node)
-            if built is None or node in self.altered:
-                continue
-            if node.value.requires_grad != built.requires_grad or (is_thorough and _TENSOR_FACTS(node) != built):
+    def changed_tensors(self, *, is_thorough: bool) -> list[Node]:
+        """Look at all tensors, and return `altered`. Only a thorough look finds a first new shape."""
+        for node, built in self.tensors.items():
+            differs = node.value.requires_grad != built.requires_grad or (is_thorough and _TENSOR_FACTS(node) != built)
+            if differs and node not in self.altered:
                 self.altered[node] = None
                 self.revision += 1
         return list(self.altered)

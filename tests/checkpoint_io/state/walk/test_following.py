@@ -40,7 +40,6 @@ def restored(entry, model):
 CHANGES = {
     "attribute": lambda layer: setattr(layer, "rate", layer.rate + 1),
     "mode": lambda layer: layer.eval(),
-    "flag": lambda layer: layer.bias.requires_grad_(not layer.bias.requires_grad),
     "tensor": lambda layer: layer.total.add_(1),
     "buffer": lambda layer: layer.counts.data.add_(1),
 }
@@ -56,6 +55,14 @@ def test_a_first_change_of_a_layer_prevents_rescues_until_a_checkpoint_has_found
     assert "model.7" in changes.objection()  # the snapshot still lacks it
     CHANGES[name](model[7])
     assert restored(snapshot(changes), build()) == picture(model)
+    assert changes.objection() == ""
+
+
+def test_a_frozen_layer_is_recorded_and_the_flags_of_the_interrupted_step_cost_no_rescue():
+    changes = settled(model=(model := build()))
+    model[7].requires_grad_(False)
+    assert restored(snapshot(changes), build()) == picture(model)
+    model.requires_grad_(False)
     assert changes.objection() == ""
 
 
