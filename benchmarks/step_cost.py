@@ -11,7 +11,20 @@ Loops: steps, epochs, huggingface, lightning.
 import sys
 from statistics import mean
 
-from harness import PEERS, PERDURE, BenchmarkFailed, Event, Job, Row, argument_parser, parse_options, progress, report
+from harness import (
+    PEERS,
+    PERDURE,
+    BenchmarkFailed,
+    Event,
+    Job,
+    Row,
+    argument_parser,
+    free_port,
+    isolate_network,
+    parse_options,
+    progress,
+    report,
+)
 from peer_packages import Revision
 
 FRAMEWORKS = ("huggingface", "lightning")
@@ -64,7 +77,11 @@ def worker(job: Job, shape: str, loop: str) -> list[str]:
 
 def measure_plain(shape: str, loop: str) -> dict[str, float]:
     with Job() as job:
-        return run(job, worker(job, shape, loop if loop in FRAMEWORKS else "plain"))
+        if loop not in FRAMEWORKS:
+            return run(job, worker(job, shape, "plain"))
+        # As under any launcher, so that Hugging Face uses DDP on both sides.
+        place = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1"}
+        return run(job, worker(job, shape, loop), **place, MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free_port()))
 
 
 def measure(shape: str, loop: str, environment: dict[str, str]) -> dict[str, float]:
@@ -103,6 +120,7 @@ def main() -> int:
     options = parse_options(parser, runs=1, cases=CASES[:1])
     if options.baseline is not None:
         options.baseline.install()
+    isolate_network()
     rows = [row for case in options.cases for row in compare(case, options.runs, options.baseline)]
     report("step_cost", rows, options.json)
     return 0
