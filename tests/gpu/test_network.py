@@ -48,6 +48,8 @@ def fault(round, gradient):
         set_flag("flapped")
     wait_flag("flapped")
     machine.network_down()
+    dist.all_reduce(gradient)
+    torch.cuda.current_stream().synchronize()  # the launch of a further collective could raise the error itself
 """)
     assert job.log("hang") == []
     assert "COMM_ERROR" in job.output()
