@@ -17,6 +17,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
 import perdure
+from perdure.worker_runtime.rank.rescue.transfers import await_backup
 
 WIDTH = 132
 """Makes one matrix larger than 64 KiB, because perdure saves and rescues such tensors in another way."""
@@ -47,6 +48,7 @@ class Trace:
         ping = perdure.Round.ping
 
         def noting_ping(round, step):
+            await_backup()  # on a GPU, the host runs ahead of the step's end
             self.note(round, "finish", step)
             ping(round, step)
 
