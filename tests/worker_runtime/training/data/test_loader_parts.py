@@ -115,7 +115,7 @@ def test_only_the_data_of_a_data_module_becomes_outdated_in_workers(package):
     copied = WorkerCopy()
     copied.take({"collate_fn": data.collate})
     data.trainer.step = data.progress.step = data.model.step = data.step = 1
-    assert [owner for owner, *_ in copied.outdated_slots()] == [data]
+    assert [owner for owner, *_ in copied.outdated_slots(lambda value: True)] == [data]
 
 
 def test_a_resume_keeps_an_option_that_is_called_epoch():
