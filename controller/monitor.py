@@ -227,6 +227,7 @@ class JobMonitor:
             activity_at=self._activity_at,
             stopped=tuple(nsmallest(NAMED + 1, (slot for _, slots in self._stopped.values() for slot in slots))),
             stall=job.round.stall.diagnosis if job.phase in IN_THE_FUNCTION else "",
+            remarks=dict(job.training.remarks),
         )
 
     def _expects_a_ping(self, at: float) -> bool:

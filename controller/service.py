@@ -554,6 +554,7 @@ class Controller:
             completes_training=end.completes_training,
             resumes=end.resumes,
             exactness=end.exactness,
+            remarks=end.remarks,
         )
         await self._memory.publish(self._directory.verdict, encode_readable(verdict))
 

@@ -86,7 +86,8 @@ class NotificationFinder:
 
     def _health(self, model: JobModel) -> Iterator[JobEvent]:
         state = model.health.state
-        why = "; ".join(shown_reason(each, MAX_TEXT) for each in model.health.reasons[:3])
+        reasons = (*model.health.reasons[:3], *model.remarks.values())
+        why = "; ".join(shown_reason(reason, MAX_TEXT) for reason in reasons)
         self._degraded_since = min(self._degraded_since, model.now) if state is HealthState.DEGRADED else inf
         is_brief = state is HealthState.DEGRADED and model.now - self._degraded_since < DEGRADED_S
         saves_fail = any(each.is_failing for each in model.failed_saves.values())

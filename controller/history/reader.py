@@ -128,7 +128,8 @@ class _AttemptReader:
             return None
         if history.end is None and end is not None:
             # A later attempt writes the exit status of a lost one, so its time is not the time of the end.
-            history.end = AttemptEnded(history.last, end.code, end.cause or end.reason, end.completes_training)
+            reason = end.cause or end.reason
+            history.end = AttemptEnded(history.last, end.code, reason, end.completes_training, end.remarks)
             history.gaps.append(RecordsLost(history.last, history.last, END_IS_MISSING))
         history.live = _read_live(self._segment.with_suffix(LIVE_SUFFIX)) if self._history else None
         history.is_controller_gone = history.live is not None and _is_gone(history.live)

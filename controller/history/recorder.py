@@ -125,7 +125,7 @@ class HistoryRecorder:
             if type(command) is Log and self._admits(command, at):
                 records.append(_line(command, at))
             elif type(command) is Finished:
-                end = AttemptEnded(at, command.code, command.reason, command.completes_training)
+                end = AttemptEnded(at, command.code, command.reason, command.completes_training, command.remarks)
         records += self._update_rounds(at, is_last=end is not None)
         records += self._changed_counters(at)
         return records if end is None else [*records, *self._report_omitted(at), end]

@@ -246,11 +246,13 @@ class AttemptEnded(_Record, tag="ended", frozen=True):
     """The attempt has ended with the exit code `code`.
 
     completes_training: no later job is expected to continue this training. None if that was not recorded.
+    remarks: what the job's last line adds about the result, by topic.
     """
 
     code: int
     reason: str
     completes_training: bool | None = None
+    remarks: dict[str, str] = {}
 
     @property
     def is_early_stop(self) -> bool:
@@ -334,6 +336,8 @@ class LiveStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The suspected rank of an unmodified script that makes no progress, and its position."""
     stopping: str = ""
     """Why the job stops once its ranks have saved their last step."""
+    remarks: dict[str, str] = {}
+    """What the job's last line would add about the result, by topic."""
 
     @property
     def progress_at(self) -> float | None:

@@ -74,9 +74,17 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         requests=tuple((line.at, line.text) for period in periods for line in period.logged("operator", "stacks")),
         resumes=tuple(CheckedResume(line.at, ResumeResult(line.fields["result"]), line.text) for line in resumes),
         exactness=msgspec.convert(resumes[-1].fields["exactness"], Exactness) if resumes else NO_EVIDENCE,
+        remarks=_remarks(current),
         quoted_run_dir=run_dir,
         gaps=tuple(gap for attempt in attempts for gap in attempt.gaps),
     )
+
+
+def _remarks(attempt: AttemptHistory) -> dict[str, str]:
+    latest = attempt.end or attempt.live
+    if latest is None:
+        return {}
+    return latest.remarks
 
 
 def _step(attempts: Sequence[AttemptHistory], abandoned: AbandonedSteps) -> int | None:

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from ...protocol.exit_codes import ExitCode
 from ...protocol.faults import WORLD_SIZE_MISMATCH
 from ...protocol.host.text import counted, lasting, shortened
+from ...protocol.remarks import Topic
 from ..core.state import wording
 from ..history.attempt import AttemptHistory
 from ..history.progress import stall_limit_s
@@ -137,6 +138,8 @@ def _problems(
     attempt: AttemptHistory, live: LiveStatus, incidents: Sequence[Incident], run_dir: str
 ) -> Iterator[tuple[str, str]]:
     """Yield the kind and the description of each problem of a job that trains."""
+    if Topic.DIVERGED in live.remarks:
+        yield "diverged", "the training has diverged"
     if live.disconnected_agents:
         yield "agents", f"{counted(live.disconnected_agents, 'agent')} disconnected"
     if live.stragglers:

@@ -257,6 +257,8 @@ class JobModel(msgspec.Struct, frozen=True, kw_only=True):
     resumes: tuple[CheckedResume, ...] = ()
     exactness: Exactness = NO_EVIDENCE
     """What the resumes of the whole training have found, including those of earlier jobs."""
+    remarks: dict[str, str] = {}
+    """What a user must know about the result, by topic; see `protocol/remarks.py`."""
 
     @property
     def severity(self) -> int:

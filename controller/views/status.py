@@ -45,6 +45,8 @@ def status_screen(model: JobModel) -> RenderableType:
 def _rows(model: JobModel) -> Iterator[tuple[str, str]]:
     for reason in model.health.reasons[:REASONS]:  # a table would break the command into several lines
         yield "why", shown_reason(reason.removesuffix(SEE_INSPECT + model.quoted_run_dir), REASON_WIDTH)
+    for remark in model.remarks.values():
+        yield "warning", remark
     yield "step", _step(model)
     yield "ranks", f"{model.world_size}, and {counted(model.spares, 'hot spare')}"
     if len(model.slowest) > 1:
@@ -122,6 +124,7 @@ def status_record(model: JobModel) -> dict[str, Any]:
         "failed_saves": model.failed_saves,
         "resumes": model.resume_counts,
         "exactness": model.exactness,
+        "remarks": model.remarks,
         "budget": {each.setting: {"used": each.used, "limit": each.limit} for each in model.budgets},
         "goodput": {"ratio": goodput.ratio, "wall_s": goodput.wall_s, "seconds": goodput.seconds},
         "incident_count": len(model.incidents),

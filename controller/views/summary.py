@@ -58,6 +58,7 @@ def _head(model: JobModel) -> Iterator[RenderableType]:
     yield Text.assemble(literal(f"job {model.job}, attempt {model.attempt}: "), (state, state_style(health.state)), age)
     reasons = [with_advice(end.reason).partition("\n")[0].removesuffix(":")] if end else health.reasons
     rows = [("reason", reason) for reason in reasons]
+    rows += [("warning", remark) for remark in model.remarks.values()]
     rows.append(("started", date_and_time(model.began)))
     if model.round is not None:
         step = "no step reported" if model.step is None else f"step {model.step}"

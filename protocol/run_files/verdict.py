@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 
 from ..exactness import NO_EVIDENCE, Exactness, ResumeResult
+from ..remarks import Remarks
 from .versions import decode_versioned
 
 RESTARTED = "_PERDURE_CONTROLLER_RESTARTED"
@@ -28,6 +29,7 @@ class JobEnd(msgspec.Struct, frozen=True):
     completes_training: No later job is expected to continue this training. None if that was not recorded.
     resumes: The number of this attempt's resumes with each result.
     exactness: What the resumes of the whole training have found, including those of earlier jobs.
+    remarks: What the job's last line adds about the result, by topic.
     """
 
     code: int
@@ -41,6 +43,7 @@ class JobEnd(msgspec.Struct, frozen=True):
     completes_training: bool | None = None
     resumes: dict[ResumeResult, int] = {}
     exactness: Exactness = NO_EVIDENCE
+    remarks: Remarks = {}
 
     @staticmethod
     def read(path: Path) -> "JobEnd | None":

@@ -62,7 +62,7 @@ def finish(job: JobState) -> None:
             parts.append(f"{tally.saved_count} of {tally.tried_count} checkpoints {where}{missing}")
     has_missed = any(tally.saved_count < tally.tried_count for tally in tallies.values())
     level = job.level
-    if level == "info" and (job.smallest or has_missed or job.resumes.exactness.warning):
+    if level == "info" and (job.smallest or has_missed or job.resumes.exactness.warning or job.training.remarks):
         level = "warning"
     safe_step = resumable.last_step(job)
     if job.stop.request is not None:
@@ -80,6 +80,7 @@ def finish(job: JobState) -> None:
             completes,
             resumes={result: job.resumes.counts[result] for result in ResumeResult},
             exactness=job.resumes.exactness,
+            remarks=dict(job.training.remarks),
         )
     )
 

@@ -12,6 +12,7 @@ from ....protocol.log_events.base import LogEvent
 from ....protocol.log_events.catalog import check_declared
 from ....protocol.messages.controller_agent import Directive
 from ....protocol.names import AgentName, Slot
+from ....protocol.remarks import Remarks
 from ....protocol.run_files.changed_settings import ChangedSetting
 
 
@@ -108,7 +109,7 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
     safe_step: the last step that a later attempt can resume from, or -1.
     world: the smallest world size for that line; empty if every round had the full size.
     completes_training: the code is 0, and no later job is expected to continue this training.
-    resumes, exactness: see `JobEnd`.
+    resumes, exactness, remarks: see `JobEnd`.
     """
 
     code: int
@@ -120,6 +121,7 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
     completes_training: bool = False
     resumes: dict[ResumeResult, int] = {}
     exactness: Exactness = NO_EVIDENCE
+    remarks: Remarks = {}
 
 
 Command = Accept | Refuse | SendDirective | Answer | SendFault | Log | KeepLimits | KeepSettings | Finished

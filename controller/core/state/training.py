@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from ....protocol.arguments import Arguments
 from ....protocol.checkpoints import SaveReport
+from ....protocol.remarks import Remarks
 from ....protocol.training import Rollback, TrainingRecord, TrainingScan
 from .roster import AgentRecord
 from .saves import CheckpointRecord
@@ -37,6 +38,8 @@ class TrainingState(msgspec.Struct):
     """The records in the nodes' local directories, until the training is identified."""
     held: dict[AgentRecord, list[SaveReport]] = {}
     """The local shards that agents have found, until the training is identified."""
+    remarks: Remarks = {}
+    """What the job's last line adds about the result; see `protocol/remarks.py`."""
 
     def revise(self, record: TrainingRecord, **changes: object) -> None:
         """Make `record` with `changes` the next revision of the training's record."""

@@ -97,7 +97,7 @@ def _last_stderr_line(fault: Fault) -> str:
 def ended(end: Finished) -> str:
     """Format the last log line: `the job ended with code 0: completed; 8 of 8 checkpoints committed`."""
     reason = end.reason.partition("\n")[0].removesuffix(":")
-    parts = (reason, end.exactness.warning, end.world, end.saves)
+    parts = (reason, *end.remarks.values(), end.exactness.warning, end.world, end.saves)
     return f"the job ended with code {end.code}: {'; '.join(filter(None, parts))}"
 
 

@@ -1,0 +1,21 @@
+"""Remarks: what a user must know about a job's result, although it does not change the exit code.
+
+A rule of the controller sets `job.training.remarks[topic]` to one short clause, and removes it if it no longer holds.
+The remarks appear in the job's last line, which they make a warning, and in `verdict.json`, `perdure status`,
+`perdure inspect` and the notifications. Setting one logs nothing. They last for one attempt.
+"""
+
+from enum import StrEnum
+
+
+class Topic(StrEnum):
+    """The subject of a remark. The values are JSON keys."""
+
+    DIVERGED = "diverged"
+    REJECTED_RESULTS = "rejected_results"
+    EDITED_CODE = "edited_code"
+    EARLIER_MODEL = "earlier_model"
+
+
+Remarks = dict[str, str]
+"""The text for each `Topic`. The keys are strings, because a later release may have stored other topics."""
