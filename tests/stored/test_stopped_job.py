@@ -18,10 +18,12 @@ from .test_histories import differences
 UNDISTURBED = {
     "job-3a87bab": ("rank 0 ends with 3590326b02444254", "rank 1 ends with 650333fa19968bcd"),
     "job-056f9a7": ("rank 0 ends with 59813975c8137011", "rank 1 ends with cef6d65b148111c2"),
+    "job-c926813d": ("rank 0 ends with ece16da21aa48726", "rank 1 ends with c330bb2338f614f1"),
 }
 """What the script of each sample prints in a run without a stop."""
+ARGUMENTS = {"job-c926813d": ("--fold", "0")}
 SIGNING_KEY = "00112233445566778899aabbccddeeff" * 2
-"""The made-up key with which job-056f9a7 has signed an object of its script's own class."""
+"""The made-up key with which the samples after job-3a87bab have signed objects of their scripts' own classes."""
 VARYING = (".time", ".since_progress_s", ".age_s", ".action", ".folders.0")
 
 
@@ -64,18 +66,34 @@ def test_the_commands_print_what_the_release_printed(sample, job, capsys, comman
     assert [path for path, old, new in changed if not path.endswith(VARYING) and new != pytest.approx(old)] == []
 
 
+def continue_job(sample, job, *arguments):
+    """Run the job to its end, check its result, and return its output."""
+    command = [PERDURE, "run", "--job=sample", "--run-dir=run", "--nproc=2", "--", sys.executable, "train.py"]
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM"))}
+    if sample.name != "job-3a87bab":
+        env["PERDURE_SIGNING_KEY"] = SIGNING_KEY
+    done = run_warm([*command, *arguments], cwd=job, env=env | {"PERDURE_NODE": "node0", "GLOO_SOCKET_IFNAME": "lo"})
+    output = done.stdout + done.stderr
+    assert done.returncode == 0, output
+    assert all(line in output for line in UNDISTURBED[sample.name]), output
+    return output
+
+
 @pytest.mark.fault
 @pytest.mark.parametrize("tier", ["local", "durable"])
 def test_the_job_continues_from_either_tier(sample, job, tier):
     if tier == "durable":
         shutil.rmtree(job / "local")
-    command = [PERDURE, "run", "--job=sample", "--run-dir=run", "--nproc=2", "--", sys.executable, "train.py"]
-    env = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM"))}
-    if sample.name == "job-056f9a7":
-        env["PERDURE_SIGNING_KEY"] = SIGNING_KEY
-    done = run_warm(command, cwd=job, env=env | {"PERDURE_NODE": "node0", "GLOO_SOCKET_IFNAME": "lo"})
-    output = done.stdout + done.stderr
-    assert done.returncode == 0, output
+    output = continue_job(sample, job, *ARGUMENTS.get(sample.name, ()))
     assert "resumes from step 13" in output
     assert ("step 13 (local tier)" in output) == (tier == "local")
-    assert all(line in output for line in UNDISTURBED[sample.name]), output
+
+
+@pytest.mark.fault
+@pytest.mark.parametrize("sample", ["job-c926813d"], indirect=True)
+def test_a_resume_is_compared_with_the_stored_steps_and_arguments(sample, job):
+    shutil.rmtree(job / "local")
+    shutil.rmtree(job / "checkpoints/iter_0000013")
+    output = continue_job(sample, job, "--fold", "00")  # another spelling of the same fold
+    assert "the resume from step 10 is verified" in output
+    assert any("changed" in line and "--fold" in line for line in output.splitlines()), output
