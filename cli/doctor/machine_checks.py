@@ -5,6 +5,7 @@ Checks that the agent also runs at startup call the same functions.
 
 import os
 import platform
+import re
 import resource
 import shutil
 import socket
@@ -36,6 +37,8 @@ COMMUNICATION = ("NCCL_", "TORCH_NCCL_", "GLOO_", "UCX_")
 """Prefixes of the environment variables that configure communication between ranks."""
 
 DRIVER = Path("/proc/driver/nvidia/version")
+DRIVER_VERSION = re.compile(r"NVRM version:.*?\s(\d+(?:\.\d+)+)")
+"""The words before the number differ between NVIDIA's open and proprietary kernel modules."""
 
 
 def facts(environ: Mapping[str, str]) -> dict[str, str]:
@@ -51,8 +54,8 @@ def facts(environ: Mapping[str, str]) -> dict[str, str]:
     }
     if stack.nccl:
         found["NCCL"] = stack.nccl
-    if DRIVER.exists():
-        found["the NVIDIA driver"] = DRIVER.read_text().partition("Module")[2].split()[0]
+    if DRIVER.exists() and (version := DRIVER_VERSION.search(DRIVER.read_text())):
+        found["the NVIDIA driver"] = version[1]
     return found
 
 

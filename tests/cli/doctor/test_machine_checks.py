@@ -7,6 +7,7 @@ from resource import RLIM_INFINITY
 
 import pytest
 
+from perdure.cli.doctor import machine_checks
 from perdure.cli.doctor.machine_checks import check_interfaces, check_memory, check_names, check_slurm, facts
 
 
@@ -57,3 +58,12 @@ def test_reverse_dns_uses_an_ipv6_address_like_torch(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(socket, "getnameinfo", lambda address, flags: asked.append(address[0]))
     assert list(check_names()) == []
     assert [ipaddress.ip_address(each).version for each in asked] == [6]
+
+
+@pytest.mark.parametrize("module", ["x86_64 Kernel Module", "Open Kernel Module for x86_64"])
+@pytest.mark.parametrize("version", ["570.86.15", "550.120"])
+def test_the_version_of_either_kernel_module_is_read(tmp_path, monkeypatch, module, version):
+    driver = tmp_path / "version"
+    driver.write_text(f"NVRM version: NVIDIA UNIX {module}  {version}  Release Build\nGCC version:  gcc 12.3.0\n")
+    monkeypatch.setattr(machine_checks, "DRIVER", driver)
+    assert machine_checks.facts({})["the NVIDIA driver"] == version
