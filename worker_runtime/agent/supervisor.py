@@ -235,8 +235,19 @@ class RankSupervisor:
     async def _await_free_gpu(self, slot: Slot) -> None:
         """Wait for the children of the slot's last process, whose GPU memory stays allocated while a fork lives."""
         previous = self.processes.get(slot)
-        if previous is not None and self._context.options.stack.cuda:
-            await wait_for_leftovers(previous, self._job.settings.termination_grace_time)
+        if previous is None or not self._context.options.stack.cuda:
+            return
+        settings = self._job.settings
+        # They get SIGKILL after the grace time, and only then begin to free their memory.
+        limit_s = settings.termination_grace_time + TEARDOWN_WAIT_S
+        # The new process needs the rest of the time for which the controller waits.
+        limit_s = min(limit_s, settings.startup_timeout / 2, settings.barrier_timeout / 2)
+        if pids := await wait_for_leftovers(previous, limit_s):
+            children = ", ".join(map(str, pids))
+            self._context.warn(
+                f"children of the last process in {slot} have not exited within {limit_s:g} s (pid {children}), "
+                "so its new process may lack GPU memory"
+            )
 
     async def _give_way(self) -> None:
         """Briefly leave the CPUs to a round that has started without the new process, while its ranks connect."""

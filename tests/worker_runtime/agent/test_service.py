@@ -16,7 +16,7 @@ from perdure.protocol.names import NO_ROUND, AgentName, Slot
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent import supervisor
 from perdure.worker_runtime.agent.options import AgentOptions
-from perdure.worker_runtime.agent.processes import oom
+from perdure.worker_runtime.agent.processes import oom, rank_process
 from perdure.worker_runtime.agent.processes.oom import OomWatch
 from perdure.worker_runtime.agent.processes.rank_process import TERMINATED, UNKILLABLE
 from perdure.worker_runtime.agent.service import Agent
@@ -92,6 +92,31 @@ def test_an_agent_leaves_although_a_rank_outlives_sigkill(
             nursery.cancel_scope.cancel()
 
     run(main)
+
+
+@pytest.mark.parametrize(("teardown_s", "waited_s"), [(20, 20), (1000, 60)])
+def test_a_new_process_waits_for_the_loader_workers_that_hold_its_gpu(tmp_path, monkeypatch, teardown_s, waited_s):
+    agent = Agent(
+        AgentOptions("job", AgentName("n0"), "n0", "n0", 0, 1, "", tmp_path, ("true",), slots=1, settings=Settings())
+    )
+    warnings = []
+    agent._context.warn = warnings.append
+    agent._context.options = SimpleNamespace(stack=SimpleNamespace(cuda=True))
+    agent._ranks.processes["n0/0"] = SimpleNamespace(to_kill=lambda: [SimpleNamespace(key=(4711, 0))])
+
+    async def wait_gone(keys, within_s):
+        with trio.move_on_after(within_s):
+            await trio.sleep(teardown_s)
+            return []
+        return keys
+
+    async def main():
+        await agent._ranks._await_free_gpu("n0/0")
+        return trio.current_time()
+
+    monkeypatch.setattr(rank_process, "_wait_gone", wait_gone)
+    assert trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0)) == waited_s
+    assert any("4711" in text for text in warnings) == (waited_s < teardown_s)
 
 
 @pytest.mark.parametrize(("phase", "later_s"), [(Phase.RUN, supervisor.GIVE_WAY_S), (Phase.ABORT, 0.0)])

@@ -470,9 +470,10 @@ async def _wait_gone(keys: Sequence[ProcessKey], within_s: float) -> list[Proces
     return [key for key in keys if is_living(key)]
 
 
-async def wait_for_leftovers(process: RankProcess, within_s: float) -> None:
-    """Wait until the processes that `kill_leftovers` ends have exited, for at most `within_s` seconds."""
-    await _wait_gone([entry.key for entry in process.to_kill()], within_s)
+async def wait_for_leftovers(process: RankProcess, within_s: float) -> list[int]:
+    """Wait up to `within_s` seconds for the processes that `kill_leftovers` ends, and return the survivors' pids."""
+    survivors = await _wait_gone([entry.key for entry in process.to_kill()], within_s)
+    return [pid for pid, _ in survivors]
 
 
 async def kill_leftovers(process: RankProcess, grace_s: float) -> str:
