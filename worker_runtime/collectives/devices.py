@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from typing import Any
 
 from ...protocol.messages.agent_rank import UsesGpu
@@ -48,17 +49,33 @@ def devices_with_context() -> list[int]:
     return [index for index in range(torch.cuda.device_count()) if torch._C._cuda_hasPrimaryContext(index)]
 
 
-def report_gpu(send: Callable[[UsesGpu], object]) -> None:
-    """Report this process's GPU, if it has one, for the agent's health checks.
+def report_gpu(send: Callable[[UsesGpu], object]) -> bool:
+    """Report this process's GPU, if it has one, for the agent's health checks. Return whether the report is final.
 
     `used_devices` would wait for the allocator's lock, which a main thread may hold while it hangs.
     """
     with suppress(Exception):  # no GPU has a context, or the GPU has failed
         devices = devices_with_context()
-        device = int(os.environ["LOCAL_RANK"])
+        local_rank = int(os.environ["LOCAL_RANK"])
+        device = local_rank
         if device not in devices:
             device = max(devices)  # an unintended context is on GPU 0
-        send(UsesGpu(f"GPU-{sys.modules['torch.cuda'].get_device_properties(device).uuid}"))
+        cuda: Any = sys.modules["torch.cuda"]
+        send(UsesGpu(f"GPU-{cuda.get_device_properties(device).uuid}"))
+        return device == local_rank or cuda.device_count() == 1
+    return False
+
+
+class GpuReporter:
+    """Reports each change of this process's GPU, and leaves the driver alone once the report is final."""
+
+    def __init__(self, send: Callable[[UsesGpu], object]) -> None:
+        self._send_once = cache(send)
+        self._is_final = False
+
+    def poll(self) -> None:
+        if not self._is_final:
+            self._is_final = report_gpu(self._send_once)
 
 
 def select_device_with_context() -> None:
