@@ -8,7 +8,7 @@ from ..names import AgentName
 from ..settings import Settings
 
 UNKNOWN_DOMAIN = "unknown"
-"""The NVLink domain of a node whose NVML has not answered."""
+"""The NVLink domain of a node whose NVML has not answered, or whose GPUs have yet to join the fabric."""
 
 
 class Problem(str, Enum):

@@ -198,7 +198,7 @@ def test_without_nvml_the_job_runs_and_warns_once(launch_on_gpus, gpus, tmp_path
     job = launch_on_gpus("pass", head="", cold=True, nodes=("n0", "n1"), env=gpus.environment(tmp_path))
     assert job.wait_end() == 0
     (line,) = job.log("compatibility")
-    assert "pip install nvidia-ml-py" in line["text"]
+    assert "pynvml" in line["text"]
 
 
 def test_a_graph_that_the_script_keeps_does_not_block_the_abort(train):

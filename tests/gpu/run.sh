@@ -22,10 +22,10 @@ install_into() {
         return 1
     fi
     if ! "$1" -P -c "$check" 2>/dev/null; then
-        echo "test: installing perdure, pytest and nvidia-ml-py into $given" >&2
+        echo "test: installing perdure and pytest into $given" >&2
         mkdir -p build
         "${pip[@]}" list --format=freeze --exclude perdure >build/gpu-constraints.txt
-        "${pip[@]}" install -q --constraint build/gpu-constraints.txt --editable . pytest nvidia-ml-py
+        "${pip[@]}" install -q --constraint build/gpu-constraints.txt --editable . pytest
     fi
 }
 

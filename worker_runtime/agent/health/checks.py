@@ -111,15 +111,15 @@ class NodeChecks:
         except Exception as error:
             self._uses_nvml = False
             text = f"GPUs, NVLinks and NICs are not checked: {described(error)}"
-            if isinstance(error, ImportError):
-                text += "; pip install nvidia-ml-py"
             self._context.log(LogLine.of(CompatibilityEvent(text, level="warning"), once=True))
 
     def _ask_nvml(self) -> list[HealthFinding]:
         options = self._context.options
         if self._monitor is None:
             self._monitor = GpuMonitor(import_module("pynvml"), options.environ, options.local_ranks)
-        self._domain = self._monitor.read_domain()
+        domain = self._monitor.read_domain()
+        if domain != UNKNOWN_DOMAIN:  # otherwise the last answer is the best guess
+            self._domain = domain
         if not self._job.settings.gpu_health_check:
             return []  # only the NVLink domain is needed
         return list(self._monitor.check(self._context.used_gpus.copy()))

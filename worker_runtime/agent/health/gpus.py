@@ -12,13 +12,29 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ....protocol.reports.node_health import HealthFinding, Problem
+from ....protocol.reports.node_health import UNKNOWN_DOMAIN, HealthFinding, Problem
 
 RECOVERY_ACTION = 230
 """NVML_FI_DEV_GET_GPU_RECOVERY_ACTION, from driver 570 on. Older versions of pynvml lack the name."""
-ACTIONS = {1: "a reset", 2: "a reboot of the node", 3: "its peer-to-peer traffic drained", 4: "a drain and a reset"}
+LASTING_ACTIONS = {
+    1: "a reset",
+    2: "a reboot of the node",
+    4: "a drain and a reset",
+    6: "a reset of its bus",
+    7: "a reboot of the system",
+}
+"""The recovery actions that the driver demands until an administrator has carried them out."""
+PASSING_ACTIONS = {3: "its peer-to-peer traffic drained", 5: "its IMEX domain recovered"}
+"""The driver withdraws these once the GPU's processes have ended, or the IMEX daemon has restarted."""
 FATAL_ERRORS = {15: "has fallen off the bus", 16: "needs a reset"}
 """NVML_ERROR_GPU_IS_LOST and NVML_ERROR_RESET_REQUIRED."""
+UNSUPPORTED_ERRORS = (3, 13, 25)
+"""NVML_ERROR_NOT_SUPPORTED, NVML_ERROR_FUNCTION_NOT_FOUND and NVML_ERROR_ARGUMENT_VERSION_MISMATCH."""
+
+FABRIC_INFO_V2 = 0x02000024
+FABRIC_PENDING_STATES = (1, 2)
+"""NVML_GPU_FABRIC_STATE_NOT_STARTED and NVML_GPU_FABRIC_STATE_IN_PROGRESS."""
+FABRIC_COMPLETED = 3
 
 CRITICAL_XIDS = frozenset({46, 48, 62, 64, 79, 95, 110, 119, 120, 136, 140, 143, 151, 156, 158})
 """The Xids whose immediate action is a reset of the GPU or a restart of the machine in NVIDIA's catalog:
@@ -33,6 +49,23 @@ EVENTS_LIMIT = 10_000
 """The most Xid events that one check reads from a GPU."""
 
 SYSFS = Path("/sys")
+
+
+class FabricInfo(ctypes.Structure):
+    """nvmlGpuFabricInfo_t. The classes of nvidia-ml-py 12 have a wrong layout, or end the UUID at a zero byte."""
+
+    _fields_ = (
+        ("cluster", ctypes.c_uint8 * 16),
+        ("status", ctypes.c_uint32),
+        ("clique", ctypes.c_uint32),
+        ("state", ctypes.c_uint8),
+    )
+
+
+class VersionedFabricInfo(ctypes.Structure):
+    """nvmlGpuFabricInfo_v2_t."""
+
+    _fields_ = (("version", ctypes.c_uint32), ("info", FabricInfo), ("health_mask", ctypes.c_uint32))
 
 
 class Gpu:
@@ -61,9 +94,15 @@ class Gpu:
             else:
                 yield Problem.NOTE, f"{name} had Xid {xid}"
         self._check_memory(is_contained=CONTAINED_XID in xids)
-        self._check_driver()
-        if self._defects:
-            yield Problem.BROKEN_GPU, f"{name} {' and '.join(sorted(self._defects))} ({self.uuid or 'no UUID'})"
+        self._check_nvlinks()
+        action = self._read_recovery_action()
+        defects = set(self._defects)  # an action is not remembered, because the driver repeats one that still applies
+        if action in LASTING_ACTIONS:
+            defects.add(f"needs {LASTING_ACTIONS[action]}")
+        elif action is not None:
+            yield Problem.DOUBT, f"{name} needs {PASSING_ACTIONS.get(action, f'recovery action {action}')}"
+        if defects:
+            yield Problem.BROKEN_GPU, f"{name} {' and '.join(sorted(defects))} ({self.uuid or 'no UUID'})"
         elif self._ecc_errors:
             yield Problem.DOUBT, f"{name} has had uncorrectable ECC errors since its last reset"
         for counter, count in _read_counters(self._link_downs).items():
@@ -109,27 +148,62 @@ class Gpu:
         if rows and rows[-1]:  # the flag for a failure follows two counts and the flag for a pending row
             self._defects.add("has failed to remap a row of its memory")
 
-    def _check_driver(self) -> None:
+    def _read_recovery_action(self) -> int | None:
         for field in self._query("GetFieldValues", [RECOVERY_ACTION]) or ():
             action = field.value.uiVal
             if field.nvmlReturn in FATAL_ERRORS:
                 self._defects.add(FATAL_ERRORS[field.nvmlReturn])
             elif field.nvmlReturn == 0 and action:  # after an error, the value is undefined
-                self._defects.add(f"needs {ACTIONS.get(action, f'recovery action {action}')}")
+                return action
+        return None
+
+    def _check_nvlinks(self) -> None:
         for link in self._nvlinks:
             if self._query("GetNvLinkState", link) == 0:
                 self._defects.add(f"has lost NVLink {link}")
 
     def read_domain(self) -> str:
-        """Return the cluster and clique within which the GPU's NVLinks reach other nodes, or an empty string."""
-        # nvmlGpuFabricInfo_t has 16 bytes of UUID, then the status, the clique and the state. The class of
-        # nvidia-ml-py 12 has another layout, which is wrong.
-        info = (ctypes.c_uint32 * 7)()
-        self._query("GetGpuFabricInfo", info)
-        cluster = bytes(info)[:16]
-        if not any(cluster):
+        """Return the cluster and clique within which the GPU's NVLinks reach other nodes.
+
+        The result is empty if they reach none. It is UNKNOWN_DOMAIN if the query fails, or if the GPU has yet to
+        register with the fabric.
+        """
+        if self._handle is None:
+            return UNKNOWN_DOMAIN
+        try:
+            info = self._read_fabric()
+        except self._nvml.NVMLError:
+            return UNKNOWN_DOMAIN
+        if info is None:
             return ""
-        return f"{cluster.hex()}.{info[5]}"
+        if info.state in FABRIC_PENDING_STATES:
+            return UNKNOWN_DOMAIN
+        is_registered = info.state == FABRIC_COMPLETED and info.status == 0
+        if not is_registered or not any(info.cluster):
+            return ""
+        return f"{bytes(info.cluster).hex()}.{info.clique}"
+
+    def _read_fabric(self) -> FabricInfo | None:
+        """Return the GPU's place in the NVLink fabric, or None if it supports none. Raises NVMLError."""
+        versioned = VersionedFabricInfo(version=FABRIC_INFO_V2)
+        if self._fill("nvmlDeviceGetGpuFabricInfoV", versioned):
+            return versioned.info
+        info = FabricInfo()
+        if self._fill("nvmlDeviceGetGpuFabricInfo", info):  # deprecated, but older drivers have no other
+            return info
+        return None
+
+    def _fill(self, function: str, result: ctypes.Structure) -> bool:
+        """Let an NVML function fill `result`. Return False if it is not supported, and raise other NVMLErrors."""
+        if not hasattr(self._nvml, function):
+            return False
+        try:
+            getattr(self._nvml, function)(self._handle, ctypes.pointer(result))
+        except self._nvml.NVMLError as error:
+            if error.value in UNSUPPORTED_ERRORS:
+                return False
+            raise
+        return True
 
     def _nic_counters(self) -> list[Path]:
         """Return the `link_downed` files of the NICs that share the longest part of their PCI path with the GPU."""
@@ -169,7 +243,11 @@ class GpuMonitor:
         self._local_ranks = local_ranks
 
     def read_domain(self) -> str:
-        return max(map(Gpu.read_domain, self._gpus), default="")
+        """Return the node's NVLink domain, which is unknown only if that of every GPU is."""
+        domains = {gpu.read_domain() for gpu in self._gpus}
+        if domains == {UNKNOWN_DOMAIN}:
+            return UNKNOWN_DOMAIN
+        return max(domains - {UNKNOWN_DOMAIN}, default="")
 
     def check(self, used: Mapping[int, str]) -> Iterator[HealthFinding]:
         """Yield the findings. `used` has the UUID of the GPU that each local rank has last reported."""

@@ -23,6 +23,7 @@ class Node:
     def __init__(self):
         self.hangs = False
         self.cluster = 1
+        self.fabric_state = 3
         self.words = {W_STEP: 0}
         self.directive = SimpleNamespace(has_failed=False, round=NO_ROUND)
         sender, self.reports = trio.open_memory_channel(10)
@@ -40,7 +41,8 @@ class Node:
         return function()
 
     def read_fabric(self, gpu, info):
-        info[0] = self.cluster
+        info.contents.cluster[0] = self.cluster
+        info.contents.state = self.fabric_state
 
     async def fail_round(self):
         self.directive.has_failed = True
@@ -81,6 +83,8 @@ def test_a_timeout_of_nvml_is_a_doubt_and_each_answer_renews_the_domain(node):
             node.cluster = cluster
             report = await node.fail_round()
             assert (problems(report), report.domain[:2]) == ([], f"0{cluster}")
+        node.fabric_state = 2  # the GPUs register again
+        assert (await node.fail_round()).domain == report.domain
         node.hangs = True
         last = await node.fail_round()
         assert (problems(last), last.domain) == ([Problem.DOUBT], report.domain)

@@ -1,10 +1,13 @@
 """Tests the health checks that the stub drivers cannot cover: NICs, old drivers, MIG."""
 
+import ctypes
+import struct
 from types import SimpleNamespace
 
+import pynvml
 import pytest
 
-from perdure.protocol.reports.node_health import HealthFinding, Problem
+from perdure.protocol.reports.node_health import UNKNOWN_DOMAIN, HealthFinding, Problem
 from perdure.worker_runtime.agent.health import gpus
 from perdure.worker_runtime.agent.health.gpus import GpuMonitor
 
@@ -73,6 +76,40 @@ def test_only_a_flap_of_the_nearest_nic_since_the_last_check_counts(counters):
 @pytest.mark.parametrize("functions", [{}, {"nvmlDeviceGetFieldValues": unsupported}])
 def test_an_unsupported_query_is_not_a_failure(functions):
     assert list(GpuMonitor(nvml(**functions), {}, range(2)).check({})) == []
+
+
+@pytest.mark.parametrize(("actions", "problem"), [((1, 2, 4, 6, 7), Problem.BROKEN_GPU), ((3, 5, 99), Problem.DOUBT)])
+def test_a_recovery_action_counts_while_the_driver_asks_and_only_a_lasting_one_excludes(actions, problem):
+    value = SimpleNamespace(uiVal=0)
+    driver = nvml(nvmlDeviceGetFieldValues=lambda gpu, fields: [SimpleNamespace(nvmlReturn=0, value=value)])
+    monitor = GpuMonitor(driver, {}, range(1))
+    for action in actions:
+        value.uiVal = action
+        assert [finding.problem for finding in monitor.check({0: "GPU-aaaa"})] == [problem]
+        value.uiVal = 0
+        assert list(monitor.check({0: "GPU-aaaa"})) == []
+
+
+CLUSTER = bytes(range(16))
+
+
+@pytest.mark.parametrize(
+    ("state", "status", "domain"),
+    [(3, 0, f"{CLUSTER.hex()}.7"), (3, 999, ""), (0, 0, ""), (1, 0, UNKNOWN_DOMAIN), (2, 0, UNKNOWN_DOMAIN)],
+)
+def test_only_a_gpu_that_has_registered_with_the_fabric_has_a_domain(state, status, domain):
+    def read_fabric(gpu, pointer):
+        assert pointer.contents.version == pynvml.nvmlGpuFabricInfo_v2
+        assert ctypes.sizeof(pointer.contents) == ctypes.sizeof(pynvml.c_nvmlGpuFabricInfoV_t)
+        struct.pack_into("16sIIB", pointer.contents, 4, CLUSTER, status, 7, state)
+
+    assert GpuMonitor(nvml(nvmlDeviceGetGpuFabricInfoV=read_fabric), {}, range(2)).read_domain() == domain
+
+
+@pytest.mark.parametrize(("code", "domain"), [(3, ""), (13, ""), (10, UNKNOWN_DOMAIN), (999, UNKNOWN_DOMAIN)])
+def test_a_failed_query_of_the_fabric_differs_from_an_unsupported_one(monkeypatch, code, domain):
+    monkeypatch.setattr(NVMLError, "value", code)
+    assert GpuMonitor(nvml(), {}, range(2)).read_domain() == domain
 
 
 @pytest.mark.parametrize(
