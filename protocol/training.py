@@ -13,7 +13,8 @@ Jobs without a home have no lasting name. They share the ID `LOCAL_ONLY`, and th
 
 The elements of a Slurm job array may be a sweep, which must not share a training, or a *chain*, which must. An element
 continues its sibling's training only if the array runs one element at a time, and that training is unfinished. With
-other arguments, the sibling must also have paused, because the next element of a sweep follows a failed one too.
+other arguments, the sibling must not have failed, because the next element of a sweep follows a failed one too. A killed
+sibling is continued with a warning, because a chain exists to survive that.
 """
 
 import msgspec
@@ -113,13 +114,13 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         is_step_used: Every job since the last of `rollbacks` has had the same `ckpt_step` and `rollback_id`.
         has_committed: The training has committed a durable checkpoint.
         has_ended: The attempt has ended, and has not asked to be requeued.
-        ended_early: With `has_ended`: a failure or a stop has ended the attempt, so the training is unfinished.
+        ended_early: A failure or a stop has ended the attempt, so the training is unfinished.
         exactness: What the checks of all resumes so far have found.
         is_paused: The attempt has reported that it leaves unfinished work without having failed.
         element: The attempt's `JobIdentity.element`.
         launch: The digest of the attempt's arguments. Empty in the records of earlier releases.
         arguments: Those of the latest attempt that has saved a checkpoint. Empty if they are unknown.
-        end: How the training was last finished.
+        heirs: The epochs of the latest attempts that have continued a killed sibling with other arguments.
         stages: The `trainer_save_dir` of the resilient functions after the first.
         home_age: Only on a node that also stores the record in the home: the greatest `age` that it has stored there.
     """
@@ -141,12 +142,21 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     is_paused: bool = False
     launch: str = ""
     arguments: Arguments = ()
-    end: TrainingEnd | None = None
+    heirs: tuple[int, ...] = ()
 
     @property
     def age(self) -> tuple[int, int]:
         """A sort key; greater is newer."""
         return max(self.epochs, default=0), self.revision
+
+    @property
+    def was_killed(self) -> bool:
+        """Whether the attempt, which no longer runs, has not recorded how it ended."""
+        return not (self.has_ended or self.ended_early or self.is_paused)
+
+    def had_other_arguments(self, launch: str) -> bool:
+        """Whether the attempt's arguments are known to differ from those with the digest `launch`."""
+        return self.launch not in ("", launch)
 
     def replaces(self, stored: "TrainingRecord | None") -> bool:
         """Whether this record may overwrite `stored`. A daemon that was suspended may hold an outdated one."""
@@ -170,7 +180,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
             return "the array is not known to run one element at a time (%1, according to scontrol)"
         if self.has_ended and not self.ended_early:
             return "that training has finished"
-        if self.launch not in ("", launch) and not self.is_paused:
+        if self.had_other_arguments(launch) and not (self.is_paused or self.was_killed):
             return "that element had other arguments, and has not stopped in order with steps left"
         return ""
 

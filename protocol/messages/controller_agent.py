@@ -57,7 +57,7 @@ from ..reports.round_progress import RanksStopped, RoundProgress
 from ..reports.stacks import AgentStacks, RequestStacks
 from ..reports.step_times import StepTimes
 from ..settings import Settings
-from ..training import TrainingEnd, TrainingScan
+from ..training import TrainingScan
 from .log_line import LogLine
 
 PROTOCOL_VERSION = 9
@@ -500,8 +500,6 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """See `ScriptState.last_worlds`."""
     training_fields: str = ""
     """The job's value of `TRAINING_FIELDS`; empty if the script has sent none."""
-    end_to_compare: TrainingEnd | None = None
-    """How a launch with other arguments has finished the training; see `controller/core/saves/launches.py`."""
     has_failed: bool = False
     """A fault has ended `round`, so each node must check its health."""
 

@@ -1,4 +1,4 @@
-"""The next fold does not get the finished model of the first, but a later evaluation does."""
+"""A launch with other arguments that gets a finished training's model is warned of that."""
 
 import os
 import sys
@@ -7,6 +7,7 @@ import pytest
 
 from perdure.cli.launch.framework_option import attached
 
+from ..mentions import Mentions
 from .framework_scripts import OFFLINE
 from .test_integrations import _preload  # noqa: F401
 
@@ -74,59 +75,26 @@ BODIES = {"loop": LOOP, "huggingface": HUGGINGFACE, "lightning": LIGHTNING}
         *(pytest.param(framework, "fallback", marks=pytest.mark.release) for framework in ("huggingface", "lightning")),
     ],
 )
-def test_another_fold_is_refused_and_an_evaluation_continues(launch, tmp_path, framework, level):
+def test_another_fold_gets_the_earlier_model_with_a_warning(launch, tmp_path, framework, level):
     script = tmp_path / "folds.py"
     script.write_text(f"{HEAD}{BODIES[framework]}Path('evaluated').touch()")
     evaluated = tmp_path / "evaluated"
     options = {"nproc": 2 if framework == "loop" else 1, "save": tmp_path / "saved", "exit_interval": 4}
 
-    def run(code, *arguments):
+    def run(*arguments):
         command = [sys.executable, str(script), f"--level={level}", *arguments]
         job = launch("", command=attached(framework, command, os.environ), env=OFFLINE, torch=True, **options)
-        assert job.wait_end() == code, job.output()
-        assert evaluated.exists() == (code == 0)
-        evaluated.unlink(missing_ok=True)
+        assert job.wait_end() == 0, job.output()
+        evaluated.unlink()
         return job.output(), (job.run_dir / "verdict.json").read_text()
 
-    output, verdict = run(0, "--fold=0", "--token", "hunter2")
+    output, verdict = run("--fold=0", "--token", "hunter2")
     assert ("fallback level" in output) == (level == "fallback")
     assert "no step ran" not in verdict
     assert "exit_interval" not in verdict, "the training is finished, although at a multiple of that"
-    output, verdict = run(97, "--fold=1", "--token", "hunter2")
-    assert "other training data" in verdict
-    output, verdict = run(0, "--fold=0", "--token", "hunter3", "--evaluate")
-    assert "--evaluate, --token" in output
+    output, verdict = run("--fold=1", "--token", "hunter3")
+    warning, last_line = [line for line in output.splitlines() if "earlier training's model" in line]
+    assert warning == Mentions("(--fold, --token)", "--save")
+    assert last_line == Mentions("(--fold, --token)", "code 0")
     assert "no step ran" in verdict
     assert [path for path in tmp_path.rglob("*") if path.is_file() and b"hunter" in path.read_bytes()] == []
-
-
-RESHUFFLES = """
-class Row:
-    def __init__(self, number):
-        self.number = number
-
-class Rows(torch.utils.data.Dataset):
-    def __init__(self):
-        self.rows = [Row(number) for number in range(300)]
-
-    def __len__(self):
-        return len(self.rows)
-
-    def __getitem__(self, index):
-        return self.rows[index].number
-
-data = Rows()
-for _ in perdure.steps(3, loader=DataLoader(data), model=torch.nn.Linear(1, 1)):
-    data.rows = data.rows[::-1]
-"""
-
-
-@pytest.mark.release
-def test_an_order_that_the_training_has_changed_is_not_other_data(launch, tmp_path):
-    for argument in ("--train", "--evaluate"):
-        script = tmp_path / "reshuffles.py"
-        script.write_text(HEAD + RESHUFFLES)
-        command = attached("loop", [sys.executable, str(script), argument], os.environ)
-        job = launch("", command=command, env=OFFLINE, torch=True, nproc=1, save=tmp_path / "saved")
-        assert job.wait_end() == 0, job.output()
-    assert "no step ran" in job.reason()

@@ -187,7 +187,6 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         spans=job.script.spans,
         asks_rescuable=round.rescue.is_asked,
         training_fields=job.script.training_fields,
-        end_to_compare=launches.end_to_compare(job),
     )
 
 

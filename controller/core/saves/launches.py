@@ -1,25 +1,27 @@
-"""Keeps a launch of another experiment, such as the next fold, from taking a training's result for its own.
+"""Warns a launch that takes a finished training's model for its own, and finds out how a launch has ended.
 
-Other arguments alone prove nothing, because users extend a training or evaluate it later. So they are only logged. A
-launch is refused if, in addition, it has no step to run and its training data differs. Only the ranks can find that
-out, so the controller gives them the recorded `TrainingEnd` of a launch with other arguments.
+Other arguments alone prove nothing, because users extend a training or evaluate it later. So they are only logged. If
+the launch also has no step to run, it may be the next fold of a cross-validation with the first fold's model. An
+evaluation looks the same, so the launch is warned and not refused.
 """
-
-from msgspec.structs import replace
 
 from ....protocol.arguments import changed_names
 from ....protocol.checkpoints import SaveId
 from ....protocol.control.script_requests import TrainingStage
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import TrainingEvent
-from ....protocol.training import TrainingEnd, TrainingRecord
+from ....protocol.remarks import Topic
+from ....protocol.training import TrainingRecord
+from ..state import wording
 from ..state.job_state import JobState
 
 
-def log_changes(job: JobState, record: TrainingRecord) -> None:
+def note_changes(job: JobState, record: TrainingRecord) -> None:
+    """Record and log which arguments differ from those of the launch that has saved last."""
     if not record.arguments:
         return
     if names := changed_names(record.arguments, job.training.arguments):
+        job.script.changed_arguments = tuple(names)
         job.log(TrainingEvent(f"arguments have changed since the training's last checkpoint: {', '.join(names)}"))
 
 
@@ -27,7 +29,8 @@ def note_saved(job: JobState) -> None:
     """Record this launch's arguments, now that it has saved. An evaluation or a refused launch never does."""
     record = job.training.record
     if record is not None and record.arguments != job.training.arguments:
-        _revise(job, replace(record, arguments=job.training.arguments))
+        job.training.revise(record, arguments=job.training.arguments)
+        job.touch_all()
 
 
 def on_stage(job: JobState, event: TrainingStage) -> None:
@@ -38,45 +41,28 @@ def on_stage(job: JobState, event: TrainingStage) -> None:
     function = job.function_of(SaveId(event.step, job.epoch, event.round))
     first_step = script.first_steps.setdefault(function, event.step)
     script.idle_functions.discard(function)
-    if not event.is_finished:
-        return
-    if event.step == first_step:
+    if event.is_finished and event.step == first_step:
         script.idle_functions.add(function)
-    record = job.training.record
-    if record is None:
-        return
-    end = TrainingEnd(record.launch, function, event.step, event.sample)
-    if event.step != first_step:
-        _revise(job, replace(record, end=end))
-    elif record.arguments == job.training.arguments and event.sample:
-        _repeat_end(job, record, end)
+    if _has_earlier_model(job):
+        _warn_of_earlier_model(job)
+    else:
+        job.training.remarks.pop(Topic.EARLIER_MODEL, None)
 
 
-def _repeat_end(job: JobState, record: TrainingRecord, end: TrainingEnd) -> None:
-    """Handle an end that the training's own arguments have reached again, without a step."""
-    known = record.end
-    if known is None or (known.function, known.step) < (end.function, end.step):
-        _revise(job, replace(record, end=end))  # a fault has followed the last checkpoint
-    elif known.function == end.function and known.has_other_data(end.sample):
-        _revise(job, replace(record, end=replace(known, sample=None)))  # the sample does not repeat
+def _has_earlier_model(job: JobState) -> bool:
+    """Whether all trainings so far have only restored what a launch with other arguments has finished."""
+    script = job.script
+    is_idle = script.idle_functions.issuperset(script.first_steps)
+    return is_idle and script.stage.step > 0 and bool(script.changed_arguments)
 
 
-def _revise(job: JobState, record: TrainingRecord) -> None:
-    job.training.revise(record)
-    job.touch_all()
-
-
-def end_to_compare(job: JobState) -> TrainingEnd | None:
-    """Return the end of the training, if ranks that resume there with other data must refuse it."""
-    record = job.training.record
-    if record is None or record.end is None or job.settings.inexact_data == "allow":
-        return None
-    end = record.end
-    if end.launch == record.launch or end.function != job.completed:
-        return None
-    if job.script.first_steps.get(end.function, end.step) != end.step:
-        return None  # this job has gone back, and trains by itself
-    return end
+def _warn_of_earlier_model(job: JobState) -> None:
+    names = wording.listing(job.script.changed_arguments)
+    remark = f"the script has the earlier training's model, which was trained with other arguments ({names})"
+    job.training.remarks[Topic.EARLIER_MODEL] = remark
+    cause = f"no step is left after step {job.script.stage.step}"
+    fix = "if this launch is a new experiment, give it its own --save"
+    job.log(TrainingEvent(f"{cause}, so {remark}; {fix}", level="warning"))
 
 
 def has_run_no_step(job: JobState) -> bool:

@@ -40,7 +40,7 @@ from ....protocol.training import (
 from ..state.events import InventoryReceived, SavesReported
 from ..state.job_state import JobState
 from ..state.phase import JobPhase
-from . import framework, launches, ledger, rollback
+from . import framework, inherited, launches, ledger, rollback
 
 EPOCHS_KEPT = 32
 """How many of the latest attempts stay in the record, for their checkpoints on nodes that this job does not have."""
@@ -127,10 +127,13 @@ def identify(job: JobState) -> None:
     durable = set(job.saves.records)
     record = _record_on_nodes(job) if scan.home is None else _record_in_home(job, scan, durable)
     state.arguments = min(job.roster.agents.values(), key=lambda agent: agent.order).arguments
-    launches.log_changes(job, record)
-    if not _may_continue(job, scan, record):
+    launches.note_changes(job, record)
+    launch = digest_of(state.arguments)
+    sibling = _sibling_to_continue(job, scan, record)
+    if sibling and not _may_continue(job, scan, record, sibling):
         return
-    record = replace(record, launch=digest_of(state.arguments), is_paused=False)
+    is_doubtful = record.was_killed and record.had_other_arguments(launch)
+    record = replace(record, launch=launch, is_paused=False, ended_early=False)
     epochs = (*record.epochs, *_adopted(job, scan, record, local, durable))
     record = replace(record, element=scan.element.removesuffix(UNANSWERED), epochs=epochs)
 
@@ -148,6 +151,8 @@ def identify(job: JobState) -> None:
             ledger.take(job, agent, own, from_scan=True)
     _log_ignored(job, scan, {save for save in local if not record.owns(save.epoch)})
     state.record = rollback.inherit(job, record, is_copy=scan.is_copy)
+    if sibling and is_doubtful:
+        inherited.begin(job, sibling)
     job.resumes.exactness = record.exactness
     state.home = scan.home
     state.held = {}
@@ -170,7 +175,7 @@ def _record_in_home(job: JobState, scan: TrainingScan, durable: set[SaveId]) -> 
         return new
     if scan.is_copy:
         job.log(TrainingEvent(f"{scan.home} is a copy of {stored.directory}, and is now a training of its own"))
-        new = replace(new, arguments=stored.arguments, end=stored.end)
+        new = replace(new, arguments=stored.arguments, heirs=stored.heirs)
         return replace(new, rollbacks=stored.rollbacks, pending=stored.pending, exactness=stored.exactness)
     later = [record for record in job.training.on_nodes if record.id == stored.id or record.owns(stored.age[0])]
     if any(record.home_age is not None and record.home_age > stored.age for record in later):
@@ -195,13 +200,15 @@ def _never_stored(job: JobState, scan: TrainingScan) -> TrainingRecord | None:
     return replace(newest, home_age=None) if ages == {NEVER_STORED} else None
 
 
-def _may_continue(job: JobState, scan: TrainingScan, record: TrainingRecord) -> bool:
-    """Decide whether this job continues the training of another element of its array. If not, end the job."""
+def _sibling_to_continue(job: JobState, scan: TrainingScan, record: TrainingRecord) -> str | None:
+    """Return the other element of the job's array whose training perdure would resume, if there is one."""
     if job.script.has_optional_save and not job.has_local_tier:
-        return True  # the directory is the trainer's, which decides what it resumes from
-    sibling = record.sibling_of(scan.element)
-    if not sibling:
-        return True
+        return None  # the directory is the trainer's, which decides what it resumes from
+    return record.sibling_of(scan.element) or None
+
+
+def _may_continue(job: JobState, scan: TrainingScan, record: TrainingRecord, sibling: str) -> bool:
+    """Decide whether this job continues the training of the array element `sibling`. If not, end the job."""
     where = scan.home or job.settings.non_persistent_local_ckpt_dir
     if MEGATRON_BLOCKS in job.script.asked and record.has_ended and not record.ended_early:
         # Megatron may end a job early by itself, and its adapter knows whether steps are left.

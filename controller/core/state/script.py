@@ -58,6 +58,8 @@ class ScriptState(msgspec.Struct):
     """The step in each resilient function's first such report."""
     idle_functions: set[int] = set()
     """The functions whose training has finished at that step."""
+    changed_arguments: tuple[str, ...] = ()
+    """The names of the arguments that differ from those of the last checkpoint before this attempt."""
     exit_step: int = 0
     """The step after which `exit_interval` has ended the latest function with steps left, or 0."""
     last_relaunch: tuple[int, ...] = ()

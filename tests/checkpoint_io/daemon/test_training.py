@@ -20,7 +20,7 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.arguments import arguments_of, digest_of
 from perdure.protocol.checkpoints import JobIdentity, SaveId
 from perdure.protocol.messages.agent_daemon import Begin
-from perdure.protocol.training import DataSample, Rollback, TrainingEnd, TrainingRecord
+from perdure.protocol.training import Rollback, TrainingRecord
 
 from ...controller.core.harness import RANK
 from ...controller.core.harness_with_saves import DURABLE, LOCAL, SavingHarness
@@ -288,7 +288,6 @@ def test_the_stored_launch_opens_and_its_arguments_are_still_recognized():
     record = read_training(STORED / "training-1-launch" / IN_HOME).training
     arguments = arguments_of(["python", "train.py", "--fold", "0", "lr=0.1"])
     assert (record.arguments, record.launch, record.is_paused) == (arguments, digest_of(arguments), True)
-    assert record.end == TrainingEnd(record.launch, 0, 48, DataSample("format 1", "0123456789abcdef"))
 
 
 @pytest.mark.parametrize(("content", "fix"), [("{", "repair it"), ('{"version": 2}', "upgrade perdure")])

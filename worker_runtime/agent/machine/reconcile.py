@@ -234,7 +234,6 @@ def enter_message(local: LocalSlot, assignment: SlotAssignment, directive: Direc
         chaos=tuple(fault for fault in directive.chaos if fault.rank_in(directive.world_size) == assignment.rank),
         faults=directive.faults,
         interval_is_off=directive.interval_is_off,
-        end_to_compare=directive.end_to_compare,
         group_rank=directive.group_rank,
         group_world_size=directive.group_world_size or 1,
     )

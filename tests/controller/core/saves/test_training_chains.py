@@ -3,12 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
+from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import InventoryReceived
 from perdure.protocol.arguments import arguments_of
 from perdure.protocol.control.script_requests import MEGATRON_BLOCKS, TrainingStage
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.training import TrainingRecord, TrainingScan
 
+from ....mentions import Mentions
 from ..harness_with_operator import OperatedHarness
 
 KILLED = TrainingRecord(77, "/old", element="80_1%1")
@@ -35,9 +37,16 @@ class Element(OperatedHarness):
     def record(self):
         return self.orders("n0").training
 
+    @property
+    def warnings(self):
+        lines = [command for command in self.commands if isinstance(command, Log)]
+        return [line.text for line in lines if (line.event, line.level) == ("training", "warning")]
+
     def take_stock(self, agent, included_step=None):
         scan = TrainingScan(77, "/old", "/old", self.stored, element=self.element)
-        self.do(InventoryReceived(agent, f"tcp://{agent}", (), training=scan))
+        if self.settings.save is None:
+            scan = TrainingScan(77, on_node=tuple(filter(None, [self.stored])), element=self.element)
+        self.do(InventoryReceived(agent, f"tcp://{agent}", tuple(self.stock.get(agent, ())), training=scan))
 
 
 @pytest.mark.parametrize(
@@ -82,11 +91,12 @@ def followers(record):
     [
         (None, 0, []),
         (None, 1, ["same"]),
+        (None, 75, ["same"]),
         (0, 99, ["same"]),
         *((code, code, ["same", "other"]) for code in (0, 75, 143)),
     ],
 )
-def test_other_arguments_continue_only_after_an_orderly_stop(stop, code, expected):
+def test_other_arguments_continue_after_an_orderly_stop_but_not_after_a_failure(stop, code, expected):
     core = Element("80_1%1", None).open()
     if stop is not None:
         core.stop(stop)
@@ -95,8 +105,14 @@ def test_other_arguments_continue_only_after_an_orderly_stop(stop, code, expecte
     assert followers(core.record) == expected
 
 
-def test_a_killed_sibling_needs_the_same_arguments_even_if_its_predecessor_had_paused():
-    assert followers(Element("80_1%1", replace(STOPPED, is_paused=True)).open().record) == ["same"]
+@pytest.mark.parametrize("before", [None, STOPPED, replace(STOPPED, is_paused=True)])
+def test_other_arguments_continue_a_killed_sibling_with_a_warning(before):
+    killed = Element("80_1%1", before).open()
+    killed.published(4)
+    assert followers(killed.record) == ["same", "other"]
+    assert Element("80_2%1", killed.record, "--lr 2").open().warnings == [Mentions("80_1", "killed", "(--lr)")]
+    assert Element("80_2%1", killed.record).open().warnings == []
+    assert Element("80_1%1", killed.record, "--lr 2").open().warnings == []
 
 
 @pytest.mark.parametrize(
