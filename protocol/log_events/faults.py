@@ -255,6 +255,26 @@ class ResultEvent(LogEvent, tag="result", frozen=True, kw_only=True):
     """The device that computed the value."""
 
 
+class DivergedEvent(LogEvent, tag="diverged", frozen=True, kw_only=True):
+    """The loss has not been finite for several steps, or is finite again.
+
+    Action: After a warning, [go back to the last good checkpoint](operating.md#a-loss-that-is-not-finite).
+    """
+
+    step: int
+    """The first step whose loss was not finite."""
+
+
+class EditedCodeEvent(LogEvent, tag="edited_code", frozen=True, kw_only=True):
+    """A restart has loaded source files that were edited while the job ran.
+
+    Action: If the edit was not meant for this job, see [Edits during a job](operating.md#edits-during-a-job).
+    """
+
+    files: tuple[str, ...]
+    """The paths of the files."""
+
+
 class ReplicasEvent(LogEvent, tag="replicas", frozen=True, kw_only=True):
     """The parameters of data-parallel replicas differ.
 

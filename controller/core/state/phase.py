@@ -67,6 +67,8 @@ class Timer(str, Enum):
     """Deadline for a report that a restarted unmodified script has resumed, while it waits to overwrite a file."""
     COMPARISON = "comparison"
     """Deadline for the other ranks to compare the steps that a resume repeats, after the first one has."""
+    REJECTIONS = "rejections"
+    """End of the interval in which the ranks' rejected results of one step are collected."""
     BARRIER = "barrier"
     """Deadline for ranks to leave the training function after a fault."""
     WRITE = "write"

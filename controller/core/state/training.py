@@ -5,10 +5,32 @@ from msgspec.structs import replace
 
 from ....protocol.arguments import Arguments
 from ....protocol.checkpoints import SaveReport
+from ....protocol.divergence import Divergence, LossReport
 from ....protocol.remarks import Remarks
 from ....protocol.training import Rollback, TrainingRecord, TrainingScan
 from .roster import AgentRecord
 from .saves import CheckpointRecord
+
+
+class Losses(msgspec.Struct):
+    """What the ranks have reported about losses that are not finite; see `saves/divergence.py`."""
+
+    by_function: dict[int, Divergence | None] = {}
+    """None if the loss is finite. For a function without a report, the training's record applies."""
+    round: int = -1
+    by_rank: dict[int, LossReport] = {}
+    """The ranks of `round` whose latest loss is not finite."""
+    has_warned: bool = False
+
+
+class CodeVersions(msgspec.Struct):
+    """The versions of the user's source files; see `policies/edited_code.py`."""
+
+    first_round: int = 0
+    """The first round after the latest `perdure reload`."""
+    known: dict[str, tuple[int, int]] = {}
+    """For each path, the latest digest and the round that first loaded it."""
+    edited: set[str] = set()
 
 
 class TrainingState(msgspec.Struct):
@@ -38,6 +60,8 @@ class TrainingState(msgspec.Struct):
     """The records in the nodes' local directories, until the training is identified."""
     held: dict[AgentRecord, list[SaveReport]] = {}
     """The local shards that agents have found, until the training is identified."""
+    losses: Losses = msgspec.field(default_factory=Losses)
+    code: CodeVersions = msgspec.field(default_factory=CodeVersions)
     remarks: Remarks = {}
     """What the job's last line adds about the result; see `protocol/remarks.py`."""
 

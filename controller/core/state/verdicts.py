@@ -145,11 +145,36 @@ def follow(case: Case, slot: str, device: str, found: Rejection | None) -> Case:
     return replace(case, verdict=verdict, rounds=case.rounds + 1, from_other_checkpoint=False)
 
 
+Device = tuple[str, str]
+"""A slot and the name of its device. The name alone would not do, because ranks on CPUs may share their cores."""
+
+
+class RejectedStep(msgspec.Struct):
+    """The ranks' reports on one step; see `phases/unreliable_devices.py`."""
+
+    by_check: dict[str, dict[SlotRecord, str]] = {}
+    """For each check, the slots on which it has failed, with their devices."""
+    uncorrected: set[SlotRecord] = set()
+    """The slots whose rerun was rejected too."""
+
+
+class RejectionCounts(msgspec.Struct):
+    """The number of this attempt's steps in which each device has had a rejected result."""
+
+    rejected: Counter[Device] = msgspec.field(default_factory=Counter[Device])
+    corrected: Counter[Device] = msgspec.field(default_factory=Counter[Device])
+    """Those that a rerun has corrected, and that some other ranks did not have."""
+    uncounted: dict[tuple[int, int], RejectedStep] = {}
+    """The steps whose reports are still being collected, by round and step."""
+    last_counted: tuple[int, int] | None = None
+
+
 class Verdicts:
     """The cases (rejected results and their diagnoses) of a job, and of its earlier attempts."""
 
     def __init__(self) -> None:
         self.cases: dict[CaseKey, Case] = {}
+        self.counts = RejectionCounts()
         self.checkpoints_tried: Counter[CaseKey] = Counter()
         """The number of checkpoints that were quarantined for each case."""
         self.left_out: list[SlotRecord] = []

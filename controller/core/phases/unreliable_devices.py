@@ -1,0 +1,93 @@
+"""Counts the rejected results of each device, and replaces a device whose results a rerun has corrected twice.
+
+Such a device probably also makes errors that pass every check. Rules:
+
+1. One rank's wrong loss corrupts the gradients of all ranks. So the reports on a step are collected first, and the step
+   counts only for the ranks of the check that has failed on the fewest.
+2. If that check has failed on all of several ranks, the cause is unknown, and no device is replaced for it.
+3. The device leaves in a planned restart, which loses no step. Like a straggler, it leaves only if hot spares keep the
+   world's size, and is used again if the job would otherwise end.
+"""
+
+from ....protocol.host.text import first_few
+from ....protocol.log_events.faults import SuspectEvent
+from ....protocol.remarks import Topic
+from ..policies.placement import CannotPlace
+from ..state import wording
+from ..state.job_state import JobState
+from ..state.phase import JobPhase, Timer
+from ..state.roster import LeftOut, SlotRecord
+from ..state.verdicts import Device, RejectedStep
+from . import planned_restart
+
+COLLECT_S = 1.0
+"""How long the other ranks' reports may take. All ranks send them at the end of the same rerun."""
+CORRECTED_LIMIT = 2
+DEVICES_NAMED = 4
+"""The most devices in the job's last line."""
+
+
+def decide(job: JobState) -> bool:
+    """Count the oldest step with rejected results once its reports are in. Return whether it is counted."""
+    counts = job.verdicts.counts
+    is_latest = len(counts.uncounted) == 1
+    may_get_reports = job.phase in (JobPhase.RUNNING, JobPhase.COMPLETING, JobPhase.ABORTING)
+    if is_latest and may_get_reports and not job.has_waited(Timer.REJECTIONS, COLLECT_S):
+        return False
+    job.disarm(Timer.REJECTIONS)
+    counts.last_counted = min(counts.uncounted)
+    unreliable = _count(job, counts.uncounted.pop(counts.last_counted))
+    devices = [f"{count} on {_describe(device)}" for device, count in counts.rejected.most_common()]
+    job.training.remarks[Topic.REJECTED_RESULTS] = f"rejected results: {first_few(devices, DEVICES_NAMED)}"
+    if unreliable and not planned_restart.why_no_round(job):
+        _replace(job, unreliable)
+    return True
+
+
+def _count(job: JobState, step: RejectedStep) -> dict[SlotRecord, int]:
+    """Count the step for its suspects. Return those that should leave, with their numbers of corrected steps."""
+    counts = job.verdicts.counts
+    suspects = min(step.by_check.values(), key=len)
+    is_cause_unknown = 1 < job.round.size <= len(suspects)
+    unreliable: dict[SlotRecord, int] = {}
+    for record, name in suspects.items():
+        device = record.slot, name
+        counts.rejected[device] += 1
+        if is_cause_unknown or record in step.uncorrected:
+            continue
+        counts.corrected[device] += 1
+        if counts.corrected[device] >= CORRECTED_LIMIT and not record.suspect:
+            unreliable[record] = counts.corrected[device]
+    return unreliable
+
+
+def _describe(device: Device) -> str:
+    slot, name = device
+    if name.startswith("GPU"):
+        return f"{slot} ({name})"
+    return slot
+
+
+def _replace(job: JobState, unreliable: dict[SlotRecord, int]) -> None:
+    times = min(unreliable.values())
+    why = f"a rerun has corrected the results of {wording.listing(record.slot for record in unreliable)} {times} times"
+    out = {excluded for record in unreliable for excluded in job.excluded_with(record)}
+    if not _has_spares(job, out):
+        if times == CORRECTED_LIMIT:  # each further error tries again, without another line
+            job.log(SuspectEvent(f"{why}, but no hot spare is available: check the hardware", level="warning"))
+        return
+    can_save = job.keeps_saves or job.script.own_saves_round == job.round.index
+    if can_save and job.phase is JobPhase.RUNNING:
+        refusal = planned_restart.plan_restart(job, why, unreliable)
+        if not refusal:
+            return
+    for record in out:
+        record.left_out |= {LeftOut.SLOW}
+    job.log(SuspectEvent(f"{why}: a hot spare takes over at the next restart", level="warning"))
+
+
+def _has_spares(job: JobState, out: set[SlotRecord]) -> bool:
+    try:
+        return planned_restart.size_without(job, out) >= job.round.size
+    except CannotPlace:
+        return False
