@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from ..checkpoint_io.storage.location import location_of, storage
 from ..protocol.config.bridge import FIELDS, TABLES, Field, UnknownField, map_bridge
 from ..protocol.config.documents import BadDocument, parse_toml, plain_key, read_text, toml_value
+from ..protocol.config.given_sections import as_fields, as_given
 from ..protocol.config.knobs import KnobKind, Value, unquoted
 from ..protocol.config.rules import (
     ConfigurationError,
@@ -147,7 +148,7 @@ class Configuration(msgspec.Struct, frozen=True):
         return KNOBS[name].show(getattr(self.settings, name))
 
     def _text(self, name: str) -> str:
-        return KNOBS[name].text_of(getattr(self.settings, name))
+        return KNOBS[name].text_of(as_given(self.settings, name))
 
 
 class Source(msgspec.Struct, frozen=True):
@@ -224,12 +225,12 @@ class ConfigurationBuilder:
 
     def finish(self) -> Configuration:
         """Return the configuration, or raise ConfigurationError with every violation."""
-        for unmet in list(need_violations(Settings(**cast(dict[str, Any], self.values)), self.sources)):
+        for unmet in list(need_violations(Settings(**as_fields(self.values)), self.sources)):
             name, *needed = unmet.knobs
             if name in self.optional and name in self.values:
                 del self.values[name], self.sources[name]
                 self.ignored.setdefault(f"{' and '.join(needed)} {'are' if needed[1:] else 'is'} off", []).append(name)
-        settings = Settings(**cast(dict[str, Any], self.values))
+        settings = Settings(**as_fields(self.values))
         derived = derived_timeouts(settings, self.sources)
         settings = replace(settings, **derived)
         if "save_timeout" in self.sources and settings.save_timeout_mode == "auto" and not settings.save_is_total:

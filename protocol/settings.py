@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from .config.knobs import OFF as OFF
-from .config.knobs import Knob, KnobKind, knobs_of
+from .config.knobs import Knob, KnobKind, Settable, knobs_of, limits_of
 from .config.monitoring import EVENTS
 
 SAVE, LOCAL = "save", "non_persistent_local_ckpt_dir"
@@ -42,21 +42,28 @@ class Settings(msgspec.Struct, frozen=True):
         Literal["node", "rank"],
         Knob(
             "Take the whole node out of training when one of its ranks dies, or only that rank.",
+            Settable.BY_SCRIPT,
             group="world size and hot spares",
         ),
     ] = "node"
     active_world_size: Annotated[
-        int | None, Knob("Train on N ranks and keep the others as hot spares.", off="all ranks train")
+        int | None,
+        Knob("Train on N ranks and keep the others as hot spares.", Settable.BY_SCRIPT, off="all ranks train"),
     ] = None
     warm_spares: Annotated[
-        bool, Knob("Accepted and ignored: every hot spare prepares itself, and none runs training code ahead.")
+        bool,
+        Knob(
+            "Accepted and ignored: every hot spare prepares itself, and none runs training code ahead.",
+            Settable.BY_SCRIPT,
+        ),
     ] = False
-    min_world_size: Annotated[int, Knob("End the job if fewer than N ranks are left.")] = 1
+    min_world_size: Annotated[int, Knob("End the job if fewer than N ranks are left.", Settable.BY_SCRIPT)] = 1
     replacement_timeout: Annotated[
         float | Literal["auto"],
         Knob(
             "Wait this long for a replacement node before ending a job that is too small. auto is 0 under Slurm and on "
             "a single node, 10 minutes under Kubernetes, and otherwise 30 s.",
+            Settable.WHILE_RUNNING,
             zero=True,
         ),
     ] = "auto"
@@ -65,35 +72,50 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "When a node joins a job that is below its full size, wait this long for more, then save and restart with "
             "them. Applies with --nnodes, or if set explicitly.",
+            Settable.BY_SCRIPT,
             off="new nodes are hot spares until the next round",
             zero=True,
         ),
     ] = 10.0
-    world_size_multiple_of: Annotated[int, Knob("Keep the world size a multiple of N.")] = 1
+    world_size_multiple_of: Annotated[int, Knob("Keep the world size a multiple of N.", Settable.BY_SCRIPT)] = 1
     world_size_divisor_of: Annotated[
         int | None,
-        Knob("Keep the world size a divisor of N, so that a fixed global batch divides evenly.", off="any world size"),
+        Knob(
+            "Keep the world size a divisor of N, so that a fixed global batch divides evenly.",
+            Settable.BY_SCRIPT,
+            off="any world size",
+        ),
     ] = None
     segment_size: Annotated[
         int | None,
-        Knob("Keep each block of N consecutive ranks within one NVLink domain.", off="NVLink domains are ignored"),
+        Knob(
+            "Keep each block of N consecutive ranks within one NVLink domain.",
+            Settable.AT_LAUNCH,
+            off="NVLink domains are ignored",
+        ),
     ] = None
     inexact_data: Annotated[
         Literal["auto", "refuse", "resize", "allow"],
         Knob(
             "What to do about a resume that skips or repeats samples or lacks a change: refuse it only if that is "
-            "shown to do harm, always refuse it, allow only other samples after a resize, or allow all."
+            "shown to do harm, always refuse it, allow only other samples after a resize, or allow all.",
+            Settable.BY_SCRIPT,
         ),
     ] = "auto"
     relay_min_agents: Annotated[
         int | None,
-        Knob("Accepted and ignored: every agent communicates directly with the controller.", off="no relays"),
+        Knob(
+            "Accepted and ignored: every agent communicates directly with the controller.",
+            Settable.BY_SCRIPT,
+            off="no relays",
+        ),
     ] = None
     network_interface: Annotated[
         str | None,
         Knob(
             "Listen on this network interface only, and give its address to other nodes. Of a comma-separated list, "
             "each node uses the first that has an address.",
+            Settable.AT_LAUNCH,
             off="loopback on one machine, otherwise all interfaces",
             kind=KnobKind.INTERFACES,
         ),
@@ -103,6 +125,7 @@ class Settings(msgspec.Struct, frozen=True):
         int | None,
         Knob(
             "Restart at most N times in a row without training progress.",
+            Settable.BY_SCRIPT,
             group="restart limits",
             off="no limit",
             zero=True,
@@ -113,22 +136,24 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "Ask the scheduler to requeue a failed job at most N times in a row without training progress. "
             "Outside Slurm, the default is 0.",
+            Settable.AT_LAUNCH,
             off="no limit",
             zero=True,
         ),
     ] = 2
     max_iterations: Annotated[
         int | None,
-        Knob("Run at most N rounds in total: the first run plus N-1 restarts.", off="no limit"),
+        Knob("Run at most N rounds in total: the first run plus N-1 restarts.", Settable.BY_SCRIPT, off="no limit"),
     ] = None
     max_rank_faults: Annotated[
-        int | None, Knob("End the job after more than N rank failures in total.", off="no limit")
+        int | None, Knob("End the job after more than N rank failures in total.", Settable.BY_SCRIPT, off="no limit")
     ] = None
 
     soft_timeout: Annotated[
         float,
         Knob(
             "Interrupt a rank that makes no progress for this long, except in setup, a pause or a section.",
+            Settable.WHILE_RUNNING,
             group="hang and node failure detection",
             off="never interrupt",
             less_than={
@@ -141,15 +166,19 @@ class Settings(msgspec.Struct, frozen=True):
         float,
         Knob(
             "Kill a rank that makes no progress for this long, except in setup, a pause or a section.",
+            Settable.WHILE_RUNNING,
             off="never kill",
             less_than={"barrier_timeout": "a hung rank must be killed before the restart barrier times out"},
         ),
     ] = 90.0
-    observe_only: Annotated[bool, Knob("Only log hung ranks; do not interrupt or kill them.")] = False
+    observe_only: Annotated[bool, Knob("Only log hung ranks; do not interrupt or kill them.", Settable.BY_SCRIPT)] = (
+        False
+    )
     rank_section_timeouts: Annotated[
         str,
         Knob(
             "Limit the time spent in each named section. The setup timeout also covers all work before the first ping.",
+            Settable.WHILE_RUNNING,
             kind=KnobKind.LIMITS,
         ),
     ] = "setup=600,step=180,checkpointing=420"
@@ -157,33 +186,52 @@ class Settings(msgspec.Struct, frozen=True):
         float,
         Knob(
             "Limit the time spent between sections. If set explicitly, this also applies before the first section.",
+            Settable.WHILE_RUNNING,
             off="no timeout",
         ),
     ] = 300.0
     section_warmup_timeout: Annotated[
-        float, Knob("Allow at least this long for the first three runs of each section in a process.", zero=True)
+        float,
+        Knob(
+            "Allow at least this long for the first three runs of each section in a process.",
+            Settable.WHILE_RUNNING,
+            zero=True,
+        ),
     ] = 600.0
     initial_rank_heartbeat_timeout: Annotated[
-        float, Knob("Wait this long for the first heartbeat of a trainer that sends heartbeats.", off="no timeout")
+        float,
+        Knob(
+            "Wait this long for the first heartbeat of a trainer that sends heartbeats.",
+            Settable.WHILE_RUNNING,
+            off="no timeout",
+        ),
     ] = 1800.0
     rank_heartbeat_timeout: Annotated[
-        float, Knob("Allow this long between two heartbeats of a trainer.", off="no timeout")
+        float, Knob("Allow this long between two heartbeats of a trainer.", Settable.WHILE_RUNNING, off="no timeout")
     ] = 300.0
     output_timeout: Annotated[
         float,
         Knob(
             "Treat an unmodified script as hung if no rank prints anything for this long.",
+            Settable.WHILE_RUNNING,
             off="output is not monitored",
         ),
     ] = OFF
     observe_script: Annotated[
-        bool, Knob("Observe an unmodified script: count its steps, diagnose its hangs and guard its checkpoints.")
+        bool,
+        Knob(
+            "Observe an unmodified script: count its steps, diagnose its hangs and guard its checkpoints.",
+            Settable.BY_SCRIPT,
+        ),
     ] = True
-    calc_ft_timeouts: Annotated[bool, Knob("Learn section and heartbeat timeouts from measured durations.")] = False
+    calc_ft_timeouts: Annotated[
+        bool, Knob("Learn section and heartbeat timeouts from measured durations.", Settable.BY_SCRIPT)
+    ] = False
     safety_factor: Annotated[
         int | float,
         Knob(
             "Set each learned timeout to X times the usual duration.",
+            Settable.BY_SCRIPT,
             kind=KnobKind.FACTOR,
             needs={"calc_ft_timeouts": LEARNING},
         ),
@@ -192,6 +240,7 @@ class Settings(msgspec.Struct, frozen=True):
         str | None,
         Knob(
             "Store learned timeouts (ft_state.json) in this directory.",
+            Settable.BY_SCRIPT,
             kind=KnobKind.DIRECTORY,
             off="use the run directory",
             needs={"calc_ft_timeouts": LEARNING},
@@ -201,6 +250,7 @@ class Settings(msgspec.Struct, frozen=True):
         float,
         Knob(
             "Send a heartbeat from each agent to the controller at this interval.",
+            Settable.BY_SCRIPT,
             less_than={"heartbeat_timeout": "a healthy agent must send at least one heartbeat within the timeout"},
         ),
     ] = 30.0
@@ -208,6 +258,7 @@ class Settings(msgspec.Struct, frozen=True):
         float,
         Knob(
             "Treat a node as lost if its agent sends nothing for this long.",
+            Settable.BY_SCRIPT,
             less_than={"barrier_timeout": "a lost node must be detected before the restart barrier times out"},
             max_days=20,
         ),
@@ -216,18 +267,21 @@ class Settings(msgspec.Struct, frozen=True):
         float,
         Knob(
             "Let an agent start a failover controller when the controller has been unreachable for this long.",
+            Settable.BY_SCRIPT,
             off="no failover",
             less_than={"controller_timeout": "failover must begin before agents stop their ranks"},
         ),
     ] = 10.0
     controller_timeout: Annotated[
-        float, Knob("Stop a node's ranks when the controller has been unreachable for this long.")
+        float,
+        Knob("Stop a node's ranks when the controller has been unreachable for this long.", Settable.WHILE_RUNNING),
     ] = 600.0
 
     forming_timeout: Annotated[
         float,
         Knob(
             "Wait this long for all agents and ranks to join when the job starts.",
+            Settable.AT_LAUNCH,
             group="startup, restart and shutdown",
         ),
     ] = 600.0
@@ -235,52 +289,70 @@ class Settings(msgspec.Struct, frozen=True):
         float,
         Knob(
             "At the start, wait this long for more agents once min_world_size ranks have joined. "
-            "With --nnodes=MIN:MAX, the default is 30 s."
+            "With --nnodes=MIN:MAX, the default is 30 s.",
+            Settable.AT_LAUNCH,
         ),
     ] = 600.0
     startup_timeout: Annotated[
-        float, Knob("Allow a new process this long to import the script and reach its resilient function.")
+        float,
+        Knob(
+            "Allow a new process this long to import the script and reach its resilient function.",
+            Settable.WHILE_RUNNING,
+        ),
     ] = 600.0
     last_call_wait: Annotated[
         float,
         Knob(
             "After a fault, wait at most this long for concurrent failures before restarting.",
+            Settable.BY_SCRIPT,
             zero=True,
             less_than={"barrier_timeout": "failures must be collected before the restart barrier times out"},
         ),
     ] = 1.0
     barrier_timeout: Annotated[
-        float, Knob("Wait this long for every rank to reach the restart barrier after a round ends.")
+        float,
+        Knob("Wait this long for every rank to reach the restart barrier after a round ends.", Settable.WHILE_RUNNING),
     ] = 120.0
     completion_timeout: Annotated[
-        float, Knob("After the first rank returns, wait this long for the others, not counting pauses and sections.")
+        float,
+        Knob(
+            "After the first rank returns, wait this long for the others, not counting pauses and sections.",
+            Settable.WHILE_RUNNING,
+        ),
     ] = 120.0
     termination_grace_time: Annotated[
         float,
         Knob(
             "Give a rank this long to exit after SIGTERM, or when the job stops, before killing it.",
+            Settable.WHILE_RUNNING,
             zero=True,
             less_than={"barrier_timeout": "a terminated rank must exit before the restart barrier times out"},
         ),
     ] = 1.0
     preempt_time: Annotated[
         float,
-        Knob("When the job is asked to stop, allow this long to save and commit a checkpoint and exit.", zero=True),
+        Knob(
+            "When the job is asked to stop, allow this long to save and commit a checkpoint and exit.",
+            Settable.AT_LAUNCH,
+            zero=True,
+        ),
     ] = 60.0
     on_sigterm: Annotated[
         Literal["auto", "drain", "stop"],
         Knob(
             "When only some agents receive SIGTERM, drain their nodes or stop the job. auto drains under Kubernetes "
             "and with --nnodes=MIN:MAX, but never under Slurm.",
+            Settable.BY_SCRIPT,
         ),
     ] = "auto"
     exit_signal_handler: Annotated[
-        bool, Knob("Save a checkpoint and exit when the scheduler sends a preemption signal.")
+        bool, Knob("Save a checkpoint and exit when the scheduler sends a preemption signal.", Settable.BY_SCRIPT)
     ] = True
     exit_signal: Annotated[
         Literal["SIGTERM", "SIGUSR1", "SIGUSR2"],
         Knob(
             "Treat this signal as the preemption signal when a rank receives it.",
+            Settable.BY_SCRIPT,
             aliases={
                 "term": "SIGTERM",
                 "usr1": "SIGUSR1",
@@ -295,30 +367,40 @@ class Settings(msgspec.Struct, frozen=True):
         bool,
         Knob(
             "Keep DataLoader workers alive when they receive the preemption signal.",
+            Settable.BY_SCRIPT,
             needs={"exit_signal_handler": "the preemption signal is not handled otherwise"},
         ),
     ] = True
     exit_duration_in_mins: Annotated[
-        int | None, Knob("Save a checkpoint and exit with code 0 after N minutes.", off="no time limit", unit_s=60)
+        int | None,
+        Knob(
+            "Save a checkpoint and exit with code 0 after N minutes.",
+            Settable.AT_LAUNCH,
+            off="no time limit",
+            unit_s=60,
+        ),
     ] = None
-    exit_interval: Annotated[int | None, Knob("Save a checkpoint and exit every N steps.", off="never")] = None
-    exit_timeout: Annotated[float, Knob("Kill a process that is still running this long after it began to exit.")] = (
-        300.0
-    )
+    exit_interval: Annotated[
+        int | None, Knob("Save a checkpoint and exit every N steps.", Settable.BY_SCRIPT, off="never")
+    ] = None
+    exit_timeout: Annotated[
+        float, Knob("Kill a process that is still running this long after it began to exit.", Settable.WHILE_RUNNING)
+    ] = 300.0
 
     straggler_detection: Annotated[
-        bool, Knob("Detect and report slow ranks that delay the others.", group="stragglers")
+        bool, Knob("Detect and report slow ranks that delay the others.", Settable.BY_SCRIPT, group="stragglers")
     ] = True
     calc_relative_gpu_perf: Annotated[
-        bool, Knob("Compare each rank's speed with that of the other ranks.", needs=DETECTION)
+        bool, Knob("Compare each rank's speed with that of the other ranks.", Settable.BY_SCRIPT, needs=DETECTION)
     ] = True
     calc_individual_gpu_perf: Annotated[
-        bool, Knob("Compare each rank's speed with its own earlier speed.", needs=DETECTION)
+        bool, Knob("Compare each rank's speed with its own earlier speed.", Settable.BY_SCRIPT, needs=DETECTION)
     ] = True
     gpu_relative_perf_threshold: Annotated[
         str,
         Knob(
             "Report a rank as a straggler below this fraction of the other ranks' speed.",
+            Settable.BY_SCRIPT,
             kind=KnobKind.SHARE,
             needs={"calc_relative_gpu_perf": "the threshold applies only to that comparison"},
         ),
@@ -327,19 +409,25 @@ class Settings(msgspec.Struct, frozen=True):
         str,
         Knob(
             "Report a rank as a straggler below this fraction of its own earlier speed.",
+            Settable.BY_SCRIPT,
             kind=KnobKind.SHARE,
             needs={"calc_individual_gpu_perf": "the threshold applies only to that comparison"},
         ),
     ] = "0.7"
     on_straggler: Annotated[
         Literal["log", "swap", "stop"],
-        Knob("Only log a straggler, swap it for a hot spare, or stop the job.", needs=DETECTION),
+        Knob("Only log a straggler, swap it for a hot spare, or stop the job.", Settable.BY_SCRIPT, needs=DETECTION),
     ] = "log"
     straggler_report_time_interval: Annotated[
-        float, Knob("Log the ranks' speed scores at this interval.", off="no scores are logged")
+        float, Knob("Log the ranks' speed scores at this interval.", Settable.BY_SCRIPT, off="no scores are logged")
     ] = 300.0
     num_gpu_perf_scores_to_print: Annotated[
-        int, Knob("List the N slowest and the N fastest ranks in each report of speed scores.", needs=DETECTION)
+        int,
+        Knob(
+            "List the N slowest and the N fastest ranks in each report of speed scores.",
+            Settable.BY_SCRIPT,
+            needs=DETECTION,
+        ),
     ] = 5
 
     rerun_mode: Annotated[
@@ -347,29 +435,39 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "Mode validate_results reruns a step that round.validate() rejects, to diagnose it. "
             "report_determinism_stats runs every step twice and reports the differences. disabled skips these checks.",
+            Settable.BY_SCRIPT,
             group="silent data corruption",
         ),
     ] = "validate_results"
     check_for_nan_in_loss: Annotated[
-        bool, Knob('Reject a NaN or infinite loss in round.validate("loss", ...) and in Megatron Bridge.')
+        bool,
+        Knob(
+            'Reject a NaN or infinite loss in round.validate("loss", ...) and in Megatron Bridge.', Settable.BY_SCRIPT
+        ),
     ] = True
     check_for_spiky_loss: Annotated[
-        bool, Knob('Rerun a step whose loss spikes, in round.validate("loss", ...) and in Megatron Bridge.')
+        bool,
+        Knob(
+            'Rerun a step whose loss spikes, in round.validate("loss", ...) and in Megatron Bridge.', Settable.BY_SCRIPT
+        ),
     ] = False
     spiky_loss_factor: Annotated[
         int | float | None,
         Knob(
             "Treat a loss above X times its recent median as a spike.",
+            Settable.BY_SCRIPT,
             kind=KnobKind.FACTOR,
             off="derive the limit from the spread of recent losses",
             needs={"check_for_spiky_loss": "the factor applies only to that check"},
         ),
     ] = None
     replica_check_interval: Annotated[
-        int | None, Knob("Compare replicated parameters across ranks every N steps.", off="never compare")
+        int | None,
+        Knob("Compare replicated parameters across ranks every N steps.", Settable.BY_SCRIPT, off="never compare"),
     ] = 100
     replay_every: Annotated[
-        int | None, Knob("Run every Nth step twice and require bitwise identical results.", off="never replay")
+        int | None,
+        Knob("Run every Nth step twice and require bitwise identical results.", Settable.BY_SCRIPT, off="never replay"),
     ] = None
 
     respawn: Annotated[
@@ -377,6 +475,7 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "Replace a process that has died or was killed for a hang. The new one joins as a hot spare. A healthy "
             "process that a restart ends is always replaced.",
+            Settable.BY_SCRIPT,
             group="rank processes",
         ),
     ] = True
@@ -385,18 +484,25 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "Choose how the ranks of a resilient function restart: auto reuses healthy processes until that fails "
             "repeatedly, and process replaces all processes at every restart. Other scripts always get new processes.",
+            Settable.BY_SCRIPT,
         ),
     ] = "auto"
     recovery_timeout: Annotated[
-        float, Knob("Replace a process that is blocked for this long while aborting or tearing down a round.")
+        float,
+        Knob(
+            "Replace a process that is blocked for this long while aborting or tearing down a round.",
+            Settable.WHILE_RUNNING,
+        ),
     ] = 10.0
     gpu_health_check: Annotated[
-        bool, Knob("Check each node's GPUs, NVLinks and NICs before it gets ranks, and after faults.")
+        bool,
+        Knob("Check each node's GPUs, NVLinks and NICs before it gets ranks, and after faults.", Settable.AT_LAUNCH),
     ] = True
     node_health_command: Annotated[
         str | None,
         Knob(
             "Run this shell command on each node before it gets ranks, and after faults. A failure excludes the node.",
+            Settable.AT_LAUNCH,
             kind=KnobKind.COMMAND,
             off="no command",
         ),
@@ -406,15 +512,17 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "Import these modules ahead of time so that replacement processes start faster. auto selects the "
             "installed packages that the script imports.",
+            Settable.AT_LAUNCH,
             kind=KnobKind.MODULES,
             off="preload only torch",
         ),
     ] = "auto"
-    empty_cuda_cache: Annotated[bool, Knob("Release cached CUDA memory between rounds.")] = True
+    empty_cuda_cache: Annotated[bool, Knob("Release cached CUDA memory between rounds.", Settable.BY_SCRIPT)] = True
     monitor_process_logdir: Annotated[
         str | None,
         Knob(
             "Copy the stdout and stderr of each rank to files in this directory.",
+            Settable.BY_SCRIPT,
             kind=KnobKind.DIRECTORY,
             off="no copies",
         ),
@@ -424,6 +532,7 @@ class Settings(msgspec.Struct, frozen=True):
         int | None,
         Knob(
             "Serve Prometheus metrics and /status.json on this port of the controller's host. 0 picks a free port.",
+            Settable.AT_LAUNCH,
             group="metrics and notifications",
             off="no metrics",
             zero=True,
@@ -433,6 +542,7 @@ class Settings(msgspec.Struct, frozen=True):
         str,
         Knob(
             "Serve the metrics on this address, without authentication. 0.0.0.0 means all interfaces.",
+            Settable.AT_LAUNCH,
             kind=KnobKind.ADDRESS,
             needs={"metrics_port": "no metrics are served without a port"},
             aliases={"localhost": "127.0.0.1", "*": "0.0.0.0"},
@@ -442,6 +552,7 @@ class Settings(msgspec.Struct, frozen=True):
         str | None,
         Knob(
             "Post notifications as Slack-compatible JSON to the URL in this file, or with env:NAME in that variable.",
+            Settable.AT_LAUNCH,
             kind=KnobKind.WEBHOOK,
             off="no webhook",
         ),
@@ -450,30 +561,52 @@ class Settings(msgspec.Struct, frozen=True):
         str | None,
         Knob(
             "Run this shell command for each notification, with its JSON on stdin and its text in NOTIFY_TEXT.",
+            Settable.AT_LAUNCH,
             kind=KnobKind.COMMAND,
             off="no command",
         ),
     ] = None
     notify_on: Annotated[
         str,
-        Knob(f"Notify of these events only: {', '.join(EVENTS)}.", kind=KnobKind.EVENTS, needs=NOTIFYING),
+        Knob(
+            f"Notify of these events only: {', '.join(EVENTS)}.",
+            Settable.AT_LAUNCH,
+            kind=KnobKind.EVENTS,
+            needs=NOTIFYING,
+        ),
     ] = "all"
     notify_interval: Annotated[
-        float, Knob("Send at most one notification in this time, with all events since the last one.", needs=NOTIFYING)
+        float,
+        Knob(
+            "Send at most one notification in this time, with all events since the last one.",
+            Settable.AT_LAUNCH,
+            needs=NOTIFYING,
+        ),
     ] = 60.0
 
-    simulate_fault: Annotated[bool, Knob("Inject one fault into one rank, once per job.", group="fault injection")] = (
-        False
-    )
+    simulate_fault: Annotated[
+        bool, Knob("Inject one fault into one rank, once per job.", Settable.BY_SCRIPT, group="fault injection")
+    ] = False
     simulated_fault_type: Annotated[
         Literal["random", "rank_killed", "rank_hung"],
-        Knob("Choose the injected fault: rank_killed sends SIGKILL, and rank_hung sends SIGSTOP.", needs=SIMULATED),
+        Knob(
+            "Choose the injected fault: rank_killed sends SIGKILL, and rank_hung sends SIGSTOP.",
+            Settable.BY_SCRIPT,
+            needs=SIMULATED,
+        ),
     ] = "random"
     simulated_fault_rank: Annotated[
-        int | None, Knob("Inject the fault into rank N.", off="a random rank", zero=True, needs=SIMULATED)
+        int | None,
+        Knob("Inject the fault into rank N.", Settable.BY_SCRIPT, off="a random rank", zero=True, needs=SIMULATED),
     ] = None
     simulated_fault_base_delay: Annotated[
-        float, Knob("Inject the fault after all ranks have been running for this long.", zero=True, needs=SIMULATED)
+        float,
+        Knob(
+            "Inject the fault after all ranks have been running for this long.",
+            Settable.BY_SCRIPT,
+            zero=True,
+            needs=SIMULATED,
+        ),
     ] = 0.0
 
     save: Annotated[
@@ -481,6 +614,7 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "Write durable checkpoints to this directory, which all nodes must share, or to an object store such as "
             "s3://bucket/run.",
+            Settable.AT_ONE_STEP,
             group="checkpoints",
             kind=KnobKind.DIRECTORY,
             off="no durable checkpoints",
@@ -491,6 +625,7 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "Save a durable checkpoint every N steps. auto picks the interval that loses the least time, and "
             "continuous starts a checkpoint as soon as the previous one is committed.",
+            Settable.AT_ONE_STEP,
             off="no periodic checkpoints",
             needs=DURABLE,
         ),
@@ -499,6 +634,7 @@ class Settings(msgspec.Struct, frozen=True):
         int | None,
         Knob(
             "Keep only the N newest committed checkpoints.",
+            Settable.WHILE_RUNNING,
             off="keep all",
             needs={SAVE: "only durable checkpoints are retained by count"},
             aliases={"-1": None},
@@ -509,6 +645,7 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "Roll back to the checkpoint of step N, and fail if there is none. A requeued or resubmitted job continues "
             "from what was saved after the rollback.",
+            Settable.BY_SCRIPT,
             off="resume from the newest",
             needs={f"{SAVE} or {LOCAL}": "the job resumes only from its checkpoint directories"},
         ),
@@ -517,16 +654,18 @@ class Settings(msgspec.Struct, frozen=True):
         int | None,
         Knob(
             "Roll back to the same ckpt_step (perdure's or Megatron's) again, once each time that this number changes.",
+            Settable.BY_SCRIPT,
             off="roll back once",
         ),
     ] = None
     async_save: Annotated[
-        bool, Knob("Write checkpoints in the background while training continues.", needs=ANY_TIER)
+        bool, Knob("Write checkpoints in the background while training continues.", Settable.BY_SCRIPT, needs=ANY_TIER)
     ] = True
     on_busy: Annotated[
         Literal["skip", "wait"],
         Knob(
             "Skip a checkpoint, or wait, when all staging buffers are still being written.",
+            Settable.BY_SCRIPT,
             needs={**ANY_TIER, "async_save": "synchronous checkpoints never overlap"},
         ),
     ] = "skip"
@@ -535,6 +674,7 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "Fail a checkpoint that makes no progress for this long. If set explicitly, this limits the total time to "
             "write and commit it.",
+            Settable.WHILE_RUNNING,
             needs=ANY_TIER,
             max_days=20,
         ),
@@ -543,7 +683,8 @@ class Settings(msgspec.Struct, frozen=True):
         Literal["auto", "total", "stall"],
         Knob(
             "Choose what save_timeout limits: the total time, or the time without progress (stall). auto is total if "
-            "save_timeout is set explicitly."
+            "save_timeout is set explicitly.",
+            Settable.WHILE_RUNNING,
         ),
     ] = "auto"
     rescue: Annotated[
@@ -551,15 +692,20 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "Let perdure's loops and integrations record each step, so that a fault loses no finished step. auto "
             "stops if that keeps taking more than both 10 ms and 1 percent of a step.",
+            Settable.BY_SCRIPT,
             aliases={"true": "on", "false": "off", "off": "off"},
         ),
     ] = "auto"
     megatron_untested: Annotated[
         bool,
-        Knob("Use perdure's checkpoint writer also with the Megatron options that it has never run with, such as FP8."),
+        Knob(
+            "Use perdure's checkpoint writer also with the Megatron options that it has never run with, such as FP8.",
+            Settable.AT_LAUNCH,
+        ),
     ] = False
     require_stored: Annotated[
-        bool, Knob("Exit with code 99 instead of 0 if the last checkpoint is missing or has failed.")
+        bool,
+        Knob("Exit with code 99 instead of 0 if the last checkpoint is missing or has failed.", Settable.BY_SCRIPT),
     ] = True
 
     non_persistent_local_ckpt_dir: Annotated[
@@ -567,6 +713,7 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "Write local checkpoints to this directory on each node's own disk. They are fast, but are lost with the "
             "node.",
+            Settable.BY_SCRIPT,
             group="local checkpoints",
             kind=KnobKind.DIRECTORY,
             off="no local checkpoints",
@@ -577,6 +724,7 @@ class Settings(msgspec.Struct, frozen=True):
         int | Literal["auto"] | None,
         Knob(
             "Save a local checkpoint every N steps. auto saves as often as pays, up to every step.",
+            Settable.AT_ONE_STEP,
             off="no local checkpoints",
             needs={LOCAL: "local checkpoints are disabled without a directory"},
             less_than={"save_interval": "local checkpoints must be more frequent than durable ones"},
@@ -587,6 +735,7 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "Name the shared directory in which the trainer saves durable checkpoints by itself. Without save, this "
             "directory identifies the training that local checkpoints belong to. Set automatically for Megatron.",
+            Settable.BY_SCRIPT,
             kind=KnobKind.DIRECTORY,
             off="jobs without save that share a local directory are one training",
         ),
@@ -596,6 +745,7 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "Choose what each rank writes locally: its share of the state (fully_parallel) or all state that it holds "
             "(atomic).",
+            Settable.BY_SCRIPT,
             needs={LOCAL: "the setting applies only to local checkpoints"},
         ),
     ] = "fully_parallel"
@@ -603,6 +753,7 @@ class Settings(msgspec.Struct, frozen=True):
         int,
         Knob(
             "Replicate each node's local checkpoints to N other nodes.",
+            Settable.BY_SCRIPT,
             zero=True,
             needs={LOCAL: "only local checkpoints are replicated"},
             aliases={**dict.fromkeys(("true", "yes", "on"), 1), **dict.fromkeys(("false", "no", "off"), 0)},
@@ -613,9 +764,17 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "Stop the job, or start training over, if local checkpoints have lost shards and no other checkpoint "
             "exists.",
+            Settable.BY_SCRIPT,
             needs={LOCAL: "only a local checkpoint can lose some of its shards with a node"},
         ),
     ] = "stop"
+
+    given_sections: str | None = None
+    """The part of `rank_section_timeouts` that the user has given, such as `step=180`. This is not a setting."""
+
+    def is_section_given(self, name: str) -> bool:
+        """Whether the user has given a timeout for the section `name`, even if that is its default."""
+        return self.given_sections is not None and name in limits_of(self.given_sections)
 
     @property
     def save_is_total(self) -> bool:

@@ -2,10 +2,9 @@
 
 import argparse
 import os
-import re
 
 from ...protocol.config.changeable import CHANGEABLE, refusal_of
-from ...protocol.config.knobs import KnobKind, Value, limits_of, parse, unquoted, written_limits
+from ...protocol.config.knobs import Value, parse
 from ...protocol.config.values import PathContext, Unusable
 from ...protocol.control.operator_request import Action
 from ...protocol.host.text import excerpt
@@ -59,11 +58,7 @@ def _parsed(name: str, text: str) -> Value:
     if len(text) > MAX_VALUE:
         raise UsageError(f"{name}={excerpt(text)}: a value must not be longer than {MAX_VALUE} characters; shorten it")
     try:
-        value = parse(KNOBS[name], text, text=True, context=PathContext(os.getcwd(), dict(os.environ)))
+        return parse(KNOBS[name], text, text=True, context=PathContext(os.getcwd(), dict(os.environ)))
     except Unusable as error:
         example = "" if error.example is None else f" {name}={error.example}"
         raise UsageError(f"{name}={excerpt(text)}: {error.rule}; {error.fix}{example}") from None
-    if KNOBS[name].kind is not KnobKind.LIMITS or not isinstance(value, str):
-        return value
-    named = {re.split("[=:]", pair)[0].strip() for pair in unquoted(text).split(",")}
-    return written_limits({section: limit for section, limit in limits_of(value).items() if section in named})

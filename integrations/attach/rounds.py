@@ -106,12 +106,7 @@ class _Script:
         else:
             for name in FRAMEWORKS[self._framework]:
                 training.patches.when_imported(name, self._attach_module)
-        settings = training.round.settings
-        if _setup_timeout(settings) != _setup_timeout(type(settings)()):  # the user has set one
-            return
         training.phases.watch_only_training()
-        if not training.resumes:  # otherwise the program is known to train
-            training.phases.suspend_timeouts()
 
     def _check_loop(self) -> str:
         """A script that has begun a second loop may skip its first one in a later job, as in a loop over folds."""
@@ -246,7 +241,3 @@ def _refuse_extra(training: FrameworkRound, directory: str, requested: object) -
             f"the script would resume from {path}, which perdure has added for the script's first training, in what "
             "may be another training: give each training an output directory of its own, or run it as its own job"
         )
-
-
-def _setup_timeout(settings: Any) -> list[str]:
-    return [pair for pair in settings.rank_section_timeouts.split(",") if pair.startswith("setup=")]

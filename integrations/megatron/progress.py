@@ -25,7 +25,6 @@ from ...worker_runtime.resume_check.check import current_check
 from ...worker_runtime.training.job_requests import refuse_script
 from .checkpoint_records import follow_passes
 
-DEFAULT_STEP_TIMEOUT = "step=180"
 SCHEDULES = "megatron.core.pipeline_parallel.schedules"
 TIMER_LOGGER = "megatron.core.utils"
 STEP_HOOKS = ("on_training_step_start", "on_training_step_end")
@@ -45,7 +44,7 @@ class LoopProgress:
     Args:
         round: The current round.
         finished_steps: Returns Megatron's count of steps. Called only between a training step and its evaluation.
-        uses_sections: Put setup and steps into sections. Otherwise a step may take any length of time.
+        uses_sections: Put setup and steps into sections. Otherwise only a given timeout for `step` limits a step.
     """
 
     def __init__(self, round: Round, finished_steps: Callable[[], int], *, uses_sections: bool) -> None:
@@ -56,8 +55,7 @@ class LoopProgress:
         """Whether all ranks have to save the latest step, for a stop or for `perdure checkpoint`."""
         self._round = round
         self._finished_steps = finished_steps
-        has_step_timeout = DEFAULT_STEP_TIMEOUT not in settings.rank_section_timeouts.split(",")
-        self._uses_sections = uses_sections or settings.calc_ft_timeouts or has_step_timeout
+        self._uses_sections = uses_sections or settings.calc_ft_timeouts
         self._open: dict[str, AbstractContextManager[None]] = {}
         self._step: int | None = None
         self._has_unreported_step = False
@@ -80,7 +78,7 @@ class LoopProgress:
         self._is_evaluating = False
         if "setup" in self._open:  # a round's first step warms up, so it has the timeout of setup for itself
             self._enter("setup")
-        elif self._uses_sections:
+        elif self._times_steps():
             self._enter("step")
 
     def on_training_step_end(self) -> None:
@@ -95,7 +93,7 @@ class LoopProgress:
             self._report_step(self._finished_steps())
         if not self._is_evaluating:  # the first step of an evaluation may start data loaders and compile
             self._pause(self._round.settings.section_warmup_timeout)
-        elif self._uses_sections:
+        elif self._times_steps():
             self._enter("step")
         self._is_evaluating = True
 
@@ -152,6 +150,12 @@ class LoopProgress:
         patches.replace(handler, "__enter__", enter)
         patches.replace(handler, "release", ignored)
         patches.replace(handler, "signals_received", signals_received)
+
+    def _times_steps(self) -> bool:
+        """Whether the next step is a section. A timeout for `step` alone does not limit the setup or the first step."""
+        if self._uses_sections:
+            return True
+        return self._step is not None and self._round.settings.is_section_given("step")
 
     def _report_activity(self) -> None:
         self._round.report_activity(has_trained=self._has_trained and not self._is_in_eval_step)

@@ -3,33 +3,15 @@
 from difflib import get_close_matches
 
 from ..host.text import excerpt
-from ..settings import KNOBS, SAVE
+from ..settings import KNOBS
+from .knobs import Settable
 
-TIMEOUTS = (
-    "soft_timeout",
-    "hard_timeout",
-    "rank_section_timeouts",
-    "rank_out_of_section_timeout",
-    "section_warmup_timeout",
-    "initial_rank_heartbeat_timeout",
-    "rank_heartbeat_timeout",
-    "output_timeout",
-    "controller_timeout",
-    "startup_timeout",
-    "replacement_timeout",
-    "barrier_timeout",
-    "completion_timeout",
-    "termination_grace_time",
-    "recovery_timeout",
-    "exit_timeout",
-    "save_timeout",
-    "save_timeout_mode",
-)
 INTERVALS = ("save_interval", "non_persistent_save_interval")
-AT_ONE_STEP = (SAVE, *INTERVALS)
+AT_ONE_STEP = tuple(name for name, knob in KNOBS.items() if knob.settable is Settable.AT_ONE_STEP)
 """The settings that decide where and when a rank saves, so that all ranks must change them at the same step."""
 OF_CHECKPOINTS = (*AT_ONE_STEP, "most_recent_k")
-CHANGEABLE = (*TIMEOUTS, *OF_CHECKPOINTS)
+_AT_ONCE = tuple(name for name, knob in KNOBS.items() if knob.settable is Settable.WHILE_RUNNING)
+CHANGEABLE = (*_AT_ONCE, *AT_ONE_STEP)
 
 
 def refusal_of(name: str) -> str:

@@ -8,10 +8,10 @@ import difflib
 import math
 import re
 from collections.abc import Mapping
-from enum import Enum
+from enum import Enum, auto
 from functools import cache
 from types import MappingProxyType
-from typing import Any, cast, get_args
+from typing import Annotated, Any, cast, get_args, get_origin
 
 import msgspec
 from msgspec.structs import replace
@@ -46,11 +46,25 @@ class KnobKind(Enum):
     EVENTS = "all, or a comma-separated list of events"
 
 
+class Settable(Enum):
+    """How late a setting can be set and still take effect. Each member includes the ones before it."""
+
+    AT_LAUNCH = auto()
+    """The setting is in use before any script runs, so `perdure.configure` warns of it."""
+    BY_SCRIPT = auto()
+    """`perdure.configure` can apply the setting."""
+    WHILE_RUNNING = auto()
+    """`perdure set` can change the setting at any time."""
+    AT_ONE_STEP = auto()
+    """Like WHILE_RUNNING, but all ranks must change it at the same step, because it decides where or when they save."""
+
+
 class Knob(msgspec.Struct, frozen=True):
     """The metadata of a setting, attached to its field in `Settings`.
 
     Attributes:
         meaning: The help text, for `--help` and the manual.
+        settable: How late the setting can be set. This depends on when the code reads it, so there is no default.
         group: The heading of the group that starts with this setting.
         off: What the value `off` does; empty if `off` is not allowed.
         zero: Whether zero is allowed.
@@ -64,6 +78,7 @@ class Knob(msgspec.Struct, frozen=True):
     """
 
     meaning: str
+    settable: Settable
     group: str = ""
     off: str = ""
     zero: bool = False
@@ -101,6 +116,8 @@ def knobs_of(settings: type[msgspec.Struct]) -> dict[str, Knob]:
     knobs: dict[str, Knob] = {}
     group = ""
     for field in msgspec.structs.fields(settings):
+        if get_origin(field.type) is not Annotated:
+            continue
         declared: tuple[Any, Knob] = get_args(field.type)
         allowed = get_args(declared[0]) or declared[:1]
         knob = declared[1]
@@ -218,7 +235,7 @@ def value_of(knob: Knob, given: object, word: str, context: PathContext) -> Valu
         case KnobKind.EVENTS:
             return events_of(knob.name, given)
         case KnobKind.LIMITS:
-            return changed_limits(knob, given)
+            return given_limits(knob, given)
         case KnobKind.SHARE:  # kept as text, because `show` takes a float for a duration
             share = number_of(given) or 0.0
             return repr(share) if 0 < share < 1 else None
@@ -270,8 +287,8 @@ def limits_of(text: str) -> Mapping[str, float]:
     return MappingProxyType({name: OFF if limit == "off" else float(limit) for name, _, limit in pairs})
 
 
-def changed_limits(knob: Knob, given: object) -> str | None:
-    """Merge the given section timeouts into the defaults; return None if they are invalid."""
+def given_limits(knob: Knob, given: object) -> str | None:
+    """Normalize the given section timeouts, without adding the defaults. Return None if they are invalid."""
     if isinstance(given, str):
         pairs = [[*re.split("[=:]", pair, maxsplit=1), ""] for pair in given.strip().removesuffix(",").split(",")]
         given = {pair[0].strip(): pair[1].strip() for pair in pairs}
@@ -279,14 +296,15 @@ def changed_limits(knob: Knob, given: object) -> str | None:
             return None  # a section has two timeouts
     if not isinstance(given, dict) or not given:
         return None
-    limits = dict(limits_of(str(knob.default)))
+    defaults = limits_of(str(knob.default))
+    limits: dict[str, float] = {}
     for name, limit in sorted(cast("dict[object, object]", given).items(), key=str):
         seconds = OFF if isinstance(limit, str) and limit.strip().lower() in OFF_WORDS else seconds_of(limit)
         if not isinstance(name, str) or not LIMIT_NAME.fullmatch(name) or seconds is None or seconds <= 0:
             return None
         limits[name] = seconds
-    if len(limits) > MAX_SECTIONS:
-        rule = f"{knob.name} allows at most {MAX_SECTIONS} names, including {', '.join(limits_of(str(knob.default)))}"
+    if len(limits.keys() | defaults.keys()) > MAX_SECTIONS:
+        rule = f"{knob.name} allows at most {MAX_SECTIONS} names, including {', '.join(defaults)}"
         raise Unusable(rule, "use one name for similar sections")
     return written_limits(limits)
 

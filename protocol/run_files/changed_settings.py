@@ -5,7 +5,8 @@ from pathlib import Path
 import msgspec
 
 from ..config.changeable import refusal_of
-from ..config.knobs import Value, parse
+from ..config.given_sections import DEFAULT_LIMITS, SECTIONS, as_fields
+from ..config.knobs import Value, limits_of, parse, written_limits
 from ..config.rules import UnreadableConfiguration, Violation
 from ..settings import KNOBS
 from .versions import decode_versioned, encode_readable
@@ -30,30 +31,46 @@ class _Entry(msgspec.Struct, frozen=True):
 class _Content(msgspec.Struct, frozen=True):
     settings: dict[str, _Entry]
     version: int = 1
+    has_default_sections: bool = True
+    """The value of `rank_section_timeouts` also lists sections that were not given, as up to release 0.5.0."""
 
 
 def encode_changed(changed: dict[str, ChangedSetting]) -> bytes:
     def entry(name: str) -> _Entry:
         return _Entry(*map(KNOBS[name].text_of, (changed[name].value, changed[name].replaces)))
 
-    return encode_readable(_Content({name: entry(name) for name in changed}))
+    return encode_readable(_Content({name: entry(name) for name in changed}, has_default_sections=False))
 
 
 def read_changed(run_dir: Path) -> dict[str, ChangedSetting]:
     """Return the changed settings of the job in `run_dir`. Raises UnreadableConfiguration."""
     path = run_dir / NAME
     try:
-        entries = decode_versioned(path.read_bytes(), _Content, path).settings
-        return {name: _parsed(name, entry) for name, entry in entries.items()}
+        content = decode_versioned(path.read_bytes(), _Content, path)
+        changed = {name: _parsed(name, entry) for name, entry in content.settings.items()}
     except FileNotFoundError:
         return {}
     except (OSError, ValueError, msgspec.MsgspecError) as error:
         rule = f"the settings that `perdure set` has changed cannot be read ({error})"
         fix = "repair the file, or delete it and pass those settings to the launcher"
         raise UnreadableConfiguration([Violation((), rule, fix, str(path))]) from None
+    if content.has_default_sections and SECTIONS in changed:
+        changed[SECTIONS] = _without_default_sections(changed[SECTIONS])
+    return changed
+
+
+def _without_default_sections(change: ChangedSetting) -> ChangedSetting:
+    """Leave out the sections with their default timeouts, which the release that wrote them took as not given."""
+    limits = limits_of(str(change.value))
+    given = {name: limit for name, limit in limits.items() if limit != DEFAULT_LIMITS.get(name)}
+    if not given:
+        # The operator has returned to the defaults. A value needs one section, and this one changes nothing.
+        given = {"checkpointing": DEFAULT_LIMITS["checkpointing"]}
+    return ChangedSetting(written_limits(given), change.replaces)
 
 
 def _parsed(name: str, entry: _Entry) -> ChangedSetting:
     if refusal := refusal_of(name):
         raise ValueError(refusal)
-    return ChangedSetting(parse(KNOBS[name], entry.value), parse(KNOBS[name], entry.replaces))
+    launched = as_fields({name: parse(KNOBS[name], entry.replaces)})
+    return ChangedSetting(parse(KNOBS[name], entry.value), launched[name])

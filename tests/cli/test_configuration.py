@@ -309,3 +309,9 @@ def test_a_job_does_not_wait_for_a_full_directory_that_its_training_has_left(tmp
     mark_moved(tmp_path, "/new")
     with pytest.raises(ConfigurationError, match="--save /new"):
         try_directories(chosen, ["save"])
+
+
+def test_only_the_given_sections_are_passed_on_to_another_command(tmp_path: Path) -> None:
+    found = read(tmp_path, "rank_section_timeouts = { step = '3m' }")
+    assert found.settings.is_section_given("step")
+    assert found.variables() == {"PERDURE_RANK_SECTION_TIMEOUTS": "step=180"}

@@ -7,6 +7,7 @@ from typing import get_args
 import msgspec
 import pytest
 
+from perdure.protocol.config.given_sections import SECTIONS, as_fields
 from perdure.protocol.config.knobs import KnobKind, Unusable, limits_of, parse, show
 from perdure.protocol.config.rules import ConfigurationError, size_violations, violations
 from perdure.protocol.settings import KNOBS, OFF, Settings
@@ -19,7 +20,7 @@ NODES_OWN = {"non_persistent_local_ckpt_dir": "/local", "non_persistent_save_int
 
 
 def test_every_setting_has_a_knob_and_every_knob_a_setting() -> None:
-    assert tuple(KNOBS) == Settings.__struct_fields__
+    assert (*KNOBS, "given_sections") == Settings.__struct_fields__
 
 
 def test_every_setting_is_used() -> None:
@@ -55,7 +56,7 @@ CAN_BE_OFF = OF_HANGS | {"takeover_timeout", "straggler_report_time_interval", "
 
 
 def test_off_is_documented_wherever_the_type_allows_it() -> None:
-    types = {field.name: get_args(field.type)[0] for field in msgspec.structs.fields(Settings)}
+    types = {field.name: get_args(field.type)[0] for field in msgspec.structs.fields(Settings) if field.name in KNOBS}
     optional = {name for name, type_ in types.items() if type(None) in get_args(type_)}
     assert {name for name, knob in KNOBS.items() if knob.off} == optional | CAN_BE_OFF
 
@@ -124,8 +125,12 @@ def test_a_wait_cannot_be_off(name: str) -> None:
 )
 def test_section_timeouts_are_merged_with_the_defaults(given: object, limits: str) -> None:
     knob = KNOBS["rank_section_timeouts"]
-    assert parse(knob, given, text=isinstance(given, str)) == limits
-    assert parse(knob, limits, text=True) == limits
+    parsed = parse(knob, given, text=isinstance(given, str))
+    assert parse(knob, parsed, text=True) == parsed
+    settings = Settings(**as_fields({SECTIONS: parsed}))
+    assert settings.rank_section_timeouts == limits
+    assert settings.is_section_given("step")
+    assert not settings.is_section_given("setup")
     assert limits_of(limits)["step"] in (9.0, OFF)
 
 

@@ -7,26 +7,21 @@ from dataclasses import replace
 import trio
 
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, SaveReports, Tier
-from ...protocol.config.knobs import limits_of
 from ...protocol.host.process_id import is_stopped
 from ...protocol.messages.controller_agent import Heartbeat, RankBeat, Stage, abridged
 from ...protocol.names import NO_ROUND, Slot
 from ...protocol.reports.step_times import StepTimes
-from ...protocol.settings import OFF, Settings
+from ...protocol.settings import OFF
 from ...protocol.transport.beat_times import until_next_beat_s
 from ..shared.step_times import step_times
 from .context import AgentContext
 from .machine.hang import RankProgress, progress_of
 from .machine.long_work import sample_interval_s
 from .machine.machine import LAG_LIMIT_S
-from .own_loads import SETUP, OwnLoads
-from .own_saves import SECTION, OwnSaves
+from .own_loads import OwnLoads
+from .own_saves import OwnSaves
 from .processes.rank_process import Processes, RankProcess
 
-DEFAULT_SAVE_S = limits_of(Settings().rank_section_timeouts)[SECTION]
-"""This timeout limits the time without progress. One that is set or learned limits the total."""
-DEFAULT_SETUP_S = limits_of(Settings().rank_section_timeouts)[SETUP]
-"""Like `DEFAULT_SAVE_S`, this timeout limits the time without progress only if it has its default value."""
 WATCH_S = 0.01
 """The interval between polls for the step at which a fault is to be injected."""
 
@@ -57,9 +52,9 @@ class HeartbeatReader:
             if not beat.ping_ns or page.may_wait_for_gpu(time.monotonic()):
                 page = replace(page, stopped=is_stopped(process.pid))
             advanced_at = self._own_saves.advanced_at.get(process.pid)
-            if advanced_at and limits.sections.get(SECTION) == DEFAULT_SAVE_S:
+            if advanced_at and not limits.save_is_total:
                 page = replace(page, pause_until=max(page.pause_until, advanced_at))
-            if limits.setup_s == DEFAULT_SETUP_S:
+            if not limits.setup_is_total:
                 page = self._own_loads.with_reads(process.pid, page)
             pages[slot] = page
         return pages

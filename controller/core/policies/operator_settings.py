@@ -15,7 +15,8 @@ import msgspec
 from msgspec.structs import replace
 
 from ....protocol.config.changeable import OF_CHECKPOINTS, refusal_of
-from ....protocol.config.knobs import MAX_SECTIONS, OFF, Value, limits_of, show, written_limits
+from ....protocol.config.given_sections import SECTIONS, as_fields, as_given
+from ....protocol.config.knobs import MAX_SECTIONS, OFF, Value, limits_of, show
 from ....protocol.config.rules import derived_timeouts, order_violations, violations
 from ....protocol.config.section_limits import configured_limits
 from ....protocol.control.rank_orders import NcclTimeout
@@ -29,7 +30,6 @@ from ..state.phase import Timer
 
 OPERATOR = "perdure set"
 """The source of a setting that an operator has changed."""
-SECTIONS = "rank_section_timeouts"
 WAITS = {
     "replacement_timeout": (Timer.REPLACEMENT,),
     "barrier_timeout": (Timer.BARRIER, Timer.ENTRY),
@@ -97,13 +97,11 @@ def _timeout_refusal(job: JobState, settings: Settings) -> str:
 
 def _completed(job: JobState, asked: Mapping[str, Value]) -> dict[str, Any]:
     """Return `asked` with the other sections' timeouts, and with the timeouts that have to rise."""
-    values: dict[str, Any] = dict(asked)
-    if isinstance(sections := values.get(SECTIONS), str):
-        limits = {**limits_of(job.settings.rank_section_timeouts), **limits_of(sections)}
-        if len(limits) > MAX_SECTIONS:
-            raise ValueError(f"{SECTIONS} would have {len(limits)} names, and allows at most {MAX_SECTIONS}")
-        values[SECTIONS] = written_limits(limits)
+    values = as_fields(asked, job.settings)
     checked = msgspec.convert(msgspec.structs.asdict(job.settings) | values, Settings)
+    count = len(limits_of(checked.rank_section_timeouts))
+    if count > MAX_SECTIONS:
+        raise ValueError(f"{SECTIONS} would have {count} names, and allows at most {MAX_SECTIONS}")
     return values | derived_timeouts(checked, {*job.sources, *values})
 
 
@@ -120,7 +118,8 @@ def apply(job: JobState, asked: Mapping[str, Value]) -> str:
     _extend_waits(job, before)
     job.touch_all()
     store(job, [name for name in asked if name != SAVE])
-    text = ", ".join(f"{name} = {show(value)} (was {show(getattr(before, name))})" for name, value in values.items())
+    names = [name for name in values if name in KNOBS]
+    text = ", ".join(f"{name} = {show(values[name])} (was {show(getattr(before, name))})" for name in names)
     if job.settings.save_is_total and not before.save_is_total and "save_timeout_mode" not in asked:
         text += "; save_timeout now limits a checkpoint's total time, unless you set save_timeout_mode=stall"
     return text
@@ -139,7 +138,7 @@ def store(job: JobState, names: list[str]) -> None:
     """Pass the current values of the settings `names` on to later attempts."""
     state = job.operator
     for name in names:
-        state.stored[name] = ChangedSetting(getattr(job.settings, name), getattr(state.launched, name))
+        state.stored[name] = ChangedSetting(as_given(job.settings, name), getattr(state.launched, name))
     if names:
         job.commands.append(KeepSettings(dict(state.stored)))
 
@@ -150,7 +149,7 @@ def with_changes(job: JobState, event: Opened) -> tuple[Settings, Mapping[str, s
     if not job.incarnation:
         state.stored = _inherited(job, event)
         state.launched = event.settings
-        state.values = {name: change.value for name, change in state.stored.items()}
+        state.values = as_fields({name: change.value for name, change in state.stored.items()})
         if state.values:
             state.values |= derived_timeouts(replace(event.settings, **state.values), {*event.sources, *state.values})
     if state.stored or event.changed:
@@ -167,7 +166,7 @@ def _inherited(job: JobState, event: Opened) -> dict[str, ChangedSetting]:
         return show(getattr(event.settings, name)) == show(event.changed[name].replaces)
 
     kept = {name: change for name, change in event.changed.items() if is_current(name)}
-    settings = replace(event.settings, **{name: change.value for name, change in kept.items()})
+    settings = replace(event.settings, **as_fields({name: change.value for name, change in kept.items()}))
     settings = replace(settings, **derived_timeouts(settings, {*event.sources, *kept}))
     # A conflict with a default does not count, because the script's settings are still to come.
     broken = (violation.knobs for violation in order_violations(settings))

@@ -3,8 +3,9 @@
 Rules for settings:
 1. The launcher wins. A setting from perdure.toml, the environment or the command line keeps its value, and one line
    reports a different value in the script. A script's value that conflicts with the launcher's is dropped likewise.
-2. Every other value takes effect, or ends the job with an error that names the launcher's option. Timeouts that are
-   not set rise with it, as they do at the launch.
+2. A value for a setting that was read before the script started (`Settable.AT_LAUNCH`) gets a warning that names the
+   launcher's option. Every other value takes effect, or ends the job if it comes after a round that needed it, as a
+   checkpoint directory may. Timeouts that are not set rise with a value, as they do at the launch.
 3. A rank sends its settings before it first reports that it is ready, so they precede the first round. Later
    settings replace earlier ones, because a reloaded script or a second training function may have others.
 4. Once a function has had a round, the settings with which a replacement, a hot spare or a late joiner reaches it
@@ -12,12 +13,14 @@ Rules for settings:
 5. A program that was taken for an unmodified script sends its settings during the first round, which then restarts.
 """
 
+import shlex
 from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 
 from ....protocol.checkpoints import Tier
-from ....protocol.config.knobs import Value, show
+from ....protocol.config.given_sections import GIVEN_SECTIONS, SECTIONS, as_fields, as_given
+from ....protocol.config.knobs import Settable, Value, show
 from ....protocol.config.rules import Violation, cite, derived_timeouts, order_violations, world_violations
 from ....protocol.control.script_requests import TRAINING_FIELDS
 from ....protocol.exit_codes import ExitCode
@@ -34,27 +37,9 @@ from .operator_settings import OPERATOR
 REMEMBERED_SETTINGS = 16
 """How many different settings the job recognizes. A script may call `perdure.configure` several times."""
 
-READ_AT_LAUNCH = frozenset(
-    {
-        "controller_timeout",
-        "elastic_wait",
-        "exit_duration_in_mins",
-        "forming_timeout",
-        "gpu_health_check",
-        "megatron_untested",
-        "node_health_command",
-        "num_job_retries_on_failure",
-        "preempt_time",
-        "preload",
-        "segment_size",
-        "startup_timeout",
-    }
-)
-"""Settings that are in use before any script runs."""
-
 
 def on_settings(job: JobState, event: ScriptConfigured) -> None:
-    """Merge the script's settings into the job's, or end the job if one cannot take effect."""
+    """Merge the script's settings into the job's, and report those that cannot take effect."""
     script = job.script
     if job.phase in ENDING:
         return
@@ -115,10 +100,13 @@ def _apply(job: JobState, event: ScriptConfigured) -> None:
     sources = {name: source for name, source in job.sources.items() if source != SCRIPT}
     # Start again from the launcher's settings, so that a value which the script no longer sets returns to its default.
     launchers = replace(before, **{name: KNOBS[name].default for name in job.sources.keys() - sources.keys()})
-    asked = optional_save.resolve(job, event.values, sources)
+    asked = as_fields(optional_save.resolve(job, event.values, sources))
+    asked = _without_launch_settings(job, asked, launchers, sources)
     taken = _yield_to_launcher(job, asked, launchers, sources)
     taken |= derived_timeouts(replace(launchers, **taken), {*sources, *taken})
     settings = replace(launchers, **taken)
+    if SECTIONS not in sources:
+        settings = replace(settings, given_sections=asked.get(GIVEN_SECTIONS))
     sources = sources | dict.fromkeys(taken, SCRIPT)
     changed = [name for name in KNOBS if getattr(settings, name) != getattr(before, name)]
     if wrong := [*_conflicts(settings), *_too_late(job, settings, changed)]:
@@ -128,6 +116,9 @@ def _apply(job: JobState, event: ScriptConfigured) -> None:
     job.settings = settings
     job.sources = sources
     job.script.changed = job.script.changed | {name: getattr(settings, name) for name in changed}
+    if settings.given_sections != before.given_sections:
+        job.script.changed = job.script.changed | {GIVEN_SECTIONS: settings.given_sections}
+        job.touch_all()
     if changed:
         listed = ", ".join(f"{name} = {show(getattr(settings, name))}" for name in changed)
         job.log(SettingsEvent(f"settings from the script: {listed}", brief=""))
@@ -146,7 +137,7 @@ def _apply(job: JobState, event: ScriptConfigured) -> None:
 def merged(job: JobState, asked: Mapping[str, Value]) -> Settings:
     """Return the job's settings with those of the script's values that the launcher has not set."""
     free = (name for name in asked if name in KNOBS and job.sources.get(name, SCRIPT) == SCRIPT)
-    return replace(job.settings, **{name: asked[name] for name in free})
+    return replace(job.settings, **as_fields({name: asked[name] for name in free}))
 
 
 def with_script_settings(
@@ -155,12 +146,47 @@ def with_script_settings(
     """Return a new controller's settings and sources with those of the script, which does not send them again."""
     kept = [name for name, source in job.sources.items() if source == SCRIPT and name not in sources]
     settings = replace(settings, **{name: getattr(job.settings, name) for name in kept})
+    if SECTIONS in kept:
+        settings = replace(settings, given_sections=job.settings.given_sections)
     job.script.changed = {name: getattr(settings, name) for name in job.script.changed}
     return settings, {**sources, **dict.fromkeys(kept, SCRIPT)}
 
 
 def _conflicts(settings: Settings) -> list[Violation]:
     return [*order_violations(settings), *world_violations(settings)]
+
+
+def _without_launch_settings(
+    job: JobState, asked: Mapping[str, Value], launchers: Settings, sources: Mapping[str, str]
+) -> dict[str, Value]:
+    """Return the script's values without those that only the launcher can apply, and warn of these."""
+    kept = dict(asked)
+    for name, value in asked.items():
+        # `_yield_to_launcher` reports the settings that the launcher has set.
+        if name not in KNOBS or name in sources or not _needs_launcher(name, value, launchers):
+            continue
+        del kept[name]
+        if value != getattr(launchers, name):
+            text = f"the script's {name} has no effect, because that setting is read before the script starts"
+            job.log(SettingsEvent(f"{text}: pass {_option(name, value)} to the launcher", level="warning"))
+    return kept
+
+
+def _needs_launcher(name: str, value: Value, launchers: Settings) -> bool:
+    if name == "heartbeat_timeout" and isinstance(value, float):
+        # The connections to the controller keep the launcher's timeout, so a script can only shorten it.
+        return value > launchers.heartbeat_timeout
+    return KNOBS[name].settable is Settable.AT_LAUNCH
+
+
+def _option(name: str, value: Value) -> str:
+    """Return the launcher's option for a value, as it is typed in a shell."""
+    knob = KNOBS[name]
+    if value is True:
+        return knob.flag
+    if value is False:
+        return knob.flag.replace("--", "--no-", 1)
+    return f"{knob.flag} {shlex.quote(show(value).removesuffix(' s'))}"
 
 
 def _yield_to_launcher(
@@ -196,9 +222,8 @@ def _too_late(job: JobState, settings: Settings, changed: list[str]) -> Iterator
         directories.append("trainer_save_dir")
     can_restart = job.round.index == 0 and job.phase is JobPhase.RUNNING and settings.max_iterations != 1
     for name in changed:
-        if name in READ_AT_LAUNCH:
-            why = "the setting is read before the script starts"
-        elif name == "heartbeat_timeout" and settings.heartbeat_timeout > Settings().heartbeat_timeout:
+        # A long `heartbeat_interval` has raised this timeout, and would be fatal without it.
+        if name == "heartbeat_timeout" and settings.heartbeat_timeout > Settings().heartbeat_timeout:
             why = "the connections to the controller exist before the script starts"
         elif job.round.is_unmodified_script and job.preview is not None:
             why = "the script calls init_process_group before its resilient function or pretrain()"
@@ -210,12 +235,7 @@ def _too_late(job: JobState, settings: Settings, changed: list[str]) -> Iterator
             why = "a running job cannot change its checkpoint directories"
         else:
             continue
-        value = getattr(settings, name)
-        option = KNOBS[name].flag
-        if value is False:
-            option = option.replace("--", "--no-", 1)
-        elif value is not True:
-            option += f" {show(value).removesuffix(' s')}"
+        option = _option(name, as_given(settings, name))
         yield Violation((name,), f"this cannot take effect, because {why}", f"pass {option} to the launcher")
 
 

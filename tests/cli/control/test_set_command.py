@@ -16,7 +16,7 @@ CHANGED = {
     "save": ChangedSetting("/new/$1 x", "/old"),
     "soft_timeout": ChangedSetting(math.inf, 60.0),
     "save_interval": ChangedSetting("auto", None),
-    "rank_section_timeouts": ChangedSetting("setup=600,step=off,checkpointing=420", "setup=1,step=2,checkpointing=3"),
+    "rank_section_timeouts": ChangedSetting("step=off", "setup=1,step=2,checkpointing=3"),
 }
 
 
@@ -81,3 +81,9 @@ def test_an_unreadable_file_is_refused_because_it_may_name_the_checkpoint_direct
     (tmp_path / NAME).write_text(text)
     with pytest.raises(ConfigurationError, match=r"settings\.json.*repair the file"):
         read_changed(tmp_path)
+
+
+def test_a_later_attempt_knows_that_a_section_was_set_to_its_default(tmp_path):
+    changed = {"rank_section_timeouts": ChangedSetting("step=180", "setup=600,step=180,checkpointing=420")}
+    (tmp_path / NAME).write_bytes(encode_changed(changed))
+    assert read_changed(tmp_path) == changed

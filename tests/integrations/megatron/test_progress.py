@@ -7,6 +7,7 @@ import pytest
 
 from perdure import RoundInterrupted
 from perdure.integrations.megatron.progress import LoopProgress
+from perdure.protocol.config.given_sections import SECTIONS, as_fields
 from perdure.protocol.settings import Settings
 
 
@@ -60,15 +61,17 @@ def test_the_upload_of_the_loggers_has_the_exit_timeout():
 @pytest.mark.parametrize(
     ("timeouts", "sections"),
     [
-        ("setup=1800,step=180,checkpointing=900", []),
-        ("setup=600,step=20,checkpointing=420", ["setup", "setup", "step"]),
+        ("setup=1800,checkpointing=900", []),
+        ("step=20", ["step"]),
+        ("setup=600,step=180,checkpointing=420", ["step"]),
     ],
 )
 def test_without_fault_tolerance_only_a_step_timeout_puts_steps_into_sections(timeouts, sections):
-    round = MagicMock(settings=Settings(rank_section_timeouts=timeouts))
+    round = MagicMock(settings=Settings(**as_fields({SECTIONS: timeouts})))
     progress = LoopProgress(round, lambda: 4, uses_sections=False)
     with progress:
-        for _ in range(2):
+        for step in (4, 5):
             progress.on_training_step_start()
             progress.on_training_step_end()
+            progress.finish_step(step)
     assert [call.args[0] for call in round.section.call_args_list] == sections

@@ -9,6 +9,7 @@ import pytest
 import trio
 import trio.testing
 
+from perdure.protocol.config.given_sections import SECTIONS, as_fields
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent import heartbeats
 from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, RankSection, check_hang
@@ -24,7 +25,7 @@ READER = "print(flush=True); input(); open('/dev/zero', 'rb').read({}); print(fl
 )
 def test_the_default_timeout_limits_the_time_without_reads(monkeypatch, page, limit_s, nbytes, hangs):
     clock, context = trio.testing.MockClock(autojump_threshold=0), mock.Mock()
-    limits = context.machine.job.limits = Limits(Settings(rank_section_timeouts=f"setup={limit_s}"))
+    limits = context.machine.job.limits = Limits(Settings(**as_fields({SECTIONS: f"setup={limit_s}"})))
     monkeypatch.setattr(heartbeats, "time", SimpleNamespace(monotonic=clock.current_time))
     monkeypatch.setattr(heartbeats, "progress_of", lambda beat, compile_s: page)
 

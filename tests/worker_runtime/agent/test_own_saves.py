@@ -8,6 +8,7 @@ import pytest
 import trio
 import trio.testing
 
+from perdure.protocol.config.given_sections import SECTIONS, as_fields
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent import heartbeats
 from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, RankSection, check_hang
@@ -16,7 +17,7 @@ from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, Rank
 @pytest.mark.parametrize(("limit_s", "nbytes", "hangs"), [(420, "8M", False), (420, "8K", True), (400, "8M", True)])
 def test_the_default_timeout_limits_the_time_without_writes(monkeypatch, tmp_path, limit_s, nbytes, hangs):
     clock, context = trio.testing.MockClock(autojump_threshold=0), mock.Mock()
-    limits = context.machine.job.limits = Limits(Settings(rank_section_timeouts=f"checkpointing={limit_s}"))
+    limits = context.machine.job.limits = Limits(Settings(**as_fields({SECTIONS: f"checkpointing={limit_s}"})))
     page = RankProgress(0.0, 0.0, 0.0, 7, (RankSection("checkpointing", 0.0),))
     monkeypatch.setattr(heartbeats, "time", SimpleNamespace(monotonic=clock.current_time))
     monkeypatch.setattr(heartbeats, "progress_of", lambda beat, compile_s: page)

@@ -35,13 +35,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from ....protocol.config.given_sections import has_total_limit
 from ....protocol.config.knobs import OFF, limits_of
 from ....protocol.config.section_limits import LearnedLimits, shortest_timeout
 from ....protocol.names import Slot
 from ....protocol.settings import Settings
 from ...shared.beat_page import SILENT_S, WARM_UP, BeatReading
-
-_DEFAULT_SECTIONS = limits_of(Settings().rank_section_timeouts)
 
 NEARLY = 0.9
 """When one rank hangs, other ranks that have used this fraction of their timeout are reported as hung too. The
@@ -216,9 +215,10 @@ class Limits:
         """The setting that limits the time outside of sections during warm-up, if it is longer than `outside_s`."""
         # Use the configured value, because a learned timeout describes the steps after warm-up.
         self.warm_up_outside_s: float = getattr(settings, self.warm_up_outside)
-        configured_setup_s = limits_of(settings.rank_section_timeouts).get("setup", OFF)
-        self.setup_is_set = configured_setup_s != _DEFAULT_SECTIONS["setup"]
-        self.activity_s = max(configured_setup_s, settings.soft_timeout)
+        configured = limits_of(settings.rank_section_timeouts)
+        self.setup_limits_end = has_total_limit(settings, "setup")
+        """`setup` limits the code after the training even while that executes Python."""
+        self.activity_s = max(configured.get("setup", OFF), settings.soft_timeout)
         """The timeout of a compilation, and between two reports of activity. A learned `setup` describes neither."""
         self.soft_is_set = soft_is_set
         settings = settings if learned is None else learned.applied_to(settings)
@@ -231,7 +231,13 @@ class Limits:
         self.heartbeat_s = settings.rank_heartbeat_timeout
         self.sections = limits_of(settings.rank_section_timeouts)
         self.setup_s = self.sections.get("setup", OFF)
-        self.step_is_default = self.sections.get("step") == _DEFAULT_SECTIONS["step"]
+        learned_sections = {name for name in configured if self.sections[name] != configured[name]}
+        self.chosen_sections = learned_sections.union(filter(settings.is_section_given, configured))
+        """The sections whose timeouts are given or learned."""
+        self.setup_is_total = "setup" in learned_sections or has_total_limit(settings, "setup")
+        """Reading a checkpoint does not restart the timeout of `setup`."""
+        self.save_is_total = "checkpointing" in learned_sections or has_total_limit(settings, "checkpointing")
+        """Writing a checkpoint does not restart the timeout of `checkpointing`."""
         self.completion_s = settings.completion_timeout
         self.shortest_s = shortest_timeout(settings)
         """No timeout of an activity that starts now can expire sooner than this."""
@@ -326,7 +332,7 @@ def _timeout_after_training(progress: RankProgress, limits: Limits) -> RunningTi
     if limits.outside_is_set and progress.uses_sections:
         outside = _timeout(setup.since, limits.outside_s, limits, setup.what, "rank_out_of_section_timeout")
         return _latest([setup, outside])
-    if limits.setup_is_set:
+    if limits.setup_limits_end:
         return setup
     return _latest([setup, _general_timeout(progress.last(with_ping=False), limits)])
 
@@ -348,7 +354,7 @@ def _before_first_section(progress: RankProgress, limits: Limits) -> list[Runnin
         return []
     if progress.watched is not None:
         last = max(progress.watched, progress.left, progress.pause_until, progress.ping or 0, progress.heartbeat or 0)
-    elif progress.is_starting and limits.setup_s != _DEFAULT_SECTIONS["setup"]:
+    elif progress.is_starting and "setup" in limits.chosen_sections:
         return []  # the user has also set a timeout for setup, which is more specific
     else:
         last = progress.last(with_ping=True)
@@ -396,7 +402,8 @@ def _section_timeout(section: RankSection, progress: RankProgress, limits: Limit
     # Name the warm-up timeout only if it has extended the section's own.
     is_warm = limit_s == limits.sections.get(section.name, OFF)
     setting = f"rank_section_timeouts: {section.name}" if is_warm else "section_warmup_timeout"
-    if progress.active is not None and section.name == "step" and limits.step_is_default and limits.soft_s > limit_s:
+    is_default_step = section.name == "step" and "step" not in limits.chosen_sections
+    if progress.active is not None and is_default_step and limits.soft_s > limit_s:
         limit_s = limits.soft_s  # a default must not undercut the user's timeout
         setting = "soft_timeout"
     since = max(section.entered, progress.pause_until)

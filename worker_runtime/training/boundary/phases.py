@@ -17,6 +17,7 @@ import enum
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 
+from ....protocol.config.given_sections import has_total_limit
 from ....protocol.config.knobs import limits_of
 from ....protocol.patching.patches import ignored
 from ...rank.round import Round
@@ -39,8 +40,6 @@ class TrainingPhases:
 
     def __init__(self, round: Round) -> None:
         self._round = round
-        default_settings = type(round.settings)()
-        self._default_step_s = limits_of(default_settings.rank_section_timeouts)["step"]
         self._phase = _Phase.DEFAULT
         self._entered = ExitStack()
         """The section or the pause of the present phase."""
@@ -50,7 +49,8 @@ class TrainingPhases:
         self._before_long_work: Callable[[], None] = ignored
 
     def begin_step(self) -> None:
-        if self._timeout_s("step") != self._default_step_s or self._round.settings.calc_ft_timeouts:
+        settings = self._round.settings
+        if settings.is_section_given("step") or settings.calc_ft_timeouts:
             self._enter(_Phase.STEP_SECTION)
         else:
             self._enter(_Phase.DEFAULT)
@@ -91,8 +91,14 @@ class TrainingPhases:
     # ---- for a script that was not written for perdure --------------------------------------------------------
 
     def watch_only_training(self) -> None:
-        """Make `end_training` suspend the timeouts, instead of giving the rest of the script that of `setup`."""
+        """Suspend the timeouts until the training begins and after its end, unless the user has limited `setup`.
+
+        This also holds at a resume, because a script may repeat all its preparations then.
+        """
+        if has_total_limit(self._round.settings, "setup"):
+            return
         self._watches_only_training = True
+        self.suspend_timeouts()
 
     def suspend_timeouts(self) -> None:
         """Turn off hang detection until `resume_timeouts`, which the beginning of a training calls."""

@@ -27,6 +27,9 @@ def test_other_sections_keep_their_timeouts():
     core = OperatedHarness(rank_section_timeouts="setup=5,step=6,checkpointing=7,eval=8").open()
     core.set(rank_section_timeouts="step=off")
     assert core.state.settings.rank_section_timeouts == "setup=5,step=off,checkpointing=7,eval=8"
+    core.set(rank_section_timeouts="setup=600")
+    assert core.order("n0").orders.values["given_sections"] == "step=off,setup=600"
+    assert core.state.operator.stored["rank_section_timeouts"].value == "step=off,setup=600"
 
 
 @pytest.mark.parametrize(

@@ -60,8 +60,7 @@ def test_a_value_that_conflicts_with_another_of_the_launcher_is_dropped():
     ("values", "is_running", "fix"),
     [
         ({"soft_timeout": 100.0, "hard_timeout": 90.0}, False, "raise hard_timeout above 100 s"),
-        ({"heartbeat_timeout": 100.0}, False, "pass --heartbeat-timeout 100 to the launcher"),
-        ({"gpu_health_check": False}, False, "pass --no-gpu-health-check to the launcher"),
+        ({"heartbeat_interval": 70.0}, False, "pass --heartbeat-timeout 100 to the launcher"),
         ({"save": "/ck"}, True, "pass --save /ck to the launcher"),
     ],
 )
@@ -72,6 +71,36 @@ def test_a_value_that_cannot_take_effect_ends_the_job(values, is_running, fix):
     core.do(ScriptConfigured(values))
     assert core.ending[0] == ExitCode.USAGE
     assert fix in core.ending[1]
+
+
+@pytest.mark.parametrize(
+    ("values", "option"),
+    [
+        ({"heartbeat_timeout": 200.0}, "--heartbeat-timeout 200"),
+        ({"gpu_health_check": False}, "--no-gpu-health-check"),
+        ({"notify_command": "mail me"}, "--notify-command 'mail me'"),
+        ({"metrics_port": 9000}, "--metrics-port 9000"),
+        ({"network_interface": "ib0"}, "--network-interface ib0"),
+    ],
+)
+def test_a_setting_that_is_read_at_the_launch_gets_a_warning_and_the_others_apply(values, option):
+    core = forming()
+    core.do(ScriptConfigured({**values, "preload": "auto", "max_iterations": 3}))
+    start(core)
+    assert core.phase is JobPhase.RUNNING
+    assert core.state.settings == Settings(max_iterations=3)
+    assert core.logged("settings") == [Mentions("no effect", option), Mentions("max_iterations = 3")]
+
+
+def test_a_section_timeout_that_equals_its_default_reaches_the_agents_also_after_a_failover():
+    core = forming()
+    core.do(ScriptConfigured({"rank_section_timeouts": "step=180"}))
+    start(core)
+    core.do(Opened("job", 1, 2, 2, core.settings))
+    core.attach()
+    assert Settings(**core.order("n0").from_script).is_section_given("step")
+    core.do(ScriptConfigured({}))
+    assert Settings(**core.order("n0").from_script) == Settings()
 
 
 def test_the_first_round_waits_for_the_checkpoints_in_a_directory_from_the_script():

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from perdure.protocol.config.given_sections import SECTIONS, as_fields
 from perdure.protocol.settings import OFF, Settings
 from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, RankSection, check_hang
 
@@ -11,9 +12,9 @@ from .test_long_work import NOW, is_covered
 
 DEFAULT = Limits(Settings())
 SOFT_IS_SET = Limits(Settings(), soft_is_set=True)
-SHORT_SETUP = Limits(Settings(rank_section_timeouts="setup=100,step=180,checkpointing=420"))
+SHORT_SETUP = Limits(Settings(**as_fields({SECTIONS: "setup=100"})))
 LONG_SOFT = Limits(Settings(soft_timeout=900, hard_timeout=930), soft_is_set=True)
-OWN_STEP = Limits(Settings(soft_timeout=900, hard_timeout=930, rank_section_timeouts="step=200"), soft_is_set=True)
+OWN_STEP = Limits(Settings(soft_timeout=900, hard_timeout=930, **as_fields({SECTIONS: "step=200"})), soft_is_set=True)
 LONG_OUTSIDE = Limits(Settings(rank_out_of_section_timeout=1500), outside_is_set=True)
 
 TRAINING = RankProgress(auto=10, ping=1, pause_until=0, entered=0, active=10)

@@ -63,7 +63,7 @@ def test_the_out_of_section_timeout_applies_before_the_first_section_only_if_it_
     assert (interrupted_at(client), interrupted_at(client, is_set)) == (1810, 310)
     assert (interrupted_at(function), interrupted_at(function, is_set)) == (610, 310)
     assert interrupted_at(replace(function, auto=1e9), is_set) == OFF
-    both = msgspec.structs.replace(Settings(), rank_section_timeouts="setup=900")
+    both = msgspec.structs.replace(Settings(), rank_section_timeouts="setup=900", given_sections="setup=900")
     assert interrupted_at(function, Limits(both, outside_is_set=True)) == 910
 
 

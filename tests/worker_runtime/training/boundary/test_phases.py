@@ -2,6 +2,10 @@
 
 from contextlib import contextmanager
 
+import pytest
+
+from perdure.protocol.config.given_sections import as_fields
+from perdure.protocol.config.section_limits import LearnedLimits
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.training.boundary.phases import LONGEST_S, TrainingPhases
 
@@ -12,7 +16,7 @@ class FakeRound:
     """Lists the pauses and sections that are open."""
 
     def __init__(self, **settings):
-        self.settings = Settings(**settings)
+        self.settings = Settings(**as_fields(settings))
         self.open = []
 
     @contextmanager
@@ -43,10 +47,32 @@ def test_an_unedited_script_has_no_timeout_outside_its_training():
     round = FakeRound()
     phases = TrainingPhases(round)
     phases.watch_only_training()
-    phases.suspend_timeouts()
     with phases.saving():
         assert round.open == [LONGEST_S, "checkpointing"]
     phases.resume_timeouts()
     assert round.open == []
     phases.end_training()
+    assert round.open == [LONGEST_S]
+
+
+@pytest.mark.parametrize(("given", "sections"), [("step=180", ["step"]), ("setup=900", [])])
+def test_a_given_step_timeout_applies_even_if_it_equals_the_default(given, sections):
+    round = FakeRound(rank_section_timeouts=given)
+    TrainingPhases(round).begin_step()
+    assert round.open == sections
+
+
+@pytest.mark.parametrize(
+    ("given", "pauses"), [("setup=900", []), ("setup=600,step=180,checkpointing=420", [LONGEST_S])]
+)
+def test_the_line_of_bridges_guide_does_not_limit_the_preparations(given, pauses):
+    round = FakeRound(rank_section_timeouts=given)
+    TrainingPhases(round).watch_only_training()
+    assert round.open == pauses
+
+
+def test_a_timeout_that_an_earlier_job_has_learned_does_not_limit_the_preparations():
+    round = FakeRound()
+    round.settings = LearnedLimits("train.py", 1, "", limits={"setup": 90.0}).applied_to(round.settings)
+    TrainingPhases(round).watch_only_training()
     assert round.open == [LONGEST_S]
