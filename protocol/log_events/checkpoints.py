@@ -41,6 +41,19 @@ class LocalSaveEvent(LogEvent, tag="local_save", frozen=True, kw_only=True):
     """The step of the checkpoint."""
 
 
+class AtRiskEvent(LogEvent, tag="at_risk", frozen=True, kw_only=True):
+    """How much work a failed process or GPU would lose, and how much a lost node, as measured in the first steps.
+
+    Action: If that is too much, remove the cause or use the setting that the message names; see
+    [what a fault costs](faults.md#what-a-fault-costs). `perdure status` has the current figures.
+    """
+
+    process_steps: int | None
+    """The finished steps that a failed process or GPU may lose; null if no known interval limits them."""
+    node_steps: int | None
+    """The finished steps that a lost node may lose; null if no known interval limits them."""
+
+
 class RescueEvent(LogEvent, tag="rescue", frozen=True, kw_only=True):
     """After a fault, the surviving ranks save the last finished step, so that no finished step is lost."""
 

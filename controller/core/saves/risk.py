@@ -1,0 +1,210 @@
+"""Derives from the ranks' reports how much work a fault would lose, for the log and for `perdure status`.
+
+Rules:
+1. A failed process or GPU loses no finished step if every rank has a replica, and no rank reports a gap. Otherwise the
+   job goes back to the most frequent kind of checkpoint. Standby checkpoints count only if all ranks keep them.
+2. A lost node needs replicas on other nodes, or else a replicated local checkpoint or a durable one.
+3. A cause is what a rank has observed or a setting states. Without one, none is named.
+4. Each situation is logged once for the job. Only the status follows the intervals and the time per step.
+
+No decision depends on the result.
+"""
+
+from enum import StrEnum
+from typing import NamedTuple
+
+from ....protocol.checkpoints import Tier
+from ....protocol.host.text import counted, lasting
+from ....protocol.log_events.checkpoints import AtRiskEvent
+from ....protocol.reports.risk import Gap, Protection, ReplicaReach, RiskReport
+from ..state.job_state import JobState
+from ..state.risk import RoundRisk
+
+_CHOSEN_GAPS = (Gap.UNMARKED, Gap.NO_REPLICA)
+"""These follow from the kind of training that the user has chosen, so they need no warning."""
+
+
+class Source(StrEnum):
+    """Where the job would resume. The values appear in `perdure status --json`."""
+
+    RESCUE = "rescue"
+    STANDBY = "standby"
+    LOCAL = "local"
+    DURABLE = "durable"
+    START = "start"
+
+
+class Loss(NamedTuple):
+    """What one kind of fault loses. steps: the interval of `source`, or None if it has no known one."""
+
+    source: Source
+    steps: int | None = None
+
+    def seconds(self, step_s: float | None) -> float | None:
+        if self.steps is None or step_s is None:
+            return None
+        return self.steps * step_s
+
+    def describe(self, step_s: float | None) -> str:
+        if self.source is Source.RESCUE:
+            return "no finished step"
+        if self.source is Source.START:
+            return "all steps"
+        if self.steps is None:
+            return "all steps since the last checkpoint"
+        text = f"up to {counted(self.steps, 'step')}"
+        if step_s is None:
+            return text
+        return f"{text} ({lasting(self.steps * step_s)})"
+
+
+class Risk(NamedTuple):
+    """What a failed process or GPU and a lost node would lose, why, and what helps."""
+
+    process: Loss
+    node: Loss
+    cause: str | None
+    advice: str | None
+    is_warning: bool
+
+    def describe(self, step_s: float | None) -> str:
+        process = self.process.describe(step_s)
+        text = f"a failed process or GPU loses {process}, and a lost node {self.node.describe(step_s)}"
+        if self.process == self.node:
+            text = f"a failed process, GPU or node loses {process}"
+        if self.cause is not None:
+            text += f", because {self.cause}"
+        if self.advice is not None:
+            text += f"; {self.advice}"
+        return text
+
+
+def on_report(job: JobState, report: RiskReport) -> None:
+    if report.round != job.round.index:
+        return
+    facts = job.risk.of_round(report.round)
+    facts.note(report)
+    job.risk.latest = facts
+    risk = assess(job)
+    if risk is None:
+        return
+    situation = (risk.process.source, risk.node.source, facts.first_gap)
+    if situation in job.risk.logged:
+        return
+    job.risk.logged.add(situation)
+    level = "info"
+    if risk.is_warning:
+        level = "warning"
+    text = risk.describe(facts.step_s)
+    job.log(AtRiskEvent(text, level=level, process_steps=risk.process.steps, node_steps=risk.node.steps))
+
+
+def assess(job: JobState) -> Risk | None:
+    """Return what a fault would cost now, or None until the round has measured that."""
+    facts = job.risk.of_round(job.round.index)
+    protection = facts.protection
+    if protection is None:
+        return None
+    process, node = _losses(job, facts, protection)
+    if process.source is Source.START:
+        return Risk(process, node, "the job has no checkpoint directory", "add --save DIRECTORY", is_warning=True)
+
+    gap = facts.first_gap
+    is_warning = gap is not None and gap not in _CHOSEN_GAPS
+    if not protection.is_hand_written and (process.source is Source.DURABLE or node.steps is None):
+        is_warning = True
+    advice = _advice(job, facts, protection, process, node)
+    return Risk(process, node, _cause(job, facts, protection), advice, is_warning)
+
+
+def why_no_copy(job: JobState, rank: int, *, has_any_replicas: bool) -> str | None:
+    """Return why no replica keeps the state of `rank`, if that has been reported.
+
+    Only the lowest rank without a replica reports its cause. That stands for the others if no rank has a replica.
+    """
+    facts = job.risk.of_round(job.round.index)
+    for gap in (Gap.NO_BACKUP, Gap.DIFFERING_ENTRY, Gap.NO_REPLICA):
+        if rank in facts.gaps.get(gap, {}):
+            return facts.gaps[gap][rank]
+    if has_any_replicas:
+        return None
+    return facts.cause_of(Gap.DIFFERING_ENTRY) or facts.cause_of(Gap.NO_REPLICA)
+
+
+def _losses(job: JobState, facts: RoundRisk, protection: Protection) -> tuple[Loss, Loss]:
+    """Return the losses at a failed process or GPU, and at a lost node."""
+    settings = job.settings
+    off_node: list[Loss] = []
+    on_node: list[Loss] = []
+    if settings.save is not None or facts.first_gap is Gap.OWN_CHECKPOINTS:
+        steps = _interval(job, Tier.DURABLE, settings.save_interval, protection.durable_steps)
+        off_node.append(Loss(Source.DURABLE, steps))
+    if settings.non_persistent_local_ckpt_dir is not None and protection.has_local_tier:
+        steps = _interval(job, Tier.LOCAL, settings.non_persistent_save_interval, protection.local_steps)
+        if settings.replication and _has_other_node(job):
+            off_node.append(Loss(Source.LOCAL, steps))
+        else:
+            on_node.append(Loss(Source.LOCAL, steps))
+    if protection.standby_steps and not facts.standby_obstacles:
+        on_node.append(Loss(Source.STANDBY, protection.standby_steps))
+    if facts.first_gap is None and protection.replicas is ReplicaReach.OTHER_NODE:
+        off_node.append(Loss(Source.RESCUE, 0))
+    elif facts.first_gap is None and protection.replicas is ReplicaReach.SAME_NODE:
+        on_node.append(Loss(Source.RESCUE, 0))
+    return _least([*on_node, *off_node]), _least(off_node)
+
+
+def _interval(job: JobState, tier: Tier, setting: int | str | None, reported: int | None) -> int | None:
+    if tier in job.speeds.failing:
+        return None
+    if isinstance(setting, int):
+        return setting
+    return reported
+
+
+def _least(losses: list[Loss]) -> Loss:
+    return min(losses, key=lambda loss: (loss.steps is None, loss.steps or 0), default=Loss(Source.START))
+
+
+def _has_other_node(job: JobState) -> bool:
+    """Whether a second node could keep replicas of local checkpoints. It may have only hot spares."""
+    nodes = job.round.ranks_on
+    return len(nodes) > 1 or any(job.daemons.partners(node, 1) for node in nodes)
+
+
+def _cause(job: JobState, facts: RoundRisk, protection: Protection) -> str | None:
+    """Return why a rescue would not cover both kinds of fault."""
+    gap = facts.first_gap
+    if gap is Gap.OWN_CHECKPOINTS and job.risk.declined_save is not None:
+        return f"{facts.cause_of(gap)}: {job.risk.declined_save}"
+    if gap is not None:
+        return facts.cause_of(gap)
+    if job.round.size == 1:
+        return "the job has only one rank"
+    if protection.replicas is not ReplicaReach.SAME_NODE:
+        return None
+    if len(job.round.ranks_on) == 1:
+        return "all ranks are on one node"
+    return "a rank has replicas only on its own node"
+
+
+def _advice(job: JobState, facts: RoundRisk, protection: Protection, process: Loss, node: Loss) -> str | None:
+    """Return the setting that helps most, if a fault loses a whole interval of the durable tier or more."""
+    settings = job.settings
+    if node.source in (Source.RESCUE, Source.LOCAL) and node.steps is not None:
+        return None
+    if job.speeds.failing:
+        return f"the {min(tier.value for tier in job.speeds.failing)} tier is failing"
+    if node.source is Source.START:
+        return "add --save DIRECTORY"
+    if node.steps is None:
+        return "add --save-interval STEPS"
+    if process.source is Source.DURABLE and facts.standby_obstacles:
+        return f"no standby checkpoints: {next(iter(facts.standby_obstacles.values()))}"
+    if not protection.has_local_tier or not _has_other_node(job):
+        return "to lose less, lower save_interval"
+    needed = ("non_persistent_local_ckpt_dir", "non_persistent_save_interval", "replication")
+    missing = [name for name in needed if not getattr(settings, name)]
+    if not missing:
+        return "to lose less, lower non_persistent_save_interval"
+    return f"to lose less, set {', '.join(missing)}"
