@@ -13,7 +13,7 @@ the other ranks, as after a return, and exits afterwards.
 
 import os
 import sys
-from functools import cache, partial
+from functools import partial
 from inspect import currentframe
 from math import inf
 from time import monotonic
@@ -53,7 +53,7 @@ from ..collectives import deepspeed_state, lasting_state, leaks, peer_aborts
 from ..collectives.abort import RoundAbort
 from ..collectives.compatibility import Compatibility
 from ..collectives.deadlines import StepDeadlines
-from ..collectives.devices import has_memory_statistics, report_gpu, used_devices
+from ..collectives.devices import GpuReporter, has_memory_statistics, used_devices
 from ..collectives.fitness import find_damage
 from ..collectives.global_caches import MESH_MODULE, GlobalCaches
 from ..collectives.gloo import GlooConnections
@@ -149,7 +149,7 @@ class RankRuntime:
         self.graphs = CapturedGraphs()
         self._compatibility = Compatibility(self.link.warn_once)
         self._nccl_limit_s = inf
-        self._send_once = cache(self.link.send)
+        self._gpu_reporter = GpuReporter(self.link.send)
         self.torch = self._make_torch_hooks()
         self.setup = SetupWatch(inputs, self.link.warn_once)
 
@@ -209,7 +209,7 @@ class RankRuntime:
 
     def _note_nccl_group(self, timeout_s: float) -> None:
         self.page.note_group(timeout_s)
-        report_gpu(self._send_once)
+        self._gpu_reporter.poll()
         limit_s = min(timeout_s, nccl_monitor_timeout_s(os.environ))
         if self._local_rank == 0 and limit_s < self._nccl_limit_s:
             self._nccl_limit_s = limit_s
@@ -240,7 +240,7 @@ class RankRuntime:
     def poll(self) -> None:
         self.stop_signal.watch()
         self._probe.probe()
-        report_gpu(self._send_once)
+        self._gpu_reporter.poll()
         self._network.poll(self.link.interrupter.call, self.pinged_step())
         if self._latest_run is not None:
             self._latest_run.stop_orders.signal_trainer()
