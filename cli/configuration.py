@@ -65,6 +65,7 @@ RESERVED = frozenset(
         "PERDURE_RANK_FD",
         "PERDURE_OBSERVED",
         "PERDURE_ROUND",
+        "PERDURE_ROUTED_OUTPUT",
         "PERDURE_RUN_DIR",
         "PERDURE_SIGNING_KEY",
         "PERDURE_SLOT",

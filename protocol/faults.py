@@ -63,6 +63,16 @@ class FaultKind(str, Enum):
     """A repeated step has another result in reused processes, so the job tries new ones."""
 
 
+class ErrorOrigin(str, Enum):
+    """The origins of an error that point away from the training state."""
+
+    LOADER = "loader"
+    MEMORY = "memory"
+    """A lack of GPU or host memory."""
+    AFTER_TRAINING = "after_training"
+    """The part of the script that follows the last step."""
+
+
 class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     """One piece of evidence that a rank failed.
 
@@ -81,6 +91,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     reused: The process had taken part in an earlier round.
     of_job: The evidence concerns the whole job. The slot only files the fault, and must not be reported as its cause.
     before_restore: The round has a checkpoint to resume from, and the rank had not begun to read it.
+    origin: Where an exception or an exit has come from, if that is known.
     """
 
     slot: Slot
@@ -101,6 +112,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     reused: bool = False
     of_job: bool = False
     before_restore: bool = False
+    origin: ErrorOrigin | None = None
 
     @property
     def signature(self) -> str:

@@ -15,6 +15,7 @@ from ...protocol.user_code import OURS, is_library
 from ..collectives.teardown import ProcessUnusable
 from ..cpython.frames import callers
 from ..shared.peer_errors import blames_a_peer
+from .error_origin import origin_of, worker_error_in
 
 CHAIN_LIMIT = 32
 
@@ -146,7 +147,13 @@ class FaultFactory:
         frames = traceback.walk_tb(original.__traceback__)
         underlying = _underlying_error(error)
         name = type(underlying).__name__
-        message = f"{name}: {_message(underlying)}".removesuffix(": ")
+        text = _message(underlying)
+        place = _place_of_error(original)
+        if in_worker := worker_error_in(text):
+            name = in_worker.name
+            text = in_worker.message
+            place = in_worker.place or place
+        message = f"{name}: {text}".removesuffix(": ")
         if name in NO_RESTORE:  # the console shows only the first line, so move the first few problems there
             message = re.sub(r":?\n\s*", "; ", message, count=3)
         return self._fault(
@@ -155,7 +162,8 @@ class FaultFactory:
             message=clip(message, USER_TEXT_LIMIT),
             detail=_format_traceback(error),
             error=name,
-            place=_place_of_error(original),
+            place=place,
+            origin=origin_of(list(chain(error)), text),
             step=step,
             peer_error=any(map(is_peer_error, chain(error))),
             in_collective=any(_COLLECTIVE in frame.f_code.co_filename for frame, _ in frames),

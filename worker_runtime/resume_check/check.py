@@ -81,6 +81,8 @@ class RoundCheck:
         """An integration calls `begin` and `end_step`, so nothing is inferred."""
         self.is_in_trial = False
         """The backward passes belong to no step, because a framework will undo them."""
+        self.is_after_training = False
+        """A training has ended in this round, and no other has begun."""
         self._file: RecordFile | None = None
         self._recorder: Recorder | None = None
         self._is_frozen = False
@@ -138,6 +140,7 @@ class RoundCheck:
         """Note that the training continues after `step`. checkpoint: the restored one, if this job's ranks know it."""
         from .recorder import Recorder  # the trainer has imported torch by now
 
+        self.is_after_training = False
         self._stop_recording()
         if self._report is None and (step or checkpoint):
             self._report = ResumeCheck(self._enter.round, step, is_final=False)
@@ -264,6 +267,7 @@ class RoundCheck:
     @_guarded
     def end_training(self) -> None:
         """Add no further step to the checkpoints so far. A later pass, as of a linear probe, would not be repeated."""
+        self.is_after_training = True
         self._store_followed()
         self._followed = []
         self._after_boundary = {}

@@ -173,6 +173,7 @@ class AgentMachine:
         local = self.table.find(slot, generation)
         if local is not None and not local.killing:
             local.unwinding = fault
+            local.is_observed = True
 
     def dying(self, slot: Slot, generation: int, step: int) -> list[Action]:
         """Handle a process that has started to die. Its exit code is known only when the kernel has freed its memory.

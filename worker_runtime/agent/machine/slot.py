@@ -102,6 +102,8 @@ class LocalSlot:
     """The exit status of a script that finished or was asked to stop."""
     unwinding: Fault | None = None
     """The exception after which the script has begun to clean up."""
+    is_observed: bool = False
+    """Whether the script's observer has reported `unwinding`, even as None."""
 
     @classmethod
     def new(cls, slot: Slot, index: int, generation: int, now: float, *, is_unmodified: bool = False) -> "LocalSlot":

@@ -1,0 +1,61 @@
+"""Recognises the exceptions of a data loader and a lack of memory, for which torch has no reliable types."""
+
+import re
+import traceback
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from ...protocol.faults import ErrorOrigin
+from ...protocol.user_code import is_library
+
+_LOADER_FILE = re.compile("/torch/utils/data/|/torchdata/|/worker_runtime/training/data/")
+
+_MEMORY_TYPES = frozenset({"MemoryError", "OutOfMemoryError"})
+_MEMORY_TEXT = re.compile("out of memory|(can't|cannot) allocate memory|_STATUS_ALLOC_FAILED", re.IGNORECASE)
+"""torch's CPU allocator, cuBLAS, cuDNN and NCCL raise general errors."""
+
+_FORWARDED = re.compile(r"Caught (?P<name>\w+) in .*\nOriginal Traceback")
+"""The start of the message with which `torch._utils.ExceptionWrapper` raises a worker's exception again."""
+_TRACEBACK = "Traceback (most recent call last):\n"
+_FRAME = re.compile(r'^  File "(.+)", line (\d+)', re.MULTILINE)
+
+
+class WorkerError(NamedTuple):
+    """The original exception of a loader's worker.
+
+    place: `file:line` of the worker's innermost frame in user code, if it has one.
+    """
+
+    name: str
+    message: str
+    place: str | None
+
+
+def worker_error_in(message: str) -> WorkerError | None:
+    """Return the worker's exception that `message` quotes, if any. torch passes it on only as text."""
+    forwarded = _FORWARDED.match(message)
+    if forwarded is None:
+        return None
+    name = forwarded["name"]
+    last_traceback = message.rpartition(_TRACEBACK)[2]
+    last_line = re.search(rf"^(\S+\.)?{name}(: |$)", last_traceback, re.MULTILINE)
+    if last_line is None:
+        return None
+    place = None
+    for file, line in _FRAME.findall(last_traceback[: last_line.start()]):
+        if not is_library(file):
+            place = f"{file}:{line}"
+    return WorkerError(name, last_traceback[last_line.end() :].rstrip(), place)
+
+
+def origin_of(errors: Sequence[BaseException], message: str) -> ErrorOrigin | None:
+    """Return the origin of a failure, if it is known. errors: the exception and its causes."""
+    for error in errors:
+        files = (frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__))
+        if any(map(_LOADER_FILE.search, files)):
+            return ErrorOrigin.LOADER
+        if any(base.__name__ in _MEMORY_TYPES for base in type(error).__mro__):
+            return ErrorOrigin.MEMORY
+    if _MEMORY_TEXT.search(message):
+        return ErrorOrigin.MEMORY
+    return None
