@@ -13,8 +13,8 @@ Jobs without a home have no lasting name. They share the ID `LOCAL_ONLY`, and th
 
 The elements of a Slurm job array may be a sweep, which must not share a training, or a *chain*, which must. An element
 continues its sibling's training only if the array runs one element at a time, and that training is unfinished. With
-other arguments, the sibling must not have failed, because the next element of a sweep follows a failed one too. A killed
-sibling is continued with a warning, because a chain exists to survive that.
+other arguments, the sibling must not have failed, because the next element of a sweep follows a failed one too. A
+killed sibling is continued with a warning, because a chain exists to survive that.
 """
 
 import msgspec
@@ -78,28 +78,6 @@ class StageHome(msgspec.Struct, frozen=True):
     function: int
     directory: str
     epoch: int
-
-
-class DataSample(msgspec.Struct, frozen=True):
-    """A hash of some items of the training data. Two hashes are comparable only if their `conditions` are equal."""
-
-    conditions: str
-    digest: str
-
-
-class TrainingEnd(msgspec.Struct, frozen=True):
-    """The launch whose arguments have the digest `launch` has finished the training of `function` at `step`."""
-
-    launch: str
-    function: int
-    step: int
-    sample: DataSample | None
-
-    def has_other_data(self, sample: DataSample | None) -> bool:
-        """Whether `sample` is evidence of other training data."""
-        if self.sample is None or sample is None:
-            return False
-        return self.sample.conditions == sample.conditions and self.sample.digest != sample.digest
 
 
 class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):

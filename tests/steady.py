@@ -17,7 +17,6 @@ LIMITS = {
     "perdure.controller.monitor": ("FLUSH_TIMEOUT_S",),
     "perdure.worker_runtime.agent.daemon_link": ("EXIT_WAIT_S", "FINISH_S"),
     "perdure.worker_runtime.agent.processes.fork_server": ("REPLY_S",),
-    "perdure.worker_runtime.training.data.data_sample": ("READ_LIMIT_S",),
     "perdure.worker_runtime.rank.rescue.assembled": ("FREE_S",),
     UPDATES: ("LEAST_SHIELD_S",),
 }

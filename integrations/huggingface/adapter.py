@@ -462,5 +462,5 @@ class _TrainerAdapter:
         if self._undo_beginning():  # the restored training was already finished, but the script may still evaluate
             self._load_random(None, RESUMED)
         self._is_finished = True
-        self._training.end_last_step(self._trainer.state.global_step, self, [self._trainer.train_dataset])
+        self._training.end_last_step(self._trainer.state.global_step, self)
         return original(trial, samples, start_time - self._earlier_s)

@@ -206,7 +206,7 @@ class TrainerCheckpoints:
         self._commit_direct_save()
         self._has_ended = True
         if self.is_alone:  # the trainer may have loaded its best model by now, so nothing must be saved
-            self._training.end_last_step(self._trainer.state.global_step, None, [self._trainer.train_dataset])
+            self._training.end_last_step(self._trainer.state.global_step, None)
 
     def _is_buffering(self) -> bool:
         return is_buffering(self._trainer.args, self._trainer.state.global_step)

@@ -537,9 +537,7 @@ class _FitAdapter:
         if saved is not None and not self._has_ended:
             self._repeat_end(saved)
         training.phases.end_training()
-        training.finish(
-            loaders_of(trainer.fit_loop)
-        )  # Lightning runs no hook after its own checkpoint of the last step
+        training.finish()  # Lightning runs no hook after its own checkpoint of the last step
 
     def _repeat_end(self, saved: dict[str, Any]) -> None:
         """Run the last hooks of a training that was restored after its last step. They may still change the model."""
@@ -622,7 +620,7 @@ class _FitAdapter:
         if trainer.should_stop and trainer.is_global_zero and training.saves and trainer.global_step == training.step:
             # The stop has come after the step's boundary, as during an accumulation. No step is saved twice.
             set_flag(self._stop_flag())
-        training.end_last_step(trainer.global_step, self, loaders_of(trainer.fit_loop))
+        training.end_last_step(trainer.global_step, self)
 
     def _stop_flag(self) -> str:
         return f"stopped {self._training.round.attempt_id} {self._trainer.global_step}"

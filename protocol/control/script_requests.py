@@ -3,7 +3,6 @@
 import msgspec
 
 from ..config.knobs import Value
-from ..training import DataSample
 
 OPTIONAL_SAVE = "_optional_save"
 """An entry of `ScriptSettings.values` for integrations: drop `save` where it would end the job."""
@@ -93,13 +92,11 @@ class TrainingStage(msgspec.Struct, frozen=True, tag="training_stage"):
     """perdure's loop or a framework has begun to train in `round`, or has ended its training.
 
     step: The step at which it has begun or finished. -1 if further steps may follow its end.
-    sample: That of a finished training's data, if it has one.
     """
 
     round: int = -1
     has_ended: bool = True
     step: int = -1
-    sample: DataSample | None = None
 
     @property
     def is_finished(self) -> bool:

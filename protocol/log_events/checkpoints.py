@@ -316,9 +316,9 @@ class ResumeCheckEvent(LogEvent, tag="resume_check", frozen=True, kw_only=True):
 
 
 class TrainingEvent(LogEvent, tag="training", frozen=True):
-    """The checkpoint directory was moved, copied or emptied, or the job ignores another training's local checkpoints.
+    """Which training the job continues or ignores, after a change of its arguments or its checkpoint directory.
 
-    Action: If this job should continue the other training, give it that training's `save` directory.
+    Action: Give each training its own `save` directory, and all jobs of one training the same.
     """
 
 

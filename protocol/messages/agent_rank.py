@@ -29,7 +29,6 @@ from ..reports.resume_check import ResumeCheck
 from ..reports.reuse import Reuse
 from ..reports.stacks import DumpedStacks, DumpStacks
 from ..settings import Settings
-from ..training import TrainingEnd
 from .log_line import LogLine
 
 RANK_MESSAGE_LIMIT = 131_072
@@ -220,7 +219,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     group_rank, group_world_size: The index of the rank's node, and the number of nodes with ranks.
     overrides: Variables that replace the usual ones of the round, such as ROLE_NAME.
     store_secret: Signs perdure's values in the rendezvous store; empty if the job has no keys.
-    is_elastic, first_round, first_epoch, interval_is_off, end_to_compare: See `Directive`.
+    is_elastic, first_round, first_epoch, interval_is_off: See `Directive`.
     """
 
     round: int
@@ -249,7 +248,6 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     first_round: int = 0
     first_epoch: int = 0
     interval_is_off: bool = False
-    end_to_compare: TrainingEnd | None = None
 
     @property
     def attempt_id(self) -> int:

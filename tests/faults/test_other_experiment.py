@@ -95,6 +95,6 @@ def test_another_fold_gets_the_earlier_model_with_a_warning(launch, tmp_path, fr
     output, verdict = run("--fold=1", "--token", "hunter3")
     warning, last_line = [line for line in output.splitlines() if "earlier training's model" in line]
     assert warning == Mentions("(--fold, --token)", "--save")
-    assert last_line == Mentions("(--fold, --token)", "code 0")
+    assert last_line == Mentions("code 0", "(--fold, --token)")
     assert "no step ran" in verdict
     assert [path for path in tmp_path.rglob("*") if path.is_file() and b"hunter" in path.read_bytes()] == []

@@ -37,7 +37,6 @@ class RunRecord:
 
     def __init__(self, enter: Enter, warn: Warn) -> None:
         self.rank = enter.rank
-        self.end_to_compare = enter.end_to_compare
         self.has_trained = False
         """Whether a framework's training has begun in this round."""
         self._enter = enter

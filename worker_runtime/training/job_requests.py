@@ -27,7 +27,6 @@ from ...protocol.host.text import USER_TEXT_LIMIT, shortened
 from ...protocol.log_events.processes import RankEvent
 from ...protocol.messages.codec import encode_rank
 from ...protocol.messages.log_line import LogLine
-from ...protocol.training import DataSample
 from ..rank.link.supervision import NotSupervised, supervision
 
 SEND_LIMIT_S = 60.0
@@ -155,9 +154,9 @@ def report_last_step(step: int) -> None:
     _send_if_supervised(PlannedSteps(_round(), step))
 
 
-def report_training_stage(*, has_ended: bool, step: int = -1, sample: DataSample | None = None) -> None:
+def report_training_stage(*, has_ended: bool, step: int = -1) -> None:
     """Report that the training has begun or ended, so that the job notices a restart that skips the rest of it."""
-    _send_if_supervised(TrainingStage(_round(), has_ended, index(step), sample))
+    _send_if_supervised(TrainingStage(_round(), has_ended, index(step)))
 
 
 def report_warning(text: str) -> None:

@@ -14,7 +14,7 @@ import enum
 import functools
 import inspect
 import itertools
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from typing import Any, NoReturn, Protocol, TypeVar
 
@@ -34,7 +34,6 @@ from ..data.histories import LoaderHistories, patch_dataloader
 from ..job_requests import declare_own_checkpoints, refuse_script, report_detail
 from ..runtime_notes import ResizingState, note_training, refusal_in, report_last_step, report_training_stage
 from ..state.random_state import preserved_random
-from .experiment import refuse_other_experiment, take_sample
 from .fallback import NativeCheckpoints
 from .files import FrameworkSaves, is_url
 from .phases import TrainingPhases
@@ -123,7 +122,7 @@ class FrameworkRound:
         self._can_fall_back = can_fall_back
         self._stage = _Stage.SETUP
         self._output_directory = ""
-        self._first_step: int | None = None
+        self._is_under_way = False
         """The step at which training began. None before that, and once its end is reported."""
         self._stored_step = 0
         """The step at which training began or ended, which needs no further last checkpoint."""
@@ -282,7 +281,7 @@ class FrameworkRound:
         self.native.begin_steps(self.step, is_restored=self.resumes)
         self.round.resumed_after(self.step)
         current_check().begin(self.step, self._restored_checkpoint())
-        self._first_step = self.step
+        self._is_under_way = True
         self.report_stage(has_ended=False, step=self.step)
         if model is not None and self.step == 0:
             self._initial.check(model)
@@ -361,13 +360,10 @@ class FrameworkRound:
             self.round.checkpointer.postpone(step)
         self.phases.begin_step()
 
-    def end_last_step(
-        self, step: int, source: StepSource | None, data: Sequence[Any] = (), *, is_stop: bool = False
-    ) -> None:
+    def end_last_step(self, step: int, source: StepSource | None, *, is_stop: bool = False) -> None:
         """Save the finished training, so that a fault in the rest of the script repeats no step.
 
         source: None if the framework has had its last chance to save.
-        data: see `finish`.
         is_stop: the trainer has left its loop for a stop, so the next launch continues.
         """
         self._reach_boundary(step)
@@ -383,28 +379,15 @@ class FrameworkRound:
             current_check().end_training()
             self.report_stage(has_ended=True)
         else:
-            self.finish(data)
+            self.finish()
 
-    def finish(self, data: Sequence[Any]) -> None:
-        """Report that the training has no step left. A second call does nothing.
-
-        data: the training's loaders or datasets.
-
-        Raises:
-            DataMismatch: If the round has only restored the result of another experiment.
-        """
-        first_step = self._first_step
-        self._first_step = None
-        if first_step is None:
+    def finish(self) -> None:
+        """Report that the training has no step left. A second call does nothing."""
+        if not self._is_under_way:
             return
+        self._is_under_way = False
         current_check().end_training()
-        sample = None
-        if self.has_directory:
-            sample = take_sample(self.round, data, "" if self.saves else self._output_directory)
-        if self.step == first_step:
-            refuse_other_experiment(self.round, self.step, data, sample)
-        if self.round.rank == 0:
-            report_training_stage(has_ended=True, step=self.step, sample=sample)
+        self.report_stage(has_ended=True, step=self.step)
 
     def _reach_boundary(self, step: int) -> None:
         self.step = step

@@ -501,7 +501,7 @@ class TrainingLoop:
             self._round.ping(self.step)  # until a ping, an earlier pause makes this rank count as working, not waiting
             confirm_last_step(self._round, self.step)
         self._read_variables()
-        self._training.end_last_step(self.step, self._state, [self._loader], is_stop=is_stop)
+        self._training.end_last_step(self.step, self._state, is_stop=is_stop)
         self._stage = _Stage.ENDED
         if self._batches is not None:
             self._batches.loader.close()
