@@ -25,6 +25,9 @@ class RankEnvironment:
         ours = {"PERDURE_TOKEN": token, "PERDURE_JOB": options.job, "PERDURE_NODE": options.node}
         ours["PERDURE_RUN_DIR"] = str(options.run_dir)
         self._common = {**threads, **options.environ, **ours}
+        if options.command[1:2] != ("-u",):
+            # Python would hold back what it prints to a pipe, and lose it when the rank is killed.
+            self._common.setdefault("PYTHONUNBUFFERED", "1")
         self._announced: dict[str, str] = {}
         self.is_scripts_save = False
         self.base = self._common

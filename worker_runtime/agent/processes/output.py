@@ -4,8 +4,8 @@ Forwarding can block or fail (a stalled reader, a full disk, a dead file server)
 loop or the ranks. Each destination therefore has a bounded queue and its own threads: a `ConsoleBuffer` for the
 agent's stdout or stderr, and `OutputFiles` for per-rank output files.
 
-A rank's streams are pipes. If the agent's stdout is a terminal, each rank gets a pseudo-terminal as stdout, because
-Python block-buffers a pipe and libraries turn off colours and progress bars on one.
+A rank's streams are pipes. Where the agent's stdout or stderr is a terminal, each rank gets a pseudo-terminal of the
+same size instead, because libraries turn off colours on a pipe, and cannot fit a progress bar to the window.
 """
 
 import errno
@@ -43,6 +43,8 @@ CHUNK = 65_536
 PARTIAL_S = 0.2
 PARTIAL_BYTES = 65_536
 """An unfinished line is forwarded after this time or at this length."""
+_TERMINAL_CODES = re.compile(rb"\x1b\[[0-9;?]*[A-Za-z]")
+"""Colours and cursor movements, which a fault report omits. Python 3.13 colours its tracebacks on a terminal."""
 _STORE_STACK = re.compile(rb"( TCPStore\.cpp:\d+\] .*\n)Exception raised from .*\n(?:(?:frame #|<omitting ).*\n)+\n?")
 """A line that torch logs about a lost connection to the store, and the C++ stack below it, which is dropped.
 
@@ -66,6 +68,8 @@ class Outlets:
     stderr: tuple[Outlet, ...] = ()
     terminal: int = -1
     """The descriptor of the terminal that each rank's stdout should imitate, or -1 to use a pipe."""
+    stderr_terminal: int = -1
+    """The descriptor of the terminal that each rank's stderr should imitate, or -1 to use a pipe."""
 
 
 class AgentOutput:
@@ -104,7 +108,8 @@ class AgentOutput:
         return Outlets(
             stdout=None if shown is None else (shown, *copies),
             stderr=tuple(filter(None, (self._screens.get(2), *copies))),
-            terminal=1 if shown is not None and os.isatty(1) else -1,
+            terminal=_terminal(1),
+            stderr_terminal=_terminal(2),
         )
 
     def print_line(self, line: str) -> None:
@@ -129,6 +134,13 @@ class AgentOutput:
         for directory in filter(None, (self._directory, *self._old_directories)):
             directory.close(1.0)
         return [warning for screen in self._screens.values() if (warning := screen.close())]
+
+
+def _terminal(descriptor: int) -> int:
+    """Return `descriptor` if it is a terminal, and otherwise -1."""
+    if os.isatty(descriptor):
+        return descriptor
+    return -1
 
 
 def _is_read(descriptor: int) -> bool:
@@ -243,11 +255,11 @@ class StderrTail(RankStream):
         if exited_at - self.fed_at > DYING_S:
             return ""
         start = len(self._kept) - sum(size for _, size in self._arrivals)
-        return self._kept[max(start, 0) :].decode("utf-8", "backslashreplace")
+        return _TERMINAL_CODES.sub(b"", self._kept[max(start, 0) :]).decode("utf-8", "backslashreplace")
 
     def text(self) -> str:
         """Return the last lines of the rank's stderr. Only the last state of a progress bar is included."""
-        kept = bytes(self._kept[-KEEP_BYTES:])
+        kept = _TERMINAL_CODES.sub(b"", self._kept[-KEEP_BYTES:])
         lines = [line.rstrip(b"\r").rpartition(b"\r")[2] for line in kept.split(b"\n")]
         return b"\n".join(lines[-KEEP_LINES:]).decode("utf-8", "backslashreplace").strip("\n")
 

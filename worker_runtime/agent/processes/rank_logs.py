@@ -169,9 +169,12 @@ class RankLog:
         """
         stdout = self._route("stdout", usual.stdout or ())
         stderr = self._route("stderr", usual.stderr)
+        stderr_terminal = -1
+        if stderr == usual.stderr:
+            stderr_terminal = usual.stderr_terminal
         if stdout == (usual.stdout or ()):
-            return Outlets(stdout if watches else usual.stdout, stderr, usual.terminal)
-        return Outlets(stdout, stderr)
+            return Outlets(stdout if watches else usual.stdout, stderr, usual.terminal, stderr_terminal)
+        return Outlets(stdout, stderr, stderr_terminal=stderr_terminal)
 
     def _route(self, stream: str, usual: tuple[Outlet, ...]) -> tuple[Outlet, ...]:
         options = self._logs.options

@@ -431,3 +431,13 @@ def test_only_the_cpp_stack_of_a_lost_store_is_dropped(capfdbinary: pytest.Captu
             assert "frame #" in tail.text()
 
     trio.run(check)
+
+
+def test_a_fault_report_has_no_colours(run: Run, env: dict[str, str], python: Python) -> None:
+    async def main() -> None:
+        process = await spawn(python(r"import os; os.write(2, b'\x1b[1;35mKeyError\x1b[0m: 1')"), SLOT, 1, env)
+        await wait_exit(process)
+        await finish(process, 0)
+        assert process.stderr.text() == process.stderr.last_output(process.stderr.fed_at) == "KeyError: 1"
+
+    run(main)
