@@ -11,6 +11,7 @@ from ...protocol.log_events.job import GpusEvent, ThreadsEvent
 from ...protocol.messages.log_line import LogLine
 from ...protocol.settings import Settings
 from ..shared.environment_rules import TORCHRUN_DEFAULTS, describe_defaults, nccl_defaults, too_few_gpus
+from ..shared.stderr import ROUTED_OUTPUT
 from .options import AgentOptions
 from .processes.rank_logs import ERROR_FILE
 
@@ -24,6 +25,8 @@ class RankEnvironment:
         threads = {"OMP_NUM_THREADS": "1"} if options.slots > 1 else {}
         ours = {"PERDURE_TOKEN": token, "PERDURE_JOB": options.job, "PERDURE_NODE": options.node}
         ours["PERDURE_RUN_DIR"] = str(options.run_dir)
+        if options.logs.has_streams or options.logs.shown:
+            ours[ROUTED_OUTPUT] = "1"
         self._common = {**threads, **options.environ, **ours}
         if options.command[1:2] != ("-u",):
             # Python would hold back what it prints to a pipe, and lose it when the rank is killed.

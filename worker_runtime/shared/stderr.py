@@ -8,6 +8,9 @@ from ...protocol.host.text import clean
 
 PREFIX = b"perdure: "
 
+ROUTED_OUTPUT = "PERDURE_ROUTED_OUTPUT"
+"""Set if ranks have their own log files or are hidden, so that a user may read the output of only one rank."""
+
 
 def print_line(text: str) -> None:
     """Write a message to stderr on a line of its own, bypassing Python's buffers and locks."""

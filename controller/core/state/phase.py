@@ -61,6 +61,8 @@ class Timer(str, Enum):
     """Deadline for the other ranks to return after the first one has."""
     LOCATE = "locate"
     """Deadline for the ranks of a hung round to report where they are blocked."""
+    OTHER_RANKS = "other_ranks"
+    """Deadline for the other ranks to raise the exception that one rank has raised again."""
     STALL = "stall"
     """Deadline for the agents of a stalled unmodified script to report where their ranks are."""
     OVERWRITE = "overwrite"
