@@ -20,6 +20,7 @@ killed sibling is continued with a warning, because a chain exists to survive th
 import msgspec
 
 from .arguments import Arguments
+from .divergence import Divergence
 from .exactness import NO_EVIDENCE, Exactness
 from .settings import Settings
 
@@ -99,6 +100,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         launch: The digest of the attempt's arguments. Empty in the records of earlier releases.
         arguments: Those of the latest attempt that has saved a checkpoint. Empty if they are unknown.
         heirs: The epochs of the latest attempts that have continued a killed sibling with other arguments.
+        divergences: The resilient functions whose loss is no longer finite.
         stages: The `trainer_save_dir` of the resilient functions after the first.
         home_age: Only on a node that also stores the record in the home: the greatest `age` that it has stored there.
     """
@@ -121,6 +123,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     launch: str = ""
     arguments: Arguments = ()
     heirs: tuple[int, ...] = ()
+    divergences: tuple[Divergence, ...] = ()
 
     @property
     def age(self) -> tuple[int, int]:

@@ -16,7 +16,9 @@ from dataclasses import dataclass
 
 from ...protocol.control.chaos import StepFaultReport
 from ...protocol.control.rank_orders import NcclTimeout
+from ...protocol.divergence import LossReport
 from ...protocol.messages.controller_agent import InjectionFailed, SectionTimes
+from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.node_health import NodeHealth
 from ...protocol.reports.observation import ResumeEvidence, StallPositions, StallReport, TrainingSpan
 from .agents import directives, intake, links
@@ -36,11 +38,13 @@ from .phases import (
     running,
     straggler_actions,
     tentative_restart,
+    unreliable_devices,
 )
 from .policies import (
     chaos,
     deaths,
     directory_move,
+    edited_code,
     hangs,
     learned_limits,
     node_health,
@@ -60,7 +64,7 @@ from .policies import (
     stored_cases,
     stragglers,
 )
-from .saves import framework, launches, missed_saves, repeated_save, shard_replication, training
+from .saves import divergence, framework, launches, missed_saves, repeated_save, shard_replication, training
 from .saves.after_fault import write_policy
 from .state.commands import Command
 from .state.events import (
@@ -109,6 +113,8 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     SectionTimes: learned_limits.on_times,
     StragglersSearched: stragglers.on_search,
     ReplicasCompared: replica_mismatch.on_comparison,
+    LossReport: divergence.on_report,
+    LoadedCode: edited_code.on_report,
     StopAsked: evictions.on_stop_request,
     AllocationEnds: stop_deadline.on_allocation_end,
     ScriptConfigured: late_settings.on_settings,
@@ -158,11 +164,12 @@ _IN_EVERY_PHASE = (
     # 2. Checkpoints that can no longer complete, so that no later rule waits for them.
     Rule(missed_saves.expire, when=lambda job: job.round.checkpoints.awaited or _SAVES in job.timers),
     Rule(write_policy.review_carried_writes, when=lambda job: job.saves.carried),
-    # 3. The ends of waits for joining nodes, and for evidence about an unmodified script or a resume.
+    # 3. The ends of waits for joining nodes, and for evidence about an unmodified script, a resume or a device.
     Rule(growing.decide, when=lambda job: _GROW in job.timers),
     Rule(stalls.conclude, when=lambda job: _STALL in job.timers),
     Rule(overwrite_guard.decide, when=lambda job: _OVERWRITE in job.timers),
     Rule(resume_checks.decide, when=lambda job: job.round.resume.is_open),
+    Rule(unreliable_devices.decide, when=lambda job: job.verdicts.counts.uncounted),
     # 4. Further work on checkpoints, on which requests and stops depend.
     Rule(shard_replication.order_missing_replicas, when=lambda job: job.settings.replication),
     Rule(repeated_save.decide, when=lambda job: job.round.checkpoints.repeating),

@@ -18,9 +18,11 @@ from ..control.script_requests import (
     ScriptSettings,
     TrainingStage,
 )
+from ..divergence import LossReport
 from ..faults import Fault
 from ..names import NO_ROUND
 from ..reports.checked_step import CheckedStep
+from ..reports.loaded_code import LoadedCode
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..reports.observation import ResumeEvidence
 from ..reports.position import Operation
@@ -379,6 +381,8 @@ FromRank = (
     | Importing
     | Signalled
     | StepFaultReport
+    | LossReport
+    | LoadedCode
     | ScriptSettings
     | RestartRequest
     | FrameworkCheckpoint

@@ -42,10 +42,12 @@ from ..control.script_requests import (
     ScriptSettings,
     TrainingStage,
 )
+from ..divergence import LossReport
 from ..faults import Fault
 from ..host.process_id import ProcessId
 from ..names import NO_ROUND, AgentName, Slot
 from ..reports.checked_step import CheckedStep
+from ..reports.loaded_code import LoadedCode
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..reports.node_health import NodeHealth
 from ..reports.observation import Observation, TrainingSpan
@@ -560,6 +562,8 @@ Notice = (
     SectionTimes
     | InjectionFailed
     | StepFaultReport
+    | LossReport
+    | LoadedCode
     | FrameworkCheckpoint
     | OwnCheckpointsDeclared
     | CommandLimits

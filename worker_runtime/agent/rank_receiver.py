@@ -17,6 +17,7 @@ from ...protocol.control.script_requests import (
     ScriptSettings,
     TrainingStage,
 )
+from ...protocol.divergence import LossReport
 from ...protocol.messages.agent_rank import (
     RANK_MESSAGE_LIMIT,
     FromRank,
@@ -32,6 +33,7 @@ from ...protocol.messages.agent_rank import (
 from ...protocol.messages.codec import BadMessage, decode_from_rank
 from ...protocol.messages.controller_agent import Delivered, Stage
 from ...protocol.names import Slot
+from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.model_hash import HashedParameters, ModelHash
 from ...protocol.reports.observation import ResumeEvidence
 from ...protocol.reports.stacks import DumpedStacks
@@ -109,6 +111,8 @@ class RankReceiver:
                 context.link.send_unreliable(replace(message, slot=process.slot))
             case (
                 StepFaultReport()
+                | LossReport()
+                | LoadedCode()
                 | RestartRequest()
                 | ScriptSettings()
                 | FrameworkCheckpoint()
