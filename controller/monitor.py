@@ -38,6 +38,7 @@ from .history.records import (
     RoundFailed,
     SlowRank,
 )
+from .history.risk import work_at_risk
 from .history.waits import NAMED, waiting_for
 from .history.writer import HistoryWriter
 from .log.logbook import Logbook
@@ -221,6 +222,7 @@ class JobMonitor:
             step_s=self._progress.step_s,
             activity=self._activity if at - self._activity_at < ACTIVITY_S else "",
             slowest=self._slowest,
+            at_risk=work_at_risk(job, self._progress.step_s),
             stragglers=tuple(sorted(rank for rank, each in found.items() if is_severe(job, each))[:NAMED]),
             counted_at=count and count.at,
             counted_interval_s=count and self._counts.step_s,

@@ -64,7 +64,7 @@ from .policies import (
     stored_cases,
     stragglers,
 )
-from .saves import divergence, framework, launches, missed_saves, repeated_save, shard_replication, training
+from .saves import divergence, framework, launches, missed_saves, repeated_save, risk, shard_replication, training
 from .saves.after_fault import write_policy
 from .state.commands import Command
 from .state.events import (
@@ -125,6 +125,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     framework.OwnCheckpointsDeclared: framework.on_declared,
     framework.CommandLimits: framework.on_limits,
     framework.PlannedSteps: framework.on_planned_steps,
+    risk.RiskReport: risk.on_report,
     launches.TrainingStage: launches.on_stage,
     StallReport: stalls.on_report,
     StallPositions: stalls.on_positions,

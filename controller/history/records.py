@@ -298,6 +298,24 @@ class SlowRank(msgspec.Struct, frozen=True):
     ratio: float
 
 
+class FaultLoss(msgspec.Struct, frozen=True):
+    """What one kind of fault may lose. None means that no limit is known."""
+
+    resumes_from: str
+    steps: int | None
+    seconds: float | None
+
+
+class WorkAtRisk(msgspec.Struct, frozen=True):
+    """What a failed process or GPU and a lost node may lose. `text` has all other fields as one sentence."""
+
+    process: FaultLoss
+    node: FaultLoss
+    cause: str | None
+    advice: str | None
+    text: str
+
+
 class LiveStatus(msgspec.Struct, frozen=True, kw_only=True):
     """What a running controller knows beyond its history. Its size does not depend on the size of the job."""
 
@@ -334,6 +352,8 @@ class LiveStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The first few slots whose ranks a signal has stopped."""
     stall: str = ""
     """The suspected rank of an unmodified script that makes no progress, and its position."""
+    at_risk: WorkAtRisk | None = None
+    """None until the round has measured it."""
     stopping: str = ""
     """Why the job stops once its ranks have saved their last step."""
     remarks: dict[str, str] = {}

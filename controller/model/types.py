@@ -27,7 +27,7 @@ from enum import Enum
 import msgspec
 
 from ...protocol.exactness import NO_EVIDENCE, Exactness, ResumeResult
-from ..history.records import AttemptEnded, RankTimes, RecordsLost, SlowRank
+from ..history.records import AttemptEnded, RankTimes, RecordsLost, SlowRank, WorkAtRisk
 
 MAX_POINTS = 2000
 MAX_COLUMNS = 240
@@ -257,6 +257,8 @@ class JobModel(msgspec.Struct, frozen=True, kw_only=True):
     resumes: tuple[CheckedResume, ...] = ()
     exactness: Exactness = NO_EVIDENCE
     """What the resumes of the whole training have found, including those of earlier jobs."""
+    at_risk: WorkAtRisk | None = None
+    """What a fault would cost the running round, once that is measured."""
     remarks: dict[str, str] = {}
     """What a user must know about the result, by topic; see `protocol/remarks.py`."""
 

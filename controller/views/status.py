@@ -54,6 +54,8 @@ def _rows(model: JobModel) -> Iterator[tuple[str, str]]:
         yield "slowest", f"{', '.join(slowest)} the median work time"
     saved = [_checkpoint(each, model.now) for each in model.newest_checkpoints.values()]
     yield "checkpoints", "; ".join(saved) or "none known to perdure"
+    if model.at_risk is not None:
+        yield "at risk", model.at_risk.text
     if model.resumes:
         yield "resumes", shortened(describe_resumes(model), REASON_WIDTH)
     limited = [each for each in model.budgets if each.limit is not None and each.used is not None]
@@ -121,6 +123,7 @@ def status_record(model: JobModel) -> dict[str, Any]:
             tier: {"step": each.step, "age_s": None if each.at is None else now - each.at}
             for tier, each in model.newest_checkpoints.items()
         },
+        "at_risk": model.at_risk,
         "failed_saves": model.failed_saves,
         "resumes": model.resume_counts,
         "exactness": model.exactness,

@@ -29,6 +29,7 @@ from ..reports.position import Operation
 from ..reports.rescue import AskRescuable, CanRescue, Rescuable, RescueOffer, RescueOrder
 from ..reports.resume_check import ResumeCheck
 from ..reports.reuse import Reuse
+from ..reports.risk import RiskReport
 from ..reports.stacks import DumpedStacks, DumpStacks
 from ..settings import Settings
 from .log_line import LogLine
@@ -389,6 +390,7 @@ FromRank = (
     | OwnCheckpointsDeclared
     | CommandLimits
     | PlannedSteps
+    | RiskReport
     | TrainingStage
     | CanRescue
     | Rescuable

@@ -55,6 +55,7 @@ from ..reports.position import Position
 from ..reports.rescue import RescueOffer, RescueOrder
 from ..reports.resume_check import ResumeCheck
 from ..reports.reuse import Reuse
+from ..reports.risk import RiskReport
 from ..reports.round_progress import RanksStopped, RoundProgress
 from ..reports.stacks import AgentStacks, RequestStacks
 from ..reports.step_times import StepTimes
@@ -568,6 +569,7 @@ Notice = (
     | OwnCheckpointsDeclared
     | CommandLimits
     | PlannedSteps
+    | RiskReport
     | TrainingStage
     | NcclTimeout
     | NodeHealth

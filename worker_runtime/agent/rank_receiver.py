@@ -36,6 +36,7 @@ from ...protocol.names import Slot
 from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.model_hash import HashedParameters, ModelHash
 from ...protocol.reports.observation import ResumeEvidence
+from ...protocol.reports.risk import RiskReport
 from ...protocol.reports.stacks import DumpedStacks
 from ..shared.beat_page import W_BEFORE_RESTORE, W_GROUP_TIMEOUT
 from ..shared.section_times import seen_times
@@ -119,6 +120,7 @@ class RankReceiver:
                 | OwnCheckpointsDeclared()
                 | CommandLimits()
                 | PlannedSteps()
+                | RiskReport()
                 | TrainingStage()
                 | ResumeEvidence()
                 | NcclTimeout()

@@ -33,6 +33,7 @@ from .operator import OperatorState, PendingRequest
 from .phase import ENDING, TRANSITIONS, IllegalTransition, JobPhase, Timer
 from .resume_checks import JobResumes
 from .retries import AttemptCarryover, Retries
+from .risk import RiskState
 from .roster import AgentRecord, LeftOut, Roster, SlotRecord, SlotStatus
 from .round import RoundState, before_the_first
 from .saves import Saves
@@ -208,6 +209,7 @@ class JobState(msgspec.Struct):
     """For each rank that was moved off a straggling slot, that slot."""
     late_codes: dict[SlotRecord, int] = {}
     """Non-zero exit codes of processes that exited after they had left the training function."""
+    risk: RiskState = field(default_factory=RiskState)
     script: ScriptState = field(default_factory=ScriptState)
     code: int = 0
     """The job's exit code, once it is ending."""

@@ -1,0 +1,20 @@
+"""Converts the core's assessment of what a fault would cost into its stored form, for the live status."""
+
+from ..core.saves.risk import assess
+from ..core.state.job_state import JobState
+from .records import FaultLoss, WorkAtRisk
+
+
+def work_at_risk(job: JobState, step_s: float | None) -> WorkAtRisk | None:
+    """step_s: the recent time per step, if the ranks' pings have given one."""
+    risk = assess(job)
+    if risk is None:
+        return None
+    step_s = step_s or job.risk.latest.step_s
+    return WorkAtRisk(
+        process=FaultLoss(risk.process.source.value, risk.process.steps, risk.process.seconds(step_s)),
+        node=FaultLoss(risk.node.source.value, risk.node.steps, risk.node.seconds(step_s)),
+        cause=risk.cause,
+        advice=risk.advice,
+        text=risk.describe(step_s),
+    )
