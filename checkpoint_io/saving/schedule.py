@@ -106,6 +106,11 @@ class Schedule:
         for due_steps in self._due_steps.values():
             due_steps.due(step)
 
+    @property
+    def automatic_intervals(self) -> dict[Tier, int]:
+        """The current interval in steps of each tier that has an automatic one. Only rank 0 chooses them."""
+        return {tier: self._cadences[tier].steps for tier in Tier if tier in self._cadences}
+
     def postpone(self, step: int) -> None:
         self._postponed = {step + 1: self.tiers(step)}
 
