@@ -241,7 +241,7 @@ async def spawn(
         if settings is not None:
             beats.write_timeouts(settings, world_size)
         name = f"{slot.replace('/', '-')}.{generation}"
-        read, write = os.pipe()
+        read, write = open_channel(outlets.stderr_terminal)
         always.callback(os.close, write)
         stderr = StderrTail(read, f"{name}.stderr", outlets.stderr)
         on_error.callback(stderr.close)
