@@ -1,5 +1,7 @@
 """Parsing fault injection plans, and their reproducibility from a seed."""
 
+from pathlib import Path
+
 import pytest
 
 from perdure.cli.chaos_plan import BadPlan, read_plan
@@ -28,6 +30,11 @@ def test_a_plan_without_random_choices() -> None:
     first, second = read_plan(text, 1)
     assert first == PlannedFault(1, ChaosKind.SIGKILL, step=90, rank=1, draw=first.draw)
     assert second == PlannedFault(2, ChaosKind.SLOW_RANK, after_s=10.0, draw=second.draw, lasts_s=5.0)
+
+
+def test_the_example_plan() -> None:
+    text = (Path(__file__).parents[2] / "examples" / "chaos.toml").read_text()
+    assert [(fault.rank, fault.step) for fault in read_plan(text, 1)] == [(2, 30), (3, 60), (1, 90), (0, 120)]
 
 
 def test_a_plan_that_corrupts_a_step() -> None:
