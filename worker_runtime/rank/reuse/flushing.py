@@ -13,17 +13,17 @@ from time import monotonic, sleep
 from typing import Any
 
 from ....protocol.host.background import start_thread
-from ...cpython.frames import callers, module_of
+from .thread_activity import THREAD_POOLS, Activity, State, observe_threads, written_bytes
 
 _EVENT_WRITERS = ("tensorboard.summary.writer.event_file_writer", "tensorboardX.event_file_writer")
 """The modules whose class `EventFileWriter` holds TensorBoard's events back for up to two minutes."""
 OPTIONAL_INTERNALS = ("_python_exit",)
-_THREAD_POOLS = "concurrent.futures.thread"
-_WAITING = ("threading", _THREAD_POOLS)
-"""A thread whose innermost frame is in one of these modules waits for an event, a queue or another thread."""
-_SAVING = frozenset({"torch.serialization", "safetensors.torch"})
 IDLE_LIMIT_S = 5.0
-"""How long a restart waits for threads that only wait. One may do so forever, and all ranks wait meanwhile."""
+"""How long a restart waits for threads that only wait or sleep. One may do so forever, and all ranks wait meanwhile."""
+POLLING_LIMIT_S = 1.0
+"""The limit if each of them does so in a `while` loop, as a monitor does. It lets a thread notice a pending task."""
+SAVE_BYTES = 64 * 1024
+"""A thread that writes this much between its sleeps is saving. A monitor's log grows more slowly."""
 BARRIER_SHARE = 0.75
 """The share of `barrier_timeout` for threads that work. The flush and the health checks need the rest."""
 _POLL_S = 0.005
@@ -35,38 +35,57 @@ def await_threads(until: float) -> list[str]:
     until: the monotonic time after which even a working thread is given up.
     """
     _end_pools("concurrent.futures.process")
-    worked_at = monotonic()
-    until = max(until, worked_at + IDLE_LIMIT_S)
+    until = max(until, monotonic() + IDLE_LIMIT_S)
+    idleness = _Idleness()
     are_pools_open = True
-    while threads := _awaited_threads():
-        if any(module not in _WAITING for module in threads.values()):
-            worked_at = monotonic()
-        elif are_pools_open and monotonic() > worked_at + _POLL_S:
-            _end_pools(_THREAD_POOLS)  # only now, because a working thread may still submit an upload
+    while threads := observe_threads():
+        idleness.observe(threads)
+        all_wait = all(activity.state in (State.WAITS, State.HAS_NO_TASK) for activity in threads.values())
+        if are_pools_open and all_wait and idleness.seconds > 2 * _POLL_S:
+            _end_pools(THREAD_POOLS)  # only now, because any other thread may still submit an upload
             are_pools_open = False
-        if monotonic() > min(until, worked_at + IDLE_LIMIT_S):
+        if monotonic() > until or idleness.is_too_long(threads):
             break
         sleep(_POLL_S)
-    return [thread.name for thread in threads]
+    return [thread.name for thread, activity in threads.items() if activity.state is not State.HAS_NO_TASK]
+
+
+class _Idleness:
+    """Measures how much longer the threads have been idle than at work, since one last wrote a part of a save.
+
+    Work does not simply restart the count, because a monitor also works for a moment whenever it wakes up.
+    """
+
+    def __init__(self) -> None:
+        self.seconds = 0.0
+        self._observed_at = monotonic()
+        self._written: dict[threading.Thread, int] = {}
+        self._savers: set[threading.Thread] = set()
+
+    def observe(self, threads: dict[threading.Thread, Activity]) -> None:
+        elapsed_s = monotonic() - self._observed_at
+        self._observed_at += elapsed_s
+        if any(activity.state is State.WORKS for activity in threads.values()):
+            self.seconds = max(self.seconds - elapsed_s, 0.0)
+        else:
+            self.seconds += elapsed_s
+        for thread in threads:
+            written = written_bytes(thread)
+            if written >= self._written.setdefault(thread, written) + SAVE_BYTES:
+                self._written[thread] = written
+                self._savers.add(thread)
+                self.seconds = 0.0
+
+    def is_too_long(self, threads: dict[threading.Thread, Activity]) -> bool:
+        if self._savers.isdisjoint(threads) and all(activity.polls for activity in threads.values()):
+            return self.seconds > POLLING_LIMIT_S
+        return self.seconds > IDLE_LIMIT_S
 
 
 def _end_pools(module: str) -> None:
     """Run the module's exit handler, which lets each pool finish its queue, and ends the idle workers."""
     if end := getattr(sys.modules.get(module), "_python_exit", None):
         start_thread("perdure-pools", end)
-
-
-def _awaited_threads() -> dict[threading.Thread, str]:
-    """Return the threads that an exit would wait for or that are inside a save, each with the module that it is in."""
-    frames = sys._current_frames()  # pyright: ignore[reportPrivateUsage]
-    found: dict[threading.Thread, str] = {}
-    for thread in threading.enumerate():
-        if thread is threading.main_thread() or thread.ident not in frames:
-            continue
-        modules = list(map(module_of, callers(frames[thread.ident])))
-        if not thread.daemon or _SAVING.intersection(modules):
-            found[thread] = modules[0]
-    return found
 
 
 def flush_files() -> None:

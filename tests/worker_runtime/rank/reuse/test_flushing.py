@@ -7,58 +7,99 @@ import pytest
 from ....warm import run_warm
 
 SCRIPT = """
-import concurrent.futures, threading, time, torch
+import concurrent.futures, os, select, subprocess, threading, time, torch
+from time import sleep as pause
 from perdure.worker_runtime.rank.reuse import flushing
 
-now = 0
-def monotonic():
+now, wrote_at, is_writing = 0, 0, False
+def advance(seconds):
     global now
-    now += 1 if now < 60 else 0.002  # the first minute passes quickly
-    return now
-flushing.monotonic = monotonic
+    now += 0.25 if now < 30 else 0.0005  # the first half minute passes quickly
+    time.sleep(seconds)
+    while is_writing and wrote_at < now:  # a busy machine must not make the writer look idle
+        time.sleep(seconds)
+flushing.monotonic, flushing.sleep = lambda: now, advance
 
 started, released, results = threading.Event(), threading.Event(), []
 pool = concurrent.futures.ThreadPoolExecutor()
+pool.submit(int).result()
 
-def work(until=60):
+def work(until=30):
     started.set()
     while now < until:
-        time.sleep(0.001)
+        select.select([], [], [], 0.001)
 
 def upload():
     work()
+    time.sleep(0.05)
     pool.submit(results.append, "uploaded")
 
 class Slow:
     def __reduce__(self):
-        work()
+        started.set()
+        while now < 30:
+            time.sleep(0.001)
         results.append("saved")
         return int, ()
 
-def idle():
+def write(nbytes):
+    global wrote_at, is_writing
+    is_writing = True
     started.set()
-    released.wait()
+    with open(os.devnull, "wb", buffering=0) as file:
+        while now < 30:
+            file.write(bytes(nbytes))
+            wrote_at = now
+            pause(0.005)
+    is_writing = False
+    results.append("written")
 
+def run_command():
+    global child
+    child = subprocess.Popen(["sleep", "100"])
+    started.set()
+    child.wait(timeout=100)
+
+def idle(function):
+    started.set()
+    function(1000)
+
+def poll(function):
+    started.set()
+    while True:
+        function(1000)
+
+child = None
 threading.Thread(name="own", {thread}).start()
 started.wait()
-print(flushing.await_threads(until={until}), results)
-now = 10**9
-released.set()
+print(flushing.await_threads(until={until}), results, now, flush=True)
+if child:
+    child.kill()
+    child.wait()
+os._exit(0)
 """
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("thread", "until", "printed"),
+    ("thread", "until", "printed", "seconds"),
     [
-        ("target=upload", 10**8, "[] ['uploaded']"),
-        ("target=torch.save, args=(Slow(), 'file'), daemon=True", 10**8, "[] ['saved']"),
-        ("target=work, args=(10**9,)", 30, "['own'] []"),
-        ("target=work, args=(10**9,), daemon=True", 10**8, "[] []"),
-        ("target=idle", 10**8, "['own'] []"),
+        ("target=upload", 90, "[] ['uploaded']", (30, 35)),
+        ("target=torch.save, args=(Slow(), 'file'), daemon=True", 90, "[] ['saved']", (30, 35)),
+        ("target=write, args=(2**20,)", 90, "[] ['written']", (30, 35)),
+        ("target=work, args=(1000,)", 20, "['own'] []", (20, 21)),
+        ("target=run_command", 20, "['own'] []", (20, 21)),
+        ("target=work, args=(1000,), daemon=True", 90, "[] []", (0, 5)),
+        ("target=write, args=(20,)", 90, "['own'] []", (1, 20)),
+        ("target=idle, args=(released.wait,)", 90, "['own'] []", (5, 20)),
+        ("target=idle, args=(time.sleep,)", 90, "['own'] []", (5, 20)),
+        ("target=poll, args=(released.wait,)", 90, "['own'] []", (1, 5)),
+        ("target=poll, args=(time.sleep,)", 90, "['own'] []", (1, 5)),
     ],
 )
-def test_which_threads_a_restart_waits_for(tmp_path, thread, until, printed):
+def test_which_threads_a_restart_waits_for(tmp_path, thread, until, printed, seconds):
     (tmp_path / "script.py").write_text(SCRIPT.format(thread=thread, until=until))
     done = run_warm([sys.executable, "script.py"], cwd=tmp_path)
-    assert done.stdout.strip() == printed, done.stderr
+    outcome, _, waited_s = done.stdout.rpartition(" ")
+    assert outcome == printed, done.stderr
+    assert seconds[0] <= float(waited_s) <= seconds[1]
