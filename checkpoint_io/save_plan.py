@@ -129,8 +129,7 @@ class SavePlan:
 def plan_save(facts: SaveFacts) -> SavePlan:
     """Return how to save the step that `facts` describe."""
     if facts.is_standby:
-        tier = facts.settings.storing_tier if facts.is_local_full else Tier.LOCAL
-        return SavePlan(SaveReason.STANDBY, (tier,), CopyMode.OVERLAPPED, WhenBusy.SKIP)
+        return _plan_standby(facts)
     # A precaution may be skipped and is deleted soon, so a step that is needed gets an ordinary checkpoint.
     if facts.is_precaution and not facts.is_needed:
         return _plan_precaution(facts)
@@ -140,6 +139,15 @@ def plan_save(facts: SaveFacts) -> SavePlan:
     copy = _copy_mode(facts, reason, when_busy)
     is_spill = facts.is_local_full and _is_only_local_due(facts)
     return SavePlan(reason, tiers, copy, when_busy, is_spill=is_spill)
+
+
+def _plan_standby(facts: SaveFacts) -> SavePlan:
+    """Return the plan for a checkpoint that is written only after a fault."""
+    # All tiers, because the job may continue on other nodes after that fault.
+    tiers = _all_tiers(facts)
+    if facts.is_local_full:
+        tiers = (facts.settings.storing_tier,)
+    return SavePlan(SaveReason.STANDBY, tiers, CopyMode.OVERLAPPED, WhenBusy.SKIP)
 
 
 def _plan_precaution(facts: SaveFacts) -> SavePlan:
@@ -155,7 +163,7 @@ def _plan_precaution(facts: SaveFacts) -> SavePlan:
 def is_periodic(reason: SaveReason, when_busy: WhenBusy) -> bool:
     """Return whether the next checkpoint makes up for this one, so that it may be skipped or replaced."""
     may_be_skipped = when_busy in (WhenBusy.SKIP, WhenBusy.WAIT_FOR_LOCAL)
-    return may_be_skipped and reason in (SaveReason.INTERVAL, SaveReason.PRECAUTION, SaveReason.STANDBY)
+    return may_be_skipped and reason in (SaveReason.INTERVAL, SaveReason.PRECAUTION)
 
 
 def _reason(facts: SaveFacts) -> SaveReason:

@@ -37,6 +37,8 @@ class CheckpointSettings(msgspec.Struct, frozen=True):
     save_timeout: float = DEFAULTS.save_timeout
     trainer_save_dir: str | None = DEFAULTS.trainer_save_dir
     save_timeout_mode: Literal["auto", "total", "stall"] = DEFAULTS.save_timeout_mode
+    standby_interval: int | str | None = DEFAULTS.standby_interval
+    rescue: str = DEFAULTS.rescue
 
     @property
     def save_is_total(self) -> bool:

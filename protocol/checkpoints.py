@@ -238,6 +238,8 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """For a commit, the free space of its file system, if that is known."""
     failure: ShardFailure = ShardFailure.ERROR
     """For FAILED, the kind of failure that `why` describes."""
+    is_standby: bool = False
+    """The shard was kept in host memory, and is written only because of a fault."""
 
 
 class SaveReports(msgspec.Struct, frozen=True, tag="save_reports"):
@@ -352,13 +354,19 @@ class FaultRate(msgspec.Struct, frozen=True, array_like=True):
     faults: The number of rounds that ended in a fault.
     worked_s: The total time spent in the training function.
     recovery_s: The mean time from a fault until all ranks were running again.
-    memory_losses: The number of those faults that no standby checkpoint survives.
+    memory_losses: The number of those faults that neither a rescue nor a standby checkpoint covers.
+    rescued: The number of those faults after which the survivors had the last finished step.
     """
 
     faults: int = 0
     worked_s: float = 0.0
     recovery_s: float = 0.0
     memory_losses: int = 0
+    rescued: int = 0
+
+    def without_rescued(self) -> "FaultRate":
+        """Return the statistics of the faults at which a more recent checkpoint would have saved work."""
+        return FaultRate(self.faults - self.rescued, self.worked_s, self.recovery_s, self.memory_losses)
 
 
 NO_FAULTS = FaultRate()

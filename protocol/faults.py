@@ -4,6 +4,7 @@ A `Fault` is evidence from the process that observed it. The controller determin
 round (`controller/core/state/blame.py`).
 """
 
+import re
 from enum import Enum
 
 import msgspec
@@ -73,6 +74,34 @@ class ErrorOrigin(str, Enum):
     """The part of the script that follows the last step."""
 
 
+class DeviceError(str, Enum):
+    """What a fault shows about the rank's GPU."""
+
+    OUT_OF_MEMORY = "out_of_memory"
+    POSSIBLE = "possible"
+    """The error names CUDA or cuDNN, but the GPU may still work."""
+    FAILED = "failed"
+    """CUDA has returned an error, or a health check has found the GPU broken. Nothing may be read from it any more."""
+
+
+_GPU_LIBRARY = re.compile(r"cudnn|cuda(?![:.]\w)", re.IGNORECASE)
+"""Matches neither a device name such as `cuda:0` nor a name in `torch.cuda`."""
+
+
+def device_error_of(error: str, message: str) -> DeviceError | None:
+    """Classify an error by the name of its type and its text, because torch has no types for most errors of CUDA."""
+    if error == DEVICE_FAULT:
+        return DeviceError.FAILED
+    is_from_driver = error == "AcceleratorError" or "CUDA error" in message
+    if not is_from_driver and not _GPU_LIBRARY.search(message):
+        return None
+    if "out of memory" in message:
+        return DeviceError.OUT_OF_MEMORY
+    if is_from_driver:
+        return DeviceError.FAILED
+    return DeviceError.POSSIBLE
+
+
 class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     """One piece of evidence that a rank failed.
 
@@ -92,6 +121,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     of_job: The evidence concerns the whole job. The slot only files the fault, and must not be reported as its cause.
     before_restore: The round has a checkpoint to resume from, and the rank had not begun to read it.
     origin: Where an exception or an exit has come from, if that is known.
+    device_error: What the fault shows about the rank's GPU. It is derived from `error` and `message`.
     """
 
     slot: Slot
@@ -113,6 +143,15 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     of_job: bool = False
     before_restore: bool = False
     origin: ErrorOrigin | None = None
+    device_error: DeviceError | None = None
+
+    def __post_init__(self) -> None:
+        if self.device_error is None:
+            msgspec.structs.force_setattr(self, "device_error", device_error_of(self.error, self.message))
+
+    @property
+    def has_failed_device(self) -> bool:
+        return self.device_error is DeviceError.FAILED
 
     @property
     def signature(self) -> str:

@@ -696,6 +696,16 @@ class Settings(msgspec.Struct, frozen=True):
             aliases={"true": "on", "false": "off", "off": "off"},
         ),
     ] = "auto"
+    standby_interval: Annotated[
+        int | Literal["auto"] | None,
+        Knob(
+            "Copy every Nth step to host memory, to be written only after a fault. auto spends 0.1 percent of the "
+            "training time on that, and more only if faults keep losing steps. The default needs a save interval, "
+            "rescues, and memory for two staging buffers.",
+            Settable.BY_SCRIPT,
+            off="no standby checkpoints",
+        ),
+    ] = "auto"
     megatron_untested: Annotated[
         bool,
         Knob(

@@ -14,6 +14,7 @@ UPDATES = "perdure.worker_runtime.rank.rescue.updates"
 
 LIMITS = {
     "perdure.checkpoint_io.daemon.training": ("FINISH_S",),
+    "perdure.checkpoint_io.saving.standby": ("ALLOCATION_S",),
     "perdure.controller.monitor": ("FLUSH_TIMEOUT_S",),
     "perdure.worker_runtime.agent.daemon_link": ("EXIT_WAIT_S", "FINISH_S"),
     "perdure.worker_runtime.agent.processes.fork_server": ("REPLY_S",),

@@ -195,13 +195,13 @@ class Checkpointer:
         save = partial(self.saver.save, step, state, before_copy=self._calls.note_copy, is_precaution=True)
         return self.observer.run_save(save)
 
-    def expect_standby(self) -> None:
+    def expect_standby(self, *, script_allows: bool = True) -> None:
         """See `Standbys.expect`."""
-        self.saver.standbys.expect()
+        self.saver.standbys.expect(script_allows=script_allows)
 
-    def stand_by(self, step: int, state_of: Callable[[], Mapping[str, Any]]) -> None:
+    def stand_by(self, step: int, state_of: Callable[[], Mapping[str, Any]], *, is_saved: bool = False) -> None:
         """See `Standbys.stage`."""
-        self.saver.standbys.stage(step, state_of)
+        self.saver.standbys.stage(step, state_of, is_saved=is_saved)
 
     # ---- for the runtime --------------------------------------------------------------------------------------
 

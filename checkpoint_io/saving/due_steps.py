@@ -80,6 +80,8 @@ class DueSteps:
         """The latest step that is saved, or else staged as a standby checkpoint."""
         self.has_standbys = False
         """Whether the training loop stages standby checkpoints. Equal on all ranks."""
+        self.standby_steps = 0
+        """Their latest announced interval, or 0 for none."""
         self._answer = _Answer(-1)
         self._tasks: SimpleQueue[Task | None] = SimpleQueue()
         self._threads = StoreThreads()
@@ -102,6 +104,7 @@ class DueSteps:
         if step <= self._reached.step:  # a repeated call
             return self.is_saved(step)
         due = self._next = self._next or self._await_announcement(step)
+        self.standby_steps = due.standby_steps
         if due.standby_steps and (self.kept_step is None or step >= self.kept_step + due.standby_steps):
             self.kept_step = step
         if step < due.step:

@@ -37,7 +37,7 @@ GROWTH = 2
 TOLERANCE = 0.25
 """Smaller relative changes of the interval are ignored, because the optimum is flat."""
 NEARLY_FREE = 0.001
-"""Every step is kept if that loses at most this share of the time more than the best fixed interval does."""
+"""The share of the time that keeping recent steps may cost without evidence that it pays."""
 ASSUMED_FAULTS = 4
 """Besides the job's own faults, this many are assumed, of which one has lost the staging buffers."""
 
@@ -111,6 +111,7 @@ def next_local_intervals(
     steps: int, cost: Cost, copy_s: float | None, rate: FaultRate, ranks: int
 ) -> tuple[LocalIntervals, str]:
     """Like `next_interval`, for the local tier. See `best_local_intervals` for `copy_s`."""
+    rate = rate.without_rescued()
     between_s = between_faults_s(rate, ranks)
     cycle_s = max(between_s + rate.recovery_s, cost.step_s)
     memory_loss_share = (rate.memory_losses + 1) / (rate.faults + ASSUMED_FAULTS)
@@ -152,6 +153,19 @@ def best_local_intervals(cost: Cost, copy_s: float | None, cycle_s: float, memor
     allowed = lost_share(fixed) + NEARLY_FREE
     keep_every_step = [choice for choice in choices if choice.staged == 1 and lost_share(choice) <= allowed]
     return (keep_every_step or choices)[0]
+
+
+def standby_steps(stall_s: float, step_s: float, rate: FaultRate) -> int:
+    """Return the interval of standby checkpoints that each hold up the training for `stall_s` seconds.
+
+    They get the share NEARLY_FREE of the time, and more only if the job's own faults show that this pays.
+    """
+    steps = max(math.ceil(stall_s / (NEARLY_FREE * step_s)), 1)
+    covered_faults = rate.faults - rate.rescued - rate.memory_losses
+    if covered_faults <= 0:
+        return steps
+    cycle_s = max(rate.worked_s / covered_faults + rate.recovery_s, step_s)
+    return min(steps, _best_steps(stall_s, step_s, cycle_s))
 
 
 def _lost_share(steps: int, cost_s: float, step_s: float, cycle_s: float) -> float:

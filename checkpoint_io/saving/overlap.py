@@ -167,6 +167,11 @@ class Overlap:
         self._stable = {observed.item.fqn for observed in trial if found.get(observed.item.fqn) == observed.checksum}
         self._trials += 1
 
+    @property
+    def is_copying(self) -> bool:
+        """Whether `finish` would wait."""
+        return self._copy is not None and not self._copy.is_done
+
     def finish(self) -> None:
         """Wait until the latest buffer has gone to the writer, or has failed."""
         if self._copy is not None:

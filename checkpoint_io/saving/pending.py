@@ -1,6 +1,6 @@
 """Tracks this rank's checkpoints until each tier has an outcome, and reports the outcomes to the controller."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -75,10 +75,10 @@ class PendingSaves:
         """Track the staged shard of a rescue, before the writer can report on it."""
         self._replace_finished(_Tracked(Saving(save, tiers), context))
 
-    def add_standby(self, save: SaveId, tier: Tier, context: RoundContext) -> Saving:
+    def add_standby(self, save: SaveId, tiers: Sequence[Tier], context: RoundContext) -> Saving:
         """Track a standby checkpoint whose write is about to begin."""
-        saving = Saving(save, [tier])
-        self.steps[save.step] = tier
+        saving = Saving(save, tiers)
+        self.steps[save.step] = tiers[-1]
         # A newer checkpoint stays listed although it is finished, so that a rescue does not write its shard again.
         self._tracked = {**self._tracked, save: _Tracked(saving, context)}
         return saving

@@ -62,6 +62,8 @@ class Rescues:
         for saving in pipeline.pending.unfinished():
             if saving.step == offer.step and saving.save.round == offer.round:
                 offer = replace(offer, writing=tuple(tier for tier in Tier if not saving.wait_for(tier, 0.0)))
+        if offer.step in pipeline.pending.steps:  # also as a standby checkpoint
+            offer = replace(offer, saving=True)
         staging = pipeline.buffers.staging
         if staging is None or not pipeline.writer.serves_readers:
             return offer

@@ -42,6 +42,8 @@ from .rescue import Rescues
 from .sharing import PeerSkipped
 from .stagers import NoStagingMemory, Stager
 from .standby import Standbys
+from .standby_interval import Votes
+from .standby_shards import StandbyShards
 
 REPLACE_S = 2.0
 """How long a checkpoint waits for the buffer of one that it replaces. A responsive writer needs a millisecond."""
@@ -65,7 +67,8 @@ class Saver:
 
     Attributes:
         pipeline: The staging buffers, the writer process and the records of checkpoints.
-        standbys, rescues: The pipeline's other two clients.
+        standby_shards, rescues: The pipeline's other two clients.
+        standbys: Decides which steps of the current round are staged as standby checkpoints.
         precautions: Decides which steps are saved because the next one evaluates.
     """
 
@@ -89,7 +92,8 @@ class Saver:
         """
         self.pipeline = Pipeline(settings, on_report, note, flatten, agent)
         self._stager = Stager(self.pipeline)
-        self.standbys = Standbys(self.pipeline, self._stager)
+        self.standby_shards = StandbyShards(self.pipeline, self._stager)
+        self.standbys: Standbys  # set by `begin`
         self.rescues = Rescues(self.pipeline)
         self.precautions = Precautions()
         self._precaution: Saving | None = None
@@ -126,7 +130,18 @@ class Saver:
         pipeline = self.pipeline
         blocked_s = pipeline.overlap.before_update(pipeline.current_context())
         pipeline.schedule.held(blocked_s, is_new=False)
-        self.standbys.drop_outdated()
+        self.standbys.note_blocked(blocked_s)
+
+    def vote(self, step: int, next_work: int) -> Sequence[int]:
+        """Return this rank's numbers for the barrier before the update of `step`; see `Precautions.vote`."""
+        return (*self.standbys.vote(step), *self.vote_on_precaution(next_work))
+
+    def agree(self, step: int, maxima: Sequence[int]) -> None:
+        """Apply the maxima of all ranks' numbers. They are empty if the update has no barrier."""
+        count = len(Votes._fields)
+        self.standbys.agree(step, maxima[:count])
+        if maxima:
+            self.precautions.agree(step, maxima[count:])
 
     # ---- precautions ------------------------------------------------------------------------------------------
 
@@ -136,7 +151,7 @@ class Saver:
         staging = pipeline.buffers.staging
         objects = pipeline.schedule.is_turned_off or self._unfinished_precaution() is not None
         # A standby checkpoint gives up its buffer, so only other checkpoints leave none for the precaution.
-        if next_work and staging is not None and staging.is_busy and not self.standbys:
+        if next_work and staging is not None and staging.is_busy and not self.standby_shards.occupy_buffers:
             objects = True
         return self.precautions.vote(next_work, objects=objects)
 
@@ -266,7 +281,7 @@ class Saver:
         shard = Shard(flat, pipeline.buffers.wait(flat, request.context, pipeline.settings.save_timeout))
         if request.save in request.context.orders.cancelled:
             raise PeerSkipped
-        self.standbys.give_way(request.save)
+        self.standby_shards.give_way(request.save)
         pipeline.buffers.note_division(flat)
         waits = self._make_way(request)
         if pipeline.buffers.is_divided:
@@ -380,7 +395,7 @@ class Saver:
         attempt begins only when all ranks have dropped theirs.
         """
         if request.plan.reason is SaveReason.LAST and request.save == self.standbys.latest:
-            self.standbys.drop_and_wait()
+            self.standby_shards.drop_and_wait()
             self.pipeline.pending.steps.setdefault(request.save.step, None)
 
     def _must_repeat(self, request: SaveRequest) -> bool:
@@ -424,7 +439,8 @@ class Saver:
 
     def begin(self, context: RoundContext) -> None:
         """Start a round. Unfinished checkpoints of earlier rounds are dropped, unless the controller carries them."""
-        self.standbys.begin_round()
+        self.standby_shards.drop_all()
+        self.standbys = Standbys(self.pipeline, self.standby_shards, context)
         self.precautions.begin_round()
         self._precaution = None
         self.pipeline.begin(context)
@@ -436,16 +452,16 @@ class Saver:
     def report_pending(self) -> None:
         """Report this round's staged but unwritten shards, so that the controller can wait for them after a fault."""
         self.pipeline.overlap.finish()
-        self.pipeline.writer.offer(self.standbys.promote())
+        self.pipeline.writer.offer()
 
     def finish(self, timeout_s: float | None = None) -> list[str]:
         """See `perdure.Checkpointer.finish`."""
-        self.standbys.drop_all()
+        self.standby_shards.drop_all()
         return await_checkpoints(self.pipeline, timeout_s)
 
     def end_round(self) -> None:
         """Stop this round's store threads. Checkpoints that are being written continue."""
-        self.standbys.drop_all()
+        self.standby_shards.drop_all()
         self.pipeline.end_round()
 
     def close(self) -> None:

@@ -134,7 +134,15 @@ class Schedule:
     def wants_standby(self, step: int) -> bool:
         """Whether all ranks stage `step`, which was reached last, unless they save it."""
         due_steps = self._due_steps.get(Tier.LOCAL)
-        return due_steps is not None and due_steps.kept_step == step
+        return due_steps is not None and due_steps.has_standbys and due_steps.kept_step == step
+
+    @property
+    def standby_steps(self) -> int | None:
+        """The interval at which `wants_standby` is true, as far as this rank knows. None if it never is."""
+        due_steps = self._due_steps.get(Tier.LOCAL)
+        if due_steps is None or not due_steps.has_standbys:
+            return None
+        return due_steps.standby_steps or None
 
     def is_dispensable(self, step: int) -> bool:
         """Whether `step` is due, but the user has not asked for this very step on the tier that stores the work."""

@@ -123,6 +123,8 @@ class Staging:
         if error is None:
             self._states[buffer.index] = _State.FREE
             self._error = None
+            if all(other.layout is self.layout for other in self.buffers):
+                self.shortage = ""
         elif any(other.layout is self.layout for other in self.buffers):
             # One buffer is enough to save, so the failure is only a shortage.
             self._states[buffer.index] = _State.UNAVAILABLE
@@ -170,6 +172,21 @@ class Staging:
             return self._changed.wait_for(
                 lambda: self._closing or any(state in _OBTAINABLE for state in self._states), timeout
             )
+
+    def await_allocation(self, timeout: float) -> bool:
+        """Wait up to `timeout` seconds for the buffers that `acquire` would wait for. False on timeout."""
+        with self._changed:
+            if _State.FREE not in self._states and _State.BUSY in self._states:
+                self.defers_second = False
+            self.start()
+            return self._changed.wait_for(lambda: not self.is_allocating, timeout)
+
+    def retry_allocation(self) -> None:
+        """Try again to allocate a buffer for which there was no memory."""
+        with self._changed:
+            for buffer in self._buffers_in(_State.UNAVAILABLE):
+                self._states[buffer.index] = _State.PENDING
+            self.start()
 
     def borrow(self, layout: Layout) -> StagingBuffer | None:
         """Hold a buffer as a mere file for another layout. None if all are busy. Raises StagingError.
@@ -258,6 +275,10 @@ class Staging:
 
     def _buffers_in(self, *states: _State) -> list[StagingBuffer]:
         return [buffer for buffer in self.buffers if self._states[buffer.index] in states]
+
+    @property
+    def is_allocating(self) -> bool:
+        return self._thread is not None
 
     @property
     def is_busy(self) -> bool:

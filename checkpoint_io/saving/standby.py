@@ -1,82 +1,303 @@
 """*Standby checkpoints*: steps that are staged like any checkpoint, but are written only after a fault.
 
-They bound the loss at the death of a process without the cost of a write in every step. Until the fault, only the
-writer process and the agent know of one. From then on it is an ordinary checkpoint that is under way.
+Host memory outlives a failed process or GPU, so they bound the loss wherever no rescue is possible. This module decides
+when to stage and drop them, with `standby_interval.py`. `standby_shards.py` holds them.
 
 Rules:
-1. A standby checkpoint is dropped before the update that follows a newer checkpoint. All ranks have staged the newer
-   one by then, because they have taken part in that step's collectives.
-2. It gives its staging buffer up to any other checkpoint. As always, only the writer releases the buffer.
-3. A rank that has raised an exception drops its standby checkpoints. The state may be the cause, so only a rescue,
-   with its checks, can then complete them.
-4. After a failure to keep one, rank 0 schedules written checkpoints for the rest of the round.
-5. While the controller reports the local tier as failing, they are staged for the durable tier instead.
+1. All ranks stage the same steps, because building a state may take collectives. They agree at the barrier before each
+   update. A training without that barrier runs a collective of its own, but only around the steps that it stages.
+2. A standby checkpoint is dropped once that barrier has shown that all ranks have a newer step, or if its buffer is the
+   only one that a newer checkpoint can get.
+3. It never fails the job. If one rank cannot stage a step, all drop it and keep the older one.
+4. It never waits for a write. With `auto`, it waits only briefly for an allocation.
+5. The local tier's `auto` may ask for further ones, in place of writes (`cadence.py`).
 """
 
-from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
-from math import inf
+from collections.abc import Callable, Mapping, Sequence
 from time import monotonic
 from typing import Any
 
-from msgspec.structs import replace
+import torch.distributed as dist
 
-from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, Tier
+from ...protocol.checkpoints import SaveId
+from ...protocol.faults import DeviceError, device_error_of
+from ...protocol.host.notes import described
+from ...protocol.reports.standby import StandbyCost, StandbyOutlook
 from ..save_plan import SaveFacts, plan_save
-from ..state.flatten import Flat
+from ..state.engines import refuse_accumulating
 from ..state.garbage import collection_paused
-from ..writer.messages import BufferReleased, Failed, WriteSave
-from .buffers import Unavailable
-from .handle import Saving
+from ..state.round_context import RoundContext
+from .interval import TOLERANCE
 from .pipeline import Pipeline
-from .request import SaveRequest, Shard
-from .stagers import NoStagingMemory, Stager
+from .request import SaveRequest
+from .sharing import LEAST_BYTES
+from .standby_interval import STALLS_REMEMBERED, Agreement, Measurements, Votes
+from .standby_shards import StandbyShards
 
-RELEASE_S = 5.0
-"""How long other checkpoints wait for the buffer of a dropped one. A responsive writer needs a millisecond."""
+ALLOCATION_S = 1.0
+"""How long `auto` waits for buffers that are being allocated. Large ones take a minute, so training goes on."""
+COMPARED_S = 10.0
+"""Replicas on several nodes compare the checksums of a standby checkpoint that is kept at least this long."""
+FAILURES_REPORTED = 3
+"""After this many incomplete standby checkpoints in a row, the training no longer counts as protected."""
+
+StateOf = Callable[[], Mapping[str, Any]]
 
 
 class Standbys:
-    """The standby checkpoints of one process. All public methods are for the training thread."""
+    """The standby checkpoints of one round. All methods are for the training thread.
 
-    def __init__(self, pipeline: Pipeline, stager: Stager) -> None:
-        self._pipeline = pipeline
-        self._stager = stager
-        self._kept: dict[SaveId, SaveReport] = {}
-        """Each with the report that withdraws it from the agent."""
-        self._unreleased: dict[SaveId, Saving] = {}
-        """Those that occupy a staging buffer, each with a handle that is done at the release."""
-        self._dropped_at = 0.0
-        self._has_failed = False
+    In each step, call `vote` and `agree` around the barrier if there is one, and `stage` at the boundary.
+
+    Attributes:
+        latest: The latest standby checkpoint that any rank may have staged.
+    """
+
+    def __init__(self, pipeline: Pipeline, shards: StandbyShards, context: RoundContext) -> None:
         self.latest: SaveId | None = None
-        """The latest standby checkpoint that any rank may have staged."""
-        pipeline.subscribers.append(self._on_outcome)
+        self._pipeline = pipeline
+        self._shards = shards
+        self._context = context
+        self._measurements = Measurements(context.faults, context.standby_cost)
+        self._agreement: Agreement | None = None
+        """None before the round's first step."""
+        self._boundary: tuple[int, float] | None = None
+        """The latest step, and when its boundary has ended."""
+        self._stall_s = 0.0
+        """How long `latest` has held up the training so far."""
+        self._reported: StandbyCost | None = None
+        self._has_barrier = False
+        self._has_group = True
+        self._script_allows = True
 
-    def __len__(self) -> int:
-        return len(self._unreleased)
+    # ---- the settings -----------------------------------------------------------------------------------------
 
-    def begin_round(self) -> None:
-        self.drop_all()
-        self._has_failed = False
+    def expect(self, *, script_allows: bool = True) -> None:
+        """Announce that `stage` follows the next `due`. script_allows: False if the script has turned rescues off."""
+        self._script_allows = script_allows
+        settings = self._pipeline.settings
+        is_failing = self._agreement is not None and self._agreement.failures >= FAILURES_REPORTED
+        if settings.standby_interval is not None:
+            self._pipeline.schedule.expect_standbys(is_possible=not is_failing)
 
-    # ---- staging ----------------------------------------------------------------------------------------------
+    @property
+    def _why_off(self) -> str | None:
+        """Why `standby_interval` does not apply, which is the same on all ranks."""
+        settings = self._pipeline.settings
+        if settings.standby_interval is None:
+            return "standby_interval is off"
+        if settings.standby_interval != "auto":
+            return None
+        if not self._has_group:
+            return "the ranks have no common process group; set standby_interval to a number of steps"
+        if self._context.standby_is_given:
+            return None
+        if settings.rescue == "off" or not self._script_allows:
+            return "rescues are turned off; set standby_interval = auto"
+        # Megatron's own `save` needs no interval.
+        has_interval = settings.save_interval or settings.non_persistent_save_interval or settings.trainer_save_dir
+        if self._pipeline.schedule.is_turned_off or not has_interval:
+            return "the job has no save_interval; set one, or standby_interval = auto"
+        return None
 
-    def expect(self) -> None:
-        """Announce that `stage` follows the next `due`. Call this on all ranks."""
+    @property
+    def _interval(self) -> int | str | None:
+        if self._why_off is not None:
+            return None
+        return self._pipeline.settings.standby_interval
+
+    @property
+    def _needs_two_buffers(self) -> bool:
+        """With one buffer, each copy overwrites the previous one, so the user must have asked for them."""
+        settings = self._pipeline.settings
+        is_default = settings.standby_interval == "auto" and not self._context.standby_is_given
+        return is_default and settings.non_persistent_save_interval != "auto"
+
+    @property
+    def outlook(self) -> StandbyOutlook:
+        """How well the training is protected at present."""
+        interval = self._interval
+        agreement = self._agreement or Agreement(0)
+        if agreement.votes.lacks_memory:
+            return StandbyOutlook(obstacle="only one staging buffer fits in host memory; give the job more memory")
+        if agreement.failures >= FAILURES_REPORTED:
+            why = self._shards.failure or "the log file has another rank's reason"
+            return StandbyOutlook(obstacle=f"the copies to host memory keep failing: {why}")
+        if isinstance(interval, int):
+            return StandbyOutlook(interval)
+        local_steps = self._pipeline.schedule.standby_steps
+        if interval is None and local_steps is None:
+            return StandbyOutlook(obstacle=self._why_off)
+        if interval is None:
+            return StandbyOutlook(local_steps or 0)
+        steps = min(agreement.votes.steps, local_steps or agreement.votes.steps)
+        # A job that saves nearly every step has no standby checkpoints to measure.
+        is_measured = agreement.votes.stall_us > 0 or agreement.reviews > 2 * STALLS_REMEMBERED
+        return StandbyOutlook(steps, is_measured)
+
+    # ---- at the barrier ---------------------------------------------------------------------------------------
+
+    def note_blocked(self, seconds: float) -> None:
+        """Record that the latest copy has held up the training after its boundary."""
+        self._stall_s += seconds
+
+    def vote(self, step: int) -> Votes:
+        """Return this rank's numbers for the collective of `step`."""
         pipeline = self._pipeline
-        if pipeline.settings.async_save and pipeline.settings.local is not None:
-            # The ranks of a node that divide their state are replicas, whose rescue is cheaper.
-            pipeline.schedule.expect_standbys(is_possible=not pipeline.buffers.is_divided and not self._has_failed)
+        agreement = self._agreement_at(step)
+        interval = self._interval
+        has_elapsed = interval is not None and agreement.has_elapsed(step, interval)
+        if has_elapsed and pipeline.overlap.is_copying:  # the next copy would have to wait for it anyway
+            began = monotonic()
+            with self._context.pause(pipeline.settings.save_timeout):
+                pipeline.overlap.finish()
+            self.note_blocked(monotonic() - began)
+        is_copying = pipeline.overlap.is_copying  # read first, because the copy's thread may end meanwhile
+        lacks_it = agreement.awaits_review and not self._has_copy(agreement.tried_step)
+        lacks_memory = interval is not None and self._lacks_memory(may_retry=has_elapsed)
+        return Votes(
+            tried_step=agreement.tried_step,
+            lacks_it=int(lacks_it),
+            is_copying=int(is_copying),
+            is_unready=int(lacks_memory or (has_elapsed and self._must_wait_for_buffer(agreement))),
+            lacks_memory=int(lacks_memory),
+            steps=self._measurements.wanted_steps(),
+            stall_us=round(1e6 * self._measurements.stall_s),
+        )
 
-    def stage(self, step: int, state_of: Callable[[], Mapping[str, Any]]) -> None:
-        """Stage a standby checkpoint of `step` if that pays. Call this on all ranks, after `due` and `save`."""
-        pipeline = self._pipeline
-        if not pipeline.schedule.wants_standby(step) or step in pipeline.pending.steps:
+    def agree(self, step: int, maxima: Sequence[int]) -> None:
+        """Apply the maxima of all ranks' votes. They are empty if the update of `step` has no barrier."""
+        self._has_barrier = bool(maxima)
+        if maxima:
+            self._adopt(step, Votes(*maxima))
+
+    def _agreement_at(self, step: int) -> Agreement:
+        if self._agreement is None:
+            self._agreement = Agreement(step - 1)
+        return self._agreement
+
+    def _has_copy(self, step: int) -> bool:
+        save = self._context.save_id(step)
+        saving = self._pipeline.pending.get(save)
+        if saving is None:
+            return save in self._shards.kept
+        return len(saving.failures) < len(saving.tiers)
+
+    def _lacks_memory(self, *, may_retry: bool) -> bool:
+        staging = self._pipeline.buffers.staging
+        if staging is None or not staging.shortage or not self._needs_two_buffers:
+            return False
+        # The writer process of the previous round may have had that memory.
+        resume = self._context.resume
+        if may_retry and resume is not None and resume.carried:
+            staging.retry_allocation()
+        return True
+
+    def _must_wait_for_buffer(self, agreement: Agreement) -> bool:
+        staging = self._pipeline.buffers.staging
+        if staging is None:
+            return False
+        if staging.is_allocating:  # a small state takes only a moment, so the first attempt does not depend on that
+            return agreement.awaits_review or agreement.failures > 0
+        return not self._shards.occupy_buffers and staging.is_busy
+
+    def _adopt(self, step: int, votes: Votes) -> None:
+        agreement = self._agreement_at(step)
+        if agreement.adopt(step, votes):
+            self._conclude_review(agreement)
+        if self._context.rank == 0 and self.latest is not None:
+            self._report_cost(votes.stall_us / 1e6)
+
+    def _conclude_review(self, agreement: Agreement) -> None:
+        """Keep the step that was tried last if all ranks have it, and otherwise the older one."""
+        shards = self._shards
+        tried = self._context.save_id(agreement.tried_step)
+        # A single failure, as while the buffers are allocated, says nothing about the cost. A series must slow down.
+        if tried == self.latest and agreement.failures != 1:
+            self._measurements.note_stall(self._stall_s)
+        if agreement.failures:
+            shards.drop(save for save in shards.kept if save == tried)
             return
+        shards.drop(save for save in shards.kept if save < tried)
+        if tried in shards.kept and self._is_worth_comparing():
+            self._pipeline.writer.hash_standby(tried)
+
+    def _is_worth_comparing(self) -> bool:
+        """Whether a fault would otherwise make each node write its copy of large replicated tensors."""
+        context = self._context
+        staging = self._pipeline.buffers.staging
+        if staging is None or context.world_size == context.node_ranks:
+            return False
+        if self.outlook.steps * self._measurements.step_s < COMPARED_S:
+            return False
+        layout = staging.layout
+        return sum(layout.items[number].nbytes for number in layout.shareable) * context.node_ranks >= LEAST_BYTES
+
+    def _report_cost(self, stall_s: float) -> None:
+        reported = self._reported
+        if reported is None or abs(stall_s - reported.stall_s) > TOLERANCE * reported.stall_s:
+            self._reported = StandbyCost(self._context.round, stall_s, self._measurements.step_s)
+            self._context.control.note_standby_cost(self._reported)
+
+    # ---- at the boundary --------------------------------------------------------------------------------------
+
+    def stage(self, step: int, state_of: StateOf, *, is_saved: bool = False) -> None:
+        """Stage `step` if that is due. Call this on all ranks, after `due` and `save`.
+
+        is_saved: the caller is about to save this step.
+        """
+        pipeline = self._pipeline
+        agreement = self._agreement_at(step)
+        if self._boundary is not None and step > self._boundary[0]:
+            last_step, ended_at = self._boundary
+            self._measurements.note_step(monotonic() - ended_at, step - last_step)
+        if is_saved or step in pipeline.pending.steps:
+            agreement.tried_step = step
+        else:
+            if not self._has_barrier:
+                self._agree_without_barrier(step, agreement)
+            if self._is_due(step, agreement):
+                agreement.tried_step = step
+                self._try_to_stage(step, state_of)
+        self.expect(script_allows=self._script_allows)
+        self._boundary = (step, monotonic())
+
+    def _is_due(self, step: int, agreement: Agreement) -> bool:
+        interval = self._interval
+        if step <= agreement.tried_step:
+            return False
+        if not isinstance(interval, int) and self._pipeline.schedule.wants_standby(step):
+            return True
+        return interval is not None and agreement.is_due(step, interval)
+
+    def _agree_without_barrier(self, step: int, agreement: Agreement) -> None:
+        interval = self._interval
+        if interval is None or not (agreement.awaits_review or agreement.has_elapsed(step, interval)):
+            return
+        self._await_device()
+        votes = self.vote(step)
+        began = monotonic()
+        maxima = self._context.control.maxima(votes)
+        # Each standby checkpoint takes two such collectives, and this counts the one after it.
+        self.note_blocked(2 * (monotonic() - began))
+        if maxima is None:
+            self._has_group = False
+        else:
+            self._adopt(step, Votes(*maxima))
+
+    def _await_device(self) -> float:
+        """Wait for the update on a GPU, and return the seconds for that, which are no cost of a checkpoint."""
+        began = monotonic()
+        with self._context.atomic():
+            return monotonic() - began
+
+    def _try_to_stage(self, step: int, state_of: StateOf) -> None:
+        pipeline = self._pipeline
+        context = self._context
         settings = pipeline.settings_of(step)
-        context = pipeline.current_context()
-        facts = SaveFacts(settings=settings, is_standby=True, is_local_full=context.orders.spills().is_local_failing)
+        pipeline.buffers.pin(context, settings.save_timeout)
         pipeline.writer.serves_readers = True  # an adapter calls `restore` only in a round that resumes
+        facts = SaveFacts(settings=settings, is_standby=True, is_local_full=context.orders.spills().is_local_failing)
         request = SaveRequest(
             save=context.save_id(step),
             plan=plan_save(facts),
@@ -85,107 +306,45 @@ class Standbys:
             settings=settings,
         )
         self.latest = request.save
-        with context.control.section(), collection_paused(), suppress(Unavailable):
-            self._stage(request, pipeline.flatten(state_of(), context.rank))
-            context.steps.note_copy(request.save, request.plan)
-        pipeline.schedule.held(monotonic() - request.began)
-
-    def _stage(self, request: SaveRequest, flat: Flat) -> None:
-        pipeline = self._pipeline
-        pipeline.overlap.finish()
-        pipeline.buffers.note_division(flat)
-        if pipeline.buffers.is_divided:
-            return
-        layout = pipeline.buffers.wait(flat, request.context, pipeline.settings.save_timeout)
-        self.give_way(request.save)
+        update_s = 0.0
         try:
-            self._stager.stage(request, Shard(flat, layout), self._keep, waits=False)
-        except NoStagingMemory:
-            self._has_failed = True
+            with collection_paused():
+                update_s = self._stage(request, state_of)
+        except Exception as error:
+            if _ends_round(error):
+                raise
+            self._note_skipped(step, described(error))
+        self._stall_s = monotonic() - request.began - update_s
+        pipeline.schedule.held(self._stall_s)
+        context.control.note_wait(self._stall_s)
 
-    def _keep(self, order: WriteSave, tiers: Collection[Tier]) -> Saving:
-        (tier,) = tiers
-        release = Saving(order.save, [Tier.LOCAL])
-        self._unreleased[order.save] = release
-        self._kept[order.save] = replace(order.report(SaveEvent.FAILED, tier), failure=ShardFailure.WITHDRAWN)
-        return release
-
-    # ---- dropping ---------------------------------------------------------------------------------------------
-
-    def give_way(self, save: SaveId) -> None:
-        """Drop standby checkpoints if `save` needs the step or the staging buffer of one. Raises Unavailable."""
+    def _stage(self, request: SaveRequest, state_of: StateOf) -> float:
+        """Stage this rank's shard. Return the result of `_await_device`."""
         pipeline = self._pipeline
-        staging = pipeline.buffers.staging
-        if save in self._unreleased:
-            self.drop_and_wait()
-            if save in self._unreleased:
-                raise Unavailable("the writer process does not respond")
-        for below in (pipeline.staged_step, inf):  # the newest one goes last
-            if self._unreleased and staging is not None and staging.is_busy:
-                with pipeline.current_context().pause(RELEASE_S):
-                    self._drop(below=below)
-                    self.await_dropped()
+        limit_s = pipeline.settings.save_timeout
+        # In the section `checkpointing`, these short copies would shorten the timeout that is learned for real saves.
+        with self._context.pause(limit_s):
+            pipeline.overlap.finish()
+            state = state_of()
+            refuse_accumulating(state)
+            flat = pipeline.flatten(state, self._context.rank)
+        update_s = self._await_device()
+        patience_s = ALLOCATION_S
+        if isinstance(self._interval, int):
+            patience_s = limit_s
+        with self._context.pause(limit_s):
+            self._shards.stage(request, flat, patience_s=patience_s, needs_two_buffers=self._needs_two_buffers)
+        self._context.steps.note_copy(request.save, request.plan)
+        return update_s
 
-    def drop_outdated(self) -> None:
-        """Drop the standby checkpoints that precede the step that was staged last."""
-        if self._kept:
-            self._drop(below=self._pipeline.staged_step)
+    def _note_skipped(self, step: int, why: str) -> None:
+        if self._agreement_at(step).failures < FAILURES_REPORTED and why != self._shards.failure:
+            self._pipeline.log("debug", f"no standby checkpoint of step {step}: {why}")
+        self._shards.failure = why
 
-    def drop_all(self) -> None:
-        """Drop all standby checkpoints, so that no fault makes the writer process store them."""
-        self._pipeline.overlap.finish()
-        self._drop()
 
-    def drop_and_wait(self) -> None:
-        """Drop all standby checkpoints, and wait up to `save_timeout` until the writer has released their buffers."""
-        limit_s = self._pipeline.settings.save_timeout
-        self.drop_all()
-        with self._pipeline.current_context().pause(limit_s):
-            self.await_dropped(limit_s)
-
-    def _drop(self, *, below: float = inf) -> None:
-        """Drop the checkpoints of steps below `below`, which must have gone to the writer."""
-        for save, withdrawal in list(self._kept.items()):
-            if save.step < below:  # all of this may be repeated after an interrupt
-                self._pipeline.send_report(withdrawal)
-                self._pipeline.writer.drop((save,))
-                self._dropped_at = monotonic()
-                self._kept.pop(save, None)
-
-    def await_dropped(self, limit_s: float = RELEASE_S) -> None:
-        """Wait for the buffers of the dropped checkpoints, until `limit_s` seconds after the last drop."""
-        for save, release in list(self._unreleased.items()):
-            if save not in self._kept:
-                release.wait(self._dropped_at + limit_s - monotonic())
-
-    def _on_outcome(self, outcome: Failed | BufferReleased) -> None:
-        """Apply an outcome of any checkpoint, in any thread. A kept standby checkpoint has one only if it is lost."""
-        withdrawal = self._kept.pop(outcome.save, None)
-        if withdrawal is not None:
-            if isinstance(outcome, Failed):
-                self._has_failed = True
-            self._pipeline.send_report(withdrawal)
-        if isinstance(outcome, BufferReleased):
-            release = self._unreleased.pop(outcome.save, None)
-            if release is not None:
-                release.settle(Tier.LOCAL)
-
-    # ---- after a fault ----------------------------------------------------------------------------------------
-
-    def promote(self) -> list[SaveId]:
-        """Make the kept checkpoints ordinary ones, and return them for `Writer.offer`, which starts their writes."""
-        pipeline = self._pipeline
-        self.await_dropped()  # a rescue may need the buffer, and have the same step
-        promoted: list[SaveId] = []
-        for save, withdrawal in list(self._kept.items()):
-            saving = pipeline.pending.add_standby(save, withdrawal.tier, pipeline.current_context())
-            if self._kept.pop(save, None) is None:
-                saving.settle(withdrawal.tier, "the writer process died")
-            else:
-                self._unreleased.pop(save, None)
-                promoted.append(save)
-        if promoted:
-            steps = {save.step for save in promoted} | {pipeline.staged_step}
-            for step in sorted(steps):
-                pipeline.current_context().control.note_save(step)
-        return promoted
+def _ends_round(error: Exception) -> bool:
+    """Whether `error` is a failure of the GPU or of a collective, after which the training cannot go on either."""
+    if isinstance(error, dist.DistError):
+        return True
+    return device_error_of(type(error).__name__, str(error)) is DeviceError.FAILED

@@ -52,6 +52,7 @@ from ..writer.messages import (
     Failed,
     FromWriter,
     Hashed,
+    HashStandby,
     OfferShards,
     Supersede,
     UseBuffer,
@@ -68,6 +69,7 @@ from ..writer.transfer import OnReport
 
 Outcome = Written | Failed | Damaged | BufferReleased | Hashed
 """The result of a checkpoint write, or the release of its staging buffer."""
+_AboutSave = DropSave | HashStandby | AssignWriters
 
 MODULE = "perdure.checkpoint_io.writer.process"
 
@@ -230,16 +232,16 @@ class Child:
                 flight.due = min(flight.due, limit)
         self.try_send(order)
 
-    def forward(self, order: DropSave | AssignWriters, now: float) -> None:
+    def forward(self, order: _AboutSave, now: float) -> None:
         """Send a request about a checkpoint if this process has that checkpoint, and has a tier left to cancel."""
         flight = self.flights.get(order.save)
         if flight is not None and (flight.left or isinstance(order, AssignWriters)):
             self.try_send(order)
             # A standby checkpoint has no deadline, but a dropped one must release its buffer.
-            if flight.is_standby:
+            if flight.is_standby and isinstance(order, DropSave):
                 flight.due = min(flight.due, now + ABANDON_LIMIT_S)
 
-    def try_send(self, order: Abandon | DropSave | Supersede | AssignWriters | OfferShards) -> None:
+    def try_send(self, order: _AboutSave | Abandon | Supersede | OfferShards) -> None:
         with suppress(OSError):  # a dead or stuck process is detected by its pidfd or deadline
             send(self.socket, encode(order))
 
@@ -401,7 +403,7 @@ class Writer:
         self._wakes = 0.0
         """When the monitor thread next checks the deadlines."""
         self._closed = False
-        self._to_forward: deque[DropSave | AssignWriters] = deque()  # not under the lock, as `drop` must not block
+        self._to_forward: deque[_AboutSave] = deque()  # not under the lock, as `drop` must not block
         self._pid = os.getpid()
         self._wakeup_fd = -1
         """The eventfd that wakes the monitor thread, or -1 if the thread is not running."""
@@ -516,6 +518,7 @@ class Writer:
         if flight.is_standby:
             flight.is_standby = False
             flight.due = self._clock() + flight.order.deadline_s + GRACE_S
+            self._held[flight.order.save] = None  # even without readers, because `OfferShards` starts the write
             self._wake_thread()
         flight.is_offered = flight.staged is not None
         if flight.reads and flight.staged is not None and flight.staged.address:
@@ -542,6 +545,11 @@ class Writer:
     def drop(self, saves: Iterable[SaveId]) -> None:
         """Cancel the unwritten tiers of `saves` without blocking. Do not call this after `close`."""
         self._to_forward.extend(map(DropSave, saves))
+        self._wake_thread()
+
+    def hash_standby(self, save: SaveId) -> None:
+        """Ask for the outcome `Hashed` of a standby checkpoint, without blocking."""
+        self._to_forward.append(HashStandby(save))
         self._wake_thread()
 
     def assign(self, save: SaveId, writers: tuple[int, ...]) -> None:
@@ -621,8 +629,8 @@ class Writer:
     def _announce_and_send(self, order: WriteSave, flight: SaveInFlight, child: Child) -> None:
         self._send_prerequisites(child, order.layout, order.buffer_id)
         flight.staged = self._describe(order, child)
-        if order.is_standby and (flight.staged is None or not flight.staged.address):
-            raise WriterRefused("it serves no readers")
+        if order.is_standby and flight.staged is None:
+            raise WriterRefused("it would not outlive its rank")
         if flight.staged is not None:
             for report in flight.reports(child.pid):
                 self._report(report)  # first, so that it cannot follow the writer's result

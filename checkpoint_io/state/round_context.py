@@ -4,7 +4,7 @@ The runtime implements `RoundControl` and `SaveOrders` in `worker_runtime/rank/s
 a job, such as the drop-in functions, gets `NoControl` and `NoOrders`, which inherit the defaults of the protocols.
 """
 
-from collections.abc import Callable, Set
+from collections.abc import Callable, Sequence, Set
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -13,6 +13,7 @@ from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 
 from ...protocol.checkpoints import NO_FAULTS, FaultRate, Resume, SaveId
 from ...protocol.messages.agent_rank import NO_SPILLS, SpillSaves
+from ...protocol.reports.standby import StandbyCost
 from ..save_plan import SavePlan, SaveReason
 
 
@@ -35,7 +36,14 @@ class RoundControl(Protocol):
         """Record that this rank saves `step` or skips it, so that the controller can find ranks that do neither."""
 
     def note_wait(self, seconds: float) -> None:
-        """Record for how long `Saving.wait` has blocked the training thread."""
+        """Record for how long `Saving.wait` or a standby checkpoint has blocked the training thread."""
+
+    def note_standby_cost(self, cost: StandbyCost) -> None:
+        """Pass measurements on to later rounds."""
+
+    def maxima(self, numbers: Sequence[int]) -> Sequence[int] | None:
+        """Return the maximum of each number over all ranks, or None without their process group. A collective call."""
+        return numbers
 
 
 class SaveOrders(Protocol):
@@ -121,6 +129,8 @@ class RoundContext:
         faults: The job's fault rate so far.
         node_ranks: The number of this round's ranks on this node, which share its memory.
         interval_is_off: See `Directive.interval_is_off`.
+        standby_is_given: Whether the user has set `standby_interval`.
+        standby_cost: What earlier rounds have measured about standby checkpoints.
     """
 
     rank: int
@@ -134,6 +144,8 @@ class RoundContext:
     faults: FaultRate = NO_FAULTS
     node_ranks: int = 1
     interval_is_off: bool = False
+    standby_is_given: bool = False
+    standby_cost: StandbyCost | None = None
     control: RoundControl = field(default_factory=NoControl)
     orders: SaveOrders = field(default_factory=NoOrders)
     steps: StepListener = field(default_factory=NoListener)

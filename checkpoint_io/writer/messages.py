@@ -139,6 +139,11 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     def is_standby(self) -> bool:
         return self.reason is SaveReason.STANDBY
 
+    @property
+    def is_extra(self) -> bool:
+        """Whether the checkpoint is kept only until there is a newer one."""
+        return self.is_precaution or self.is_standby
+
     def gather_s(self, hashing_s: float) -> float:
         """Return how long to wait for the checksums of the other ranks."""
         return min(GATHER_S + hashing_s, GATHER_SHARE * self.deadline_s)
@@ -167,6 +172,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
             last=self.reason is SaveReason.LAST,
             periodic=self.is_periodic,
             is_precaution=self.is_precaution,
+            is_standby=self.is_standby,
         )
 
     @property
@@ -205,6 +211,12 @@ class DropSave(msgspec.Struct, frozen=True, tag="drop"):
 
 class Supersede(msgspec.Struct, frozen=True, tag="supersede"):
     """Announces a checkpoint that may need the staging buffer of a periodic one that is still queued."""
+
+
+class HashStandby(msgspec.Struct, frozen=True, tag="hash_standby"):
+    """Asks for `Hashed` of a standby checkpoint, because the ranks cannot compare their checksums after a fault."""
+
+    save: SaveId
 
 
 class AssignWriters(msgspec.Struct, frozen=True, tag="assign"):
@@ -298,7 +310,16 @@ class Hashed(msgspec.Struct, frozen=True, tag="hashed"):
 
 
 ToWriter = (
-    UseLayout | UseBuffer | WriteSave | Abandon | DropSave | Supersede | AssignWriters | OfferShards | LargeMessage
+    UseLayout
+    | UseBuffer
+    | WriteSave
+    | Abandon
+    | DropSave
+    | Supersede
+    | HashStandby
+    | AssignWriters
+    | OfferShards
+    | LargeMessage
 )
 FromWriter = WriterReady | Written | Failed | Damaged | BufferReleased | LogLine | Hashed | Deadlines
 

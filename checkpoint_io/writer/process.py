@@ -14,7 +14,7 @@ Rules:
 - A cancelled checkpoint leaves the queue at once, or stops after the current chunk. Every tier still gets a result.
 - An error affects only its tier. A transient error on the durable tier is retried until the deadline, or until a newer
   checkpoint is waiting.
-- A precaution is deleted soon (`saving/precautions.py`), so it neither replaces a checkpoint nor ends its retries.
+- A precaution or a standby checkpoint is deleted soon, so it neither replaces a checkpoint nor ends its retries.
 - Written shards are reported directly to the agent, if there is one, so a checkpoint completes even if the rank freezes
   or dies.
 - After a fault, the ranks of the next round can read the staged shards (`offers.py`). The write of a standby
@@ -75,6 +75,7 @@ from .messages import (
     Failed,
     FromWriter,
     Hashed,
+    HashStandby,
     OfferShards,
     Supersede,
     ToWriter,
@@ -256,6 +257,8 @@ class ShardWriter:
                     self._drop(lambda save: save == order.save)
                 case Supersede():
                     self._supersede(self._tasks)
+                case HashStandby():
+                    self._begin_hashing(order.save)
                 case AssignWriters():
                     self._assign(order)
                 case _:  # `receive_order` unpacks a `LargeMessage`
@@ -280,9 +283,20 @@ class ShardWriter:
         else:
             self._queue(task)
 
+    def _begin_hashing(self, save: SaveId) -> None:
+        for task in self._standbys:
+            if task.order.save == save:
+                start_thread("perdure-hash", self._hash_standby, task)
+
+    def _hash_standby(self, task: SaveTask) -> None:
+        began = monotonic()
+        checksums, sizes = task.hash_ahead()
+        if not task.dropped:
+            self._reply(Hashed(task.order.save, checksums, sizes, task.order.gather_s(monotonic() - began)))
+
     def _queue_standbys(self, is_chosen: SaveFilter) -> None:
         chosen = [task for task in self._standbys if is_chosen(task.order.save)]
-        for task in chosen:
+        for task in reversed(chosen):  # the older one is needed only if a rank lacks the newer one
             self._standbys.remove(task)
             # The deadline counts from now, because a standby checkpoint may have been staged long ago.
             task.transfer = Transfer.of(replace(task.order, began=monotonic()))
@@ -322,7 +336,7 @@ class ShardWriter:
 
     def _assign(self, order: AssignWriters) -> None:
         with self._changed:
-            for task in self._tasks:
+            for task in (*self._tasks, *self._standbys):
                 if task.order.save == order.save:
                     task.writers = order.writers
             self._changed.notify_all()
@@ -442,7 +456,7 @@ class ShardWriter:
                 self._enqueue(task, Tier.DURABLE)
         if not goes_on:
             self._finish(task)
-        elif not task.order.is_precaution:
+        elif not task.order.is_extra:
             self._supersede(older)
 
     def _free_buffer(self, task: SaveTask, shard: WrittenShard) -> None:
@@ -495,7 +509,7 @@ class ShardWriter:
 
     def _successor(self) -> SaveTask | None:
         """Return a waiting shard that makes up for the loss of the one that is being written to the durable tier."""
-        return next((task for task in self._queues[Tier.DURABLE] if not task.order.is_precaution), None)
+        return next((task for task in self._queues[Tier.DURABLE] if not task.order.is_extra), None)
 
     def _write(self, task: SaveTask, tier: Tier) -> ShardUnwritable | None:
         """Make one attempt to write the shard. Report success here, but return an error for the caller to report."""

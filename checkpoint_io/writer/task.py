@@ -86,6 +86,13 @@ class SaveTask:
         with self._hashing:
             return self.contents.hash(self._checksum)
 
+    def hash_ahead(self) -> ChecksumList:
+        """Like `hash`, for any thread and before the write. The result is empty if the buffer has been released."""
+        with self._hashing:
+            if self._buffer is None:
+                return (), ()
+            return ShardContents(self.order, self._layout).hash(self._checksum)
+
     def _checksum(self, item: Item) -> bytes:
         # A cancelled shard stops hashing, because that would delay the release of its buffer.
         if item.fqn not in self._checksums and not self.dropped:

@@ -21,6 +21,7 @@ from ...protocol.messages.controller_agent import InjectionFailed, SectionTimes
 from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.node_health import NodeHealth
 from ...protocol.reports.observation import ResumeEvidence, StallPositions, StallReport, TrainingSpan
+from ...protocol.reports.standby import StandbyCost
 from .agents import directives, intake, links
 from .phases import (
     aborting,
@@ -65,7 +66,7 @@ from .policies import (
     stragglers,
 )
 from .saves import divergence, framework, launches, missed_saves, repeated_save, risk, shard_replication, training
-from .saves.after_fault import write_policy
+from .saves.after_fault import standbys, write_policy
 from .state.commands import Command
 from .state.events import (
     AllocationEnds,
@@ -126,6 +127,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     framework.CommandLimits: framework.on_limits,
     framework.PlannedSteps: framework.on_planned_steps,
     risk.RiskReport: risk.on_report,
+    StandbyCost: standbys.on_cost,
     launches.TrainingStage: launches.on_stage,
     StallReport: stalls.on_report,
     StallPositions: stalls.on_positions,

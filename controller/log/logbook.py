@@ -98,7 +98,7 @@ class Logbook:
         A rescue often begins before the kernel has reported how the rank has died. Its line then waits for the next
         line, so that it follows its fault.
         """
-        if self._awaits_signal and record.event in ("rescue", "no_rescue"):
+        if self._awaits_signal and record.event in ("rescue", "no_rescue", "standby"):
             self._held.append((record, more))
             return
         self._awaits_signal = False

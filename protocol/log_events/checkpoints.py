@@ -65,8 +65,15 @@ class RescueEvent(LogEvent, tag="rescue", frozen=True, kw_only=True):
     """The ranks whose state comes from a data-parallel replica."""
 
 
+class StandbyEvent(LogEvent, tag="standby", frozen=True, kw_only=True):
+    """After a fault, the job writes the recent step that all ranks have kept in host memory."""
+
+    step: int
+    """The step that is being saved."""
+
+
 class NoRescueEvent(LogEvent, tag="no_rescue", frozen=True, kw_only=True):
-    """The last finished step cannot be saved after a fault, so the job resumes from its last checkpoint.
+    """The last finished step cannot be saved after a fault, so the job resumes from a standby or an older checkpoint.
 
     Action: None, unless this happens at every fault. The message gives the reason; see
     [rescues](faults.md#when-there-is-no-rescue).

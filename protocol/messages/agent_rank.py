@@ -31,6 +31,7 @@ from ..reports.resume_check import ResumeCheck
 from ..reports.reuse import Reuse
 from ..reports.risk import RiskReport
 from ..reports.stacks import DumpedStacks, DumpStacks
+from ..reports.standby import StandbyCost
 from ..settings import Settings
 from .log_line import LogLine
 
@@ -250,6 +251,9 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     is_elastic: bool = False
     first_round: int = 0
     first_epoch: int = 0
+    standby_is_given: bool = False
+    standby_cost: StandbyCost | None = None
+    """What earlier rounds have measured about standby checkpoints."""
     interval_is_off: bool = False
 
     @property
@@ -391,6 +395,7 @@ FromRank = (
     | CommandLimits
     | PlannedSteps
     | RiskReport
+    | StandbyCost
     | TrainingStage
     | CanRescue
     | Rescuable

@@ -58,6 +58,7 @@ from ..reports.reuse import Reuse
 from ..reports.risk import RiskReport
 from ..reports.round_progress import RanksStopped, RoundProgress
 from ..reports.stacks import AgentStacks, RequestStacks
+from ..reports.standby import StandbyCost
 from ..reports.step_times import StepTimes
 from ..settings import Settings
 from ..training import TrainingScan
@@ -483,6 +484,9 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """Some rank's own signal handler gets the stop signal. Valid with `stop_step`."""
     soft_is_set: bool = False
     """The user has set `soft_timeout`, so it also applies to the observed steps of an unmodified script."""
+    standby_is_given: bool = False
+    standby_cost: StandbyCost | None = None
+    """What earlier rounds have measured about standby checkpoints."""
     interval_is_off: bool = False
     """The user has set the checkpoint interval of the tier that stores the work to `off`."""
     is_elastic: bool = False
@@ -570,6 +574,7 @@ Notice = (
     | CommandLimits
     | PlannedSteps
     | RiskReport
+    | StandbyCost
     | TrainingStage
     | NcclTimeout
     | NodeHealth

@@ -76,6 +76,7 @@ class RescueOrder(msgspec.Struct, frozen=True, tag="rescue_order", omit_defaults
     stages: The ranks leave their shards with their writer processes, and do not wait for the disk.
     starts_over: With `joins`, the tier has no shard of the checkpoint, whatever a rank has written there before.
     attempt: The number of the order within the round, from 0.
+    is_saved: Nothing is left to write because the last finished step is saved, so no standby checkpoint is needed.
     """
 
     round: int
@@ -89,6 +90,7 @@ class RescueOrder(msgspec.Struct, frozen=True, tag="rescue_order", omit_defaults
     stages: bool = False
     starts_over: bool = False
     attempt: int = 0
+    is_saved: bool = False
 
     @property
     def fills_gaps(self) -> bool:

@@ -38,6 +38,7 @@ from ...protocol.reports.model_hash import HashedParameters, ModelHash
 from ...protocol.reports.observation import ResumeEvidence
 from ...protocol.reports.risk import RiskReport
 from ...protocol.reports.stacks import DumpedStacks
+from ...protocol.reports.standby import StandbyCost
 from ..shared.beat_page import W_BEFORE_RESTORE, W_GROUP_TIMEOUT
 from ..shared.section_times import seen_times
 from .context import AgentContext
@@ -121,6 +122,7 @@ class RankReceiver:
                 | CommandLimits()
                 | PlannedSteps()
                 | RiskReport()
+                | StandbyCost()
                 | TrainingStage()
                 | ResumeEvidence()
                 | NcclTimeout()

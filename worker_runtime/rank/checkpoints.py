@@ -20,6 +20,7 @@ from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, due_tie
 from ...protocol.host.notes import Note
 from ...protocol.messages.agent_rank import NO_SPILLS, Enter, SpillSaves
 from ...protocol.reports.rescue import RescueOffer
+from ...protocol.reports.standby import StandbyCost
 from ...protocol.settings import Settings
 from ..collectives.hooks import ATTEMPT_S
 from ..resume_check.check import current_check
@@ -51,6 +52,7 @@ class Checkpoints:
         called: Callable[[int], object] = lambda step: None,
         agent: int = -1,
         waited: Callable[[float], object] = lambda seconds: None,
+        send: Callable[[StandbyCost], object] = lambda message: None,
     ) -> None:
         """Store the callbacks for the checkpointer, which is created at its first use.
 
@@ -60,12 +62,14 @@ class Checkpoints:
             called: Receives the step of each `save` call, so that the controller can find ranks that skipped one.
             agent: The file descriptor of the socket to the agent.
             waited: Receives the seconds for which `Saving.wait` has blocked, which count as a checkpoint stall.
+            send: Sends a message to the controller.
         """
         self._report = report_save
         self._note = note
         self._called = called
         self._agent = agent
         self._waited = waited
+        self._send = send
         self._observer: CheckpointObserver = NO_OBSERVER
         self._settings: CheckpointSettings | None = None
         """None if the job has no checkpoint directory."""
@@ -175,7 +179,7 @@ class Checkpoints:
             epoch=0,
             round=round.index,
             resume=round.resume,
-            control=RankControl(round, self._note_save, self._waited),
+            control=RankControl(round, self._note_save, self._waited, self._send),
             orders=orders,
         )
         enter = self._enter
@@ -188,6 +192,8 @@ class Checkpoints:
             node_ranks=enter.local_world_size,
             store=partial(_store_of, enter, self._note),
             faults=enter.faults,
+            standby_is_given=enter.standby_is_given,
+            standby_cost=enter.standby_cost,
             steps=current_check(),
             interval_is_off=enter.interval_is_off,
         )
@@ -307,13 +313,19 @@ class Checkpoints:
 
     # ---- after a fault ----------------------------------------------------------------------------------------
 
-    def report_pending(self, *, has_raised: bool) -> None:
+    def report_pending(self) -> None:
         """Report the staged checkpoints, so that the controller can wait for them."""
-        if self._checkpointer is None:
-            return
-        if has_raised:  # the state may be the cause
-            self._checkpointer.saver.standbys.drop_all()
-        self._checkpointer.report_pending()
+        if self._checkpointer is not None:
+            self._checkpointer.report_pending()
+
+    def write_standbys(self, *, from_step: int = 0) -> None:
+        """Begin to write the standby checkpoints from that step on."""
+        if self._checkpointer is not None:
+            self._checkpointer.saver.standby_shards.write(from_step=from_step)
+
+    def drop_standbys(self) -> None:
+        if self._checkpointer is not None:
+            self._checkpointer.saver.standby_shards.drop_all()
 
     def with_staging(self, offer: RescueOffer) -> RescueOffer:
         """Add to the offer of a rescue whether its step can be staged."""

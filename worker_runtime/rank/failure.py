@@ -7,7 +7,7 @@ from functools import partial
 from types import CodeType, FrameType
 
 from ...protocol.errors import PerdureError
-from ...protocol.faults import DETAIL_LIMIT, NO_RESTORE, Fault, FaultKind
+from ...protocol.faults import DETAIL_LIMIT, NO_RESTORE, DeviceError, Fault, FaultKind, device_error_of
 from ...protocol.host.notes import described
 from ...protocol.host.text import USER_TEXT_LIMIT, clean, clip
 from ...protocol.names import Slot
@@ -99,6 +99,11 @@ def explains_itself(error: BaseException) -> bool:
     """Whether the controller's line about `error` suffices: it is a refusal, or another one-line error of perdure."""
     error = _underlying_error(error)
     return type(error).__name__ in NO_RESTORE or (isinstance(error, PerdureError) and "\n" not in str(error))
+
+
+def is_device_failure(error: BaseException) -> bool:
+    """Whether `error` shows that the rank's GPU has failed."""
+    return device_error_of(type(error).__name__, _message(error)) is DeviceError.FAILED
 
 
 def is_peer_error(error: BaseException) -> bool:

@@ -157,6 +157,7 @@ class RankRuntime:
         self.checkpoints = Checkpoints(
             self._report_save,
             self.link.note,
+            send=self.link.send,
             called=partial(note_save, self.page.words),
             agent=supervised.socket_fd,
             waited=self.page.note_checkpoint_wait,
@@ -460,11 +461,15 @@ class RoundRun:
         runtime = self._runtime
         interrupt = self.call.close()
         if self._ends_process(error):
+            if isinstance(error, SystemExit):  # Hydra, for one, turns every exception into an exit
+                runtime.checkpoints.write_standbys()
             self._report_exit(error)
             raise error
         if interrupt is None:
             self.fault = replace(self._fault_of(error), entered=entered)
             runtime.link.send(Raised(self.fault))
+            if self.fault.has_failed_device:
+                self.rescuing.note_failed_device()
             runtime.page.record_ending(beats.RAISED, 0)
             if self._has_own_fault:  # no rank aborts yet, so the GPU may still deliver the step's loss
                 self._check.freeze(wait_s=peer_aborts.TRUSTED_S)
@@ -564,8 +569,9 @@ class RoundRun:
         self._abort_communicators()
         timings["abort"] = self._abort.seconds
         if rescues:
-            self._runtime.checkpoints.report_pending(has_raised=self._has_own_fault)
+            self._runtime.checkpoints.report_pending()
             self.rescuing.save(has_raised=self._has_own_fault)
+            self._runtime.checkpoints.write_standbys()  # a rescue has dropped them if it has succeeded
         self._release_round()
         torch = _imported_torch()
         if torch is not None:  # the function may have been interrupted during an evaluation

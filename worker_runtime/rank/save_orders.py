@@ -1,12 +1,13 @@
 """The runtime's side of the two interfaces in `checkpoint_io/state/round_context.py`, for one round of a rank."""
 
-from collections.abc import Callable, Set
+from collections.abc import Callable, Sequence, Set
 from contextlib import AbstractContextManager
 from typing import Protocol
 
 from ...checkpoint_io.save_plan import SaveReason
 from ...protocol.checkpoints import Resume, SaveId
 from ...protocol.messages.agent_rank import NO_SPILLS, SpillSaves
+from ...protocol.reports.standby import StandbyCost
 from ..shared.beat_page import STEP_MAX
 from ..shared.threads import is_main_thread
 from .commands.step_orders import StepOrders
@@ -59,11 +60,16 @@ class RankControl:
     """The `RoundControl` of a rank, which passes the calls on to its `Round` and its heartbeat page."""
 
     def __init__(
-        self, round: CheckpointRound, note_save: Callable[[int], object], note_wait: Callable[[float], object]
+        self,
+        round: CheckpointRound,
+        note_save: Callable[[int], object],
+        note_wait: Callable[[float], object],
+        send: Callable[[StandbyCost], object],
     ) -> None:
         self._round = round
         self._note_save = note_save
         self._note_wait = note_wait
+        self._send = send
 
     def section(self) -> AbstractContextManager[None]:
         if not is_main_thread():
@@ -86,6 +92,19 @@ class RankControl:
 
     def note_wait(self, seconds: float) -> None:
         self._note_wait(seconds)
+
+    def note_standby_cost(self, cost: StandbyCost) -> None:
+        self._send(cost)
+
+    def maxima(self, numbers: Sequence[int]) -> Sequence[int] | None:
+        from ..results.agreement import maximum, place  # the trainer has imported torch by now
+        from ..results.device import device_for_numbers
+
+        if place()[1] != self._round.world_size:
+            return None
+        maxima = maximum(list(numbers), device_for_numbers())
+        with self._round.atomic():  # raises if an abort has ended the collective
+            return maxima
 
 
 class RankSaveOrders:

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from ...protocol.host.process_id import boot_id
 from ...protocol.host.text import spans
+from ..collectives.devices import used_devices
 
 CPU = torch.device("cpu")
 
@@ -40,6 +41,14 @@ def collective_device(preferred: torch.device) -> torch.device:
     if "cuda" not in supported:
         return torch.device(supported[0])
     return group.bound_device_id or torch.device("cuda", torch.cuda.current_device())
+
+
+def device_for_numbers() -> torch.device:
+    """Return the device for a collective on a few numbers: the CPU if possible, or else the GPU that is in use."""
+    device = collective_device(CPU)
+    if device.type == "cuda":  # the current device is 0 in a trainer that never sets it
+        return torch.device("cuda", used_devices()[0])
+    return device
 
 
 def name_of(device: torch.device) -> str:

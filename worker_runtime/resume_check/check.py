@@ -192,6 +192,13 @@ class RoundCheck:
             draft.passes = draft.settled
 
     @_guarded
+    def forget_losses(self) -> None:
+        """Forget all losses of the running step, because the GPU that has computed them has failed."""
+        if self._recorder is not None:
+            self._recorder.draft.record.losses.clear()
+            self._recorder.draft.copies = []
+
+    @_guarded
     def end_step(self, step: int) -> None:
         """Compare the step if it is repeated, and begin the next record. Further calls for the step do no harm."""
         recorder = self._recorder

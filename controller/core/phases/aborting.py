@@ -16,7 +16,7 @@ from ..policies import (
     stopping,
 )
 from ..saves import carried_writes, certification, quarantine
-from ..saves.after_fault import write_policy
+from ..saves.after_fault import standbys, write_policy
 from ..state import wording
 from ..state.blame import RootCause, is_bare_death
 from ..state.job_state import JobState
@@ -48,15 +48,22 @@ def close_when_all_left(job: JobState) -> bool:
     """Close the round once all ranks have left it, then plan the next one or end the job."""
     round = job.round
     assert job.closed is not round, "a round is closed and charged only once"
-    if round.to_settle or write_policy.holds_failed_round(job):
+    if round.to_settle:
         return False
-    # The timer is gone once it has fired, so `barrier_timeout` limits this wait too.
-    if Timer.BARRIER in job.timers and (node_health.awaits_checks(job) or _needs_exit_status(job, round)):
+    # The timer is gone once it has fired, so `barrier_timeout` limits these waits too.
+    may_wait = Timer.BARRIER in job.timers
+    # The checks come first, because a write is worth more if a node is excluded.
+    if may_wait and node_health.awaits_checks(job):
+        return False
+    if write_policy.holds_failed_round(job):
+        return False
+    if may_wait and _needs_exit_status(job, round):
         return False
     round.times.quiesced = job.now
     job.disarm(Timer.BARRIER)
     node_health.confirm_suspects(job)
     write_policy.check_rescue(job)
+    standbys.check(job)
     if job.stop.request is not None:
         return stopping.end(job)
     if job.closed is not None:

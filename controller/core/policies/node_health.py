@@ -4,18 +4,16 @@ Rules:
 1. A failed round is closed only when every node that checks itself has done so, or after `barrier_timeout`. A job that
    is stopping does not wait.
 2. A slot with a broken GPU, or on a node whose `node_health_command` has failed, stays empty for the rest of the job.
-   Its rank first leaves the round in the usual way, because it may have a rescue to write.
+   Its rank first leaves the round in the usual way, because it may have a checkpoint to write.
 3. A doubt excludes nothing. Until the next check, `phases/planning.py` prefers other slots if there are enough.
    A broken GPU that a slot is only guessed to use is a doubt too, until the slot's rank fails with an error of CUDA:
    a process cannot report a GPU on which it gets no context.
 4. A rank's broken GPU is the root cause of the round, and its link flap can be. Other findings only annotate the cause.
 """
 
-import re
-
 from msgspec.structs import replace
 
-from ....protocol.faults import DEVICE_FAULT, LINK_FLAP, Fault, FaultKind
+from ....protocol.faults import DEVICE_FAULT, LINK_FLAP, DeviceError, Fault, FaultKind
 from ....protocol.log_events.faults import NodeHealthEvent, SlotEmptyEvent
 from ....protocol.reports.node_health import HealthFinding, NodeHealth, Problem
 from ..state import wording
@@ -27,9 +25,7 @@ from ..state.round import RoundState
 _EXCLUDING = (Problem.BROKEN_GPU, Problem.BAD_NODE)
 _DOUBTS = (Problem.DOUBT, Problem.SUSPECT_GPU)
 _FAULT_ERRORS = {Problem.BROKEN_GPU: DEVICE_FAULT, Problem.LINK_FLAP: LINK_FLAP}
-
-_GPU_ERROR = re.compile(r"\A(?!.*out of memory).*cuda(?![:.]\w)", re.IGNORECASE | re.DOTALL)
-"""Matches an error of CUDA, but neither a mere device name nor a lack of memory."""
+_GPU_ERRORS = (DeviceError.POSSIBLE, DeviceError.FAILED)
 
 
 def on_report(job: JobState, report: NodeHealth) -> None:
@@ -107,7 +103,7 @@ def confirm_suspects(job: JobState) -> None:
     """Exclude the slots with a suspect GPU whose ranks have failed on their GPU. Call this when a round is closed."""
     for failure in list(job.round.faults.findings.values()):
         record = job.round.assignments[failure.rank]
-        if record.agent.health is None or not _GPU_ERROR.search(failure.fault.message):
+        if record.agent.health is None or failure.fault.device_error not in _GPU_ERRORS:
             continue
         for finding in record.agent.health.findings:
             if finding.problem is Problem.SUSPECT_GPU and finding.index == record.index:

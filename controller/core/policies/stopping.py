@@ -133,7 +133,9 @@ def may_rescue(job: JobState) -> bool:
 
 def can_save_after_fault(job: JobState) -> bool:
     """Whether a stopping job has a reason to outlast a fault: a rescue, or a checkpoint that all ranks have staged."""
-    return may_rescue(job) or (not job.stop.own_handlers and costs.best_unfinished_write(job) is not None)
+    if job.stop.own_handlers:
+        return False
+    return may_rescue(job) or job.round.standbys.are_kept or costs.best_unfinished_write(job) is not None
 
 
 def has_begun_last_save(job: JobState) -> bool:

@@ -1,9 +1,7 @@
-"""Measures the job's fault rate, from which ranks derive the checkpoint interval if `save_interval` is auto."""
+"""Measures the job's fault rate, from which ranks derive the checkpoint intervals that are set to auto."""
 
 from msgspec.structs import replace
 
-from ....protocol.checkpoints import FaultRate
-from ....protocol.faults import FaultKind
 from ..state.job_state import JobState
 from ..state.round import RoundState
 
@@ -21,15 +19,19 @@ def note_round(job: JobState) -> None:
     if round.times.fault is not None and not round.times.untimed:
         last_s = job.now - round.times.fault
     recovery_s = rate.recovery_s + (last_s - rate.recovery_s) / faults
-    memory_losses = rate.memory_losses + int(_has_lost_memory(round))
-    job.fault_rate = FaultRate(faults, rate.worked_s + round.times.ran_s, recovery_s, memory_losses)
+    rate = replace(rate, faults=faults, worked_s=rate.worked_s + round.times.ran_s, recovery_s=recovery_s)
+    if round.rescue.is_sufficient:
+        rate = replace(rate, rescued=rate.rescued + 1)
+    elif _has_lost_memory(round):
+        rate = replace(rate, memory_losses=rate.memory_losses + 1)
+    job.fault_rate = rate
 
 
 def _has_lost_memory(round: RoundState) -> bool:
-    """Whether a node has taken its staging buffers along, or a rank has dropped them without a rescue."""
+    """Whether a node has taken its staging buffers along, or their contents may be wrong."""
     if any(slot.agent.lost for slot in round.assignments.values()):
         return True
-    return round.faults.attribute().cause.fault.kind is FaultKind.EXCEPTION and not round.rescue.attempts
+    return round.standbys.objection is not None
 
 
 def note_failover(job: JobState) -> None:

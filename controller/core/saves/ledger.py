@@ -52,6 +52,7 @@ from . import (
     speeds,
     spills,
 )
+from .after_fault import standbys
 
 MAX_LOGGED_ERRORS = 4
 """Distinct errors logged per checkpoint and tier. Errors that name a file differ for every rank."""
@@ -113,6 +114,8 @@ def _take_shard(job: JobState, report: SaveReport, agent: AgentRecord, *, from_s
         if report.event is not SaveEvent.PROGRESS:  # without its progress, no write is awaited or carried
             lower_steps.discard(job, _record_of(job, report), report)
         return
+    if report.is_standby and _round_of(job, report) is not None:
+        standbys.note_shard(job, report)
     if job.saves.carried:
         is_carried = carried_writes.take(job, report)
         if is_carried and report.event is SaveEvent.FAILED:
@@ -168,6 +171,7 @@ def _new_record(job: JobState, report: SaveReport) -> CheckpointRecord:
     ours = save.epoch == job.epoch
     function = job.function_of(save) if ours else report.function
     record = CheckpointRecord(save, world_size, ours, seen=round is not None, function=function)
+    standbys.mark(job, record)
     for tier, on_tier in record.on.items():
         # A late report must not revive a checkpoint whose record has been forgotten.
         if record_limits.was_deleted(job, save, tier):
@@ -209,8 +213,10 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, from_scan
         retention.drop_again(job, report)
         return
     _add_shard(job, record, report, from_scan=from_scan)
-    spills.note_written(job, record, report)
-    if not on_tier.complete and len(on_tier.digests) == record.world_size:
+    is_last_shard = not on_tier.complete and len(on_tier.digests) == record.world_size
+    if is_last_shard and standbys.is_unwanted(job, record.save, report.tier):
+        retention.drop(job, record, report.tier)
+    elif is_last_shard:
         _complete(job, record, report.tier, round, agent)
     elif on_tier.cannot_complete(record.world_size):
         # The last report may be a success although another rank has failed before.
@@ -235,6 +241,9 @@ def _add_shard(job: JobState, record: CheckpointRecord, report: SaveReport, *, f
 
 def _note_rank_report(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     """Record that a rank of the current round has reported on its own shard."""
+    # A dead rank's shard of a standby checkpoint is written even if the other ranks have no need for theirs.
+    if record.kind is CheckpointKind.STANDBY:
+        return
     if not report.is_precaution:  # the summary does not miss one that was left out
         job.saves.tallies[report.tier].note(record.function, record.step, tried=True)
     elif not record.is_last:
@@ -348,7 +357,9 @@ def _complete_locally(job: JobState, record: CheckpointRecord, *, is_of_round: b
 
 
 def _count_for_round(job: JobState, record: CheckpointRecord, round: RoundState) -> None:
-    """Count a checkpoint of `round` as progress, unless it is a rescue."""
+    """Count a checkpoint of `round` as progress, unless it is saved only because of a fault."""
+    if record.kind is CheckpointKind.STANDBY:
+        return
     if round.rescue.step == record.step and not round.rescue.is_periodic:
         record.kind = CheckpointKind.RESCUE
     else:
@@ -382,7 +393,8 @@ def _failed(job: JobState, report: SaveReport, *, from_scan: bool) -> None:
     if not from_scan:
         _note_rank_report(job, record, report)
         spills.note_failed(job, report)
-    if report.tier is outcomes.storing_tier(job) and report.failure is not ShardFailure.GIVEN_UP:
+    is_missed = report.failure is not ShardFailure.GIVEN_UP and record.kind is not CheckpointKind.STANDBY
+    if is_missed and report.tier is outcomes.storing_tier(job):
         outcomes.note_shard_failed(job, report)
     _note_error(job, record, report, is_replica=False)
     # A rescue may write the shard again, so a failure at its step is not final.

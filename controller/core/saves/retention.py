@@ -9,7 +9,7 @@ a resubmitted job runs through all of them.
 On the local tier, a checkpoint kept for its replicas (`shard_replication.py`) takes the place of the second newest.
 There are thus more than two only while replication is in progress.
 
-A rescue, a precaution or a spill (`CheckpointKind`) is kept in addition to these, until there is a newer checkpoint. A
+An extra checkpoint, such as a rescue (`CheckpointKind`), is kept in addition to these, until there is a newer one. A
 newer rescue counts only once the ranks have passed their health checks. Checkpoints of `perdure checkpoint --keep`, and
 those in a directory that the job has left (`policies/directory_move.py`), always stay.
 """
@@ -119,6 +119,8 @@ def drop_superseded(job: JobState, tier: Tier) -> None:
         return
     if job.round.rescue.step >= 0 and not job.round.rescue.is_checked:
         return  # a failed health check may still delete the rescue, so the rescue must not displace anything
+    if job.round.standbys.ranks and not job.round.standbys.is_checked:
+        return  # likewise, evidence of wrong results may still delete a standby checkpoint
     if job.phase in ENDING and job.closed is job.round:
         return  # a late commit of a fallback must not displace the higher step whose quarantine has just been lifted
     if tier is Tier.DURABLE:
@@ -242,7 +244,9 @@ def _may_be_in_use(job: JobState, record: CheckpointRecord) -> bool:
     if any(suspicion.save == record.save for suspicion in suspects):
         return True
     has_trained = job.round.checkpoints.saved_step >= 0 or job.round.rescue.step >= 0
-    return not has_trained and job.round.resumed_save == record.save
+    if has_trained or job.round.standbys.ranks:
+        return False
+    return job.round.resumed_save == record.save
 
 
 def _is_in_flight(job: JobState, record: CheckpointRecord, tier: OnTier) -> bool:

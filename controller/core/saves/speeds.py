@@ -31,6 +31,8 @@ def note_call(job: JobState, report: SaveReport) -> None:
     last = transfers.last_call
     if job.round.times.untimed or job.round.rescue.step >= 0 or (last is not None and step <= last[0]):
         return
+    if report.save in job.round.standbys.ranks:  # its time counts from the fault
+        return
     if last is not None and at > last[1]:
         job.speeds.step_s[job.function_of(report.save)] = (at - last[1]) / (step - last[0])
     transfers.last_call = step, at

@@ -7,8 +7,8 @@ Rules:
    *spill*. Spills keep that tier busy for at most half of the time, and stay clear of its periodic checkpoints.
 3. A spill is kept like a rescue, until there is a newer checkpoint. So it neither displaces one nor accumulates.
 4. A rank that receives the order too late saves only locally, and the spill then counts as skipped.
-5. Standby checkpoints go to the durable tier meanwhile, and are kept like spills. Ranks then rarely try the local
-   tier alone, so with an automatic interval each round and each written spill names the next.
+5. Standby checkpoints go only to the durable tier meanwhile. Ranks then rarely try the local tier alone, so
+   with an automatic interval each round and each written spill names the next.
 
 A failing durable tier needs no order, because every checkpoint goes to the local tier first.
 """
@@ -107,9 +107,3 @@ def note_complete(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
     if tier is Tier.DURABLE and record.step in job.round.transfers.spills and not record.is_last:
         record.kind = CheckpointKind.SPILL
         continue_after(job, record.step)
-
-
-def note_written(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
-    """Recognize a standby checkpoint on the durable tier. No other periodic checkpoint leaves the local tier out."""
-    if job.has_local_tier and report.tier is Tier.DURABLE and report.alone and report.periodic:
-        record.kind = CheckpointKind.SPILL

@@ -277,7 +277,9 @@ class JobState(msgspec.Struct):
 
     @property
     def has_automatic_interval(self) -> bool:
-        """Whether the ranks derive the checkpoint interval of either tier from the fault rate."""
+        """Whether the ranks derive the interval of any kind of checkpoint from the fault rate."""
+        if self.speeds.standby_cost and self.settings.standby_interval == "auto":
+            return True
         return "auto" in (self.settings.save_interval, self.settings.non_persistent_save_interval)
 
     @property

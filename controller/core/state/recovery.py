@@ -91,7 +91,7 @@ class RecoveryHistory:
         fault = cause.fault
         failed = self._failed
         self._failed = {}
-        if fault.kind in HANGS or "CUDA error" in fault.message:
+        if fault.kind in HANGS or fault.has_failed_device:
             failed.pop(cause.rank, None)  # no abort could have saved that process
         # A few ranks that could not recover say nothing about the setup.
         if len(failed) < FAILED_SHARE * world_size:

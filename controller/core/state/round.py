@@ -25,6 +25,7 @@ from .round_records import (
     RoundRescue,
     RoundRestart,
     RoundStall,
+    RoundStandbys,
     RoundStragglers,
     RoundValidation,
     Times,
@@ -120,6 +121,7 @@ class RoundState:
     transfers: RoundTransfers = field(default_factory=RoundTransfers)
     orders: RoundOrders = field(default_factory=RoundOrders)
     rescue: RoundRescue = field(default_factory=RoundRescue)
+    standbys: RoundStandbys = field(default_factory=RoundStandbys)
     stragglers: RoundStragglers = field(default_factory=RoundStragglers)
 
     _unmodified: list[SlotRecord] | None = None

@@ -224,6 +224,19 @@ class RoundCheckpoints(msgspec.Struct):
     """See `Directive.save_verdict`."""
 
 
+class RoundStandbys(msgspec.Struct):
+    """The standby checkpoints of a round; see `saves/after_fault/standbys.py`."""
+
+    are_kept: bool = False
+    """Whether the ranks have reported that they keep any."""
+    ranks: dict[SaveId, set[int]] = {}
+    """The ranks that have begun to write each one after a fault."""
+    is_checked: bool = False
+    """Whether all ranks have left the round, so that `objection` is final."""
+    objection: str | None = None
+    """Why they must not be kept."""
+
+
 class RoundRescue(msgspec.Struct):
     """The checkpoint that the survivors of the round's fault save; see `saves/after_fault/rescue.py`."""
 
@@ -241,6 +254,8 @@ class RoundRescue(msgspec.Struct):
     """The checkpoint and tier on which the next order awaits a report, until `Timer.WRITE`."""
     is_periodic: bool = False
     """Whether the rescue takes the place of a periodic checkpoint."""
+    is_sufficient: bool = False
+    """Whether the survivors had all of a finished step, so that more frequent checkpoints would have gained nothing."""
     is_checked: bool = False
     """Whether all ranks have left the round, so that no further health check can put the rescue in doubt."""
     is_asked: bool = False
@@ -262,10 +277,10 @@ class RoundRescue(msgspec.Struct):
         self.step_of[rank] = step
         self.ranks_by_step.setdefault(step, set()).add(rank)
 
-    def decline(self, round: int) -> None:
+    def decline(self, round: int, *, is_saved: bool = False) -> None:
         """Answer the offers with an order that has nothing to write."""
         # Keep the step of an earlier attempt, which `step` must still report.
-        self.order = replace(self.order or RescueOrder(round), tiers=(), attempt=self.next_attempt)
+        self.order = replace(self.order or RescueOrder(round), tiers=(), attempt=self.next_attempt, is_saved=is_saved)
 
     @property
     def next_attempt(self) -> int:

@@ -187,6 +187,8 @@ class CheckpointKind(str, Enum):
     """It was due, the trainer or an operator asked for it, or it replaces one that a fault has prevented."""
     RESCUE = "rescue"
     """The survivors of a fault saved it; see `saves/after_fault/rescue.py`."""
+    STANDBY = "standby"
+    """The ranks had kept it in host memory until a fault; see `saves/after_fault/standbys.py`."""
     PRECAUTION = "precaution"
     """The next step was expected to evaluate or save; see `checkpoint_io/saving/precautions.py`."""
     SPILL = "spill"

@@ -18,8 +18,8 @@ _LOGIC_ERRORS = frozenset({"KeyError", "IndexError", "ZeroDivisionError", "NotIm
 _GENERAL_ERRORS = frozenset({"RuntimeError", "ValueError", "AssertionError"})
 """Exceptions that usually, but not always, indicate a bug: a faulty device may fail a script's check for NaN."""
 
-_NODE_ERRORS = ("CUDA", "cuDNN", "NCCL", "[Errno", "OSError", "AcceleratorError", "DistNetwork", "DistBackend")
-"""Parts of the messages of errors from devices, files and networks."""
+_NODE_ERRORS = ("NCCL", "[Errno", "OSError", "DistNetwork", "DistBackend")
+"""Parts of the messages of errors from files and networks."""
 
 
 def cannot_restore(cause: Fault) -> bool:
@@ -48,7 +48,9 @@ def is_bug(cause: Fault, *, repeated: bool) -> bool:
 
 def may_come_from_node(cause: Fault) -> bool:
     """Whether the fault names a device, a file system or a network, so that other nodes may not have it."""
-    return cause.kind is FaultKind.HEALTH_CHECK or any(part in cause.message for part in _NODE_ERRORS)
+    if cause.kind is FaultKind.HEALTH_CHECK or cause.device_error is not None:
+        return True
+    return any(part in cause.message for part in _NODE_ERRORS)
 
 
 def is_bug_at_start(stderr: str, *, everywhere: bool) -> bool:

@@ -6,6 +6,7 @@ from typing import NamedTuple
 import msgspec
 
 from ....protocol.checkpoints import SaveId, StagedShard, Tier
+from ....protocol.reports.standby import StandbyCost
 
 WriteKey = tuple[SaveId, Tier]
 
@@ -107,4 +108,6 @@ class Speeds(msgspec.Struct):
     """The mean duration of a step between the last two checkpoints, by resilient function."""
     failing: dict[Tier, SaveId] = {}
     """The checkpoint that could not be written to a tier, until a later one is complete there."""
+    standby_cost: dict[int, StandbyCost] = {}
+    """The ranks' latest measurements, by resilient function."""
     forgone: ForgoneWork = _NOTHING_FORGONE

@@ -4,6 +4,9 @@
 groups and the model are freed, the rank sends an offer to the controller and waits for its order. It then writes its
 own shard and those of the dead replicas that it stands in for. Whatever the outcome, it offers the step again, and
 keeps the state until the controller has nothing left to order.
+
+A rank whose GPU has failed offers nothing, like a dead one. The standby checkpoint of an earlier step waits for the
+outcome, so that its write does not compete with the rescue's.
 """
 
 from collections import deque
@@ -27,6 +30,7 @@ from ...collectives.deadlines import StepDeadlines
 from ...resume_check.check import current_check
 from ...shared.beat_page import W_SHIELDED
 from ..checkpoints import Checkpoints
+from ..failure import is_device_failure
 from ..interrupt import FunctionCall, RoundInterrupted
 from ..step_boundary import StepBoundary
 from .assembled import is_assembled, next_work_of
@@ -127,6 +131,7 @@ class Rescuing:
         self._order: RescueOrder | None = None
         """None until this rank has made its offer."""
         self._offered = RescueOffer(enter.round)
+        self._has_failed_device = False
 
     # ---- in the training function ---------------------------------------------------------------------------------
 
@@ -162,9 +167,8 @@ class Rescuing:
             self._updates.enter(step, state)
             return
         saver = self._services.checkpoints.current.saver
-        maxima = self._updates.enter(step, state, saver.vote_on_precaution(next_work_of(state)))
-        if maxima:
-            saver.precautions.agree(step, maxima)
+        maxima = self._updates.enter(step, state, saver.vote(step, next_work_of(state)))
+        saver.agree(step, maxima)
 
     def leave_update(self, state: "State", *, has_failed: bool) -> None:
         if self._updates is None:
@@ -248,11 +252,18 @@ class Rescuing:
             self.readiness.is_asked = True
             self.readiness.report()
 
+    def note_failed_device(self) -> None:
+        """Read nothing from the GPU any more, and forget its results of the running step."""
+        self._has_failed_device = True
+        current_check().forget_losses()
+
     def save(self, *, has_raised: bool) -> None:
         """Offer this rank's state, and write the shards that the controller orders. Call this after the abort.
 
         has_raised: the training function has failed with an error that no other rank has caused.
         """
+        if self._has_failed_device:
+            return
         stop = self.call.stop
         is_stop_final = stop.step is not None and not stop.tentative
         is_ending = is_stop_final or self._enter.is_last_round
@@ -262,6 +273,8 @@ class Rescuing:
         order = self._order
         if order is None:
             order = self._ask(has_raised=has_raised)
+        if self.rank in order.absent:  # the node's check may have found its GPU broken
+            current_check().forget_losses()
         current_check().note_rescue(order.step)
         while order.tiers and self.rank not in order.absent:
             try:
@@ -274,6 +287,8 @@ class Rescuing:
             # them. The agent answers if the job moves on, and ends this process if the controller is lost for good.
             order = self._await_order(self._services.checkpoints.with_staging(offer), inf)
             assert order is not None
+        if order.is_saved:
+            self._services.checkpoints.drop_standbys()
 
     def _write(self, updates: "Updates", order: RescueOrder, *, is_cut_short: bool) -> None:
         """is_cut_short: this rank has the state of a deferred save, and not that of the step's boundary."""
@@ -331,9 +346,16 @@ class Rescuing:
             with self._deadlines.step("the check of its state"):
                 offer = self._updates.offer(self._enter.round, has_raised=has_raised)
         except Exception as error:
+            if is_device_failure(error):
+                self.note_failed_device()
+                return RescueOffer(self._enter.round)
             why = _for_log(described(error))
             return RescueOffer(self._enter.round, refusal=f"cannot read its state: {why}")
         checkpoints = self._services.checkpoints
+        if self._updates.has_found_nan:
+            checkpoints.drop_standbys()
+        # A rescue of the same step has the same files, and only adds the missing shards.
+        checkpoints.write_standbys(from_step=offer.step)
         offer = replace(offer, saving=checkpoints.has_saved(offer.step))
         return checkpoints.with_staging(offer)
 

@@ -126,6 +126,7 @@ class Updates:
         count: The number of updates that have begun.
         surveyed: A snapshot that has only the state's modules, and the entries that may save their modes.
         is_off: Whether the ranks have given up rescues for this round.
+        has_found_nan: Whether `offer` has found NaN in the state, which may be why the trainer has raised.
     """
 
     def __init__(self, hooks: RoundHooks, *, is_new_training: bool = False, limits_cost: bool = False) -> None:
@@ -135,6 +136,7 @@ class Updates:
         self.count = 0
         self.surveyed = Snapshot()
         self.is_off = False
+        self.has_found_nan = False
         self._snapshots = Snapshots(is_new_training=is_new_training)
         self._limits_cost = limits_cost
         self._cost = BoundaryCost()
@@ -505,6 +507,7 @@ class Updates:
         if step is None:
             return replace(offer, refusal=refusal)
         if not refusal and has_raised and step.recorded is not None and has_nan(step.recorded.snapshot):
+            self.has_found_nan = True
             refusal = "has NaN in its training state"
         return replace(offer, step=step.number, refusal=refusal)
 

@@ -129,6 +129,7 @@ class FrameworkRound:
         self.saves = self.has_directory
         """Whether perdure saves the state. If not, restarts use the framework's own checkpoints."""
         self._has_fallen_back = False
+        self._script_rescues = rescue
         self._rescues = rescue and self.saves
         self._updates = MarkedUpdates(round)
         self.patches.callback(self._updates.abandon)
@@ -404,16 +405,15 @@ class FrameworkRound:
         is_needed = round.must_save(step)
         if round.supervised and round.resume is not None:
             checkpointer_of(round).note_step(step)
-        has_standbys = not is_needed and round.settings.non_persistent_save_interval == "auto"
-        if has_standbys:
-            checkpointer_of(round).expect_standby()
+        if round.supervised:
+            checkpointer_of(round).expect_standby(script_allows=self._script_rescues)
         is_asked_for = is_needed or self.framework_saved
         is_due = is_asked_for or (has_save_interval(round) and round.checkpointer.due(step))
         if not is_asked_for and self._updates.needs_precaution(step):
             self._updates.save_precaution(step, self._collect(source))
         elif is_due:
             round.checkpointer.save(step, self._collect(source), last=False)
-        if has_standbys:
+        if round.supervised:
             checkpointer_of(round).stand_by(step, source.state)
 
     def _collect(self, source: StepSource) -> Mapping[str, Any]:

@@ -6,7 +6,8 @@ Steps are worth the time to compute them again, with these exceptions:
 2. Steps that were already given up once are kept the second time. Otherwise a job whose faults come faster than a
    write would never advance.
 3. Steps that are safe on the local tier are worth only DURABLE_SHARE of their time for a durable checkpoint.
-4. A rescue or a carried write is always worth ALWAYS_PAYS_S.
+4. A rescue, a standby checkpoint or a carried write is always worth ALWAYS_PAYS_S. The first two are worth any wait if
+   the job may end or a node is excluded.
 
 Without a measurement (`saves/speeds.py`), the estimates favour keeping the steps.
 """
@@ -20,7 +21,7 @@ from ...state.job_state import JobState
 from ...state.roster import ALIVE, SlotStatus
 from ...state.transfers import ForgoneWork, WriteKey
 from .. import resumable, speeds
-from . import trust, writes
+from . import standbys, trust, writes
 
 ALWAYS_PAYS_S = 5.0
 """A delay this short is always accepted. Restarts vary by as much, and repeated steps repeat their side effects."""
@@ -92,7 +93,17 @@ def of_unfinished_writes(job: JobState) -> dict[WriteKey, Tradeoff]:
     if trust.may_be_corrupted(job):
         return {}
     keys = [key for key in job.round.transfers.writes if writes.can_complete(job, key)]
-    return {key: _of_unfinished_write(job, key) for key in keys}
+    keys = [key for key in keys if not standbys.is_unwanted(job, *key)]
+    return {key: _of_unfinished_write(job, key) for key in keys if not _is_outdated_standby(job, key, keys)}
+
+
+def _is_outdated_standby(job: JobState, key: WriteKey, candidates: Sequence[WriteKey]) -> bool:
+    """Whether `key` is a standby checkpoint, and the writer processes have all shards of a later step."""
+    save, tier = key
+    if save not in job.round.standbys.ranks:
+        return False
+    later = [(other, on) for other, on in candidates if on is tier and other > save]
+    return any(not job.round.transfers.writes[other].unconfirmed for other in later)
 
 
 def best_unfinished_write(job: JobState) -> tuple[WriteKey, Tradeoff] | None:
@@ -114,6 +125,10 @@ def _of_unfinished_write(job: JobState, key: WriteKey) -> Tradeoff:
         worth_s = max(worth_s, cost_s)
     if tier is Tier.DURABLE and resumable.usable_step(job, durable=True) < save.step:
         worth_s = max(worth_s, _durable_worth_s(job, save.step))
+    if save in job.round.standbys.ranks and resumable.usable_step(job, durable=tier is Tier.DURABLE) < save.step:
+        worth_s = max(worth_s, ALWAYS_PAYS_S)
+        if may_lose_local_tier(job):
+            worth_s = inf
     if worth_s and job.stop.holds:
         worth_s = inf
     return Tradeoff(cost_s, worth_s)
@@ -156,6 +171,8 @@ def may_lose_local_tier(job: JobState) -> bool:
     if job.daemons.drained or job.evictions:
         return True
     if job.is_last_round:
+        return True
+    if settings.granularity == "node" and any(record.defect for record in job.round.assignments.values()):
         return True
     rank_faults = job.budget.rank_faults + job.round.faults.attribute().culprit_count
     if settings.max_rank_faults is not None and rank_faults > settings.max_rank_faults:

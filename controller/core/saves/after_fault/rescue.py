@@ -22,7 +22,7 @@ from ...state import wording
 from ...state.job_state import JobState
 from ...state.transfers import WriteKey
 from .. import lower_steps, record_limits, resumable, retention, speeds
-from . import costs, writes
+from . import costs, trust, writes
 
 STAGED_BYTES = 8 << 20
 STAGED_S = 1.0
@@ -57,8 +57,7 @@ def offered_steps(job: JobState) -> list[int]:
     if job.round.rescue.attempts:
         return [job.round.rescue.step]
     steps: set[int] = set()
-    for rank in job.round.to_settle:
-        offer = job.round.rescue.offers[rank]
+    for offer in _usable_offers(job).values():
         steps.update((offer.step, offer.next_step))
     return sorted((step for step in steps if step >= 0), reverse=True)
 
@@ -143,12 +142,21 @@ def _order(
 
 def _offers_of(job: JobState, step: int) -> dict[int, RescueOffer]:
     """Return the offers of the waiting survivors that can save `step`, in rank order."""
-    offers: dict[int, RescueOffer] = {}
-    for rank in sorted(job.round.to_settle):
-        offer = job.round.rescue.offers[rank]
-        if step in (offer.step, offer.next_step):
-            offers[rank] = offer
-    return offers
+    return {rank: offer for rank, offer in _usable_offers(job).items() if step in (offer.step, offer.next_step)}
+
+
+def _usable_offers(job: JobState) -> dict[int, RescueOffer]:
+    """Return the offers of the waiting ranks whose devices work, in rank order."""
+    round = job.round
+    survivors = round.to_settle - trust.ranks_with_failed_device(round)
+    return {rank: round.rescue.offers[rank] for rank in sorted(survivors)}
+
+
+def have_whole_state(job: JobState, step: int) -> bool:
+    """Whether the survivors have all ranks' state after `step`, without the help of any checkpoint."""
+    offers = _offers_of(job, step)
+    backed_up = {rank for offer in offers.values() for rank, backup_step in offer.backups if backup_step == step}
+    return len(offers.keys() | backed_up) == job.round.size
 
 
 def _has_trainer_begun(job: JobState, save: SaveId, offers: Collection[RescueOffer]) -> bool:

@@ -1,9 +1,16 @@
 """Judges whether the training state of a failed round may be wrong, in which case it is not saved.
 
-A rescue is no progress (`saves/ledger.py`) and displaces no other checkpoint (`saves/retention.py`). After a failure
-that bad state can cause, a step is also not rescued if it was reached before, or if the step before it failed in the
-same way. So a job cannot evade quarantine and the restart budget by advancing one step in each round. In these two
-cases the decision waits for the signal of a dying rank, which distinguishes a crash from a SIGKILL.
+Evidence of wrong results forbids a rescue and a standby checkpoint alike.
+
+A rank whose GPU has failed counts as dead, and nothing is read from it. The other ranks' state stays valid: that GPU's
+wrong gradients of step N + 1 cannot reach the state of step N before the gate, which it cannot pass any more. Its own
+copies of step N exist only if it had finished that step. Corruption before the error can be in any checkpoint.
+
+Neither kind of checkpoint is progress (`saves/ledger.py`) or displaces another one (`saves/retention.py`). After a
+failure that bad state can cause, a step is also not rescued if it was reached before, or if the step before it failed
+in the same way. So a job cannot evade quarantine and the restart budget by advancing one step in each round. In these
+two cases the decision waits for the signal of a dying rank, which distinguishes a crash from a SIGKILL. A standby
+checkpoint is refused if the same failure recurs at most one step later.
 """
 
 from .....protocol.faults import DEVICE_FAULT, LINK_FLAP, Fault, FaultKind
@@ -16,7 +23,6 @@ from ...state.round import RoundState
 from .. import quarantine
 
 _WRONG_RESULTS = frozenset({REJECTED, PEER_REJECTED, "StepsDiffer", "ValuesDiffer"})
-_DEVICE_ERRORS = frozenset({DEVICE_FAULT, "AcceleratorError"})
 
 
 def may_be_corrupted(job: JobState) -> bool:
@@ -24,22 +30,44 @@ def may_be_corrupted(job: JobState) -> bool:
     return job.saves.doubted or job.round.validation.dispute is not None or job.round.resume.is_discarded
 
 
+def ranks_with_failed_device(round: RoundState) -> set[int]:
+    """Return the ranks from whose GPUs nothing may be read."""
+    ranks = {finding.rank for finding in round.faults.findings.values() if finding.fault.has_failed_device}
+    ranks.update(rank for rank, record in round.assignments.items() if record.has_broken_gpu)
+    return ranks
+
+
 def objection_to_rescue(job: JobState, step: int) -> str:
     """Return why the survivors' state after `step` must not be saved, or an empty string."""
     round = job.round
-    for finding in round.faults.findings.values():
-        if why := _doubt(finding.fault, finding.rank):
-            return why
-    if may_be_corrupted(job) or round.validation.unaccepted:
-        return "a device may have computed wrong results"
+    if why := _wrong_results(job) or failed_health_check(job):
+        return why
+    failed = ranks_with_failed_device(round)
     for rank, offer in sorted(round.rescue.offers.items()):
-        if offer.refusal:
+        if offer.refusal and rank not in failed:
             return f"rank {rank} {offer.refusal}"
     if round.faults.findings and not round.rescue.attempts:
         cause = round.faults.attribute().cause.fault
-        if quarantine.may_come_from_state(cause):
+        if _may_come_from_state(cause):
             return _repetition(job, step, cause)
     return ""
+
+
+def objection_to_standbys(job: JobState) -> str | None:
+    """Return why the round's standby checkpoints must not be kept."""
+    round = job.round
+    # Closing the round adds its own failure to the streak.
+    if round.standbys.is_checked:
+        return round.standbys.objection
+    if why := _wrong_results(job):
+        return why
+    if not round.faults.findings:
+        return None
+    cause = round.faults.attribute().cause.fault
+    streak = job.budget.streak
+    if _may_come_from_state(cause) and streak.is_continued_by(cause) and cause.step <= streak.step + 1:
+        return "the same failure has recurred without progress, so the state may be its cause"
+    return None
 
 
 def depends_on_signal(job: JobState, step: int) -> bool:
@@ -54,32 +82,55 @@ def depends_on_signal(job: JobState, step: int) -> bool:
     return is_dying and bool(_repetition(job, step, cause.fault))
 
 
-def failed_health_check(round: RoundState) -> str:
-    """Return why the health checks after a rescue put its state in doubt, or an empty string."""
-    for rank, record in round.assignments.items():
-        if record.has_broken_gpu:
+def failed_health_check(job: JobState) -> str:
+    """Return why a rank whose state the rescue has read turns out to be unhealthy, or an empty string."""
+    round = job.round
+    failed = ranks_with_failed_device(round)
+    faults = {finding.rank: finding.fault for finding in round.faults.findings.values()}
+    for rank in sorted(_ranks_read(job)):
+        if rank in failed:
             return f"the device of rank {rank} has failed"
-        fault = record.state.fault
-        if fault is None or fault.kind is not FaultKind.HEALTH_CHECK:
-            continue
-        if why := _doubt(fault, rank):
-            return why
+        if _is_unhealthy(faults.get(rank)) or _is_unhealthy(round.assignments[rank].state.fault):
+            return f"rank {rank} has failed its health check"
     return ""
 
 
-def _doubt(fault: Fault, rank: int) -> str:
-    """Return why a fault puts the training state in doubt, or an empty string."""
-    if fault.kind is FaultKind.WRONG_PARAMETERS:
-        return "the parameters of replicas differ"
-    if fault.kind is FaultKind.RESUME_DIFFERS:
-        return "the resume is repeated"
-    if fault.error in _WRONG_RESULTS:
-        return "a result was rejected"
-    if fault.error in _DEVICE_ERRORS or (fault.kind is FaultKind.EXCEPTION and "CUDA error" in fault.message):
-        return f"the device of rank {rank} has failed"
-    if fault.kind is FaultKind.HEALTH_CHECK and fault.error != LINK_FLAP:  # a flap corrupts no data
-        return f"rank {rank} has failed its health check"
-    return ""
+def _ranks_read(job: JobState) -> set[int]:
+    """Return the ranks that the rescue has ordered to read their tensors. A standby checkpoint was read before."""
+    round = job.round
+    ranks: set[int] = set()
+    for order in round.rescue.attempts:
+        staged = round.standbys.ranks.get(job.save_id(order.step), set[int]())
+        if order.attempt or order.starts_over:  # the write of the standby checkpoint may have failed
+            staged = set[int]()
+        ranks |= round.assignments.keys() - staged - set(order.absent)
+        ranks.update(replica for _, replica in order.stand_ins)
+    return ranks
+
+
+def _is_unhealthy(fault: Fault | None) -> bool:
+    # A flap corrupts no data.
+    return fault is not None and fault.kind is FaultKind.HEALTH_CHECK and fault.error != LINK_FLAP
+
+
+def _wrong_results(job: JobState) -> str | None:
+    """Return the evidence that the round has computed a wrong state."""
+    for finding in job.round.faults.findings.values():
+        fault = finding.fault
+        if fault.kind is FaultKind.WRONG_PARAMETERS:
+            return "the parameters of replicas differ"
+        if fault.kind is FaultKind.RESUME_DIFFERS:
+            return "the resume is repeated"
+        if fault.error in _WRONG_RESULTS:
+            return "a result was rejected"
+    if may_be_corrupted(job) or job.round.validation.unaccepted:
+        return "a device may have computed wrong results"
+    return None
+
+
+def _may_come_from_state(cause: Fault) -> bool:
+    # A broken GPU is excluded, so that failure cannot keep recurring.
+    return cause.error != DEVICE_FAULT and quarantine.may_come_from_state(cause)
 
 
 def _repetition(job: JobState, step: int, cause: Fault) -> str:

@@ -16,7 +16,8 @@ closing of the round. So budgets, quarantine and the checks for corruption treat
 or carried as if it had been complete at the fault.
 
 `rescue.py` finds what the survivors can save, `writes.py` which writes can complete, and `trust.py` whether the state
-may be wrong. `saves/carried_writes.py` keeps the records of the carried writes.
+may be wrong. `saves/carried_writes.py` keeps the records of the carried writes. Without a rescue, the ranks begin to
+write their standby checkpoints (`standbys.py`), which are then unfinished writes like any other.
 """
 
 from collections.abc import Mapping
@@ -26,6 +27,7 @@ from msgspec.structs import replace
 from .....protocol.checkpoints import SaveId, Tier
 from .....protocol.log_events.checkpoints import NoRescueEvent, RescueEvent, WriteWaitEvent
 from .....protocol.reports.rescue import RescueOrder
+from ...policies import node_health
 from ...state import wording
 from ...state.job_state import JobState
 from ...state.phase import JobPhase, Timer
@@ -67,10 +69,14 @@ def answer_offers(job: JobState, *, may_wait: bool = True) -> bool:
     newest = max(offer.step for offer in offers.values())
     if may_wait and trust.depends_on_signal(job, newest):
         return False
+    if may_wait and _awaits_gpu_checks(job):
+        return False
 
     plan = None
+    is_saved = False
     try:
         plan = _best_rescue(job, newest, may_wait=may_wait)
+        is_saved = plan is None
     except Unsettled as unsettled:
         state.unsettled = unsettled.key
         job.arm(Timer.WRITE, SETTLE_S)
@@ -79,7 +85,7 @@ def answer_offers(job: JobState, *, may_wait: bool = True) -> bool:
         if not state.attempts and (newest < 0 or resumable.usable_step(job) < newest):  # or else see `check_rescue`
             _log_no_rescue(job, newest, str(refusal))
     if plan is None:
-        state.decline(round.index)
+        state.decline(round.index, is_saved=is_saved)
     else:
         _order_rescue(job, plan)
     state.offers = {}
@@ -89,6 +95,14 @@ def answer_offers(job: JobState, *, may_wait: bool = True) -> bool:
     if job.speeds.forgone.round != round.index:  # a step that was only too costly to save may be rescued next time
         job.saves.furthest_offer = max(job.saves.furthest_offer, (job.completed, newest))
     return False
+
+
+def _awaits_gpu_checks(job: JobState) -> bool:
+    """Whether a node's check may yet show that a rank which has made an offer counts as dead."""
+    # The site's command may take long, so it holds up only the answer at which the ranks give up their state.
+    if job.settings.node_health_command is not None and not job.round.rescue.attempts:
+        return False
+    return Timer.BARRIER in job.timers and node_health.awaits_checks(job)
 
 
 def _best_rescue(job: JobState, newest: int, *, may_wait: bool) -> rescue.RescuePlan | None:
@@ -108,6 +122,7 @@ def _best_rescue(job: JobState, newest: int, *, may_wait: bool) -> rescue.Rescue
         except NoRescue as error:
             why = str(error)
         else:
+            job.round.rescue.is_sufficient = rescue.have_whole_state(job, step)
             return plan
     raise NoRescue(why)
 
@@ -166,7 +181,7 @@ def check_rescue(job: JobState) -> None:
     order = round.rescue.attempts[-1]
     record = job.saves.records.get(job.save_id(order.step))
     round.rescue.is_checked = True
-    if why := trust.failed_health_check(round):
+    if why := trust.failed_health_check(job):
         if record is not None:
             retention.drop_everywhere(job, record)
         _log_no_rescue(job, order.step, why)

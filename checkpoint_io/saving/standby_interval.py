@@ -1,0 +1,134 @@
+"""Makes all ranks stage the same steps as standby checkpoints, and finds out when all have a new one. No IO.
+
+Each rank derives an interval from its own measurements, and the longest one counts. The ranks exchange their `Votes` in
+a collective, which is normally the barrier before each update. All decisions depend only on the maxima of the votes.
+
+A round's first steps are all staged, until their cost is known. Later rounds inherit that measurement.
+"""
+
+from collections import deque
+from statistics import median
+from typing import NamedTuple
+
+from ...protocol.checkpoints import FaultRate
+from ...protocol.reports.standby import StandbyCost
+from .interval import standby_steps
+
+STALLS_REMEMBERED = 5
+"""Their median ignores a round's first two copies, which touch new memory and do not overlap (`overlap.py`)."""
+STEPS_REMEMBERED = 15
+LONGEST_DELAY_STEPS = 100
+"""The most steps between two looks at buffers that are not ready."""
+
+
+class Votes(NamedTuple):
+    """One rank's numbers, or their maxima over all ranks.
+
+    tried_step: The latest step that was to be copied, for a checkpoint of any kind.
+    lacks_it: 1 if that copy was skipped or has failed.
+    is_copying: 1 if that is not known yet.
+    is_unready: 1 if no staging buffer can take another step now.
+    lacks_memory: 1 if that is because only one buffer fits.
+    steps: The wanted interval.
+    stall_us: The cost of a standby checkpoint; 0 until it is measured.
+    """
+
+    tried_step: int
+    lacks_it: int = 0
+    is_copying: int = 0
+    is_unready: int = 0
+    lacks_memory: int = 0
+    steps: int = 1
+    stall_us: int = 0
+
+
+class Measurements:
+    """One rank's times of steps and of standby checkpoints."""
+
+    def __init__(self, rate: FaultRate, inherited: StandbyCost | None) -> None:
+        self._rate = rate
+        self._ran_s = 0.0
+        self._stalls: deque[float] = deque(maxlen=STALLS_REMEMBERED)
+        self._step_times: deque[float] = deque(maxlen=STEPS_REMEMBERED)
+        if inherited is not None and inherited.stall_s:
+            self._stalls.extend([inherited.stall_s] * STALLS_REMEMBERED)
+            self._step_times.append(inherited.step_s)
+
+    def note_step(self, seconds: float, steps: int = 1) -> None:
+        self._ran_s += seconds
+        self._step_times.append(seconds / steps)
+
+    def note_stall(self, seconds: float) -> None:
+        self._stalls.append(seconds)
+
+    @property
+    def stall_s(self) -> float:
+        """How long a standby checkpoint holds up the training, or 0 until that is known."""
+        if len(self._stalls) < STALLS_REMEMBERED:
+            return 0.0
+        return median(self._stalls)
+
+    @property
+    def step_s(self) -> float:
+        return max(median(self._step_times or [0.0]), 1e-6)
+
+    def wanted_steps(self) -> int:
+        rate = self._rate
+        worked_s = rate.worked_s + self._ran_s
+        current = FaultRate(rate.faults, worked_s, rate.recovery_s, rate.memory_losses, rate.rescued)
+        return standby_steps(self.stall_s, self.step_s, current)
+
+
+class Agreement:
+    """What all ranks of a round know alike.
+
+    Attributes:
+        votes: The latest maxima.
+        tried_step: See `Votes`. At first, the step after which the round has begun.
+        reviews: The number of copies whose outcome is known.
+        failures: How many of the latest ones were incomplete.
+    """
+
+    def __init__(self, step: int) -> None:
+        self.votes = Votes(step)
+        self.tried_step = step
+        self.reviews = 0
+        self.failures = 0
+        self._reviewed_step = step
+        self._retry_step = step
+
+    @property
+    def awaits_review(self) -> bool:
+        """Whether it is still unknown if all ranks have `tried_step`."""
+        return self._reviewed_step < self.tried_step
+
+    def has_elapsed(self, step: int, interval: int | str) -> bool:
+        """Whether the interval is over at `step`."""
+        if isinstance(interval, int):
+            return step // interval > self.tried_step // interval
+        steps = self.votes.steps
+        if self.failures == 1:  # one retry, so that a passing obstacle does not double the work at risk
+            steps = 1
+        return step >= max(self.tried_step + steps, self._retry_step)
+
+    def is_due(self, step: int, interval: int | str) -> bool:
+        if interval == "auto" and (self.awaits_review or self.votes.is_unready):
+            return False
+        return self.has_elapsed(step, interval)
+
+    def adopt(self, step: int, votes: Votes) -> bool:
+        """Take the maxima of `step`. Return whether they conclude the review of `tried_step`."""
+        self.votes = votes
+        self.tried_step = votes.tried_step
+        is_reviewed = self.awaits_review and not votes.is_copying
+        if is_reviewed:
+            self._reviewed_step = self.tried_step
+            self.reviews += 1
+            if votes.lacks_it:
+                self.failures += 1
+            else:
+                self.failures = 0
+        if votes.is_unready and self.has_elapsed(step, "auto"):
+            overdue = max(step - self.tried_step - votes.steps, 0)
+            self._retry_step = step + min(1 + overdue // 4, LONGEST_DELAY_STEPS)
+        return is_reviewed

@@ -1,0 +1,83 @@
+"""Decides which standby checkpoints a failed round keeps; see `checkpoint_io/saving/standby.py` for the ranks' part.
+
+The controller first hears of a standby checkpoint when its write begins. The writer process of a dead rank begins by
+itself, so the controller cannot prevent a write. It deletes the checkpoint instead if the state may be wrong
+(`trust.py`), or if a later step is saved. One that stays is retained like a rescue.
+"""
+
+from .....protocol.checkpoints import SaveId, SaveReport, Tier
+from .....protocol.log_events.checkpoints import NoRescueEvent, StandbyEvent
+from .....protocol.reports.standby import StandbyCost
+from ...state.job_state import JobState
+from ...state.saves import CheckpointKind, CheckpointRecord
+from .. import resumable, retention
+from . import trust
+
+
+def on_cost(job: JobState, cost: StandbyCost) -> None:
+    """Keep the ranks' measurements for the processes of later rounds."""
+    if cost.round == job.round.index:
+        job.round.standbys.are_kept = True
+        job.speeds.standby_cost[job.function_of(job.save_id(0))] = cost
+
+
+def note_shard(job: JobState, report: SaveReport) -> None:
+    """Record that a rank of the current round writes its shard of a standby checkpoint."""
+    save = report.save
+    ranks = job.round.standbys.ranks.setdefault(save, set())
+    if report.rank in ranks:
+        return
+    ranks.add(report.rank)
+    if save in job.saves.records:
+        mark(job, job.saves.records[save])
+    if len(ranks) == job.round.size and _is_newest(job, save) and trust.objection_to_standbys(job) is None:
+        job.log(StandbyEvent(f"saving step {save.step}, which all ranks have kept in host memory", step=save.step))
+
+
+def _is_newest(job: JobState, save: SaveId) -> bool:
+    return save == max(_whole(job)) and save.step > resumable.usable_step(job)
+
+
+def _whole(job: JobState) -> list[SaveId]:
+    """Return the standby checkpoints that all ranks have."""
+    return [save for save, ranks in job.round.standbys.ranks.items() if len(ranks) == job.round.size]
+
+
+def mark(job: JobState, record: CheckpointRecord) -> None:
+    """Set the kind of `record` if it is a standby checkpoint."""
+    if record.save in job.round.standbys.ranks and not record.is_last:
+        record.kind = CheckpointKind.STANDBY
+
+
+def is_unwanted(job: JobState, save: SaveId, tier: Tier) -> bool:
+    """Whether `save` is a standby checkpoint of the current round that must not complete on `tier`."""
+    if save not in job.round.standbys.ranks:
+        return False
+    if trust.objection_to_standbys(job) is not None:
+        return True
+    return resumable.usable_step(job, durable=tier is Tier.DURABLE) > save.step
+
+
+def check(job: JobState) -> None:
+    """Judge the standby checkpoints of a round whose ranks have all left, now that all evidence has arrived."""
+    standbys = job.round.standbys
+    why = trust.objection_to_standbys(job)
+    standbys.objection = why
+    standbys.is_checked = True
+    if not standbys.ranks:
+        return
+    if why is not None:
+        _drop_all(job, why)
+    # Retention was suspended until now.
+    for tier in Tier:
+        retention.drop_superseded(job, tier)
+
+
+def _drop_all(job: JobState, why: str) -> None:
+    for save in job.round.standbys.ranks:
+        if save in job.saves.records:
+            retention.drop_everywhere(job, job.saves.records[save])
+    if whole := _whole(job):
+        step = max(whole).step
+        text = f"the standby checkpoint of step {step} is not kept: {why}"
+        job.log(NoRescueEvent(text, level="warning", step=step, reason=why))
