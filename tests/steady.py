@@ -28,6 +28,7 @@ does one of a module that is started with `-m`, which executes the module again.
 """
 
 PRECAUTIONS = "perdure.checkpoint_io.saving.precautions"
+STANDBY_INTERVAL = "perdure.checkpoint_io.saving.standby_interval"
 
 
 def stretch_limits():
@@ -48,7 +49,16 @@ def stretch_wait_for_records():
 
 
 def ignore_measured_times():
-    """Decide as an idle machine does about brief evaluations: only a round's first of each kind gets a precaution."""
+    """Decide as an idle machine does about brief evaluations and steps.
+
+    Only a round's first evaluation of each kind gets a precaution. `standby_interval = auto` stages only step 1.
+    """
+    if standbys := sys.modules.get(STANDBY_INTERVAL):
+        has_elapsed = standbys.Agreement.has_elapsed
+        standbys.STALLS_REMEMBERED = 1
+        standbys.Agreement.has_elapsed = lambda self, step, interval: (
+            step == 1 if interval == "auto" else has_elapsed(self, step, interval)
+        )
     if precautions := sys.modules.get(PRECAUTIONS):
         precautions.pays = lambda stakes: stakes.work_s is None and not stakes.is_in_every_step
 

@@ -9,10 +9,10 @@ def _never_again(self, due, *measurements):
     return cadence.DueStep(due.step + 1000)
 
 
-def _after_earlier_writes(self, step, state_of):
+def _after_earlier_writes(self, step, state_of, **options):
     for saving in self._pipeline.pending.unfinished():
         saving.wait(60)
-    _stage(self, step, state_of)
+    _stage(self, step, state_of, **options)
 
 
 def write_only_first_steps():

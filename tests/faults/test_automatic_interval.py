@@ -116,7 +116,7 @@ def train(round):
     kept = 0
     for step, _ in loop:
         saver.pipeline.overlap.finish()
-        steps = [] if saver.pipeline.pending.unfinished() else [each.step for each in list(saver.standbys._kept)]
+        steps = [] if saver.pipeline.pending.unfinished() else [each.step for each in saver.standby_shards.kept]
         is_kept = torch.tensor(int(step - 1 in steps))
         dist.all_reduce(is_kept, dist.ReduceOp.MIN)
         kept += int(is_kept)

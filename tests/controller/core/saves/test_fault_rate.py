@@ -48,7 +48,7 @@ def test_the_fault_rate_is_not_sent_with_a_fixed_save_interval() -> None:
     assert core.order("n0").faults == NO_FAULTS
 
 
-@pytest.mark.parametrize(("kind", "memory_losses"), [(FaultKind.EXCEPTION, 1), (FaultKind.SOFT_HANG, 0)])
+@pytest.mark.parametrize(("kind", "memory_losses"), [(FaultKind.WRONG_PARAMETERS, 1), (FaultKind.EXCEPTION, 0)])
 def test_faults_that_lose_the_standby_checkpoints_are_counted(kind, memory_losses) -> None:
     core = SavingHarness((2, 2), LOCAL_AUTO).open()
     core.fault("n1/0", kind)
