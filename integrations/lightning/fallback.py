@@ -15,6 +15,7 @@ from ...protocol.patching.internals import UnsupportedVersion
 from ...protocol.patching.patches import Patches, argument
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.boundary.training import FrameworkRound
+from ...worker_runtime.training.state.misfits import model_misfits, optimizer_misfits, refuse_misfits
 from .search import Searches
 
 OPTIONAL_INTERNALS = ("_checkpoint_io", "_ensure_setup")
@@ -60,7 +61,10 @@ class LightningSaves:
         self._training = training
         self._trainer = trainer
         self._committed_step = -1
-        searches.outside().wrap(trainer, "save_checkpoint", self._save)
+        outside = searches.outside()
+        outside.wrap(trainer, "save_checkpoint", self._save)
+        outside.wrap(trainer.strategy, "load_model_state_dict", self._load_model)
+        outside.wrap(trainer.strategy, "load_optimizer_state_dict", self._load_optimizers)
         training.patches.wrap(package.callbacks.ModelCheckpoint, "load_state_dict", self._keep_best)
         for hook in ("on_train_epoch_end", "on_validation_end"):
             training.patches.wrap(package.callbacks.EarlyStopping, hook, self._check_metric)
@@ -111,6 +115,30 @@ class LightningSaves:
             return False
         has_pending_gradients = getattr(trainer.fit_loop, "_should_accumulate", bool)  # a checkpoint lacks them
         return not has_pending_gradients() or self._training.native.is_requested
+
+    @property
+    def _is_resuming(self) -> bool:
+        """Whether Lightning loads a checkpoint of this training, in order to continue it."""
+        is_own = self._training.resumes or self._training.native.chosen is not None
+        return is_own and self._trainer.state.fn == "fit"
+
+    def _load_model(self, original: Any, checkpoint: Any, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return original(checkpoint, *args, **kwargs)
+        except RuntimeError:
+            if self._is_resuming and "state_dict" in checkpoint:
+                misfits = model_misfits(self._trainer.lightning_module, checkpoint["state_dict"])
+                refuse_misfits(self._training.round, checkpoint["global_step"], misfits)
+            raise
+
+    def _load_optimizers(self, original: Any, checkpoint: Any, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return original(checkpoint, *args, **kwargs)
+        except ValueError:
+            if self._is_resuming:
+                misfits = optimizer_misfits(self._trainer.optimizers, checkpoint["optimizer_states"])
+                refuse_misfits(self._training.round, checkpoint["global_step"], misfits)
+            raise
 
     def _check_metric(self, original: Any, *args: Any, **kwargs: Any) -> None:
         """Only a stop because of a metric is final. Other callbacks stop at a time limit or a signal, for example."""
