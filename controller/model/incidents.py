@@ -1,5 +1,6 @@
 """Describes a job's incidents, each with the action that its root cause calls for."""
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 
@@ -22,6 +23,9 @@ ATTEMPT_LOST = "attempt_lost"
 
 _NODE_KINDS = frozenset({FaultKind.NODE_LOST, FaultKind.AGENT_LOST, FaultKind.HEALTH_CHECK, FaultKind.WRONG_PARAMETERS})
 """The faults that point to the node rather than to the program."""
+
+_IO_ERROR = re.compile(r"\[Errno |\(os error \d|\b(OS|\w*Connection\w*|\w*HTTP|Restore)Error\b|Input/output error")
+"""Matches the message of an error from a disk, a file server or a service, also if a library has wrapped it."""
 
 _ACTIONS = {
     FaultKind.EXCEPTION: "read the traceback; fix the program if the error repeats",
@@ -77,6 +81,9 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
             return "check the network, because no rank failed by itself"
         if setback.round.failure and STOPPED in setback.round.failure.hang:
             return "find out who stopped the rank"
+        is_io_error = kind is FaultKind.EXCEPTION and _IO_ERROR.search(cause.message) is not None
+        if is_io_error and (is_bug or cause.node not in repeated or cause in excused):
+            return "check the file and its storage, or the service that the error names"
         if is_bug:
             return f"fix the program, which failed {times} times at this place"
         if cause.node in repeated and not cause.of_job and cause not in excused:

@@ -44,3 +44,17 @@ def test_the_scripts_error_counts_against_its_node_only_if_it_recurs_there(tmp_p
     model = model_of(tmp_path, faults)
     assert [incident.action.startswith("drain the node") for incident in model.incidents] == drains
     assert model.repeated_nodes == repeated
+
+
+@pytest.mark.parametrize(
+    ("message", "action"), [("OSError: [Errno 5] Input/output error", "its storage"), ("KeyError: 'a'", "the program")]
+)
+def test_the_advice_does_not_blame_the_program_for_a_failing_disk(tmp_path, message, action):
+    past = Past(tmp_path)
+    past.opened()
+    past.attached()
+    for round in range(2):
+        past.entered(round, 0, 1, 2)
+        past.failed(round, 1, error=message.partition(":")[0], message=message)
+        past.gathered(round, 0, 1, 2)
+    assert [action in incident.action for incident in build_model([past.read()], 0.0).incidents] == [True, True]
