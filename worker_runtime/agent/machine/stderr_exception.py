@@ -66,3 +66,20 @@ def exception_of(stderr: str) -> LastException | None:
     errors = [(match["name"].rpartition(".")[2], match["text"] or "") for match in chained]
     peer_error = any(blames_a_peer((kind,), what) for kind, what in errors)
     return LastException(name, f"{name}: {detail}" if detail else name, place, peer_error)
+
+
+def ends_with_exception(stderr: str) -> bool:
+    """Whether the last traceback in `stderr` looks uncaught: nothing follows it, or torch's hook has printed it."""
+    before, _, last = stderr.rstrip().rpartition(_HEAD)
+    if _PREFIX.match(before.rpartition("\n")[2]):
+        return True
+    first_frame = _FRAME.search(last)
+    if first_frame is None:
+        return is_missing_module(stderr)
+    error = _ERROR.search(last, first_frame.end())
+    return error is not None and error.end() == len(last)
+
+
+def is_missing_module(stderr: str) -> bool:
+    """Whether `stderr` is the output of `python -m` for a missing module."""
+    return _NO_MODULE.search(stderr) is not None

@@ -17,7 +17,7 @@ from .actions import Action, HoldPort, SendToRank, Spawn
 from .fatal_error import CRASHES
 from .reconcile import JobTerms, assignment_of, enter_message, skip_round
 from .slot import LocalSlot
-from .stderr_exception import exception_of
+from .stderr_exception import LastException, ends_with_exception, exception_of, is_missing_module
 
 OVER = "the job is over"
 
@@ -181,6 +181,27 @@ def _with_uncaught_exception(record: ExitRecord, unwinding: Fault | None) -> Exi
     return replace(record, error=raised.message, peer_error=unwinding.peer_error)
 
 
+def _fatal_exception(local: LocalSlot, record: ExitRecord) -> LastException | None:
+    """Return the exception that has ended a script. A traceback in its output may be that of a handled one."""
+    if record.code != _UNCAUGHT:
+        return None
+    printed = exception_of(record.stderr)
+    if is_missing_module(record.stderr):
+        return printed
+    observed = local.unwinding
+    if observed is not None and observed.kind is FaultKind.EXCEPTION:
+        place = observed.place
+        if printed is not None and printed.error == observed.error:
+            place = printed.place  # a SyntaxError has no frame at its place
+        return LastException(observed.error, observed.message, place, observed.peer_error)
+    # A rank that has logged the loss of a peer is a victim, however it exits.
+    if printed is not None and printed.peer_error:
+        return printed
+    if local.is_observed or not ends_with_exception(record.stderr):
+        return None
+    return printed
+
+
 def exited(local: LocalSlot, record: ExitRecord, directive: Directive) -> list[Action]:
     """Record that an unmodified script's process has exited or could not be started."""
     round = local.current_round
@@ -192,7 +213,7 @@ def exited(local: LocalSlot, record: ExitRecord, directive: Directive) -> list[A
     if chosen is not None:  # the script had finished, and was killed because its exit took too long
         record = replace(record, code=chosen)
     record = _with_uncaught_exception(record, local.unwinding)
-    raised = exception_of(record.stderr) if record.code == _UNCAUGHT else None
+    raised = _fatal_exception(local, record)
     # Such an exception is the script's own fault, even if the agent was killing the script at the time.
     own_error = raised is not None and not raised.peer_error and not raised.is_from_signal
     # A script that destroys its process group in `finally` makes its peers fail first, and may be killed before it
@@ -234,6 +255,8 @@ def exited(local: LocalSlot, record: ExitRecord, directive: Directive) -> list[A
             place=raised.place,
             peer_error=raised.peer_error,
         )
+        if local.unwinding is not None:
+            fault = replace(fault, origin=local.unwinding.origin)
         local.change(fault=fault)
     record = replace(record, killed_by="" if by_itself else local.killing)
     return local.report_change(stage=Stage.GONE, round=current, exit=record)

@@ -17,6 +17,7 @@ from typing import Any
 
 import msgspec
 
+from ....protocol.faults import Fault
 from ....protocol.messages.agent_rank import Unwinding
 from ....protocol.names import Slot
 from ....protocol.patching.patches import Decorator, Patches
@@ -29,6 +30,7 @@ from ...collectives.method_hooks import after_method, before_method
 from ...collectives.waits import Waits
 from ...cpython.frames import callers
 from ...shared.beat_page import W_OBSERVED_PID, W_OBSERVED_ROUND, W_USES_NCCL, BeatPage
+from ...shared.threads import is_main_thread
 from ..failure import FaultFactory, chain, exit_status
 from ..link.exit_watch import at_exit
 from .agent_socket import AgentSocket
@@ -62,6 +64,8 @@ class ScriptObserver:
         self._optimizers: OptimizerHooks | None = None
         self._loaded_steps = 0
         self._is_unwinding = False
+        self._exit_cause: Fault | None = None
+        """The exception in whose handler the script has called `sys.exit(1)`, as Hydra does."""
         self._pid = os.getpid()
 
     def install(self) -> None:
@@ -69,6 +73,7 @@ class ScriptObserver:
             self._guard.install(self._patches)
         self._patches.when_imported("torch", self._try_torch)
         os.register_at_fork(after_in_child=self._after_fork)
+        self._patches.intercept(sys, "exit", lambda call: self._note_exit(call.get(0, "status")))
         at_exit(self._on_exit)
 
     def remove(self) -> None:
@@ -145,10 +150,25 @@ class ScriptObserver:
 
     # ---- exceptions -------------------------------------------------------------------------------------------
 
+    def _note_exit(self, status: object) -> None:
+        if not is_main_thread():
+            return
+        error = sys.exception()
+        if exit_status(SystemExit(status)) != 1 or error is None:
+            self._exit_cause = None
+        elif isinstance(error, Exception):
+            self._exit_cause = self._faults.exception(error, self._round, -1)
+
     def _on_exit(self) -> None:
+        """Report which exception ends the script, or that none does, so that no logged traceback is taken for it."""
         if self._optimizers is not None:
             self._optimizers.flush()
-        self._report(getattr(sys, "last_value", None))
+        uncaught = getattr(sys, "last_value", None)
+        if uncaught is not None:
+            self._is_unwinding = False  # an exception that was reported earlier may have been handled
+            self._report(uncaught)
+        elif self._exit_cause is not None or not self._is_unwinding:
+            self._agent.send(Unwinding(self._exit_cause))
 
     def _report(self, error: BaseException | None) -> None:
         """Report the exception with which the script is leaving, before its peers lose their connections.

@@ -262,3 +262,23 @@ def test_a_crash_names_the_exception_that_was_ending_the_script_but_no_handled_o
     (state,) = reported(exit_(agent, S0, -signal.SIGSEGV, OWN))
     assert state.exit is not None
     assert state.exit.error.startswith("ValueError: no such shard") is is_uncaught
+
+
+LOGGED = TOLD.replace("lightning.pytorch.utilities.exceptions.SIGTERMException", "ImportError: optional")
+
+
+@pytest.mark.parametrize(
+    ("stderr", "error"),
+    [(LOGGED, "ImportError"), (f"{LOGGED}\nno data", None), (f"{OWN}\na warning at the exit", "ValueError")],
+)
+def test_without_an_observer_a_traceback_must_look_uncaught(stderr, error) -> None:
+    (state,) = reported(exit_(running(), S0, 1, stderr))
+    assert (state.fault and state.fault.error) == error
+
+
+@pytest.mark.parametrize("error", [None, "KeyError"])
+def test_the_observer_overrules_the_last_traceback(error) -> None:
+    agent = running()
+    agent.note_unwinding(S0, 1, error and Fault(S0, 1, 0, FaultKind.EXCEPTION, error, error=error))
+    (state,) = reported(exit_(agent, S0, 1, LOGGED))
+    assert (state.fault and state.fault.error) == error
