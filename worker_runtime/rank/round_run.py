@@ -28,7 +28,7 @@ from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.config.knobs import limits_of
 from ...protocol.control.chaos import PlannedFault
 from ...protocol.control.rank_orders import NcclTimeout, RankOrders
-from ...protocol.faults import Fault
+from ...protocol.faults import ErrorOrigin, Fault
 from ...protocol.log_events.faults import RestartModeEvent
 from ...protocol.messages.agent_rank import (
     CancelSaves,
@@ -75,12 +75,11 @@ from ..resume_check.check import Doubt, RoundCheck
 from ..shared import beat_page as beats
 from ..shared.beat_page import W_STEP, note_save
 from ..shared.environment_rules import nccl_monitor_timeout_s
-from ..shared.stderr import print_line
 from ..shared.torchrun_variables import SPARE, round_variables
 from .checkpoints import Checkpoints
 from .commands.rollback_check import verify_share
 from .commands.step_orders import StepOrders
-from .failure import FaultFactory, exit_status, explains_itself, forget, user_place, user_traceback
+from .failure import FaultFactory, exit_status, explains_itself, forget, user_place
 from .interrupt import AllLeave, FunctionCall, RoundInterrupted
 from .interrupts.blocked import BlockedWatch
 from .interrupts.network_errors import NetworkErrorWatch
@@ -99,6 +98,7 @@ from .round import Round, RoundFunction, end_round, scope_of
 from .stopping.stop_orders import StopOrders
 from .stopping.stop_signal import LOADER_SIGNALS, LoaderWorkers, StopSignal
 from .stopping.stop_waits import RoundStopWaits
+from .tracebacks import Tracebacks
 
 
 def last_step_of(enter: Enter) -> float:
@@ -135,8 +135,7 @@ class RankRuntime:
         """The pid of the rank, for detecting forked children."""
         self.faults = FaultFactory(supervised.slot, supervised.generation)
         self.link: AgentLink[RoundRun] = AgentLink(supervised, self)
-        self.last_traceback = ""
-        """The traceback that was printed last."""
+        self.tracebacks = Tracebacks()
         self._local_rank = int(supervised.slot.rpartition("/")[2])
 
         # What follows the trainer's use of torch.
@@ -477,13 +476,18 @@ class RoundRun:
             self.call.where = self._fault_of(error).place
         self._abort_communicators()
         if self._has_own_fault and not explains_itself(error):
-            self._print_failure(error)
+            runtime.tracebacks.print_if_new(error, self.enter)
         runtime.leaks.end_round(self.enter.round)
         renew_workers(error)
         forget(error)
 
     def _fault_of(self, error: BaseException) -> Fault:
-        return self._runtime.faults.exception(error, self.enter.round, self._runtime.pinged_step())
+        return self._with_origin(self._runtime.faults.exception(error, self.enter.round, self._runtime.pinged_step()))
+
+    def _with_origin(self, fault: Fault) -> Fault:
+        if fault.origin is None and self._check.is_after_training:
+            return replace(fault, origin=ErrorOrigin.AFTER_TRAINING)
+        return fault
 
     def _ends_process(self, error: BaseException) -> bool:
         if isinstance(error, KeyboardInterrupt):
@@ -507,19 +511,12 @@ class RoundRun:
         self._runtime.graphs.destroy()
         self._abort.run()
 
-    def _print_failure(self, error: BaseException) -> None:
-        """Print the traceback to stderr, unless the previous fault had the same one. The controller logs each fault."""
-        traceback = user_traceback(error).strip()
-        if traceback != self._runtime.last_traceback:
-            self._runtime.last_traceback = traceback
-            print_line(f"rank {self.enter.rank} failed in round {self.enter.round}:\n{traceback}")
-
     def _report_exit(self, error: BaseException) -> None:
         runtime = self._runtime
         code = exit_status(error)
         runtime.page.record_ending(beats.EXITING, code)
         fault = runtime.faults.exit(error, code, self.enter.round, runtime.pinged_step())
-        runtime.link.send(Leaving(code, fault))
+        runtime.link.send(Leaving(code, self._with_origin(fault)))
 
     # ---- after the function has returned --------------------------------------------------------------------
 

@@ -7,7 +7,16 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import CompleteEvent, StopLateEvent, TerminatedEvent, WaitingEvent
 from ....protocol.messages.controller_agent import Activity
 from ..agents import intake
-from ..policies import hangs, output_timeout, overwrite_guard, round_summary, stop_rescue, stopping, stragglers
+from ..policies import (
+    code_errors,
+    hangs,
+    output_timeout,
+    overwrite_guard,
+    round_summary,
+    stop_rescue,
+    stopping,
+    stragglers,
+)
 from ..saves import launches, outcomes
 from ..state import wording
 from ..state.job_state import JobState
@@ -32,6 +41,8 @@ def abort_on_fault(job: JobState) -> bool:
         if hangs.await_positions(job):
             return False
         hangs.log_diagnosis(job)
+    if code_errors.awaits_other_ranks(job):
+        return False
     return _abort(job)
 
 
@@ -56,7 +67,7 @@ def _abort(job: JobState) -> bool:
     round.to_settle = {
         rank for rank, record in round.assignments.items() if record.rank == rank and record.left_round < round.index
     }
-    job.disarm(Timer.LOCATE, Timer.ENTRY, Timer.COMPLETION, Timer.RESCUE)
+    job.disarm(Timer.LOCATE, Timer.OTHER_RANKS, Timer.ENTRY, Timer.COMPLETION, Timer.RESCUE)
     # A fault ends the deadline of a planned restart. That of a stop request also limits the abort.
     if job.stop.request is None:
         job.disarm(Timer.GRACE)

@@ -11,6 +11,8 @@ The remedies, from the least harmful on:
 
 If the older checkpoint fails in the same way, the program is the cause. No remedy resets `num_in_job_restarts`. Instead
 the retries are cut short when the remaining restarts are needed for the other remedies.
+
+An error in the code (`code_errors.py`) gets only one retry, in new processes.
 """
 
 from collections.abc import Callable
@@ -20,11 +22,12 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.faults import Fault, FaultKind
 from ....protocol.host.text import counted
 from ....protocol.log_events.faults import RestartModeEvent
-from ..saves import quarantine
+from ..saves import quarantine, resumable
 from ..state import script_errors, wording
 from ..state.blame import RootCause
 from ..state.budget import SAME_FAILURE_LIMIT
 from ..state.job_state import JobState
+from .code_errors import is_code_error
 from .process_replacement import may_replace_processes
 from .segments import keeps_segments
 
@@ -52,22 +55,30 @@ def escalate(job: JobState, blame: RootCause) -> bool:
     cause = blame.cause.fault
     if not streak.is_continued_by(cause):  # the first loss of an agent is not part of the earlier failures
         return end_if_out_of_restarts(job, blame)
+    quarantine.note_error(job, cause)
     if (step := quarantine.refuted_at(job, cause)) is not None:
         quarantine.lift_refuted(job)
         is_reproduced = step == streak.step and not script_errors.may_come_from_node(cause)
         text = "the same failure with an older checkpoint, so the checkpoint is not the cause"
         text += f": {wording.root_cause(blame)}"
-        return job.end(ExitCode.NO_PROGRESS, text, retry=not is_reproduced and _may_be_one_node(job, blame))
+        return _end(job, text, retry=not is_reproduced and _may_be_one_node(job, blame))
+    if is_code_error(job, blame) and not _may_progress_unseen(job):
+        if streak.count > 1 and not cause.reused:
+            return _end_loop(job, blame)
+        # The usual remedies find out whether an earlier round has left something behind (`state/recovery.py`).
+        may_come_from_reuse = streak.all_reused and (streak.count == 1 or cause.step < 0)
+        if not may_come_from_reuse and may_replace_processes(job):
+            return _retry_in_new_processes(job, blame)
     left = budget.restarts_left(job.settings)
     if quarantine.is_unreadable(job, cause) and (left <= 0 or quarantine.is_damaged(job)):
         _skip_unreadable(job, blame)
     elif streak.count > 1 and left > 0 and (remedies := _remedies(job, blame)):
-        is_repeated = budget.loops() or (streak.count >= SAME_FAILURE_LIMIT and quarantine.is_suspect(job, cause))
+        is_repeated = _is_loop(job, cause) or (streak.count >= SAME_FAILURE_LIMIT and quarantine.is_suspect(job, cause))
         # Each remedy needs a restart of its own, so further retries would leave one untried.
         is_urgent = left <= len(remedies)
         if is_urgent or (is_repeated and _has_outlasted(job, cause, remedies[0].after_s)):
             remedies[0].apply(job, blame)
-    elif budget.loops() and not _may_progress_unseen(job):
+    elif _is_loop(job, cause) and not _may_progress_unseen(job):
         is_setup = cause.step < 0 and not quarantine.follows_restore(job.round, cause)
         if left <= 0 or _has_outlasted(job, cause, SETUP_OUTAGE_S if is_setup else OUTAGE_S):
             return _end_loop(job, blame)
@@ -79,7 +90,14 @@ def end_if_out_of_restarts(job: JobState, blame: RootCause) -> bool:
     text = job.budget.out_of_restarts(job.settings)
     if not text:
         return False
-    return job.end(ExitCode.NO_PROGRESS, text, retry=not _is_script_error(job, blame))
+    return _end(job, text, retry=not _is_script_error(job, blame))
+
+
+def _is_loop(job: JobState, cause: Fault) -> bool:
+    """Whether the same failure has recurred too often. A requeued job may have reported no step before it."""
+    if job.budget.loops():
+        return True
+    return job.budget.streak.count >= SAME_FAILURE_LIMIT and quarantine.predates_restore(job, cause)
 
 
 def _has_outlasted(job: JobState, cause: Fault, outage_s: float) -> bool:
@@ -139,6 +157,16 @@ def _renew_processes(job: JobState, _: RootCause) -> None:
     job.log(RestartModeEvent(f"the same failure {times} in a row: restarting all processes once", level="warning"))
 
 
+def _retry_in_new_processes(job: JobState, blame: RootCause) -> bool:
+    """Give an error in the code its one retry, if a restart is left. Return whether the job ends."""
+    if end_if_out_of_restarts(job, blame):
+        return True
+    job.budget.recovery.renew_after(job.round.index)
+    text = f"{blame.cause.fault.error} points to an error in the code: retrying once, in new processes"
+    job.log(RestartModeEvent(text, level="warning"))
+    return False
+
+
 def _exclude_slot(job: JobState, blame: RootCause) -> None:
     streak = job.budget.streak
     record = job.round.assignments[blame.cause.rank]
@@ -177,7 +205,16 @@ def _end_loop(job: JobState, blame: RootCause) -> bool:
     text = (
         f"the same failure {counted(job.budget.streak.count, 'time')} in a row{progress}: {wording.root_cause(blame)}"
     )
-    return job.end(ExitCode.NO_PROGRESS, text, retry=_may_be_one_node(job, blame))
+    return _end(job, text, retry=_may_be_one_node(job, blame))
+
+
+def _end(job: JobState, reason: str, *, retry: bool) -> bool:
+    """End a job that makes no progress. retry: as in `JobState.end`."""
+    is_error = job.round.faults.attribute().cause.fault.kind in (FaultKind.EXCEPTION, FaultKind.EXIT)
+    has_checkpoint = job.round.resumes_from is not None or resumable.last_step(job) >= 0
+    if is_error and has_checkpoint:
+        reason += "; after a fix, the same command continues from the latest checkpoint"
+    return job.end(ExitCode.NO_PROGRESS, reason, retry=retry)
 
 
 def _may_be_one_node(job: JobState, blame: RootCause) -> bool:
@@ -190,6 +227,8 @@ def _is_script_error(job: JobState, blame: RootCause) -> bool:
     streak = job.budget.streak
     cause = blame.cause.fault
     if script_errors.is_bug(cause, repeated=job.budget.has_recurred(cause)):
+        return True
+    if cause.kind is FaultKind.EXIT and quarantine.predates_restore(job, cause):
         return True
     if streak.count < 2 or cause.kind is not FaultKind.EXCEPTION or cause.peer_error:
         return False

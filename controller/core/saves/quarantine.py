@@ -4,6 +4,8 @@
 1. A failure counts against a checkpoint only if the failed rank had begun to read it, the round saved no newer one,
    and bad state can cause such a failure: an exception, an exit, a failed health check or a crash. A SIGKILL, a lost
    node or a hang cannot come from a checkpoint. Reads by another loader than perdure's are not seen.
+   An error in the code, a lack of memory, a loader's error and an error after the training count only if they first
+   occurred after that checkpoint was restored. Otherwise, repeated steps would only lead to the same error.
 2. A quarantine is an experiment, so it needs another tier or checkpoint to try. It is confirmed when the job gets
    further than before. Until then the checkpoint is not deleted, and the quarantine is lifted if the failure recurs
    without the checkpoint or the job fails for good. A quarantine is not stored, so a later attempt judges for itself.
@@ -26,6 +28,7 @@ from ..state.job_state import JobState
 from ..state.resume_plan import ResumePlan
 from ..state.round import RoundState
 from ..state.saves import CheckpointRecord, Suspicion, TierState
+from ..state.script_errors import is_bug
 from . import retention
 from .choose import has_other
 
@@ -57,10 +60,33 @@ def follows_restore(round: RoundState, cause: Fault) -> bool:
     return round.resumes_from is not None and has_entered and not cause.before_restore
 
 
+def note_error(job: JobState, cause: Fault) -> None:
+    """Record the round's failure for `predates_restore`, if it is of a kind that does not point to the state."""
+    round = job.round
+    # The signature of a crash has no place, so it would also match a later crash in the restore.
+    if cause.error == RESTORE_ERROR or cause.kind not in (FaultKind.EXCEPTION, FaultKind.EXIT):
+        return
+    stage = job.script.stage
+    is_after_training = stage.is_finished and stage.round == round.index
+    if cause.origin is None and not is_after_training and not is_bug(cause, repeated=False):
+        return
+    restored = None
+    if follows_restore(round, cause):
+        restored = round.resumed_step
+    job.retries.note_error(cause.signature, restored)
+
+
+def predates_restore(job: JobState, cause: Fault) -> bool:
+    """Whether the failure has followed a restore, but is a recorded one that first occurred without that restore."""
+    if not follows_restore(job.round, cause):
+        return False
+    return job.retries.has_occurred_without(cause.signature, _plan_of(job).resume.step)
+
+
 def is_suspect(job: JobState, cause: Fault) -> bool:
     """Whether the round's failure counts against the checkpoint that it resumed from."""
     round = job.round
-    if not follows_restore(round, cause) or not may_come_from_state(cause):
+    if not follows_restore(round, cause) or not may_come_from_state(cause) or predates_restore(job, cause):
         return False
     if cause.error == RESTORE_ERROR and (round.faults.lost_agents or round.checkpoints.saved_step >= 0):
         return False  # the shards may have been on the lost nodes, or the script was reading another checkpoint

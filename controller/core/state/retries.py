@@ -15,6 +15,9 @@ from ....protocol.host.text import counted
 from .budget import LONG_ROUND_S
 from .verdicts import Cases
 
+ERRORS_KEPT = 16
+"""For how many distinct errors the first occurrence is remembered."""
+
 
 class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     """The history that one attempt (run) of a requeued job passes to the next.
@@ -29,6 +32,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     carried_restarts: the restarts without progress of an attempt that was stopped, as by its time limit. The next
         attempt continues this count, because a slow crash loop may never use up its restarts in one allocation.
     stop_s: the measured time that a stop needs; 0 if `preempt_time` is enough.
+    first_errors: the signatures of recent errors, each with the step that was restored before its first occurrence.
     """
 
     retries: int = 0
@@ -42,6 +46,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     rolled_back_to: tuple[int, int | None] | None = None
     carried_restarts: int = 0
     stop_s: float = 0.0
+    first_errors: tuple[tuple[str, int | None], ...] = ()
 
 
 class Retries:
@@ -52,11 +57,23 @@ class Retries:
         self._failed_at = -1
         self._worked_long = False
         self._is_asked_for = False
+        self._first_errors: dict[str, int | None] = {}
 
     def follow(self, past: AttemptCarryover) -> None:
         """Start the attempt with the history of earlier ones."""
         self._past = past
         self._failed_at = past.failed_at
+        self._first_errors = dict(past.first_errors)
+
+    def note_error(self, signature: str, restored: int | None) -> None:
+        """Record an error of a rank that had restored the step `restored`, unless it has occurred before."""
+        self._first_errors.setdefault(signature, restored)
+        if len(self._first_errors) > ERRORS_KEPT:
+            del self._first_errors[next(iter(self._first_errors))]
+
+    def has_occurred_without(self, signature: str, restored: int) -> bool:
+        """Whether a recorded error has first occurred in a rank that had not restored the step `restored`."""
+        return self._first_errors.get(signature, restored) != restored
 
     def roll_back(self, step: int, rollback_id: int | None) -> bool:
         """Reset the highest step if no earlier attempt has made this rollback. Return whether it was reset."""
@@ -99,7 +116,13 @@ class Retries:
         # A requeue after a failure counts as a retry, and gives the next attempt all its restarts.
         carried = 0 if self._is_asked_for else restarts
         return AttemptCarryover(
-            retries, function, step, self._failed_at, rolled_back_to=rollback, carried_restarts=carried
+            retries,
+            function,
+            step,
+            self._failed_at,
+            rolled_back_to=rollback,
+            carried_restarts=carried,
+            first_errors=tuple(self._first_errors.items()),
         )
 
     def _row(self, reached: tuple[int, int]) -> int:
