@@ -3,6 +3,7 @@
 The public names are imported on first use, so that the agent and the commands never import torch.
 """
 
+import os as _os
 import sys as _sys
 from importlib import import_module as _import_module
 from typing import TYPE_CHECKING, Any
@@ -177,3 +178,8 @@ def __getattr__(name: str) -> Any:
     if name in _FRAMEWORKS:
         return _import_module(f"perdure.{name}")
     raise AttributeError(f"module 'perdure' has no attribute {name!r}")
+
+
+# A rank may stop at a breakpoint before it calls perdure. Its children inherit the variable, but lead no session.
+if "PERDURE_RANK_FD" in _os.environ and _os.getsid(0) == _os.getpid():
+    _import_module("perdure.worker_runtime.rank.link.debugger").report_debuggers()

@@ -52,6 +52,8 @@ class ProgressLines:
 
     def after_status(self, job: JobState, live: LiveStatus) -> Iterator[LogEvent]:
         """Yield a line if the job has waited or made no progress for long."""
+        if job.debuggers.suspends_timeouts:
+            return
         if live.waiting_for:
             yield from self._about_wait(job, live)
         # For an unmodified script, `policies/stalls.py` has a better line.

@@ -30,6 +30,7 @@ from .cadence import Cadence, DueStep
 _PREFIX = "perdure/due"
 HANG_UP_S = 0.1
 """How long the end of a round waits for the thread. Short, because its requests are obsolete and a restart waits."""
+DEBUGGER_POLL_S = 0.25
 _FAILED = 1 << 32
 """A failed shard adds this to its checkpoint's counter, besides 1."""
 
@@ -158,7 +159,7 @@ class DueSteps:
         limit_s = self._patience_s
         if not answer.known.is_set():
             with self._context.pause(limit_s):
-                answer.known.wait(limit_s)
+                self._wait_for_rank_zero(answer.known)
         if answer.due is None:
             raise RuntimeError(
                 f"at step {step}, rank 0 did not announce within {limit_s:g} s which step to save after step "
@@ -169,6 +170,13 @@ class DueSteps:
         if self._reached.saved and answer.due.saved:
             self._cadence.steps = answer.due.step - self._reached.step
         return answer.due
+
+    def _wait_for_rank_zero(self, known: Event) -> None:
+        """Wait until `known` is set or the patience is used up. Time at a debugger's prompt does not count."""
+        left_s = self._patience_s
+        while left_s > 0 and not known.wait(min(left_s, DEBUGGER_POLL_S)):
+            if not self._context.control.is_debugged():
+                left_s -= DEBUGGER_POLL_S
 
     # ---- in the thread ----------------------------------------------------------------------------------------
 

@@ -32,6 +32,10 @@ class RoundControl(Protocol):
         """Wrap a wait of at most `limit_s` seconds, which must not count as a hang."""
         return nullcontext()
 
+    def is_debugged(self) -> bool:
+        """Return whether any rank is in a debugger, so that a wait for that rank must not expire."""
+        return False
+
     def note_save(self, step: int) -> None:
         """Record that this rank saves `step` or skips it, so that the controller can find ranks that do neither."""
 

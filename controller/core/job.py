@@ -44,6 +44,7 @@ from .phases import (
 from .policies import (
     chaos,
     deaths,
+    debuggers,
     directory_move,
     edited_code,
     hangs,
@@ -160,10 +161,12 @@ _OVERWRITE = Timer.OVERWRITE
 
 _IN_EVERY_PHASE = (
     # 1. Lost processes and nodes. They may end the job, and no later rule may count on them.
+    Rule(debuggers.end_if_quit_outside_round, when=lambda job: job.deaths),
     Rule(deaths.decide, when=lambda job: job.deaths),
     Rule(node_health.empty_defective_slots, when=lambda job: job.roster.defective),
     Rule(evictions.decide, when=lambda job: job.evictions),
     Rule(links.shorten_grace, when=lambda job: job.links),
+    Rule(debuggers.follow_prompts, when=lambda job: job.debuggers.prompting),
     # 2. Checkpoints that can no longer complete, so that no later rule waits for them.
     Rule(missed_saves.expire, when=lambda job: job.round.checkpoints.awaited or _SAVES in job.timers),
     Rule(write_policy.review_carried_writes, when=lambda job: job.saves.carried),
@@ -270,6 +273,8 @@ class Job:
         job.now = now
         job.commands = []
         round = job.round
+        if job.debuggers.suspends_timeouts:
+            debuggers.postpone_timers(job)
         HANDLERS[type(event)](job, event)
         has_changed = True
         while has_changed:

@@ -216,6 +216,9 @@ class EndingEvent(LogEvent, tag="ending", frozen=True):
     Action: Look up the code in [Exit codes](exit-codes.md).
     """
 
+    code: int | None = None
+    """The exit code, in the controller's line."""
+
 
 class EndedEvent(LogEvent, tag="ended", frozen=True, kw_only=True):
     """The job has ended. This is the last line, and gives the [goodput](operating.md#goodput).

@@ -82,6 +82,10 @@ class LogGapEvent(LogEvent, tag="log_gap", frozen=True, kw_only=True):
     """The number of missing lines."""
 
 
+class DebuggerEvent(LogEvent, tag="debugger", frozen=True):
+    """A rank has stopped in a debugger, so the timeouts of all ranks are suspended. Logged once in a job."""
+
+
 class FrozenEvent(LogEvent, tag="frozen", frozen=True):
     """The controller or an agent was suspended. That time does not count toward timeouts.
 

@@ -22,6 +22,7 @@ from ..divergence import LossReport
 from ..faults import Fault
 from ..names import NO_ROUND
 from ..reports.checked_step import CheckedStep
+from ..reports.debugger import Debugging
 from ..reports.loaded_code import LoadedCode
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..reports.observation import ResumeEvidence
@@ -379,6 +380,7 @@ FromRank = (
     | DumpedStacks
     | Leaving
     | Recovering
+    | Debugging
     | Exiting
     | StillRunning
     | SaveReports

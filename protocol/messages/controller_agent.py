@@ -47,6 +47,7 @@ from ..faults import Fault
 from ..host.process_id import ProcessId
 from ..names import NO_ROUND, AgentName, Slot
 from ..reports.checked_step import CheckedStep
+from ..reports.debugger import DebuggerState
 from ..reports.loaded_code import LoadedCode
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..reports.node_health import NodeHealth
@@ -64,7 +65,7 @@ from ..settings import Settings
 from ..training import TrainingScan
 from .log_line import LogLine
 
-PROTOCOL_VERSION = 9
+PROTOCOL_VERSION = 10
 """Raised when an older peer would misread a message. It ignores an added field, which must come last."""
 
 
@@ -154,6 +155,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     exit_step: At stage RETURNED, see `Returned`.
     reuse: As of the process's latest arrival at the restart barrier.
     resume_check: The rank's latest comparison of a repeated step in `round`.
+    debugger: What the process has last reported about a debugger.
     """
 
     slot: Slot
@@ -191,6 +193,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     reuse: Reuse = Reuse.REUSABLE
     exit_step: int = 0
     resume_check: ResumeCheck | None = None
+    debugger: DebuggerState = DebuggerState.NONE
 
 
 # ---- agent -> controller --------------------------------------------------------------------------------------
@@ -415,7 +418,6 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     faults: The job's failure statistics before `round`; sent only if the checkpoint interval depends on them.
     waiting: A rank of `round` has waited long for other ranks, so agents must report long work.
     work: The strongest kind of long work that a rank of `round` has reported.
-    outside_is_set: The user has set `rank_out_of_section_timeout`, so it also applies before the first section.
     stop_repeats: Ranks pass this many repeated calls of `should_stop(stop_step - 1)`, and wait in the next one.
     exits: All ranks left the completed function by `sys.exit`, so hot spares exit too.
     plain: The script turned out to call no resilient function (True), or to call one (False); None if as assumed.
@@ -456,12 +458,11 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     faults: FaultRate = NO_FAULTS
     waiting: bool = False
     work: Activity = Activity.NONE
-    outside_is_set: bool = False
     stop_repeats: int = 0
     exits: bool = False
     plain: bool | None = None
-    warm_up_is_set: bool = False
-    """The user has set `section_warmup_timeout`, so it also extends an out-of-section timeout that the user has set."""
+    given: tuple[str, ...] = ()
+    """The names of the settings that the user has set, possibly to their default values."""
     from_script: dict[str, Value] = {}
     """The settings that the training script or an operator has changed. They replace those in `Welcome`."""
     tentative: bool = False
@@ -482,11 +483,11 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The answer to the ranks' offers to save the last finished step of `round`, once it is decided."""
     own_handlers: bool = False
     """Some rank's own signal handler gets the stop signal. Valid with `stop_step`."""
-    soft_is_set: bool = False
-    """The user has set `soft_timeout`, so it also applies to the observed steps of an unmodified script."""
     standby_is_given: bool = False
     standby_cost: StandbyCost | None = None
     """What earlier rounds have measured about standby checkpoints."""
+    is_debugged: bool = False
+    """A process of the job is in a debugger, so no timeout runs."""
     interval_is_off: bool = False
     """The user has set the checkpoint interval of the tier that stores the work to `off`."""
     is_elastic: bool = False

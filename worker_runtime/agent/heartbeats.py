@@ -113,11 +113,11 @@ class HeartbeatReader:
             await trio.sleep(WATCH_S)
 
     def _quiet_s(self, now: float) -> float:
-        """Return the time since any rank last printed; 0 if that is unknown or `output_timeout` is off."""
+        """Return the time since any rank last printed or was in a debugger; 0 if unknown or `output_timeout` is off."""
         if self._machine.job.settings.output_timeout == OFF:
             return 0.0
         printed = [process.printed_at() for process in self._processes.values()]
-        return max(now - max(printed), 0.0) if printed else 0.0
+        return max(now - max(*printed, self._machine.job.debugged_at), 0.0) if printed else 0.0
 
     def _running(self) -> Iterator[tuple[int, RankProcess]]:
         """Yield the local rank and the process of each slot that is in its training function."""

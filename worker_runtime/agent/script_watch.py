@@ -28,7 +28,8 @@ from ..shared.beat_page import (
     W_WATCHED,
 )
 from .context import AgentContext
-from .machine.hang import Limits, progress_of
+from .machine.desired_state import DesiredState
+from .machine.hang import progress_of
 from .machine.idleness import Idleness, RankSample
 from .processes.locating import locate_gently
 from .processes.rank_process import Processes, RankProcess
@@ -61,8 +62,8 @@ class ScriptWatch:
             self.follow(directive)  # for a process that has started since the directive arrived
             if self._idleness.report.round != directive.round:
                 self._idleness = Idleness(self._context.options.agent, directive.round, now)
-            ranks = {slot: _sample(process, job.limits, now) for slot, process in self._running().items()}
-            if self._idleness.sample(ranks, now, job.settings.soft_timeout, soft_is_set=directive.soft_is_set):
+            ranks = {slot: _sample(process, job, now) for slot, process in self._running().items()}
+            if self._idleness.sample(ranks, now, job.settings.soft_timeout, soft_is_set=job.limits.soft_is_set):
                 self._context.link.deliver(self._idleness.report)
 
     def follow(self, directive: Directive) -> None:
@@ -103,16 +104,16 @@ class ScriptWatch:
         self._context.link.deliver(StallPositions(self._context.options.agent, round, inquiry, positions))
 
 
-def _sample(process: RankProcess, limits: Limits, now: float) -> RankSample:
+def _sample(process: RankProcess, job: DesiredState, now: float) -> RankSample:
     words = process.beats.words
     stopped = is_stopped(words[W_OBSERVED_PID]) or is_stopped(process.pid)  # they differ below a shell
     if not words[W_OBSERVED_ROUND]:
         return RankSample(None, is_stopped=stopped)
     steps = words[W_STEP] - words[W_FIRST_STEP] if words[W_PING] else 0
     step_s = (words[W_PING] - words[W_FIRST_PING]) / steps / 1e9 if steps > 0 else 0.0
-    progress = progress_of(process.beats.read(), compile_s=limits.activity_s)
+    progress = progress_of(process.beats.read(), compile_s=job.limits.activity_s)
     last_compiled = min(progress.pause_until, now)
-    counters = (*(words[word] for word in _COUNTERS), last_compiled)
+    counters = (*(words[word] for word in _COUNTERS), last_compiled, job.debugged_at)
     return RankSample(counters, words[W_STEP], step_s, stopped, bool(words[W_WATCHED]))
 
 

@@ -376,6 +376,8 @@ class Agent:
         self._do(self._machine.directed(incarnation, directive, time.monotonic()))
         self._daemon.adopt_orders()
         self._script.follow(self._machine.directive)
+        for process in self._ranks.processes.values():
+            process.beats.note_debugged(self._machine.directive.is_debugged)
         if directive.phase is Phase.ABORT:
             for process in list(self._ranks.processes.values()):
                 self._ranks.report_if_dying(process)

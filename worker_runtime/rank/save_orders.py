@@ -12,6 +12,7 @@ from ..shared.beat_page import STEP_MAX
 from ..shared.threads import is_main_thread
 from .commands.step_orders import StepOrders
 from .interrupt import AllLeave
+from .link.supervision import is_job_debugged
 
 PAUSE_LIMIT_S = 86_400.0
 """The longest that a save may wait in a job without `save_timeout`."""
@@ -86,6 +87,9 @@ class RankControl:
 
     def pause(self, limit_s: float) -> AbstractContextManager[None]:
         return self._round.pause(max=min(limit_s, PAUSE_LIMIT_S))
+
+    def is_debugged(self) -> bool:
+        return is_job_debugged()
 
     def note_save(self, step: int) -> None:
         self._note_save(step)

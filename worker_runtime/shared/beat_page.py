@@ -9,7 +9,7 @@ different cache lines.
 
 There are no locks, because a rank that hung while holding one would block the agent. Instead:
 
-- The rank is the only writer while it runs, and the agent only reads, except for W_MAY_OVERWRITE.
+- The rank is the only writer while it runs, and the agent only reads, except for W_MAY_OVERWRITE and W_DEBUGGED.
 - Each word is written with one store, so the agent sees either its old or its new value.
 - A reading of several words is not atomic. Where that matters, the order of stores is chosen so that an intermediate
   state is harmless: a counter is written after its entry, and a half-moved section looks too recent, never overdue.
@@ -110,6 +110,8 @@ W_TRAINS_SINCE = 37
 """The Unix time of that script's first step."""
 W_MAY_OVERWRITE = 38
 """1 once that script may overwrite the checkpoints of earlier rounds. The agent writes this word."""
+W_DEBUGGED = 39
+"""1 while any process of the job is in a debugger. The agent writes this word."""
 W_DYING = 40
 W_CODE = 41
 W_DEPTH = 48
@@ -399,6 +401,11 @@ class BeatPage:
         """Record whether the rank has yet to read the checkpoint of its round."""
         with suppress(ValueError):  # a script may read the checkpoint after the page has been unmapped
             self.words[W_BEFORE_RESTORE] = is_before
+
+    def note_debugged(self, is_debugged: bool) -> None:
+        """Record, in the agent, whether any process of the job is in a debugger."""
+        with suppress(ValueError):  # the process has ended, and its page is unmapped
+            self.words[W_DEBUGGED] = is_debugged
 
     def write_timeouts(self, settings: Settings, world_size: int) -> None:
         """Write the section names and all timeouts to the heartbeat page.

@@ -47,8 +47,9 @@ def configure(settings: Mapping[str, object]) -> None:
     """Set the job's settings from the script. Call this on all ranks, before the resilient function.
 
     The launcher wins: a setting that perdure.toml, the environment or the command line gives keeps that value, and one
-    log line reports the difference. A setting that cannot take effect any more ends the job with code 78 and names the
-    launcher's option. Each call replaces the settings of the previous one. Without `perdure run`, nothing is set.
+    log line reports the difference. A setting that is read before the script starts, such as `notify_command`, gets a
+    warning that names the launcher's option. A checkpoint directory that comes after the first round has begun ends the
+    job with code 78. Each call replaces the settings of the previous one. Without `perdure run`, nothing is set.
 
     Args:
         settings: Values as in perdure.toml, by name, including Megatron Bridge's names and tables. None means `off`.

@@ -91,6 +91,7 @@ def _shared(job: JobState) -> Directive:
         epoch=job.epoch,
         daemon_orders=_shared_daemon_orders(job),
         from_script=job.script.changed,
+        is_debugged=job.debuggers.suspends_timeouts,
     )
     round = job.round
     if phase is Phase.HOLD and job.preview is not None and not round.assignments:
@@ -179,9 +180,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         standby_cost=job.speeds.standby_cost.get(job.completed),
         waiting=round.activities.waiting,
         work=round.activities.work,
-        outside_is_set="rank_out_of_section_timeout" in job.sources,
-        warm_up_is_set="section_warmup_timeout" in job.sources,
-        soft_is_set="soft_timeout" in job.sources,
+        given=tuple(job.sources),
         interval_is_off=_is_interval_off(job),
         is_elastic=_is_elastic(job),
         inquiry=round.stall.inquiry,

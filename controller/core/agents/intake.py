@@ -16,6 +16,7 @@ from ....protocol.log_events.processes import AgentStatusEvent
 from ....protocol.messages.controller_agent import Activity, ExitRecord, SlotState, Stage
 from ....protocol.names import NO_ROUND
 from ....protocol.reports.checked_step import PEER_REJECTED, REJECTED
+from ....protocol.reports.debugger import DebuggerState
 from ....protocol.reports.reuse import Reuse
 from ..state import wording
 from ..state.blame import HANGS, is_bare_death, is_told_later
@@ -71,6 +72,7 @@ def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState])
             or state.step > budget.furthest_step
             or state.awaits_repeat >= 0
             or state.reuse is _SPENT
+            or state.debugger is not record.state.debugger
             or (state.resume_check is not None and state.resume_check != record.state.resume_check)
             or not (state.fault is None and state.position is None and state.checked is None)
             or (state.stage is _RUNNING and (state.passed is not None or state.can_rescue or state.rescue is not None))
@@ -139,10 +141,14 @@ def _updated(job: JobState, agent: AgentRecord, state: SlotState) -> SlotRecord 
     """Write `state` into its slot's record. Return the record, or None if the state needs no further handling."""
     record = agent.slots.get(state.slot)
     if record is None:
-        return job.roster.add(agent, state)
+        record = job.roster.add(agent, state)
+        job.debuggers.note(record)
+        return record
     before = record.state
     if not record.take(state):
         return None
+    if state.debugger is not before.debugger or state.debugger is DebuggerState.AT_PROMPT:
+        job.debuggers.note(record)
     # The rest concerns a process that was taken for an unmodified script, and has turned out not to be one.
     if not before.plain or state.plain or state.generation != before.generation:
         return record

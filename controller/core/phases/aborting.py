@@ -5,6 +5,7 @@ from ....protocol.faults import REFUSAL, FaultKind
 from ....protocol.log_events.faults import RestartModeEvent
 from ..agents import intake
 from ..policies import (
+    debuggers,
     escalation,
     learned_limits,
     node_health,
@@ -131,6 +132,8 @@ def _charge_failure(job: JobState, round: RoundState) -> bool:
     """Charge the job's failure budgets for a round whose ranks have all left. Return whether the job ends."""
     certification.drop_uncertified(job)
     resume_checks.note_corruption(job)
+    if debuggers.end_if_quit(job):
+        return True
     blame = round.faults.attribute()
     cause = blame.cause.fault
     is_retry = cause.kind is FaultKind.RESUME_DIFFERS

@@ -27,6 +27,7 @@ from .budget import Budget
 from .chaos import Chaos
 from .commands import Answer, Command, Log
 from .daemons import CheckpointDaemons
+from .debuggers import Debuggers
 from .events import StopAsked
 from .learning import Learning
 from .operator import OperatorState, PendingRequest
@@ -210,6 +211,7 @@ class JobState(msgspec.Struct):
     late_codes: dict[SlotRecord, int] = {}
     """Non-zero exit codes of processes that exited after they had left the training function."""
     risk: RiskState = field(default_factory=RiskState)
+    debuggers: Debuggers = field(default_factory=Debuggers)
     script: ScriptState = field(default_factory=ScriptState)
     code: int = 0
     """The job's exit code, once it is ending."""
@@ -370,7 +372,7 @@ class JobState(msgspec.Struct):
         self.code = int(code)
         self.reason = reason
         self.level = level
-        self.log(EndingEvent(f"ending the job with code {int(code)}: {reason}", level=level, brief=""))
+        self.log(EndingEvent(f"ending the job with code {int(code)}: {reason}", level=level, brief="", code=int(code)))
 
     def excluded_with(self, record: SlotRecord) -> list[SlotRecord]:
         """Return the slots that are excluded together with `record` under `granularity`, including `record`."""

@@ -13,7 +13,7 @@ from torch.distributed import HashStore, Store, TCPStore
 from perdure.checkpoint_io.saving.cadence import Cadence
 from perdure.checkpoint_io.saving.due_steps import DueSteps
 from perdure.checkpoint_io.saving.interval import FIRST_STEPS
-from perdure.checkpoint_io.state.round_context import RoundContext
+from perdure.checkpoint_io.state.round_context import NoControl, RoundContext
 from perdure.protocol.checkpoints import SaveId
 
 DEADLINE_S = 60.0
@@ -72,6 +72,17 @@ def test_the_timeout_names_rank_0(make: Make) -> None:
         RuntimeError, match=r"at step 11, rank 0 did not announce within .* which step to save after step 10"
     ):
         steps.due(FIRST_STEPS + 1)
+
+
+def test_the_wait_for_rank_0_lasts_while_a_rank_is_in_a_debugger(make: Make, monkeypatch) -> None:
+    answers = [False, True, True]
+    monkeypatch.setattr(NoControl, "is_debugged", lambda control: answers.pop())
+    steps, _ = make(1, 2, HashStore, 0.01)
+    for step in range(1, FIRST_STEPS + 1):
+        steps.due(step)
+    with pytest.raises(RuntimeError, match="rank 0"):
+        steps.due(FIRST_STEPS + 1)
+    assert answers == []
 
 
 def test_no_rank_reconnects_to_a_dead_store(make: Make) -> None:

@@ -206,8 +206,8 @@ def test_the_launcher_wins_and_its_values_reach_bridge_through_the_module(pretra
 
 
 def test_a_field_that_cannot_take_effect_names_the_launcher_option(pretrain):
-    job = pretrain(options(inprocess_restart={"enabled": True, "heartbeat_timeout": 100.0}), nproc=1)
-    assert job.wait_end(DEADLINE_S) == 78
+    job = pretrain(options(inprocess_restart={"enabled": True, "heartbeat_timeout": 100.0}, train=SHORT), nproc=1)
+    assert job.wait_end(DEADLINE_S) == 0
     assert "pass --heartbeat-timeout 100 to the launcher" in job.output()
 
 

@@ -22,6 +22,7 @@ def test_the_ranks_silence_counts_from_the_end_of_a_suspension(monkeypatch, susp
 
     context, silent = mock.Mock(), mock.Mock(printed_at=lambda: 0.0)
     context.link.send_unreliable, context.machine.slots = send, {}
+    context.machine.job.debugged_at = 0.0
     context.machine.job.settings = SimpleNamespace(heartbeat_interval=1, output_timeout=5, straggler_detection=False)
 
     async def main():

@@ -18,6 +18,8 @@ class DesiredState:
         self.directive = Directive(NO_ROUND, Phase.HOLD)
         self.terms = terms
         self.limits = Limits(terms.settings)
+        self.debugged_at = 0.0
+        """When a process of the job was last known to be in a debugger."""
         self._configured = terms.settings
         self._learned: LearnedLimits | None = None
         self._daemon_orders = NO_ORDERS
@@ -53,13 +55,7 @@ class DesiredState:
         configured = self._configured
         learned = self._learned
         self.terms.settings = configured if learned is None else learned.applied_to(configured)
-        self.limits = Limits(
-            configured,
-            learned,
-            outside_is_set=self.directive.outside_is_set,
-            warm_up_is_set=self.directive.warm_up_is_set,
-            soft_is_set=self.directive.soft_is_set,
-        )
+        self.limits = Limits(configured, learned, given=self.directive.given)
 
     def _order_daemon(self, orders: DaemonOrders) -> list[Action]:
         if orders == self._daemon_orders:

@@ -31,7 +31,7 @@ Every timeout leads to an interrupt, and to a kill if the interrupt has no effec
 of ranks that wait for another rank's long work.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -195,22 +195,16 @@ class Limits:
     """A job's hang timeouts, in seconds."""
 
     def __init__(
-        self,
-        settings: Settings,
-        learned: LearnedLimits | None = None,
-        *,
-        outside_is_set: bool = False,
-        warm_up_is_set: bool = False,
-        soft_is_set: bool = False,
+        self, settings: Settings, learned: LearnedLimits | None = None, *, given: Collection[str] = ()
     ) -> None:
         """
         learned: timeouts from earlier runs, which replace those in `settings`
-        outside_is_set: the user has set `rank_out_of_section_timeout`, possibly to its default value
-        warm_up_is_set: the user has set `section_warmup_timeout`, possibly to its default value
-        soft_is_set: the user has set `soft_timeout`, possibly to its default value
+        given: the names of the settings that the user has set, possibly to their default values
         """
+        self.soft_is_set = "soft_timeout" in given
+        self.outside_is_set = "rank_out_of_section_timeout" in given
         # The default warm-up timeout must not override an out-of-section timeout that the user has set.
-        is_users_choice = outside_is_set and not warm_up_is_set
+        is_users_choice = self.outside_is_set and "section_warmup_timeout" not in given
         self.warm_up_outside = "rank_out_of_section_timeout" if is_users_choice else "section_warmup_timeout"
         """The setting that limits the time outside of sections during warm-up, if it is longer than `outside_s`."""
         # Use the configured value, because a learned timeout describes the steps after warm-up.
@@ -220,9 +214,7 @@ class Limits:
         """`setup` limits the code after the training even while that executes Python."""
         self.activity_s = max(configured.get("setup", OFF), settings.soft_timeout)
         """The timeout of a compilation, and between two reports of activity. A learned `setup` describes neither."""
-        self.soft_is_set = soft_is_set
         settings = settings if learned is None else learned.applied_to(settings)
-        self.outside_is_set = outside_is_set
         self.soft_s = settings.soft_timeout
         self.hard_s = settings.hard_timeout
         self.outside_s = settings.rank_out_of_section_timeout

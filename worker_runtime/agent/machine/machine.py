@@ -27,6 +27,7 @@ from ....protocol.messages.agent_rank import Entered, Exiting, Ready, Recovering
 from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, SlotState, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import AgentName, Slot
+from ....protocol.reports.debugger import Debugging
 from ....protocol.reports.position import Position
 from ....protocol.reports.reuse import Reuse
 from ....protocol.settings import Settings
@@ -48,7 +49,7 @@ from .watchdog import SlotWatchdog
 LAG_LIMIT_S = 2.0
 """An agent that misses a deadline by more than this was suspended (SIGSTOP, `scontrol suspend`, a paused VM)."""
 
-MachineMessage = LiveMessage | Exiting | StillRunning | Recovering | SaveReports
+MachineMessage = LiveMessage | Exiting | StillRunning | Recovering | Debugging | SaveReports
 """The messages of a rank that the state machine handles."""
 
 
@@ -142,6 +143,10 @@ class AgentMachine:
         if isinstance(message, Recovering):
             record_step(local, message, now)
             return self._watchdog.check_recovery(local, now)
+        if isinstance(message, Debugging):
+            self._outbox.add(*local.report_change(debugger=message.state, step=step))
+            self._watchdog.follow_debuggers(now)
+            return self._outbox.flush()
         return self._handle_live_message(local, message, step, now)
 
     def _handle_live_message(self, local: LocalSlot, message: LiveMessage, step: int, now: float) -> list[Action]:
@@ -272,6 +277,7 @@ class AgentMachine:
         if job.is_over and directive.phase is not Phase.END:
             return self._outbox.flush()  # this agent has stopped its ranks by itself, which cannot be undone
         self._outbox.add(*job.replace(directive))
+        self._watchdog.follow_debuggers(now)
         self.table.early.follow(directive)
         self.table.follow_program_kind(now)
         if directive.phase is Phase.RUN:
@@ -382,6 +388,7 @@ class AgentMachine:
 
     def sampled(self, pages: ProgressBySlot, now: float) -> list[Action]:
         """Handle the periodic sample of all heartbeat pages, which shows long work and ranks that cannot abort."""
+        self._watchdog.follow_debuggers(now)
         self._watchdog.check_sample(pages, now)
         job = self.job
         connected = self._controller.is_connected

@@ -7,6 +7,7 @@ import msgspec
 
 from ....protocol.faults import FaultKind
 from ....protocol.messages.controller_agent import Phase, Stage
+from ....protocol.reports.debugger import DebuggerState
 from ....protocol.settings import OFF
 from . import held_gil
 from .actions import Action
@@ -34,6 +35,7 @@ class SlotWatchdog:
         self._sampled_at = 0.0
         self._samples_since = 0.0
         """Since when the pages have been sampled without a gap."""
+        self._is_debugged = False
 
     def deadlines(self) -> Iterator[float | None]:
         """Yield the times at which `check` has to be called; None for a timeout that is not running."""
@@ -47,6 +49,7 @@ class SlotWatchdog:
 
     def check(self, pages: ProgressBySlot, now: float) -> None:
         settings = self._job.settings
+        self.follow_debuggers(now)
         self._check_hangs(pages, now)
         for local in self._table.slots.values():
             self._outbox.add(*self._check_start(local, now))
@@ -93,6 +96,23 @@ class SlotWatchdog:
             if local.after_function is not None:
                 local.after_function.since += gap_s
             local.recovering_since = now
+
+    def follow_debuggers(self, now: float) -> None:
+        """Exclude from all timeouts the time since the last call, if a process of the job has been in a debugger."""
+        job = self._job
+        if self._is_debugged:
+            self.discount_suspension(now - job.debugged_at, now)
+            job.debugged_at = now
+        self._is_debugged = job.directive.is_debugged or self._has_own_debugger()
+        if self._is_debugged:
+            job.debugged_at = now
+
+    def _has_own_debugger(self) -> bool:
+        """Whether a running rank of this agent is at a debugger's prompt, which the controller may not know yet."""
+        if self._job.directive.phase is not Phase.RUN:
+            return False
+        slots = self._table.slots.values()
+        return any(local.alive and local.state.debugger is DebuggerState.AT_PROMPT for local in slots)
 
     def _startup_deadline(self, local: LocalSlot) -> float | None:
         if local.stage is not Stage.STARTING or local.killing:

@@ -14,9 +14,10 @@ from ....protocol.errors import PerdureError
 from ....protocol.names import Slot
 from ...collectives.compilations import report_compilations
 from ...shared import death_watch, stacks
-from ...shared.beat_page import W_STACKS, W_STACKS_FILE, BeatPage
+from ...shared.beat_page import W_DEBUGGED, W_STACKS, W_STACKS_FILE, BeatPage
 from ...shared.sockets import is_agent_socket
 from ...shared.threads import is_main_thread
+from .debugger import report_debuggers
 from .exit_watch import ExitWatch, at_exit, record_exit_codes
 
 FIX = "start it with `perdure run -- python YOUR_SCRIPT`"
@@ -59,6 +60,7 @@ class Supervision:
             death_watch.hold(page_fd)
             self.page.words[W_STACKS], self.page.words[W_STACKS_FILE] = stacks.register()
         report_compilations(self.page.words)
+        report_debuggers()
         self.exit_watch = ExitWatch(self.socket_fd, self.page)
         self.calls = 0
         """How many resilient functions the process has called."""
@@ -107,6 +109,12 @@ def supervision() -> Supervision:
     elif _ThisProcess.forked:
         raise NotSupervised(f"this process was forked by a trainer, not started by an agent; {FIX}")
     return _ThisProcess.supervision
+
+
+def is_job_debugged() -> bool:
+    """Whether any process of this rank's job is in a debugger."""
+    supervised = _ThisProcess.supervision
+    return supervised is not None and bool(supervised.page.words[W_DEBUGGED])
 
 
 def report_early_exit() -> None:

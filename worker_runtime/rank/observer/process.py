@@ -32,6 +32,7 @@ from ...cpython.frames import callers
 from ...shared.beat_page import W_OBSERVED_PID, W_OBSERVED_ROUND, W_USES_NCCL, BeatPage
 from ...shared.threads import is_main_thread
 from ..failure import FaultFactory, chain, exit_status
+from ..link.debugger import report_debuggers
 from ..link.exit_watch import at_exit
 from .agent_socket import AgentSocket
 from .optimizer_hooks import OptimizerHooks
@@ -75,6 +76,7 @@ class ScriptObserver:
         os.register_at_fork(after_in_child=self._after_fork)
         self._patches.intercept(sys, "exit", lambda call: self._note_exit(call.get(0, "status")))
         at_exit(self._on_exit)
+        report_debuggers()
 
     def remove(self) -> None:
         self._agent.close()

@@ -19,7 +19,7 @@ def test_timeouts_change_at_once_and_raise_those_that_are_not_set():
     core.set(soft_timeout=600.0)
     assert core.outcome().startswith("soft_timeout = 600 s (was 60 s), hard_timeout = 630 s (was 90 s), barrier")
     order = core.order("n1")
-    assert (order.from_script["hard_timeout"], order.soft_is_set, order.orders.question) == (630, True, None)
+    assert (order.from_script["hard_timeout"], order.given, order.orders.question) == (630, ("soft_timeout",), None)
     assert core.inherited == {"soft_timeout": 600}
 
 

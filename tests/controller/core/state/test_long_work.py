@@ -41,14 +41,13 @@ def test_the_completion_timeout_counts_from_the_end_of_declared_work():
 
 def test_agents_learn_that_the_out_of_section_timeout_was_set_even_to_its_default():
     core = CoreHarness((2,)).form()
-    assert not core.order("n0").outside_is_set
+    assert not core.order("n0").given
     core.do(Opened("job", 1, 2, 1, core.settings, sources={"rank_out_of_section_timeout": "perdure.toml"}))
     core.attach()
-    assert core.order("n0").outside_is_set
-    assert not core.order("n0").warm_up_is_set
+    assert core.order("n0").given == ("rank_out_of_section_timeout",)
     core.do(Opened("job", 1, 3, 1, core.settings, sources={"section_warmup_timeout": "perdure.toml"}))
     core.attach()
-    assert core.order("n0").warm_up_is_set
+    assert core.order("n0").given == ("section_warmup_timeout",)
 
 
 def test_a_rank_that_loops_in_setup_is_blamed_with_the_timeout_and_the_wait_is_no_work():

@@ -11,11 +11,13 @@ from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, Rank
 from .test_long_work import NOW, is_covered
 
 DEFAULT = Limits(Settings())
-SOFT_IS_SET = Limits(Settings(), soft_is_set=True)
+SOFT_IS_SET = Limits(Settings(), given=["soft_timeout"])
 SHORT_SETUP = Limits(Settings(**as_fields({SECTIONS: "setup=100"})))
-LONG_SOFT = Limits(Settings(soft_timeout=900, hard_timeout=930), soft_is_set=True)
-OWN_STEP = Limits(Settings(soft_timeout=900, hard_timeout=930, **as_fields({SECTIONS: "step=200"})), soft_is_set=True)
-LONG_OUTSIDE = Limits(Settings(rank_out_of_section_timeout=1500), outside_is_set=True)
+LONG_SOFT = Limits(Settings(soft_timeout=900, hard_timeout=930), given=["soft_timeout"])
+OWN_STEP = Limits(
+    Settings(soft_timeout=900, hard_timeout=930, **as_fields({SECTIONS: "step=200"})), given=["soft_timeout"]
+)
+LONG_OUTSIDE = Limits(Settings(rank_out_of_section_timeout=1500), given=["rank_out_of_section_timeout"])
 
 TRAINING = RankProgress(auto=10, ping=1, pause_until=0, entered=0, active=10)
 FIRST_STEP = replace(TRAINING, ping=None)

@@ -57,14 +57,14 @@ def test_a_function_that_never_pings_has_the_soft_timeout_after_setup():
 
 
 def test_the_out_of_section_timeout_applies_before_the_first_section_only_if_it_is_set():
-    is_set = Limits(Settings(), outside_is_set=True)
+    is_set = Limits(Settings(), given=["rank_out_of_section_timeout"])
     client = RankProgress(auto=None, ping=None, pause_until=0, watched=10)
     function = RankProgress(auto=10, ping=None, pause_until=0, entered=10)
     assert (interrupted_at(client), interrupted_at(client, is_set)) == (1810, 310)
     assert (interrupted_at(function), interrupted_at(function, is_set)) == (610, 310)
     assert interrupted_at(replace(function, auto=1e9), is_set) == OFF
     both = msgspec.structs.replace(Settings(), rank_section_timeouts="setup=900", given_sections="setup=900")
-    assert interrupted_at(function, Limits(both, outside_is_set=True)) == 910
+    assert interrupted_at(function, Limits(both, given=["rank_out_of_section_timeout"])) == 910
 
 
 @pytest.mark.parametrize("worker", [PAUSED, replace(PAUSED, pause_until=980, pause_max_s=0), IN_SECTION, IN_SETUP])

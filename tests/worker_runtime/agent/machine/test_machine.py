@@ -45,6 +45,7 @@ from perdure.protocol.messages.controller_agent import (
 )
 from perdure.protocol.messages.log_line import LogLine
 from perdure.protocol.names import NO_ROUND, AgentName, Slot
+from perdure.protocol.reports.debugger import DebuggerState, Debugging
 from perdure.protocol.settings import OFF, Settings
 from perdure.worker_runtime.agent.machine.actions import (
     Action,
@@ -146,18 +147,18 @@ def test_learned_timeouts_apply_to_agent_and_ranks_until_a_round_replaces_them()
 
 
 @pytest.mark.parametrize(
-    ("flags", "learned_s", "expected"),
+    ("given", "learned_s", "expected"),
     [
-        ({"outside_is_set": True}, None, "rank_out_of_section_timeout=100"),
-        ({"outside_is_set": True}, 70.0, "rank_out_of_section_timeout=100"),
-        ({"outside_is_set": True, "warm_up_is_set": True}, None, "section_warmup_timeout=600"),
-        ({}, None, "section_warmup_timeout=600"),
+        (("rank_out_of_section_timeout",), None, "rank_out_of_section_timeout=100"),
+        (("rank_out_of_section_timeout",), 70.0, "rank_out_of_section_timeout=100"),
+        (("rank_out_of_section_timeout", "section_warmup_timeout"), None, "section_warmup_timeout=600"),
+        ((), None, "section_warmup_timeout=600"),
     ],
 )
-def test_the_default_warm_up_timeout_does_not_override_the_users_out_of_section_timeout(flags, learned_s, expected):
+def test_the_default_warm_up_timeout_does_not_override_the_users_out_of_section_timeout(given, learned_s, expected):
     agent = running(msgspec.structs.replace(SETTINGS, rank_out_of_section_timeout=100.0))
     learned = learned_s and LearnedLimits("train.py", 2, "", limits={"rank_out_of_section_timeout": learned_s})
-    agent.directed(1, msgspec.structs.replace(run_order(0), limits=learned, **flags), 2.0)
+    agent.directed(1, msgspec.structs.replace(run_order(0), limits=learned, given=given), 2.0)
     page = RankProgress(0.0, None, 0.0, left=10.0, uses_sections=True, completed=1)
     while (fault := agent.slots[S0].state.fault) is None:
         now = agent.deadline()
@@ -165,6 +166,27 @@ def test_the_default_warm_up_timeout_does_not_override_the_users_out_of_section_
         agent.tick({S0: page, S1: page}, now)
     assert f"outside of sections for {expected.partition('=')[2]}.00 s" in fault.message
     assert fault.message.endswith(f"({expected})")
+
+
+@pytest.mark.parametrize("node", ["own", "other"])
+def test_timeouts_count_from_the_end_of_a_prompt_on_any_node(node):
+    agent = running()
+    pages = dict.fromkeys((S0, S1), RankProgress(2.0, 2.0, 0.0))
+
+    def change(state, now):
+        if node == "own":
+            agent.rank_message(S0, 1, Debugging(state), 3, now)
+        else:
+            agent.directed(1, msgspec.structs.replace(run_order(0), is_debugged=bool(state)), now)
+
+    change(DebuggerState.AT_PROMPT, 3.0)
+    while (now := agent.deadline()) < 5000:
+        assert agent.tick(pages, now) == []
+    change(DebuggerState.NONE, 5000.0)
+    while agent.slots[S1].state.fault is None:
+        now = agent.deadline()
+        agent.tick(pages, now)
+    assert now == 5000 + SETTINGS.soft_timeout
 
 
 def test_a_rank_assignment_is_for_one_generation_only() -> None:
