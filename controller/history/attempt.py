@@ -103,6 +103,7 @@ class AttemptHistory:
         self.end: AttemptEnded | None = None
         self.phase = "forming"
         self.rank_faults = 0
+        self.ending_code: int | None = None
         self.ending = ""
         """The log line that announced the end."""
         self.live: LiveStatus | None = None
@@ -227,6 +228,7 @@ class AttemptHistory:
                 round.completed = line.at
             elif line.event == "ending":
                 self.ending = line.text
+                self.ending_code = line.fields.get("code")
         elif line.event == "recovered" and line.round and (before := self._by_index.get(line.round - 1)):
             before.story, before.phases = line.text, line.fields.get("phases", {})
 

@@ -68,7 +68,7 @@ def _apart_from_saves(attempt: AttemptHistory, now: float, incidents: Sequence[I
         why = "it is dead or suspended, or cannot write the run directory"
         return Health(HealthState.UNRESPONSIVE, (f"the controller has been silent for {lasting(silent_s)}: {why}",))
     if attempt.ending:
-        state = HealthState.HEALTHY if attempt.ending.startswith("ending the job with code 0") else HealthState.STOPPED
+        state = HealthState.HEALTHY if attempt.ending_code == ExitCode.COMPLETED else HealthState.STOPPED
         return Health(state, (attempt.ending.partition("\n")[0],))
     if live is None:
         return Health(
