@@ -69,7 +69,9 @@ class Case(NamedTuple):
     is_resilient: bool = False
 
 
-NO_STANDBY = Patch("checkpoint_io/saving/standby.py", "expect", "return")
+NO_STANDBY = Patch(
+    "checkpoint_io/settings.py", "of", "settings = msgspec.structs.replace(settings, standby_interval=None)"
+)
 NO_STAGING = Patch("controller/core/saves/after_fault/rescue.py", "_is_staged", "return False")
 NO_CARRYING = Patch("controller/core/saves/after_fault/writes.py", "allows_carrying", "return False")
 NO_SPILLS = Patch("controller/core/saves/spills.py", "_next_spill", "return 0")

@@ -13,12 +13,11 @@ pytestmark = pytest.mark.fault
 
 TRAINER = """
 import hashlib, math, torch, torch.distributed as dist
-from perdure.checkpoint_io.saving import overlap
-from perdure.tests.faults import standby_kit
+from perdure.checkpoint_io.saving import overlap, sharing
 from perdure.worker_runtime.rank.rescue.transfers import await_backup
 from trainer_kit import has_flag, set_flag
 
-standby_kit.write_only_first_steps()
+sharing.LEAST_BYTES = 1024  # the ranks of a node divide their replicated tensors, as with ZeRO
 overlap.LEAST_BYTES, overlap.HOST_SHARE, overlap.has_spare_core = 1024, math.inf, lambda ranks: True
 
 def build(round):
@@ -54,6 +53,11 @@ def inject_fault(round, model, step):
             model.bias.data[0] += 1
         elif how == "raise":
             raise ValueError("planned")
+        elif how == "exit":
+            raise SystemExit(1)
+        elif how == "break the GPU":
+            torch._assert_async(torch.zeros((), device="cuda"))
+            torch.cuda.synchronize()
         elif how == "wait":
             wait_flag("never", round)
         else:
@@ -89,8 +93,8 @@ train()
 def start(launch, tmp_path):
     def launch_with(faults, *, launch=launch, steps=24, device="cpu", is_sharded=True, clips_from=99, **knobs):
         values = f"FAULTS, STEPS, DEVICE, IS_SHARDED, CLIPS_FROM = {faults, steps, device, is_sharded, clips_from}"
-        usual = {"nproc": 2, "save": tmp_path / "save", "non_persistent_save_interval": "auto"}
-        return launch(values + TRAINER, non_persistent_local_ckpt_dir=tmp_path / "local", **usual | knobs)
+        usual = {"nproc": 2, "save": tmp_path / "save", "save_interval": 500, "standby_interval": 1}
+        return launch(values + TRAINER, **usual | knobs)
 
     return launch_with
 
@@ -103,9 +107,16 @@ FAULTS = {6: ("kill", 1), 12: ("raise", 0), 18: ("kill", 0)}
 
 
 def test_no_finished_step_is_lost_on_gpus(start, launch_on_gpus):
-    job = start(FAULTS, launch=launch_on_gpus, device="cuda")
+    job = start(FAULTS | {9: ("break the GPU", 1), 15: ("exit", 1)}, launch=launch_on_gpus, device="cuda")
     assert_same_bits(job)
-    assert resumed(job) == [0, 5, 11, 17]
+    assert resumed(job) == [0, 5, 8, 11, 14, 17]
+
+
+def test_a_training_without_rescues_keeps_every_fourth_step_and_displaces_no_checkpoint(start, tmp_path):
+    job = start(FAULTS, rescue="off", standby_interval=4, save_interval=14, most_recent_k=2)
+    assert_same_bits(job)
+    assert resumed(job) == [0, 4, 8, 16]
+    assert sorted(each.name for each in tmp_path.glob("save/iter_*")) == ["iter_0000014", "iter_0000024"]
 
 
 @pytest.mark.release
@@ -120,7 +131,7 @@ def test_a_stop_after_a_death_is_stored_in_a_bucket(s3, start):
     knobs = {"save": s3.url, "env": {"PERDURE_SIGNING_KEY": "the signing key of this test"}}
     job = start({6: ("kill", 1), 12: ("stop", 0)}, **knobs)
     assert (job.wait_end(), resumed(job)) == (ExitCode.TERMINATED, [0, 5]), job.output()
-    (stopped,) = job.log("checkpoint")
+    _, stopped = job.log("checkpoint")
     job = start({}, **knobs)
     assert_same_bits(job)
     assert resumed(job) == [stopped["step"]]
@@ -143,18 +154,17 @@ def test_no_step_after_a_flipped_bit_is_restored(start):
 @pytest.mark.parametrize(
     ("framework", "options"),
     [
-        in_release("huggingface", {"fsdp": True, "args": {"save_strategy": "no"}}),
+        ("huggingface", {"fsdp": True, "args": {"save_strategy": "no"}}),
         in_release("lightning", {"fsdp": True}),
         pytest.param("torchtitan", {}, marks=[pytest.mark.release, *ON_GPUS]),
     ],
     ids=["huggingface", "lightning", "torchtitan"],
 )
 @pytest.mark.xdist_group("integrations")
-def test_a_framework_with_fsdp_loses_no_finished_step(script, tmp_path, monkeypatch, framework, options):  # noqa: F811
+def test_a_framework_with_fsdp_loses_no_finished_step(script, monkeypatch, framework, options):  # noqa: F811
     monkeypatch.setattr(WarmPopen, "imports", (*WITH_TORCH, *PRELOADED))
-    run = script(framework, standby=True, **options)
-    local = {"non_persistent_local_ckpt_dir": tmp_path / "local", "non_persistent_save_interval": "auto"}
+    run = script(framework, **options)
     faults = {"step 4": "kill 1", "step 9": "raise 0", "step 15": "kill 0"}
-    run.run_job(faults, async_save=True, save_interval=100, **local)
+    run.run_job(faults, async_save=True, save_interval=100, standby_interval=1)
     assert run.first_steps() == [1, 4, 9, 15]
     assert run.digests() == run.run_alone()

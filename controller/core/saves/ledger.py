@@ -322,6 +322,8 @@ def _complete(
     """Handle a checkpoint whose shards are all written on `tier`. `agent` reported the last one."""
     assert len(record.on[tier].digests) == record.world_size, "a checkpoint is complete with one shard for each rank"
     record.on[tier].move_to(TierState.COMPLETE)
+    if record.kind is CheckpointKind.STANDBY:  # the summary does not miss an incomplete one
+        job.saves.tallies[tier].note(record.function, record.step, tried=True)
     if round is not None:
         _count_for_round(job, record, round)
     if round is not None or record.on[tier].is_carried:

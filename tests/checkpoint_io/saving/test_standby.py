@@ -3,13 +3,16 @@
 import os
 import signal
 import socket
+import threading
+from contextlib import ExitStack
+from unittest.mock import Mock
 
 import pytest
 import torch
 
 from perdure.checkpoint_io.format.names import local_save
 from perdure.checkpoint_io.restore.restore import ShardLocations, restore
-from perdure.checkpoint_io.saving import standby, writer_client
+from perdure.checkpoint_io.saving import staging, standby, standby_shards, writer_client
 from perdure.checkpoint_io.saving.saver import Saver
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
@@ -27,24 +30,20 @@ class Rank:
 
     phase, round, carried = next(each for each in Phase if each is not Phase.END), 0, ()
 
-    def __init__(self, root, agent):
-        self.local, self.staged, self.forwarded, self.state = (
-            root / "local",
-            StagedShards(),
-            [],
-            {"w": torch.zeros(999)},
-        )
-        settings = CheckpointSettings(node="n", save=str(root / "save"), local=str(self.local))
-        self.saver = Saver(settings, self._report, print, agent=agent)
-        self.saver.begin(
-            RoundContext(rank=0, world_size=1, epoch=1, round=0, orders=orders_with(must_repeat=self._meet))
-        )
-        self.saver.pipeline.schedule.wants_standby = lambda step: True
-        self.saver.pipeline.schedule.expect_standbys = lambda is_possible: self.possible.append(is_possible)
-        self.possible, self.kept_at_meetings = [], []
+    def __init__(self, root, agent, *, context=None, **settings):
+        self.local = root / "local"
+        self.staged = StagedShards()
+        self.forwarded = []
+        self.kept_at_meetings = []
+        self.state = {"w": torch.zeros(999)}
+        usual = {"node": "n", "save": str(root / "save"), "local": str(self.local), "standby_interval": 1}
+        self.saver = Saver(CheckpointSettings(**usual | settings), self._report, print, agent=agent)
+        self.shards = self.saver.standby_shards
+        place = {"rank": 0, "world_size": 1, "epoch": 1, "round": 0, **(context or {})}
+        self.saver.begin(RoundContext(**place, orders=orders_with(must_repeat=self._meet)))
 
     def _meet(self, save, limit_s):
-        self.kept_at_meetings.append(len(self.saver.standbys))
+        self.kept_at_meetings.append(self.shards.occupy_buffers)
         return True
 
     def _report(self, report):
@@ -52,10 +51,18 @@ class Rank:
 
     def train(self, *steps):
         for step in steps:
-            self.saver.before_update()
+            self.pass_barrier(step)
             self.state["w"].fill_(step)
-            self.saver.standbys.expect()
             self.saver.standbys.stage(step, lambda: self.state)
+
+    def pass_barrier(self, step, **other_ranks):
+        self.saver.before_update()
+        self.saver.standbys.agree(step, self.saver.standbys.vote(step)._replace(**other_ranks))
+
+    @property
+    def kept(self):
+        """The steps that the death of the rank would have written."""
+        return sorted({save.step for save, _ in self.staged._unwritten})
 
     def written(self):
         """Wait for the writes, and return the value in each local checkpoint."""
@@ -74,30 +81,143 @@ class Rank:
 
 
 @pytest.fixture
-def rank(tmp_path, monkeypatch):
-    monkeypatch.setattr(standby.Standbys.await_dropped, "__defaults__", (DEADLINE_S,))
+def make_rank(tmp_path, monkeypatch):
+    monkeypatch.setattr(standby_shards.StandbyShards.await_dropped, "__defaults__", (DEADLINE_S,))
+    monkeypatch.setattr(standby, "ALLOCATION_S", DEADLINE_S)
     agent, end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with agent, end:
-        made = Rank(tmp_path, end.fileno())
-        yield made
-        made.saver.close()
+    with agent, end, ExitStack() as stack:
+
+        def make(**options):
+            made = Rank(tmp_path, end.fileno(), **options)
+            stack.callback(made.saver.close)
+            return made
+
+        yield make
+
+
+@pytest.fixture
+def rank(make_rank):
+    return make_rank()
+
+
+DEFAULT = {"standby_interval": "auto", "save_interval": 500}
+GIVEN = {"context": {"standby_is_given": True}}
+
+
+@pytest.mark.parametrize(
+    ("options", "is_kept"),
+    [
+        ({}, True),
+        ({"local": None, "async_save": False, "on_busy": "wait"}, True),
+        ({"save_interval": None, "trainer_save_dir": "megatron"}, True),
+        ({"save_interval": None}, False),
+        ({"non_persistent_save_interval": 9, "context": {"interval_is_off": True}}, False),
+        ({"rescue": "off"}, False),
+        ({"standby_interval": None}, False),
+        ({"rescue": "off", "save_interval": None, **GIVEN}, True),
+    ],
+    ids=str,
+)
+def test_the_default_follows_the_other_settings(make_rank, options, is_kept):
+    rank = make_rank(**DEFAULT | options)
+    rank.train(1)
+    assert (rank.kept == [1], rank.saver.standbys.outlook.obstacle is None) == (is_kept, is_kept)
+
+
+@pytest.mark.parametrize(("options", "kept"), [({}, []), (GIVEN, [3])])
+def test_the_default_needs_memory_for_two_buffers(make_rank, monkeypatch, options, kept):
+    monkeypatch.setattr(staging.NodeDemand, "beside", lambda *_: 1 << 60)
+    rank = make_rank(**DEFAULT | options)
+    rank.train(1, 2, 3)
+    assert (rank.kept, rank.saver.standbys.outlook.steps) == (kept, len(kept))
+    assert rank.saver.save(4, rank.state).wait(DEADLINE_S)
+
+
+def test_training_goes_on_while_the_buffers_are_allocated(make_rank, monkeypatch):
+    allowed = threading.Event()
+    lay_out = staging.StagingBuffer.lay_out
+    monkeypatch.setattr(staging.StagingBuffer, "lay_out", lambda *args: allowed.wait(DEADLINE_S) and lay_out(*args))
+    monkeypatch.setattr(standby, "ALLOCATION_S", 0.0)
+    rank = make_rank(**DEFAULT)
+    rank.train(1, 2, 3)
+    assert (rank.kept, rank.saver.standbys.latest.step) == ([], 1)
+    allowed.set()
+    assert rank.saver.pipeline.buffers.staging.await_allocation(DEADLINE_S)
+    rank.train(4)
+    assert rank.kept == [4]
 
 
 def test_without_a_fault_nothing_is_written_and_the_controller_gets_no_report(rank):
     rank.train(*range(1, 30))
-    assert [each.save.step for each in rank.staged._unwritten.values()] == [28, 29]
+    assert rank.kept == [28, 29]
     assert (rank.written(), rank.forwarded, rank.staged.orphan()) == ({}, [], ())
 
 
-@pytest.mark.parametrize(("has_raised", "expected"), [(False, {4: 4, 5: 5}), (True, {})])
-def test_a_fault_starts_the_writes_unless_the_state_may_be_its_cause(rank, has_raised, expected):
+@pytest.mark.parametrize(("other_ranks", "kept"), [({}, [2]), ({"is_copying": 1}, [1, 2]), ({"lacks_it": 1}, [1])])
+def test_the_older_one_stays_until_the_barrier_shows_that_all_ranks_have_the_newer(rank, other_ranks, kept):
+    rank.train(1, 2)
+    rank.saver.before_update()
+    assert rank.kept == [1, 2]
+    rank.pass_barrier(3, **other_ranks)
+    assert rank.kept == kept
+
+
+def test_a_quick_reply_to_a_drop_is_no_failure(rank, monkeypatch):
+    drop = writer_client.Writer.drop
+
+    def drop_and_await_reply(writer, saves):
+        release = rank.shards._unreleased[saves[0]]
+        drop(writer, saves)
+        assert release.wait(DEADLINE_S)
+
+    monkeypatch.setattr(writer_client.Writer, "drop", drop_and_await_reply)
+    rank.train(*range(1, 9))
+    assert (rank.kept, rank.shards.failure, rank.saver.standbys.outlook.steps) == ([7, 8], None, 1)
+
+
+def test_a_failed_copy_keeps_the_older_one_and_only_a_failed_gpu_ends_the_round(rank):
+    rank.train(1)
+    for step in range(2, 6):
+        rank.pass_barrier(step)
+        rank.saver.standbys.stage(step, Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory")))
+    assert rank.kept == [1]
+    assert "out of memory" in rank.saver.standbys.outlook.obstacle
+    with pytest.raises(RuntimeError, match="ECC"):
+        rank.saver.standbys.stage(6, Mock(side_effect=RuntimeError("CUDA error: uncorrectable ECC error")))
+
+
+@pytest.mark.parametrize(("from_step", "expected"), [(0, {4: 4, 5: 5}), (5, {5: 5}), (6, {})])
+def test_a_fault_starts_the_writes_to_both_tiers(rank, tmp_path, from_step, expected):
     rank.train(1, 2, 3, 4, 5)
     rank.state["w"].fill_(-1)
-    if has_raised:
-        rank.saver.standbys.drop_all()
     rank.saver.report_pending()
+    rank.shards.write(from_step=from_step)
     assert rank.written() == expected
     assert {each.save.step for each in rank.forwarded} == expected.keys()
+    assert len(list(tmp_path.glob("save/iter_*"))) == len(expected)
+
+
+def test_a_tensor_that_another_node_has_too_is_written_once(make_rank, monkeypatch, tmp_path):
+    monkeypatch.setattr(standby, "COMPARED_S", 0.0)
+    rank = make_rank(local=None, context={"world_size": 2})
+    rank.state = {"w": torch.zeros(standby.LEAST_BYTES // 4)}
+    sent = threading.Event()
+    forward = writer_client.Child.forward
+
+    def forward_and_note(child, order, now):
+        forward(child, order, now)
+        if isinstance(order, writer_client.AssignWriters):
+            sent.set()
+
+    monkeypatch.setattr(writer_client.Child, "forward", forward_and_note)
+    pipeline = rank.saver.pipeline
+    pipeline._assign_writers = lambda hashed: pipeline.writer.assign(hashed.save, (1,))
+    rank.train(1)
+    rank.pass_barrier(2)
+    assert sent.wait(DEADLINE_S)
+    rank.shards.write()
+    assert rank.saver.finish(DEADLINE_S) == []
+    assert 0 < sum(file.stat().st_size for file in tmp_path.glob("save/*/*")) < standby.LEAST_BYTES
 
 
 @pytest.mark.parametrize("step", [2, 3])
@@ -112,42 +232,40 @@ def test_another_checkpoint_gets_the_buffer_and_the_step_of_a_standby(rank, step
 def test_a_last_save_of_the_same_step_waits_until_all_ranks_have_dropped_their_standby(rank):
     rank.train(1, 2)
     saving = rank.saver.save(2, {"w": torch.full((999,), 7.0)}, last=True)
-    assert (rank.written(), rank.kept_at_meetings) == ({}, [0])
+    assert (rank.written(), rank.kept_at_meetings) == ({}, [False])
     assert (saving.tiers, saving.failures) == ({Tier.DURABLE}, {})
 
 
 def test_the_newest_standby_stays_while_the_next_is_staged_without_an_update_hook(rank):
     for step in (1, 2, 3):
         rank.saver.standbys.stage(step, lambda: rank.state)
-    assert [each.save.step for each in rank.staged._unwritten.values()] == [2, 3]
+    assert rank.kept == [2, 3]
 
 
 def test_a_rescue_does_not_write_a_finished_shard_again(rank):
     rank.train(1)
     assert rank.saver.save(2, {"w": torch.full((999,), 7.0)}).wait(DEADLINE_S)
-    rank.saver.report_pending()
+    rank.shards.write()
     rank.saver.rescues.write(RescueOrder(0, 2, (Tier.LOCAL,), joins=True, limit_s=DEADLINE_S), [0], pytest.fail, [])
     assert rank.written() == {1: 1, 2: 7}
 
 
-def test_steps_are_written_instead_if_the_writer_cannot_keep_them(rank, monkeypatch):
+def test_a_state_that_is_spread_over_many_ranks_has_them_too(rank, monkeypatch):
     monkeypatch.setattr(writer_client, "MAX_PEERS", -1)
     rank.train(1)
-    for release in list(rank.saver.standbys._unreleased.values()):
-        assert release.wait(DEADLINE_S)
-    rank.train(2)
-    assert rank.possible == [True, False]
+    rank.shards.write()
+    assert rank.written() == {1: 1}
 
 
 def test_a_frozen_writer_keeps_its_buffers_and_a_dead_one_is_replaced(rank, monkeypatch):
     rank.train(1, 2)
     with monkeypatch.context() as patches, stopped(rank.writer):
-        patches.setattr(standby.Standbys.await_dropped, "__defaults__", (0.0,))
+        patches.setattr(standby_shards.StandbyShards.await_dropped, "__defaults__", (0.0,))
         rank.train(3, 4)
         assert not rank.staged._unwritten
         os.kill(rank.writer, signal.SIGKILL)
         patches.setattr(os, "kill", lambda *_: None)
-    rank.saver.standbys.await_dropped()
+    rank.shards.await_dropped()
     rank.train(5)
-    rank.saver.report_pending()
+    rank.shards.write()
     assert rank.written() == {5: 5}

@@ -15,7 +15,6 @@ import torch
 
 import perdure
 from perdure.checkpoint_io.saving import cadence, interval, overlap, precautions, saver
-from perdure.tests.faults import standby_kit
 from perdure.tests.steady import stretch_limits, stretch_wait_for_records
 from perdure.worker_runtime.identity import trackers
 from perdure.worker_runtime.rank.rescue.transfers import await_backup
@@ -38,8 +37,6 @@ def enter_directory():
     os.chdir(os.environ.get("SCRIPT_DIRECTORY", "."))
     if OPTIONS.get("overlap"):
         overlap_small_copies()
-    if OPTIONS.get("standby"):
-        standby_kit.write_only_first_steps()
     if "num_workers" in str(OPTIONS):  # see trainer_kit.own_multiprocessing_directory
         multiprocessing.util.get_temp_dir()
 

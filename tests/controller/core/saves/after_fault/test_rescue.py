@@ -57,7 +57,7 @@ def test_ranks_in_doubt_advance_only_if_all_ranks_can(last, step):
 
 @pytest.mark.parametrize(
     "fault",
-    [{"error": "ResultRejected"}, {"error": "AcceleratorError"}, {"kind": FaultKind.WRONG_PARAMETERS}],
+    [{"error": "ResultRejected"}, {"kind": FaultKind.WRONG_PARAMETERS}],
     ids=str,
 )
 def test_state_that_may_be_wrong_is_not_saved(fault):
@@ -65,6 +65,54 @@ def test_state_that_may_be_wrong_is_not_saved(fault):
     job.fault("n1/0", **fault)
     offer(job, step=7)
     assert job.order("n0").rescue.step == -1
+
+
+XID = HealthFinding(Problem.BROKEN_GPU, "GPU 0 had Xid 79", 0)
+
+
+@pytest.mark.parametrize(
+    ("error", "message", "absent"),
+    [
+        ("AcceleratorError", "an uncorrectable ECC error", (1,)),
+        ("RuntimeError", "CUDA error: unspecified launch failure", (1,)),
+        ("AcceleratorError", "CUDA error: out of memory", ()),
+        ("RuntimeError", "cuDNN error: CUDNN_STATUS_NOT_SUPPORTED", ()),
+    ],
+)
+def test_a_replica_stands_in_for_a_rank_whose_gpu_has_failed(error, message, absent):
+    job = start()
+    job.fault("n1/0", error=error, message=message)
+    offer(job, step=7, backups=((1, 7),))
+    order = job.order("n0").rescue
+    assert (order.step, order.absent) == (7, absent)
+    job.written(7, LOCAL)
+    leave(job)
+    assert job.resumed == (7, "local")
+
+
+def test_the_order_waits_for_the_check_that_finds_a_broken_gpu_and_reaches_save_without_a_spare():
+    job = start(min_world_size=3)
+    job.checked("n1")
+    job.state.roster.agents["n1"].health = msgspec.structs.replace(job.state.roster.agents["n1"].health, round=-1)
+    job.fault("n0/0", peer_error=True)
+    offer(job, step=7, backups=((1, 7),))
+    assert job.order("n0").rescue is None
+    job.checked("n1", XID)
+    order = job.order("n0").rescue
+    assert (order.stand_ins, order.tiers) == (((1, 0),), (LOCAL, DURABLE))
+
+
+@pytest.mark.parametrize(("backups", "is_saved"), [(((1, 7),), True), ((), False)])
+def test_only_a_rescue_that_succeeds_makes_standbys_unnecessary_and_leaves_the_intervals_alone(backups, is_saved):
+    job = start(non_persistent_save_interval="auto")
+    job.gone("n1/0")
+    offer(job, "n0/0", "n2/0", step=7, backups=backups)
+    if is_saved:
+        job.written(7, LOCAL)
+        offer(job, "n0/0", "n2/0", step=7, backups=backups, attempt=1)
+    assert job.order("n0").rescue.is_saved == is_saved
+    leave(job)
+    assert job.order("n0").faults.without_rescued().faults == int(not is_saved)
 
 
 def test_a_rescue_is_deleted_if_a_device_fails_its_health_check_afterwards():

@@ -1,0 +1,129 @@
+"""Which standby checkpoints a failed round keeps, and how long the job waits for them."""
+
+import pytest
+from msgspec.structs import replace
+
+from perdure.controller.core.saves import outcomes
+from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.checkpoints import SaveEvent, StagedShard
+from perdure.protocol.faults import FaultKind
+from perdure.protocol.reports.node_health import HealthFinding, Problem
+from perdure.protocol.reports.standby import StandbyCost
+
+from ...harness import RANK
+from ...harness_with_saves import DURABLE, SavingHarness
+
+XID = HealthFinding(Problem.BROKEN_GPU, "GPU 0 had Xid 79", 0)
+
+
+def start(**settings):
+    """Return a job of two nodes that has committed step 100."""
+    job = SavingHarness((1, 1), replace(RANK, save="/save", save_interval=100, most_recent_k=1, **settings)).open()
+    job.published(100)
+    return job
+
+
+def report(job, step, event, ranks=(0, 1), **fields):
+    for rank in ranks:
+        job.report_saves(f"n{rank}", job.save_report(job.save(step), event, DURABLE, rank, is_standby=True, **fields))
+    for order in job.orders("n0").commit:
+        job.report_saves("n0", job.save_report(order.save, SaveEvent.COMMITTED, DURABLE))
+
+
+def begin(job, step, ranks=(0, 1)):
+    report(job, step, SaveEvent.PROGRESS, ranks, staged=StagedShard("writer"), nbytes=0, seconds=0.0)
+
+
+def write(job, step, ranks=(0, 1)):
+    begin(job, step, ranks)
+    report(job, step, SaveEvent.WRITTEN, ranks)
+
+
+def test_a_standby_outlives_a_failed_gpu_and_is_retained_like_a_rescue():
+    job = start()
+    for step in (110, 120):
+        job.fault("n1/0", error="AcceleratorError", step=step + 5)
+        write(job, step)
+        assert job.pruned("n0", DURABLE) == []
+        job.settle()
+        assert job.resumed == (step, "durable")
+    assert (job.pruned("n0", DURABLE), len(job.logged("standby")), job.state.budget.saves) == ([110], 2, 1)
+    job.published(200)
+    assert sorted(job.pruned("n0", DURABLE)) == [100, 110, 120]
+
+
+@pytest.mark.parametrize("fault", [{"error": "ResultRejected"}, {"kind": FaultKind.WRONG_PARAMETERS}], ids=str)
+@pytest.mark.parametrize("written", ["before the evidence", "after it", "never"])
+def test_evidence_of_wrong_results_forbids_it(fault, written):
+    job = start()
+    job.fault("n0/0")
+    begin(job, 110)
+    if written == "before the evidence":
+        write(job, 110)
+    job.fault("n1/0", **fault)
+    if written == "after it":
+        write(job, 110)
+        assert len(job.logged("checkpoint")) == 1
+    job.settle()
+    assert (job.resumed, len(job.logged("no_rescue"))) == ((100, "durable"), 1)
+
+
+@pytest.mark.parametrize(("failed_at", "resumed"), [(115, 110), (116, 110), (117, 114)])
+def test_a_job_cannot_advance_by_one_step_for_each_crash(failed_at, resumed):
+    job = start()
+    for step, kept in ((115, 110), (failed_at, 114)):
+        job.fault("n1/0", error="FloatingPointError", step=step)
+        write(job, kept)
+        job.settle()
+    assert job.resumed == (resumed, "durable")
+
+
+@pytest.mark.parametrize(("holders", "step"), [((0, 1), 111), ((0,), 110)])
+def test_only_the_newest_that_all_ranks_have_is_carried(holders, step):
+    job = start()
+    job.fault("n1/0")
+    begin(job, 110)
+    begin(job, 111, holders)
+    job.settle()
+    assert [save.step for save in job.resume().carried] == [step]
+
+
+def test_one_that_precedes_a_complete_checkpoint_is_not_committed():
+    job = start()
+    job.fault("n1/0")
+    write(job, 99)
+    assert (job.pruned("n0", DURABLE), len(job.logged("checkpoint"))) == ([99], 1)
+
+
+@pytest.mark.parametrize("event", [SaveEvent.WRITTEN, SaveEvent.FAILED])
+def test_the_lone_shard_of_a_dead_rank_is_no_failed_checkpoint(event):
+    job = start()
+    job.fault("n1/0")
+    report(job, 110, event, [1])
+    job.settle()
+    assert (job.state.saves.tallies[DURABLE].tried_count, outcomes.unstored(job.state)) == (1, "")
+
+
+@pytest.mark.parametrize("reason", ["no spare", "a stop"])
+def test_the_job_ends_only_when_it_has_reached_save_however_slow_that_is(reason):
+    job = start(min_world_size=2)
+    job.do(StandbyCost(0, 0.1, 1.0))
+    job.fault("n1/0", error="AcceleratorError")
+    if reason == "a stop":
+        job.stop()
+    else:
+        job.checked("n1", XID)
+    begin(job, 101)
+    report(job, 101, SaveEvent.PROGRESS, nbytes=1, total_bytes=40, write_s=1.0)
+    job.gate(*job.seats)
+    assert job.phase is JobPhase.ABORTING
+    report(job, 101, SaveEvent.WRITTEN)
+    assert (job.phase is JobPhase.ABORTING, len(job.logged("checkpoint"))) == (False, 2)
+
+
+def test_the_next_round_gets_the_measurements_and_the_rate_of_faults():
+    job = start()
+    cost = StandbyCost(0, 0.05, 10.0)
+    job.do(cost)
+    job.restart()
+    assert (job.order("n1").standby_cost, job.order("n1").faults.faults) == (cost, 1)
