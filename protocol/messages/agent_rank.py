@@ -252,7 +252,8 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     is_elastic: bool = False
     first_round: int = 0
     first_epoch: int = 0
-    standby_is_given: bool = False
+    given: tuple[str, ...] = ()
+    """The names of the settings that the user has given."""
     standby_cost: StandbyCost | None = None
     """What earlier rounds have measured about standby checkpoints."""
     interval_is_off: bool = False

@@ -483,7 +483,6 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The answer to the ranks' offers to save the last finished step of `round`, once it is decided."""
     own_handlers: bool = False
     """Some rank's own signal handler gets the stop signal. Valid with `stop_step`."""
-    standby_is_given: bool = False
     standby_cost: StandbyCost | None = None
     """What earlier rounds have measured about standby checkpoints."""
     is_debugged: bool = False

@@ -17,6 +17,7 @@ SCRIPTS = [
     "restart.py",
     "overhead.py",
     "step_cost.py",
+    "standby.py",
     "scale.py",
     "report_bursts.py",
     "stragglers.py",

@@ -52,7 +52,7 @@ TABLE = {
     "precaution": (PRECAUTION, {"on_busy": "wait"}, "precaution", BOTH, "overlapped", "skip"),
     "local precaution": (PRECAUTION | LOCAL_STEP, {"on_busy": "wait"}, "precaution", BOTH, "blocking", "wait"),
     "precaution at a stop": (PRECAUTION | {"is_stopping": True}, {}, "stop", BOTH, "blocking", "supersede"),
-    "standby": ({"is_standby": True}, {"on_busy": "wait"}, "standby", LOCAL, "overlapped", "skip"),
+    "standby": ({"is_standby": True}, {"on_busy": "wait"}, "standby", BOTH, "overlapped", "skip"),
 }
 
 

@@ -192,7 +192,7 @@ class Checkpoints:
             node_ranks=enter.local_world_size,
             store=partial(_store_of, enter, self._note),
             faults=enter.faults,
-            standby_is_given=enter.standby_is_given,
+            standby_is_given="standby_interval" in enter.given,
             standby_cost=enter.standby_cost,
             steps=current_check(),
             interval_is_off=enter.interval_is_off,

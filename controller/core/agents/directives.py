@@ -176,7 +176,6 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         doubted=round.validation.doubted_steps,
         chaos=round.chaos,
         faults=job.fault_rate if job.has_automatic_interval else NO_FAULTS,
-        standby_is_given="standby_interval" in job.sources,
         standby_cost=job.speeds.standby_cost.get(job.completed),
         waiting=round.activities.waiting,
         work=round.activities.work,

@@ -233,7 +233,7 @@ def enter_message(local: LocalSlot, assignment: SlotAssignment, directive: Direc
         doubted=directive.doubted,
         chaos=tuple(fault for fault in directive.chaos if fault.rank_in(directive.world_size) == assignment.rank),
         faults=directive.faults,
-        standby_is_given=directive.standby_is_given,
+        given=directive.given,
         standby_cost=directive.standby_cost,
         interval_is_off=directive.interval_is_off,
         group_rank=directive.group_rank,
