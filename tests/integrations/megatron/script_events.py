@@ -3,6 +3,8 @@
 A script's only argument is a JSON list of "kind:rank:step" strings. A callback causes each of these events, once per
 working directory. A run without events is the reference, which needs neither checkpoints nor restarts.
 
+With "barrier:step", all ranks reach that step before its events.
+
 If the variable IN_PROCESS is 1, the script turns on Megatron's in-process restart.
 """
 
@@ -74,6 +76,8 @@ def wait_for(path):
 
 
 def before_step(step):
+    if f"barrier:{step}" in EVENTS:
+        torch.distributed.barrier()
     if is_due("hang", step):
         time.sleep(FOREVER_S)
     if is_due("hold", step):

@@ -12,6 +12,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from perdure.protocol.exit_codes import ExitCode
+
 from ...gpu.machines import PYTHON
 from ...slurm.harness import SlurmJob, heal, kill_node, node_daemon, slurm, until
 from ...suites import in_release
@@ -27,28 +29,41 @@ PLAIN_LINE = """
     bash -c 'RANK=$SLURM_PROCID LOCAL_RANK=$SLURM_PROCID WORLD_SIZE=2 exec python train.py "$0"'
 """
 """Megatron-LM does not read its rank from Slurm's variables. Its first barrier uses the GPU with the rank's number."""
-LINE = """
-    srun --nodes=4 --ntasks-per-node=1 --no-kill --kill-on-bad-exit=0
-    perdure run --framework megatron --nproc 1 --active-world-size 2 --soft-timeout 30
-    --run-dir run --network-interface lo train.py
+BATCH_SCRIPT = r"""#!/bin/bash
+#SBATCH --nodes=4 --ntasks-per-node=1 --no-kill --requeue --open-mode=append
+srun --no-kill --kill-on-bad-exit=0 \
+    perdure run --framework megatron --nproc 1 --active-world-size 2 --soft-timeout 30 --standby-interval 1 \
+    --run-dir run --network-interface lo train.py "$1"
+code=$?
+[ $code != 75 ] || perdure requeue --run-dir run
+exit $code
 """
-EVENTS = ["raise:1:4", "hang:0:8", "hold:0:12", "kill:0:12", "sticky:1:14", "hold:1:16", "hold:0:17", "hold:1:19"]
+"""Two nodes are spares. The interval of the standby checkpoints is fixed, so that no measured time decides a step."""
+EVENTS = [
+    "raise:1:4",
+    "hang:0:8",
+    *("barrier:11", "kill:0:11"),
+    "sticky:1:13",
+    *("barrier:15", "hold:1:15"),
+    "hold:1:17",
+    *("barrier:18", "hold:0:18"),
+]
 ROOT_CAUSES = [
     (1, "exception", "RuntimeError: on purpose"),
     (0, "soft_hang", "no progress"),
     (0, "signal", "SIGKILL"),
     (1, "exception", "CUDA error: device-side assert"),
     (1, "health_check", "Xid 79"),
-    (0, "node_lost", "is lost"),
+    (1, "node_lost", "is lost"),
 ]
-"""The rank, the kind and a part of the description of each fault."""
+"""The rank, the kind and a part of the description of each fault from which the first attempt recovers."""
 LINE_WITHOUT_SPARE = """
     srun --nodes=2 --ntasks-per-node=1 --kill-on-bad-exit=0
-    perdure run --framework megatron --nproc 1 --run-dir run --network-interface lo train.py
+    perdure run --framework megatron --nproc 1 --standby-interval 1 --run-dir run --network-interface lo train.py
 """
 EVENTS_IN_EVALUATIONS = [
     "raise:1:3",
-    *("hold:0:7", "kill:0:7"),
+    *("barrier:7", "hold:0:7", "kill:0:7"),
     *("slow:0:8", "hold_in_evaluation:0:9", "raise_in_evaluation:0:9"),
     "hold_in_evaluation:0:18",
 ]
@@ -113,6 +128,18 @@ def launched(job, line, events, env):
             srun.wait()
 
 
+@contextmanager
+def submitted(job, events, env):
+    script = job.folder / "job.sbatch"
+    script.write_text(BATCH_SCRIPT)
+    command = "sbatch", "--parsable", f"--output={job.output}", str(script), json.dumps(events)
+    job.id = subprocess.check_output(command, cwd=job.folder, env=env, text=True, timeout=WITHIN_S).strip()
+    try:
+        yield
+    finally:
+        job.clean_up()
+
+
 def plain_weights(folder, script, env):
     """Return the final weights of the same script without perdure and without faults."""
     job = job_in(folder, script)
@@ -125,14 +152,23 @@ def plain_weights(folder, script, env):
     return weights(job)
 
 
-def node_of(job, srun, event):
+def node_of(job, event):
     """Wait for one of `EVENTS`, and return the node on which it has happened."""
 
     def node():
-        assert srun.poll() is None, job.story()
+        assert not job.verdict(), job.story()
         return (job.folder / event).exists() and (job.folder / event).read_text()
 
     return until(node, job.story, WITHIN_S)
+
+
+def fail_gpu(job, gpus, *, rank, step):
+    """Let the GPU of a rank that is held before `step` fall off the bus, and return its node."""
+    node = node_of(job, f"hold:{rank}:{step}")
+    gpus.xid(0, 79, node=node)
+    gpus.lost(0, node=node)
+    (job.folder / f"continue:{step}").touch()
+    return node
 
 
 def errors_in_log(job):
@@ -146,9 +182,9 @@ def wait_for_checkpoint(job, step):
 
 def check_root_causes_in_log(job):
     expected = [("fault", 1), ("hang", 0), ("fault", 0), ("fault", 1), ("fault", 1), ("node_lost", None)]
-    errors = errors_in_log(job)
-    errors.remove(("slot_empty", None))  # the agent may report the Xid before or after the rank's error
-    assert errors == expected, job.story()
+    # The agent may report an Xid before or after the rank's error.
+    errors = [error for error in errors_in_log(job) if error[0] not in ("slot_empty", "ended")]
+    assert errors == [*expected, ("fault", 0)], job.story()
     assert [(line["rank"], line["kind"]) for line in job.log("recovered")] == [each[:2] for each in ROOT_CAUSES]
     assert re.search("never entered all_reduce .* rank 1 waits", job.log("hang")[0]["text"])
 
@@ -157,7 +193,7 @@ def check_root_causes_in_inspect(job, programs):
     command = str(programs / "perdure"), "inspect", str(job.run_dir)
     *failed, _ = map(json.loads, slurm(*command, "--json").splitlines())
     rows = re.findall(r"^\d\d:\d\d:\d\d +\d+ +rank (\d+): (.*)", slurm(*command), re.MULTILINE)
-    for round, (named, row), (rank, kind, text) in zip(failed, rows, ROOT_CAUSES, strict=True):
+    for round, (named, row), (rank, kind, text) in zip(failed, rows[:-1], ROOT_CAUSES, strict=True):
         assert (round["cause"]["rank"], round["cause"]["kind"], round["companions"]) == (rank, kind, [])
         assert int(named) == rank
         assert text in row
@@ -177,7 +213,7 @@ def check_processes(job, *, in_process):
     """With the in-process restart, only the SIGKILL, both errors of a GPU and the lost node cost a process."""
     first_rounds = [[0, 1, 2, 3, 4, 5, 6]] * 2
     if in_process:
-        first_rounds = [[0, 0, 0, 3, 3, 3, 6], [0, 0, 0, 0, 4, 5, 5]]
+        first_rounds = [[0, 0, 0, 3, 3, 3, 3], [0, 0, 0, 0, 4, 5, 6]]
     for rank, expected in enumerate(first_rounds):
         pids = [each["pid"] for each in reports(job, "begin") if each["rank"] == rank]
         assert [pids.index(pid) for pid in pids] == expected, job.story()
@@ -189,38 +225,35 @@ def test_bridge_survives_every_kind_of_fault_with_the_bits_of_plain_bridge(env, 
     job_env = env | {"IN_PROCESS": str(int(in_process))}
     lost = []
     try:
-        with launched(job, LINE, EVENTS, job_env) as srun:
-            node_of(job, srun, "hold:0:12")
-            wait_for_checkpoint(job, 10)
-            (job.folder / "continue:12").touch()
-            broken = node_of(job, srun, "hold:1:16")
-            wait_for_checkpoint(job, 15)
-            gpus.xid(0, 79, node=broken)
-            gpus.lost(0, node=broken)
-            (job.folder / "continue:16").touch()
-            lost.append(node_of(job, srun, "hold:0:17"))
+        with submitted(job, EVENTS, job_env):
+            replaced = fail_gpu(job, gpus, rank=1, step=15)
+            lost.append(node_of(job, "hold:1:17"))
+            wait_for_checkpoint(job, 14)
             kill_node(*lost)
             slurm("scontrol", "update", f"nodename={lost[0]}", "state=down", "reason=lost")
-            assert node_of(job, srun, "hold:1:19") not in lost
-            slurm("scancel", "--signal=TERM", f"{job.id}.0")
-            until(lambda: job.log("stop_step"), job.story)
-            (job.folder / "continue:19").touch()
-            srun.wait(WITHIN_S)
-            assert (job.verdict()["code"], tracked_step(job)) == (128 + signal.SIGTERM, 19), job.story()
+            without_spare = fail_gpu(job, gpus, rank=0, step=18)
+
+            # The requeued job stays pending until the lost node is back.
+            until(lambda: job.slurm_state()["JobState"] == "PENDING", job.story, WITHIN_S)
+            assert (job.verdict()["code"], tracked_step(job)) == (ExitCode.REQUEUE, 17), job.story()
+            check_root_causes_in_log(job)
+            check_root_causes_in_inspect(job, tmp_path / "venv" / "bin")
+            check_processes(job, in_process=in_process)
+            check_xid(job, replaced)
+
+            slurm("scontrol", "hold", job.id)  # `heal` waits for an idle node
+            heal(lost)
+            for node in (replaced, without_spare):
+                gpus.lost(0, on=False, node=node)
+            slurm("scontrol", "release", job.id)
+            until(lambda: reports(job, "end"), job.story, WITHIN_S)
+            assert job.wait_end() == ("COMPLETED", "0:0"), job.story()
     finally:
         heal(lost)
-    check_root_causes_in_log(job)
-    check_root_causes_in_inspect(job, tmp_path / "venv" / "bin")
-    check_processes(job, in_process=in_process)
-    check_xid(job, broken)
-
-    gpus.lost(0, on=False, node=broken)
-    with launched(job, LINE, EVENTS, job_env) as srun:
-        assert srun.wait(WITHIN_S) == 0, job.story()
     assert errors_in_log(job) == []
 
-    # The exception and the hang lose no finished step. After the other faults, a part of the state is gone.
-    assert resumed_from(job) == [0, 3, 7, 10, 10, 15, 15, 19], job.story()
+    # No periodic checkpoint is ever due. Only the lost node costs finished steps, because its memory is gone.
+    assert resumed_from(job) == [0, 3, 7, 10, 12, 14, 14, 17], job.story()
     assert all(each["setup"] == ["nccl", "cuda", "torch.bfloat16", True] for each in reports(job, "begin"))
     assert {each["chunks"] for each in reports(job, "begin")} == {2}
     assert weights(job) == plain_weights(tmp_path / "plain", BRIDGE, env)
@@ -234,16 +267,15 @@ def test_faults_and_a_preemption_in_evaluations_lose_at_most_one_step(env, tmp_p
     job = job_in(tmp_path / "job", script)
     job_env = env | {"IN_PROCESS": str(int(in_process))}
     with launched(job, LINE_WITHOUT_SPARE, EVENTS_IN_EVALUATIONS, job_env) as srun:
-        node_of(job, srun, "hold:0:7")
-        wait_for_checkpoint(job, 5)
+        node_of(job, "hold:0:7")
         assert len({each["pid"] for each in reports(job, "begin")}) == (2 if in_process else 4)
         (job.folder / "continue:7").touch()
 
-        node_of(job, srun, "hold_in_evaluation:0:9")
+        node_of(job, "hold_in_evaluation:0:9")
         wait_for_checkpoint(job, 8)
         (job.folder / "continue:9").touch()
 
-        node_of(job, srun, "hold_in_evaluation:0:18")
+        node_of(job, "hold_in_evaluation:0:18")
         slurm("scancel", "--signal=TERM", f"{job.id}.0")
         until(lambda: job.log("stop_step"), job.story)
         (job.folder / "continue:18").touch()
@@ -254,6 +286,6 @@ def test_faults_and_a_preemption_in_evaluations_lose_at_most_one_step(env, tmp_p
 
     with launched(job, LINE_WITHOUT_SPARE, EVENTS_IN_EVALUATIONS, job_env) as srun:
         assert srun.wait(WITHIN_S) == 0, job.story()
-    assert resumed_from(job) == [0, 2, 5, 8, stopped_at], job.story()
+    assert resumed_from(job) == [0, 2, 6, 8, stopped_at], job.story()
     assert all(each["setup"] == ["nccl", "cuda", "torch.bfloat16", True] for each in reports(job, "begin"))
     assert weights(job) == plain_weights(tmp_path / "plain", script, env)

@@ -24,7 +24,7 @@ ARGUMENTS = """
     --transformer-impl local --no-persist-layer-norm
     --no-masked-softmax-fusion --no-gradient-accumulation-fusion --no-rope-fusion
 """
-CHECKPOINTS = "--save checkpoints --load checkpoints --save-interval 5"
+CHECKPOINTS = "--save checkpoints --load checkpoints --save-interval 500"
 
 
 def datasets(sizes):

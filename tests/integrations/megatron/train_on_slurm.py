@@ -63,7 +63,7 @@ def configuration():
     config.checkpoint.save = config.checkpoint.load = None
     if EVENTS:
         config.checkpoint.save = config.checkpoint.load = "checkpoints"
-        config.checkpoint.save_interval = 5
+        config.checkpoint.save_interval = 500
     if IN_PROCESS:
         config.inprocess_restart = InProcessRestartConfig(enabled=True, soft_timeout=30.0)
     return config
