@@ -22,7 +22,7 @@ from .checkpoint_saves import MegatronSaves
 from .checkpoint_writer import PerdureWriter, log_delegation
 from .commands import OWN_ROLLBACK, declare_limits
 from .framework import Framework
-from .settings import warn_once
+from .settings import has_automatic_local_interval, warn_of_automatic_local_interval, warn_once
 from .training_fields import jobs_path
 
 OPTIONAL_INTERNALS = ("_extra_state",)
@@ -118,7 +118,8 @@ class StageCheckpoints:
         if is_offered or (self._choice is WriterChoice.ASKED_FOR and is_same_directory(self._save, self._job_save)):
             if checkpoint.async_save or is_offered:  # the launcher may turn async_save on
                 settings["on_busy"] = "wait"  # Megatron never skips a checkpoint
-            if (checkpoint.save_interval or 0) > (local_interval or 0):
+            local_steps = local_interval if isinstance(local_interval, int) else 0
+            if (checkpoint.save_interval or 0) > local_steps:
                 settings["save_interval"] = checkpoint.save_interval
             if (checkpoint.most_recent_k or 0) > 0:
                 settings["most_recent_k"] = checkpoint.most_recent_k
@@ -144,7 +145,9 @@ class StageCheckpoints:
         saves = MegatronSaves(round, framework, origin)
         writer = self._writer(round, framework, origin, saves)
         _declare_limits(round, framework, has_writer=writer is not None, is_restart=is_restart)
-        if not has_local:
+        if writer is None:
+            warn_of_automatic_local_interval(round)
+        if not has_local or has_automatic_local_interval(round):  # perdure's writer never omits a part of the state
             for part in omitted_state(checkpoint):
                 option = framework.option(f"save_{part}", value=False)
                 text = "no exact resume is possible, so a fault after the first save ends the job"

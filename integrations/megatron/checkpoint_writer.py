@@ -2,12 +2,16 @@
 
 The update block runs from the optimizer's step to the step boundary, where Megatron decides whether to save. Megatron
 still does the loads (`checkpoint_loads.py`), and the saves that perdure's writer does not cover.
+
+Megatron knows nothing of standby checkpoints, nor of the local ones of an automatic interval. Its own save would gather
+the weights, wait at barriers, log and run callbacks. These checkpoints follow its decision, so that they never take the
+step or the staging buffer of one that it saves.
 """
 
 import threading
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
@@ -24,6 +28,7 @@ from ...protocol.checkpoints import Tier
 from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.updates import LongWork, MarkedUpdates
+from ...worker_runtime.training.checkpointer import checkpointer_of
 from .checkpoint_directory import (
     beyond_most_recent,
     delete_checkpoints,
@@ -40,7 +45,7 @@ from .checkpoint_search import unloadable_steps
 from .checkpoint_state import MegatronState, layout_of
 from .commands import declare_limits
 from .framework import Framework
-from .settings import warn_once
+from .settings import has_automatic_local_interval, warn_of_automatic_local_interval, warn_once
 
 POLL_S = 0.02
 
@@ -103,7 +108,7 @@ class PerdureWriter:
 
     def connect(self, loop: Any, patches: Patches) -> None:
         """Follow the step boundaries in Megatron's module `loop`, until `patches` ends."""
-        patches.before(loop, "checkpoint_and_decide_exit", self._at_step_boundary)
+        patches.wrap(loop, "checkpoint_and_decide_exit", self._decide_exit)
         patches.callback(self._updates.abandon)
 
     def after_initialization(self) -> None:
@@ -130,6 +135,7 @@ class PerdureWriter:
         self._source = None
         self._updates.abandon()
         log_delegation(self._round, self._framework, why)
+        warn_of_automatic_local_interval(self._round)
         declare_limits(self._round, self._config, {}, saves_itself=True)
         self._framework.start_workers()
 
@@ -179,6 +185,28 @@ class PerdureWriter:
         if (step + 1) % validation.eval_interval or step + 1 < first_step:
             return LongWork.NONE
         return LongWork.EVALUATION
+
+    def _decide_exit(self, original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
+        """Replace Megatron's `checkpoint_and_decide_exit`, which saves the step if it is due or the loop exits."""
+        self._at_step_boundary()
+        exits = original(*args, **kwargs)
+        # Until the check, the optimizer has no state, and the checkpoints may yet be left to Megatron.
+        if self._source is not None and self._is_checked and not exits:
+            self._protect_step(self._source)
+        return exits
+
+    def _protect_step(self, source: MegatronState) -> None:
+        """Save an automatic local checkpoint or stage a standby checkpoint, if one is due."""
+        checkpointer = checkpointer_of(self._round)
+        step = self._framework.step
+        is_last = step == self._framework.config.train.train_iters  # Megatron saves it after its loop
+        is_saved = is_last or step in (self._saves.saved_step, self._precaution_step)
+        checkpointer.expect_standby()
+        if has_automatic_local_interval(self._round):
+            is_due = checkpointer.due(step)  # this call also times the steps
+            if is_due and not is_saved:
+                checkpointer.save(step, self._assemble(source))
+        checkpointer.stand_by(step, lambda: source.assemble(source.parts()), is_saved=is_last)
 
     def _at_step_boundary(self) -> None:
         """End the update. Save the step of a stop now, because a planned restart is called off if that fails."""

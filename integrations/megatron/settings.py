@@ -114,6 +114,8 @@ def adopt_job_settings(blocks: Blocks, round: Round) -> None:
             setattr(checkpoint, name, getattr(settings, name))
     if missing := missing_for_local_checkpoints(checkpoint):
         warn_once(round, f"no local checkpoints are written: the checkpoint configuration also needs {missing}")
+    if has_automatic_local_interval(round):  # perdure's writer then chooses the steps
+        checkpoint.non_persistent_save_interval = None
     if settings.non_persistent_local_ckpt_dir is None and checkpoint.non_persistent_ckpt_type == "local":
         checkpoint.non_persistent_ckpt_type = checkpoint.non_persistent_save_interval = None
     if round.rank == 0 and settings.calc_ft_timeouts and settings.ft_state_dir is not None:
@@ -128,6 +130,17 @@ def missing_for_local_checkpoints(checkpoint: Any) -> str:
     missing = [] if kind else ['non_persistent_ckpt_type = "local"']
     needed = ("non_persistent_local_ckpt_dir", "non_persistent_save_interval", "save")
     return " and ".join(missing + [name for name in needed if not getattr(checkpoint, name)])
+
+
+def has_automatic_local_interval(round: Round) -> bool:
+    return round.settings.non_persistent_save_interval == "auto"
+
+
+def warn_of_automatic_local_interval(round: Round) -> None:
+    """Call this if Megatron writes the checkpoints. That may show only after the first step, so it ends no job."""
+    if has_automatic_local_interval(round):
+        why = "non_persistent_save_interval = auto needs perdure's writer"
+        warn_once(round, f"no local checkpoints are written, because {why}: set a number of steps")
 
 
 def warn_once(round: Round, text: str) -> None:
@@ -152,9 +165,8 @@ def _adopt_launchers_settings(blocks: Blocks, round: Round) -> None:
     """Adopt the settings that the script does not send, because the controller would act on them as well."""
     settings = round.settings
     checkpoint = blocks["checkpoint"]
-    for name in ("save_interval", "non_persistent_save_interval"):
-        if isinstance(interval := getattr(settings, name), str):
-            raise ValueError(f"{name} = {interval}: Megatron needs a number of steps")
+    if isinstance(settings.save_interval, str):
+        raise ValueError(f"save_interval = {settings.save_interval}: Megatron needs a number of steps")
     if is_url(settings.save):
         raise ValueError(f"save = {settings.save}: Megatron's checkpoints need a directory, not an object store")
     if settings.save is not None and not is_scripts_save():

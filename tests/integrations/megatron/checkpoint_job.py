@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import perdure.megatron  # noqa: F401  (the launcher looks for this import)
+from perdure.checkpoint_io.saving import overlap
 from perdure.tests.integrations.megatron import bridge_imports, tiny_bridge
 
 # isort: split
@@ -41,6 +42,22 @@ def imitate_transformer_engine():
         kind.step, kind.__setstate__ = fused_step, torch.optim.Optimizer.__setstate__
     ColumnParallelLinear.get_extra_state = lambda self: torch.empty(0, dtype=torch.uint8)
     ColumnParallelLinear.get_extra_state.__module__ = "transformer_engine.pytorch.module.base"
+
+
+def overlap_small_copies():
+    """Copy this small model's state during the next step, like a large one, and report the outcome of each copy."""
+    start = overlap.Overlap.start
+
+    def start_and_report(self, copy, then):
+        def report(failure):
+            with open("reports.jsonl", "a") as file:
+                file.write(json.dumps({"word": "overlapped", "has_failed": bool(failure)}) + "\n")
+            then(failure)
+
+        start(self, copy, report)
+
+    overlap.LEAST_BYTES = 1024
+    overlap.Overlap.start = start_and_report
 
 
 class Checkpoints(Callback):
@@ -91,5 +108,7 @@ if __name__ == "__main__":
     callback = Saves if given.pop("reports_saves", False) else Checkpoints
     if given.pop("fused", False):
         imitate_transformer_engine()
+    if given.pop("overlaps_copies", False):
+        overlap_small_copies()
     for stage in given.pop("stages", [{}]):
         tiny_bridge.main(given | stage, [callback((given | stage)["faults"])])

@@ -48,7 +48,7 @@ def test_in_process_restart_with_a_spare_survives_each_kind_of_fault(pretrain, u
     train = {**SHORT, "exit_signal_handler": True, "exit_signal_handler_for_dataloader": True}
     faults = ("raise:1:2", "kill:0:6", "hang:1:8", "preempt:0:9")
     given = options(layout, faults, inprocess_restart=restart, train=train)
-    job = pretrain(given, nproc=size + 1)
+    job = pretrain(given, nproc=size + 1, standby_interval="off")
     assert job.wait_end(DEADLINE_S) == 128 + signal.SIGTERM
     assert resumed_from(job) == [0, 1, 4, 7]
     assert resume_results(job) == ["unverified", "verified", "unverified"], "only the kill repeats a loss"

@@ -101,23 +101,23 @@ def results(job):
         ),
     ],
 )
-def test_an_exception_loses_no_step_and_plain_bridge_continues_from_the_rescue(pretrain, plain, needs, blocks):
+def test_an_exception_and_a_kill_lose_no_step_and_plain_bridge_continues(pretrain, plain, needs, blocks):
     def given(*faults, **checkpoint):
         checkpoint |= {"verify_integrity": True, "async_save": False, "save_interval": 3}
         common = {"train": {"train_iters": 6}, "validation": {"eval_iters": 0}, "checkpoint": checkpoint}
         return options("dp", faults, **common, **blocks) | needing(*needs)
 
     expected = results(plain(given(save=None, load=None), script=SCRIPT))
-    faulty = given("raise_after_backward:1:3", "raise:0:5")
+    faulty = given("raise_after_backward:1:3", "barrier:5", "kill:0:5")
     faulty["blocks"]["inprocess_restart"] = IN_PROCESS
-    job = pretrain(faulty, script=SCRIPT, max_iterations=2, megatron_untested="mxfp8" in needs)
+    job = pretrain(faulty, script=SCRIPT, max_iterations=2, standby_interval=1, megatron_untested="mxfp8" in needs)
     assert job.wait_end(DEADLINE_S) != 0
     assert not lines(job, "writes the checkpoints itself")
     assert (resumed_from(job), tracked_step(job)) == ([0, 2], 4), job.output()[-6000:]
     assert lines(job, "perdure checkpoints verify")
 
-    rescue = given(save=None, load=str(job.home / "checkpoints"))
-    continued = plain(rescue, home="continued", script=SCRIPT)
+    standby = given(save=None, load=str(job.home / "checkpoints"))
+    continued = plain(standby, home="continued", script=SCRIPT)
     assert (resumed_from(continued), results(continued)) == ([4], expected)
 
 

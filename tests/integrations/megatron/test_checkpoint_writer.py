@@ -59,11 +59,11 @@ def problems(checkpoint):
 
 
 @pytest.mark.timed
-def test_an_exception_and_a_hang_lose_no_step_and_plain_bridge_continues(pretrain, plain, undisturbed, tmp_path):
-    faults = ("raise_in_first_layer:1:3", "hang:0:4", "kill:1:6", "preempt:0:9")
+def test_an_exception_a_hang_and_a_kill_lose_no_step_and_plain_bridge_continues(pretrain, plain, undisturbed, tmp_path):
+    faults = ("raise_in_first_layer:1:3", "hang:0:4", "barrier:6", "kill:1:6", "preempt:0:9")
     given = options("dp", faults, train=SHORT, checkpoint={**WRITER, "load": None, "most_recent_k": 2})
-    job = run(pretrain, given | {"reports_saves": True}, 128 + signal.SIGTERM, soft_timeout=10)
-    assert resumed_from(job) == [0, 2, 3, 4]
+    job = run(pretrain, given | {"reports_saves": True}, 128 + signal.SIGTERM, soft_timeout=10, standby_interval=1)
+    assert resumed_from(job) == [0, 2, 3, 5]
     assert tracked_in_callbacks(job) == [4, 8, 9]
     assert steps(job, having="manifest.json") == [8, 9]
 
@@ -190,8 +190,9 @@ def test_a_state_with_the_structure_of_transformer_engine_resumes_exactly(pretra
         return options("dp", faults, train=SHORT, checkpoint=checkpoint) | {"fused": True}
 
     expected = weights(plain(fused(save=None, load=None), script=SCRIPT))
-    job = run(pretrain, fused("raise_after_backward:1:3", "kill:0:6", async_save=False))
-    assert (resumed_from(job), weights(job)) == ([0, 2, 4], expected)
+    given = fused("raise_after_backward:1:3", "barrier:6", "kill:0:6", async_save=False)
+    job = run(pretrain, given, standby_interval=1)
+    assert (resumed_from(job), weights(job)) == ([0, 2, 5], expected)
     given = fused(save=None, load=str(job.home / "checkpoints/iter_0000008"))
     assert weights(plain(given, home="continued", script=SCRIPT)) == expected
 

@@ -56,10 +56,10 @@ def base(plain, tmp_path_factory):
 @pytest.mark.gpus(3)
 def test_a_job_obeys_commands_and_survives_faults_and_plain_megatron_continues(pretrain, plain, tmp_path):
     root = tmp_path / "home" / "checkpoints"
-    faults = ["nan:1:2", *holds(3, 6), "raise_in_forward:0:5", "kill:1:7", "preempt:0:10"]
+    faults = ["nan:1:2", *holds(3, 6), "raise_in_forward:0:5", "barrier:9", "kill:1:9", "preempt:0:10"]
     logs = f"--tensorboard-dir {tmp_path / 'events'} --exit-duration-in-mins 600"
     given = {"arguments": f"--enable-ft-package {OVERLAPS} {logs}", "faults": faults}
-    settings = {"save": root, "save_interval": 6, "active_world_size": 2}
+    settings = {"save": root, "save_interval": 6, "active_world_size": 2, "standby_interval": 1}
     job = pretrain(given, nproc=3, script=SCRIPT, granularity="rank", recovery_timeout=60, **settings)
     wait_before(job, 3)
     assert "step 3 is committed" in save(job, 3, "--keep")
@@ -70,7 +70,7 @@ def test_a_job_obeys_commands_and_survives_faults_and_plain_megatron_continues(p
     assert "resumes from step 3" in ask(job, "rollback", 3)
     release(job, 6)
     assert job.wait_end(DEADLINE_S) == 128 + signal.SIGTERM, job.output()[-6000:]
-    assert resumed_from(job) == [0, 4, 3, 6]
+    assert resumed_from(job) == [0, 4, 3, 8]
     assert resume_results(job)[1] == "verified", "the rollback repeats step 4"
     assert {each["nvls"] for each in reports(job, "begin")} == {None}
     assert len({each["start_time"] for each in reports(job, "begin") if each["rank"] == 0}) == 1
@@ -92,7 +92,7 @@ def test_a_growing_batch_is_relaunched_until_a_requested_exit_and_one_fault_is_i
     injector = "--fault-injector-ranks 0 --fault-injector-fault-types sigkill --fault-injector-fault-delay 0"
     arguments = f"{schedule} {SAVES} {mode} {injector} --fault-injector-delay-start-iteration 0"
     given = {"arguments": arguments, "faults": ["hang_in_first_round:0:2"]}  # the signal may be late
-    job = run(pretrain, given, nproc=nproc, max_rank_faults=2)
+    job = run(pretrain, given, nproc=nproc, max_rank_faults=2, standby_interval="off")
     assert (resumed_from(job), tracked_step(job), len(job.log("recovered"))) == ([0, 0, 2], 4, 1)
     assert weights(job) == weights(plain({"arguments": schedule}, nproc=nproc, script=SCRIPT))
 
@@ -221,13 +221,13 @@ def test_an_evaluation_and_another_model_find_the_checkpoint_of_perdures_writer(
             [0, 3],
         ),
         in_release("--load {} --no-load-optim --no-load-rng", SAVES, ["raise:0:6"], [2, 5]),
-        in_release("", SAVES, ["kill:0:6"], [0, 4]),
+        in_release("", SAVES, ["kill:0:6"], [0, 5]),
     ],
     ids=["finetune", "pretrained_and_local", "no_load_optim", "no_load"],
 )
 def test_options_for_the_first_load_apply_once(pretrain, plain, base, first_load, saves, faults, steps):
     first_load = first_load.format(base)
-    job = pretrain({"arguments": f"{first_load} {saves}", "faults": faults}, nproc=1, script=SCRIPT)
+    job = pretrain({"arguments": f"{first_load} {saves}", "faults": faults}, nproc=1, script=SCRIPT, standby_interval=1)
     assert job.wait_end(DEADLINE_S) == 0
     assert resumed_from(job) == steps
     assert weights(job) == weights(plain({"arguments": first_load}, nproc=1, script=SCRIPT))

@@ -2,7 +2,8 @@
 
 blocks: fields by the block of Bridge's configuration, such as {"ft": {"enable_ft_package": true}}
 home: the working directory
-faults: "kind:rank:step" strings. Each fault happens once per directory.
+faults: "kind:rank:step" strings. Each fault happens once per directory. With "barrier:step", all ranks reach that
+    step before its faults, so that they have staged the standby checkpoint of the previous one.
 step_s, slow_rank: extra seconds in each step, and the rank that takes three times as long
 lora: train LoRA adapters with `finetune()`. If `pretrained_checkpoint` is "qwen", that is a Hugging Face model.
 
@@ -184,6 +185,8 @@ class Faults(Callback):
     def on_train_step_start(self, context):
         step = context.state.train_state.step + 1
         time.sleep(self.step_s * (3 if torch.distributed.get_rank() == self.slow_rank else 1))
+        if f"barrier:{step}" in self.faults:
+            torch.distributed.barrier()
         if self.is_due("hold", step):
             wait_for(Path(f"release:{step}").exists)
         if self.is_due("raise", step):

@@ -1,0 +1,103 @@
+"""The checkpoints whose steps perdure chooses: standby checkpoints, and local ones with an automatic interval."""
+
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+import pytest
+
+from perdure.integrations.megatron.checkpoint_writer import PerdureWriter
+from perdure.protocol.patching.patches import Patches
+
+from .jobs import BRIDGES, SHORT, options, reports, resumed_from, weights
+from .test_checkpoint_writer import LOCAL, WRITER, lines, run, steps, tracked_in_callbacks
+from .test_megatron_lm import OVERLAPS, SCRIPT
+from .test_megatron_lm import run as run_megatron_lm
+
+pytestmark = pytest.mark.xdist_group("bridge")
+
+RARE = {"save_interval": 500}
+AUTOMATIC = LOCAL | RARE | {"non_persistent_save_interval": "auto"}
+LAST_STEP = 10
+
+
+def checkpointer_after(step, *, saves=False, exits=False):
+    """Pass a step boundary at which a local checkpoint is due. The flags say what Megatron decides there."""
+    round = MagicMock()
+    round.must_save.return_value = False
+    round.settings.non_persistent_save_interval = "auto"
+    framework = MagicMock(step=step)
+    framework.config.train.train_iters = LAST_STEP
+    writer = PerdureWriter(round, framework, MagicMock(), MagicMock(), is_default=True)
+    writer._source = MagicMock()
+    writer._is_checked = True
+
+    def decide():
+        if saves:
+            writer.save(is_persistent=True)
+        return exits
+
+    loop = SimpleNamespace(checkpoint_and_decide_exit=decide)
+    with Patches() as patches:
+        writer.connect(loop, patches)
+        assert loop.checkpoint_and_decide_exit() is exits
+    framework.notify_callbacks.assert_not_called()
+    return round.checkpointer
+
+
+@pytest.mark.parametrize(
+    ("decision", "calls"),
+    [
+        ({}, ["expect_standby", "due", "save", "stand_by"]),
+        ({"saves": True}, ["save", "expect_standby", "due", "stand_by"]),
+        ({"saves": True, "exits": True}, ["save"]),
+    ],
+)
+def test_megatrons_own_save_comes_first_and_is_not_repeated(decision, calls):
+    checkpointer = checkpointer_after(5, **decision)
+    assert [name for name, _, _ in checkpointer.method_calls] == calls
+
+
+def test_the_last_step_is_left_to_megatrons_final_save():
+    checkpointer = checkpointer_after(LAST_STEP)
+    checkpointer.save.assert_not_called()
+    assert checkpointer.stand_by.call_args.kwargs == {"is_saved": True}
+
+
+@pytest.mark.fault
+def test_a_killed_rank_resumes_from_a_standby_without_any_setting(pretrain, undisturbed):
+    """The copies run while Megatron gathers the weights into the same buckets."""
+    given = options("dp", ("kill:1:9",), train=SHORT, checkpoint=RARE)
+    job = run(pretrain, given | {"overlaps_copies": True})
+    assert {report["has_failed"] for report in reports(job, "overlapped")} == {False}
+    _, resumed = resumed_from(job)
+    assert resumed > 0, job.output()[-6000:]
+    assert weights(job) == undisturbed(train=SHORT)
+    assert job.output().count("saving checkpoint at iteration") == 1, "Bridge logs only its final save"
+
+
+@pytest.mark.fault
+def test_a_script_sets_the_automatic_local_interval(pretrain, undisturbed):
+    given = options("dp", ("kill:0:8",), train=SHORT, checkpoint=AUTOMATIC | WRITER)
+    job = run(pretrain, given | {"reports_saves": True}, nproc=1, standby_interval=1)
+    assert (resumed_from(job), weights(job)) == ([0, 7], undisturbed(nproc=1, train=SHORT))
+    assert job.log("local_save")[0]["step"] < 7
+    assert tracked_in_callbacks(job) == [LAST_STEP]
+
+
+@pytest.mark.fault
+@pytest.mark.release
+def test_the_launcher_sets_the_automatic_local_interval_for_megatron_lm(pretrain, plain, tmp_path):
+    given = {"arguments": f"{OVERLAPS} --save checkpoints --save-interval 500", "faults": ["barrier:8", "kill:1:8"]}
+    local = {"non_persistent_local_ckpt_dir": tmp_path / "local", "non_persistent_save_interval": "auto"}
+    job = run_megatron_lm(pretrain, given, standby_interval="off", **local)
+    assert resumed_from(job)[1] > 0
+    assert weights(job) == weights(plain({"arguments": OVERLAPS}, script=SCRIPT))
+
+
+@pytest.mark.fault
+@pytest.mark.release
+def test_megatrons_writer_trains_without_automatic_local_checkpoints_and_says_so(pretrain):
+    job = run(pretrain, options(train={"train_iters": 3}, checkpoint=AUTOMATIC | BRIDGES), nproc=1)
+    [line] = lines(job, "no local checkpoints are written")
+    assert "non_persistent_save_interval = auto" in line
+    assert steps(job) == [3]
