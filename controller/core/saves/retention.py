@@ -11,7 +11,8 @@ There are thus more than two only while replication is in progress.
 
 An extra checkpoint, such as a rescue (`CheckpointKind`), is kept in addition to these, until there is a newer one. A
 newer rescue counts only once the ranks have passed their health checks. Checkpoints of `perdure checkpoint --keep`, and
-those in a directory that the job has left (`policies/directory_move.py`), always stay.
+those in a directory that the job has left (`policies/directory_move.py`), always stay. So does one that an array
+element has inherited from a killed sibling (`inherited.py`).
 """
 
 from itertools import chain
@@ -20,7 +21,7 @@ from ....protocol.checkpoints import SaveId, SaveReport, Tier
 from ..state.job_state import JobState
 from ..state.phase import ENDING
 from ..state.saves import Age, CheckpointRecord, OnTier, TierState
-from . import orders, partial_checkpoints, record_limits, shard_replication
+from . import inherited, orders, partial_checkpoints, record_limits, shard_replication
 
 LOCAL_KEPT = 2
 """Complete checkpoints kept on the local tier. Two, because the newest may turn out to be bad."""
@@ -136,10 +137,11 @@ def drop_superseded(job: JobState, tier: Tier) -> None:
 
 def _durable_surplus(job: JobState) -> list[CheckpointRecord]:
     """Return the superseded checkpoints on the durable tier."""
+    exempt = inherited.exempt(job, Tier.DURABLE)
     present: list[CheckpointRecord] = []
     for record in job.saves.records.values():
         always_stays = record.is_committed and (record.is_kept or job.former_directory(record.save))
-        if record.durable.is_present and not always_stays:
+        if record.durable.is_present and not always_stays and record.save not in exempt:
             present.append(record)
     surplus: list[CheckpointRecord] = []
     for function in {record.function for record in present}:
@@ -192,7 +194,8 @@ def _superseded_extras(job: JobState, good: list[CheckpointRecord]) -> list[Chec
 
 def _local_surplus(job: JobState) -> list[CheckpointRecord]:
     """Return the superseded checkpoints on the local tier."""
-    present = [record for record in job.saves.records.values() if record.local.is_present]
+    exempt = inherited.exempt(job, Tier.LOCAL)
+    present = [record for record in job.saves.records.values() if record.local.is_present and record.save not in exempt]
     reachable = job.daemons.reachable()
     good = _newest_first(job, [record for record in present if record.local_is_good(reachable)])
     old_extras = _superseded_extras(job, good)
