@@ -323,6 +323,14 @@ class _SnapshotReader(pickle.Unpickler):
         super().__init__(io.BytesIO(pickled))
         self._snapshot = snapshot
 
+    def load(self) -> Any:
+        reader: Any = self
+        try:
+            return super().load()
+        finally:
+            # The memo holds this reader's methods. That cycle would keep the model and the loader's workers alive.
+            reader.memo.clear()
+
     def find_class(self, module: str, name: str, /) -> Any:
         if module == __name__ and hasattr(self, name):
             return getattr(self, name)
