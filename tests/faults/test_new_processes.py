@@ -19,9 +19,12 @@ def emit(event, **more):
 """
 
 CHANGES_ITS_LIBRARIES = """
-import concurrent.futures, time, installed_config
+import atexit, concurrent.futures, tempfile, time, installed_config
 
 round = perdure.current_round()
+prefix = f"temporary-{round.index}-{round.rank}-"
+temporary = [tempfile.TemporaryDirectory(dir=".", prefix=prefix), tempfile.NamedTemporaryFile(dir=".", prefix=prefix)]
+atexit.register(os.makedirs, f"exited-{round.index}", exist_ok=True)
 torch.nn.functional.relu = lambda x, inplace, original=torch.nn.functional.relu: original(x) + 1
 torch.nn.modules.module.register_module_forward_hook(lambda module, inputs, output: 2 * output)
 logging.getLogger().addHandler(logging.FileHandler(f"logged-{round.rank}"))
@@ -89,6 +92,32 @@ def test_each_round_begins_like_the_first_and_each_step_is_logged_once(launch, t
     assert (job.folder / "written-0").read_text().split() == steps
     assert (job.folder / "logged-0").read_text().split() == steps
     assert (job.folder / "background-0").read_text().split() == ["0", "1", "2", "3"]
+    left_by_restarts = {path.name.rpartition("-")[0] for path in job.folder.glob("temporary-[012]-*")}
+    assert left_by_restarts == {"temporary-2-1"}, "only the killed process"
+    assert [path.name for path in job.folder.glob("exited-*")] == ["exited-3"]
+
+
+WITH_TEMPORARY_DATA = """
+import os, tempfile, perdure
+
+data = tempfile.TemporaryDirectory(dir=".", prefix="temporary")
+
+@perdure.resilient
+def train(round):
+    assert os.path.exists(data.name)
+    if round.index == 0:
+        raise OSError("injected")
+
+train()
+"""
+
+
+@pytest.mark.parametrize("knobs", [{}, {"restart_mode": "process"}], ids=["reused", "replaced"])
+def test_a_resilient_function_has_its_temporary_files_as_long_as_its_process(launch, knobs):
+    job = launch(WITH_TEMPORARY_DATA, head="", nproc=1, **knobs)
+    assert job.wait_end() == 0, job.output()
+    assert "AssertionError" not in job.output()
+    assert list(job.folder.glob("temporary*")) == []
 
 
 UNSEEDED = """

@@ -94,6 +94,7 @@ from .reuse.data_loaders import LOADER_INIT, note_loader, renew_workers
 from .reuse.flushing import BARRIER_SHARE, await_threads, flush_files
 from .reuse.leftover_groups import LeftoverGroups
 from .reuse.setup_changes.watch import SetupWatch
+from .reuse.temporary_files import remove_temporary_files
 from .round import Round, RoundFunction, end_round, scope_of
 from .stopping.stop_orders import StopOrders
 from .stopping.stop_signal import LOADER_SIGNALS, LoaderWorkers, StopSignal
@@ -575,11 +576,16 @@ class RoundRun:
             torch.set_grad_enabled(self._had_gradients)
         fault = self.fault
         reuse = self._decide_reuse()
+        ended_at = call.wanted_at or self._left_at or monotonic()
+        until = ended_at + BARRIER_SHARE * self.enter.settings.barrier_timeout
         try:
             if reuse is Reuse.SPENT:
-                self._retire()
+                self._retire(until)
             else:
                 self._prepare_reuse(timings)
+            is_replaced = reuse is Reuse.SPENT or self.enter.settings.restart_mode == "process"
+            if rescues and is_replaced:
+                self._remove_temporary_files(until)
         except Exception as error:
             fault = self._runtime.faults.unhealthy(error, self.enter.round, self._runtime.pinged_step())
         timings["total"] = monotonic() - began
@@ -605,23 +611,28 @@ class RoundRun:
         self._runtime.link.send(LogLine.of(RestartModeEvent(f"restarts use new processes: {reason}"), once=True))
         return Reuse.SPENT
 
-    def _retire(self) -> None:
-        """Finish a process that is about to be replaced. It needs no teardown."""
+    def _retire(self, until: float) -> None:
+        """Finish a process that is about to be replaced. It needs no teardown. until: the deadline for its threads."""
         runtime = self._runtime
         runtime.stop_signal.take_back(self.enter.settings)
-        self._finish_output()
+        self._finish_output(until)
         run_finalize(runtime.hooks.finalize)
         run_user_checks(runtime.hooks.health)
 
-    def _finish_output(self) -> None:
+    def _finish_output(self, until: float) -> None:
         trackers.flush()  # first, because a tracker may need a thread pool
-        began = self.call.wanted_at or self._left_at or monotonic()
-        if names := await_threads(until=began + BARRIER_SHARE * self.enter.settings.barrier_timeout):
+        if names := await_threads(until):
             fix = "give a thread that never ends daemon=True, and raise barrier_timeout for a long save"
             self._runtime.link.warn_once(f"a restart ends the script's unfinished thread {names[0]!r:.80}: {fix}")
         with self._deadlines.step("the flush of its files"):
             self._runtime.caches.unfreeze()
             flush_files()
+
+    def _remove_temporary_files(self, until: float) -> None:
+        settings = self.enter.settings
+        kept = (settings.save, settings.trainer_save_dir, settings.non_persistent_local_ckpt_dir)
+        if not remove_temporary_files(until, kept=kept):
+            self._runtime.link.warn_once("a restart leaves temporary files of the script behind: raise barrier_timeout")
 
     def _prepare_reuse(self, timings: dict[str, float]) -> None:
         """Tear the round down and check the process. Add the seconds of each part to `timings`."""
