@@ -20,7 +20,7 @@ import msgspec
 from ....protocol.faults import Fault
 from ....protocol.messages.agent_rank import Unwinding
 from ....protocol.names import Slot
-from ....protocol.patching.patches import Decorator, Patches
+from ....protocol.patching.patches import PERMANENT, Decorator, Patches
 from ....protocol.reports.observation import OBSERVED, TrainingSpan
 from ...collectives import hooks
 from ...collectives.backends import C10D, backends
@@ -74,7 +74,8 @@ class ScriptObserver:
             self._guard.install(self._patches)
         self._patches.when_imported("torch", self._try_torch)
         os.register_at_fork(after_in_child=self._after_fork)
-        self._patches.intercept(sys, "exit", lambda call: self._note_exit(call.get(0, "status")))
+        # Undoing this patch would also undo that of `record_exit_codes`, which may come later.
+        PERMANENT.intercept(sys, "exit", lambda call: self._note_exit(call.get(0, "status")))
         at_exit(self._on_exit)
         report_debuggers()
 
