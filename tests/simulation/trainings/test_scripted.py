@@ -60,3 +60,16 @@ def test_quarantined_directories_are_bounded(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(quarantined, "QUARANTINED_KEPT", 1000)
     with pytest.raises(Violation, match="3 quarantined directories"):
         damage_three_checkpoints()
+
+
+@pytest.mark.parametrize(
+    ("error", "rank"), [("NameError", None), ("NameError", 1), ("TypeError", None), ("TypeError", 1)]
+)
+def test_error_in_the_code_blames_no_checkpoint(error, rank) -> None:
+    attempt = start()
+    attempt.training.faults.append(ScriptFault(Where.STEP, error, rank, step=28))
+    attempt.run_to_the_end(200.0)
+    assert attempt.controller.finished.code == 93
+    assert {round.resume.step for round in attempt.rounds[1:]} == {20}
+    may_be_a_bad_mount = (error, rank) == ("TypeError", 1)
+    assert (len(attempt.rounds) > 2) is may_be_a_bad_mount
