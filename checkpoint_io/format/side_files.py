@@ -31,6 +31,7 @@ INITIAL_RANDOM = ".perdure-random"
 CHANGES = ".perdure-changes"
 RUN_VALUES = ".perdure-run"
 STEP_RECORDS = ".perdure-steps"
+DIVERGENCE = ".perdure-diverged-{}.json"
 
 RANKS_PER_ARCHIVE = 64
 THREADS = 16
@@ -73,6 +74,7 @@ SIDE_FILES = (
     SideFile(STEP_RECORDS, Scope.TRAINING, "the records of the steps that follow each checkpoint"),
     SideFile(FIRST_TRAINING, Scope.TRAINING, "marks the end of a script's first training"),
     SideFile(RECORD.format("<function>"), Scope.DIRECTORY, "lists a framework's own checkpoints"),
+    SideFile(DIVERGENCE.format("<function>"), Scope.DIRECTORY, "protects a framework's last good checkpoint"),
     SideFile(".perdure-training.json", Scope.DIRECTORY, "the training's attempts and rollbacks"),
     SideFile(".perdure-key-<user>", Scope.DIRECTORY, "the signing key, if any value needs one"),
     SideFile(".perdure-owner-<job>-<agent>", Scope.DIRECTORY, "claims of the owning job"),

@@ -22,7 +22,7 @@ from typing import Any, NoReturn, cast
 
 from ...protocol.patching.patches import Call, Patches, ignored
 from ...worker_runtime.training.boundary import files
-from ...worker_runtime.training.boundary.checkpoint_record import newest
+from ...worker_runtime.training.boundary.checkpoint_record import last_good_paths, newest
 from ...worker_runtime.training.boundary.training import FrameworkRound
 from .generations import is_buffering, warn_of_own_resume
 
@@ -292,9 +292,10 @@ class TrainerCheckpoints:
             self._deletions[:] = [delete]
 
     def _list_deletable(self, original: Any, *args: Any, **kwargs: Any) -> list[str]:
-        """Hide the extra checkpoints, and the one for a restart if the latest lacks the optimizer or a buffer."""
+        """Hide the extra checkpoints, the last good one, and the one for a restart if the latest lacks some state."""
         listed = self._training.native.listed
         kept = {checkpoint.path for checkpoint in listed if checkpoint.is_extra or checkpoint == newest(listed)}
+        kept |= last_good_paths(listed, self._training.native.bad_step)
         kept.discard(os.path.abspath(self._path()))
         return [path for path in original(*args, **kwargs) if os.path.abspath(path) not in kept]
 

@@ -14,6 +14,7 @@ from ...worker_runtime import Round
 from ...worker_runtime.resume_check.check import current_check
 from ...worker_runtime.resume_check.records import native_id
 from .checkpoint_directory import save_roots
+from .checkpoint_divergence import inherit_divergence
 from .checkpoint_origin import ResumeCandidate, is_same_directory
 
 
@@ -40,6 +41,7 @@ def _forward_and_note(original: Callable[..., Any], *args: Any, **kwargs: Any) -
 def note_load(round: Round, step: int, chosen: ResumeCandidate | None, config: Any) -> None:
     """Begin to record after `step`. `config` has the blocks of Bridge's configuration."""
     current_check().begin(step, _recorded_as(round, chosen, config.checkpoint))
+    inherit_divergence(config.checkpoint.save)
     model = config.model
     # The check cannot find this by itself, because a replayed graph runs no Python that could record a step.
     is_one_graph = getattr(model, "cuda_graph_impl", None) == "full_iteration"

@@ -35,6 +35,7 @@ from .checkpoint_directory import (
     size_of,
     tracked_step,
 )
+from .checkpoint_divergence import store_divergence, without_last_good
 from .checkpoint_formats import UNCOMMITTED, MegatronFormat, verify_integrity
 from .checkpoint_origin import Origin, ResumeCandidate, omitted_state
 from .checkpoint_ranks import distributed
@@ -230,10 +231,11 @@ class MegatronSaves:
         self._keep[Path(root)] = count
 
     def _finish(self, save: _DurableSave, *, in_background: bool) -> None:
+        bad_step = store_divergence(self.root)
         if self._round.rank == 0:
             nbytes = 0
             if save.root is not None:
-                nbytes = self._commit(save, save.root, in_background=in_background)
+                nbytes = self._commit(save, save.root, bad_step, in_background=in_background)
             if save.is_trainings:
                 report_checkpoint(save.step, seconds=monotonic() - save.began, nbytes=nbytes)
         self.lines.release(save.step)
@@ -242,7 +244,7 @@ class MegatronSaves:
             report()
         save.fire()
 
-    def _commit(self, save: _DurableSave, root: Path, *, in_background: bool) -> int:
+    def _commit(self, save: _DurableSave, root: Path, bad_step: int | None, *, in_background: bool) -> int:
         """Make a complete checkpoint the one that Megatron loads, and then delete older ones. Return its size."""
         checkpoint = ResumeCandidate(save.step, save.origin, str(root))
         previous = tracked_step(root)
@@ -251,6 +253,7 @@ class MegatronSaves:
         is_passing = save.retain_interval and 0 < previous < save.step and previous % save.retain_interval
         if is_passing and not is_kept(root / committed_name(previous)):
             old.append(root / committed_name(previous))
+        old = without_last_good(old, bad_step)
         if old and in_background:
             threading.Thread(target=delete_checkpoints, args=(old,)).start()
         else:

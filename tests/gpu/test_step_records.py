@@ -71,6 +71,18 @@ def test_no_step_waits_for_the_gpu_and_no_loss_from_after_the_abort_is_kept(run_
             train(value)
             check.end_step(step)
         check.close()
-        assert [report.comparison.name for report in reports] == ["CLOSE_LOSS", "OTHER_LOSS"], reports
+        comparisons = [report.comparison.name for report in reports if hasattr(report, "comparison")]
+        assert comparisons == ["CLOSE_LOSS", "OTHER_LOSS"], reports
+
+        check = begin(0, None)
+        hold()
+        for step, value in enumerate((1, "nan", "nan"), 1):
+            train(value)
+            check.end_step(step)
+        assert check.latest_loss() is None
+        release()
+        check.close()
+        assert (reports[-1].state.name, reports[-1].step) == ("APPLIED", 2), reports
+        assert not any(isinstance(report, str) for report in reports), reports
         """
     )

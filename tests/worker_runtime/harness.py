@@ -27,6 +27,7 @@ from perdure.protocol.messages.agent_rank import (
     ToRank,
 )
 from perdure.protocol.messages.log_line import LogLine
+from perdure.protocol.reports.loaded_code import LoadedCode
 from perdure.protocol.settings import OFF, Settings
 from perdure.worker_runtime.shared.beat_page import BeatPage
 
@@ -90,7 +91,7 @@ class Rank:
         self._ours.send(msgspec.msgpack.encode(message))
 
     def receive(self, deadline_s: float = DEADLINE_S) -> FromRank:
-        """Return the next message, other than those that `notes`, `lingers` and `steps` collect."""
+        """Return the next message, other than `LoadedCode` and those that `notes`, `lingers` and `steps` collect."""
         end = time.monotonic() + deadline_s
         while True:
             if not select.select([self._ours], [], [], max(end - time.monotonic(), 0))[0]:
@@ -106,7 +107,7 @@ class Rank:
                 self.lingers.append(message)
             elif isinstance(message, Recovering):
                 self.steps.append(message)
-            else:
+            elif not isinstance(message, LoadedCode):
                 return message
 
     def expect(self, kind: type[M], deadline_s: float = DEADLINE_S) -> M:

@@ -5,7 +5,8 @@ a loop. An integration reports where its steps end. A hand-written loop's step e
 of `Round.update`, or at a backward pass that follows an update.
 
 Only the round that has saved a checkpoint records its next steps, because two resumes could be wrong in the same way.
-A rank imports this module before it has torch.
+The same records show whether the loss is finite (`losses.py`), and the same moments serve to report the loaded code
+(`source_files.py`). A rank imports this module before it has torch.
 """
 
 import sys
@@ -23,14 +24,18 @@ from xxhash import xxh3_64_intdigest
 from ...checkpoint_io.save_plan import SavePlan, SaveReason
 from ...protocol.arguments import arguments_of, digest_of
 from ...protocol.checkpoints import SaveId, Tier
+from ...protocol.divergence import LossReport
 from ...protocol.host.notes import Warn
 from ...protocol.host.text import clean, shortened
 from ...protocol.messages.agent_rank import Enter
+from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.resume_check import STEPS_COMPARED, Comparison, ResumeCheck
 from ...protocol.settings import Settings
 from ..collectives.devices import await_queued_work
 from .comparing import Finding, compare
+from .losses import LossWatch
 from .records import POLL_S, Conditions, Entry, Kind, RecordFile, native_id
+from .source_files import SOURCE_FILES
 
 if TYPE_CHECKING:
     from .recorder import Draft, Recorder
@@ -86,6 +91,7 @@ class RoundCheck:
         self._file: RecordFile | None = None
         self._recorder: Recorder | None = None
         self._is_frozen = False
+        self._has_ended_step = False
         self._followed: list[_Followed] = []
         self._after_boundary: dict[int, Draft] = {}
         """The step that a rescue would save, with the draft of the next one."""
@@ -99,7 +105,7 @@ class RoundCheck:
         self,
         enter: Enter,
         settings: Callable[[], Settings],
-        send: Callable[[ResumeCheck], None],
+        send: Callable[[ResumeCheck | LossReport | LoadedCode], None],
         warn: Warn,
     ) -> None:
         """Become the check of this process. settings: returns the job's present settings."""
@@ -107,14 +113,17 @@ class RoundCheck:
         self._send = send
         self._warn = warn
         self._program = _hash_program()
+        self._losses = LossWatch(enter, send)
         self.is_open = True
         RoundCheck.current = self
+        self._report_code()
         with suppress(RuntimeError):  # the process cannot start a thread
             self._file = RecordFile(enter, settings)
 
     def close(self) -> None:
         """Store the remaining records, and drop all references to the trainer."""
         self._store_followed()
+        self._poll_losses()
         self.is_open = False
         self._stop_recording()
         self._doubts = []
@@ -133,6 +142,28 @@ class RoundCheck:
         self._followed = []
         self._after_boundary = {}
 
+    @_guarded
+    def _report_code(self) -> None:
+        SOURCE_FILES.report(self._enter, self._send)
+
+    # ---- losses that are not finite -------------------------------------------------------------------------------
+
+    @_guarded
+    def _poll_losses(self) -> None:
+        self._losses.poll()
+
+    def latest_loss(self) -> LossReport | None:
+        """Return whether this rank's loss is finite, or None if that is unknown."""
+        if not self.is_open:
+            return None
+        self._poll_losses()
+        return self._losses.latest
+
+    @_guarded
+    def inherit_divergence(self, find: Callable[[], int | None]) -> None:
+        """Set `LossWatch.find_earlier`."""
+        self._losses.find_earlier = find
+
     # ---- the steps ------------------------------------------------------------------------------------------------
 
     @_guarded
@@ -141,6 +172,7 @@ class RoundCheck:
         from .recorder import Recorder  # the trainer has imported torch by now
 
         self.is_after_training = False
+        self._report_code()
         self._stop_recording()
         if self._report is None and (step or checkpoint):
             self._report = ResumeCheck(self._enter.round, step, is_final=False)
@@ -175,6 +207,7 @@ class RoundCheck:
     def _note_update(self, optimizer: Any) -> None:
         if self._recorder is not None:
             self._recorder.note_update(optimizer)
+            self._losses.poll()
 
     @_guarded
     def note_first_run(self) -> None:
@@ -201,8 +234,13 @@ class RoundCheck:
     @_guarded
     def end_step(self, step: int) -> None:
         """Compare the step if it is repeated, and begin the next record. Further calls for the step do no harm."""
+        if not self._has_ended_step:  # the first step may have imported further modules
+            self._has_ended_step = True
+            self._report_code()
+        self._losses.poll()
         recorder = self._recorder
         if recorder is not None and recorder.draft.has_begun:
+            self._losses.add(step, recorder.draft)
             self._compare(recorder, recorder.draft)
             recorder.begin_step(step + 1)
             self._store_followed()
@@ -266,6 +304,8 @@ class RoundCheck:
     @_guarded
     def note_rescue(self, step: int) -> None:
         """Keep the interrupted step's record for the rescue of `step`."""
+        if self._recorder is not None:  # the script may have failed because of that step's loss
+            self._losses.add(step + 1, self._recorder.draft)
         if step in self._after_boundary:
             checkpoint = SaveId(step, self._enter.epoch, self._enter.round)
             self._followed.append(_Followed(checkpoint, "durable", [self._after_boundary.pop(step)]))
@@ -288,6 +328,8 @@ class RoundCheck:
         self._is_frozen = True
         if recorder is not None:
             recorder.draft.freeze()
+        if self.is_open:
+            self._losses.freeze()
         for draft in self._after_boundary.copy().values():
             draft.freeze()
         for followed in self._followed:
@@ -340,6 +382,7 @@ class RoundCheck:
     @_guarded
     def conclude(self) -> None:
         """Send the last report, because no further step will be compared."""
+        self._losses.poll()
         if self._recorder is not None and self._recorder.draft.record.rates:
             self._compare(self._recorder, self._recorder.draft)
         if self._report is not None and not self._report.is_final:

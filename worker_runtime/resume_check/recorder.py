@@ -35,6 +35,7 @@ class Draft:
     step: The number of the step, as far as that is known.
     copies: The pinned memory of each loss that comes from a GPU.
     settled: The number of passes that a rerun does not repeat.
+    has_updated: An optimizer has made an update that no gradient scaler can have skipped.
     expected_rates: The first update's learning rates, if they were known at the first backward pass.
     generators: Their states at the first backward pass, and `earlier_generators` at that of the previous step. Only
         `read` hashes them, because most drafts are never read.
@@ -44,6 +45,7 @@ class Draft:
     record: StepRecord = field(default_factory=StepRecord)
     passes: int = 0
     settled: int = 0
+    has_updated: bool = False
     copies: list[Any] = field(default_factory=list[Any])
     expected_rates: list[float] | None = None
     generators: Streams = field(default_factory=Streams)
@@ -61,18 +63,22 @@ class Draft:
         """Ignore the losses that arrive from now on."""
         self.copies = [copy.copy() for copy in self.copies]
 
-    def read(self) -> StepRecord:
-        record = self.record
-        losses = list(record.losses)
+    def losses(self) -> list[float | None]:
+        """Return the losses that have arrived, with None for each one that is not finite."""
+        losses = list(self.record.losses)
         for copy in self.copies:
             if copy[0] == _NOT_ARRIVED:
                 break
             losses.append(_finite(copy[0]))
+        return losses
+
+    def read(self) -> StepRecord:
+        record = self.record
         rates = list(record.rates)
         if not rates and self.expected_rates is not None:
             rates = [self.expected_rates]
         used = _hashes_of(self.generators) - _hashes_of(self.earlier_generators)
-        return StepRecord(losses, list(record.batches), dict(used), rates)
+        return StepRecord(self.losses(), list(record.batches), dict(used), rates)
 
 
 class Recorder:
@@ -157,6 +163,9 @@ class Recorder:
         updates = self.draft.record.rates
         if not self.draft.passes or len(updates) >= ITEMS:
             return
+        # A scaler gives this tensor to a fused optimizer, which then decides on the GPU whether it skips the update.
+        if getattr(optimizer, "found_inf", None) is None:
+            self.draft.has_updated = True
         rates = _rates_of(optimizer)
         if not updates:
             self._early_rates = None

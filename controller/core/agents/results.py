@@ -5,7 +5,7 @@ from ....protocol.log_events.faults import ResultEvent
 from ....protocol.reports.checked_step import CheckedStep, Rejection
 from ..state.job_state import JobState
 from ..state.roster import LeftOut, SlotRecord
-from ..state.verdicts import CASES_KEPT, Case, CaseKey, Verdict, begin, follow
+from ..state.verdicts import CASES_KEPT, Case, CaseKey, RejectedStep, Verdict, begin, follow
 
 
 def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
@@ -16,6 +16,7 @@ def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> No
         return
     round.validation.checked[rank] = checked
     _forget_old_cases(job)
+    _collect(job, record, checked)
     rejected = {found.check: found for found in checked.rejected}
     cases = job.verdicts.cases
     doubted = round.validation.doubted.get((checked.step, rank), ())
@@ -38,6 +39,21 @@ def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> No
                 job.saves.doubted = True
             if not case.is_open:
                 readmit_cleared(job)
+
+
+def _collect(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
+    """Keep the rank's rejected results until `phases/unreliable_devices.py` counts them."""
+    counts = job.verdicts.counts
+    key = checked.round, checked.step
+    if key == counts.last_counted:
+        return  # the report is too late to be compared with those of the other ranks
+    for found in checked.rejected:
+        if found.harmless and found.again:
+            continue  # it is reproducible and accepted, so it says nothing about the device
+        step = counts.uncounted.setdefault(key, RejectedStep())
+        step.by_check.setdefault(found.check, {})[record] = checked.device
+        if found.again:
+            step.uncorrected.add(record)
 
 
 def _forget_old_cases(job: JobState) -> None:

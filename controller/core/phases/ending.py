@@ -6,7 +6,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import StopLateEvent, StoppedEvent
 from ..agents import sizing
 from ..policies import learned_limits
-from ..saves import carried_writes, missed_saves, orders, outcomes, resumable, shard_replication
+from ..saves import carried_writes, divergence, missed_saves, orders, outcomes, resumable, shard_replication
 from ..state import wording
 from ..state.commands import Finished
 from ..state.job_state import JobState
@@ -48,6 +48,7 @@ def finish(job: JobState) -> None:
 
     The summary counts steps, so a checkpoint that a fault interrupted is not missing if a later round saved that step.
     """
+    divergence.update_remark(job)
     tallies = job.saves.tallies
     has_returned = job.code in (ExitCode.COMPLETED, ExitCode.NOT_STORED)
     parts: list[str] = []

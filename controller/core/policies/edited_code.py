@@ -3,8 +3,6 @@
 The job continues, because the edit may be harmless or intended, and the earlier version no longer exists.
 """
 
-from pathlib import PurePosixPath
-
 from ....protocol.host.text import first_few
 from ....protocol.log_events.faults import EditedCodeEvent
 from ....protocol.remarks import Topic
@@ -44,7 +42,7 @@ def _warn(job: JobState, paths: list[str]) -> None:
     job.log(EditedCodeEvent(f"{text}; {fix}", level="warning", files=tuple(paths)))
     edited = job.training.code.edited
     edited.update(paths)
-    names = sorted(PurePosixPath(path).name for path in edited)
+    names = sorted(path.rpartition("/")[2] for path in edited)
     job.training.remarks[Topic.EDITED_CODE] = f"a restart has loaded edited code ({first_few(names, FILES_NAMED)})"
 
 

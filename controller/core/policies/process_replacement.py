@@ -16,6 +16,7 @@ from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
 from ..state.recovery import FAILURES_LIMIT
 from ..state.roster import ALIVE, SlotRecord
+from . import edited_code
 
 
 def replace_failing_process(job: JobState) -> bool:
@@ -83,6 +84,7 @@ def replace_processes(job: JobState) -> bool:
     job.stop.renews = False
     if is_reload:  # the operator may have edited the script's settings
         job.script.open_function = 0
+        edited_code.note_reload(job)
     recovery.renewed_after = job.round.index
     for record in job.roster.slots():
         if record.standing in ALIVE and not record.dismissed and (is_reload or record.has_run_function):

@@ -43,8 +43,10 @@ def on_report(job: JobState, report: LossReport) -> None:
         publish(job)
     elif found is not None and found.state is LossState.DIVERGED and not losses.has_warned:
         losses.has_warned = True
-        text = f"{_describe(job, found)}. The job continues. {_advice(job, found)}"
+        text = f"the loss has not been finite since step {found.step}. The job continues. {_advice(job, found)}"
         job.log(DivergedEvent(text, level="warning", step=found.step))
+        publish(job)
+    elif found is not None and job.round.checkpoints.saved_step >= found.step:  # a GPU's loss may arrive that late
         publish(job)
 
 
@@ -108,8 +110,13 @@ def publish(job: JobState) -> None:
     if training.record is not None and training.record.divergences != known:
         training.revise(training.record, divergences=known)
         job.touch_all()
+    update_remark(job)
+
+
+def update_remark(job: JobState) -> None:
+    training = job.training
     training.remarks.pop(Topic.DIVERGED, None)
-    for found in known:
+    for found in _known(job).values():
         if _needs_remark(job, found):
             training.remarks[Topic.DIVERGED] = _describe(job, found)
 
@@ -143,8 +150,15 @@ def _advice(job: JobState, found: Divergence) -> str:
     is_frameworks = script.own_saves_round >= 0 or script.framework_step >= found.step
     if is_frameworks or found.function or not job.keeps_saves or "rollback" in job.command_limits.refusals:
         return f"To go back, stop it, remove the cause, and start it from a checkpoint before step {found.step}"
+    # A good checkpoint that is still being written will take the place of the kept one.
+    own = (record for record in job.saves.records.values() if job.is_of_round(record.save))
+    steps = [record.step for record in own if record.durable.is_present and not record.durable.failures]
     if kept := _kept(job, found):
-        return f"To go back, remove the cause and run {job.recommended(f'rollback {kept.step}')}"
-    # The checkpoint may still be on its way, or be too old for the controller to know it.
+        steps.append(kept.step)
+    step = last_good_step(steps, found.step)
+    if step is not None:
+        command = job.recommended(f"rollback {step}")
+        return f"It keeps the checkpoint of step {step}. To go back, remove the cause and run {command}"
+    # The checkpoint may not be reported yet, or be too old for the controller to know it.
     listing = job.recommended("checkpoints")
     return f"If {listing} lists an earlier step, remove the cause and run {job.recommended('rollback STEP')}"

@@ -12,6 +12,7 @@ from ....protocol.checkpoints import RESUME_CANDIDATES, SaveId, Tier, resume_can
 from ....protocol.host.grouping import grouped
 from ..state.job_state import JobState
 from ..state.saves import CheckpointRecord, TierState
+from . import divergence
 
 DELETED_RECORDS = 8
 """The number of the current round's deleted checkpoints whose records stay."""
@@ -60,6 +61,8 @@ def _old(job: JobState, records: list[CheckpointRecord]) -> list[CheckpointRecor
     on_branch = (record.save for record in good if not job.training.abandons(record))
     needed |= resume_candidates(on_branch, youngest=job.epoch)
     needed |= _needed_for_mismatch(job, good)
+    if last_good := divergence.last_good(job, good[0].function, Tier.DURABLE):
+        needed.add(last_good.save)
     requested_steps = {pending.request.step for pending in job.operator.pending}
     needed |= {record.save for record in good if record.step in requested_steps}
     return [

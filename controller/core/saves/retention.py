@@ -13,6 +13,9 @@ An extra checkpoint, such as a rescue (`CheckpointKind`), is kept in addition to
 newer rescue counts only once the ranks have passed their health checks. Checkpoints of `perdure checkpoint --keep`, and
 those in a directory that the job has left (`policies/directory_move.py`), always stay. So does one that an array
 element has inherited from a killed sibling (`inherited.py`).
+
+While the loss is not finite, the last good checkpoint stays too, whatever its kind (`divergence.py`). On the local
+tier, it takes the place of the second newest.
 """
 
 from itertools import chain
@@ -21,7 +24,7 @@ from ....protocol.checkpoints import SaveId, SaveReport, Tier
 from ..state.job_state import JobState
 from ..state.phase import ENDING
 from ..state.saves import Age, CheckpointRecord, OnTier, TierState
-from . import inherited, orders, partial_checkpoints, record_limits, shard_replication
+from . import divergence, inherited, orders, partial_checkpoints, record_limits, shard_replication
 
 LOCAL_KEPT = 2
 """Complete checkpoints kept on the local tier. Two, because the newest may turn out to be bad."""
@@ -116,6 +119,7 @@ def pruned(job: JobState, report: SaveReport) -> None:
 
 def drop_superseded(job: JobState, tier: Tier) -> None:
     """Delete superseded checkpoints from `tier`, except while a round may yet resume from any of them."""
+    divergence.publish(job)
     if not job.round.assignments or job.operator.tentative_rollback is not None:
         return
     if job.round.rescue.step >= 0 and not job.round.rescue.is_checked:
@@ -145,7 +149,9 @@ def _durable_surplus(job: JobState) -> list[CheckpointRecord]:
             present.append(record)
     surplus: list[CheckpointRecord] = []
     for function in {record.function for record in present}:
-        surplus += _surplus_of_function(job, [record for record in present if record.function == function])
+        own = [record for record in present if record.function == function]
+        last_good = divergence.last_good(job, function, Tier.DURABLE)
+        surplus += [record for record in _surplus_of_function(job, own) if record is not last_good]
     return surplus
 
 
@@ -198,11 +204,16 @@ def _local_surplus(job: JobState) -> list[CheckpointRecord]:
     present = [record for record in job.saves.records.values() if record.local.is_present and record.save not in exempt]
     reachable = job.daemons.reachable()
     good = _newest_first(job, [record for record in present if record.local_is_good(reachable)])
-    old_extras = _superseded_extras(job, good)
+    last_good = None
+    if good:
+        last_good = divergence.last_good(job, good[0].function, Tier.LOCAL)
+    old_extras = [record for record in _superseded_extras(job, good) if record is not last_good]
     regular = [record for record in good if not record.is_extra]
     if len(regular) < LOCAL_KEPT:
         return old_extras
     needed = {record.save for record in (regular[0], *shard_replication.kept_for_node_loss(job, regular))}
+    if last_good is not None:
+        needed.add(last_good.save)
     optional = [record.save for record in regular if record.save not in needed]
     displaced = optional[max(LOCAL_KEPT - len(needed), 0) :]
     # A durable tier keeps the fallback if there is one, because local storage has no room for a third checkpoint.

@@ -102,6 +102,6 @@ def test_bridges_writer_spares_a_kept_checkpoint(tmp_path, monkeypatch):
     saves._clear_leftovers(save)
     (tmp_path / committed_name(8)).mkdir()
     (tmp_path / (TRAIN_STATE_TRACKER + checkpoint_saves.UNCOMMITTED)).touch()
-    saves._commit(save, tmp_path, in_background=False)
+    saves._commit(save, tmp_path, bad_step=None, in_background=False)
     assert steps_in(tmp_path) == [8, 3]
     assert (tmp_path / SUPERSEDED / committed_name(8) / MANIFEST).exists()

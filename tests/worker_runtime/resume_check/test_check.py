@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.messages.agent_rank import Enter
-from perdure.protocol.reports.resume_check import Comparison
+from perdure.protocol.reports.resume_check import Comparison, ResumeCheck
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.collectives.hooks import TorchHooks
 from perdure.worker_runtime.collectives.waits import Waits
@@ -36,11 +36,15 @@ class Trainer:
         self.model = torch.nn.Linear(4, 1)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
 
+    def receive(self, message):
+        if isinstance(message, ResumeCheck):
+            self.reports.append(message)
+
     @contextmanager
     def round(self, **fields):
         self.check = RoundCheck()
         enter = replace(Enter(0, 0, 1, 0, 1, "", 0, "job", epoch=7, settings=self.settings), **fields)
-        self.check.open(enter, lambda: self.settings, self.reports.append, self.warnings.append)
+        self.check.open(enter, lambda: self.settings, self.receive, self.warnings.append)
         try:
             yield self.check
         finally:

@@ -20,6 +20,7 @@ import os
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ....protocol.divergence import last_good_step
 from ....protocol.formats import require_format
 from . import files
 from .checkpoint_choice import Candidate, NativeCheckpointFormat, choose, find_checkpoint
@@ -65,6 +66,14 @@ def _as_candidate(checkpoint: Committed, *, is_damaged: bool = False) -> Candida
 def newest(checkpoints: list[Committed]) -> Committed | None:
     """Return the checkpoint that a restart would choose, if all of them exist."""
     return choose([_as_candidate(checkpoint) for checkpoint in checkpoints]).checkpoint
+
+
+def last_good_paths(checkpoints: list[Committed], bad_step: int | None) -> set[str]:
+    """Return the paths to keep if the loss has not been finite from `bad_step` on."""
+    if bad_step is None:
+        return set()
+    step = last_good_step((checkpoint.step for checkpoint in checkpoints if checkpoint.is_whole), bad_step)
+    return {checkpoint.path for checkpoint in checkpoints if checkpoint.step == step}
 
 
 class Record(NativeCheckpointFormat[Committed]):
@@ -230,10 +239,11 @@ class Record(NativeCheckpointFormat[Committed]):
         self.uncommitted = {other: written for other, written in self.uncommitted.items() if os.path.exists(other)}
         self.uncommitted[path] = step
 
-    def commit(self, checkpoint: Committed, *, kept: int | None = None) -> None:
+    def commit(self, checkpoint: Committed, *, kept: int | None = None, bad_step: int | None = None) -> None:
         """List a checkpoint, and store the record.
 
         kept: extra checkpoints that are not among this many newest ones leave the list. None keeps all.
+        bad_step: the step from which the loss has not been finite. The last good checkpoint then stays too.
 
         Raises:
             OSError: If the record cannot be stored. The next commit then lists this checkpoint too.
@@ -245,7 +255,8 @@ class Record(NativeCheckpointFormat[Committed]):
         self.unfinished = [path for path in self.unfinished if path != checkpoint.path]
         listed = [entry for entry in self.checkpoints if entry.path != checkpoint.path and os.path.exists(entry.path)]
         listed.append(checkpoint)
-        surplus = _surplus_of(listed, kept)
+        protected = last_good_paths(listed, bad_step)
+        surplus = [path for path in _surplus_of(listed, kept) if path not in protected]
         self.checkpoints = [entry for entry in listed if entry.path not in surplus]
         try:
             if newest(self.checkpoints) == checkpoint:

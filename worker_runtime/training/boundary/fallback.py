@@ -22,6 +22,7 @@ import torch.distributed as dist
 from ....protocol.frameworks import RECORD
 from ...rank.round import Round
 from ...resume_check.check import current_check
+from ...resume_check.divergence_file import DivergenceFile
 from ...resume_check.records import native_id
 from ..job_requests import report_checkpoint
 from ..runtime_notes import report_added_checkpoint
@@ -42,6 +43,7 @@ class NativeCheckpoints:
     Attributes:
         chosen: The committed checkpoint that this round resumes from.
         listed: The checkpoints in the stored record.
+        bad_step: The step from which the loss has not been finite, as of the latest commit.
         kept: Without `most_recent_k`, how many of the newest checkpoints are kept even if only perdure has asked for
             them. None keeps all.
         paused_in: This attempt's ID if an early end may be only a pause, as at a time limit. Later attempts continue.
@@ -51,6 +53,7 @@ class NativeCheckpoints:
     def __init__(self, round: Round, call: int) -> None:
         self.chosen: Committed | None = None
         self.listed: list[Committed] = []
+        self.bad_step: int | None = None
         self.kept: int | None = None
         self.paused_in: int | None = round.attempt_id
         self.is_requested = False
@@ -170,6 +173,7 @@ class NativeCheckpoints:
         if is_restored:
             self._check_loaded({step})
         else:
+            current_check().inherit_divergence(DivergenceFile(record.path.parent, self._call).read)
             self._check_loaded(set(self._of_all_ranks(step)))
         if self._round.rank != 0:
             return
@@ -241,6 +245,7 @@ class NativeCheckpoints:
         self._save_began = None
         current_check().note_checkpoint(native_id(step), "durable")
         nbytes = self._sync_on_all_nodes(Path(path))
+        losses = self._of_all_ranks(current_check().latest_loss())
         if round.rank == 0 and not os.path.exists(path):
             round.log(f"the framework has not written {path}, so no restart can resume from step {step}", "warning")
         elif record := self._own_record:
@@ -254,12 +259,13 @@ class NativeCheckpoints:
                 rollback=self._rollback,
                 paused_in=self.paused_in,
             )
+            self.bad_step = DivergenceFile(record.path.parent, self._call).update(losses)
             self._commit_to(record, checkpoint, began, nbytes)
         ended = time.monotonic()
         step_s = max(began - self._continued_at, 1e-6) / max(step - self._saved_step, 1)
         interval = math.ceil((ended - began) / SAVING_SHARE / step_s)
         # The broadcast also keeps the other ranks from deleting older checkpoints before the record is written.
-        self._automatic_steps, self.listed = self._of_first_rank((interval, self.listed))
+        self._automatic_steps, self.listed, self.bad_step = self._of_first_rank((interval, self.listed, self.bad_step))
         self.note_saved(step)
         self._continued_at = ended
         self._is_owed = not is_whole
@@ -276,7 +282,7 @@ class NativeCheckpoints:
     def _commit_to(self, record: Record, checkpoint: Committed, began: float, nbytes: int) -> None:
         kept = self._round.settings.most_recent_k or self.kept
         try:
-            record.commit(checkpoint, kept=kept)
+            record.commit(checkpoint, kept=kept, bad_step=self.bad_step)
         except OSError as error:
             self._warn_of_failed_write(record, error)
             return

@@ -7,6 +7,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from perdure.protocol.divergence import LossReport, LossState
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.training.boundary import fallback
 from perdure.worker_runtime.training.boundary.checkpoint_record import Committed, Record
@@ -233,6 +234,18 @@ def test_most_recent_k_keeps_the_scripts_checkpoints():
     for step in range(1, 6):
         save(native, step, is_requested=step != 2)
     assert sorted(each.name for each in Path("out").iterdir()) == ["2", "5"]
+
+
+def test_most_recent_k_keeps_the_last_good_checkpoint_of_a_diverged_training(monkeypatch):
+    def kept_after(step, loss=None):
+        monkeypatch.setattr(fallback.current_check(), "latest_loss", lambda: loss)
+        save(opened(most_recent_k=1), step, is_requested=True)
+        return sorted(os.listdir("out"))
+
+    kept_after(2)
+    assert kept_after(4, LossReport(0, 0, LossState.APPLIED, 4)) == ["2", "4"]
+    assert kept_after(6) == ["2", "6"]
+    assert kept_after(8, LossReport(0, 0, LossState.FINITE, 7)) == ["8"]
 
 
 def test_a_record_that_cannot_be_written_commits_and_deletes_nothing(monkeypatch):

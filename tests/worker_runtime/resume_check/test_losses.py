@@ -1,0 +1,89 @@
+"""What a rank reports about losses that are not finite."""
+
+from math import inf, nan
+from pathlib import Path
+
+import pytest
+import torch
+
+from perdure.protocol.divergence import LossReport
+from perdure.protocol.messages.agent_rank import Enter
+from perdure.protocol.settings import Settings
+from perdure.worker_runtime.resume_check.check import RoundCheck
+from perdure.worker_runtime.resume_check.divergence_file import DivergenceFile
+from perdure.worker_runtime.resume_check.losses import SKIPPED_STEPS
+
+STORED = DivergenceFile(Path(__file__).parents[2] / "stored" / "diverged-1")
+
+
+class Rank:
+    def __init__(self):
+        self.sent = []
+        self.check = RoundCheck()
+        self.check.open(Enter(0, 0, 1, 0, 1, "", 0, "job"), Settings, self.sent.append, pytest.fail)
+        self.check.begin(0, None)
+        self.step = 0
+
+    def train(self, *losses, scales=False, fused=False):
+        weight = torch.ones((), requires_grad=True)
+        optimizer = torch.optim.SGD([weight], lr=0.0, fused=fused)
+        scaler = torch.amp.GradScaler("cpu", enabled=scales)
+        for value in losses:
+            weight.data.fill_(1)
+            optimizer.zero_grad()
+            loss = scaler.scale(weight * value)
+            self.check.note_backward([loss])
+            loss.backward()
+            scaler.step(optimizer)
+            scaler.update()
+            self.step += 1
+            self.check.end_step(self.step)
+        return [(report.state.name, report.step) for report in self.sent if isinstance(report, LossReport)]
+
+
+@pytest.fixture
+def rank():
+    rank = Rank()
+    yield rank
+    rank.check.close()
+
+
+def test_only_changes_are_reported_and_five_steps_are_a_divergence(rank):
+    assert rank.train(1, 1, inf, 1, *[nan] * 4) == [("FINITE", 1), ("APPLIED", 3), ("FINITE", 4), ("APPLIED", 5)]
+    assert rank.train(nan)[4:] == [("DIVERGED", 5)]
+    assert rank.train(nan, nan)[5:] == []
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_a_scalers_skipped_steps_give_no_alarm_unless_they_never_end(rank, fused):
+    assert rank.train(*[inf] * 20, 1, scales=True, fused=fused) == [("SKIPPED", 1), ("FINITE", 21)]
+    assert rank.train(*[nan] * SKIPPED_STEPS, scales=True, fused=fused)[-1] == ("DIVERGED", 22)
+
+
+def test_a_loss_that_a_rerun_has_corrected_does_not_count(rank):
+    rank.check.note_first_run()
+    rank.check.note_backward([torch.tensor(nan)])
+    rank.check.note_rerun()
+    assert rank.train(1) == [("FINITE", 1)]
+
+
+def test_the_loss_of_an_interrupted_step_is_reported_before_its_rescue(rank):
+    rank.train(1)
+    rank.check.note_backward([torch.tensor(nan)])
+    rank.check.freeze()
+    rank.check.note_rescue(1)
+    assert rank.train()[-1] == ("SKIPPED", 2)
+
+
+def test_a_stored_divergence_lasts_until_a_loss_is_finite(rank, tmp_path):
+    file = DivergenceFile(tmp_path)
+    rank.check.inherit_divergence(STORED.read)
+    rank.step = 40
+    rank.train(nan)
+    assert file.update([None, rank.check.latest_loss()]) == 12
+    assert file.update([None, None]) == 12
+    rank.train(1, nan)
+    assert file.update([rank.check.latest_loss()]) == 43
+    rank.train(1)
+    assert file.update([rank.check.latest_loss()]) is None
+    assert list(tmp_path.iterdir()) == []
