@@ -37,6 +37,7 @@ from .checkpoint_directory import (
     set_aside,
     tracked_step,
 )
+from .checkpoint_divergence import store_divergence, without_last_good
 from .checkpoint_option import uncovered_field
 from .checkpoint_origin import Origin, ResumeCandidate
 from .checkpoint_ranks import distributed, first_of_any_rank, from_rank_zero, gathered
@@ -300,8 +301,12 @@ class PerdureWriter:
     def _delete_megatrons(self, step: int) -> None:
         """Apply `most_recent_k` to the checkpoints that Megatron has written. The controller deletes only perdure's."""
         config = self._config
-        if self._is_default and self._round.rank == 0 and (config.most_recent_k or 0) > 0:
+        if not self._is_default:
+            return
+        bad_step = store_divergence(config.save)
+        if self._round.rank == 0 and (config.most_recent_k or 0) > 0:
             old = beyond_most_recent(Path(config.save), step, config.most_recent_k, config.save_interval or step)
+            old = without_last_good(old, bad_step)
             if megatrons := [path for path in old if not is_perdures(path)]:
                 threading.Thread(target=delete_checkpoints, args=(megatrons,)).start()
 

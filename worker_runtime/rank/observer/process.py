@@ -29,6 +29,7 @@ from ...collectives.devices import report_gpu
 from ...collectives.method_hooks import after_method, before_method
 from ...collectives.waits import Waits
 from ...cpython.frames import callers
+from ...resume_check.source_files import SOURCE_FILES
 from ...shared.beat_page import W_OBSERVED_PID, W_OBSERVED_ROUND, W_USES_NCCL, BeatPage
 from ...shared.threads import is_main_thread
 from ..failure import FaultFactory, chain, exit_status
@@ -129,6 +130,9 @@ class ScriptObserver:
         self._note_recovered()
         if not self._steps.is_training:
             report_gpu(self._agent.send)
+        # All processes of an unmodified script start together, so they load the same code.
+        if self._steps.taken == 1 and os.environ.get("RANK") == "0":
+            SOURCE_FILES.report_all(self._round, self._agent.send)
         if self._guard is not None and self._steps.taken == SETUP_STEPS + 1:
             self._guard.on_training()
 
@@ -216,6 +220,7 @@ def _exclude_from_compile(rules: ModuleType) -> None:
         for name in (
             hooks.__name__.rpartition(".")[0],
             callers.__module__,
+            SOURCE_FILES.__module__,
             *(f"{__package__}.{name}" for name in _NOT_COMPILED),
         ):
             rules.add(name)
