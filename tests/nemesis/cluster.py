@@ -43,6 +43,8 @@ SETTINGS = {
 }
 TOO_SLOW = "and reaching it again only"
 """How the log reports that a rescue would take longer than computing its steps again."""
+TOO_COSTLY = ("is worth a wait of", "takes longer than computing")
+"""The same for a write that has begun."""
 
 
 class CpuPopen(PreloadingPopen):
@@ -132,6 +134,8 @@ class Cluster:
             options["non-persistent-local-ckpt-dir"] = ROOT / "local"
             options["non-persistent-save-interval"] = setup.local_interval
             options["replication"] = setup.replication
+        if setup.standby_interval is not None:
+            options["standby-interval"] = setup.standby_interval
         flags = [f"--{name}={value}" for name, value in options.items()]
         node.start_agent([self._perdure, "run", *flags, *self._trainer(self.steps, STEP_S, self._trace.path)])
 
@@ -189,6 +193,8 @@ class Cluster:
         except ValueError:  # it is being written, or a full disk has torn it
             return
         logged = Logged(datetime.fromisoformat(entry["time"]).timestamp(), entry.get("step", 0))
+        if any(words in entry["text"] for words in TOO_COSTLY):
+            self.history.costly_writes.append(logged)
         if entry["event"] == "checkpoint":
             self.history.commits.append(logged)
         elif entry["event"] == "local_save":

@@ -1,7 +1,8 @@
 """Decides how many steps a restart may lose. Pure.
 
 A *floor* is a step whose state is known to have survived, so the next round must not resume from a lower one. There
-are three sources: the ranks' memory, the durable tier, and checkpoints that may be on the local tier only.
+are four sources: the ranks' memory, their standby checkpoints, the durable tier, and checkpoints that may be on the
+local tier only.
 
 Each floor rests on evidence, and never on an assumption about speed. Where the evidence leaves open whether a state
 has survived, there is no floor. A slow machine can therefore hide a lost step, but cannot cause a false alarm.
@@ -22,6 +23,8 @@ INTERRUPTIONS = {Kind.RAISE, Kind.HANG, Kind.GPU_NETWORK_ERROR, Kind.TERMINATE}
 """These end a round, but destroy no rank's state."""
 RESCUE_SURVIVES = {Kind.RAISE, Kind.HANG, Kind.KILL_RANK, Kind.KILL_SPARE}
 """A rescue survives any combination of these. Other faults may cut it off from a rank or from a written shard."""
+STANDBY_SURVIVES = RESCUE_SURVIVES | INTERRUPTIONS | {Kind.GPU_ERROR, Kind.KILL_CONTROLLER, Kind.KILL_FORK_SERVER}
+"""A standby checkpoint survives any combination of these, because they spare the writers and the storage."""
 FREEZES = {Kind.FREEZE_RANK, Kind.FREEZE_AGENT, Kind.FREEZE_WRITER, Kind.FREEZE_DAEMON}
 SHORT_FREEZE_S = TIMEOUT_S / 2
 """A shorter freeze expires no timeout, so it must cost nothing."""
@@ -54,7 +57,7 @@ class Restart:
 
     def floor(self) -> Floor:
         """Return the highest floor."""
-        floors = [*self._in_memory(), *self._durable(), *self._maybe_local()]
+        floors = [*self._in_memory(), *self._on_standby(), *self._durable(), *self._maybe_local()]
         floor = max((floor for floor in floors if floor.step not in self.damaged), default=NO_FLOOR)
         for rollback in self.rollbacks:
             if is_disturbed(self.history, rollback):
@@ -158,6 +161,33 @@ class Restart:
         cuts = [blow.start for blow in _of_kind(blows, {Kind.PARTITION, Kind.LOSE_NODE})]
         receiving_until = min([*leaves, *cuts], default=inf)
         return all(note.at < receiving_until for note in boundaries if note.rank in lost)
+
+    # ---- standby checkpoints --------------------------------------------------------------------------------------
+
+    def _on_standby(self) -> list[Floor]:
+        step = self._standby_step()
+        kinds = {action.kind for action in self.actions}
+        if step is None or not kinds <= STANDBY_SURVIVES:
+            return []
+        furthest = max((round.highest_step(Point.BEGIN) for round in self.earlier[:-1]), default=-inf)
+        if kinds & {Kind.RAISE, Kind.HANG, Kind.GPU_ERROR} and self.before.highest_step(Point.BEGIN) <= furthest + 1:
+            return []  # the state may be the cause of a failure that repeats
+        if any(self.before.entered < line.at < self.until for line in self.history.costly_writes):
+            return []
+        return [Floor(step, "the writers of all ranks had it as a standby checkpoint")]
+
+    def _standby_step(self) -> int | None:
+        """Return the step that all ranks kept in the round's last step, unless a newer one may have displaced it."""
+        before = self.before
+        world_size = self.history.setup.world_size
+        last_step = before.highest_step(Point.BEGIN)
+        if sum(note.step == last_step for note in before.at_point(Point.UPDATE)) == world_size:
+            return None
+        began = {note.rank: note.at for note in before.at_point(Point.BEGIN) if note.step == last_step}
+        kept = [note.step for note in before.at_point(Point.STANDBY) if note.at > began.get(note.rank, inf)]
+        if len(kept) < world_size or len(set(kept)) > 1:
+            return None
+        return kept[0]
 
     # ---- checkpoints: docs/checkpoints.md -------------------------------------------------------------------------
 

@@ -20,6 +20,8 @@ class Point(enum.Enum):
     """Follows ENTER if that checkpoint is still being written, and is restored from memory."""
     BEGIN = "begin"
     """The top of the loop's body. The bits are those of the parameters after the previous step."""
+    STANDBY = "standby"
+    """Early in a step. The note has the newest step that the rank's writer keeps as a standby checkpoint, if any."""
     UPDATE = "update"
     """Before the optimizer's step. No rank changes its parameters until all ranks are here."""
     FINISH = "finish"
@@ -146,6 +148,8 @@ class History(msgspec.Struct, kw_only=True, omit_defaults=True):
     local_saves: list[Logged] = []
     slow_writes: list[Logged] = []
     """The steps whose write would have held up a restart, or has outlasted its round. The job may give these up."""
+    costly_writes: list[Logged] = []
+    """The steps whose write the job has given up, because computing them again was faster."""
     resumes: list[Resumed] = []
 
     stuck: str = ""

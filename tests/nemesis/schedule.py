@@ -10,6 +10,7 @@ from random import Random
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 STEP_S = 0.4
 """The time that the trainer sleeps in each step."""
@@ -17,6 +18,10 @@ EPOCH_STEPS = 5
 """The length of an epoch of epoch_trainer.py."""
 TIMEOUT_S = 10
 """After this time, the job treats a rank as hung or a node as lost. A busy machine stalls a process for less."""
+STANDBY_SEEDS = range(2_000_000_000, 3_000_000_000)
+"""These seeds have sharded state, and half of their episodes aim a second fault at a standby checkpoint's write."""
+HELD_WRITE_S = 3.0
+"""How long such an episode delays the write, which would otherwise end within milliseconds."""
 
 
 class Kind(enum.Enum):
@@ -97,6 +102,20 @@ BUCKET_OUTAGES = {Kind.BUCKET_REFUSES, Kind.BUCKET_HANGS, Kind.BUCKET_LOSES_REPL
 RUN_DIR_FAULTS = {Kind.FILL_RUN_DIR, Kind.FREEZE_RUN_DIR, Kind.REMOVE_RUN_FILE}
 OUTAGES = LOCAL_OUTAGES | DIRECTORY_OUTAGES | BUCKET_OUTAGES | RUN_DIR_FAULTS
 COMMANDS = {Kind.CHECKPOINT, Kind.SET, Kind.MOVE, Kind.ROLLBACK, Kind.RELOAD, Kind.DRAIN, Kind.STACKS}
+SECOND_FAULTS = {
+    Kind.KILL_RANK,
+    Kind.KILL_WRITER,
+    Kind.KILL_DAEMON,
+    Kind.KILL_CONTROLLER,
+    Kind.KILL_AGENT,
+    Kind.LOSE_NODE,
+    Kind.PARTITION,
+    Kind.TERMINATE,
+    Kind.FILL_LOCAL,
+    Kind.FILL_DURABLE,
+    Kind.BUCKET_DOWN,
+}
+"""What may strike while a standby checkpoint is being written."""
 
 
 class Setup(msgspec.Struct, frozen=True, kw_only=True):
@@ -113,6 +132,8 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     save_interval: int | str = 12
     local_interval: int | str | None = 3
     """None if the job has no local tier."""
+    standby_interval: int | None = None
+    """None leaves the default."""
     replication: int = 0
     has_bucket: bool = False
     has_gpus: bool = False
@@ -159,7 +180,7 @@ def draw_setup(seed: int) -> Setup:
     script = "trainer.py"
     if seed % 3 == 0:
         script = "epoch_trainer.py"
-    return Setup(
+    setup = Setup(
         model=random.choice(["ddp", "ddp", "ddp", "fsdp"]),
         training_nodes=training_nodes,
         spare_nodes=spare_nodes,
@@ -172,6 +193,22 @@ def draw_setup(seed: int) -> Setup:
         has_gpus=extra == "gpus",
         script=script,
     )
+    if seed in STANDBY_SEEDS:
+        return _with_standbys(setup, seed)
+    return setup
+
+
+def _with_standbys(setup: Setup, seed: int) -> Setup:
+    """Shard the state. Any four consecutive seeds have the default interval, a local tier, and stub GPUs."""
+    setup = replace(setup, model="fsdp", standby_interval=1, local_interval=None, replication=0)
+    match seed % 4:
+        case 1:
+            return replace(setup, has_gpus=True, has_bucket=False)
+        case 2:
+            return replace(setup, local_interval=5)
+        case 3:
+            return replace(setup, standby_interval=None, save_interval=50)
+    return setup
 
 
 def possible_kinds(setup: Setup) -> list[Kind]:
@@ -195,6 +232,11 @@ def draw_episodes(seed: int, actions: int) -> Iterator[Episode]:
     kinds = possible_kinds(draw_setup(seed))
     number = 0
     while number < actions:
+        if seed in STANDBY_SEEDS and random.random() < 0.5:
+            episode = _draw_double_fault(random, kinds, number)
+            number += len(episode.actions)
+            yield episode
+            continue
         planned = []
         delay_s = random.choice([0.0, random.uniform(0, STEP_S), random.uniform(0, STEP_S)])
         for kind in _draw_kinds(random, kinds):
@@ -202,6 +244,22 @@ def draw_episodes(seed: int, actions: int) -> Iterator[Episode]:
             planned.append(Planned(number, kind, delay_s, _draw_duration_s(random, kind), random.getrandbits(32)))
             delay_s = random.uniform(0, random.choice([0.02, 0.2, 0.6, 1.5]))
         yield Episode(follows_checkpoint=random.random() < 0.5, actions=planned)
+
+
+def _draw_double_fault(random: Random, kinds: list[Kind], last_number: int) -> Episode:
+    """Freeze a writer, destroy a rank's state, and strike again before that writer can store its standby checkpoint."""
+    first = random.choice([kind for kind in kinds if kind in (Kind.KILL_RANK, Kind.GPU_ERROR)])
+    candidates = [kind for kind in kinds if kind in SECOND_FAULTS]
+    (second,) = random.choices(candidates, [WEIGHTS.get(kind, 1) for kind in candidates])
+    second_s = _draw_duration_s(random, second)
+    if second in OUTAGES:
+        second_s += HELD_WRITE_S  # so that the writer meets it
+    actions = [
+        Planned(last_number + 1, Kind.FREEZE_WRITER, STEP_S / 4, HELD_WRITE_S, random.getrandbits(32)),
+        Planned(last_number + 2, first, STEP_S / 8, 0.0, random.getrandbits(32)),
+        Planned(last_number + 3, second, random.uniform(STEP_S, HELD_WRITE_S / 2), second_s, random.getrandbits(32)),
+    ]
+    return Episode(follows_checkpoint=False, actions=actions)
 
 
 def _draw_kinds(random: Random, kinds: list[Kind]) -> list[Kind]:

@@ -97,6 +97,24 @@ def test_a_rank_without_a_replica_takes_its_state_with_it(node_lost):
     assert rules(node_lost) == ["lost steps"], "step 8 is committed"
 
 
+@pytest.mark.parametrize(
+    ("ranks", "second_fault", "expected"),
+    [
+        (3, Kind.GPU_ERROR, ["lost steps"]),
+        (3, Kind.KILL_CONTROLLER, ["lost steps"]),
+        (3, Kind.KILL_WRITER, []),
+        (3, Kind.LOSE_NODE, []),
+        (2, Kind.GPU_ERROR, []),
+    ],
+)
+def test_a_standby_of_all_ranks_lives_as_long_as_their_writers(rank_killed, ranks, second_fault, expected):
+    rank_killed.setup = replace(rank_killed.setup, model="fsdp")
+    for rank in range(ranks):
+        add_note(rank_killed, rank, Point.STANDBY, 9)
+    add_action(rank_killed, second_fault, after_s=0.01)
+    assert rules(rank_killed) == expected
+
+
 def test_a_step_is_safe_until_all_ranks_have_begun_the_next_update(node_lost):
     add_note(node_lost, 0, Point.UPDATE, 11)
     add_note(node_lost, 1, Point.UPDATE, 11)

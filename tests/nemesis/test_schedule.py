@@ -11,6 +11,7 @@ FIXED_SEEDS = {
     "bucket": (8255, 4, {Kind.BUCKET_HANGS, Kind.BUCKET_DOWN, Kind.PARTITION}),
     "gpus": (4028, 5, {Kind.REMOVE_RUN_FILE, Kind.KILL_CONTROLLER, Kind.GPU_ERROR}),
     "epochs": (28221, 3, {Kind.LOSE_NODE, Kind.KILL_RANK, Kind.RAISE}),
+    "standbys": (2_000_000_101, 3, {Kind.FREEZE_WRITER, Kind.GPU_ERROR, Kind.KILL_RANK}),
 }
 """The fixed seeds, each with its number of actions and the kinds that it was chosen for."""
 

@@ -124,7 +124,7 @@ class Trial:
 
     def _is_training(self, since: float) -> bool:
         world_size = self.history.setup.world_size
-        recent = self.cluster.read_trace()[-3 * world_size * (RECOVERED_STEPS + 1) :]
+        recent = self.cluster.read_trace()[-4 * world_size * (RECOVERED_STEPS + 1) :]
         if len({note.round for note in recent}) != 1 or any(note.point is Point.LEAVE for note in recent):
             return False
         finishers = [note.rank for note in recent if note.point is Point.FINISH and note.at > since]

@@ -12,6 +12,7 @@ import traceback
 from contextlib import suppress
 from types import SimpleNamespace
 
+from perdure.checkpoint_io.saving import standby_interval
 from perdure.protocol.host import children
 
 from .. import warm
@@ -30,6 +31,9 @@ LATE_IMPORTS = (
 """Not every environment has all of these."""
 DURABLE = "durable"
 """The durable disk, relative to the working directory of the run."""
+HAS_ELAPSED = standby_interval.Agreement.has_elapsed
+STALLS_REMEMBERED = standby_interval.STALLS_REMEMBERED
+"""tests/steady.py replaces these two. The nodes get them back, because the oracle allows any choice of `auto`."""
 
 
 def preload():
@@ -50,6 +54,8 @@ def boot_node():
         linux.mount(source, target, flags=linux.BIND)
     if os.path.ismount(DURABLE):  # a copy of a mount that is read-only at present would stay so
         linux.mount("disk", DURABLE, flags=linux.REMOUNT | linux.BIND)
+    standby_interval.Agreement.has_elapsed = HAS_ELAPSED
+    standby_interval.STALLS_REMEMBERED = STALLS_REMEMBERED
     requests = socket.socket(fileno=int(descriptor))
     requests.send(b"booted")
     warm._run(warm._serve(requests))

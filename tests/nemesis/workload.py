@@ -54,6 +54,14 @@ class Trace:
 
         perdure.Round.ping = noting_ping
 
+    def note_standby(self, round):
+        """Note the newest standby checkpoint, unless it has yet to reach the writer."""
+        if round.settings.save is None:
+            return
+        shards = round.checkpointer.saver.standby_shards
+        if not shards._pipeline.overlap.is_copying and (kept := shards.kept):
+            self.note(round, "standby", kept[-1].step)
+
     @contextmanager
     def noting_round(self, round):
         """Note from where the round resumes, and when an exception or an interrupt ends it."""
@@ -110,7 +118,9 @@ def join_ranks(round, device_type):
 def run_step(round, trace, step, step_s, model, optimizer, batch):
     """Train on one batch, with pauses in which the faults can arrive. Return the loss."""
     trace.note(round, "begin", step, bits_of(model.parameters()))
-    time.sleep(0.8 * step_s)
+    time.sleep(0.1 * step_s)
+    trace.note_standby(round)
+    time.sleep(0.7 * step_s)
     fail_on_request(batch.device)
     optimizer.zero_grad()
     loss = (model(batch) - batch.flip(1)).square().mean()
