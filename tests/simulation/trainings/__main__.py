@@ -6,6 +6,7 @@ python -m tests.simulation.trainings 2000000 2000300    # slow storage
 python -m tests.simulation.trainings 3000000 3000300    # also writes that continue across a restart
 python -m tests.simulation.trainings 6000000 6000300    # commands, read-only tiers and replaced nodes
 python -m tests.simulation.trainings 7000000 7000300    # new processes in every round
+python -m tests.simulation.trainings 8000000 8000300    # sharded state, failed GPUs and standby checkpoints
 """
 
 import sys

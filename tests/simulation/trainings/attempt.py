@@ -34,6 +34,8 @@ class Attempt(World):
     """If set, the same for a disk that writes one shard per rank at a time; see `slow_writer.py`."""
     carries_writes = has_standbys = False
     """Whether writes may continue after their round, and whether each unsaved step is a standby checkpoint."""
+    has_replicas = True
+    """Whether one surviving rank has the whole state."""
     searches = False
     """Whether the script saves trial steps before it restores."""
     spends_processes = is_single_use = False

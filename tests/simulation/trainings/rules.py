@@ -93,11 +93,26 @@ def _check_lost_steps(attempt: Attempt, before: TrueRound, round: TrueRound) -> 
     elif _can_be_rescued(attempt, before):
         attempt.covers("required rescue")
         require(round.step >= before.step, Rule.VERIFIED, f"{text}, although a replica had the state")
+    elif _has_safe_standby(attempt, before):
+        attempt.covers("required standby")
+        step = before.standby_step
+        require(round.step >= step, Rule.VERIFIED, f"{text}, although host memory had step {step}")
+
+
+def _has_safe_standby(attempt: Attempt, round: TrueRound) -> bool:
+    """Whether a standby checkpoint has outlived a fault that casts no doubt on it, and all tiers could take it."""
+    if not round.standby_step or not round.is_disturbed or round.faults or attempt.had_storage_fault:
+        return False
+    if attempt.unsteady_at >= round.began_at:
+        return False  # a node may have taken its shards with it
+    training = attempt.training
+    later = [each for each in training.disks.checkpoints.values() if each.step >= round.standby_step]
+    return training.directory is not None and all(checkpoint.is_intact for checkpoint in later)
 
 
 def _can_be_rescued(attempt: Attempt, round: TrueRound) -> bool:
     """Whether a replica has outlived a fault that casts no doubt on its state, and a fast tier could take that."""
-    if round.faults or round.was_unreadable or attempt.slow_write_s is not None:
+    if not attempt.has_replicas or round.faults or round.was_unreadable or attempt.slow_write_s is not None:
         return False
     if attempt.unsteady_at >= round.offered_at or not any(rank.alive or rank.is_retired for rank in round.survivors):
         return False
@@ -148,7 +163,7 @@ def check_quarantine(attempt: Attempt, step: int) -> None:
 def check_deletion(attempt: Attempt, directory: Directory, checkpoint: Checkpoint) -> None:
     """Check a deletion that is about to happen."""
     training = attempt.training
-    if checkpoint.is_trial:
+    if checkpoint.is_trial or _is_doubtful_standby(attempt, checkpoint):
         return
     if attempt.searches and attempt.rounds and not attempt.over:
         round = attempt.rounds[-1]
@@ -168,6 +183,16 @@ def check_deletion(attempt: Attempt, directory: Directory, checkpoint: Checkpoin
         require(has_copy, Rule.OWN_TRAINING, f"{checkpoint} is evicted, and is the only copy")
 
 
+def _is_doubtful_standby(attempt: Attempt, checkpoint: Checkpoint) -> bool:
+    """Whether the state may have caused the failure after which it was written, and it has replaced no checkpoint."""
+    if not attempt.rounds or not attempt.training.owns(checkpoint):
+        return False
+    last = attempt.rounds[-1]
+    is_standby = checkpoint.save.round == last.index and checkpoint.step in last.standbys
+    has_replaced = any(save.step == checkpoint.step for save in attempt.training.quarantined)
+    return is_standby and bool(last.faults) and not has_replaced
+
+
 def check_end(attempt: Attempt, end: Finished) -> None:
     """Check the job's exit code and the step that it reports as safe."""
     training, best = attempt.training, attempt.training.best()
@@ -180,6 +205,16 @@ def check_end(attempt: Attempt, end: Finished) -> None:
     if attempt.rounds and not attempt.rounds[-1].is_abandoned:
         _check_script_errors(attempt, end.code, text)
         _check_stored(attempt, end.code, text)
+        _check_last_standby(attempt, text)
+
+
+def _check_last_standby(attempt: Attempt, text: str) -> None:
+    """Check that a job which ends after a fault has stored its standby checkpoint for the next attempt."""
+    last = attempt.rounds[-1]
+    if last.step < attempt.training.steps and _has_safe_standby(attempt, last):
+        attempt.covers("required standby at the end")
+        is_stored = any(checkpoint.step >= last.standby_step for checkpoint in attempt.training.stored())
+        require(is_stored, Rule.VERIFIED, f"{text} without step {last.standby_step}, although host memory had it")
 
 
 def _check_script_errors(attempt: Attempt, code: int, text: str) -> None:

@@ -17,6 +17,7 @@ from .attempt import Attempt
 from .disks import Disks
 from .incidents import INCIDENTS, OPERATED_INCIDENTS, SITUATIONS, Incident, injector, preempt, repair
 from .rules import Rule, require
+from .sharded import SHARDED_INCIDENTS, ShardedAttempt
 from .training import Training
 
 PAIRS = list(combinations(SITUATIONS, 2))
@@ -32,6 +33,8 @@ OPERATED_SEEDS = range(6_000_000, 7_000_000)
 """With these seeds, an operator also sends commands, tiers turn read-only, and faults strike at checkpoints."""
 SPENT_SEEDS = range(7_000_000, 8_000_000)
 """With these seeds, each round gets new processes. The even ones have the incidents of OPERATED_SEEDS."""
+SHARDED_SEEDS = range(8_000_000, 9_000_000)
+"""With these seeds, the state is sharded, GPUs fail, and second faults hit the writes of standby checkpoints."""
 
 FAULTY_ATTEMPTS = 4
 """The number of attempts that get new faults. After them, requeued jobs run until they end."""
@@ -140,6 +143,9 @@ class Scenario:
 
     def _draw_incidents(self) -> list[tuple[int, Incident]]:
         """Return the incidents of an attempt, each with the number of steps that precede it."""
+        if self._seed in SHARDED_SEEDS:
+            kinds, weights = zip(*SHARDED_INCIDENTS, strict=True)
+            return [(self._chance.randint(1, 30), kind) for kind in self._chance.choices(kinds, weights, k=4)]
         if self._seed in OPERATED_SEEDS or self._seed in SPENT_SEEDS[::2]:
             kinds, weights = zip(*OPERATED_INCIDENTS, strict=True)
             return [(self._chance.randint(1, 30), kind) for kind in self._chance.choices(kinds, weights, k=7)]
@@ -167,6 +173,9 @@ class Scenario:
             attempt.carries_writes = chance.random() < 0.5
             attempt.spends_processes = True
             attempt.is_single_use = chance.random() < 0.8
+        if self._seed in SHARDED_SEEDS:
+            attempt.standby_interval = chance.choice((1, 1, 3))
+            attempt.spends_processes = attempt.is_single_use = chance.random() < 0.6
         attempt.searches = self._seed in SEARCHING_SEEDS
         attempt.crash_chance = chance.choice((0.0, 0.0, 0.0, 0.003))
         attempt.on_step = injector(attempt, plan)
@@ -189,7 +198,8 @@ class Scenario:
         others = [each for each in self._trainings if each is not training]
         started_at = self.attempts[-1].wall + 60.0 if self.attempts else 1_800_000_000.0
         seed = self._chance.getrandbits(32)
-        attempt = Attempt(seed, self._layout, training, others, started_at, tracing=self._tracing)
+        kind = ShardedAttempt if self._seed in SHARDED_SEEDS else Attempt
+        attempt = kind(seed, self._layout, training, others, started_at, tracing=self._tracing)
         if not training.has_ended and any(each.training is training for each in self.attempts):
             attempt.covers("requeue")
         local = (self._disks.checkpoints[save] for each in self._disks.local.values() for save in each.shards)

@@ -10,14 +10,15 @@ from perdure.controller.core.job import RULES
 from perdure.controller.core.phases import operator_rollback, planning, tentative_restart
 from perdure.controller.core.policies import escalation
 from perdure.controller.core.saves import lower_steps, outcomes, quarantine, repeated_save, rollback, spills
-from perdure.controller.core.saves.after_fault import rescue, write_policy, writes
+from perdure.controller.core.saves.after_fault import rescue, trust, write_policy, writes
 from perdure.controller.core.state.budget import Budget
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol import training
 from perdure.protocol.checkpoints import Tier
 
 from .rules import Rule, Violation
-from .scenario import OPERATED_SEEDS, PAIRS, SEARCHING_SEEDS, SPENT_SEEDS, Scenario
+from .scenario import OPERATED_SEEDS, PAIRS, SEARCHING_SEEDS, SHARDED_SEEDS, SPENT_SEEDS, Scenario
+from .sharded import SECOND_FAULTS
 
 pytestmark = pytest.mark.slow
 
@@ -62,6 +63,16 @@ def test_rules_hold_if_each_round_gets_new_processes() -> None:
     assert not wanted
 
 
+def test_rules_hold_with_sharded_state_and_faults_during_the_writes_of_standbys() -> None:
+    wanted = {"failed GPU", "required standby", "required standby at the end"}
+    wanted |= {f"{name} during a standby's write" for name in SECOND_FAULTS}
+    for seed in SHARDED_SEEDS[:SEARCHED_SEEDS]:
+        if seed in SHARDED_SEEDS[:30] or wanted:
+            for attempt in Scenario(seed).run().attempts:
+                wanted -= attempt.covered
+    assert not wanted
+
+
 REGRESSIONS = {
     242: "a stop after all ranks were killed",
     670: "a stop while the last checkpoint is being written",
@@ -90,6 +101,7 @@ def test_rules_hold_with_new_seeds() -> None:
         Scenario(seed).run()
     for _ in range(200):
         Scenario(secrets.choice(OPERATED_SEEDS)).run()
+        Scenario(secrets.choice(SHARDED_SEEDS)).run()
 
 
 def test_same_seed_gives_the_same_trace() -> None:
@@ -127,6 +139,12 @@ def reported_ranks(job, key, written_ranks=writes.written_ranks):
 
 def best_tier_only(*args, preferred_tiers=rescue._preferred_tiers, **kwargs):
     return preferred_tiers(*args, **kwargs)[:1]
+
+
+def distrust_failed_devices(job):
+    if trust.ranks_with_failed_device(job.round):
+        return "a device has failed"
+    return None
 
 
 ENDLESS_FALLBACKS = [
@@ -214,6 +232,10 @@ FAULTS = {
     "a failed save prevents the rescue of its step": (
         Rule.VERIFIED, "a replica had the state", 6_000_001,
         [(write_policy, "_forget_failures", returns(None))],
+    ),
+    "a failed GPU discards the standby checkpoint": (
+        Rule.VERIFIED, "host memory had", SHARDED_SEEDS[0],
+        [(trust, "objection_to_standbys", distrust_failed_devices)],
     ),
 }  # fmt: skip
 """For each fault: its rule, a part of the violation's text, the first seed to try, and the patches that cause it.

@@ -104,6 +104,7 @@ class TrueRound:
     is_abandoned: an operator's rollback has ended the round, or has followed it.
     survivors: the ranks that have offered to save `step`.
     offered_at: when the first of them did.
+    standbys: the ranks that keep a standby checkpoint of each step; see `sharded.py`.
     """
 
     index: int
@@ -121,6 +122,12 @@ class TrueRound:
     is_abandoned: bool = False
     survivors: list[Trainer] = field(default_factory=list)
     offered_at: float = inf
+    standbys: dict[int, set[int]] = field(default_factory=dict)
+
+    @property
+    def standby_step(self) -> int:
+        """The highest step that all ranks keep in host memory, or 0."""
+        return max((step for step, ranks in self.standbys.items() if len(ranks) == self.size), default=0)
 
     @property
     def has_failed(self) -> bool:
