@@ -45,7 +45,7 @@ EVENTS = [
     *("barrier:11", "kill:0:11"),
     "sticky:1:13",
     *("barrier:15", "hold:1:15"),
-    "hold:1:17",
+    *("hold:0:17", "hold:1:17"),
     *("barrier:18", "hold:0:18"),
 ]
 ROOT_CAUSES = [
@@ -54,9 +54,8 @@ ROOT_CAUSES = [
     (0, "signal", "SIGKILL"),
     (1, "exception", "CUDA error: device-side assert"),
     (1, "health_check", "Xid 79"),
-    (1, "node_lost", "is lost"),
 ]
-"""The rank, the kind and a part of the description of each fault from which the first attempt recovers."""
+"""The rank, the kind and a part of the description of each fault before the loss of a node."""
 LINE_WITHOUT_SPARE = """
     srun --nodes=2 --ntasks-per-node=1 --kill-on-bad-exit=0
     perdure run --framework megatron --nproc 1 --standby-interval 1 --run-dir run --network-interface lo train.py
@@ -171,6 +170,19 @@ def fail_gpu(job, gpus, *, rank, step):
     return node
 
 
+def lose_node(job, lost, *, step):
+    """Kill the node of a rank that is held before `step`, add it to `lost`, and return that rank.
+
+    Ranks move to whichever spares are ready. The node of the batch script survives, because that requeues the job.
+    """
+    nodes = [node_of(job, f"hold:{rank}:{step}") for rank in (0, 1)]
+    rank = 1 if nodes[0] == job.slurm_state()["BatchHost"] else 0
+    lost.append(nodes[rank])
+    kill_node(nodes[rank])
+    slurm("scontrol", "update", f"nodename={nodes[rank]}", "state=down", "reason=lost")
+    return rank
+
+
 def errors_in_log(job):
     lines = map(json.loads, (job.run_dir / "perdure.jsonl").read_text().splitlines())
     return [(line["event"], line["rank"]) for line in lines if line["level"] == "error"]
@@ -180,20 +192,20 @@ def wait_for_checkpoint(job, step):
     until(lambda: any(line["step"] == step for line in job.log("checkpoint")), job.story)
 
 
-def check_root_causes_in_log(job):
+def check_root_causes_in_log(job, causes):
     expected = [("fault", 1), ("hang", 0), ("fault", 0), ("fault", 1), ("fault", 1), ("node_lost", None)]
     # The agent may report an Xid before or after the rank's error.
-    errors = [error for error in errors_in_log(job) if error[0] not in ("slot_empty", "ended")]
+    errors = [error for error in errors_in_log(job) if error[0] not in ("slot_empty", "ending", "ended")]
     assert errors == [*expected, ("fault", 0)], job.story()
-    assert [(line["rank"], line["kind"]) for line in job.log("recovered")] == [each[:2] for each in ROOT_CAUSES]
+    assert [(line["rank"], line["kind"]) for line in job.log("recovered")] == [each[:2] for each in causes]
     assert re.search("never entered all_reduce .* rank 1 waits", job.log("hang")[0]["text"])
 
 
-def check_root_causes_in_inspect(job, programs):
+def check_root_causes_in_inspect(job, causes, programs):
     command = str(programs / "perdure"), "inspect", str(job.run_dir)
-    *failed, _ = map(json.loads, slurm(*command, "--json").splitlines())
+    failed = map(json.loads, slurm(*command, "--json").splitlines())
     rows = re.findall(r"^\d\d:\d\d:\d\d +\d+ +rank (\d+): (.*)", slurm(*command), re.MULTILINE)
-    for round, (named, row), (rank, kind, text) in zip(failed, rows[:-1], ROOT_CAUSES, strict=True):
+    for round, (named, row), (rank, kind, text) in zip(failed, rows, causes, strict=True):
         assert (round["cause"]["rank"], round["cause"]["kind"], round["companions"]) == (rank, kind, [])
         assert int(named) == rank
         assert text in row
@@ -209,11 +221,12 @@ def check_xid(job, broken):
     assert any("Xid 79" in line["text"] for line in job.log("slot_empty"))
 
 
-def check_processes(job, *, in_process):
+def check_processes(job, lost_rank, *, in_process):
     """With the in-process restart, only the SIGKILL, both errors of a GPU and the lost node cost a process."""
     first_rounds = [[0, 1, 2, 3, 4, 5, 6]] * 2
     if in_process:
-        first_rounds = [[0, 0, 0, 3, 3, 3, 3], [0, 0, 0, 0, 4, 5, 6]]
+        first_rounds = [[0, 0, 0, 3, 3, 3, 3], [0, 0, 0, 0, 4, 5, 5]]
+        first_rounds[lost_rank][-1] = 6
     for rank, expected in enumerate(first_rounds):
         pids = [each["pid"] for each in reports(job, "begin") if each["rank"] == rank]
         assert [pids.index(pid) for pid in pids] == expected, job.story()
@@ -227,18 +240,17 @@ def test_bridge_survives_every_kind_of_fault_with_the_bits_of_plain_bridge(env, 
     try:
         with submitted(job, EVENTS, job_env):
             replaced = fail_gpu(job, gpus, rank=1, step=15)
-            lost.append(node_of(job, "hold:1:17"))
             wait_for_checkpoint(job, 14)
-            kill_node(*lost)
-            slurm("scontrol", "update", f"nodename={lost[0]}", "state=down", "reason=lost")
+            lost_rank = lose_node(job, lost, step=17)
             without_spare = fail_gpu(job, gpus, rank=0, step=18)
 
             # The requeued job stays pending until the lost node is back.
             until(lambda: job.slurm_state()["JobState"] == "PENDING", job.story, WITHIN_S)
             assert (job.verdict()["code"], tracked_step(job)) == (ExitCode.REQUEUE, 17), job.story()
-            check_root_causes_in_log(job)
-            check_root_causes_in_inspect(job, tmp_path / "venv" / "bin")
-            check_processes(job, in_process=in_process)
+            causes = [*ROOT_CAUSES, (lost_rank, "node_lost", "is lost")]
+            check_root_causes_in_log(job, causes)
+            check_root_causes_in_inspect(job, [*causes, (0, "health_check", "Xid 79")], tmp_path / "venv" / "bin")
+            check_processes(job, lost_rank, in_process=in_process)
             check_xid(job, replaced)
 
             slurm("scontrol", "hold", job.id)  # `heal` waits for an idle node
