@@ -5,7 +5,8 @@ attributes are saved one by one, and a restore updates them in place:
 
 - A reference to another entry of the state, or to a layer or parameter of such an entry, is saved as that entry's name.
   The data is not saved twice. This also applies to keys of dicts, including keys that are the `id` of a parameter.
-- A resource of the process, such as a process group or a callback, is not saved, and stays as it is.
+- A resource of the process, such as a process group or a callback, is not saved, and stays as it is. Only the
+  stateful objects that it holds are saved, such as the gradient scaler of an `Accelerator`.
 - Any other stateful object is saved by its state dict, and must exist before the restore.
 """
 
@@ -14,6 +15,7 @@ from collections.abc import Iterator, Mapping
 from copy import copy
 from functools import cached_property
 from multiprocessing.sharedctypes import Synchronized
+from threading import Thread
 from typing import Any, cast
 
 import numpy as np
@@ -25,19 +27,22 @@ from ..deepspeed_engines import is_engine
 from .comparing import memory_of, overlaps_itself, same_bits
 from .engines import stand_in
 from .entry_errors import naming_entry
-from .in_place import CannotUpdate, is_resource, reused, update_in_place, with_entries
+from .in_place import CannotUpdate, reused, update_in_place, with_entries
 from .kinds import (
     SCALARS,
     Bookkeeping,
     UnsavableState,
     attributes_of,
     entries_of,
+    has_plain_attributes,
+    has_state_dict,
     is_attribute_object,
     is_saved_by_loader,
     is_stateful,
     nested_entries,
 )
 from .subclasses import address_of, is_wrapper, plain_parts
+from .walk.process import is_resource
 
 CLASS = "__object_v1__"
 """The key that marks a saved mapping as the attributes of an object. It holds the class, or a local class's name."""
@@ -166,8 +171,10 @@ class AttributeAdapter:
     def _encoded(self, value: Any, name: str, parents: tuple[int, ...]) -> Any:
         if type(value) in SCALARS:
             return value
-        if is_resource(value) or id(value) in parents:
+        if id(value) in parents:
             return _UNSAVED
+        if is_resource(value):
+            return self._encoded_resource(value, name, parents)
         if reference := self._references.name_of(value):
             return reference
         if is_engine(value):
@@ -192,8 +199,34 @@ class AttributeAdapter:
         made = {k: self._encoded(each, f"{name}.{k}", parents) for k, each in zip(keys, entries.values(), strict=True)}
         kind = value.__class__
         if is_object:
-            return {CLASS: kind.__qualname__ if "<" in kind.__qualname__ else kind, **made}
+            return {CLASS: _saved_class(kind), **made}
         return _container_like(value, made) if made or issubclass(kind, dict) else value
+
+    def _encoded_resource(self, resource: Any, name: str, parents: tuple[int, ...]) -> Any:
+        """What a thread holds is left out too, because it may change during the save."""
+        if not has_plain_attributes(resource.__class__) or issubclass(resource.__class__, Thread):
+            return _UNSAVED
+        parts = {key: part for key, part in attributes_of(resource).items() if _is_stateful_part(part)}
+        if parents and not parts:
+            return _UNSAVED
+        omitted = (*parents, id(resource))
+        if parents:  # a trainer that holds both a model and its Accelerator saves that model once
+            omitted += tuple(map(id, attributes_of(self.value).values()))
+        made = {key: self._encoded(part, f"{name}.{key}", omitted) for key, part in parts.items()}
+        return {CLASS: _saved_class(resource.__class__), **made}
+
+
+def _saved_class(kind: type) -> type | str:
+    if "<" in kind.__qualname__:
+        return kind.__qualname__
+    return kind
+
+
+def _is_stateful_part(value: Any) -> bool:
+    """Whether `value` is a stateful object or a list of those. A loader's position is saved by its wrapper."""
+    if value.__class__ is list:
+        return bool(value) and all(map(_is_stateful_part, value))
+    return has_state_dict(value) and not isinstance(value, DataLoader)
 
 
 def _container_like(container: Any, entries: dict[Any, Any]) -> Any:

@@ -3,41 +3,20 @@
 Replacing such a value in the state would leave the object that the trainer uses unchanged.
 """
 
-import io
-import logging
 import random
-import threading
-import types
 from collections import deque
 from collections.abc import Mapping
-from functools import partial
 from typing import Any, cast
 
 import numpy as np
 import torch
-import torch.distributed as dist
-from torch.distributed.device_mesh import DeviceMesh
 
 from .kinds import SCALARS, attributes_of, entries_of, is_attribute_object, nested_entries
-
-_RESOURCES: tuple[type, ...] = (
-    types.ModuleType, io.TextIOWrapper, io.BufferedWriter, logging.Logger, threading.Thread, threading.Event,
-    type(threading.Lock()), type(threading.RLock()), dist.ProcessGroup, DeviceMesh, torch.Stream, torch.Event,
-    torch.futures.Future.__mro__[1], torch.utils.hooks.RemovableHandle,
-)  # fmt: skip
+from .walk.process import is_resource
 
 
 class CannotUpdate(ValueError):
     """A saved attribute cannot be put into the trainer's object."""
-
-
-def is_resource(value: Any) -> bool:
-    """Whether an attribute belongs to the process and not to the training, as a process group or a callback does."""
-    if isinstance(value, partial):
-        return is_resource(cast("Any", value).func)
-    if isinstance(value, types.FunctionType):
-        return "<" in value.__qualname__  # any other function is pickled by its name
-    return isinstance(value, (*_RESOURCES, types.MethodType))
 
 
 def with_entries(container: Any, entries: Mapping[Any, Any]) -> Any:

@@ -3,18 +3,27 @@
 Loggers, locks, profilers, compiled code and the lazy state of DDP or FSDP are rebuilt by every process. A copy from
 another process would be useless or harmful, so they are neither saved nor reported. They are recognized by the package
 that defines their class. An adapter adds the classes and attributes of its framework.
+
+The walk only watches for changes, and asks `Locality`. An object without a state dict is saved with all its attributes,
+except those for which `is_resource` holds. These are the local objects, less the kinds that also hold data.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from enum import Enum
 from functools import partial
+from io import BufferedWriter, TextIOWrapper
+from logging import Logger
+from threading import Thread
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import numpy as np
-from torch import Generator, Tensor, nn
+from torch import Event, Generator, Stream, Tensor, nn
 from torch.optim import Optimizer
+from torch.utils.data import DataLoader, Dataset, Sampler
 
+from ..class_cache import cache_by_class
 from ..kinds import find_definition
 
 OPTIONAL_INTERNALS = (
@@ -45,6 +54,15 @@ _PACKAGES = (
     *("lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer"),
     *_MANAGERS,
 )
+_HANDLES = (ModuleType, TextIOWrapper, BufferedWriter, Logger, Thread, Stream, Event)
+"""Their instances belong to the process, whatever a subclass adds."""
+_LIBRARIES = frozenset(package.partition(".")[0] for package in _PACKAGES)
+_PACKAGES_WITH_DATA = (
+    *("multiprocessing.managers", "multiprocessing.sharedctypes", "perdure", "queue", "torch.distributed.algorithms"),
+    *("torchdata", "transformer_engine", *_MANAGERS),
+)
+_CLASSES_WITH_DATA = (DataLoader, Dataset, Sampler, Iterator, Mapping, Sequence, Enum)
+"""Local objects that may hold progress: a position, a shared counter, or the errors that PowerSGD carries forward."""
 _MODULE_FIELDS = frozenset({"_output_capturing_hooks_installed", "_require_grads_hook", "_require_grads_hooks"})
 """In these, the models of transformers note in any loop that they have the hooks of that package."""
 _IDEMPOTENT_HOOK = "PreTrainedModel.enable_input_require_grads.<locals>.make_inputs_require_grads"
@@ -81,7 +99,7 @@ class Locality:
     def _find_traits(self, kind: type) -> Traits:
         listed = [self._listed[base] for base in kind.__mro__ if base in self._listed]
         homes = [str(base.__module__) for base in kind.__mro__ if _decides(base, kind)]
-        is_local = None in listed or any(map(is_local_module, homes))
+        is_local = None in listed or issubclass(kind, _HANDLES) or any(map(is_local_module, homes))
         is_manager = any(_is_inside(home, _MANAGERS) for home in homes)
         fields = frozenset(name for names in listed for name in names or ())
         if issubclass(kind, nn.Module):
@@ -115,6 +133,31 @@ class Locality:
             return not isinstance(value.__self__, ModuleType | None)
         is_cache = kind.__module__ == "functools"
         return is_cache or issubclass(kind, ModuleType) or self.traits(kind).is_local
+
+
+def is_resource(value: Any) -> bool:
+    """Return whether an attribute belongs to the process and holds no data, so that its owner is saved without it."""
+    kind: Any = type(value)  # pyright: ignore[reportUnknownVariableType]
+    if issubclass(kind, partial):
+        return is_resource(value.func)
+    if kind is FunctionType:
+        return "<" in value.__qualname__  # any other function is pickled by its name
+    return kind is MethodType or _is_resource_class(kind)
+
+
+@cache_by_class
+def _is_resource_class(kind: type) -> bool:
+    return Locality().traits(kind).is_local and not _may_hold_data(kind)
+
+
+def _may_hold_data(kind: type[object]) -> bool:
+    """A script's own subclass of a local class may add a counter."""
+    if issubclass(kind, _HANDLES):
+        return False
+    home = str(kind.__module__)
+    if _is_inside(home, _PACKAGES_WITH_DATA) or not _is_inside(home, _LIBRARIES):
+        return True
+    return hasattr(kind, "state_dict") or issubclass(kind, _CLASSES_WITH_DATA)
 
 
 def _decides(base: type, kind: type) -> bool:

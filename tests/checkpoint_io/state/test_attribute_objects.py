@@ -4,14 +4,19 @@ import argparse
 import collections
 import copy
 import dataclasses
+import io
 import pathlib
 import random
 import types
+import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import PostLocalSGDState
+from tqdm import tqdm
 
 from perdure import ResumableLoader, checkpoint_io
 from perdure.checkpoint_io.restore.restore import StateMismatch
@@ -134,3 +139,35 @@ def test_an_object_may_refer_to_the_wrapped_loader(saved):
     state = {"trainer": Bundle(loader), "loader": ResumableLoader(loader)}
     checkpoint_io.load(saved(state), state)
     assert state["trainer"].inside is loader
+
+
+@pytest.mark.parametrize("create", [ThreadPoolExecutor, lambda: tqdm(file=io.StringIO()), lambda: weakref.ref(Bundle)])
+def test_what_belongs_to_the_process_stays(saved, create):
+    resource = create()
+    fresh = types.SimpleNamespace(resource=resource, count=0)
+    checkpoint_io.load(saved({"x": types.SimpleNamespace(resource=create(), count=3)}), {"x": fresh})
+    assert fresh.resource is resource
+    assert fresh.count == 3
+
+
+def test_data_in_the_packages_of_the_process_is_saved(saved):
+    def holder(number):
+        return Bundle([torch.GradScaler("cpu", init_scale=number), PostLocalSGDState(None, None, number)])
+
+    fresh = holder(1)
+    checkpoint_io.load(saved({"x": holder(4)}), {"x": fresh})
+    scaler, hook = fresh.inside
+    assert (scaler.get_scale(), hook.start_localSGD_iter) == (4, 4)
+
+
+def test_a_resource_saves_the_stateful_objects_that_its_owner_lacks(saved):
+    def trainer(scale):
+        resource = ThreadPoolExecutor()
+        resource.models, resource.scaler = [nn.Linear(1, 1)], torch.GradScaler("cpu", init_scale=scale)
+        return types.SimpleNamespace(resource=resource, model=resource.models[0])
+
+    old, new = trainer(4), trainer(1)
+    assert len(ShardedState({"x": old}).flatten(0).tensors) == 2, "the model is saved once"
+    checkpoint_io.load(saved({"x": old}), {"x": new})
+    assert new.resource.models == [new.model]
+    assert new.resource.scaler.get_scale() == 4
