@@ -9,6 +9,7 @@ import re
 import sys
 import textwrap
 
+from ..mentions import Mentions
 from ..warm import run_warm
 
 HEAD = """
@@ -69,7 +70,11 @@ class Script:
         path = self._folder / "alone.py"
         path.write_text(self._prepared(self._source if is_edited else original_of(self._source)))
         finished = run_warm([sys.executable, str(path)], env=os.environ | {"OMP_NUM_THREADS": "1"})
-        assert (finished.returncode, finished.stderr) == (0, "")
+        assert finished.returncode == 0, finished.stderr
+        expected = []
+        if is_edited:
+            expected = [Mentions("nothing is saved", "perdure run")]
+        assert finished.stderr.splitlines() == expected
         return self._results()
 
     def run_original(self, nproc):

@@ -25,8 +25,8 @@ def steps(
     """Return the training loop, which restores, reports progress, saves, stops and writes the last checkpoint.
 
     The script needs no decorator. `perdure run` finds this call in its source, and after a fault runs the script again
-    from the top, in a new process. Without `perdure run`, the loop simply trains. In a resilient function, this is
-    `Round.steps`, which describes the arguments.
+    from the top, in a new process. Without `perdure run`, the loop trains, and warns that it saves nothing. In a
+    resilient function, this is `Round.steps`, which describes the arguments.
 
     Args:
         total: The number of the last step. The first is 1. None means no limit.
@@ -93,7 +93,7 @@ def _round(name: str) -> Round:
     if round is not None and round is not _Unsupervised.round:
         return round
     if "PERDURE_RANK_FD" not in os.environ:
-        return _begin_unsupervised_round()
+        return _begin_unsupervised_round(name)
     text = (
         f"{name} {NOT_A_RANK}, because perdure does not run its script. Make the script itself the command of `perdure "
         f"run --nproc N --framework {LOOP}`, without --plain, and let it start no ranks of its own, as mp.spawn does. "
@@ -103,9 +103,15 @@ def _round(name: str) -> Round:
     raise NotSupervised(text)
 
 
-def _begin_unsupervised_round() -> Round:
+def _begin_unsupervised_round(name: str) -> Round:
     """The round stays the current one after its loop, so that the script can use `current_round` as in a job."""
     round = unsupervised_round()
+    if _Unsupervised.round is None and round.rank == 0:
+        round.log(
+            f"nothing is saved or restored, because {name} runs without `perdure run`. For checkpoints, start the "
+            f"script with `perdure run --nproc {round.local_world_size} --save DIRECTORY --save-interval STEPS SCRIPT`",
+            "warning",
+        )
     scope = scope_of(round)
     scope.after_loop = scope.close  # the scope would keep the model alive
     _Unsupervised.round = round
