@@ -37,7 +37,7 @@ INITIAL = "__initial_v1__"
 """The top-level entry of a checkpoint that holds the digests."""
 RULES = 2
 """The version of the rules above, which a checkpoint stores. Version 1 decided by the names of the attributes."""
-APPLY = "to apply a new value, assign it after the restore, for example at the start of each step"
+APPLY = "to apply a new value, assign it after the restore: in the loop's body, or in a Trainer's callback"
 
 _PROCESS_WORDS_OF_VERSION_1 = frozenset(
     {"addr", "device", "devices", "gpu", "gpus", "host", "node", "pid", "port", "rank", "tmp", "url"}

@@ -54,6 +54,10 @@ THOROUGH_SNAPSHOTS = 3
 _UNDOS = "undos of changes"
 _KNOWN = "changes"
 _KNOWN_ENTRIES = 8
+OPTIONAL_INTERNALS = ("_last_lr",)
+_RATE_KEYS = frozenset({"lr", "initial_lr", "max_lr", "min_lr", "base_lrs", *OPTIONAL_INTERNALS})
+"""Where an optimizer and its scheduler keep copies of one learning rate. These names only select the advice."""
+_CHANGE_RATE = "to change the learning rate and keep its schedule, see docs/recipes.md#lowering-the-learning-rate"
 _SHOWN = 5
 
 
@@ -295,12 +299,17 @@ class Changes(LateState):
 
     def _log_differences(self, restoration: Restoration, first: Mapping[str, int]) -> None:
         overridden: list[str] = []
+        rates: list[str] = []
         for name, node, key, own in self._built_values():
             if first.get(name, self._built.get(name)) == self._built.get(name):
                 continue
             restored = self._present_value(node, key)
-            if not is_same(own, restored):
-                self._built[name] = first[name]
+            if is_same(own, restored):
+                continue
+            self._built[name] = first[name]
+            if node.place.part is Part.OPTIMIZER and _RATE_KEYS.intersection((key, node.keys[-1])):
+                rates.append(override(name, own, restored))
+            else:
                 overridden.append(override(name, own, restored))
         self._stored_built = _packed(self._built)
         lines: list[str] = []
@@ -308,6 +317,7 @@ class Changes(LateState):
             unknown = named(list(dict.fromkeys(restoration.unknown)))
             lines.append(f"{unknown}: changed by training, but not restored, because the script now builds others")
         if is_later_job():
+            lines += listed(rates[:1], _CHANGE_RATE)
             lines += listed(overridden, APPLY)
         for line in lines:
             _warn(f"restore: {line}")
