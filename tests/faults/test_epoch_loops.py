@@ -13,6 +13,8 @@ from .loop_scripts import Script
 pytestmark = pytest.mark.fault
 
 LIKE_IMAGENET = """
+    from tqdm import tqdm
+
     class Meter:
         def __init__(self):
             self.sum, self.values = 0, []
@@ -29,6 +31,7 @@ LIKE_IMAGENET = """
         teacher = copy.deepcopy(getattr(model, "module", model))
         order = torch.randperm(3)
         model.train()
+        bar = tqdm(file=open(os.devnull, "w"), disable=RANK > 0)
         for i, batch in enumerate(meter.log_every(loader), 1):
             fault("step", epoch, i)
             loss = (model(batch) - teacher(batch).detach()[:, order]).square().mean() * scale * (epoch * len(loader) + i)
@@ -40,6 +43,8 @@ LIKE_IMAGENET = """
             meter.sum += loss.item()
             meter.values.append(i)
             end = time.time()
+            bar.update()
+            assert RANK > 0 or bar.n == len(meter.values)
         return meter.sum, meter.values, total.item()
 
     best = 0
@@ -102,6 +107,7 @@ BATCH_LOOPS = {
     "zip": "for batch, weight in zip(loader, range(1, 9)):",
     "islice": "for weight, batch in itertools.islice(enumerate(loader), 4):",
     "next": "for weight in range(5):\n            batch = next(batches := batches if weight else iter(loader))",
+    "while": "batches, weight = iter(loader), 0\n        while weight < len(loader):\n            batch = next(batches)\n            weight += 1",
     "iterator": "other = iter(range(9))\n        for batch in loader:\n            weight = next(other)",
     "prefetcher": "for weight, batch in enumerate(ahead(loader)):",
     "break": "for weight, batch in enumerate(loader):\n            if weight == 4:\n                break",
@@ -136,7 +142,7 @@ INLINE = """
 
 
 @pytest.mark.parametrize(
-    "kind", ["zip", "prefetcher", "peek", *map(in_release, ("islice", "next", "iterator", "break"))]
+    "kind", ["zip", "prefetcher", "peek", "while", *map(in_release, ("islice", "next", "iterator", "break"))]
 )
 def test_any_batch_loop_resumes_exactly(launch, tmp_path, kind):
     script = Script(launch, tmp_path, INLINE.replace("BATCH_LOOP", BATCH_LOOPS[kind]))
@@ -144,8 +150,8 @@ def test_any_batch_loop_resumes_exactly(launch, tmp_path, kind):
     faults = {"step 3": "raise", "step 8": "raise", "step 11": "raise"}
     assert script.run_job(faults) == expected
     script.assert_struck(faults)
-    waits = "saves and stops wait for the epoch's end" in script.job.output()
-    assert waits == (kind not in ("break", "peek"))
+    waits = "nothing is saved until the epoch's end" in script.job.output()
+    assert waits == (kind not in ("break", "peek", "while"))
 
 
 def test_a_python_with_unknown_loops_saves_at_the_ends_of_epochs(launch, tmp_path):

@@ -1,8 +1,9 @@
-"""A log line never continues the unfinished line of a progress bar."""
+"""A log line never continues the unfinished line of a progress bar, and the ranks' output is shown in time."""
 
 import os
 import select
 import signal
+import termios
 from contextlib import ExitStack
 
 import pytest
@@ -15,6 +16,8 @@ from perdure.worker_runtime.shared.stderr import print_line
 
 descriptor = int(os.environ["BAR_FD"])
 if os.environ["PERDURE_ROUND"] == "0":
+    print("columns", os.isatty(2) and os.get_terminal_size(2).columns)
+    wait_flag("begin")
     print_line("no bar yet")
     os.write(descriptor, b"\\r 10%|#")
     wait_flag("log")
@@ -30,12 +33,15 @@ wait_flag("release")
 """
 
 
+@pytest.mark.cold
 @pytest.mark.parametrize(("terminal", "descriptor"), [(False, 2), in_release(False, 1), in_release(True, 2), (True, 1)])
-def test_runtime_controller_and_agent_start_a_new_line_after_a_progress_bar(launch, terminal, descriptor):
+def test_runtime_controller_and_agent_start_a_new_line_after_a_progress_bar(launch, monkeypatch, terminal, descriptor):
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     with ExitStack() as stack:
         prefix, received = [], bytearray()
         if terminal:
             ours, theirs = os.openpty()
+            termios.tcsetwinsize(theirs, (30, 123))
             stack.callback(os.close, ours)
             stack.callback(os.close, theirs)
             prefix = ["sh", "-c", f'exec "$@" > {os.ttyname(theirs)} 2>&1', "sh"]
@@ -49,6 +55,8 @@ def test_runtime_controller_and_agent_start_a_new_line_after_a_progress_bar(laun
         def wait_output(text):
             job.wait_for(lambda: text in output() or None, repr(text))
 
+        wait_output(f"columns {terminal and 123}\n")
+        job.set_flag("begin")
         wait_output("10%|#")
         job.set_flag("log")
         wait_output("and again")

@@ -110,7 +110,7 @@ def test_iterators_from_before_the_loop_continue_where_their_loaders_were_saved(
     faults = {f"step {step}": "raise" for step in (2, 5, 6, 7, 8, 10, 13)} | {"step 16": "kill"}
     assert script.run_job(faults) == expected
     script.assert_struck(faults)
-    assert "wait for the epoch's end" not in script.job.output()
+    assert "until the epoch's end" not in script.job.output()
 
 
 def test_generators_continue_although_they_change_the_state_or_are_rarely_read(launch, tmp_path):

@@ -11,13 +11,23 @@ and the loop reports an error, but an exception is never taken for a `break`.
 import dis
 import functools
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from inspect import CO_GENERATOR, CO_OPTIMIZED, currentframe
 from itertools import pairwise, takewhile
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
-from .bytecode import Node, edges_of, exception_table, flow_of, instruction_start, opname_at, reached, reversed_edges
+from .bytecode import (
+    Edges,
+    Node,
+    edges_of,
+    exception_table,
+    flow_of,
+    instruction_start,
+    opname_at,
+    reached,
+    reversed_edges,
+)
 
 _ACCESS = re.compile("(LOAD|STORE)_(FAST|NAME|DEREF|CLOSURE|GLOBAL)(?!_AND_CLEAR)")
 """Python 3.13 has instructions that access two variables, such as `STORE_FAST_LOAD_FAST`."""
@@ -75,7 +85,12 @@ def is_for_statement(statement: ForStatement) -> bool:
 
 def running_statements(frame: FrameType | None) -> list[ForStatement]:
     """Return the `for` statements that wait for an item: that of `frame`, and those beyond wrappers like tqdm."""
-    return [ForStatement(id(each), each.f_code, _stable_offset(each)) for each in _consumers(frame)]
+    return list(map(statement_of, _consumers(frame)))
+
+
+def statement_of(frame: FrameType) -> ForStatement:
+    """Return the frame's running instruction, which may also be a call."""
+    return ForStatement(id(frame), frame.f_code, _stable_offset(frame))
 
 
 def _stable_offset(frame: FrameType) -> int:
@@ -168,21 +183,26 @@ def _assignments_in(code: CodeType, loop: int) -> Assignments:
     flow = flow_of(code)
     if flow[loop].instruction.opname != "FOR_ITER":
         return Assignments()
-    accesses = {offset: _first_accesses(node.instruction) for offset, node in flow.items()}
     body = [offset for offset in flow if loop < offset < flow[loop].instruction.argval]
+    return split_assignments(code, body, body[0], edges_of(code))
+
+
+def split_assignments(code: CodeType, body: Iterable[int], start: int, edges: Edges) -> Assignments:
+    """Return the variables that the instructions `body` assign. start: the first instruction of a step."""
+    flow = flow_of(code)
+    accesses = {offset: first_accesses(node.instruction) for offset, node in flow.items()}
     names = {name for offset in body for name, access in accesses[offset].items() if access == "STORE"}
     if code.co_flags & CO_OPTIMIZED:
         names &= {*code.co_varnames, *code.co_cellvars}
-    forward = edges_of(code)
     carried = set[str]()
     for name in names:
         keep_value = {offset for offset in flow if accesses[offset].get(name) != "STORE"}
-        if any(name in accesses[offset] for offset in reached(body[:1], forward, keep_value)):
+        if any(name in accesses[offset] for offset in reached([start], edges, keep_value)):
             carried.add(name)
     return Assignments(frozenset(carried), frozenset(names - carried))
 
 
-def _first_accesses(instruction: dis.Instruction) -> dict[str, str]:
+def first_accesses(instruction: dis.Instruction) -> dict[str, str]:
     """Return "LOAD" or "STORE" for each variable that the instruction accesses."""
     accesses = [access for access, _ in _ACCESS.findall(instruction.opname)]
     names: Any = instruction.argval
@@ -202,12 +222,12 @@ def _drops_iterator(code: CodeType, loop: int, offset: int) -> bool:
     if opname_at(code, loop) != "FOR_ITER" or opname_at(code, offset) not in _POPS:
         return False
     # A debugger's trace function can raise an exception at any pop, such as the `break` of an inner loop.
-    depths = _stack_depths(code)
+    depths = stack_depths(code)
     returns_value = opname_at(code, offset - 2) == "SWAP"  # the value has moved below the iterator
     return loop in depths and depths.get(offset) == depths[loop] + returns_value
 
 
-def _stack_depths(code: CodeType) -> dict[int, int]:
+def stack_depths(code: CodeType) -> dict[int, int]:
     """Return the depth of the value stack before each instruction."""
     flow = flow_of(code)
     depths = dict[int, int]()

@@ -7,7 +7,7 @@ from functools import cache
 from types import FrameType
 
 from ...protocol.host.versions import untested_python
-from .control_flow import assignments_in, consumer, is_breaking, running_statements
+from .control_flow import assignments_in, consumer, is_breaking, is_for_statement, running_statements
 from .frames import assign
 from .handlers import finishes, waits_for_try
 from .line_events import report_lines
@@ -74,6 +74,7 @@ def _try_for_statements() -> bool:
         statements = running_statements(consumer())
         wrappers.find(iterators.pop(), statements)
         wrappers.set_counts([7])
+        results.append(is_for_statement(statements[0]))
         results.append("total" in assignments_in(statements[0]).carried)
         try:
             yield
@@ -86,7 +87,7 @@ def _try_for_statements() -> bool:
         total += count
         wrappers.release()  # so that the `break` drops the last reference to the generator
         break
-    return results == [True, True] and total == 7 and not wrappers.obstacle
+    return results == [True, True, True] and total == 7 and not wrappers.obstacle
 
 
 def _try_lines() -> bool:

@@ -45,7 +45,7 @@ class Wrappers:
         self._counters = []
 
     def find(self, iterator: object, statements: list[ForStatement]) -> None:
-        """statements: the result of `running_statements`."""
+        """statements: the result of `running_statements`. The caller checks the last one, which is the batch loop."""
         self.obstacle = ""
         self._counters = []
         self._known = {id(iterator)}
@@ -54,8 +54,8 @@ class Wrappers:
         running = (each for each in candidates if getattr(each, "gi_running", False))
         self._known.update(id(generator) for generator in running if id(generator.gi_frame) in frames)
         self._follow([each for each in candidates if type(each) is not GeneratorType])
-        if not all(map(is_for_statement, statements)):
-            self.obstacle = self.obstacle or "takes its batches without a plain for statement"
+        if not all(map(is_for_statement, statements[:-1])):
+            self.obstacle = self.obstacle or "takes its batches through a wrapper that has no plain for statement"
 
     def _follow(self, candidates: list[Any]) -> None:
         while found := [each for each in candidates if id(each) not in self._known and _wraps(each, self._known)]:

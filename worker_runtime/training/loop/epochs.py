@@ -1,7 +1,8 @@
 """Implements `Round.epochs`: the loop of `steps.py`, for a script with an epoch loop around a batch loop.
 
 The steps are the batches, as in that loop. An epoch's first step includes the code before the batch loop, and its last
-step the code after it. So a step boundary is where either `for` statement asks for its next item.
+step the code after it. So a step boundary is where either `for` statement asks for its next item. The batch
+loop may also be a `while` statement, whose boundary is its call of `next` (`while_loops.py`).
 
 A boundary within an epoch is useful only if a resume can continue the batch loop there. `training/state/epoch_state.py`
 describes how that works. If there is no evidence for it, the epoch's saves and stops wait for its end.
@@ -16,14 +17,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import ExitStack
 from dataclasses import dataclass
 from operator import index
-from types import FrameType, ModuleType
+from types import CodeType, FrameType, ModuleType
 from typing import Any, NamedTuple, SupportsIndex, cast
 from weakref import WeakMethod
 
 import torch
 
 from ....protocol.patching.patches import Patches
-from ...cpython.control_flow import ForStatement, assignments_in, consumer, running_statements
+from ...cpython.control_flow import ForStatement, assignments_in, consumer, is_for_statement, running_statements
 from ...cpython.frames import FrameId
 from ...cpython.self_test import Feature, works
 from ...rank.round import Round
@@ -31,10 +32,13 @@ from ...rank.steps import FunctionScope
 from ...resume_check.lost_changes import LostChange
 from ...shared.threads import is_main_thread
 from ..data.loader import EpochsLoader
+from ..data.resizing import is_resized
 from ..state.doubts import note_lost_change
 from ..state.epoch_state import EPOCH, EpochEntry, Place
 from ..state.epoch_variables import EpochVariables
+from .progress_bars import continue_wrapping_bars
 from .steps import TrainingLoop
+from .while_loops import WhileLoop, count_autograd_nodes
 
 _READ_TOO_LATE = "an iterator over an epoch's loader is read after the end of that epoch: create one in each epoch"
 
@@ -98,6 +102,8 @@ class _Pass(Iterator[Any]):
         self.taken = 0
         self.is_exhausted = False
         self.statements: list[ForStatement] = []
+        self.while_loop: WhileLoop | None = None
+        self.autograd_nodes = count_autograd_nodes()
         self.obstacle = ""
         """Why the pass has no step boundaries. Empty if it has them."""
         self.lead = 0
@@ -119,6 +125,19 @@ class _Pass(Iterator[Any]):
             self.may_read_ahead = False
             if self.taken != 2 * self.lead:
                 self.obstacle = self.obstacle or "takes its batches through a generator that reads ahead"
+
+    def is_at_boundary(self, statements: list[ForStatement]) -> bool:
+        """Return whether these statements have also taken the first batch."""
+        if self.while_loop is None:
+            return statements == self.statements
+        # A helper that calls `next` has a new frame each time. Its address must not decide how steps are counted.
+        return _instructions_of(statements) == _instructions_of(self.statements)
+
+    def check_while_loop(self) -> None:
+        if self.while_loop is None or self.obstacle:
+            return
+        if obstacle := self.while_loop.find_obstacle():
+            self.obstacle = obstacle
 
     def __len__(self) -> int:
         """A DataLoader's iterator has the length of its loader."""
@@ -209,6 +228,7 @@ class EpochLoop(TrainingLoop):
     # ---- the start ------------------------------------------------------------------------------------------------
 
     def _begin(self, statements: list[ForStatement]) -> None:
+        self._statement = statements[-1]
         self._outer = FrameId(statements[-1].frame, statements[-1].code)
         self._hooks.enter_context(self._outside_batches)
         self._hooks.enter_context(self._replay)
@@ -256,6 +276,9 @@ class EpochLoop(TrainingLoop):
     def _next_number(self) -> int:
         """The checkpoint decides, even if the script's own resume code has changed the start of the range."""
         return self._progress.epoch + self._progress.ended_last_epoch
+
+    def _skipped_items(self) -> int:
+        return self._next_number() - self._numbers.start
 
     def _later_epochs(self) -> int | None:
         return self._numbers.stop - self.epoch - 1
@@ -421,7 +444,7 @@ class EpochLoop(TrainingLoop):
         batches.statements = running_statements(frame)
         if epoch.tracking is None:
             return
-        if not (works(Feature.FOR_STATEMENTS) and works(Feature.ASSIGNMENTS)):
+        if not _can_read_bytecode(batches.statements[-1]):
             if epoch.resumed is not None:
                 self._refuse(
                     "this version of Python cannot continue within an epoch: use the one that saved the checkpoint"
@@ -430,7 +453,13 @@ class EpochLoop(TrainingLoop):
             return
         entry, variables = epoch.tracking
         variables.wrappers.find(batches, batches.statements)
-        variables.find(frame, {statement.frame: assignments_in(statement) for statement in batches.statements})
+        assignments = {statement.frame: assignments_in(statement) for statement in batches.statements}
+        statement = batches.statements[-1]
+        if not is_for_statement(statement):
+            batches.while_loop = WhileLoop(statement, self._statement, batches.autograd_nodes)
+            assignments[statement.frame] = batches.while_loop.assignments
+        variables.find(frame, assignments)
+        self._bars.find()
         self._variables.read()
         if epoch.resumed is None:
             entry.begin_batches(variables)
@@ -456,6 +485,13 @@ class EpochLoop(TrainingLoop):
         variables.write()
         variables.wrappers.set_counts([self._resumable.position + offset for offset in place.offsets])
         batches.lead = place.lead
+        if place.lead == 1:  # otherwise a bar may count groups of batches
+            continue_wrapping_bars(batches.statements, self._resumable.position)
+        if batches.while_loop is not None and is_resized():
+            problem = "the while loop continues with the counters of another world size, and may miss the epoch's end"
+            fix = "Resume with the saved world size, or write the batch loop as a for statement"
+            note_lost_change(LostChange(problem, fix))
+            self._warn(f"{problem}. {fix}")
         self._start()
         self._begin_step()
         batches.batches = self._look_ahead.iterate()
@@ -470,15 +506,17 @@ class EpochLoop(TrainingLoop):
             batches.note_computation()
         elif batches.obstacle or (batches.lead != 1 and epoch.tracking is not None):
             return
-        is_in_body = running_statements(frame) != batches.statements
-        if is_in_body or not self._look_ahead.has_next():
+        is_in_body = not batches.is_at_boundary(running_statements(frame))
+        if not is_in_body and not self._look_ahead.has_next():
+            return
+        batches.check_while_loop()
+        if batches.obstacle:
+            self._warn_of_obstacle(batches.obstacle)
+        if is_in_body:
             return
         if epoch.tracking is not None:
             epoch.tracking.variables.forget_earlier_values()
-        if batches.obstacle:
-            self._warn_of_obstacle(batches.obstacle)
-            self._end_step_without_boundary()
-        elif batches.may_read_ahead:
+        if batches.obstacle or batches.may_read_ahead:
             self._end_step_without_boundary()
         else:
             self._note_place(epoch, batches)
@@ -489,10 +527,9 @@ class EpochLoop(TrainingLoop):
         if obstacle is _UNKNOWN_PYTHON:
             return  # the self-test has warned, and no change of the script would help
         self._warn_once(
-            f"the batch loop {obstacle}, so a resume could not continue within an epoch, and saves and stops wait for "
-            "the epoch's end. To avoid that, move that code into a class whose __iter__ yields all data of a step, "
-            f"pass an instance as the loader of {self._name}, and iterate over the yielded one. Give the class what "
-            "the script uses of its loader, such as __len__ and sampler"
+            f"nothing is saved until the epoch's end, and a stop waits for it, because the batch loop {obstacle}. "
+            "Write it as `for batch in loader`. If a step needs more than that, pass an object whose __iter__ yields "
+            f"all data of a step as the loader of {self._name}, with what the script uses of it, such as __len__"
         )
 
     def _note_place(self, epoch: _Epoch, batches: _Pass) -> None:
@@ -518,6 +555,16 @@ class EpochLoop(TrainingLoop):
         if text not in self._warnings:
             self._warnings.add(text)
             self._warn(text)
+
+
+def _instructions_of(statements: list[ForStatement]) -> list[tuple[CodeType, int]]:
+    return [(statement.code, statement.offset) for statement in statements]
+
+
+def _can_read_bytecode(batch_loop: ForStatement) -> bool:
+    if not (works(Feature.FOR_STATEMENTS) and works(Feature.ASSIGNMENTS)):
+        return False
+    return is_for_statement(batch_loop) or works(Feature.LINES)
 
 
 def _epoch_numbers(name: str, epochs: Any) -> range:

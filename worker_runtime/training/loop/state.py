@@ -19,6 +19,7 @@ from ..state.variables import LoopVariables, PassedVariables
 from .carryover import Carryover
 from .long_work import Evaluations, LoopForecast
 from .look_ahead import LookAhead
+from .progress_bars import Counts
 from .values import stateful_dicts
 
 ENTRY = "perdure_loop"
@@ -32,11 +33,13 @@ class LoopProgress:
     epoch: the epoch of the latest step.
     ended_last_epoch: that step has completed the number of epochs that the loop was given.
     was_left: the trainer has ended the training at that step, as by `break`.
+    bars: the counts of the progress bars that the script updates.
     """
 
     epoch: int = 0
     ended_last_epoch: bool = False
     was_left: bool = False
+    bars: Counts = ()
 
 
 @dataclass

@@ -43,6 +43,7 @@ from .generators import GeneratorLoader, PassedGenerators, must_catch_up
 from .last_step import confirm_last_step
 from .long_work import Evaluations, LoopForecast
 from .observer import StepObserver
+from .progress_bars import UpdatedBars, continue_wrapping_bars
 from .side_loaders import SideLoaders
 from .state import ENTRY, LoopProgress, LoopState
 from .unset_variables import UnsetVariables
@@ -109,6 +110,7 @@ class TrainingLoop:
         self._hooks = Patches()
         """Removed when the loop ends. The patches of `_training` last until the function exits."""
         self._progress = LoopProgress()
+        self._bars = UpdatedBars()
         self._stage = _Stage.NEW
         self._error: BaseException | None = None
         """An error that Python would have discarded, or that the trainer must not suppress."""
@@ -211,7 +213,14 @@ class TrainingLoop:
         self._training.begin_loop()
         self._build_state(statements)
         self._advance_generators()
+        self._bars.find()
         self._restore_and_start()
+        if works(Feature.ASSIGNMENTS):
+            continue_wrapping_bars(statements, self._skipped_items())
+
+    def _skipped_items(self) -> int:
+        """Return how many items the loop had yielded before the one with which this round begins."""
+        return self.step
 
     def _restore_and_start(self) -> None:
         if self._training.saves:
@@ -222,6 +231,7 @@ class TrainingLoop:
         with self._side_loaders.restoring():
             self._resumed_step = self._state.restore(self._round)
         self._variables.write()
+        self._bars.restore(self._progress.bars)
         self.step = self._resumed_step
 
     def _start(self) -> None:
@@ -450,6 +460,7 @@ class TrainingLoop:
             self._training.end_step(self.step, self._state)
 
     def _read_variables(self) -> None:
+        self._progress.bars = self._bars.counts()
         self._variables.read()
         if self._training.saves and (problem := self._unset.take_problem()):
             if refuses_doubts(self._round.settings):
