@@ -29,6 +29,7 @@ SET: dict[str, Any] = {
     "soft_timeout": 31.0,
     "hard_timeout": 41.0,
     "rank_section_timeouts": "setup=600,step=58,checkpointing=420,eval=59",
+    "standby_interval": 1000,
     "rank_out_of_section_timeout": 61.0,
     "section_warmup_timeout": 62.0,
     "initial_rank_heartbeat_timeout": 63.0,
@@ -168,7 +169,8 @@ def test_every_setting_reaches_agents_and_ranks(launch: Callable[..., Job], tmp_
     given = {**wanted, "preload": "off", "restart_mode": None, "env": {"HOOK": "http://127.0.0.1/never-used"}}
     job = launch(TRAINER, nproc=1, nodes=("n0", "n1"), agent_options=["--soft-timeout", "17"], **given)
     for rank in (0, 1):
-        assert job.wait_event("has", 60, rank=rank).more["settings"] == wanted
+        received = job.wait_event("has", 60, rank=rank).more["settings"]
+        assert received == {**wanted, "given_sections": "checkpointing=420,eval=59,setup=600,step=58"}
     # An agent that used its own 30 s heartbeat interval would be declared lost during this wait.
     entered = time.monotonic()
     job.wait_for(lambda: time.monotonic() > entered + SET["heartbeat_timeout"] + 1, "a heartbeat_timeout to pass")
