@@ -155,7 +155,10 @@ def _order_rescue(job: JobState, plan: rescue.RescuePlan) -> None:
     if absent:
         replicas = sorted({replica for _, replica in order.stand_ins})
         text += f"; the state of {wording.ranks(absent)} comes from {wording.ranks(replicas)}"
-    job.log(RescueEvent(text, step=order.step, tiers=tiers, from_replicas=absent))
+    event = RescueEvent(text, step=order.step, tiers=tiers, from_replicas=absent)
+    if not absent and job.save_id(order.step) in job.round.standbys.ranks:
+        event = replace(event, brief="")  # the console has a line about the standby checkpoint
+    job.log(event)
 
 
 def _forget_failures(job: JobState, order: RescueOrder) -> None:
