@@ -54,7 +54,8 @@ def test_fsdp_loses_no_step_while_all_processes_survive(start):
     assert_same_bits(job)
     assert lost_steps(job) == [0, 0, 2]
     (why,) = reasons(job)
-    assert why.startswith("the state of rank 1 is lost: no other rank has a copy, because each has its own part")
+    assert why.startswith("the state of rank 1 is lost: no other rank has a copy, because 'model.")
+    assert why.endswith("is sharded")
 
 
 def test_a_death_during_a_rescue_loses_no_step_but_a_torn_update_does(start):

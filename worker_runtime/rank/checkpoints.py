@@ -20,7 +20,7 @@ from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, due_tie
 from ...protocol.host.notes import Note
 from ...protocol.messages.agent_rank import NO_SPILLS, Enter, SpillSaves
 from ...protocol.reports.rescue import RescueOffer
-from ...protocol.reports.standby import StandbyCost
+from ...protocol.reports.standby import StandbyCost, StandbyOutlook
 from ...protocol.settings import Settings
 from ..collectives.hooks import ATTEMPT_S
 from ..resume_check.check import current_check
@@ -235,6 +235,11 @@ class Checkpoints:
         return self._settings is not None
 
     @property
+    def is_in_use(self) -> bool:
+        """Whether the job has a checkpoint directory, and the trainer has asked for the checkpointer."""
+        return self.keeps and self._checkpointer is not None
+
+    @property
     def has_writer(self) -> bool:
         """Whether this process has a writer process. Any thread may ask."""
         checkpointer = self._checkpointer
@@ -244,6 +249,12 @@ class Checkpoints:
     def saved_step(self) -> int:
         """The step of the latest `save` call in the current round, or -1."""
         return self._saved_step
+
+    def standby_outlook(self) -> StandbyOutlook:
+        return self.current.saver.standbys.outlook
+
+    def automatic_intervals(self) -> dict[Tier, int]:
+        return self.current.saver.pipeline.schedule.automatic_intervals
 
     def has_saved(self, step: int) -> bool:
         return step >= 0 and step == self._saved_step

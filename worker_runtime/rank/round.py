@@ -48,6 +48,7 @@ from .heartbeats.sections import Section, unknown_section
 from .heartbeats.sections import UnknownSection as UnknownSection
 from .interrupt import FunctionCall
 from .rescue.rescuing import Rescuing, Update
+from .rescue.risk_reporter import RiskReporter
 from .results import Results
 from .save_orders import round_over_error
 from .steps import EPOCHS, STEPS, FunctionScope, Steps
@@ -386,6 +387,8 @@ class Round:
             words[W_STALLED] = stalled
             words[W_IRREGULAR] = irregular
             words[SPENT_THEN] = words[SPENT]
+            if self._rescuing is not None and get_ident() == self._thread and not self.over:
+                self._rescuing.risk.refresh(words[W_STEP])
         if is_early and get_ident() == self._thread:
             self._scope.on_early_ping()
             self._checkpoints.check_optimizers()
@@ -815,6 +818,16 @@ def declare_boundary(round: Round) -> None:
     rescuing = round._rescuing  # pyright: ignore[reportPrivateUsage]
     if rescuing is not None:
         rescuing.boundary.declare()
+        rescuing.risk.expect_boundaries()
+
+
+def risk_of(round: Round) -> RiskReporter:
+    """Return what takes the facts about the cost of a fault. Without `perdure run`, it drops them."""
+    rescuing = round._rescuing  # pyright: ignore[reportPrivateUsage]
+    if rescuing is None:
+        checkpoints = round._checkpoints  # pyright: ignore[reportPrivateUsage]
+        return RiskReporter(round.index, round.rank, round.settings, checkpoints, send=lambda report: None)
+    return rescuing.risk
 
 
 def request_relaunch(round: Round, step: int) -> None:

@@ -1,7 +1,7 @@
 """Accepts or declines a `save` that the script has marked with `OPTIONAL_SAVE`.
 
-Such a trainer can also write its checkpoints by itself. So where another `save` would end the job, this one is dropped
-with one log line.
+Such a trainer can also write its checkpoints by itself. So where another `save` would end the job, this one is dropped.
+The console gets the reason with the cost of a fault (`saves/risk.py`).
 """
 
 from collections.abc import Mapping
@@ -40,6 +40,6 @@ def resolve(job: JobState, asked: Mapping[str, Value], launchers: Mapping[str, s
 
 def decline(job: JobState, why: str) -> None:
     if not job.script.is_save_declined:
-        text = "the trainer writes its own checkpoints, and a fault loses the steps since the last one"
-        job.log(SettingsEvent(f"{text}, because {why}", level="warning"))
+        job.log(SettingsEvent(f"the trainer writes its own checkpoints, because {why}", brief=""))
+        job.risk.declined_save = why
     job.script.is_save_declined = True

@@ -111,7 +111,9 @@ def assess(job: JobState) -> Risk | None:
 
     gap = facts.first_gap
     is_warning = gap is not None and gap not in _CHOSEN_GAPS
-    if not protection.is_hand_written and (process.source is Source.DURABLE or node.steps is None):
+    if process.source is Source.DURABLE and facts.standby_obstacles:
+        is_warning = True
+    if node.steps is None and not protection.is_hand_written:
         is_warning = True
     advice = _advice(job, facts, protection, process, node)
     return Risk(process, node, _cause(job, facts, protection), advice, is_warning)
@@ -195,12 +197,14 @@ def _advice(job: JobState, facts: RoundRisk, protection: Protection, process: Lo
         return None
     if job.speeds.failing:
         return f"the {min(tier.value for tier in job.speeds.failing)} tier is failing"
-    if node.source is Source.START:
+    if settings.save is None and node.steps is None:
         return "add --save DIRECTORY"
     if node.steps is None:
         return "add --save-interval STEPS"
     if process.source is Source.DURABLE and facts.standby_obstacles:
-        return f"no standby checkpoints: {next(iter(facts.standby_obstacles.values()))}"
+        return f"there are no standby checkpoints: {next(iter(facts.standby_obstacles.values()))}"
+    if process.source is Source.DURABLE and protection.standby_steps:
+        return "to lose less, set a shorter standby_interval or save_interval"
     if not protection.has_local_tier or not _has_other_node(job):
         return "to lose less, lower save_interval"
     needed = ("non_persistent_local_ckpt_dir", "non_persistent_save_interval", "replication")

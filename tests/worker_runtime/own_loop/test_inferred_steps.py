@@ -37,6 +37,7 @@ class Trainer:
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01, momentum=0.9)
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.5)
         self.state = {"model": self.model, "optimizer": self.optimizer, "scheduler": self.scheduler, "tokens": 0}
+        self.risk = Mock()
         self.note_shield = Mock()
         self.readiness = Mock(is_asked=False, **{"must_wait.return_value": False})
         self.updates = Updates(self)
@@ -86,9 +87,9 @@ REFUSED = [
     ("after3", fail, "step"),
     ("end3", fail, "step"),
     ("start4", lambda t: t.scheduler.step(), "has stepped 'scheduler'"),
-    ("start4", lambda t: nn.init.zeros_(t.layer.bias), "changes the parameter '13.bias'"),
-    ("start4", lambda t: t.layer.bias.data.add_(1), "changes a parameter"),
-    ("start4", lambda t: setattr(t.layer.bias, "data", torch.ones(2)), "changes a parameter"),
+    ("start4", lambda t: nn.init.zeros_(t.layer.bias), "changes 'model.13.bias'"),
+    ("start4", lambda t: t.layer.bias.data.add_(1), "changes 'model.13.bias'"),
+    ("start4", lambda t: setattr(t.layer.bias, "data", torch.ones(2)), "changes 'model.13.bias'"),
     ("start4", lambda t: setattr(t.layer, "bias", nn.Parameter(torch.ones(2))), "has replaced or added"),
     ("start4", lambda t: t.layer.register_buffer("new", torch.ones(2)), "has replaced or added"),
     ("start4", lambda t: t.optimizer.state.clear(), "the tensors of an optimizer"),
@@ -146,6 +147,7 @@ def test_the_code_after_the_block_is_included_and_that_of_the_next_step_is_undon
     assert (offer.step, offer.refusal, state["tokens"]) == (3, "", 1)
     assert (state["optimizer"].param_groups[0]["lr"], state["model"][-1].num_batches_tracked) == (0.005, 3)
     trainer.warn.assert_not_called()
+    assert not any(call.args[1] for call in trainer.risk.note_gap.call_args_list)
 
 
 @pytest.mark.parametrize("name", ["model", "optimizer"])
@@ -228,13 +230,13 @@ def test_a_trainer_that_saves_only_after_epochs_is_not_rescued_inside_one(fault,
 
 
 def test_replicas_that_were_given_up_are_searched_for_again_later():
-    trainer, exchange = Trainer(), Mock()
+    trainer, exchange = Trainer(), Mock(obstacle=None)
     trainer.world_size, trainer.master_addr, trainer.secret, trainer.updates._exchange = 2, "", "", exchange
     exchange.pass_gate = lambda step, outdated, **_: UpdateBarrierResult(step, step, outdated or step < 5, False)
     for step in range(SEARCH_PERIOD + 1):
         trainer.updates.enter(step, {})
         trainer.updates.leave_at_boundary()
-    assert (exchange.find_replicas.call_count, trainer.warn.call_count) == (SEARCHES + 1, 1)
+    assert (exchange.find_replicas.call_count, exchange.forget_replicas.call_count) == (SEARCHES + 1, 1)
 
 
 @pytest.mark.parametrize("is_same", [True, False])

@@ -29,6 +29,7 @@ class Rank:
         self.call.shield.side_effect = self._raise_if_wanted
         self.warn = Mock()
         self.refuse = Mock()
+        self.risk = Mock()
         self.note_shield = Mock()
         self.model = torch.nn.Linear(2, 2)
         self.updates = Updates(self)

@@ -26,6 +26,7 @@ from ....protocol.host.notes import Note, Warn, described
 from ....protocol.host.text import USER_TEXT_LIMIT, clean, shortened
 from ....protocol.messages.agent_rank import Enter
 from ....protocol.reports.rescue import AskRescuable, CanRescue, Rescuable, RescueOffer, RescueOrder
+from ....protocol.reports.risk import RiskReport
 from ...collectives.deadlines import StepDeadlines
 from ...resume_check.check import current_check
 from ...shared.beat_page import W_SHIELDED
@@ -35,6 +36,7 @@ from ..interrupt import FunctionCall, RoundInterrupted
 from ..step_boundary import StepBoundary
 from .assembled import is_assembled, next_work_of
 from .rescue_readiness import RescueReadiness
+from .risk_reporter import RiskReporter
 
 if TYPE_CHECKING:
     from .updates import State, Updates
@@ -63,7 +65,7 @@ class RescueServices:
         undeferred_rounds: The rounds that have ended without a deferred save, so that deferring has cost them nothing.
     """
 
-    send: Callable[[CanRescue | Rescuable | RescueOffer], None]
+    send: Callable[[CanRescue | Rescuable | RescueOffer | RiskReport], None]
     note: Note
     warn_once: Warn
     checkpoints: Checkpoints
@@ -120,6 +122,7 @@ class Rescuing:
         self.secret = enter.store_secret
         self.boundary = create_boundary(warn=self.warn)
         self.readiness = RescueReadiness(enter, call, self._rescuable_step, services.send)
+        self.risk = RiskReporter(enter.round, enter.rank, enter.settings, services.checkpoints, services.send)
         self._enter = enter
         self._services = services
         self._deadlines = deadlines
@@ -137,6 +140,7 @@ class Rescuing:
 
     def update(self, step: int, state: "State") -> Update:
         """See `Round.update`."""
+        self.risk.note_update(step, is_hand_written=not is_assembled(state))
         if self._enter.settings.rescue == "off" and is_assembled(state):
             self._services.checkpoints.before_update()
         elif self._updates is None and self._services.checkpoints.keeps:
@@ -155,6 +159,8 @@ class Rescuing:
         if setting == "off":  # the block may also defer the script's saves, on which their exactness depends
             self.warn("rescue = off does not apply to the script's own round.update: remove that block to end rescues")
         self._updates = Updates(self, is_new_training=self._enter.resume is None, limits_cost=setting == "auto")
+        if self.refusal:  # of an earlier round
+            self.risk.forgo_rescues(f"the trainer {self.refusal}")
         if self.rank == 0:
             self._services.send(CanRescue(self._enter.round))
 
@@ -191,7 +197,7 @@ class Rescuing:
         self._services.words[W_SHIELDED] = is_shielded
 
     def refuse(self, why: str, *, is_exact: bool = False) -> None:
-        """Give up rescues for all later rounds, and log why.
+        """Give up rescues for all later rounds, and report why.
 
         why: a phrase that follows "the trainer".
         is_exact: the reason casts no doubt on earlier rescues.
@@ -199,10 +205,9 @@ class Rescuing:
         if self.refusal:
             return
         self._services.refusal = _for_log(why)
-        text = f"faults will lose the steps since the last checkpoint, because the trainer {self.refusal}"
+        self.risk.forgo_rescues(f"the trainer {self.refusal}")
         if self._enter.resume is not None and not is_exact:
-            text += _EARLIER_RESCUES
-        self.warn(text)
+            self.warn(f"the trainer {self.refusal}{_EARLIER_RESCUES}")
 
     def warn(self, text: str) -> None:
         if text not in self._warned and len(self._warned) < WARNINGS_OF_A_ROUND:

@@ -6,7 +6,7 @@ keep memory alive that the trainer offloads.
 
 from collections.abc import Collection, Sequence
 from functools import lru_cache
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from math import gcd
 from operator import attrgetter
 from typing import TypeVar
@@ -42,17 +42,35 @@ def samples_of(tensors: Sequence[Tensor]) -> list[Tensor]:
     Hashes of the result are stored (`own_loop/skipped_changes.py`), so the order of the elements must stay: contiguous
     tensors on the CPU come last, grouped by the size of their elements.
     """
+    vectors: list[Tensor] = []
+    with torch.no_grad():
+        for group in _grouped(tensors):
+            vectors.append(torch.cat([tensor.as_strided(*_layout(tensor.shape, tensor.stride())) for tensor in group]))
+    return vectors
+
+
+def first_differing(tensors: Sequence[Tensor], old: bytes, new: bytes) -> Tensor | None:
+    """Return a tensor whose sample differs, given the bytes of two results of `samples_of(tensors)`."""
+    start = 0
+    for tensor in chain.from_iterable(_grouped(tensors)):
+        (count,), _ = _layout(tensor.shape, tensor.stride())
+        end = start + count * tensor.itemsize
+        if old[start:end] != new[start:end]:
+            return tensor
+        start = end
+    return None
+
+
+def _grouped(tensors: Sequence[Tensor]) -> list[list[Tensor]]:
     by_type: dict[object, list[Tensor]] = {}
     by_size: dict[int, list[Tensor]] = {}
-    with torch.no_grad():
-        for tensor in tensors:
-            view = tensor.as_strided(*_layout(tensor.shape, tensor.stride()))
-            if tensor.is_cpu and is_raw_memory(tensor):
-                by_size.setdefault(tensor.itemsize, []).append(view)
-            else:
-                by_type.setdefault((tensor.device, tensor.dtype), []).append(view)
-        groups = (*by_type.values(), *by_size.values())
-        return [torch.cat(list(views)) for group in groups for _, views in groupby(group, attrgetter("dtype"))]
+    for tensor in tensors:
+        if tensor.is_cpu and is_raw_memory(tensor):
+            by_size.setdefault(tensor.itemsize, []).append(tensor)
+        else:
+            by_type.setdefault((tensor.device, tensor.dtype), []).append(tensor)
+    groups = (*by_type.values(), *by_size.values())
+    return [list(run) for group in groups for _, run in groupby(group, attrgetter("dtype"))]
 
 
 @lru_cache(maxsize=4096)

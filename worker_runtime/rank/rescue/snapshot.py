@@ -11,6 +11,7 @@ miss a new row of a replay buffer, so it is hashed whole.
 import io
 import pickle
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple, cast
 
 import msgspec
@@ -85,6 +86,7 @@ class Snapshot(msgspec.Struct):
     wrappers: the other objects with a state dict, by name. They may hold parameters.
     schedules: each learning rate scheduler with its `last_epoch`, by name.
     late: the entries that record what the others leave out.
+    entries: what was pickled, in which messages look up names.
     """
 
     pickled: bytes = b""
@@ -99,6 +101,7 @@ class Snapshot(msgspec.Struct):
     wrappers: dict[str, Any] = {}
     schedules: dict[str, tuple[Any, int]] = {}
     late: list[LateState] = []
+    entries: dict[str, Any] = {}
 
     @property
     def data(self) -> bytes:
@@ -128,6 +131,18 @@ def small_tree(data: bytes) -> Any:
     return _SnapshotReader(data, None).load()
 
 
+def largest_entry(snapshot: Snapshot) -> str:
+    """Return the name of the entry that adds the most to a snapshot's `data`. This pickles the state again."""
+    sizes: dict[str, int] = {}
+    for name, entry in snapshot.entries.items():
+        file = io.BytesIO()
+        pickler = _SnapshotWriter(file, Snapshot(), BACKUP_LIMIT)
+        with suppress(Exception):  # the trainer may have changed the entry since, and a message must not fail it
+            pickler.dump(entry)
+        sizes[name] = file.tell() + sum(tensor.nbytes for tensor in pickler.small)
+    return max(sizes, key=sizes.__getitem__, default="")
+
+
 def is_copied(tensor: Tensor) -> bool:
     """Whether a snapshot copies the tensor, as opposed to keeping a reference."""
     is_simple = type(tensor) is Tensor and tensor.layout is torch.strided and not tensor.requires_grad
@@ -154,6 +169,7 @@ class Snapshots:
         self._is_first = False
         if snapshot.late:
             with_late_entries(state, tree, lambda late: Saved(late.state_dict_beside(tree, is_quick=True)))
+        snapshot.entries = tree
         file = io.BytesIO()
         pickler = _SnapshotWriter(file, snapshot, self._small_array_bytes)
         try:

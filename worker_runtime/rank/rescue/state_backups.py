@@ -15,13 +15,14 @@ from typing import NamedTuple
 import torch
 from xxhash import xxh3_64_intdigest
 
-from ....protocol.host.notes import Warn
 from ....protocol.host.text import size
+from ....protocol.reports.risk import Gap
 from ...results.agreement import gather, maximum
 from .backup_links import BACKUP_LIMIT, BackupLinks, StateBackup
+from .replica_search import RankSummary, UpdateInputs, choose_comparison, reach_of
+from .risk_reporter import RiskReporter
 
 HOLDERS = 2
-_NO_BACKUP = "the death of a rank may lose the steps since the last checkpoint, because"
 
 
 class Replica(NamedTuple):
@@ -71,12 +72,17 @@ class BackupExchange:
     """One rank's replicas in a round, and the backups that it keeps for them.
 
     replicas: the ranks with the same parameters, optimizer state and gradients, including this one.
+    is_oversized: the latest backup was too large to send to them.
     """
 
-    def __init__(self, rank: int, node: str, device: torch.device, check: Callable[[], None], warn: Warn) -> None:
+    def __init__(
+        self, rank: int, node: str, device: torch.device, check: Callable[[], None], risk: RiskReporter
+    ) -> None:
         """check: raises an exception if the results of a collective are not valid, as after an abort of NCCL."""
         self._check = check
-        self._warn = warn
+        self._risk = risk
+        self._link_failure: str | None = None
+        self.is_oversized = False
         self._own = Replica(rank, xxh3_64_intdigest(node.encode()) >> 1)
         self._device = device
         self._links = BackupLinks(rank, "")
@@ -84,24 +90,52 @@ class BackupExchange:
         """This rank's last steps, each with its fingerprint."""
         self.replicas = [self._own]
 
-    def find_replicas(self, identity: int, master_addr: str, secret: str) -> None:
-        """Find the ranks with the same `identity`, and connect to some. This is a collective call."""
+    @property
+    def obstacle(self) -> str | None:
+        """Why this rank's backups do not reach its replicas."""
+        if self.is_oversized:
+            return f"a rank's values and small tensors exceed {size(BACKUP_LIMIT)}"
+        return self._link_failure
+
+    def find_replicas(self, inputs: UpdateInputs, master_addr: str, secret: str) -> None:
+        """Find the ranks with the same `inputs`, and connect to some. This is a collective call."""
         self.forget_replicas()
         self._links = BackupLinks(self._own.rank, secret)
-        rows = gather([identity, self._own.node, *self._links.listen(master_addr)], self._device)
+        own = inputs.summary(self._own.node)
+        rows = gather([*own, *self._links.listen(master_addr)], self._device)
         self._check()
-        self.replicas = [Replica(rank, row[1]) for rank, row in enumerate(rows) if row[0] == identity]
+        ranks = [RankSummary(*row[: len(own)]) for row in rows]
+        self.replicas = [
+            Replica(rank, other.node) for rank, other in enumerate(ranks) if other.identity == own.identity
+        ]
         holders = holders_of(self.replicas)
         for holder in holders[self._own.rank]:
             try:
-                self._links.connect(rows[holder][2:])
+                self._links.connect(rows[holder][len(own) :])
             except OSError as error:
-                self._warn(f"{_NO_BACKUP} a rank cannot connect to its replica ({error}): allow TCP between the nodes")
-        maximum([0], self._device)
-        self._check()
+                self._link_failure = f"a rank cannot connect to its replica ({error}): allow TCP between the nodes"
+        self._compare(inputs, ranks)
         self._links.accept([rank for rank, ranks in holders.items() if self._own.rank in ranks])
 
-    def forget_replicas(self) -> None:
+    def _compare(self, inputs: UpdateInputs, ranks: Sequence[RankSummary]) -> None:
+        """Report where the replicas are, or why a rank has none. Its collective is also the barrier before `accept`."""
+        comparison = None
+        if not self._risk.has_no_replicas:
+            comparison = choose_comparison(ranks)
+        hashes: list[int] = []
+        if comparison is not None and comparison.peer == self._own.rank:
+            hashes = inputs.hashes
+        elif comparison is not None:
+            hashes = [0] * ranks[comparison.peer].size
+        _, *peer_hashes = maximum([0, *hashes], self._device)  # a collective needs at least one number
+        self._check()
+        causes: dict[Gap, str] = {}
+        if comparison is not None and comparison.rank == self._own.rank:
+            causes[comparison.gap] = inputs.describe_difference(comparison, peer_hashes)
+        self._risk.note_replicas(reach_of(ranks), causes)
+
+    def forget_replicas(self, why: str | None = None) -> None:
+        self._link_failure = why
         self.close()
         self._links = BackupLinks(self._own.rank, "")
         self.replicas = [self._own]
@@ -121,10 +155,9 @@ class BackupExchange:
     def send(self, backup: StateBackup) -> None:
         """Another thread may call this during `pass_gate`, but during no other method."""
         self._fingerprints.append((backup.step, backup.fingerprint))
-        if len(backup.data) <= BACKUP_LIMIT:
+        self.is_oversized = len(backup.data) > BACKUP_LIMIT and len(self.replicas) > 1
+        if not self.is_oversized:
             self._links.send(backup)
-        elif len(self.replicas) > 1:
-            self._warn(f"{_NO_BACKUP} its values and small tensors exceed {size(BACKUP_LIMIT)}")
 
     @property
     def has_diverged(self) -> bool:

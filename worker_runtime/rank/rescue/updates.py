@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from ....checkpoint_io.state.engines import EngineState
 from ....protocol.reports.rescue import RescueOffer
+from ....protocol.reports.risk import Gap
 from ...collectives.devices import await_queued_work, devices_with_context
 from ...collectives.stream_marks import after_backward
 from ...results.agreement import StepsDiffer
@@ -35,12 +36,14 @@ from ...resume_check.check import current_check
 from ..interrupt import FunctionCall
 from .assembled import BoundaryCost, assembled, is_assembled
 from .backup_links import StateBackup
+from .replica_search import UpdateInputs
 from .rescue_readiness import RescueReadiness
-from .snapshot import Snapshot, Snapshots, rewound
+from .risk_reporter import RiskReporter
+from .snapshot import Snapshot, Snapshots, largest_entry, rewound
 from .state_backups import BackupExchange, UpdateBarrierResult
 from .transfers import Reader, Transfer, read_bytes
 from .unsaved import Modes, PendingGradients
-from .watching import TensorWatch, has_nan, hash_inputs, hash_large_buffers, host_bytes, referenced
+from .watching import TensorWatch, has_nan, hash_large_buffers, host_bytes, referenced
 
 State = Mapping[str, Any] | Callable[[], Mapping[str, Any]]
 
@@ -50,8 +53,8 @@ EARLY_STEPS = 3
 """In this many steps of a round, further checks look for habits that would prevent every rescue."""
 SCAN_EVERY = 1000
 """After the early steps, the number of updates between two thorough watches (`watching.py`)."""
-MISSES_LOGGED = 10
-"""A warning is logged when this many steps in a row could not have been rescued."""
+MISSES_REPORTED = 10
+"""A gap is reported when this many steps in a row could not have been rescued."""
 SEARCHES = 4
 SEARCH_PERIOD = 1000
 """Replicas may be searched for SEARCHES times within this many updates, as when they diverge or a connection fails."""
@@ -63,7 +66,6 @@ SHIELD_FACTOR = 4
 HOST_BYTES_PER_S = 50e6
 """The first update gets more time for parameters on the CPU. One core runs a first AdamW step several times as fast."""
 
-_FALLS_BACK = "faults lose the steps since the last checkpoint while the trainer"
 _MODES = "has changed requires_grad or a module's training mode, which a resume might not repeat"
 
 
@@ -77,6 +79,7 @@ class RoundHooks(Protocol):
     secret: str
     call: FunctionCall
     readiness: RescueReadiness
+    risk: RiskReporter
 
     @property
     def refusal(self) -> str:
@@ -152,8 +155,11 @@ class Updates:
         """The error of a failed gate, which is raised at the boundary."""
         self._survey_at = SURVEY_EVERY
         self._searches = 0
+        self._backup_obstacle: str | None = None
         self._misses = 0
         """The number of steps in a row that could not have been rescued."""
+        self._changes = 0
+        """The number of checks in a row that have found the state changed before the next update."""
         self._large_buffers: list[tuple[str, int]] = []
         self._first_shield_s = FIRST_SHIELD_S
         self._fastest_s = inf
@@ -168,12 +174,15 @@ class Updates:
     def take_snapshot(self, state: State, read: Reader = read_bytes) -> Snapshot:
         """If an integration's state cannot be recorded, end the rescues and return an empty snapshot."""
         try:
-            return self._snapshots.take(entries_of_state(state), read)
+            snapshot = self._snapshots.take(entries_of_state(state), read)
         except (TypeError, ValueError, AttributeError, LookupError) as error:
             if not is_assembled(state):
                 raise
             self.hooks.refuse(f"has a state that cannot be recorded in every step: {error}")
             return self._snapshots.take({})
+        if is_assembled(state):  # the user knows the entries without the key under which `MarkedUpdates` has them
+            snapshot.entries |= snapshot.entries.pop("objects", {})
+        return snapshot
 
     def await_device(self) -> None:
         """Wait for the work that is queued on the GPU. Raises an error if its results may be those of an abort."""
@@ -241,6 +250,7 @@ class Updates:
         self._unshield()
         self.close()
         self.is_off = True
+        self.hooks.risk.is_in_doubt = False
         self.step = None
         if gate.first != gate.last:
             raise StepsDiffer(
@@ -269,7 +279,7 @@ class Updates:
         self._large_buffers = hash_large_buffers(snapshot)
         self._first_shield_s += host_bytes(snapshot) / HOST_BYTES_PER_S
         self._device = collective_device(compute_device(referenced(snapshot)))
-        self._exchange = BackupExchange(hooks.rank, hooks.node, self._device, hooks.call.check_results, hooks.warn)
+        self._exchange = BackupExchange(hooks.rank, hooks.node, self._device, hooks.call.check_results, hooks.risk)
 
     def _check_previous(self) -> None:
         self._end_transfer()
@@ -278,16 +288,48 @@ class Updates:
             return
         if previous.recorded is not None:
             self._learn_from(previous.recorded)
+        self._count_misses(previous)
+        # A change is looked for again in the next step, because a single one is no habit.
+        if not previous.obstacle and (self._is_scan_due or self._changes == 1):
+            self._look_for_habit(previous)
+
+    def _count_misses(self, previous: Step) -> None:
+        risk = self.hooks.risk
         if previous.obstacle:
             self._misses += 1
-            if self._misses == MISSES_LOGGED:
-                self.hooks.warn(f"{_FALLS_BACK} {previous.obstacle}")
+        else:
+            self._misses = 0
+            risk.note_gap(Gap.MISSED_STEPS, None)
+        if self._misses == MISSES_REPORTED:
+            risk.note_gap(Gap.MISSED_STEPS, f"the trainer {previous.obstacle}")
+        risk.is_in_doubt = 0 < self._misses < MISSES_REPORTED
+
+    def _look_for_habit(self, previous: Step) -> None:
+        change = self._change_since(previous)
+        if not change:
+            self._changes = 0
+            self.hooks.risk.note_gap(Gap.CHANGED_STATE, None)
             return
-        self._misses = 0
-        if self.count == EARLY_STEPS:
-            change = _changed_tensor(previous)
-            if change:
-                self.hooks.warn(f"{_FALLS_BACK} {change}")
+        self._changes += 1
+        if self._changes > 1:
+            self.hooks.risk.note_gap(Gap.CHANGED_STATE, f"the trainer {change}")
+
+    def _change_since(self, step: Step) -> str:
+        """Describe what the trainer has changed since the boundary of `step`, or return an empty string."""
+        assert step.recorded is not None
+        snapshot, watch = step.recorded
+        if step.is_inferred:
+            scheduler = snapshot.changed_schedule()  # perhaps in the generator of the loop's items
+            if scheduler:
+                return f"has stepped {scheduler!r} between two steps, which a resume might skip"
+        changed = set(hash_large_buffers(snapshot)).symmetric_difference(self._large_buffers)
+        if changed:
+            name, _ = min(changed)
+            return f"changes the buffer {name!r}, which is over 64 KiB and so is not copied in every step"
+        tensor = watch.changed()
+        if tensor:
+            return f"changes {tensor} before the next update: if possible, do that after the optimizer's step"
+        return ""
 
     def _learn_from(self, previous: Record) -> None:
         if self._is_scan_due and not previous.watch.was_written() and previous.watch.has_other_samples():
@@ -346,7 +388,17 @@ class Updates:
         self._check_previous()
         if gate.outdated and not gate.refused and hooks.world_size > 1:
             self._search_replicas(exchange, state)
+        self._report_backups(exchange)
         return gate
+
+    def _report_backups(self, exchange: BackupExchange) -> None:
+        obstacle = exchange.obstacle
+        if obstacle == self._backup_obstacle:
+            return
+        self._backup_obstacle = obstacle
+        if exchange.is_oversized and self.step is not None and self.step.recorded is not None:
+            obstacle = f"{obstacle}, of which {largest_entry(self.step.recorded.snapshot)!r} has the most"
+        self.hooks.risk.note_gap(Gap.NO_BACKUP, obstacle)
 
     def _are_replicas_unknown(self, exchange: BackupExchange) -> bool:
         if self.count != 1:
@@ -360,14 +412,10 @@ class Updates:
     def _search_replicas(self, exchange: BackupExchange, state: State) -> None:
         self._searches += 1
         if self._searches <= SEARCHES:
-            identity = hash_inputs(self.take_snapshot(state), self._large_buffers)
-            exchange.find_replicas(identity, self.hooks.master_addr, self.hooks.secret)
-            return
-        exchange.forget_replicas()
-        self.hooks.warn(
-            f"for up to {SEARCH_PERIOD} steps, the death of a rank loses the steps since the last checkpoint, "
-            "because replicas keep diverging or losing their connections"
-        )
+            inputs = UpdateInputs(self.take_snapshot(state))
+            exchange.find_replicas(inputs, self.hooks.master_addr, self.hooks.secret)
+        else:
+            exchange.forget_replicas("replicas keep diverging or losing their connections")
 
     def _shield(self, *, even_if_wanted: bool = False) -> None:
         limit_s = self._first_shield_s
@@ -521,17 +569,9 @@ class Updates:
         snapshot = step.recorded.snapshot
         if snapshot.has_other_structure():
             return "has replaced or added parameters, buffers or state dict hooks of a module"
-        if step.is_inferred:
-            scheduler = snapshot.changed_schedule()  # perhaps in the generator of the loop's items
-            if scheduler:
-                return f"has stepped {scheduler!r} between two steps, which a resume might skip"
         if self._modes.may_change(self.surveyed):
             return _MODES
-        changed = set(hash_large_buffers(snapshot)).symmetric_difference(self._large_buffers)
-        if changed:
-            name, _ = min(changed)
-            return f"changes the buffer {name!r}, which is over 64 KiB and so is not copied in every step"
-        return _changed_tensor(step) or max((late.objection() for late in snapshot.late), default="")
+        return self._change_since(step) or max((late.objection() for late in snapshot.late), default="")
 
     def can_save(self, step: int) -> bool:
         return self.step is not None and self.step.number == step and not self.step.obstacle
@@ -561,16 +601,6 @@ class Updates:
         nodes = {replica.rank: replica.node for replica in self._exchange.replicas}
         own_node = nodes[self.hooks.rank]
         return {rank: node for rank, node in nodes.items() if node == own_node or not on_this_node}
-
-
-def _changed_tensor(step: Step) -> str:
-    """Describe a large tensor that has changed since the step's boundary, or return an empty string."""
-    assert step.recorded is not None
-    tensor = step.recorded.watch.changed()
-    if not tensor:
-        return ""
-    examples = "as swapped-in averages, weight clipping or an embedding's max_norm do"
-    return f"changes {tensor} before the next update, {examples}"
 
 
 def entries_of_state(state: State, *, is_first: bool = False) -> Mapping[str, Any]:

@@ -12,6 +12,7 @@ Hashing them in every step would cost as much as a checkpoint. Three cheaper che
 
 import sys
 from collections.abc import Iterable, Sequence
+from itertools import islice
 from typing import Any, cast
 
 import torch
@@ -23,7 +24,8 @@ from ....checkpoint_io.restore.allocate import tensors_held_by
 from ....checkpoint_io.state.dtensors import is_dtensor
 from ...results.reading import read
 from ...results.signature import signature
-from .sampling import representatives, samples_of, spread
+from .naming import name_of
+from .sampling import first_differing, representatives, samples_of, spread
 from .snapshot import ModuleParts, Snapshot, hash_array, is_copied
 from .transfers import Reader, await_pinned, read_bytes
 
@@ -48,6 +50,17 @@ class _Samples:
         now = _Samples(self._tensors)
         return now._addresses != self._addresses or now.values != self.values
 
+    def changed_tensor(self) -> Tensor | None:
+        """Return a tensor whose address or sample has changed, if the change can be attributed to one."""
+        owned = [(tensor, part) for tensor in self._tensors for part in _readable([tensor])]
+        if len(owned) != len(self._addresses):
+            return None
+        for (tensor, part), address in zip(owned, self._addresses, strict=True):
+            if part.data_ptr() != address:
+                return tensor
+        differing = first_differing([part for _, part in owned], b"".join(self.values), sample(self._tensors))
+        return next((tensor for tensor, part in owned if part is differing), None)
+
 
 class TensorWatch:
     """The evidence about a snapshot's referenced tensors and arrays."""
@@ -57,7 +70,7 @@ class TensorWatch:
         self._tensors = referenced(snapshot, WATCHED_STATES)
         self._versions = versions(self._tensors)
         self._optimized = _optimized(snapshot)
-        sampled = representatives([*snapshot.large, *_large_buffers(snapshot).values()])
+        sampled = representatives([*snapshot.large, *large_buffers(snapshot).values()])
         for owner in snapshot.objects:
             if isinstance(owner, Optimizer):
                 _collect(spread(owner.state.values(), 1), sampled)
@@ -87,16 +100,22 @@ class TensorWatch:
             return "the tensors of an optimizer"
         for tensor, old, new in zip(tensors, self._versions, versions(tensors), strict=True):
             if old != new:
-                return _describe(tensor, snapshot)
+                return name_of(tensor, snapshot)
         for array, digest in zip(snapshot.arrays, snapshot.array_hashes, strict=True):
             if hash_array(array) != digest:
-                return f"a NumPy array of shape {list(array.shape)}"
-        return "a parameter or another large tensor" if self.has_other_samples() else ""
+                return name_of(array, snapshot)
+        for samples in self._samples:
+            if samples.have_changed():
+                changed = samples.changed_tensor()
+                if changed is None:
+                    return "the storage of its tensors"
+                return name_of(changed, snapshot)
+        return ""
 
 
 def hash_samples(snapshot: Snapshot) -> int:
     """Hash a sample of every tensor that a snapshot does not copy."""
-    return xxh3_64_intdigest(sample([*referenced(snapshot), *_large_buffers(snapshot).values()]))
+    return xxh3_64_intdigest(sample([*referenced(snapshot), *large_buffers(snapshot).values()]))
 
 
 def sample(tensors: list[Tensor]) -> bytes:
@@ -133,7 +152,7 @@ def _optimized(snapshot: Snapshot) -> list[Tensor]:
     return parameters
 
 
-def _large_buffers(snapshot: Snapshot) -> dict[tuple[int, str], Tensor]:
+def large_buffers(snapshot: Snapshot) -> dict[tuple[int, str], Tensor]:
     return {
         (number, name): buffer
         for number, parts in enumerate(snapshot.objects)
@@ -145,15 +164,7 @@ def _large_buffers(snapshot: Snapshot) -> dict[tuple[int, str], Tensor]:
 
 def hash_large_buffers(snapshot: Snapshot) -> list[tuple[str, int]]:
     """Return the name and the hash of each buffer that a snapshot does not copy."""
-    return [(name, hash_whole([each])) for (_, name), each in _large_buffers(snapshot).items()]
-
-
-def hash_inputs(snapshot: Snapshot, large_buffers: list[tuple[str, int]]) -> int:
-    """Hash the tensors that an update reads, and the large buffers. Ranks with the same hash are replicas."""
-    tensors = referenced(snapshot)
-    held = [each for wrapper in snapshot.wrappers.values() for each in tensors_held_by(wrapper)]
-    digest = hash_whole([*tensors, *_gradients([*tensors, *held])])
-    return xxh3_64_intdigest(f"{digest} {large_buffers} {snapshot.array_hashes}".encode()) >> 1
+    return [(name, hash_whole([each])) for (_, name), each in large_buffers(snapshot).items()]
 
 
 def has_nan(snapshot: Snapshot) -> bool:
@@ -180,7 +191,10 @@ def host_bytes(snapshot: Snapshot) -> int:
     return sum(each.nbytes for each in _readable(referenced(snapshot)) if each.is_cpu)
 
 
-def _gradients(tensors: Iterable[Tensor]) -> list[Tensor]:
+def gradients_of(snapshot: Snapshot) -> list[Tensor]:
+    tensors = referenced(snapshot)
+    for wrapper in snapshot.wrappers.values():
+        tensors += tensors_held_by(wrapper)
     distinct = {id(each): each for each in tensors}.values()  # several entries of a state hold the same parameters
     return [each.grad for each in distinct if isinstance(each, nn.Parameter) and each.grad is not None]
 
@@ -190,6 +204,17 @@ def hash_whole(tensors: Sequence[Tensor]) -> int:
     parts = _readable(tensors)
     values = read([signature(each) for each in parts])
     return xxh3_64_intdigest(f"{[(each.dtype, each.shape) for each in parts]} {values}".encode()) >> 1
+
+
+def hash_separately(tensors: Sequence[Tensor]) -> list[int]:
+    """Like `hash_whole`, with one hash for each tensor. It waits only once for each device."""
+    groups = [_readable([tensor]) for tensor in tensors]
+    values = iter(read([signature(part) for parts in groups for part in parts]))
+    hashes: list[int] = []
+    for parts in groups:
+        shapes = [(part.dtype, part.shape) for part in parts]
+        hashes.append(xxh3_64_intdigest(f"{shapes} {list(islice(values, len(parts)))}".encode()) >> 1)
+    return hashes
 
 
 def _readable(tensors: Iterable[Tensor]) -> list[Tensor]:
@@ -230,9 +255,3 @@ def versions(tensors: Sequence[Any]) -> list[int]:
         return [each._version for each in tensors]
     except (RuntimeError, ValueError):  # inference tensors and lazy parameters have no version counter
         return [-1 if nn.parameter.is_lazy(each) or each.is_inference() else each._version for each in tensors]
-
-
-def _describe(tensor: Tensor, snapshot: Snapshot) -> str:
-    modules = (each.module for each in snapshot.objects if isinstance(each, ModuleParts))
-    names = (name for module in modules for name, each in module.named_parameters() if each is tensor)
-    return next((f"the parameter {name!r}" for name in names), f"a tensor of shape {list(tensor.shape)}")

@@ -21,7 +21,7 @@ from .....protocol.reports.rescue import RescueOffer, RescueOrder
 from ...state import wording
 from ...state.job_state import JobState
 from ...state.transfers import WriteKey
-from .. import lower_steps, record_limits, resumable, retention, speeds
+from .. import lower_steps, record_limits, resumable, retention, risk, speeds
 from . import costs, trust, writes
 
 STAGED_BYTES = 8 << 20
@@ -119,7 +119,7 @@ def _order(
         raise NoRescue("its failed checkpoint has not been deleted yet")
     covered = writes.written_ranks(job, (save, tier)) | writes.confirmed_ranks(job, (save, tier))
     absent = tuple(rank for rank in round.assignments if rank not in offers)
-    stand_ins = _stand_ins([rank for rank in absent if rank not in covered], offers, save.step)
+    stand_ins = _stand_ins(job, [rank for rank in absent if rank not in covered], offers, save.step)
     is_being_written = any(tier in offer.writing for offer in offers.values())  # as of the offers, which may be old
     is_empty = record_limits.was_deleted(job, save, tier) or not (covered or is_being_written)
     record = job.saves.records.get(save)
@@ -166,7 +166,9 @@ def _has_trainer_begun(job: JobState, save: SaveId, offers: Collection[RescueOff
     return any(offer.saving and offer.step == save.step for offer in offers)
 
 
-def _stand_ins(absent: list[int], offers: Mapping[int, RescueOffer], step: int) -> tuple[tuple[int, int], ...]:
+def _stand_ins(
+    job: JobState, absent: list[int], offers: Mapping[int, RescueOffer], step: int
+) -> tuple[tuple[int, int], ...]:
     """Pair each absent rank with the lowest replica that has a backup of its state at `step`. Raises NoRescue."""
     replica_of: dict[int, int] = {}
     for replica, offer in offers.items():
@@ -176,12 +178,15 @@ def _stand_ins(absent: list[int], offers: Mapping[int, RescueOffer], step: int) 
     lost = [rank for rank in absent if rank not in replica_of]
     if lost:
         senders = {rank for offer in offers.values() for rank in offer.senders}
-        if senders.issuperset(lost):
+        cause = risk.why_no_copy(job, lost[0], has_any_replicas=bool(senders))
+        if cause is not None:
+            why = f"no other rank has a copy, because {cause}"
+        elif senders.issuperset(lost):
             why = "no replica has received the end of that step"
         elif senders:
             why = "no replica with a copy of it has survived"
         else:
-            why = "no other rank has a copy, because each has its own part of the model and optimizer state"
+            why = "no surviving rank has a copy"
         raise NoRescue(f"the state of {wording.ranks(lost)} is lost: {why}")
     return tuple((rank, replica_of[rank]) for rank in absent)
 

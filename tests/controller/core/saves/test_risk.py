@@ -74,6 +74,12 @@ def test_one_rank_without_standbys_costs_the_whole_interval_until_it_has_them_ag
     assert core.logged("at_risk") == [Mentions("4 steps"), Mentions("500 steps", "model.weight", "host memory")]
 
 
+def test_standbys_that_are_rarer_than_checkpoints_do_not_count():
+    core = measured(SHARDED, standby_steps=900)
+    assert core.logged("at_risk") == [Mentions("500 steps", "standby_interval")]
+    assert not risk.assess(core.job.state).is_warning
+
+
 def test_a_gap_of_any_rank_ends_the_promise_of_a_rescue():
     core = measured(replicas=ReplicaReach.OTHER_NODE, standby_steps=3)
     for rank in (2, 3):

@@ -11,6 +11,7 @@ from torch import nn
 import perdure
 from perdure.protocol.config.knobs import parse
 from perdure.protocol.messages.agent_rank import Enter
+from perdure.protocol.reports.risk import RiskReport
 from perdure.protocol.settings import KNOBS, Settings
 from perdure.worker_runtime.own_loop import inferred_steps
 from perdure.worker_runtime.rank.interrupt import FunctionCall, NoAbort
@@ -30,10 +31,11 @@ class Rank:
         self.step = 0
         self.records = 0
         self.warnings = []
+        self.sent = []
         self.checkpoints = MagicMock()
         settings = Settings(rescue=parse(KNOBS["rescue"], rescue))
         enter = Enter(0, 0, 1, 0, 1, "", 0, "job", settings=settings, resume=Mock())
-        services = RescueServices(Mock(), Mock(), self.warnings.append, self.checkpoints, MagicMock())
+        services = RescueServices(self.sent.append, Mock(), self.warnings.append, self.checkpoints, MagicMock())
         self.rescuing = Rescuing(enter, FunctionCall(0, NoAbort(), Mock()), services, Mock(), Mock(), Mock())
 
     def __call__(self):
@@ -55,6 +57,14 @@ class Rank:
         return self
 
     @property
+    def reports(self):
+        return [message for message in self.sent if isinstance(message, RiskReport)]
+
+    @property
+    def causes(self):
+        return list(self.reports[-1].gaps.values())
+
+    @property
     def updates(self):
         return self.rescuing._updates
 
@@ -70,7 +80,7 @@ def test_auto_gives_up_above_both_limits(monkeypatch, rescue, cost_s, step_s, gi
     monkeypatch.setattr(updates, "thread_time", count(0, cost_s).__next__)
     records = rank.train(assembled.JUDGED_STEPS).records
     assert (rank.train(3).records == records) == gives_up
-    assert rank.warnings == [Mentions("16 ms", "rescue = on")] * gives_up
+    assert rank.causes == [Mentions("16 ms", "rescue = on")] * gives_up
     assert "results differ" not in str(rank.warnings)
 
 
@@ -111,7 +121,7 @@ def test_a_large_array_is_not_copied_and_any_later_write_prevents_the_rescue():
     assert rank.updates.objection() == ""
     assert rank.updates.state_of(0)["replay"]["rows"] is rows
     rows[12_345, 1] = 1
-    assert rank.updates.objection() == Mentions("NumPy array", "50000")
+    assert rank.updates.objection() == Mentions("replay.rows")
 
 
 def test_a_write_to_an_array_in_a_layer_prevents_the_rescue():
@@ -120,7 +130,7 @@ def test_a_write_to_an_array_in_a_layer_prevents_the_rescue():
     rank.entries = perdure.exact_state(**rank.entries)
     assert rank.train(5, after=lambda rank: rank.model.rows[rank.step].fill(1)).updates.objection() == ""
     rank.model.rows[12_345, 1] = 1
-    assert "NumPy array" in rank.updates.objection()
+    assert "'model.rows'" in rank.updates.objection()
 
 
 def test_a_later_step_samples_few_tensors(monkeypatch):

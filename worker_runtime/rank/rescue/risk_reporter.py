@@ -1,0 +1,204 @@
+"""Reports the facts from which the controller derives what a fault would cost (`controller/core/saves/risk.py`).
+
+A report is sent only if a fact has changed. Rank 0 reports what is the same on all ranks, so in most jobs no other rank
+sends anything. A gap is reported at once, because a fault in the next step may need it as its reason. The `Protection`
+follows after the first steps, and only then does the controller log its line.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from statistics import median
+from time import monotonic
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from ....protocol.checkpoints import Tier
+from ....protocol.host.text import clean, shortened
+from ....protocol.reports.risk import Gap, Protection, ReplicaReach, RiskReport
+from ....protocol.reports.standby import StandbyOutlook
+from ....protocol.settings import Settings
+
+FIRST_STEPS = 5
+"""By this step of a round, all ranks have reported the findings of their early checks (`updates.py`)."""
+MOST_STEPS = 30
+"""After this many steps, the report no longer waits for a measurement."""
+TIMED_STEPS = 9
+CAUSE_LIMIT = 600
+
+
+class CheckpointFacts(Protocol):
+    """What the reports need from the rank's checkpoints; see `rank/checkpoints.py`."""
+
+    @property
+    def keeps(self) -> bool: ...
+    @property
+    def is_in_use(self) -> bool: ...
+    def standby_outlook(self) -> StandbyOutlook: ...
+    def automatic_intervals(self) -> dict[Tier, int]: ...
+
+
+class RiskReporter:
+    """One rank's facts in one round. All methods are for the main thread.
+
+    Attributes:
+        is_in_doubt: The latest steps could not have been rescued, but they are too few to count as a gap.
+        has_no_replicas: An integration has ruled replicas out, so the ranks' differences need no explanation.
+    """
+
+    def __init__(
+        self,
+        round: int,
+        rank: int,
+        settings: Settings,
+        checkpoints: CheckpointFacts,
+        send: Callable[[RiskReport], None],
+    ) -> None:
+        self.is_in_doubt = False
+        self.has_no_replicas = False
+        self._round = round
+        self._rank = rank
+        self._is_rescue_off = settings.rescue == "off"
+        self._checkpoints = checkpoints
+        self._send = send
+        self._sent = RiskReport(round, rank)
+        self._gaps: dict[Gap, str] = {}
+        self._framework_protection: Protection | None = None
+        self._replicas = ReplicaReach.NONE
+        self._is_hand_written = True
+        self._has_updates = False
+        self._is_measured = False
+        self._steps = 0
+        self._latest: tuple[int, float] | None = None
+        """The latest step, and when it was first seen."""
+        self._step_times: deque[float] = deque(maxlen=TIMED_STEPS)
+
+    # ---- findings -------------------------------------------------------------------------------------------------
+
+    def note_gap(self, gap: Gap, cause: str | None) -> None:
+        """cause: a clause that follows "because", or None if the gap does not exist."""
+        if cause == self._gaps.get(gap):
+            return
+        if cause is None:
+            del self._gaps[gap]
+        else:
+            self._gaps[gap] = cause
+        self._report()
+
+    def note_replicas(self, reach: ReplicaReach, causes: dict[Gap, str]) -> None:
+        """Note the result of a search for replicas. causes: why this rank has none, if it is the one to report that."""
+        if self.has_no_replicas:
+            return
+        self._replicas = reach
+        self._gaps.pop(Gap.DIFFERING_ENTRY, None)
+        self._gaps.pop(Gap.NO_REPLICA, None)
+        self._gaps |= causes
+        self._report()
+
+    def note_own_checkpoints(self, cause: str, *, steps: int | None = None, has_local_tier: bool = False) -> None:
+        """Note that a framework writes the checkpoints, which leaves nothing to measure. steps: their interval."""
+        self._framework_protection = Protection(durable_steps=steps, has_local_tier=has_local_tier)
+        if self._rank == 0:
+            self.note_gap(Gap.OWN_CHECKPOINTS, cause)
+
+    def forgo_rescues(self, cause: str) -> None:
+        self.note_gap(Gap.REFUSED, cause)
+
+    def rule_out_replicas(self, cause: str) -> None:
+        """Call this on all ranks, before the first update."""
+        self.has_no_replicas = True
+        if self._rank == 0:
+            self.note_gap(Gap.NO_REPLICA, cause)
+
+    # ---- progress -------------------------------------------------------------------------------------------------
+
+    def note_update(self, step: int, *, is_hand_written: bool) -> None:
+        self._has_updates = True
+        self._is_hand_written = is_hand_written
+        self._note_step(step)
+
+    def expect_boundaries(self) -> None:
+        self._is_hand_written = False
+
+    def note_boundary(self, step: int) -> None:
+        """Note a step boundary of perdure's loop or of an integration."""
+        self._note_step(step)
+
+    def refresh(self, pinged_step: int) -> None:
+        """Report what has changed without notice, such as an automatic interval. Some of the pings call this."""
+        if self._is_measured:
+            self._report()
+        elif self._is_hand_written and not self._has_updates and self._checkpoints.is_in_use:
+            self._note_step(pinged_step)  # such a loop gives no other sign of its steps
+
+    def _note_step(self, step: int) -> None:
+        now = monotonic()
+        if self._latest is not None:
+            latest_step, latest_at = self._latest
+            if step <= latest_step:
+                return
+            self._step_times.append((now - latest_at) / (step - latest_step))
+        self._latest = step, now
+        self._steps += 1
+        if not self._is_measured and self._has_seen_enough():
+            self._is_measured = True
+            self._report()
+
+    def _has_seen_enough(self) -> bool:
+        if not self._checkpoints.keeps:
+            return not self._is_hand_written  # a hand-written loop may save without perdure
+        if self._steps >= MOST_STEPS:
+            return True
+        if self._steps < FIRST_STEPS or self.is_in_doubt:
+            return False
+        return not self._may_stand_by or self._checkpoints.standby_outlook().is_measured
+
+    @property
+    def _may_stand_by(self) -> bool:
+        return self._checkpoints.is_in_use and not self._is_hand_written and self._framework_protection is None
+
+    # ---- the report -----------------------------------------------------------------------------------------------
+
+    def _report(self) -> None:
+        gaps = dict(self._gaps)
+        standby_steps = 0
+        standby_obstacle = None
+        if self._is_measured and self._may_stand_by:
+            outlook = self._checkpoints.standby_outlook()
+            standby_steps = outlook.steps
+            standby_obstacle = outlook.obstacle
+        protection = None
+        if self._rank == 0:
+            protection = self._framework_protection or self._protection(standby_steps)
+            if self._is_measured and (cause := self._why_unmarked()):
+                gaps.setdefault(Gap.UNMARKED, cause)
+        report = RiskReport(self._round, self._rank, gaps, standby_obstacle, protection)
+        if report == self._sent:
+            return
+        self._sent = report
+        if self._step_times:
+            report = replace(report, step_s=median(self._step_times))
+        self._send(replace(report, gaps={gap: shortened(clean(cause), CAUSE_LIMIT) for gap, cause in gaps.items()}))
+
+    def _protection(self, standby_steps: int) -> Protection | None:
+        if not self._is_measured:
+            return None
+        automatic: dict[Tier, int] = {}
+        if self._checkpoints.is_in_use:
+            automatic = self._checkpoints.automatic_intervals()
+        return Protection(
+            replicas=self._replicas,
+            standby_steps=standby_steps,
+            durable_steps=automatic.get(Tier.DURABLE),
+            local_steps=automatic.get(Tier.LOCAL),
+            is_hand_written=self._is_hand_written,
+        )
+
+    def _why_unmarked(self) -> str | None:
+        if not self._is_hand_written and self._is_rescue_off:
+            return "rescue = off"
+        if self._has_updates:
+            return None
+        if self._is_hand_written:
+            return "the loop has not called round.update"
+        return "perdure has not seen an optimizer update that all ranks take part in"
