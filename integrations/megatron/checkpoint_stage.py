@@ -16,10 +16,10 @@ from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.runtime_notes import report_training_stage
 from .checkpoint_loads import CheckpointLoad
 from .checkpoint_option import AS_DEFAULT, WriterChoice, has_foreign_manager
-from .checkpoint_origin import Origin, is_same_directory, omitted_state
+from .checkpoint_origin import Origin, is_evaluation, is_same_directory, omitted_state
 from .checkpoint_records import note_load
 from .checkpoint_saves import MegatronSaves
-from .checkpoint_writer import PerdureWriter, log_delegation
+from .checkpoint_writer import PerdureWriter, log_delegation, report_own_checkpoints
 from .commands import OWN_ROLLBACK, declare_limits
 from .framework import Framework
 from .settings import has_automatic_local_interval, warn_of_automatic_local_interval, warn_once
@@ -156,6 +156,8 @@ class StageCheckpoints:
 
     def _writer(self, round: Round, framework: Framework, origin: Origin, saves: MegatronSaves) -> PerdureWriter | None:
         if self._choice is WriterChoice.OTHER:
+            if not is_evaluation(framework.config):
+                report_own_checkpoints(round, framework, "custom_manager_class replaces perdure's checkpoint writer")
             return None
         save = framework.config.checkpoint.save
         is_default = self._choice is WriterChoice.DEFAULT
@@ -164,7 +166,7 @@ class StageCheckpoints:
         elif not save or is_url(save):
             why = f"{framework.option('save')} names no directory, but {save}"
         elif round.settings.save is None and is_default:
-            return None  # the controller has logged why
+            why = None  # the controller has declined it
         elif round.settings.save is None:
             why = "the launcher has turned save off"
         elif not is_same_directory(save, round.settings.save):

@@ -29,6 +29,7 @@ from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.updates import LongWork, MarkedUpdates
 from ...worker_runtime.training.checkpointer import checkpointer_of
+from ...worker_runtime.training.runtime_notes import risk_of
 from .checkpoint_directory import (
     beyond_most_recent,
     delete_checkpoints,
@@ -72,9 +73,18 @@ class _AwaitedCommit:
     deadline: float = inf
 
 
-def log_delegation(round: Round, framework: Framework, why: str) -> None:
-    text = f"{framework.name} writes the checkpoints itself, and a fault loses the steps since the last one"
-    warn_once(round, f"{text}, because {why}")
+def log_delegation(round: Round, framework: Framework, why: str | None) -> None:
+    """why: None if the controller knows the reason."""
+    cause = f"{framework.name} writes the checkpoints itself"
+    if why is not None:
+        cause += f": {why}"
+    report_own_checkpoints(round, framework, cause)
+
+
+def report_own_checkpoints(round: Round, framework: Framework, cause: str) -> None:
+    checkpoint = framework.config.checkpoint
+    has_local_tier = checkpoint.non_persistent_ckpt_type == "local"
+    risk_of(round).note_own_checkpoints(cause, steps=checkpoint.save_interval or None, has_local_tier=has_local_tier)
 
 
 class PerdureWriter:
@@ -123,6 +133,7 @@ class PerdureWriter:
         self._source = source
         self._context = context
         self._mark_updates(context.optimizer, source)
+        risk_of(self._round).rule_out_replicas(f"each rank of {self._framework.name} can save only its own state")
         if self._config.verify_integrity:
             text = "perdure verifies every byte that it loads, but plain Megatron cannot verify perdure's checkpoints"
             warn_once(self._round, f"verify_integrity: {text}; before it loads one, run `perdure checkpoints verify`")

@@ -6,7 +6,7 @@ from ...protocol.host.source import parsed_source
 from ..identity.output_directory import is_placeholder, note_training, refusal_in
 from ..identity.record import current as current_run
 from ..rank.entry import restartable
-from ..rank.round import request_relaunch
+from ..rank.round import request_relaunch, risk_of
 from .job_requests import (
     report_added_checkpoint,
     report_last_step,
@@ -28,4 +28,5 @@ __all__ = [
     "report_warning",
     "request_relaunch",
     "restartable",
+    "risk_of",
 ]

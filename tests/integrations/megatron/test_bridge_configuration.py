@@ -86,5 +86,5 @@ def test_a_second_experiment_by_samples_starts_over_and_unknown_state_is_left_to
         given = options(**blocks, optimizer={"lr": rate}) | {"new_bridge": addition}
         job = ended(pretrain(given, nproc=1, script=SCRIPT), 0)
         [line] = lines(job, "Bridge writes the checkpoints itself")
-        assert line.endswith(f"that perdure's writer does not know: {name}")
+        assert f"that perdure's writer does not know: {name}" in line
     assert resumed_from(job) == [0, 0]

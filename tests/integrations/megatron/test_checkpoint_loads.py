@@ -121,7 +121,7 @@ def test_without_the_optimizer_only_local_checkpoints_resume(pretrain, undisturb
     assert "step 4 was saved with checkpoint.save_optim=False" in job.reason()
     assert lines(job, "a fault after the first save ends the job")
     [line] = lines(job, "Bridge writes the checkpoints itself")
-    assert line.endswith("checkpoint.save_optim = False")
+    assert "checkpoint.save_optim = False" in line
     job = run(pretrain, options("dp", ("raise:0:6",), train=SHORT, checkpoint={**LOCAL, "save_optim": False}), nproc=1)
     assert (resumed_from(job), weights(job)) == ([0, 3], undisturbed(nproc=1, train=SHORT))
 

@@ -131,7 +131,7 @@ def test_a_version_that_saves_more_keeps_its_own_writer(pretrain):
     given = {"arguments": f"{SAVES} {ASYNC} --train-iters 5", "new_entry": "curriculum"}
     job = run(pretrain, given, nproc=1)
     [line] = lines(job, "Megatron-LM writes the checkpoints itself")
-    assert line.endswith("that perdure's writer does not know: curriculum")
+    assert "that perdure's writer does not know: curriculum" in line
     assert (steps(job), steps(job, having="manifest.json")) == ([4, 5], [])
 
 
@@ -139,7 +139,7 @@ def test_a_version_that_saves_more_keeps_its_own_writer(pretrain):
 def test_a_script_that_wraps_the_save_keeps_megatrons_writer(pretrain):
     job = run(pretrain, {"arguments": f"{SAVES} --train-iters 5", "wraps_save": True}, nproc=1)
     [line] = lines(job, "Megatron-LM writes the checkpoints itself")
-    assert line.endswith("the script's own save_checkpoint")
+    assert "the script's own save_checkpoint" in line
     assert sorted(path.name for path in job.home.glob("extra*")) == ["extra4", "extra5"]
 
 

@@ -25,8 +25,9 @@ from ....checkpoint_io.state.kinds import UnsavableState
 from ....protocol.checkpoints import SaveId
 from ....protocol.formats import require_format
 from ....protocol.patching.patches import Patches
+from ....protocol.reports.risk import Gap
 from ...rank.entry import resilient
-from ...rank.round import Round, declare_boundary
+from ...rank.round import Round, declare_boundary, risk_of
 from ...resume_check.check import current_check
 from ...resume_check.records import native_id
 from ..checkpointer import checkpointer_of
@@ -116,6 +117,8 @@ class FrameworkRound:
         """Whether the job has a checkpoint directory."""
         self.resumes = self.has_directory and round.resume is not None
         """Whether this round resumes from one of perdure's checkpoints, which is possible at either level."""
+        self.risk = risk_of(round)
+        """Takes the facts about the cost of a fault."""
         self._framework = framework
         self._call = call
         self._initial = initial
@@ -131,6 +134,8 @@ class FrameworkRound:
         self._has_fallen_back = False
         self._script_rescues = rescue
         self._rescues = rescue and self.saves
+        if self.saves and not rescue:
+            self.risk.note_gap(Gap.UNMARKED, "the script passes rescue=False")
         self._updates = MarkedUpdates(round)
         self.patches.callback(self._updates.abandon)
         if self.saves:
@@ -198,14 +203,15 @@ class FrameworkRound:
         self._stage = _Stage.SETUP
 
     def _log_level(self) -> None:
-        framework = self._framework
-        if not self.saves:
-            reason = "the job has no checkpoint directory (set save, or --save of perdure run)"
-            self.log(f"fallback level: restarts use the checkpoints of {framework}, because {reason}")
-            return
-        report_detail("exact level: restarts use perdure's checkpoints")
-        if not has_save_interval(self.round):
-            self.log(f"perdure saves when {framework} does, at a stop and at the end; for more, add --save-interval")
+        if self.saves:
+            report_detail("exact level: restarts use perdure's checkpoints")
+        else:
+            reason = "the job has no checkpoint directory"
+            report_detail(f"fallback level: restarts use the checkpoints of {self._framework}, because {reason}")
+            self._report_fallback(reason)
+
+    def _report_fallback(self, reason: str) -> None:
+        self.risk.note_own_checkpoints(f"restarts use the checkpoints of {self._framework} (fallback level): {reason}")
 
     def use_native_checkpoints(self, reason: str, *, can_restore: bool = False) -> None:
         """Select the fallback level. All ranks must call this alike.
@@ -231,10 +237,11 @@ class FrameworkRound:
         self._has_fallen_back = True
         self._rescues = False
         self.saves = False
+        self._report_fallback(reason)
         if round.rank != 0:
             return
         declare_own_checkpoints(new_processes=True)
-        round.log(
+        report_detail(
             f"fallback level: restarts use the checkpoints of {self._framework} and new processes, because {reason}"
         )
         if resume is not None:
@@ -244,7 +251,7 @@ class FrameworkRound:
     def forgo_rescue(self, reason: str) -> None:
         """Leave the updates unmarked. All ranks must call this alike."""
         if self._rescues:
-            self.log(f"faults will lose the steps since the last checkpoint, because {reason}")
+            self.risk.forgo_rescues(reason)
         self._rescues = False
 
     def _check_state(self, source: StepSource) -> None:
@@ -350,6 +357,7 @@ class FrameworkRound:
             self._save_natively(step, source)
         if self.round.should_stop(step):  # a planned restart is called off if its checkpoint fails
             raise SystemExit(0)
+        self.risk.note_boundary(step)
         self.framework_saved = False
         self.phases.begin_step()
 

@@ -31,6 +31,8 @@ class StepObserver:
     Attributes:
         applied: The optimizers that have stepped in this step, after its last backward pass.
         has_updated: Whether an optimizer of the state has begun an update in this step.
+        early_optimizer: The name of an optimizer whose update a backward pass and a further update have followed within
+            one step, as in a GAN. None if no step has had one.
         computations: The number of backward passes and updates so far.
         kept: The gradients that the trainer keeps after an update.
     """
@@ -39,6 +41,8 @@ class StepObserver:
         """loop: the name of the loop in messages."""
         self._loop = loop
         self.computations = 0
+        self.early_optimizer: str | None = None
+        self._first_optimizer: Optimizer | None = None
         self.applied: list[Optimizer] = []
         self.kept = KeptGradients()
         self._contents = contents
@@ -96,7 +100,11 @@ class StepObserver:
             self._check_parameters(optimizer)
         if not self.has_updated:
             self.has_updated = True
+            self._first_optimizer = optimizer
             self._before_update()
+        elif self._has_gradients and self.early_optimizer is None:
+            named = self._contents.of_type(Optimizer).items()
+            self.early_optimizer = next((name for name, known in named if known is self._first_optimizer), None)
 
     def _after_step(self, optimizer: Optimizer, args: object, kwargs: object) -> None:
         if optimizer not in self._checked:

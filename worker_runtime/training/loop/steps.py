@@ -20,6 +20,7 @@ import torch
 from torch.utils.data import dataloader
 
 from ....protocol.patching.patches import Patches
+from ....protocol.reports.risk import Gap
 from ...cpython.control_flow import ForStatement, consumer, is_breaking, running_statements, skips_no_code, uses_length
 from ...cpython.self_test import Feature, works
 from ...rank.round import Round
@@ -29,7 +30,7 @@ from ...resume_check.lost_changes import refuses_doubts
 from ...resume_check.recorder import uncompiled
 from ...shared.threads import is_main_thread
 from ..boundary.reuse import InitialWeights
-from ..boundary.training import SCRIPT_TRAININGS, FrameworkRound, has_save_interval
+from ..boundary.training import SCRIPT_TRAININGS, FrameworkRound
 from ..data.loader import ResumableLoader, loader_behind
 from ..data.resizing import is_later_job, log_once
 from ..job_requests import refuse_script
@@ -236,7 +237,6 @@ class TrainingLoop:
 
     def _start(self) -> None:
         """Begin to train from the restored state."""
-        self._warn_of_few_saves()
         if self._training.saves:
             self._accumulation.log(self._global_batch)
         self._resume_after_break()
@@ -334,14 +334,6 @@ class TrainingLoop:
 
     def _is_saved(self, value: object) -> bool:
         return value is self._loader or value in self._contents
-
-    def _warn_of_few_saves(self) -> None:
-        if not self._round.supervised:
-            return
-        if not self._training.saves:
-            self._warn(f"{self._name} saves nothing, so each restart begins with step 1: add --save DIRECTORY")
-        elif not has_save_interval(self._round):
-            self._warn(f"{self._name} saves only at a fault, at a stop and at the end: add --save-interval STEPS")
 
     def _resume_after_break(self) -> None:
         """Run no step after a restored `break`, unless `continue_after_break` overrules that of an earlier launch."""
@@ -448,6 +440,9 @@ class TrainingLoop:
         self._stage = _Stage.BETWEEN_STEPS
         self._is_updating_without_boundary = False
         self._generators.refuse_bypassed(self._refuse)
+        if self._observer.early_optimizer is not None:
+            cause = f"no rescue covers the training that follows the step of {self._observer.early_optimizer!r}"
+            self._training.risk.note_gap(Gap.SEVERAL_UPDATES, cause)
         self._side_loaders.end_dropped_epochs()
         if self.step == self._resumed_step + 1:
             self._training.plan_steps(self._expected_last_step())

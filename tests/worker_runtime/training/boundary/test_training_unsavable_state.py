@@ -23,7 +23,7 @@ def test_the_framework_saves_instead():
     training.end_step(1, source)
     source.save_natively.assert_called_once()
     training.round.checkpointer.save.assert_not_called()
-    assert "'odd' is sparse" in training.round.log.call_args.args[0]
+    assert "'odd' is sparse" in training.risk.note_own_checkpoints.call_args.args[0]
 
 
 def test_a_loop_without_own_checkpoints_is_refused():
