@@ -107,6 +107,10 @@ class Cadence:
             self._held.append(seconds)
         elif self._held:
             self._held[-1] += seconds
+        self.exclude(seconds)
+
+    def exclude(self, seconds: float) -> None:
+        """Leave a wait for a checkpoint out of the time of the running step."""
         self._saving_s += seconds
 
     def settled(self, save: SaveId, now: float, *, written: bool) -> None:

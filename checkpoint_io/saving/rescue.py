@@ -40,6 +40,7 @@ from .pipeline import Pipeline
 from .request import SaveRequest
 from .rescue_copy import RescueCopy
 from .staging_buffer import StagingError
+from .standby_shards import StandbyShards
 from .streaming import StreamedShard
 
 PLAN = SavePlan(SaveReason.RESCUE, tuple(Tier), CopyMode.STREAMED, WhenBusy.SKIP)
@@ -51,8 +52,9 @@ LAYOUT = -1
 class Rescues:
     """The rescues of one process."""
 
-    def __init__(self, pipeline: Pipeline) -> None:
+    def __init__(self, pipeline: Pipeline, standby_shards: StandbyShards) -> None:
         self._pipeline = pipeline
+        self._standby_shards = standby_shards
         self._streamed: set[tuple[int, Tier]] = set()
         """The rank and tier of each shard that the attempts at the latest rescue have streamed."""
 
@@ -68,7 +70,7 @@ class Rescues:
         if staging is None or not pipeline.writer.serves_readers:
             return offer
         # Without a free buffer, the step can be staged only if an ordinary checkpoint has done so already.
-        if staging.is_busy and pipeline.pending.steps.get(offer.step) is None:
+        if staging.is_busy and not self._standby_shards.kept and pipeline.pending.steps.get(offer.step) is None:
             return offer
         has_chunks = not all(item.is_per_rank for item in staging.layout.items)
         return replace(offer, staging_bytes=max(staging.layout.buffer_bytes, 1), has_chunks=has_chunks)
@@ -102,6 +104,7 @@ class Rescues:
         shards = RescueWriter(pipeline, order, began, writers, nodes or {}, self._streamed)
         with closing(shards), collection_paused():
             if order.stages and own_checkpoint is None and self._is_writable(order.tiers[0]):
+                self._standby_shards.give_way(context.save_id(order.step))
                 shards.stage(state_of(context.rank), order.tiers[0])
             wanted = order.tiers
             failure: Exception | None = None

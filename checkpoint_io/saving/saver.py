@@ -94,7 +94,7 @@ class Saver:
         self._stager = Stager(self.pipeline)
         self.standby_shards = StandbyShards(self.pipeline, self._stager)
         self.standbys: Standbys  # set by `begin`
-        self.rescues = Rescues(self.pipeline)
+        self.rescues = Rescues(self.pipeline, self.standby_shards)
         self.precautions = Precautions()
         self._precaution: Saving | None = None
         """The handle of the round's latest precaution."""
@@ -129,8 +129,10 @@ class Saver:
         """Wait until no copy reads the state any more. Without this call in every step, no copy overlaps training."""
         pipeline = self.pipeline
         blocked_s = pipeline.overlap.before_update(pipeline.current_context())
-        pipeline.schedule.held(blocked_s, is_new=False)
-        self.standbys.note_blocked(blocked_s)
+        if blocked_s:
+            is_standby = pipeline.staged_step not in pipeline.pending.steps
+            pipeline.schedule.held(blocked_s, is_new=False, is_standby=is_standby)
+            self.standbys.note_blocked(blocked_s)
 
     def vote(self, step: int, next_work: int) -> Sequence[int]:
         """Return this rank's numbers for the barrier before the update of `step`; see `Precautions.vote`."""

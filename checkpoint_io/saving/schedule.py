@@ -155,9 +155,12 @@ class Schedule:
             self._measured.add((save, tier))
             self._cadences[tier].called(save, began)
 
-    def held(self, seconds: float, *, is_new: bool = True) -> None:
-        for cadence in self._cadences.values():
-            cadence.held(seconds, is_new=is_new)
+    def held(self, seconds: float, *, is_new: bool = True, is_standby: bool = False) -> None:
+        for tier, cadence in self._cadences.items():
+            if is_standby and tier is Tier.DURABLE:  # a durable checkpoint may block for much longer
+                cadence.exclude(seconds)
+            else:
+                cadence.held(seconds, is_new=is_new)
 
     def settled(self, save: SaveId, tier: Tier, *, written: bool) -> None:
         due_steps = self._due_steps.get(tier)

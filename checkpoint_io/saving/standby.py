@@ -19,14 +19,17 @@ from typing import Any
 
 import torch.distributed as dist
 
-from ...protocol.checkpoints import SaveId
+from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.faults import DeviceError, device_error_of
 from ...protocol.host.notes import described
 from ...protocol.reports.standby import StandbyCost, StandbyOutlook
 from ..save_plan import SaveFacts, plan_save
 from ..state.engines import refuse_accumulating
+from ..state.flatten import Flat
 from ..state.garbage import collection_paused
 from ..state.round_context import RoundContext
+from ..state.statefuls import without_side_effects
+from .buffers import Unavailable
 from .interval import TOLERANCE
 from .pipeline import Pipeline
 from .request import SaveRequest
@@ -66,6 +69,8 @@ class Standbys:
         self._stall_s = 0.0
         """How long `latest` has held up the training so far."""
         self._reported: StandbyCost | None = None
+        self._saved_count = 0
+        """How many steps have had an ordinary checkpoint."""
         self._has_barrier = False
         self._has_group = True
         self._script_allows = True
@@ -132,7 +137,7 @@ class Standbys:
             return StandbyOutlook(local_steps or 0)
         steps = min(agreement.votes.steps, local_steps or agreement.votes.steps)
         # A job that saves nearly every step has no standby checkpoints to measure.
-        is_measured = agreement.votes.stall_us > 0 or agreement.reviews > 2 * STALLS_REMEMBERED
+        is_measured = agreement.votes.stall_us > 0 or self._saved_count > STALLS_REMEMBERED
         return StandbyOutlook(steps, is_measured)
 
     # ---- at the barrier ---------------------------------------------------------------------------------------
@@ -147,7 +152,8 @@ class Standbys:
         agreement = self._agreement_at(step)
         interval = self._interval
         has_elapsed = interval is not None and agreement.has_elapsed(step, interval)
-        if has_elapsed and pipeline.overlap.is_copying:  # the next copy would have to wait for it anyway
+        # A fixed interval would wait at the boundary anyway, whereas `auto` puts the next copy off.
+        if has_elapsed and interval != "auto" and pipeline.overlap.is_copying:
             began = monotonic()
             with self._context.pause(pipeline.settings.save_timeout):
                 pipeline.overlap.finish()
@@ -252,7 +258,9 @@ class Standbys:
             last_step, ended_at = self._boundary
             self._measurements.note_step(monotonic() - ended_at, step - last_step)
         if is_saved or step in pipeline.pending.steps:
-            agreement.tried_step = step
+            self._saved_count += 1
+            if not self._stays_on_node(step):
+                agreement.tried_step = step
         else:
             if not self._has_barrier:
                 self._agree_without_barrier(step, agreement)
@@ -262,13 +270,22 @@ class Standbys:
         self.expect(script_allows=self._script_allows)
         self._boundary = (step, monotonic())
 
+    def _stays_on_node(self, step: int) -> bool:
+        """Whether the checkpoint of `step` does not reach `save`, so that it cannot replace a standby checkpoint."""
+        pipeline = self._pipeline
+        return pipeline.settings.save is not None and pipeline.schedule.tiers(step) == [Tier.LOCAL]
+
     def _is_due(self, step: int, agreement: Agreement) -> bool:
         interval = self._interval
         if step <= agreement.tried_step:
             return False
         if not isinstance(interval, int) and self._pipeline.schedule.wants_standby(step):
             return True
-        return interval is not None and agreement.is_due(step, interval)
+        if interval is None or not agreement.is_due(step, interval):
+            return False
+        # The next step's checkpoint would have to wait for the verification of an expensive copy.
+        is_expensive = interval == "auto" and agreement.votes.steps > 1
+        return not (is_expensive and Tier.DURABLE in self._pipeline.schedule.tiers(step + 1))
 
     def _agree_without_barrier(self, step: int, agreement: Agreement) -> None:
         interval = self._interval
@@ -315,7 +332,7 @@ class Standbys:
                 raise
             self._note_skipped(step, described(error))
         self._stall_s = monotonic() - request.began - update_s
-        pipeline.schedule.held(self._stall_s)
+        pipeline.schedule.held(self._stall_s, is_standby=True)
         context.control.note_wait(self._stall_s)
 
     def _stage(self, request: SaveRequest, state_of: StateOf) -> float:
@@ -325,9 +342,7 @@ class Standbys:
         # In the section `checkpointing`, these short copies would shorten the timeout that is learned for real saves.
         with self._context.pause(limit_s):
             pipeline.overlap.finish()
-            state = state_of()
-            refuse_accumulating(state)
-            flat = pipeline.flatten(state, self._context.rank)
+            flat = self._flatten(state_of)
         update_s = self._await_device()
         patience_s = ALLOCATION_S
         if isinstance(self._interval, int):
@@ -336,6 +351,17 @@ class Standbys:
             self._shards.stage(request, flat, patience_s=patience_s, needs_two_buffers=self._needs_two_buffers)
         self._context.steps.note_copy(request.save, request.plan)
         return update_s
+
+    def _flatten(self, state_of: StateOf) -> Flat:
+        """Build the state without changing the training, because measured times have chosen this step."""
+        with without_side_effects() as stepped:
+            state = state_of()
+            refuse_accumulating(state)
+            flat = self._pipeline.flatten(state, self._context.rank)
+            # The copy would have that step, which the training does not.
+            if any(optimizer.state for optimizer in stepped):
+                raise Unavailable("a state_dict method runs a step of an optimizer that the training has not used yet")
+        return flat
 
     def _note_skipped(self, step: int, why: str) -> None:
         if self._agreement_at(step).failures < FAILURES_REPORTED and why != self._shards.failure:

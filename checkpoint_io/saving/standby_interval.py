@@ -85,14 +85,12 @@ class Agreement:
     Attributes:
         votes: The latest maxima.
         tried_step: See `Votes`. At first, the step after which the round has begun.
-        reviews: The number of copies whose outcome is known.
-        failures: How many of the latest ones were incomplete.
+        failures: How many of the latest copies were incomplete.
     """
 
     def __init__(self, step: int) -> None:
         self.votes = Votes(step)
         self.tried_step = step
-        self.reviews = 0
         self.failures = 0
         self._reviewed_step = step
         self._retry_step = step
@@ -123,7 +121,6 @@ class Agreement:
         is_reviewed = self.awaits_review and not votes.is_copying
         if is_reviewed:
             self._reviewed_step = self.tried_step
-            self.reviews += 1
             if votes.lacks_it:
                 self.failures += 1
             else:

@@ -75,16 +75,18 @@ def with_late_entries(state: Any, saved: Any, replace: Callable[[LateState], Any
 
 
 @contextmanager
-def fresh_optimizers_kept() -> abc.Generator[None]:
-    """Undo the step that a `state_dict` method in this block runs on a fresh optimizer.
+def fresh_optimizers_kept() -> abc.Generator[list[Optimizer]]:
+    """Undo the step that a `state_dict` method in this block runs on a fresh optimizer. Yield the list of those.
 
     torch's `get_state_dict` creates an optimizer's state by a step with zero gradients. The optimizer would count that
     step, in its state, its groups or an attribute, and so compute other weights than in a run without perdure. The
     optimizer's step hooks do not run, because their effects could not be undone.
     """
+    stepped: list[Optimizer] = []
 
     def record(optimizer: Optimizer, *_: object) -> None:
         if not optimizer.state:
+            stepped.append(optimizer)
             undo.callback(optimizer.state.clear)  # it may be a mapping of another class
             _restore_later(vars(optimizer), undo, set())
             for name in ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"):
@@ -93,15 +95,15 @@ def fresh_optimizers_kept() -> abc.Generator[None]:
                 hooks.clear()
 
     with ExitStack() as undo, register_optimizer_step_pre_hook(record):
-        yield
+        yield stepped
 
 
 @contextmanager
-def without_side_effects() -> abc.Generator[None]:
+def without_side_effects() -> abc.Generator[list[Optimizer]]:
     """Wrap calls of `state_dict` that the trainer has not asked for. They must not step or draw random numbers."""
-    with ExitStack() as undo, fresh_optimizers_kept():
+    with ExitStack() as undo, fresh_optimizers_kept() as stepped:
         undo.callback(set_host_streams, host_streams())
-        yield
+        yield stepped
 
 
 def _restore_later(value: Any, undo: ExitStack, seen: set[int]) -> None:

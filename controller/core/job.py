@@ -217,6 +217,7 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         Rule(running.start_completing),
         Rule(stop_rescue.on_timer, on_timer=Timer.RESCUE),
         Rule(running.abort_for_rescue, when=lambda job: job.round.rescue.is_asked),
+        Rule(running.abort_for_standby, on_timer=Timer.STANDBY),
         Rule(planned_restart.restart_after_checkpoint),
         Rule(planned_restart.on_stop_timeout, on_timer=Timer.GRACE),
         Rule(output_timeout.check_output),

@@ -57,6 +57,15 @@ def abort_for_rescue(job: JobState) -> bool:
     return _abort(job)
 
 
+def abort_for_standby(job: JobState) -> bool:
+    """Interrupt ranks that have neither stopped nor allowed a rescue, so that they write their standby checkpoint."""
+    if not stop_rescue.needs_standby(job):
+        return False
+    text = "the ranks have not stopped by themselves: interrupting them, to save their standby checkpoint in time"
+    job.log(StopLateEvent(text, level="warning"))
+    return _abort(job)
+
+
 def _abort(job: JobState) -> bool:
     """Move to ABORTING, in which every agent is ordered to interrupt its ranks."""
     round = job.round
@@ -67,7 +76,7 @@ def _abort(job: JobState) -> bool:
     round.to_settle = {
         rank for rank, record in round.assignments.items() if record.rank == rank and record.left_round < round.index
     }
-    job.disarm(Timer.LOCATE, Timer.OTHER_RANKS, Timer.ENTRY, Timer.COMPLETION, Timer.RESCUE)
+    job.disarm(Timer.LOCATE, Timer.OTHER_RANKS, Timer.ENTRY, Timer.COMPLETION, Timer.RESCUE, Timer.STANDBY)
     # A fault ends the deadline of a planned restart. That of a stop request also limits the abort.
     if job.stop.request is None:
         job.disarm(Timer.GRACE)
@@ -106,7 +115,7 @@ def start_completing(job: JobState) -> bool:
     if len(round.to_return) == round.size:
         return False
     job.disarm(Timer.ENTRY)  # the completion timeout also covers ranks that have not entered
-    job.disarm(Timer.RESCUE)
+    job.disarm(Timer.RESCUE, Timer.STANDBY)
     stragglers.conclude(job)
     arm_completion_timer(job)
     job.move(JobPhase.COMPLETING)

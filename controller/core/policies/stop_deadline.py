@@ -82,6 +82,12 @@ def interrupt_after_s(job: JobState, limit_s: float) -> float:
     return limit_s / 2
 
 
+def standby_after_s(job: JobState, limit_s: float) -> float:
+    """Return how long ranks that allow no rescue may continue, before they write their standby checkpoint."""
+    after_s = TIGHT_SHARE * limit_s - lead_time.save_s(job)
+    return max(after_s, limit_s / 2)
+
+
 def adapt(job: JobState) -> bool:
     """Extend an expired deadline, and make room for the last checkpoint. Runs before the rules of a stop."""
     stop = job.stop

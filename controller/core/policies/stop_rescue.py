@@ -9,10 +9,12 @@ Rules:
 2. It interrupts them as soon as all have reported the same step. Until then they use the time that is left.
 3. A rank that gives no answer at all, as when it waits for a collective with the GIL held, counts as agreeing once
    the time to answer is over. The abort may free it, or a replica may stand in.
+4. Ranks that keep standby checkpoints are interrupted in any case, when only the time for that write is left.
 """
 
 from ....protocol.log_events.job import StopWaitsEvent
 from ....protocol.reports.rescue import answer_time_s
+from ..saves import resumable
 from ..saves.after_fault import trust
 from ..state import wording
 from ..state.job_state import JobState
@@ -50,3 +52,15 @@ def is_time_to_interrupt(job: JobState) -> bool:
         return False
     has_all_answers = len(rescue.step_of) == job.round.size
     return (has_all_answers or rescue.are_answers_due) and _is_worth_trying(job)
+
+
+def needs_standby(job: JobState) -> bool:
+    """Whether only a standby checkpoint can still store the steps since the last checkpoint."""
+    stop = job.stop
+    if stop.own_handlers or trust.may_be_corrupted(job):
+        return False
+    # The ranks may only be waiting for a write, which extends the deadline.
+    if stopping.has_begun_last_save(job) or job.round.transfers.writes:
+        return False
+    stored_step = resumable.usable_step(job, durable=job.settings.save is not None)
+    return stop.step < 0 or stored_step < stop.step - 1

@@ -191,6 +191,8 @@ def start_deadline(job: JobState) -> None:
     job.arm(stop_deadline.timer_of(job), limit)
     if job.stop.request is not None and job.phase is JobPhase.RUNNING and may_rescue(job):
         job.arm(Timer.RESCUE, stop_deadline.interrupt_after_s(job, limit))
+    if job.stop.request is not None and job.phase is JobPhase.RUNNING and job.round.standbys.are_kept:
+        job.arm(Timer.STANDBY, stop_deadline.standby_after_s(job, limit))
 
 
 def _set_stop_step(job: JobState) -> None:

@@ -101,6 +101,8 @@ class Timer(str, Enum):
     """End of the delay by which a large job batches replication orders."""
     GRACE = "grace"
     """Deadline for ranks to stop after the agreed step and save it."""
+    STANDBY = "standby"
+    """The last moment of a stop at which the ranks can still write their standby checkpoint."""
     RESCUE = "rescue"
     """Deadline for ranks to stop by themselves, after which they are interrupted to save their last finished step."""
     PARKED = "parked"

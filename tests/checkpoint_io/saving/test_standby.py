@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 
 from perdure.checkpoint_io.format.names import local_save
 from perdure.checkpoint_io.restore.restore import ShardLocations, restore
@@ -18,7 +19,7 @@ from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import Resume, SaveEvent, SaveId, Tier
 from perdure.protocol.messages.controller_agent import Phase
-from perdure.protocol.reports.rescue import RescueOrder
+from perdure.protocol.reports.rescue import RescueOffer, RescueOrder
 from perdure.worker_runtime.agent.processes.staged_shards import StagedShards
 
 from ..contexts import orders_with
@@ -269,3 +270,36 @@ def test_a_frozen_writer_keeps_its_buffers_and_a_dead_one_is_replaced(rank, monk
     rank.train(5)
     rank.shards.write()
     assert rank.written() == {5: 5}
+
+
+def test_building_the_state_neither_steps_an_unused_optimizer_nor_draws_random_numbers(rank):
+    model = torch.nn.Linear(2, 2)
+    optimizer = torch.optim.Adam(model.parameters())
+    before = torch.get_rng_state()
+    rank.saver.standbys.stage(1, lambda: {"noise": torch.rand(2), "adam": get_optimizer_state_dict(model, optimizer)})
+    assert (rank.kept, optimizer.state) == ([], {})
+    assert torch.equal(torch.get_rng_state(), before)
+
+
+def test_a_local_checkpoint_does_not_replace_it_because_a_requeue_may_get_other_nodes(make_rank):
+    rank = make_rank(standby_interval=2, non_persistent_save_interval=4)
+    rank.train(1, 2, 3)
+    assert rank.saver.save(4, rank.state).wait(DEADLINE_S)
+    rank.train(4, 5)
+    assert [save.step for save in rank.shards.kept] == [2, 5]
+
+
+def test_it_does_not_make_a_durable_checkpoint_look_cheap(make_rank):
+    rank = make_rank(save_interval="auto")
+    schedule = rank.saver.pipeline.schedule
+    schedule.held(60.0)
+    rank.train(1, 2, 3)
+    assert schedule._cadences[Tier.DURABLE]._stall_s == 60.0
+
+
+def test_a_rescue_can_be_staged_in_its_buffer(rank):
+    rank.train(1, 2)
+    assert rank.saver.rescues.with_staging(RescueOffer(0, step=3)).staging_bytes
+    order = RescueOrder(0, 3, (Tier.LOCAL,), stages=True, limit_s=DEADLINE_S)
+    rank.saver.rescues.write(order, [0], lambda _: {"w": torch.full((999,), 7.0)}, [])
+    assert ([save.step for save in rank.shards.kept], rank.written()) == ([2], {3: 7})

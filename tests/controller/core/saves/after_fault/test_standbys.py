@@ -127,3 +127,19 @@ def test_the_next_round_gets_the_measurements_and_the_rate_of_faults():
     job.do(cost)
     job.restart()
     assert (job.order("n1").standby_cost, job.order("n1").faults.faults) == (cost, 1)
+
+
+@pytest.mark.parametrize(("passed", "phase"), [(100, JobPhase.RUNNING), (150, JobPhase.ABORTING)])
+def test_a_stop_that_runs_out_of_time_writes_it_unless_the_last_step_is_stored(passed, phase):
+    job = start()
+    job.do(StandbyCost(0, 0.1, 1.0))
+    job.stop()
+    for slot in job.seats:
+        job.passed(slot, passed)
+    job.wait()
+    assert (job.phase, job.now < job.state.stop.until) == (phase, True)
+    if phase is JobPhase.ABORTING:
+        begin(job, 140)
+        job.gate(*job.seats)
+        report(job, 140, SaveEvent.WRITTEN)
+        assert (job.phase, len(job.logged("checkpoint"))) == (JobPhase.STOPPING, 2)
