@@ -213,7 +213,11 @@ def _check_last_standby(attempt: Attempt, text: str) -> None:
     last = attempt.rounds[-1]
     if last.step < attempt.training.steps and _has_safe_standby(attempt, last):
         attempt.covers("required standby at the end")
+        disks = attempt.training.disks
         is_stored = any(checkpoint.step >= last.standby_step for checkpoint in attempt.training.stored())
+        # A later local checkpoint takes its place, and a stop between two rounds leaves that on the local tier.
+        own = [save for save, checkpoint in disks.checkpoints.items() if attempt.training.owns(checkpoint)]
+        is_stored |= any(save.step > last.standby_step and disks.is_complete_locally(save) for save in own)
         require(is_stored, Rule.VERIFIED, f"{text} without step {last.standby_step}, although host memory had it")
 
 
