@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from ..mentions import Mentions
+from .harness import SCRIPT
 
 pytestmark = pytest.mark.fault
 
@@ -54,6 +55,20 @@ def train(round):
 train()
 """
 
+UNMODIFIED = """
+import torch
+
+weight = torch.ones(1, requires_grad=True)
+optimizer = torch.optim.SGD([weight])
+for _ in range(3):
+    weight.sum().backward()
+    optimizer.step()
+if not RESTART:
+    with open(__file__, "a") as script:
+        script.write("pass")
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
 
 def remarks(job):
     assert job.wait_end() == 0
@@ -89,3 +104,7 @@ def test_a_device_that_was_corrected_twice_gives_way_to_a_spare_without_a_lost_s
     steps = job.events("step", rank=1)
     assert [event.more["step"] for event in steps] == list(range(1, len(steps) + 1))
     assert steps[-1].slot == "n0/2"
+
+
+def test_an_edit_of_a_script_without_perdures_loop_is_named_too(launch):
+    assert remarks(launch(UNMODIFIED, head=SCRIPT, nproc=1)) == {"edited_code": Mentions("(train.py)")}
