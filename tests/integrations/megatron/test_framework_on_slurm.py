@@ -46,7 +46,7 @@ EVENTS = [
     "sticky:1:13",
     *("barrier:15", "hold:1:15"),
     *("hold:0:17", "hold:1:17"),
-    *("barrier:18", "hold:0:18"),
+    *("barrier:20", "hold:0:20"),
 ]
 ROOT_CAUSES = [
     (1, "exception", "RuntimeError: on purpose"),
@@ -242,11 +242,12 @@ def test_bridge_survives_every_kind_of_fault_with_the_bits_of_plain_bridge(env, 
             replaced = fail_gpu(job, gpus, rank=1, step=15)
             wait_for_checkpoint(job, 14)
             lost_rank = lose_node(job, lost, step=17)
-            without_spare = fail_gpu(job, gpus, rank=0, step=18)
+            without_spare = fail_gpu(job, gpus, rank=0, step=20)
 
             # The requeued job stays pending until the lost node is back.
             until(lambda: job.slurm_state()["JobState"] == "PENDING", job.story, WITHIN_S)
-            assert (job.verdict()["code"], tracked_step(job)) == (ExitCode.REQUEUE, 17), job.story()
+            assert (job.verdict()["code"], tracked_step(job)) == (ExitCode.REQUEUE, 19), job.story()
+            assert {10, 12, 14, 19} <= {line["step"] for line in job.log("standby")}, job.story()
             causes = [*ROOT_CAUSES, (lost_rank, "node_lost", "is lost")]
             check_root_causes_in_log(job, causes)
             check_root_causes_in_inspect(job, [*causes, (0, "health_check", "Xid 79")], tmp_path / "venv" / "bin")
@@ -265,7 +266,7 @@ def test_bridge_survives_every_kind_of_fault_with_the_bits_of_plain_bridge(env, 
     assert errors_in_log(job) == []
 
     # No periodic checkpoint is ever due. Only the lost node costs finished steps, because its memory is gone.
-    assert resumed_from(job) == [0, 3, 7, 10, 12, 14, 14, 17], job.story()
+    assert resumed_from(job) == [0, 3, 7, 10, 12, 14, 14, 19], job.story()
     assert all(each["setup"] == ["nccl", "cuda", "torch.bfloat16", True] for each in reports(job, "begin"))
     assert {each["chunks"] for each in reports(job, "begin")} == {2}
     assert weights(job) == plain_weights(tmp_path / "plain", BRIDGE, env)
