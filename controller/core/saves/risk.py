@@ -18,7 +18,7 @@ from ....protocol.host.text import counted, lasting
 from ....protocol.log_events.checkpoints import AtRiskEvent
 from ....protocol.reports.risk import Gap, Protection, ReplicaReach, RiskReport
 from ..state.job_state import JobState
-from ..state.risk import RoundRisk
+from ..state.risk import RoundRisk, Situation
 
 _CHOSEN_GAPS = (Gap.UNMARKED, Gap.NO_REPLICA)
 """These follow from the kind of training that the user has chosen, so they need no warning."""
@@ -88,7 +88,12 @@ def on_report(job: JobState, report: RiskReport) -> None:
     risk = assess(job)
     if risk is None:
         return
-    situation = (risk.process.source, risk.node.source, facts.first_gap)
+    situation = Situation(
+        gap=facts.first_gap,
+        survives_node=risk.node.source is Source.RESCUE,
+        survives_process=risk.process.source is Source.RESCUE,
+        lacks_standbys=risk.process.source is Source.DURABLE and bool(facts.standby_obstacles),
+    )
     if situation in job.risk.logged:
         return
     job.risk.logged.add(situation)

@@ -40,14 +40,26 @@ def _set_or_remove(causes: dict[int, str], rank: int, cause: str | None) -> None
         causes[rank] = cause
 
 
+class Situation(msgspec.Struct, frozen=True):
+    """What must change for a further line in the log. It leaves out the intervals, because automatic ones drift.
+
+    survives_node, survives_process: A rescue covers that fault.
+    """
+
+    gap: Gap | None
+    survives_node: bool
+    survives_process: bool
+    lacks_standbys: bool
+
+
 class RiskState(msgspec.Struct):
     """The reports, and what outlasts their round."""
 
     latest: RoundRisk = msgspec.field(default_factory=RoundRisk)
     declined_save: str | None = None
     """Why the job runs without the script's optional `save`; see `policies/optional_save.py`."""
-    logged: set[tuple[str | None, ...]] = set()
-    """The situations that have had their line. They consist of enum members, so they are few."""
+    logged: set[Situation] = set()
+    """The situations that have had their line."""
 
     def of_round(self, round: int) -> RoundRisk:
         if self.latest.round == round:

@@ -58,17 +58,17 @@ class UpdateInputs:
     def summary(self, node: int) -> RankSummary:
         return RankSummary(_combined(self.hashes), self._gradients, len(self.hashes), node)
 
-    def describe_difference(self, comparison: Comparison, peer_hashes: Sequence[int]) -> str:
-        """Return a clause that names the first value in which this rank differs from its peer."""
+    def describe_difference(self, comparison: Comparison, peer_hashes: Sequence[int]) -> tuple[Gap, str]:
+        """Return the gap, and a clause that names the first value in which this rank differs from its peer."""
         ranks = f"ranks {comparison.rank} and {comparison.peer}"
         for value, own, other in zip(self._values, self.hashes, peer_hashes, strict=False):
             if own == other:
                 continue
             name = name_of(value, self._snapshot)
             if is_dtensor(value) and any(placement.is_shard() for placement in value.placements):
-                return f"{name} is sharded"
-            return f"{name} differs between {ranks}"
-        return f"{ranks} have different numbers of tensors"
+                return Gap.NO_REPLICA, f"{name} is sharded"
+            return comparison.gap, f"{name} differs between {ranks}"
+        return comparison.gap, f"{ranks} have different numbers of tensors"
 
 
 def _combined(hashes: Sequence[int]) -> int:

@@ -347,6 +347,8 @@ class Rescuing:
 
     def _offer(self, *, has_raised: bool) -> RescueOffer:
         assert self._updates is not None
+        if self.risk.has_own_checkpoints:  # the updates from before that decision say nothing about this fault
+            return RescueOffer(self._enter.round, refusal="has left the checkpoints to its framework")
         try:
             with self._deadlines.step("the check of its state"):
                 offer = self._updates.offer(self._enter.round, has_raised=has_raised)

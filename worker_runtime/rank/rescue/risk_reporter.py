@@ -101,6 +101,10 @@ class RiskReporter:
         if self._rank == 0:
             self.note_gap(Gap.OWN_CHECKPOINTS, cause)
 
+    @property
+    def has_own_checkpoints(self) -> bool:
+        return self._framework_protection is not None
+
     def forgo_rescues(self, cause: str) -> None:
         self.note_gap(Gap.REFUSED, cause)
 
@@ -155,7 +159,7 @@ class RiskReporter:
 
     @property
     def _may_stand_by(self) -> bool:
-        return self._checkpoints.is_in_use and not self._is_hand_written and self._framework_protection is None
+        return self._checkpoints.is_in_use and not self._is_hand_written and not self.has_own_checkpoints
 
     # ---- the report -----------------------------------------------------------------------------------------------
 

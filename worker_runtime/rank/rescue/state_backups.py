@@ -131,7 +131,8 @@ class BackupExchange:
         self._check()
         causes: dict[Gap, str] = {}
         if comparison is not None and comparison.rank == self._own.rank:
-            causes[comparison.gap] = inputs.describe_difference(comparison, peer_hashes)
+            gap, cause = inputs.describe_difference(comparison, peer_hashes)
+            causes[gap] = cause
         self._risk.note_replicas(reach_of(ranks), causes)
 
     def forget_replicas(self, why: str | None = None) -> None:

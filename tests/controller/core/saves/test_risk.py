@@ -92,6 +92,7 @@ def test_the_status_follows_the_intervals_and_the_speed_without_further_lines():
     core.do(RiskReport(0, 0, SHARDED, protection=Protection(standby_steps=6, durable_steps=80)))
     status = work_at_risk(core.job.state, step_s=3.0)
     assert (status.process.seconds, status.node.seconds) == (18.0, 240.0)
+    core.do(RiskReport(0, 0, SHARDED, protection=Protection(standby_steps=90, durable_steps=80)))
     assert len(core.logged("at_risk")) == 1
 
 

@@ -70,6 +70,13 @@ def test_an_oversized_backup_names_its_largest_entry():
     assert rank.train(2).causes == [Mentions("replay")]
 
 
+def test_a_fault_after_the_framework_has_taken_over_is_not_blamed_on_an_old_update():
+    rank = Rank().train(1)
+    rank.rescuing.risk.note_own_checkpoints("Bridge writes the checkpoints itself", steps=500)
+    assert rank.reports[-1].protection.durable_steps == 500
+    assert "framework" in rank.rescuing._offer(has_raised=False).refusal
+
+
 def test_unmarked_updates_have_their_reason():
     assert Rank("off").train(FIRST_STEPS).causes == ["rescue = off"]
     rank = Rank()
@@ -104,5 +111,4 @@ def inputs_of(average, gradient):
 def test_a_rank_without_a_replica_names_what_differs_from_its_closest_peer(others, gap, cause):
     ranks = [inputs_of(0.0, 1), *(inputs_of(*values) for values in others)]
     comparison = choose_comparison([inputs.summary(node=0) for inputs in ranks])
-    assert comparison.gap is gap
-    assert ranks[0].describe_difference(comparison, ranks[comparison.peer].hashes) == cause
+    assert ranks[0].describe_difference(comparison, ranks[comparison.peer].hashes) == (gap, cause)
