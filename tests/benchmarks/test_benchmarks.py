@@ -23,6 +23,7 @@ SCRIPTS = [
     "stragglers.py",
     "validation.py",
     "compilation.py",
+    "mistakes.py",
 ]
 
 
