@@ -55,7 +55,14 @@ def is_unwanted(job: JobState, save: SaveId, tier: Tier) -> bool:
         return False
     if trust.objection_to_standbys(job) is not None:
         return True
+    # Its commit would displace the quarantined one, which the job needs again if the same failure has recurred.
+    if tier is Tier.DURABLE and _is_quarantined(job, save.step):
+        return True
     return resumable.usable_step(job, durable=tier is Tier.DURABLE) > save.step
+
+
+def _is_quarantined(job: JobState, step: int) -> bool:
+    return any(record.is_committed and record.durable.quarantined for record in job.saves.of_step(step))
 
 
 def check(job: JobState) -> None:
