@@ -5,6 +5,7 @@ A parsed value of `rank_section_timeouts` has only the given sections. `Settings
 effect, although it equals the default.
 """
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -52,3 +53,14 @@ def has_total_limit(settings: Settings, section: str) -> bool:
         return False
     given = limits_of(settings.given_sections)
     return section in given and given[section] != _COPIED_LIMITS[section]
+
+
+def without_added_step(text: str) -> str:
+    """Remove the default of `step` from the variable that `perdure slurm` has written up to release 0.5.0.
+
+    Those batch scripts list all sections in this order if the user has changed any. Later ones sort the given names.
+    """
+    match = re.fullmatch(r"(setup=[^,]+),step=180,(checkpointing=.+)", text)
+    if match is None or text == KNOBS[SECTIONS].default:
+        return text
+    return ",".join(match.groups())
