@@ -9,9 +9,11 @@ import time
 from contextlib import suppress
 from enum import Enum, auto
 from pathlib import Path
+from subprocess import Popen
 from types import FrameType
 from typing import NamedTuple
 
+from ....protocol.user_code import is_library
 from ...cpython.bytecode import opname_at
 from ...cpython.calls import callee_of
 from ...cpython.frames import callers, module_of
@@ -36,7 +38,7 @@ class State(Enum):
 class Activity(NamedTuple):
     """One observation of a thread.
 
-    polls: it is idle directly in a `while` loop, which may never end.
+    polls: it is idle directly in a `while` loop of the user's, which may never end.
     """
 
     state: State
@@ -65,16 +67,20 @@ def _state_in(frame: FrameType) -> State:
         return State.HAS_NO_TASK  # a task that is a built-in function would have two frames of that module
     if module in _WAITING:
         return State.WAITS
-    # With a timeout, `subprocess` sleeps while its command runs, which may copy a checkpoint.
-    if module != "subprocess" and callee_of(frame) is time.sleep:
+    # A library sleeps between the retries of an upload, and any code may while its command copies a checkpoint.
+    if callee_of(frame) is time.sleep and not is_library(frame.f_code.co_filename) and not _awaits_command(frame):
         return State.SLEEPS
     return State.WORKS
+
+
+def _awaits_command(frame: FrameType) -> bool:
+    return any(type(value) is Popen and value.returncode is None for value in list(frame.f_locals.values()))
 
 
 def _is_in_while_loop(frames: list[FrameType]) -> bool:
     """Whether the function that has called `sleep`, `wait` or the like has done so in a `while` loop."""
     frame = next((frame for frame in frames if module_of(frame) not in _WAITING), None)
-    if frame is None:
+    if frame is None or is_library(frame.f_code.co_filename):  # fsspec, for one, waits like that for an upload
         return False
     code = frame.f_code
     loops = loops_around(code, max(frame.f_lasti, 0))

@@ -60,6 +60,13 @@ def run_command():
     started.set()
     child.wait(timeout=100)
 
+def poll_command():
+    global child
+    child = command = subprocess.Popen(["sleep", "100"])
+    started.set()
+    while command.poll() is None:
+        time.sleep(1)
+
 def idle(function):
     started.set()
     function(1000)
@@ -88,6 +95,7 @@ os._exit(0)
         ("target=torch.save, args=(Slow(), 'file'), daemon=True", 90, "[] ['saved']", (30, 35)),
         ("target=write, args=(2**20,)", 90, "[] ['written']", (30, 35)),
         ("target=work, args=(1000,)", 20, "['own'] []", (20, 21)),
+        ("target=poll_command", 20, "['own'] []", (20, 21)),
         ("target=run_command", 20, "['own'] []", (20, 21)),
         ("target=work, args=(1000,), daemon=True", 90, "[] []", (0, 5)),
         ("target=write, args=(20,)", 90, "['own'] []", (1, 20)),
