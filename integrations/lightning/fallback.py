@@ -13,6 +13,7 @@ from ...protocol.frameworks import EXACT_VERSIONS, inexact_version
 from ...protocol.patching.declared import LIGHTNING
 from ...protocol.patching.internals import UnsupportedVersion
 from ...protocol.patching.patches import Patches, argument
+from ...worker_runtime.training.boundary.checkpoint_record import last_good_paths
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.boundary.training import FrameworkRound
 from ...worker_runtime.training.state.misfits import model_misfits, optimizer_misfits, refuse_misfits
@@ -61,7 +62,10 @@ class LightningSaves:
         self._training = training
         self._trainer = trainer
         self._committed_step = -1
+        self._outdated: list[Any] = []
+        """The checkpoints that Lightning has asked to remove, and that still exist."""
         outside = searches.outside()
+        outside.wrap(trainer.strategy, "remove_checkpoint", self._remove)
         outside.wrap(trainer, "save_checkpoint", self._save)
         outside.wrap(trainer.strategy, "load_model_state_dict", self._load_model)
         outside.wrap(trainer.strategy, "load_optimizer_state_dict", self._load_optimizers)
@@ -107,6 +111,18 @@ class LightningSaves:
                 plugin.teardown()  # pyright: ignore[reportOptionalMemberAccess]
             training.native.commit(path, trainer.global_step)
         self._committed_step = trainer.global_step
+
+    def _remove(self, original: Any, filepath: Any) -> None:
+        """Put off the removal of the last good checkpoint while the loss is not finite."""
+        native = self._training.native
+        kept = last_good_paths(native.listed, native.bad_step)
+        outdated = [*self._outdated, filepath]
+        self._outdated = []
+        for path in outdated:
+            if os.path.abspath(path) in kept:
+                self._outdated.append(path)
+            else:
+                original(path)
 
     def _is_resumable(self, filepath: Any) -> bool:
         """Whether a restart could resume from a full checkpoint that is written to `filepath` now."""

@@ -45,14 +45,29 @@ trainer = pl.Trainer(max_steps=10, accelerator="cpu", logger=False, enable_check
 trainer.fit(Network(), torch.utils.data.DataLoader(torch.ones(20, 4)))
 """
 
+OWN_LIGHTNING = (
+    LIGHTNING[: LIGHTNING.index("trainer =")]
+    + """
+class OwnSaves(pl.Trainer):
+    def save_checkpoint(self, *args, **kwargs):
+        super().save_checkpoint(*args, **kwargs)
+
+pl.callbacks.ModelCheckpoint.FILE_EXTENSION = ""
+saves = pl.callbacks.ModelCheckpoint("out", "{step}", monitor="step", mode="max", save_top_k=2, every_n_train_steps=2)
+trainer = OwnSaves(max_steps=10, accelerator="cpu", logger=False, callbacks=[saves])
+trainer.fit(Network(), torch.utils.data.DataLoader(torch.ones(20, 4)))
+"""
+)
+
 SCRIPTS = {
+    "lightning-fallback": ("lightning", OWN_LIGHTNING, "out/step="),
     "fallback": ("huggingface", HUGGINGFACE.replace("TRAINER", "OwnSaves"), "out/checkpoint-"),
     "huggingface": ("huggingface", HUGGINGFACE.replace("TRAINER", "transformers.Trainer"), "save/iter_"),
     "lightning": ("lightning", LIGHTNING, "save/iter_"),
 }
 
 
-@pytest.mark.parametrize("name", ["fallback", in_release("huggingface"), in_release("lightning")])
+@pytest.mark.parametrize("name", ["fallback", "lightning-fallback", in_release("huggingface"), in_release("lightning")])
 def test_the_last_good_checkpoint_stays(launch, tmp_path, name):
     framework, source, prefix = SCRIPTS[name]
     command = (sys.executable, "-m", "perdure.integrations.attach", framework, "train.py")

@@ -158,7 +158,10 @@ def _advice(job: JobState, found: Divergence) -> str:
     step = last_good_step(steps, found.step)
     if step is not None:
         command = job.recommended(f"rollback {step}")
-        return f"It keeps the checkpoint of step {step}. To go back, remove the cause and run {command}"
+        kept_text = f"It keeps the checkpoint of step {step}"
+        if step + 1 == found.step:
+            kept_text += ", although that step's update may be the cause"
+        return f"{kept_text}. To go back, remove the cause and run {command}"
     # The checkpoint may not be reported yet, or be too old for the controller to know it.
     listing = job.recommended("checkpoints")
     return f"If {listing} lists an earlier step, remove the cause and run {job.recommended('rollback STEP')}"
