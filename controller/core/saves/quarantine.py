@@ -4,8 +4,8 @@
 1. A failure counts against a checkpoint only if the failed rank had begun to read it, the round saved no newer one,
    and bad state can cause such a failure: an exception, an exit, a failed health check or a crash. A SIGKILL, a lost
    node or a hang cannot come from a checkpoint. Reads by another loader than perdure's are not seen.
-   An error in the code, a lack of memory, a loader's error and an error after the training count only if they first
-   occurred after that checkpoint was restored. Otherwise, repeated steps would only lead to the same error.
+   An error in the code, of a file or of a loader, a lack of memory and an error after the training count only if they
+   first occurred after that checkpoint was restored. Otherwise, repeated steps would only lead to the same error.
 2. A quarantine is an experiment, so it needs another tier or checkpoint to try. It is confirmed when the job gets
    further than before. Until then the checkpoint is not deleted, and the quarantine is lifted if the failure recurs
    without the checkpoint or the job fails for good. A quarantine is not stored, so a later attempt judges for itself.
@@ -28,7 +28,7 @@ from ..state.job_state import JobState
 from ..state.resume_plan import ResumePlan
 from ..state.round import RoundState
 from ..state.saves import CheckpointRecord, Suspicion, TierState
-from ..state.script_errors import is_bug
+from ..state.script_errors import is_unrelated_to_state
 from . import retention
 from .choose import has_other
 
@@ -68,7 +68,7 @@ def note_error(job: JobState, cause: Fault) -> None:
         return
     stage = job.script.stage
     is_after_training = stage.is_finished and stage.round == round.index
-    if cause.origin is None and not is_after_training and not is_bug(cause, repeated=False):
+    if cause.origin is None and not is_after_training and not is_unrelated_to_state(cause):
         return
     restored = None
     if follows_restore(round, cause):

@@ -15,6 +15,8 @@ _CODE_ERRORS = frozenset(
 _LOGIC_ERRORS = frozenset({"KeyError", "IndexError", "ZeroDivisionError", "NotImplementedError", "UnboundLocalError"})
 """Bugs that may depend on the data or on timing."""
 
+_FILE_ERRORS = frozenset({"OSError", "FileNotFoundError", "FileExistsError", "PermissionError", "IsADirectoryError"})
+
 _GENERAL_ERRORS = frozenset({"RuntimeError", "ValueError", "AssertionError"})
 """Exceptions that usually, but not always, indicate a bug: a faulty device may fail a script's check for NaN."""
 
@@ -44,6 +46,11 @@ def is_bug(cause: Fault, *, repeated: bool) -> bool:
     if repeated:
         return _is_one_of(cause, _CODE_ERRORS | _LOGIC_ERRORS)
     return _is_one_of(cause, _CODE_ERRORS)
+
+
+def is_unrelated_to_state(cause: Fault) -> bool:
+    """Whether the fault is a mistake in the code, a missing module or a file error, which repeated steps cannot fix."""
+    return _is_one_of(cause, _CODE_ERRORS | _LOGIC_ERRORS | _IMPORT_ERRORS | _FILE_ERRORS)
 
 
 def may_come_from_node(cause: Fault) -> bool:

@@ -20,6 +20,7 @@ from ...state.job_state import JobState
 from ...state.phase import Timer
 from ...state.roster import SlotStatus
 from ...state.round import RoundState
+from ...state.script_errors import is_unrelated_to_state
 from .. import quarantine
 
 _WRONG_RESULTS = frozenset({REJECTED, PEER_REJECTED, "StepsDiffer", "ValuesDiffer"})
@@ -64,6 +65,8 @@ def objection_to_standbys(job: JobState) -> str | None:
     if not round.faults.findings:
         return None
     cause = round.faults.attribute().cause.fault
+    if cause.origin is not None or is_unrelated_to_state(cause):
+        return None  # the same command continues from these steps after a fix
     streak = job.budget.streak
     if _may_come_from_state(cause) and streak.is_continued_by(cause) and cause.step <= streak.step + 1:
         return "the same failure has recurred without progress, so the state may be its cause"

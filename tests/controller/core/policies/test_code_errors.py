@@ -121,3 +121,8 @@ def test_the_remembered_errors_are_bounded():
     for step in range(2 * ERRORS_KEPT):
         fail(core, step, f"Error{step}", origin=ErrorOrigin.LOADER)
     assert len(core.state.past.first_errors) == ERRORS_KEPT
+
+
+@pytest.mark.parametrize("error", ["KeyError", "ModuleNotFoundError", "FileNotFoundError"])
+def test_a_misspelt_key_module_or_path_repeats_no_step(error):
+    assert set(fail_to_the_end(trained(60, 80), 80, error)[1:]) == {(80, "durable")}
