@@ -18,7 +18,7 @@ from ..policies import (
 )
 from ..saves import carried_writes, certification, quarantine
 from ..saves.after_fault import standbys, write_policy
-from ..state import wording
+from ..state import node_checks, wording
 from ..state.blame import RootCause, is_bare_death
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
@@ -54,7 +54,7 @@ def close_when_all_left(job: JobState) -> bool:
     # The timer is gone once it has fired, so `barrier_timeout` limits these waits too.
     may_wait = Timer.BARRIER in job.timers
     # The checks come first, because a write is worth more if a node is excluded.
-    if may_wait and node_health.awaits_checks(job):
+    if may_wait and node_checks.awaits_checks(job):
         return False
     if write_policy.holds_failed_round(job):
         return False

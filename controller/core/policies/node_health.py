@@ -18,9 +18,9 @@ from ....protocol.log_events.faults import NodeHealthEvent, SlotEmptyEvent
 from ....protocol.reports.node_health import HealthFinding, NodeHealth, Problem
 from ..state import wording
 from ..state.job_state import JobState
+from ..state.node_checks import is_unchecked
 from ..state.phase import JobPhase
 from ..state.roster import ALIVE, SlotRecord, SlotStatus
-from ..state.round import RoundState
 
 _EXCLUDING = (Problem.BROKEN_GPU, Problem.BAD_NODE)
 _DOUBTS = (Problem.DOUBT, Problem.SUSPECT_GPU)
@@ -125,28 +125,10 @@ def empty_defective_slots(job: JobState) -> bool:
     return False
 
 
-def awaits_checks(job: JobState) -> bool:
-    """Whether a node has yet to report the check that follows the failed round."""
-    faults = job.round.faults
-    if not faults.are_nodes_checked:
-        faults.are_nodes_checked = not job.roster.has_any(_is_unchecked, job.round)
-    return job.stop.request is None and not faults.are_nodes_checked
-
-
 def give_up_checks(job: JobState, limit: str) -> None:
     """Name the nodes that have not reported their check, and prefer others to them."""
-    late = [record for record in job.roster.slots() if _is_unchecked(record, job.round)]
+    late = [record for record in job.roster.slots() if is_unchecked(record, job.round)]
     if late:
         job.roster.doubted.update(late)
         nodes = wording.listing(dict.fromkeys(record.node for record in late))
         job.log(NodeHealthEvent(f"no result of the health check from {nodes} {limit}", level="warning"))
-
-
-def _is_unchecked(record: SlotRecord, round: RoundState) -> bool:
-    health = record.agent.health
-    if health is None or record.agent.lost:
-        return False
-    # A node that the job does without must not delay every restart, as it would if its driver hangs.
-    if record not in round.rank_of and (health.findings or record.suspect):
-        return False
-    return health.round < round.index

@@ -27,8 +27,7 @@ from msgspec.structs import replace
 from .....protocol.checkpoints import SaveId, Tier
 from .....protocol.log_events.checkpoints import NoRescueEvent, RescueEvent, WriteWaitEvent
 from .....protocol.reports.rescue import RescueOrder
-from ...policies import node_health
-from ...state import wording
+from ...state import node_checks, wording
 from ...state.job_state import JobState
 from ...state.phase import JobPhase, Timer
 from ...state.resume_plan import ResumePlan
@@ -102,7 +101,7 @@ def _awaits_gpu_checks(job: JobState) -> bool:
     # The site's command may take long, so it holds up only the answer at which the ranks give up their state.
     if job.settings.node_health_command is not None and not job.round.rescue.attempts:
         return False
-    return Timer.BARRIER in job.timers and node_health.awaits_checks(job)
+    return Timer.BARRIER in job.timers and node_checks.awaits_checks(job)
 
 
 def _best_rescue(job: JobState, newest: int, *, may_wait: bool) -> rescue.RescuePlan | None:
