@@ -700,8 +700,7 @@ class Settings(msgspec.Struct, frozen=True):
         int | Literal["auto"] | None,
         Knob(
             "Copy every Nth step to host memory, to be written only after a fault. auto spends 0.1 percent of the "
-            "training time on that, and more only if faults keep losing steps. The default needs a save interval, "
-            "rescues, and memory for two staging buffers.",
+            "training time on that, and more only if faults keep losing steps.",
             Settable.BY_SCRIPT,
             off="no standby checkpoints",
         ),

@@ -101,6 +101,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         arguments: Those of the latest attempt that has saved a checkpoint. Empty if they are unknown.
         heirs: The epochs of the latest attempts that have continued a killed sibling with other arguments.
         divergences: The resilient functions whose loss is no longer finite.
+        longest_setup_s: The longest time from the start of a round to its training; 0 if all were short.
         stages: The `trainer_save_dir` of the resilient functions after the first.
         home_age: Only on a node that also stores the record in the home: the greatest `age` that it has stored there.
     """
@@ -124,6 +125,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     arguments: Arguments = ()
     heirs: tuple[int, ...] = ()
     divergences: tuple[Divergence, ...] = ()
+    longest_setup_s: float = 0.0
 
     @property
     def age(self) -> tuple[int, int]:

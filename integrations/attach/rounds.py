@@ -106,7 +106,7 @@ class _Script:
         else:
             for name in FRAMEWORKS[self._framework]:
                 training.patches.when_imported(name, self._attach_module)
-        training.phases.watch_only_training()
+        training.watch_only_training()
 
     def _check_loop(self) -> str:
         """A script that has begun a second loop may skip its first one in a later job, as in a loop over folds."""

@@ -249,6 +249,8 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     group_world_size: int = 1
     overrides: dict[str, str] = {}
     store_secret: str = ""
+    longest_setup_s: float = 0.0
+    """See `TrainingRecord`."""
     is_elastic: bool = False
     first_round: int = 0
     first_epoch: int = 0

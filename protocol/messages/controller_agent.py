@@ -489,6 +489,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """A process of the job is in a debugger, so no timeout runs."""
     interval_is_off: bool = False
     """The user has set the checkpoint interval of the tier that stores the work to `off`."""
+    longest_setup_s: float = 0.0
+    """See `TrainingRecord`."""
     is_elastic: bool = False
     """The user has asked for a world that may be smaller than the full one."""
     inquiry: int = 0

@@ -438,6 +438,7 @@ class RoundRun:
             orders=self.orders,
         )
         scope_of(round).is_elastic = enter.is_elastic
+        scope_of(round).longest_setup_s = enter.longest_setup_s
         set_current_round(round)
         runtime.waits.listener = self._check
         self._check.open(enter, lambda: round.settings, runtime.link.send, runtime.link.warn_once)
@@ -461,7 +462,7 @@ class RoundRun:
         runtime = self._runtime
         interrupt = self.call.close()
         if self._ends_process(error):
-            if isinstance(error, SystemExit):  # Hydra, for one, turns every exception into an exit
+            if isinstance(error, SystemExit):  # the script may turn any exception into `sys.exit(1)`
                 runtime.checkpoints.write_standbys()
             self._report_exit(error)
             raise error

@@ -181,6 +181,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         work=round.activities.work,
         given=tuple(job.sources),
         interval_is_off=_is_interval_off(job),
+        longest_setup_s=launches.longest_setup_s(job),
         is_elastic=_is_elastic(job),
         inquiry=round.stall.inquiry,
         logs_stacks=round.stall.shown,

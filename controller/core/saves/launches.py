@@ -7,6 +7,7 @@ evaluation looks the same, so the launch is warned and not refused.
 
 from ....protocol.arguments import changed_names
 from ....protocol.checkpoints import SaveId
+from ....protocol.config.given_sections import DEFAULT_LIMITS
 from ....protocol.control.script_requests import TrainingStage
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import TrainingEvent
@@ -38,6 +39,8 @@ def on_stage(job: JobState, event: TrainingStage) -> None:
     if event.round < script.stage.round:
         return
     script.stage = event
+    if not event.has_ended and event.round == job.round.index:
+        _note_setup(job)
     function = job.function_of(SaveId(event.step, job.epoch, event.round))
     first_step = script.first_steps.setdefault(function, event.step)
     script.idle_functions.discard(function)
@@ -47,6 +50,23 @@ def on_stage(job: JobState, event: TrainingStage) -> None:
         _warn_of_earlier_model(job)
     else:
         job.training.remarks.pop(Topic.EARLIER_MODEL, None)
+
+
+def _note_setup(job: JobState) -> None:
+    """Record a set-up that has outlasted its default timeout, so that any resume gets that time too."""
+    record = job.training.record
+    began = job.round.times.runs_since
+    if record is None or began is None:
+        return
+    if job.now - began > max(record.longest_setup_s, DEFAULT_LIMITS["setup"]):
+        job.training.revise(record, longest_setup_s=job.now - began)
+        job.touch_all()
+
+
+def longest_setup_s(job: JobState) -> float:
+    if job.training.record is None:
+        return 0.0
+    return job.training.record.longest_setup_s
 
 
 def _has_earlier_model(job: JobState) -> bool:

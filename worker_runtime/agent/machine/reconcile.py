@@ -222,6 +222,7 @@ def enter_message(local: LocalSlot, assignment: SlotAssignment, directive: Direc
         master_port=directive.master_port,
         job=terms.job,
         epoch=directive.epoch,
+        longest_setup_s=directive.longest_setup_s,
         is_elastic=directive.is_elastic,
         first_round=directive.first_round,
         first_epoch=directive.first_epoch,

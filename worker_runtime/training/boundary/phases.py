@@ -7,7 +7,7 @@
 | a batch of an evaluation | `eval` if the user has defined it, otherwise `setup` |
 | the framework's own save | the section `checkpointing` |
 | the script after training | `setup` |
-| an unedited script outside its training | none; see `watch_only_training` |
+| an unedited script outside its training | none, or a long one; see `watch_only_training` |
 
 Long work is a pause and not a section. Any section but `checkpointing` would enable the out-of-section timeout, which
 then replaces a shorter `soft_timeout`.
@@ -17,13 +17,15 @@ import enum
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 
-from ....protocol.config.given_sections import has_total_limit
+from ....protocol.config.given_sections import DEFAULT_LIMITS, has_total_limit
 from ....protocol.config.knobs import limits_of
 from ....protocol.patching.patches import ignored
 from ...rank.round import Round
 
 LONGEST_S = 1e8
 """The length of a pause whose timeout is off."""
+SETUP_FACTOR = 3
+"""The set-up of a resume may take this many times as long as an earlier one, or as the default of `setup`."""
 
 
 class _Phase(enum.Enum):
@@ -90,21 +92,26 @@ class TrainingPhases:
 
     # ---- for a script that was not written for perdure --------------------------------------------------------
 
-    def watch_only_training(self) -> None:
+    def watch_only_training(self, earlier_setup_s: float | None = None) -> None:
         """Suspend the timeouts until the training begins and after its end, unless the user has limited `setup`.
 
-        This also holds at a resume, because a script may repeat all its preparations then.
+        earlier_setup_s: at a resume, the training's longest set-up so far. The script may repeat all its preparations.
+            But a set-up is most likely to hang after a fault, so its time is limited.
         """
-        if has_total_limit(self._round.settings, "setup"):
+        settings = self._round.settings
+        if has_total_limit(settings, "setup"):
             return
         self._watches_only_training = True
-        self.suspend_timeouts()
+        if earlier_setup_s is None:
+            self.suspend_timeouts()
+        elif not settings.is_section_given("setup"):
+            self.suspend_timeouts(SETUP_FACTOR * max(earlier_setup_s, DEFAULT_LIMITS["setup"]))
 
-    def suspend_timeouts(self) -> None:
+    def suspend_timeouts(self, limit_s: float = LONGEST_S) -> None:
         """Turn off hang detection until `resume_timeouts`, which the beginning of a training calls."""
         self.end_step()
         self._suspension.close()
-        self._suspension.enter_context(self._round.pause(max=LONGEST_S))
+        self._suspension.enter_context(self._round.pause(max=limit_s))
 
     def resume_timeouts(self) -> None:
         self._suspension.close()

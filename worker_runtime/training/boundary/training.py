@@ -27,7 +27,7 @@ from ....protocol.formats import require_format
 from ....protocol.patching.patches import Patches
 from ....protocol.reports.risk import Gap
 from ...rank.entry import resilient
-from ...rank.round import Round, declare_boundary, risk_of
+from ...rank.round import Round, declare_boundary, risk_of, scope_of
 from ...resume_check.check import current_check
 from ...resume_check.records import native_id
 from ..checkpointer import checkpointer_of
@@ -162,6 +162,13 @@ class FrameworkRound:
     def refuse(self, text: str) -> NoReturn:
         """End the job with an error that no restart would cure."""
         raise refuse_script(text)
+
+    def watch_only_training(self) -> None:
+        """Relax the timeouts outside the training, for a script that was not written for perdure."""
+        if self.resumes:
+            self.phases.watch_only_training(scope_of(self.round).longest_setup_s)
+        else:
+            self.phases.watch_only_training()
 
     # ---- the level --------------------------------------------------------------------------------------------
 

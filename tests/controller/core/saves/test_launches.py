@@ -70,3 +70,10 @@ def test_a_later_stage_that_trains_withdraws_the_remark(trained):
     core.do(TrainingStage(1, False, 0))
     core.do(TrainingStage(1, True, 5))
     assert core.state.training.remarks == {}
+
+
+def test_a_later_job_knows_the_longest_set_up():
+    first = Element("", None, "").open()
+    first.do(TrainingStage(0, False, 0), after_s=7200.0)
+    first.published(20)
+    assert Element("", first.record, "").open().order("n0").longest_setup_s == pytest.approx(7200, abs=1)

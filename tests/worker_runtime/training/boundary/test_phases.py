@@ -76,3 +76,12 @@ def test_a_timeout_that_an_earlier_job_has_learned_does_not_limit_the_preparatio
     round.settings = LearnedLimits("train.py", 1, "", limits={"setup": 90.0}).applied_to(round.settings)
     TrainingPhases(round).watch_only_training()
     assert round.open == [LONGEST_S]
+
+
+@pytest.mark.parametrize(
+    ("given", "earlier_s", "pauses"), [("step=9", 0, [1800]), ("step=9", 7200, [21_600]), ("setup=600", 0, [])]
+)
+def test_the_set_up_of_a_resume_may_take_long_but_cannot_hang_forever(given, earlier_s, pauses):
+    round = FakeRound(rank_section_timeouts=given)
+    TrainingPhases(round).watch_only_training(earlier_s)
+    assert round.open == pauses
