@@ -287,4 +287,6 @@ class OpenDescriptor:
         if descriptor >= 0:
             os.close(descriptor)
 
-    __del__ = close
+    def __del__(self) -> None:
+        # Not an alias, because an interrupt recognises a finalizer by its name, and waits for it.
+        self.close()

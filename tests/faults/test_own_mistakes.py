@@ -35,7 +35,7 @@ def test_a_typo_and_an_error_after_the_training_repeat_no_step(launch, tmp_path)
         assert job.wait_end(300) == ExitCode.NO_PROGRESS, job.output()
         assert len(job.log("recovered")) <= restarts
         assert job.output().count("rank 0 has trained") == steps, job.output()
-        assert job.output().count("Traceback") == 1
+        assert job.output().count("Traceback") == 1, job.output()
         assert "the same command continues" in job.reason()
 
 
