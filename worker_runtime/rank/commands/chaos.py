@@ -8,6 +8,7 @@ from typing import Any, NoReturn
 from ....protocol.control.chaos import ChaosKind, PlannedFault
 from ....protocol.errors import PerdureError
 from ....protocol.host.notes import Note
+from ...shared.beat_page import BeatPage
 
 EXIT_CODE = 3
 
@@ -25,6 +26,13 @@ class InjectedFault(PerdureError, RuntimeError):
         step = 60
         ```
     """
+
+
+def is_due(fault: PlannedFault, page: BeatPage) -> bool:
+    """Whether `fault` may be injected now. A hang waits for the end of a save, whose timeout lasts minutes."""
+    if fault.kind not in (ChaosKind.ENDLESS_LOOP, ChaosKind.GIL_HELD):
+        return True
+    return all(section.name != "checkpointing" for section in page.read().sections)
 
 
 def inject_fault(fault: PlannedFault, note: Note) -> None:

@@ -90,6 +90,7 @@ class Interrupter:
         """The latest call whose abort has returned."""
         self._injected_fault: Callable[[], None] | None = None
         """The injected fault that the main thread is to execute."""
+        self._is_fault_due: Callable[[], bool] = lambda: True
         self._remarks_logged = 0
         self._lost_signals: set[int] = set()
         """Signals whose handler the trainer has replaced. Each is logged once."""
@@ -149,7 +150,7 @@ class Interrupter:
             return
         if delivery.deliver(frame):
             signal_again(number)
-        elif self._injected_fault is not None and delivery.may_inject_fault(frame):
+        elif self._injected_fault is not None and self._is_fault_due() and delivery.may_inject_fault(frame):
             # One statement, so that a nested call of this handler cannot execute the same fault.
             fault = self._injected_fault
             self._injected_fault = None
@@ -280,8 +281,9 @@ class Interrupter:
 
     # ---- fault injection ------------------------------------------------------------------------------------
 
-    def inject(self, fault: Callable[[], None]) -> None:
-        """Make the main thread call `fault` at the next safe point in the training function."""
+    def inject(self, fault: Callable[[], None], is_due: Callable[[], bool]) -> None:
+        """Make the main thread call `fault` at the training function's next safe point at which `is_due` is true."""
+        self._is_fault_due = is_due
         self._injected_fault = fault
         start_thread("perdure-chaos", self._signal_until_injected, self.call, fault)
 

@@ -60,7 +60,7 @@ from ...shared.beat_page import W_AUTO, W_RUNTIME_RAN, W_STACKS_FILE
 from ...shared.environment_rules import add_missing
 from ...shared.stacks import print_now
 from ...shared.stderr import print_line
-from ..commands.chaos import inject_fault
+from ..commands.chaos import inject_fault, is_due
 from ..commands.stack_dump import dump_stacks
 from ..interrupt import FunctionCall
 from ..interrupts.blocked import BlockedWatch
@@ -324,7 +324,7 @@ class AgentLink(Generic[RunT]):
         if fault.kind in STEP_FAULTS:
             self._listener.add_step_fault(fault)
         else:
-            self.interrupter.inject(lambda: inject_fault(fault, self.note))
+            self.interrupter.inject(lambda: inject_fault(fault, self.note), lambda: is_due(fault, self._page))
 
     def _exit_process(self, why: str) -> None:
         if self._closing:
