@@ -64,13 +64,18 @@ def test_the_last_step_is_left_to_megatrons_final_save():
 
 
 @pytest.mark.fault
-def test_a_killed_rank_resumes_from_a_standby_without_any_setting(pretrain, undisturbed):
-    """The copies run while Megatron gathers the weights into the same buckets."""
+def test_a_killed_rank_resumes_from_a_standby_without_any_setting(pretrain):
+    job = run(pretrain, options("dp", ("kill:0:2",), train={"train_iters": 3}, checkpoint=RARE), nproc=1)
+    assert resumed_from(job) == [0, 1]
+
+
+@pytest.mark.fault
+def test_a_standby_is_exact_although_its_copy_overlaps_the_gathering_of_the_weights(pretrain, undisturbed):
     given = options("dp", ("kill:1:9",), train=SHORT, checkpoint=RARE)
-    job = run(pretrain, given | {"overlaps_copies": True})
+    job = run(pretrain, given | {"overlaps_copies": True}, standby_interval=1)
     assert {report["has_failed"] for report in reports(job, "overlapped")} == {False}
     _, resumed = resumed_from(job)
-    assert resumed > 0, job.output()[-6000:]
+    assert resumed in (7, 8), "the kill may interrupt the copy of step 8"
     assert weights(job) == undisturbed(train=SHORT)
     assert job.output().count("saving checkpoint at iteration") == 1, "Bridge logs only its final save"
 
