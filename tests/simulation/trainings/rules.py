@@ -105,9 +105,6 @@ def _has_safe_standby(attempt: Attempt, round: TrueRound) -> bool:
         return False
     if attempt.unsteady_at >= round.began_at:
         return False  # a node may have taken its shards with it
-    failed_at = [earlier.step for earlier in attempt.rounds if earlier.has_failed_gpu and earlier is not round]
-    if round.has_failed_gpu and any(round.step <= step + 1 for step in failed_at):
-        return False  # until the node's check arrives, this looks like a failure that the state repeats
     training = attempt.training
     later = [each for each in training.disks.checkpoints.values() if each.step >= round.standby_step]
     return training.directory is not None and all(checkpoint.is_intact for checkpoint in later)

@@ -140,7 +140,6 @@ def fail_gpu(attempt: ShardedAttempt) -> None:
     attempt.covers("failed GPU")
     attempt.disturb()
     rank.has_failed_gpu = True
-    rank.truth.has_failed_gpu = True
     finding = HealthFinding(Problem.BROKEN_GPU, "Xid 79", int(rank.slot.rpartition("/")[2]))
     attempt.findings[rank.agent.node] = (*attempt.findings.get(rank.agent.node, ()), finding)
     if chance.random() < 0.3:

@@ -85,6 +85,7 @@ REGRESSIONS = {
     2_000_181: "a stop after a round that no rank has entered",
     6_000_011: "a checkpoint is written and deleted between an offer and its order",
     7_000_292: "a requeue soon after `perdure rollback`, with only the local tier",
+    8_000_389: "a second GPU fails without progress, and the standby checkpoint precedes the node's check",
     8_000_337: "a standby checkpoint of a quarantined step is written before the crash's signal is known",
 }
 """Seeds that have found a bug in the core or in the checks."""

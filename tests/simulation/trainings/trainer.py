@@ -118,7 +118,6 @@ class TrueRound:
     was_unreadable: bool = False
     reuses_processes: bool = False
     is_disturbed: bool = False
-    has_failed_gpu: bool = False
     branch: int = 0
     is_abandoned: bool = False
     survivors: list[Trainer] = field(default_factory=list)

@@ -15,6 +15,7 @@ checkpoint is refused if the same failure recurs at most one step later.
 
 from .....protocol.faults import DEVICE_FAULT, LINK_FLAP, Fault, FaultKind
 from .....protocol.reports.checked_step import PEER_REJECTED, REJECTED
+from ...state import node_checks
 from ...state.blame import is_bare_death
 from ...state.job_state import JobState
 from ...state.phase import Timer
@@ -62,7 +63,8 @@ def objection_to_standbys(job: JobState) -> str | None:
         return round.standbys.objection
     if why := _wrong_results(job):
         return why
-    if not round.faults.findings:
+    # A node's check may yet find a broken GPU, which the state cannot have caused.
+    if not round.faults.findings or (Timer.BARRIER in job.timers and node_checks.awaits_checks(job)):
         return None
     cause = round.faults.attribute().cause.fault
     if cause.origin is not None or is_unrelated_to_state(cause):
