@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from torch.nn import Parameter
 from xxhash import xxh3_64_intdigest
 
 from ....checkpoint_io.state.dtensors import is_dtensor
@@ -59,16 +60,18 @@ class UpdateInputs:
         return RankSummary(_combined(self.hashes), self._gradients, len(self.hashes), node)
 
     def describe_difference(self, comparison: Comparison, peer_hashes: Sequence[int]) -> tuple[Gap, str]:
-        """Return the gap, and a clause that names the first value in which this rank differs from its peer."""
+        """Return the gap, and a clause that names a value in which this rank differs from its peer."""
         ranks = f"ranks {comparison.rank} and {comparison.peer}"
-        for value, own, other in zip(self._values, self.hashes, peer_hashes, strict=False):
-            if own == other:
-                continue
-            name = name_of(value, self._snapshot)
-            if is_dtensor(value) and any(placement.is_shard() for placement in value.placements):
-                return Gap.NO_REPLICA, f"{name} is sharded"
-            return comparison.gap, f"{name} differs between {ranks}"
-        return comparison.gap, f"{ranks} have different numbers of tensors"
+        hashed = zip(self._values, self.hashes, peer_hashes, strict=False)
+        differing = [value for value, own, other in hashed if own != other]
+        if not differing:
+            return comparison.gap, f"{ranks} have different numbers of tensors"
+        # A parameter has a name that the user knows, and explains the tensors that derive from it.
+        value = next((value for value in differing if isinstance(value, Parameter)), differing[0])
+        name = name_of(value, self._snapshot)
+        if is_dtensor(value) and any(placement.is_shard() for placement in value.placements):
+            return Gap.NO_REPLICA, f"{name} is sharded"
+        return comparison.gap, f"{name} differs between {ranks}"
 
 
 def _combined(hashes: Sequence[int]) -> int:

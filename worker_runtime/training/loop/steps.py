@@ -441,7 +441,7 @@ class TrainingLoop:
         self._is_updating_without_boundary = False
         self._generators.refuse_bypassed(self._refuse)
         if self._observer.early_optimizer is not None:
-            cause = f"no rescue covers the training that follows the step of {self._observer.early_optimizer!r}"
+            cause = f"each step trains on after the update of {self._observer.early_optimizer!r}"
             self._training.risk.note_gap(Gap.SEVERAL_UPDATES, cause)
         self._side_loaders.end_dropped_epochs()
         if self.step == self._resumed_step + 1:
