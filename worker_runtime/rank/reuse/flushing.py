@@ -77,7 +77,8 @@ class _Idleness:
                 self.seconds = 0.0
 
     def is_too_long(self, threads: dict[threading.Thread, Activity]) -> bool:
-        if self._savers.isdisjoint(threads) and all(activity.polls for activity in threads.values()):
+        with_task = [activity for activity in threads.values() if activity.state is not State.HAS_NO_TASK]
+        if self._savers.isdisjoint(threads) and all(activity.polls for activity in with_task):
             return self.seconds > POLLING_LIMIT_S
         return self.seconds > IDLE_LIMIT_S
 
