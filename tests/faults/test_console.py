@@ -153,7 +153,7 @@ def test_a_healthy_job_that_stops_at_its_limit_and_a_refused_one(launch, tmp_pat
     lines = [line[30:] for line in console_of(job).splitlines()]
     depend_on_machine = ("SETTINGS", "THREADS", "STILL_WAITING")
     lines = [line for line in lines if not line.startswith(depend_on_machine)]
-    assert [line.split()[0] for line in lines] == ["JOB", "RUNNING", "CHECKPOINT", "ENDED"]
+    assert [line.split()[0] for line in lines] == ["JOB", "RUNNING", "AT_RISK", "CHECKPOINT", "ENDED"]
     assert not re.search(r"\b(round|slot|agent|controller|spare|precaution|completed)", "\n".join(lines[1:]))
     for command in ("status", "inspect", "jobs"):
         assert main([command, str(job.run_dir)]) == 0

@@ -14,7 +14,7 @@ stretch_limits()
 precautions.pays = lambda stakes: False
 
 def encode(order, encode=writer_client.encode):
-    if isinstance(order, writer_client.WriteSave) and (order.save.round, order.rank) == (0, 0):
+    if isinstance(order, writer_client.WriteSave) and (order.save.round, order.save.step, order.rank) == (0, 4, 0):
         os.kill(os.getpid(), signal.SIGKILL)  # the shard is announced, and never reaches the writer
     return encode(order)
 

@@ -8,7 +8,7 @@ pytestmark = pytest.mark.fault
 
 
 @pytest.mark.newest
-def test_no_step_is_lost_unless_a_device_has_failed(launch_on_gpus, tmp_path):
+def test_no_step_is_lost_even_if_a_device_has_failed(launch_on_gpus, tmp_path):
     plans = [[(place, "kill", 1)] for place in ("forward", "backward", "gate", "sent")]
     plans += [[("forward", "raise", 0)], [("passed", "late", 1)], [("forward", "device", 1)]]
     job = launch_on_gpus(
@@ -22,8 +22,8 @@ def test_no_step_is_lost_unless_a_device_has_failed(launch_on_gpus, tmp_path):
         hard_timeout=80,
     )
     assert_same_bits(job)
-    assert lost_steps(job) == [0, 0, 0, 0, 0, 0, 2]
-    assert reasons(job) == ["the device of rank 1 has failed"]
+    assert lost_steps(job) == [0, 0, 0, 0, 0, 0, 0]
+    assert reasons(job) == []
 
 
 @pytest.mark.newest

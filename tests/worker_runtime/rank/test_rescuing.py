@@ -24,6 +24,7 @@ def test_a_survivor_outwaits_the_long_writes_of_other_ranks(monkeypatch):
         _write=Mock(),
         _offered=RescueOffer(0),
         _order=local,
+        _has_failed_device=False,
         _orders=Mock(get=Mock(side_effect=[Empty, Empty, durable, RescueOrder(0)])),
     )
     survivor.save(has_raised=False)
