@@ -30,7 +30,7 @@ from perdure.protocol.frameworks import EXACT_VERSIONS
 from perdure.protocol.log_events.catalog import SUBJECTS
 from perdure.protocol.settings import KNOBS
 
-from .faults.test_integrations import PRELOADED
+from .faults.decorated_trainers import PRELOADED
 from .suites import in_release
 from .surface import FRAMEWORKS
 from .tree import ROOT, tracked, tracked_in

@@ -17,9 +17,8 @@ import perdure
 from perdure import checkpoint_io
 from perdure.protocol.messages import agent_daemon, agent_rank, controller_agent
 
-from .tree import ROOT, tracked
+from .tree import PACKAGE_FOLDERS, ROOT, tracked
 
-PACKAGE_FOLDERS = ("checkpoint_io", "cli", "controller", "integrations", "launchers", "protocol", "worker_runtime")
 CODE_FOLDERS = (*PACKAGE_FOLDERS, "tests", "examples", "benchmarks")
 
 MAY_IMPORT = {

@@ -1,35 +1,20 @@
 """The public surface keeps everything that a release offered, and changes only together with its pin."""
 
 import sys
-from importlib.util import find_spec
-from pathlib import Path
 
 import pytest
 
 import perdure
 
+from .pins import HERE, comparable, pinned
 from .surface import RELEASED
 from .tree import tracked
 from .warm import run_warm
-
-HERE = Path(__file__).parent
-PINNED = HERE / "stored" / "surface"
 
 WITHDRAWN = {"exit 2 USAGE", "event begins_anew", "event too_wide"}
 """What the second release changed in the first, and the event of a limit that is gone. CHANGELOG.md lists these."""
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("surface")]
-
-
-def comparable(text):
-    lines = set(text.splitlines())
-    if find_spec("nvidia_resiliency_ext") is None:  # it has no wheel for Python 3.13
-        return {each for each in lines if ".LocalCheckpointManager" not in each}
-    return lines
-
-
-def pinned(version):
-    return comparable((PINNED / f"{version}.txt").read_text())
 
 
 @pytest.fixture(scope="module")

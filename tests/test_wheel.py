@@ -9,9 +9,8 @@ import pytest
 
 import perdure
 
-from .test_house import PACKAGE_FOLDERS
-from .test_surface import comparable, pinned
-from .tree import ROOT, copy_tracked, tracked
+from .pins import comparable, pinned
+from .tree import PACKAGE_FOLDERS, ROOT, copy_tracked, tracked
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("wheel")]
 

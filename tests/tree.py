@@ -11,6 +11,7 @@ import subprocess
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
+PACKAGE_FOLDERS = ("checkpoint_io", "cli", "controller", "integrations", "launchers", "protocol", "worker_runtime")
 
 
 def _files_of_archive() -> list[Path]:

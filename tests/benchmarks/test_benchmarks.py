@@ -1,18 +1,14 @@
 """The benchmarks run and produce output in the expected format. Speed is not tested."""
 
-import importlib.util
 import json
 import runpy
-import subprocess
 import sys
-from pathlib import Path
-from types import ModuleType
 
 import pytest
 
-pytestmark = pytest.mark.slow
+from .running import BENCHMARKS, harness, run
 
-BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
+pytestmark = pytest.mark.slow
 SCRIPTS = [
     "restart.py",
     "overhead.py",
@@ -25,20 +21,6 @@ SCRIPTS = [
     "compilation.py",
     "mistakes.py",
 ]
-
-
-def harness() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("benchmark_harness", BENCHMARKS / "harness.py")
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
-
-
-def run(script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, str(BENCHMARKS / script), *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
 
 
 def test_a_round_costs_five_messages_for_each_agent() -> None:

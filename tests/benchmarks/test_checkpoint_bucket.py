@@ -5,7 +5,7 @@ import json
 import pytest
 
 from ..integrations.extra_packages import python_path
-from .test_benchmarks import run
+from .running import run
 
 
 @pytest.mark.release

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from ..gpu.machines import PYTHON
-from .test_benchmarks import BENCHMARKS, harness
+from .running import BENCHMARKS, harness
 
 WEIGHTS = {0: "a", 1: "b"}
 

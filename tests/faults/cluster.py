@@ -3,14 +3,17 @@
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from pathlib import Path
 
 from perdure.controller.core.job import Job as Core
 from perdure.controller.journal.format import JournalError
 from perdure.controller.journal.journal import read_records
 from perdure.controller.journal.replay import decode_entry, replay
+from perdure.protocol.host.signals import REPEAT_WINDOW_S
 
 from .harness import DEADLINE_S, Event, Job, Seats
 from .processes import Key, command_of, lives, processes_with, state_of
@@ -170,3 +173,13 @@ def freeze(pid: int) -> None:
 def started(job: Job, slot: str, generation: int = 1) -> Event:
     """Wait until a process starts in `slot`. The script must begin with STARTED."""
     return job.wait_event("started", slot=slot, more={"generation": generation})
+
+
+STEP = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "PATH": str(Path(sys.executable).parent)}
+
+
+def insist(job: Job, number: signal.Signals) -> None:
+    """Signal the agent again after REPEAT_WINDOW_S, because an earlier repeat would be ignored as a duplicate."""
+    later = time.monotonic() + REPEAT_WINDOW_S
+    job.wait_for(lambda: time.monotonic() > later, "the end of the first signal's echo")
+    job.agents["n0"].send_signal(number)

@@ -111,3 +111,8 @@ class Script:
             first.setdefault(*map(int, line.split()))
         path.unlink()
         return list(first.values())
+
+
+SHIM = "perdure.tests.faults.frameworks.deepspeed_on_cpu"
+WITH_DEEPSPEED = (SHIM, "transformers.trainer")
+"""The test of DeepSpeed in test_huggingface_levels.py has the same template, and the same groups of xdist."""

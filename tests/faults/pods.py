@@ -15,7 +15,7 @@ from pathlib import Path
 import yaml
 
 from .harness import DEADLINE_S, PERDURE
-from .test_network_faults import Network
+from .network import Network
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "kubernetes"
 INDEX_FIELD = "metadata.annotations['batch.kubernetes.io/job-completion-index']"

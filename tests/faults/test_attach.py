@@ -15,8 +15,8 @@ from perdure.protocol.exit_codes import ExitCode
 
 from ..integrations.extra_packages import python_path
 from ..suites import in_release
+from .decorated_trainers import _preload  # noqa: F401
 from .framework_scripts import DEADLINE_S, SCRIPTS, Script
-from .test_integrations import _preload  # noqa: F401
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
 

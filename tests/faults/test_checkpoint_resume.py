@@ -16,21 +16,10 @@ from perdure.checkpoint_io.format.names import saving_name
 from perdure.protocol.checkpoints import SaveId
 
 from ..warm import run_warm
+from .checkpoint_progress import assert_no_restart, finished, published, unfinished, wait_next
 from .harness import PERDURE, Job
 from .processes import kill_all_with, processes_with, shared_memory
-from .test_checkpoint_trouble import assert_no_restart, finished, published, unfinished, wait_next
-from .test_checkpoints import (
-    INTERVAL,
-    KIT,
-    LONG_S,
-    QUIET,
-    SOURCE,
-    assert_good,
-    resumes,
-    train,
-    verified,
-    wait_committed,
-)
+from .saving_jobs import INTERVAL, KIT, LONG_S, QUIET, SOURCE, assert_good, resumes, train, verified, wait_committed
 
 STEPS = [10, 20, 30, 40, 50]
 PATIENT = "train_and_save(patience_s=15)"
@@ -281,7 +270,7 @@ def test_a_checkpoint_completes_if_its_rank_freezes_during_the_last_shard(
 
 def writers(job: Job) -> list[tuple[int, int]]:
     """Return the pid and rank of each writer of round 0."""
-    from .test_checkpoint_trouble import writer_of
+    from .checkpoint_progress import writer_of
 
     return [(writer_of(job, rank), rank) for rank in (0, 1)]
 

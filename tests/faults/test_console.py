@@ -16,9 +16,9 @@ from perdure.protocol.exit_codes import ExitCode
 from ..mentions import Mentions
 from ..suites import in_release
 from ..tree import ROOT, tracked
+from .decorated_trainers import _preload  # noqa: F401
 from .framework_scripts import DEADLINE_S, OFFLINE
 from .harness import SCRIPT
-from .test_integrations import _preload  # noqa: F401
 
 CALLS = r"round\.(?:update|ping|pause)|\bping\b|should_stop|checkpointer\.|trust=True|\bsave\(\)"
 """The calls of a hand-written loop."""

@@ -7,13 +7,9 @@ from perdure.protocol.exit_codes import ExitCode
 from ..integrations.extra_packages import python_path
 from ..suites import in_release
 from ..warm import WITH_TORCH, WarmPopen
-from .framework_scripts import DEADLINE_S, Script, library_variables  # noqa: F401
+from .framework_scripts import DEADLINE_S, SHIM, WITH_DEEPSPEED, Script, library_variables  # noqa: F401
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("deepspeed"), pytest.mark.xdist_group("integrations")]
-
-SHIM = "perdure.tests.faults.frameworks.deepspeed_on_cpu"
-WITH_DEEPSPEED = (SHIM, "transformers.trainer")
-"""The test of DeepSpeed in test_huggingface_levels.py has the same template, and the same groups of xdist."""
 
 
 @pytest.fixture(autouse=True)

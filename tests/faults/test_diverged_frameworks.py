@@ -6,8 +6,8 @@ import pytest
 
 from ..mentions import Mentions
 from ..suites import in_release
+from .decorated_trainers import _preload  # noqa: F401
 from .framework_scripts import DEADLINE_S, OFFLINE
-from .test_integrations import _preload  # noqa: F401
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
 

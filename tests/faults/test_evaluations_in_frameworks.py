@@ -2,7 +2,7 @@
 
 import pytest
 
-from .test_integrations import ON_GPUS, _preload, script  # noqa: F401  # fixtures
+from .decorated_trainers import ON_GPUS, _preload, script  # noqa: F401  # fixtures
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
 

@@ -6,8 +6,8 @@ import pytest
 
 from ..suites import in_release
 from ..warm import run_warm
+from .decorated_trainers import ON_GPUS, _preload, script  # noqa: F401
 from .framework_scripts import OFFLINE
-from .test_integrations import ON_GPUS, _preload, script  # noqa: F401
 
 pytestmark = pytest.mark.xdist_group("integrations")
 

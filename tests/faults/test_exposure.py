@@ -16,7 +16,7 @@ from perdure.protocol.checkpoints import ControllerTerm
 from ..s3.namespace import inside
 from ..warm import WarmPopen
 from .cluster import kill_controller
-from .test_network_faults import Network
+from .network import Network
 
 pytestmark = pytest.mark.fault
 

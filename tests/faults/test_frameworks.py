@@ -3,7 +3,7 @@
 import pytest
 
 from ..integrations.megatron.conftest import BridgePopen, environment
-from .test_integrations import _preload  # noqa: F401
+from .decorated_trainers import _preload  # noqa: F401
 
 HUGGING_FACE = """
 import torch

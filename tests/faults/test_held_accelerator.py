@@ -3,8 +3,8 @@
 import pytest
 
 from ..warm import WITH_TORCH, WarmPopen
+from .decorated_trainers import PRELOADED
 from .loop_scripts import Script
-from .test_integrations import PRELOADED
 
 SOURCE = """
     from accelerate import Accelerator

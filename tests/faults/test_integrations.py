@@ -7,7 +7,6 @@ import json
 import os
 import shutil
 import sys
-from importlib.util import find_spec
 from itertools import chain
 from pathlib import Path
 
@@ -15,27 +14,19 @@ import pytest
 
 from perdure.protocol.exit_codes import ExitCode
 
-from ..gpu.scripts import GpuScript, TorchtitanPopen
 from ..suites import in_release
-from ..warm import WITH_TORCH, WarmPopen
 from .cluster import core_of
-from .framework_scripts import DEADLINE_S, OFFLINE, Script
-from .test_operating import ask, begin, committed_step, outcome, steps_in
+from .decorated_trainers import ON_GPUS
+from .decorated_trainers import _preload as _preload
+from .decorated_trainers import script as script
+from .framework_scripts import DEADLINE_S, OFFLINE
+from .operator_commands import ask, begin, committed_step, outcome, steps_in
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 STORED = Path(__file__).parents[1] / "stored"
-MODULES = ("accelerate", "lightning")
-ON_GPUS = (pytest.mark.cuda, pytest.mark.xdist_group("torchtitan"))
-"""The marks of a test of torchtitan. It trains only on accelerators, so its jobs use the fixture `gpus`."""
 release = pytest.mark.release
-PRELOADED = (
-    "transformers.trainer",
-    "transformers.models.gpt2.modeling_gpt2",
-    "transformers.models.llama.modeling_llama",
-    "lightning.pytorch",
-)
 
 
 def frameworks(usual, *others):
@@ -45,24 +36,6 @@ def frameworks(usual, *others):
         marks = [release, *ON_GPUS] if name == "torchtitan" else [release]
         cases.append(pytest.param(name, marks=marks))
     return pytest.mark.parametrize("framework", cases)
-
-
-@pytest.fixture(autouse=True)
-def _preload(monkeypatch):
-    if missing := [name for name in MODULES if not find_spec(name)]:
-        pytest.skip(f"not installed: {missing}")
-    monkeypatch.setattr(WarmPopen, "imports", (*WITH_TORCH, *PRELOADED))
-
-
-@pytest.fixture
-def script(launch, tmp_path, request):
-    def make(framework, ranks=2, **options):
-        if framework == "torchtitan":
-            gpus = request.getfixturevalue("gpus")
-            return GpuScript(launch, tmp_path, gpus, "with_torchtitan", popen=TorchtitanPopen, ranks=ranks, **options)
-        return Script(launch, tmp_path, framework, ranks, options)
-
-    return make
 
 
 @pytest.mark.parametrize(

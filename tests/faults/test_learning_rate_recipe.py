@@ -8,8 +8,8 @@ import torch
 from torch.optim import lr_scheduler
 
 from ..warm import WITH_TORCH, WarmPopen
+from .decorated_trainers import PRELOADED
 from .framework_scripts import DEADLINE_S, OFFLINE
-from .test_integrations import PRELOADED
 
 RECIPE = (Path(__file__).parents[2] / "docs" / "recipes.md").read_text().partition("## Lowering the learning rate")[2]
 SCALE, LOOP, CALLBACK = re.findall(r"```python\n(.*?)```", RECIPE.replace("41000", "4").replace("100000", "10"), re.S)

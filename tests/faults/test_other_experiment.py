@@ -8,8 +8,8 @@ import pytest
 from perdure.cli.launch.framework_option import attached
 
 from ..mentions import Mentions
+from .decorated_trainers import _preload  # noqa: F401
 from .framework_scripts import OFFLINE
-from .test_integrations import _preload  # noqa: F401
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from .harness import Job
+from .operator_commands import ask
 from .processes import lives
-from .test_operating import ask
 
 TRAINER = """
 from saving_kit import train_and_save

@@ -8,9 +8,9 @@ import pytest
 
 from perdure.protocol.exit_codes import ExitCode
 
+from .cluster import STEP
 from .harness import SCRIPT, command_line
-from .test_network_faults import Network
-from .test_slurm_steps import STEP
+from .network import Network
 
 OWN_CLASS = """
 import torch

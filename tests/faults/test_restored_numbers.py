@@ -5,8 +5,8 @@ import re
 import pytest
 
 from ..warm import WITH_TORCH, WarmPopen
+from .decorated_trainers import PRELOADED
 from .framework_scripts import DEADLINE_S, OFFLINE, library_variables  # noqa: F401
-from .test_integrations import PRELOADED
 
 pytestmark = pytest.mark.fault
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from .test_operating import HEAD, STEPS, ask, assert_undisturbed, committed_step
+from .operator_commands import HEAD, STEPS, ask, assert_undisturbed, committed_step
 
 pytestmark = pytest.mark.fault
 

@@ -15,8 +15,8 @@ import pytest
 from ..nemesis.waiting import wait_until
 from .cluster import freeze, kill_controller, same_processes, stamp, wait_new, wait_phase
 from .harness import PERDURE, Job
+from .network import Network
 from .processes import lives
-from .test_network_faults import Network
 
 
 def system(*words: object) -> None:

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from .harness import Job
-from .test_checkpoints import QUIET, verified
+from .saving_jobs import QUIET, verified
 
 SOURCE = """
 from saving_kit import train_and_save

@@ -7,9 +7,9 @@ import pytest
 from perdure.protocol.exit_codes import ExitCode
 
 from ..warm import WITH_TORCH, WarmPopen
+from .decorated_trainers import PRELOADED
 from .framework_scripts import DEADLINE_S, OFFLINE, SCRIPTS, Script, library_variables  # noqa: F401
-from .test_huggingface_levels import script  # noqa: F401
-from .test_integrations import PRELOADED
+from .unedited_trainers import script  # noqa: F401
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
 

@@ -7,7 +7,7 @@ import textwrap
 import pytest
 
 from ..integrations.extra_packages import python_path
-from ..worker_runtime.training.data.test_own_state import manual_example
+from ..worker_runtime.training.data.manual import manual_example
 from .loop_scripts import Script
 
 pytestmark = pytest.mark.fault

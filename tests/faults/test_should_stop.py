@@ -8,10 +8,9 @@ from pathlib import Path
 import pytest
 
 from ..suites import in_release
-from .cluster import kill_controller, replace_controller
+from .cluster import insist, kill_controller, replace_controller
 from .harness import Job
 from .processes import lives
-from .test_signals import insist
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "train_gpt.py"
 

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from perdure.protocol.host.signals import REPEAT_WINDOW_S, WARNINGS
+from perdure.protocol.host.signals import WARNINGS
 from perdure.worker_runtime.agent import controller_keeper
 
 from ..suites import in_release
-from .cluster import STARTED, started, wait_phase
+from .cluster import STARTED, insist, started, wait_phase
 from .harness import Job
 from .processes import is_zombie, lives, state_of
 
@@ -33,13 +33,6 @@ def assert_quiet(job: Job) -> None:
         said = job.output(name)
         assert "Traceback" not in said, said
         assert "ExceptionGroup" not in said, said
-
-
-def insist(job: Job, number: signal.Signals) -> None:
-    """Signal the agent again after REPEAT_WINDOW_S, because an earlier repeat would be ignored as a duplicate."""
-    later = time.monotonic() + REPEAT_WINDOW_S
-    job.wait_for(lambda: time.monotonic() > later, "the end of the first signal's echo")
-    job.agents["n0"].send_signal(number)
 
 
 def has_handlers(pid: int) -> bool:

@@ -1,14 +1,10 @@
 """Jobs in a Slurm step that has only Slurm's variables and none of its commands, as in a container."""
 
-import sys
-from pathlib import Path
-
 import pytest
 
 from ..suites import in_release
+from .cluster import STEP
 from .harness import kill_all_with
-
-STEP = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "PATH": str(Path(sys.executable).parent)}
 
 
 @pytest.mark.parametrize("has_other_settings", [in_release(False), True])

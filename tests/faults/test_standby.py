@@ -6,8 +6,8 @@ from perdure.protocol.exit_codes import ExitCode
 
 from ..suites import in_release
 from ..warm import WITH_TORCH, WarmPopen
+from .decorated_trainers import ON_GPUS, PRELOADED, script  # noqa: F401  # a fixture
 from .rescue_results import assert_same_bits
-from .test_integrations import ON_GPUS, PRELOADED, script  # noqa: F401  # a fixture
 
 pytestmark = pytest.mark.fault
 

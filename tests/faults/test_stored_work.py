@@ -5,8 +5,7 @@ from pathlib import Path
 import pytest
 
 from ..suites import in_release
-from ..warm import run_warm
-from .harness import PERDURE
+from .operator_commands import perdure
 
 KIT = """
 import os, time, torch, perdure
@@ -51,11 +50,6 @@ def train(round):
 
 train()
 """
-
-
-def perdure(job, *words):
-    done = run_warm([PERDURE, *words], env=job.env, torch=False)
-    return done.returncode, done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("loop", ["framework", in_release("only due")])

@@ -3,7 +3,7 @@
 import pytest
 
 from .harness import SCRIPT
-from .test_operating import ask
+from .operator_commands import ask
 
 HEAD = """
 import os

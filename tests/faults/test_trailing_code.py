@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from ..suites import in_release
-from .test_stored_work import perdure
+from .operator_commands import perdure
 
 pytestmark = pytest.mark.fault
 

@@ -3,7 +3,7 @@
 import pytest
 
 from ..mentions import Mentions
-from .test_recovery import blamed, replaced
+from .recoveries import blamed, replaced
 
 pytestmark = pytest.mark.fault
 

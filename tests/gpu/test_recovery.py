@@ -5,6 +5,7 @@ import re
 import pytest
 
 from ..suites import in_release
+from .recoveries import blamed, replaced
 
 pytestmark = pytest.mark.fault
 
@@ -52,19 +53,6 @@ def nproc(gpus):
     if gpus.is_real:
         return 2
     return 3
-
-
-def replaced(job):
-    """Return, for each fault, the ranks whose process was replaced."""
-    rounds = job.rounds()
-    return [
-        [rank for rank, each in sorted(rounds[index].items()) if each.key != rounds[index + 1][rank].key]
-        for index in range(len(rounds) - 1)
-    ]
-
-
-def blamed(job):
-    return [line["rank"] for line in job.log("recovered")]
 
 
 @pytest.mark.parametrize("fault", [in_release("exception"), in_release("sigkill"), "hang"])

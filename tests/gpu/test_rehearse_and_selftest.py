@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from ..cli.selftest.test_selftest_command import DEADLINE_S, finish, start  # noqa: F401
+from ..cli.selftest.running import DEADLINE_S, finish, start  # noqa: F401
 from ..faults.framework_scripts import SCRIPTS
 from ..rehearsals.conftest import rehearse, start_rehearsal, work  # noqa: F401
 from .machines import KITS, CudaPopen

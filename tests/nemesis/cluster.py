@@ -12,7 +12,7 @@ import msgspec
 
 from perdure.controller.history.records import LIVE_SUFFIX
 
-from ..faults.test_network_faults import Network
+from ..faults.network import Network
 from ..gpu.machines import PYTHON as CUDA_PYTHON
 from ..stubcuda.machine import StubMachine
 from ..warm import CHECKOUT, WITH_TORCH, PreloadingPopen, run_warm

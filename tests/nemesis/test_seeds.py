@@ -7,7 +7,7 @@ import pytest
 from . import oracle
 from .sandbox import missing_requirement, run_seed, runnable_seeds
 from .schedule import Setup, draw_setup
-from .test_schedule import FIXED_SEEDS
+from .seeds import FIXED_SEEDS
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 

@@ -18,7 +18,7 @@ from perdure.cli.rehearse import rehearsal
 from perdure.cli.rehearse.advice import Advice
 from perdure.cli.rehearse.report import RehearsalReport, format_report
 
-from ..faults.test_integrations import MODULES, PRELOADED
+from ..faults.decorated_trainers import MODULES, PRELOADED
 from ..warm import WITH_TORCH, WarmPopen
 
 ADVISED = Path(__file__).with_name("advised")

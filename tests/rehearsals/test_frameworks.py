@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from ..faults.decorated_trainers import MODULES, PRELOADED
 from ..faults.framework_scripts import SCRIPTS
 from ..faults.stock_parts import CALLBACKS, METHODS
-from ..faults.test_integrations import MODULES, PRELOADED
 from ..gpu.scripts import TorchtitanPopen
 from ..integrations.megatron.conftest import BridgePopen, environment, program
 from ..integrations.megatron.jobs import options

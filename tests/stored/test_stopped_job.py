@@ -13,7 +13,7 @@ from perdure.cli.main import main
 
 from ..faults.harness import PERDURE
 from ..warm import run_warm
-from .test_histories import differences
+from .comparing import differences
 
 UNDISTURBED = {
     "job-3a87bab": ("rank 0 ends with 3590326b02444254", "rank 1 ends with 650333fa19968bcd"),

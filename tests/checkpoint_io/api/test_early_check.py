@@ -8,7 +8,7 @@ from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.kinds import UnsavableState
 from perdure.checkpoint_io.state.round_context import RoundContext
 
-from ..restore.test_target import App, build
+from ..restore.sample_targets import App, build
 
 
 @pytest.fixture

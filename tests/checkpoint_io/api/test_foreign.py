@@ -23,7 +23,7 @@ from perdure.checkpoint_io.format.names import DCP_METADATA, committed_name
 from perdure.checkpoint_io.restore.restore import ShardLocations, StateMismatch, restore
 
 from ...warm import WarmPopen
-from ..restore.test_restore import Hostile, Mine
+from ..restore.sample_values import Hostile, Mine
 from ..shards import SAVE, part, resume_of, split, whole, write_shard
 
 FULL = torch.arange(7 * 10, dtype=torch.float32).reshape(7, 10)

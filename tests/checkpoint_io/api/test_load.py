@@ -15,7 +15,7 @@ from perdure.checkpoint_io.format.sidecar import BadFormat, digest_of
 from perdure.checkpoint_io.restore.restore import RestoreError, StateMismatch
 from perdure.protocol.checkpoints import SaveId
 
-from ..restore.test_restore import Hostile, Mine
+from ..restore.sample_values import Hostile, Mine
 from ..shards import flip, publish, split, whole, write_shard
 
 FULL = torch.arange(63, dtype=torch.float32).reshape(9, 7)

@@ -17,7 +17,7 @@ from perdure.protocol.checkpoints import SaveEvent, SaveId
 
 from ...controller.core.harness_with_saves import LOCAL
 from ..sample_checkpoints import local_save_of, written_save
-from .test_training import STORED, Attempt, in_own_directory  # noqa: F401
+from .attempts import STORED, Attempt, in_own_directory  # noqa: F401
 
 
 @contextmanager

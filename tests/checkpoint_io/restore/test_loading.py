@@ -15,7 +15,7 @@ from perdure.checkpoint_io.restore.optimizer_casts import optimizer_dtypes_kept
 from perdure.checkpoint_io.restore.plan import MismatchReasons
 from perdure.checkpoint_io.restore.restore import StateMismatch
 
-from .test_target import App, Holder, equal, saved  # noqa: F401
+from .sample_targets import App, Holder, equal, saved  # noqa: F401
 
 # ruff: noqa: F811
 

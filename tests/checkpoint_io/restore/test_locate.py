@@ -19,7 +19,7 @@ from perdure.protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, 
 
 from ..sample_checkpoints import flip_bit
 from ..shards import SAVE, flip, resume_of, split, whole, write_shard
-from .test_restore import Mine
+from .sample_values import Mine
 
 WORLD = 2
 FULL = torch.arange(6000, dtype=torch.float32).reshape(60, 100)

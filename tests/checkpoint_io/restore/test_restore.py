@@ -14,43 +14,13 @@ import torch
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from perdure.checkpoint_io.format.names import committed_name, data_name, local_name, sidecar_name
+from perdure.checkpoint_io.format.names import data_name, local_name, sidecar_name
 from perdure.checkpoint_io.format.sidecar import CHUNK, decode_sidecar, digest_of, encode_sidecar
 from perdure.checkpoint_io.restore.restore import RestoreError, ShardLocations, StateMismatch, restore
 from perdure.protocol.checkpoints import Resume, Tier, holders_of
 
 from ..shards import SAVE, digested, part, resume_of, saved, split, whole, write_shard
-
-
-class Mine:
-    """A class of the user's, in a value."""
-
-    def __init__(self, number: int) -> None:
-        self.number = number
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Mine) and other.number == self.number
-
-    __hash__ = None  # pyright: ignore[reportAssignmentType]
-
-
-class Hostile:
-    """Unpickling this creates a file."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return os.mkdir, (str(self.path),)
-
-
-def durable(root: Path) -> Path:
-    return root / committed_name(SAVE.step)
-
-
-def numbers(*shape: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
-    count = torch.Size(shape).numel()
-    return (torch.arange(count) % 251).to(dtype).reshape(shape)
+from .sample_values import Hostile, Mine, durable, numbers
 
 
 def test_every_kind_of_tensor_and_value_in_place(tmp_path: Path) -> None:

@@ -17,8 +17,8 @@ from perdure.checkpoint_io.state.framing import frame
 from perdure.protocol.checkpoints import Resume
 
 from ..shards import SAVE, resume_of, whole, write_shard
-from . import test_restore
-from .test_restore import Hostile, Mine, durable, numbers
+from . import sample_values
+from .sample_values import Hostile, Mine, durable, numbers
 
 DTYPES = [
     torch.float64, torch.float32, torch.bfloat16, torch.float16, torch.complex64, torch.complex128, torch.bool,
@@ -73,7 +73,7 @@ def test_a_removed_class_is_a_mismatch(tmp_path: Path, monkeypatch: pytest.Monke
     """The checkpoint is intact and older ones would not fit either, so the job must not fall back to them."""
     resume = resume_of([write_shard(durable(tmp_path), 0, 1, whole({"w": numbers(4)}), {"x": Mine(5)})], durable=True)
     state: dict[str, Any] = {"w": torch.zeros(4), "x": None}
-    monkeypatch.delattr(test_restore, "Mine")
+    monkeypatch.delattr(sample_values, "Mine")
     with pytest.raises(StateMismatch, match=r"'x' .*Mine"):
         restore(state, resume, ShardLocations(save=tmp_path), trust=True)
     assert not state["w"].any()

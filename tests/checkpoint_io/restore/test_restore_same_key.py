@@ -25,7 +25,7 @@ from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.worker_runtime.training.boundary.training import SavedProgress
 
 from ...mentions import Mentions
-from ..saving.test_saver import DEADLINE_S, Rank, ranks, two_ranks  # noqa: F401
+from ..saving.saving_ranks import DEADLINE_S, Rank, ranks, two_ranks  # noqa: F401
 from ..shards import flip
 
 LARGE = 50_000

@@ -1,7 +1,6 @@
 """State that is created lazily comes back as it was saved, and nothing that was saved is dropped silently."""
 
 import collections
-import dataclasses
 import gc
 import itertools
 import random
@@ -16,64 +15,8 @@ from perdure import checkpoint_io
 from perdure.checkpoint_io.restore.restore import StateMismatch
 
 from ..ranks import run_ranks
-
-
-@pytest.fixture(scope="module")
-def saved(tmp_path_factory):
-    """Saves a state with the real writer, and returns the checkpoint's path."""
-    root, numbers = tmp_path_factory.mktemp("checkpoints"), itertools.count()
-
-    def save(state):
-        path = root / str(next(numbers))
-        checkpoint_io.save(state, checkpoint_id=path)
-        return path
-
-    yield save
-    checkpoint_io.api.drop_in.close()
-
-
-class Holder:
-    def __init__(self, state):
-        self.state = state
-
-    def state_dict(self):
-        return self.state
-
-    def load_state_dict(self, state):
-        self.state.clear()  # as loaders do: the argument must not be this very dict
-        self.state = state
-
-
-class App:
-    def __init__(self, model, optimizer):
-        self.model, self.optimizer = model, optimizer
-
-    def state_dict(self):
-        return {"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict()}
-
-    def load_state_dict(self, state):
-        self.model.load_state_dict(state["model"], strict=False)
-        self.optimizer.load_state_dict(state["optimizer"])
-
-
-def build(steps=0, layers=2, width=4):
-    torch.manual_seed(0)
-    model = nn.Sequential(*(nn.Linear(width, width) for _ in range(layers)), nn.BatchNorm1d(width))
-    optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
-    for _ in range(steps):
-        learn(model, optimizer)
-    return model, optimizer
-
-
-def learn(model, optimizer):
-    optimizer.zero_grad()
-    model(torch.arange(12.0).view(3, 4)).pow(3).sum().backward()
-    optimizer.step()
-
-
-def equal(one, other):
-    torch.testing.assert_close(one, other, rtol=0, atol=0)
-
+from .sample_targets import App, Bundle, Holder, build, equal, learn
+from .sample_targets import saved as saved
 
 FORMS = {
     "objects": lambda model, optimizer: {"model": model, "optimizer": optimizer},
@@ -288,11 +231,6 @@ def test_saved_entries_inside_a_restored_part_are_added_or_refused(saved):
 def test_an_object_that_rejects_its_saved_state_is_a_mismatch(saved):
     with pytest.raises(StateMismatch, match="'optimizer' rejects the state that it saved"):
         checkpoint_io.load(saved({"optimizer": build(steps=1)[1]}), {"optimizer": build(layers=1)[1]})
-
-
-@dataclasses.dataclass
-class Bundle:
-    inside: object
 
 
 @pytest.mark.parametrize(

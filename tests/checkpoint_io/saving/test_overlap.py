@@ -17,7 +17,7 @@ from perdure.protocol.checkpoints import NOT_COPIED, SaveEvent, SaveId, Tier
 from perdure.protocol.reports.rescue import RescueOrder
 
 from ..contexts import orders_with
-from .test_saver import DEADLINE_S, ranks
+from .saving_ranks import DEADLINE_S, ranks
 
 __all__ = ["ranks"]
 

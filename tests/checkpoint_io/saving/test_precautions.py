@@ -15,8 +15,8 @@ from perdure.checkpoint_io.writer.messages import WriteSave
 from perdure.checkpoint_io.writer.process import ShardWriter
 from perdure.protocol.checkpoints import SaveId, Tier
 
-from .test_saver import DEADLINE_S, state_of, stopped
-from .test_saver import ranks as ranks
+from .saving_ranks import DEADLINE_S, state_of, stopped
+from .saving_ranks import ranks as ranks
 
 SAVE = 1
 EVALUATION = 2

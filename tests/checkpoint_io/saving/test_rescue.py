@@ -18,8 +18,8 @@ from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import Resume, SaveId, Tier
 from perdure.protocol.reports.rescue import RescueOrder
 
-from .test_saver import DEADLINE_S
-from .test_staging import laid_out
+from .saving_ranks import DEADLINE_S
+from .staged_states import laid_out
 
 CONTEXT = RoundContext(rank=0, world_size=2, epoch=1, round=0, node_ranks=2)
 SAVE = SaveId(5, 1, 0)

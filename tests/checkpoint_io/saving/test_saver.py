@@ -6,29 +6,23 @@ import pkgutil
 import signal
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from time import monotonic
 from typing import Any
 
 import pytest
 import torch
-from torch.distributed import HashStore, TCPStore
+from torch.distributed import HashStore
 
 from perdure.checkpoint_io.api.load import load, read_back
-from perdure.checkpoint_io.api.store_commit import Committer
 from perdure.checkpoint_io.directory.catalog import newest_usable, reports_of, scan_durable
-from perdure.checkpoint_io.directory.commit import commit
 from perdure.checkpoint_io.directory.local_scan import scan_local
 from perdure.checkpoint_io.format.names import MANIFEST, committed_name
-from perdure.checkpoint_io.format.sidecar import Manifest, decode_sidecar
+from perdure.checkpoint_io.format.sidecar import decode_sidecar
 from perdure.checkpoint_io.saving import staging
-from perdure.checkpoint_io.saving.saver import Saver
-from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, Tier
 from perdure.protocol.host.memory import AvailableMemory
@@ -36,68 +30,8 @@ from perdure.protocol.host.memory import AvailableMemory
 from ...mentions import Mentions
 from ...suites import in_release
 from ..contexts import control_with
-
-DEADLINE_S = 120.0
-
-
-class Rank:
-    """One rank's saver and committer, with everything that they report and log."""
-
-    def __init__(
-        self, root: Path, rank: int = 0, world_size: int = 1, store: Callable[[], Any] | None = None, **knobs: Any
-    ):
-        self.root = root
-        self.reports: list[SaveReport] = []
-        self.notes: list[str] = []
-        self.committer = Committer(rank, world_size, store, partial(commit, root, created=0.0), DEADLINE_S)
-        settings = CheckpointSettings(**{"node": "n0", "save": str(root), **knobs})
-        self.saver = Saver(settings, self._tell, lambda level, text: self.notes.append(f"{level}: {text}"))
-        self.context = RoundContext(rank, world_size, 7, 0, store=store)
-        self.saver.begin(self.context)
-
-    def _tell(self, report: SaveReport) -> None:
-        self.reports.append(report)
-        self.committer.on_report(report)
-
-    def publish(self, step: int, state: dict[str, Any]) -> Any:
-        """Save, overwrite the state at once, and return what to wait for."""
-        future = self.committer.expect(SaveId(step, self.context.epoch, self.context.round))
-        assert self.saver.save(step, state) is not None, self.notes
-        return future
-
-    def saved(self, step: int, state: dict[str, Any]) -> Manifest | None:
-        return self.publish(step, state).result(DEADLINE_S)
-
-    def writer_pid(self) -> int:
-        children = Path(f"/proc/{os.getpid()}/task").glob("*/children")
-        pids = [int(pid) for each in children for pid in each.read_text().split()]
-        return next(pid for pid in pids if b"checkpoint_io.writer" in Path(f"/proc/{pid}/cmdline").read_bytes())
-
-    def close(self) -> None:
-        self.saver.close()
-        self.committer.close()
-
-
-@pytest.fixture
-def ranks() -> Iterator[Callable[..., Rank]]:
-    made: list[Rank] = []
-
-    def make(*args: Any, **knobs: Any) -> Rank:
-        made.append(Rank(*args, **knobs))
-        return made[-1]
-
-    yield make
-    for rank in made:
-        rank.close()
-
-
-LARGE = (64, 333)
-"""Large enough to be shared between ranks."""
-
-
-def state_of(value: float, tensors: int = 5) -> dict[str, Any]:
-    model = {f"layer.{n}": torch.full(LARGE, value) for n in range(tensors)}
-    return {"model": model, "optimizer": {"lr": value, "groups": [{"params": [0, 1]}]}, "step": int(value)}
+from .saving_ranks import DEADLINE_S, LARGE, Rank, state_of, stopped, two_ranks
+from .saving_ranks import ranks as ranks
 
 
 def spoil(state: dict[str, Any]) -> None:
@@ -105,15 +39,6 @@ def spoil(state: dict[str, Any]) -> None:
         tensor.fill_(-1.0)
     state["optimizer"]["lr"] = -1.0
     state["step"] = -1
-
-
-@contextmanager
-def stopped(pid: int) -> Iterator[None]:
-    os.kill(pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        os.kill(pid, signal.SIGCONT)
 
 
 def test_what_is_changed_after_the_call_is_not_saved(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
@@ -481,15 +406,6 @@ def test_a_killed_writer_is_reported_and_replaced(tmp_path: Path, ranks: Callabl
     assert rank.writer_pid() != pid
     newest = newest_usable(tmp_path)
     assert newest is not None
-
-
-def two_ranks(ranks: Callable[..., Rank], root: Path) -> tuple[TCPStore, list[Rank]]:
-    master = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-
-    def connect() -> TCPStore:
-        return TCPStore("127.0.0.1", master.port, is_master=False)
-
-    return master, [ranks(root, rank, 2, connect) for rank in range(2)]
 
 
 def test_what_all_ranks_hold_is_written_once(tmp_path: Path, ranks: Callable[..., Rank]) -> None:

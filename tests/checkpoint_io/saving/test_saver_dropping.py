@@ -22,10 +22,10 @@ from perdure.worker_runtime.rank.commands.step_orders import StepOrders
 from perdure.worker_runtime.rank.entry import unsupervised_round
 
 from ..contexts import orders_with
-from ..writer.test_process_trouble import FREEZE, THAW, freezable
+from ..writer.frozen_disk import FREEZE, THAW, freezable
 from ..writing import Trainer, await_passed_on, check_shard, names, tmpfs, training
-from .test_saver import DEADLINE_S, Rank, state_of, stopped
-from .test_saver import ranks as ranks
+from .saving_ranks import DEADLINE_S, Rank, state_of, stopped
+from .saving_ranks import ranks as ranks
 
 Kind = tuple[type[object], Tier | None]
 

@@ -13,7 +13,7 @@ from perdure.protocol.checkpoints import Tier
 from perdure.protocol.messages.agent_rank import SpillSaves
 
 from ..contexts import orders_with
-from .test_saver import DEADLINE_S, ranks
+from .saving_ranks import DEADLINE_S, ranks
 
 __all__ = ["ranks"]
 

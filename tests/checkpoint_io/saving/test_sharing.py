@@ -18,8 +18,8 @@ from perdure.protocol.checkpoints import GIVEN_UP, SaveId, Tier
 from perdure.protocol.host.memory import AvailableMemory
 from perdure.protocol.reports.rescue import RescueOrder
 
-from .test_saver import DEADLINE_S, stopped
-from .test_saver import ranks as ranks
+from .saving_ranks import DEADLINE_S, stopped
+from .saving_ranks import ranks as ranks
 
 TENSOR = 1 << 18
 STATE = 12 * TENSOR

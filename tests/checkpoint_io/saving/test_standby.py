@@ -23,7 +23,7 @@ from perdure.protocol.reports.rescue import RescueOffer, RescueOrder
 from perdure.worker_runtime.agent.processes.staged_shards import StagedShards
 
 from ..contexts import orders_with
-from .test_saver import DEADLINE_S, stopped
+from .saving_ranks import DEADLINE_S, stopped
 
 
 class Rank:

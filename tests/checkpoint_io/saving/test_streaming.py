@@ -16,10 +16,10 @@ from perdure.protocol.host.memory import AvailableMemory
 from perdure.protocol.reports.rescue import RescueOrder
 
 from ..writing import names, tmpfs
-from .test_saver import DEADLINE_S
-from .test_saver import ranks as ranks
-from .test_staging import laid_out, some_state
-from .test_staging import staged as staged
+from .saving_ranks import DEADLINE_S
+from .saving_ranks import ranks as ranks
+from .staged_states import laid_out, some_state
+from .staged_states import staged as staged
 
 MIB = 1 << 20
 

@@ -18,8 +18,8 @@ from perdure.checkpoint_io.format.names import committed_name, data_name
 from perdure.checkpoint_io.restore.restore import RestoreError, Untrusted
 from perdure.checkpoint_io.state import attribute_objects, values
 
-from ..saving.test_saver import DEADLINE_S
-from ..saving.test_saver import ranks as ranks
+from ..saving.saving_ranks import DEADLINE_S
+from ..saving.saving_ranks import ranks as ranks
 
 
 class Replay:

@@ -23,7 +23,7 @@ from perdure.checkpoint_io.restore.restore import StateMismatch
 from perdure.checkpoint_io.state.options import INITIAL, InitialValues
 from perdure.checkpoint_io.state.sharded import ShardedState
 
-from ..restore.test_target import Bundle, equal, saved  # noqa: F401
+from ..restore.sample_targets import Bundle, equal, saved  # noqa: F401
 
 # ruff: noqa: F811
 

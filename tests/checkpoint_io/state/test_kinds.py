@@ -9,7 +9,7 @@ from perdure.checkpoint_io.state.kinds import UnsavableState
 from perdure.checkpoint_io.state.statefuls import unwrapped
 from perdure.checkpoint_io.state.walk.graph import Graph
 
-from ...worker_runtime.training.loop.test_steps import Run
+from ...worker_runtime.training.loop.runs import Run
 
 
 def nested(depth, width):

@@ -20,7 +20,7 @@ from perdure.protocol.checkpoints import RANK_IS_DYING, Resume, SaveId, Tier
 from perdure.protocol.host.children import has_ended
 from perdure.protocol.host.syscalls import pidfd_open
 
-from ..saving.test_saver import DEADLINE_S, stopped
+from ..saving.saving_ranks import DEADLINE_S, stopped
 
 
 def test_a_changed_or_released_buffer_is_not_restored(tmp_path):

@@ -9,7 +9,6 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -26,9 +25,7 @@ from perdure.protocol.checkpoints import SaveId, Tier
 from perdure.protocol.host.files import TRANSIENT
 
 from ..writing import DEADLINE_S, SHARE, SIZE, VALUES, Image, Trainer, check_shard, children, names, tmpfs, training
-
-FREEZE, THAW = 0xC0045877, 0xC0045878
-"""FIFREEZE and FITHAW of <linux/fs.h>."""
+from .frozen_disk import FREEZE, THAW, freezable
 
 
 @pytest.fixture
@@ -143,26 +140,6 @@ def test_a_process_that_does_not_answer_is_replaced_after_the_deadline(trainer: 
     assert first not in children()
     trainer.write(3, tmp_path / "l", tmp_path / "d")
     assert [type(each) for each in trainer.finish(3)] == [BufferReleased, Written, Written]
-
-
-@contextmanager
-def freezable(place: Path) -> Iterator[int]:
-    """Mount a file system on `place`, and yield its descriptor for FREEZE and THAW."""
-    if os.geteuid() != 0:
-        pytest.skip("a file system that can be frozen needs root")
-    disk = place.with_suffix(".disk")
-    with open(disk, "wb") as file:
-        file.truncate(32 << 20)
-    place.mkdir()
-    made = subprocess.run(["mkfs.ext4", "-q", disk], capture_output=True, timeout=300)
-    if made.returncode or subprocess.run(["mount", "-o", "loop", disk, place], timeout=300).returncode:
-        pytest.skip("no loop device can be mounted here")
-    folder = os.open(place, os.O_RDONLY)
-    try:
-        yield folder
-    finally:
-        os.close(folder)
-        subprocess.run(["umount", "-l", place], check=True, timeout=300)
 
 
 def is_blocked_in_a_system_call(thread: Path) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from perdure.controller.core.job import Job
+from perdure.controller.core.state import wording
 from perdure.controller.core.state.blame import HANGS
 from perdure.controller.core.state.commands import Command, Finished, Log, Refuse, SendDirective
 from perdure.controller.core.state.events import (
@@ -269,3 +270,14 @@ class CoreHarness:
         done = [said for said in self.commands if isinstance(said, Finished)]
         assert len(done) <= 1
         return done[0] if done else None
+
+
+def doomed(core):
+    return [kill.slot for agent in core.nodes for kill in core.order(agent).kill if kill.planned]
+
+
+def last_line(core):
+    core.returns(*core.seats)
+    for slot in core.states:
+        core.gone(slot, 0)
+    return wording.ended(core.finished)

@@ -135,3 +135,12 @@ class SavingHarness(CoreHarness):
 
 class SingleUseHarness(SavingHarness):
     is_single_use = True
+
+
+# ---- the end --------------------------------------------------------------------------------------------------
+
+
+def leave(core: SavingHarness) -> None:
+    for slot in core.states:
+        core.report(slot, stage=Stage.OUTSIDE, functions=1)
+        core.gone(slot, 0)

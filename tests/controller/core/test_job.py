@@ -31,7 +31,7 @@ from perdure.protocol.messages.controller_agent import RankBeat, SlotState, Stag
 from perdure.protocol.names import AgentName, Slot
 
 from .harness import RANK, CoreHarness
-from .phases.test_ending import complete
+from .phases.completion import complete
 
 SETTINGS = msgspec.structs.replace(RANK, respawn=True, active_world_size=3)
 

@@ -3,12 +3,9 @@
 Costs are counted in executed lines, which are the same on every machine. `benchmarks/report_bursts.py` times them.
 """
 
-import importlib
 import itertools
 import sys
 from collections.abc import Callable, Iterable
-from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import msgspec
@@ -36,17 +33,12 @@ from perdure.protocol.reports.reuse import Reuse
 from perdure.protocol.settings import Settings
 
 from ...suites import in_release
+from .scale_benchmark import benchmark
 
 pytestmark = pytest.mark.slow
 
 AGENTS = 150
 """Enough agents, with 8 ranks each, to be past the thresholds at which the core begins to batch its work."""
-
-
-def benchmark(name: str) -> ModuleType:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.syspath_prepend(Path(__file__).resolve().parents[3] / "benchmarks")
-        return importlib.import_module(name)
 
 
 def lines_run(storm: Iterable[tuple[Any, list[Any]]]) -> int:

@@ -9,7 +9,6 @@ import pytest
 import yaml
 from prometheus_client import generate_latest
 
-from perdure.controller.exporter.metrics import job_metrics
 from perdure.controller.exporter.server import _ModelCollector
 from perdure.controller.history.reader import HistoryReader
 from perdure.controller.model.build import build_model
@@ -17,16 +16,13 @@ from perdure.protocol.exit_codes import ExitCode
 
 from ..large_job import write_large_job
 from ..synthetic_history import START, running
+from .metric_samples import samples
 
 ROOT = Path(__file__).parents[3]
 EXAMPLES = ROOT / "examples" / "monitoring"
 ALERTS = [rule["alert"] for rule in yaml.safe_load((EXAMPLES / "alerts.yml").read_text())["groups"][0]["rules"]]
 
 needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="needs Prometheus's promtool")
-
-
-def samples(model):
-    return {(s.name, *[*s.labels.values()][1:]): s.value for metric in job_metrics(model) for s in metric.samples}
 
 
 def promtool(*words, text=None):

@@ -14,7 +14,7 @@ from perdure.controller.journal.cases_file import NAME, CasesFile
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.settings import Settings
 
-from ..core.agents.test_results import STEP, TWO, check, job, reject, verdicts
+from ..core.agents.rejections import STEP, TWO, check, job, reject, verdicts
 from ..core.harness import CoreHarness
 
 SAMPLE = Path(__file__).parents[2] / "stored" / "rejected-results-1"

@@ -10,7 +10,7 @@ from perdure.controller.model.types import HealthState
 from perdure.controller.views.status import status_screen
 from perdure.controller.views.summary import summary
 
-from ..exporter.test_metrics import samples
+from ..exporter.metric_samples import samples
 from ..synthetic_history import START, Past, running
 
 REASON = f"rank 0 could not write its shard: {'/long' * 200}: EACCES"

@@ -10,7 +10,7 @@ from perdure.controller.views.json_lines import encode_round
 from perdure.controller.views.status import status_record, status_screen
 from perdure.controller.views.summary import summary
 
-from ..exporter.test_metrics import samples
+from ..exporter.metric_samples import samples
 from ..synthetic_history import running
 
 

@@ -8,7 +8,7 @@ from perdure.protocol.exit_codes import ExitCode
 
 from ...suites import in_release
 from .jobs import BRIDGES, DEADLINE_S, options, reports, resumed_from
-from .test_checkpoint_writer import lines
+from .writer_jobs import lines
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 

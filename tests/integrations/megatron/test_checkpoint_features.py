@@ -18,7 +18,7 @@ from .jobs import (
     tracked_step,
     weights,
 )
-from .test_checkpoint_writer import lines, steps
+from .writer_jobs import lines, steps
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 release = pytest.mark.release

@@ -11,7 +11,7 @@ import torch
 from ...suites import in_release
 from ...warm import run_warm
 from .jobs import BRIDGES, IN_PROCESS, SHORT, logged, options, resumed_from, tracked_step, weights
-from .test_checkpoint_writer import LOCAL, SCRIPT, lines, release, run, steps
+from .writer_jobs import LOCAL, SCRIPT, largest_shard, lines, release, run, steps
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 
@@ -83,10 +83,6 @@ def test_ckpt_step_rolls_back_once(pretrain, undisturbed, old, writer):
     assert tracked_step(run(pretrain, given, 128 + signal.SIGTERM, nproc=1, old=old)) == 11
     job = run(pretrain, given, nproc=1, old=old)
     assert (resumed_from(job), weights(job)) == ([0, 4, 4, 8, 11], undisturbed(nproc=1, old=old, train=train))
-
-
-def largest_shard(job, step):
-    return max((job.home / f"checkpoints/iter_{step:07d}").glob("*.distcp"), key=os.path.getsize)
 
 
 @variants("writer")

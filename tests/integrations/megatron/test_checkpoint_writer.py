@@ -11,7 +11,6 @@ from perdure.cli.checkpoints.copying import copy, open_source
 from ...suites import in_release
 from .jobs import (
     BRIDGES,
-    DEADLINE_S,
     IN_PROCESS,
     LAYOUTS,
     SHORT,
@@ -22,36 +21,9 @@ from .jobs import (
     tracked_step,
     weights,
 )
+from .writer_jobs import LOCAL, SCRIPT, WRITER, lines, release, run, steps, tracked_in_callbacks
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
-release = pytest.mark.release
-
-SCRIPT = "checkpoint_job.py"
-WRITER = {"custom_manager_class": "perdure.megatron.CheckpointManager"}
-LOCAL = {
-    "non_persistent_ckpt_type": "local",
-    "non_persistent_local_ckpt_dir": "local",
-    "non_persistent_save_interval": 3,
-}
-
-
-def run(pretrain, given, code=0, **arguments):
-    job = pretrain(given, script=SCRIPT, **arguments)
-    ended = job.wait_end(DEADLINE_S)
-    assert ended != 0 if code is None else ended == code, job.output()[-6000:]
-    return job
-
-
-def lines(job, text):
-    return [line["text"] for line in job.log() if text in line["text"]]
-
-
-def steps(job, root="checkpoints", having="run_config.yaml"):
-    return sorted(int(each.parent.name[5:]) for each in (job.home / root).glob(f"iter_???????/{having}"))
-
-
-def tracked_in_callbacks(job):
-    return [each["tracked"] for each in reports(job, "saved") if each["rank"] == 0]
 
 
 def problems(checkpoint):

@@ -2,9 +2,9 @@
 
 import pytest
 
-from ...faults.cluster import core_of
-from ...faults.test_operating import ask, begin, outcome, steps_in
+from ...faults.operator_commands import ask, steps_in
 from ...suites import in_release
+from .held_jobs import holds, release, save, saved, wait_before
 from .jobs import BRIDGES, DEADLINE_S, SHORT, options, resumed_from, weights
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
@@ -14,35 +14,6 @@ LOCAL = {
     "non_persistent_local_ckpt_dir": "local",
     "non_persistent_save_interval": 3,
 }
-
-
-def holds(*steps):
-    return [f"hold:{rank}:{step}" for step in steps for rank in (0, 1)]
-
-
-def wait_before(job, step):
-    job.wait_for(lambda: all((job.home / each).exists() for each in holds(step)), f"step {step}", DEADLINE_S)
-
-
-def release(job, step):
-    (job.home / f"release:{step}").touch()
-
-
-def save(job, step, *words):
-    """Return the output of `perdure checkpoint` for ranks that are held before `step`."""
-
-    def is_ordered():
-        order = (core := core_of(job)) and core.state.round.orders.order
-        return command.poll() is not None or (order and order.saves and order.step == step)
-
-    command = begin(job, "checkpoint", *words)
-    job.wait_for(is_ordered, "the order")
-    release(job, step)
-    return outcome(command)
-
-
-def saved(job, event):
-    return [line["step"] for line in job.log(event)]
 
 
 def test_bridge_obeys_all_commands_and_ends_with_the_bits_of_an_undisturbed_run(pretrain, undisturbed, tmp_path):

@@ -7,30 +7,21 @@ import signal
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from ...faults.test_operating import ask, steps_in
+from ...faults.operator_commands import ask, steps_in
 from ...suites import in_release
+from .held_jobs import holds, release, save, saved, wait_before
 from .jobs import DEADLINE_S, processes, reports, resume_results, resumed_from, tracked_step, weights
-from .test_checkpoint_loads import largest_shard
-from .test_checkpoint_writer import lines, steps
-from .test_commands_in_jobs import holds, release, save, saved, wait_before
+from .lm_jobs import OVERLAPS, SCRIPT, run
+from .writer_jobs import largest_shard, lines, steps
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
-
-SCRIPT = "tiny_megatron_lm.py"
 SAVES = "--save checkpoints --save-interval 4"
 LOCAL = "--non-persistent-ckpt-type local --non-persistent-local-ckpt-dir local --non-persistent-save-interval 3"
-OVERLAPS = "--overlap-grad-reduce --overlap-param-gather"
 ASYNC = "--async-save --use-persistent-ckpt-worker"
 IN_PROCESS = "--inprocess-restart"
 OWN_WRITER = "--no-ckpt-fully-parallel-save"
 """An option that only Megatron-LM's own writer obeys."""
 _bases = []
-
-
-def run(pretrain, given, code=0, **arguments):
-    job = pretrain(given, script=SCRIPT, **arguments)
-    assert job.wait_end(DEADLINE_S) == code, job.output()[-6000:]
-    return job
 
 
 def steps_in_tensorboard(directory):

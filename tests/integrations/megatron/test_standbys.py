@@ -9,9 +9,9 @@ from perdure.integrations.megatron.checkpoint_writer import PerdureWriter
 from perdure.protocol.patching.patches import Patches
 
 from .jobs import BRIDGES, SHORT, options, reports, resumed_from, weights
-from .test_checkpoint_writer import LOCAL, WRITER, lines, run, steps, tracked_in_callbacks
-from .test_megatron_lm import OVERLAPS, SCRIPT
-from .test_megatron_lm import run as run_megatron_lm
+from .lm_jobs import OVERLAPS, SCRIPT
+from .lm_jobs import run as run_megatron_lm
+from .writer_jobs import LOCAL, WRITER, lines, run, steps, tracked_in_callbacks
 
 pytestmark = pytest.mark.xdist_group("bridge")
 

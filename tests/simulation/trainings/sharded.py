@@ -22,9 +22,9 @@ from perdure.protocol.reports.rescue import RescueOffer
 from perdure.protocol.reports.standby import StandbyCost
 
 from ..agents import SimAgent
+from ..checking_agent import CheckingAgent
 from ..ranks import SimRank
 from ..saving import BUFFERS
-from ..test_racks import CheckingAgent
 from . import incidents
 from .attempt import Attempt
 from .incidents import Incident

@@ -10,6 +10,7 @@ from . import incidents
 from .attempt import Attempt
 from .disks import Disks
 from .rules import Violation
+from .scripting import run_until
 from .training import ScriptFault, Training, Where
 
 
@@ -17,11 +18,6 @@ def start(**settings) -> Attempt:
     values = settings_with(save="/save", save_interval=10, num_job_retries_on_failure=1, **settings)
     training = Training("t0", Disks(2), values, steps=45, marks_updates=False, saves_after_loop=False)
     return Attempt(0, [1, 1], training, [], 1_800_000_000.0, tracing=False)
-
-
-def run_until(attempt: Attempt, condition) -> None:
-    while not condition():
-        assert attempt.clock.step(500.0)
 
 
 @pytest.mark.parametrize(("stop", "code"), [(incidents.stop, 0), (incidents.preempt, 75)])

@@ -11,7 +11,7 @@ from . import incidents
 from .attempt import Attempt
 from .disks import Disks
 from .scenario import CARRYING_SEEDS, SLOW_SEEDS, Scenario
-from .test_scripted import run_until
+from .scripting import run_until
 from .training import ScriptFault, Training, Where
 
 LOCAL = {"non_persistent_local_ckpt_dir": "/local", "non_persistent_save_interval": 5}

@@ -8,7 +8,7 @@ import pytest
 from perdure.worker_runtime.identity import output_directory
 from perdure.worker_runtime.identity.record import current, set_current
 
-from .test_record import RESUME, record
+from .records import RESUME, record
 
 EXAMPLE = """
 last = get_last_checkpoint("out")

@@ -6,15 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from perdure.protocol.checkpoints import Resume, SaveId
-from perdure.protocol.messages.agent_rank import Enter
-from perdure.protocol.settings import Settings
-from perdure.protocol.training import new_epoch
 from perdure.worker_runtime.identity import lightning_loggers, trackers
-from perdure.worker_runtime.identity.record import DIRECTORY, RunRecord
+from perdure.worker_runtime.identity.record import DIRECTORY
+
+from .records import RESUME, record
 
 STORED = Path(__file__).parents[2] / "stored"
-RESUME = Resume(SaveId(5, 1, 0), 1)
 
 
 class CSVLogger:
@@ -25,11 +22,6 @@ class CSVLogger:
 def _outside_slurm(monkeypatch, tmp_path):
     monkeypatch.delenv("SLURM_RESTART_COUNT", raising=False)
     monkeypatch.setenv("PERDURE_RUN_DIR", str(tmp_path))
-
-
-def record(save, attempt, *, job="job", training=7, resume=None, warn=pytest.fail):
-    epoch = new_epoch(training, 1_800_000_000 + attempt, 0)
-    return RunRecord(Enter(0, 0, 1, 0, 1, "", 0, job, epoch, resume, Settings(save=save and str(save))), warn)
 
 
 def run_of(save, attempt, **options):

@@ -10,7 +10,7 @@ from perdure.worker_runtime.results.agreement import RankMaximum
 from perdure.worker_runtime.results.rerun_schedule import OFTEN, RECENT, MismatchCause, RerunSchedule, ThirdRun
 from perdure.worker_runtime.results.steps import ResultRejected
 
-from .test_steps import Trainer, same
+from .checked_trainer import Trainer, same
 
 ONE, OTHER, ALL = RankMaximum(2, 3, 3), RankMaximum(2, 5, 5), RankMaximum(1, 0, 7)
 

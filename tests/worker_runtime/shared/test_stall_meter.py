@@ -9,7 +9,7 @@ from perdure.worker_runtime.rank.heartbeats import sections
 from perdure.worker_runtime.shared import stall_meter
 from perdure.worker_runtime.shared.beat_page import W_COLLECTING, W_IRREGULAR, W_LOADING, W_STALLED, W_WAITED
 
-from .test_step_times import Rank
+from .timed_rank import Rank
 
 
 class Trainer(Rank):

@@ -12,7 +12,7 @@ from torch import nn
 from perdure.checkpoint_io.state.walk import contents
 from perdure.worker_runtime.training.state.changes import Changes
 
-from .test_tracker import python_calls, settled, snapshot
+from .snapshots import python_calls, settled, snapshot
 
 
 def build(layers=100):

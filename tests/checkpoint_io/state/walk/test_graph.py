@@ -15,9 +15,9 @@ from torch import nn
 import perdure
 from perdure import checkpoint_io
 
-from ....worker_runtime.own_loop.test_inferred_steps import Trainer
-from ...restore.test_target import saved  # noqa: F401
-from .test_restoring import log  # noqa: F401
+from ....worker_runtime.own_loop.trainer import Trainer
+from ...restore.sample_targets import saved  # noqa: F401
+from .fixtures import log  # noqa: F401
 
 # ruff: noqa: F811
 

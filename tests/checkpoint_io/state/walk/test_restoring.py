@@ -3,7 +3,6 @@
 import re
 import shutil
 import time
-import warnings
 from contextlib import nullcontext
 from functools import partial, reduce
 from types import SimpleNamespace
@@ -22,33 +21,16 @@ from perdure.checkpoint_io.state.values import dump
 from perdure.checkpoint_io.state.walk.decoding import Decoder
 from perdure.checkpoint_io.state.walk.graph import Graph
 from perdure.checkpoint_io.state.walk.record import Tag
-from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank.rescue.snapshot import Snapshots, rewound
-from perdure.worker_runtime.training.state import changes as changes_module
-from perdure.worker_runtime.training.state import doubts
 
-from ...restore.test_target import equal, saved  # noqa: F401
+from ...restore.sample_targets import equal, saved  # noqa: F401
+from .fixtures import log as log
+from .fixtures import strict as strict
 from .trainers import CHANGE, EXACT, ITERATORS, REFUSED, OpenShard, Shift, changing, loading, mixing, plain
 
 # ruff: noqa: F811
 
 LAST = 8
-
-
-@pytest.fixture
-def log():
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("ignore")
-        warnings.filterwarnings("always", "perdure")
-        yield lambda: "\n".join(str(warning.message) for warning in caught)
-
-
-@pytest.fixture
-def strict(monkeypatch):
-    """Let the states belong to a round with `inexact_data=refuse`."""
-    settings = Settings(inexact_data="refuse")
-    monkeypatch.setattr(changes_module, "Settings", lambda **_: settings)
-    monkeypatch.setattr(doubts, "current_round", lambda: SimpleNamespace(settings=settings, resume=None))
 
 
 def run(trainer, save, stops, *, is_rescued=False):

@@ -6,7 +6,7 @@ from torch import nn
 from perdure.checkpoint_io.state.walk.survivors import undo
 from perdure.worker_runtime.training.state.changes import Changes
 
-from .test_restoring import log  # noqa: F401
+from .fixtures import log  # noqa: F401
 from .trainers import LazySetup
 
 # ruff: noqa: F811

@@ -1,6 +1,5 @@
 """What a step costs, what a rescue may miss, and that the walk keeps nothing alive."""
 
-import sys
 import weakref
 from collections import OrderedDict
 from unittest.mock import patch
@@ -14,28 +13,9 @@ from torch.utils.data import DataLoader, Dataset
 from perdure import ResumableLoader
 from perdure.checkpoint_io.state.walk import contents
 from perdure.checkpoint_io.state.walk.nodes import Keeper
-from perdure.worker_runtime.training.state.changes import THOROUGH_SNAPSHOTS, Changes
+from perdure.worker_runtime.training.state.changes import Changes
 
-
-def settled(**entries):
-    changes = Changes(entries, at_boundary=True)
-    for _ in range(THOROUGH_SNAPSHOTS):
-        snapshot(changes)
-    return changes
-
-
-def snapshot(changes):
-    return changes.state_dict_beside({}, is_quick=True)
-
-
-def python_calls(changes):
-    events = []
-    sys.setprofile(lambda frame, event, argument: events.append(event))
-    try:
-        snapshot(changes)
-    finally:
-        sys.setprofile(None)
-    return events.count("call")
+from .snapshots import python_calls, settled, snapshot
 
 
 class Items(Dataset):

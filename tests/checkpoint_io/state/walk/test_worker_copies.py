@@ -12,8 +12,8 @@ from perdure import checkpoint_io
 from perdure.checkpoint_io.restore.restore import StateMismatch
 from perdure.checkpoint_io.state.walk import worker_copies
 
-from ...restore.test_target import saved  # noqa: F401
-from .test_restoring import log, strict  # noqa: F401
+from ...restore.sample_targets import saved  # noqa: F401
+from .fixtures import log, strict  # noqa: F401
 from .trainers import Shift
 
 # ruff: noqa: F811

@@ -8,41 +8,12 @@ import pytest
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import Attached, OperatorAsked
 from perdure.controller.core.state.phase import JobPhase
-from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.protocol.control.operator_request import Action, OperatorRequest
 from perdure.protocol.reports.checked_step import OUTCOME, CheckedStep, Rejection
-from perdure.protocol.settings import Settings
 
-from ..harness import RANK, CoreHarness
+from ..harness import RANK
 from ..harness_with_saves import SavingHarness
-
-NAN = Rejection("loss", "nan", "nan", "nan")
-TWO = msgspec.structs.replace(RANK, active_world_size=2)
-STEP = 5
-
-
-def job(
-    layout: tuple[int, ...] = (1, 1, 1), settings: Settings = TWO, past: AttemptCarryover | None = None
-) -> CoreHarness:
-    return CoreHarness(layout, settings, past=past).form()
-
-
-def check(core: CoreHarness, slot: str, *rejected: Rejection, device: str = "", step: int = STEP) -> None:
-    core.report(slot, checked=CheckedStep(core.index, step, device or f"gpu of {slot}", rejected))
-
-
-def reject(core: CoreHarness, slot: str, *rejected: Rejection, device: str = "") -> None:
-    """A rank rejects results twice, and its round ends."""
-    check(core, slot, *(rejected or (NAN,)), device=device)
-    core.fault(slot, error="ResultRejected", step=STEP)
-    for other in core.seats:
-        if other != slot and core.states[other].fault is None:
-            core.fault(other, error="PeerResultRejected", peer_error=True, step=STEP)
-    core.settle()
-
-
-def verdicts(core: CoreHarness) -> list[str]:
-    return [case.verdict.value for case in core.state.verdicts.cases.values()]
+from .rejections import NAN, STEP, TWO, check, job, reject, verdicts
 
 
 def test_a_transient_fault_costs_no_round() -> None:

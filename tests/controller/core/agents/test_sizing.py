@@ -1,6 +1,5 @@
 """`--nnodes` as the job's minimum size, and the reports of a smaller world."""
 
-import msgspec
 import pytest
 
 from perdure.controller.core.state import wording
@@ -9,17 +8,7 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.exit_codes import ExitCode
 
 from ..harness import RANK, CoreHarness
-
-
-def joined(layout, min_agents, *, absent=(), **given):
-    """Return a job whose agents were started with --nnodes=MIN_AGENTS:len(layout), and whose controller was not."""
-    core = CoreHarness(layout, msgspec.structs.replace(RANK, **given), expected=0)
-    core.state.sources = dict.fromkeys(given, "perdure.toml")
-    for agent in core.nodes:
-        if agent not in absent:
-            core.do(Attached(core.hello(agent, min_agents=min_agents)))
-    core.gate(*(slot for slot in core.states if slot.partition("/")[0] not in absent))
-    return core
+from .joining import joined
 
 
 def run_until(core, *phases):

@@ -17,6 +17,7 @@ from perdure.protocol.settings import Settings
 
 from ....mentions import Mentions
 from ..harness import RANK, CoreHarness
+from .completion import complete
 
 
 def with_(**changes: object) -> Settings:
@@ -270,15 +271,6 @@ def test_an_early_exit_with_code_0_is_a_fault() -> None:
     core.settle()
     assert core.seats == ["n0/0", "n1/1", "n1/0"]
     assert "exited with code 0 inside the training code" in core.logged("fault")[0]
-
-
-def complete(core: CoreHarness) -> None:
-    """Let all ranks return, and release them and the hot spares."""
-    core.returns(*core.seats)
-    assert core.phase is JobPhase.RELEASED
-    for slot, state in core.states.items():
-        assert core.order(slot.split("/")[0]).phase is Phase.RELEASE
-        core.report(slot, stage=Stage.OUTSIDE, functions=state.functions + 1)
 
 
 def test_a_completed_job_and_its_spares_exit_with_0() -> None:

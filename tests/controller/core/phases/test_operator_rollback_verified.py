@@ -6,7 +6,7 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import Tier
 from perdure.protocol.control.operator_request import Action
 
-from .test_operator_rollback import ask, next_attempt, reenter, roll_back, trained
+from .rollbacks import ask, next_attempt, reenter, roll_back, trained
 
 
 def test_the_ranks_train_on_if_one_finds_the_checkpoint_damaged():

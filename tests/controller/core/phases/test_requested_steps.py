@@ -8,6 +8,7 @@ from perdure.protocol.control.script_requests import FrameworkCheckpoint, OwnChe
 
 from ....mentions import Mentions
 from ..harness_with_operator import OperatedHarness
+from .failing import fail
 
 
 def saving(step=8, *, keeps=False, **knobs):
@@ -15,10 +16,6 @@ def saving(step=8, *, keeps=False, **knobs):
     core.ask(Action.CHECKPOINT, keeps=keeps)
     core.reply(step - 2, step - 1)
     return core
-
-
-def fail(core, step):
-    core.report_saves("n0", core.save_report(core.save(step), SaveEvent.FAILED, Tier.DURABLE, 0, why="ENOSPC"))
 
 
 def test_the_step_follows_the_furthest_rank_and_the_command_waits_for_its_commit():

@@ -7,7 +7,7 @@ from perdure.protocol.control.operator_request import Action
 from perdure.protocol.control.script_requests import CommandLimits, FrameworkCheckpoint
 
 from ..harness_with_operator import OperatedHarness
-from .test_operator_rollback import roll_back, trained
+from .rollbacks import roll_back, trained
 
 OWN_DIRECTORY = {"save": None, "trainer_save_dir": "/own"}
 

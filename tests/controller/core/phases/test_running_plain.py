@@ -9,27 +9,10 @@ from perdure.controller.core.state.events import Tick
 from perdure.controller.core.state.phase import JobPhase, Timer
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import FaultKind
-from perdure.protocol.messages.controller_agent import Stage
 
-from ..harness import RANK, CoreHarness
+from ..harness import CoreHarness
 from ..harness_with_saves import BOTH, SavingHarness
-
-REPLACED = msgspec.structs.replace(RANK, respawn=True)
-
-
-def plain(*layout: int) -> CoreHarness:
-    core = CoreHarness(layout or (2, 2), REPLACED)
-    core.states = {slot: msgspec.structs.replace(state, plain=True) for slot, state in core.states.items()}
-    return core.form()
-
-
-def renew(core: CoreHarness, *slots: str) -> None:
-    """Start a new process in the slot, after the agent ended the old one or the controller requested it."""
-    for slot in slots:
-        state = core.states[slot]
-        fresh = type(state)(state.slot, state.index, state.generation + 1, Stage.GATE, round=core.index, plain=True)
-        core.states[slot] = fresh
-        core.report(slot, port=9000)
+from .unmodified_job import REPLACED, plain, renew
 
 
 def test_a_death_restarts_all_ranks_and_only_the_dead_one_is_logged() -> None:

@@ -10,8 +10,8 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, ShardFailure, Tier
 from perdure.protocol.control.operator_request import Action, OperatorRequest
 
-from .test_growing import Elastic
-from .test_planned_restart import come_back, running
+from .elastic_job import Elastic
+from .planned_restarts import come_back, running
 
 
 def ask(core, action=Action.RELOAD, target=""):

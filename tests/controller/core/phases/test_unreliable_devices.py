@@ -8,9 +8,8 @@ from perdure.controller.core.state.events import Tick
 from perdure.protocol.reports.checked_step import CheckedStep, Rejection
 
 from ....mentions import Mentions
-from ..harness import RANK
+from ..harness import RANK, last_line
 from ..harness_with_saves import SavingHarness
-from ..policies.test_resume_checks import last_line
 
 LOSS = Rejection("loss", "nan", "nan", "")
 NORM = replace(LOSS, check="norm")

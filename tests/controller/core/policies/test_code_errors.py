@@ -12,7 +12,7 @@ from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import ErrorOrigin, FaultKind
 
 from ..harness import RANK, CoreHarness
-from .test_escalation import fail, fail_to_the_end, recover, remedies, trained
+from .repeated_failures import fail, fail_to_the_end, recover, remedies, trained
 
 
 def fail_everywhere(core, error, **fault):

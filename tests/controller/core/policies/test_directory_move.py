@@ -6,7 +6,7 @@ from perdure.protocol.checkpoints import SaveEvent, Tier
 from perdure.protocol.messages.controller_agent import Stage
 
 from ..harness_with_operator import OperatedHarness
-from ..phases.test_requested_steps import fail
+from ..phases.failing import fail
 
 
 def moving(**knobs):

@@ -6,8 +6,8 @@ from perdure.protocol.control.operator_request import Action
 from perdure.protocol.reports.loaded_code import REPLACED, LoadedCode
 
 from ....mentions import Mentions
+from ..harness import last_line
 from ..harness_with_operator import OperatedHarness
-from .test_resume_checks import last_line
 
 
 def load(core, **digests):

@@ -8,8 +8,8 @@ from perdure.protocol.exit_codes import ExitCode
 
 from ..harness import RANK
 from ..harness_with_saves import SavingHarness
-from ..phases.test_running_plain import plain
-from .test_script_requests import forming, start
+from ..phases.unmodified_job import plain
+from .forming_job import forming, start
 
 OFFER = {OPTIONAL_SAVE: True, "save": "/own", "most_recent_k": 2}
 

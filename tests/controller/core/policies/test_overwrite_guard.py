@@ -6,8 +6,8 @@ from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.reports.observation import ResumeEvidence, TrainingSpan
 
-from ..agents.test_sizing import joined
-from .test_stalls import started
+from ..agents.joining import joined
+from .started_job import started
 
 
 @pytest.mark.parametrize("fails_over", [False, True])

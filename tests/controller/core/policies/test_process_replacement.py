@@ -6,12 +6,8 @@ import pytest
 from perdure.protocol.control.operator_request import Action
 from perdure.protocol.faults import RECOVERY_FAILED, FaultKind
 
-from ..harness import RANK, CoreHarness
-from ..phases.test_planned_restart import SAVING, ask, leave, running
-
-
-def doomed(core):
-    return [kill.slot for agent in core.nodes for kill in core.order(agent).kill if kill.planned]
+from ..harness import RANK, CoreHarness, doomed
+from ..phases.planned_restarts import SAVING, ask, leave, running
 
 
 def recover(core, *, blocks):

@@ -10,9 +10,9 @@ from perdure.protocol.faults import RECOVERY_FAILED, FaultKind
 from perdure.protocol.messages.controller_agent import Stage
 from perdure.protocol.reports.reuse import Reuse
 
+from ..harness import doomed
 from ..harness_with_saves import BOTH, SavingHarness, SingleUseHarness
-from ..phases.test_planned_restart import ask, leave
-from .test_process_replacement import doomed
+from ..phases.planned_restarts import ask, leave
 
 RANKS = ["n0/0", "n1/0"]
 

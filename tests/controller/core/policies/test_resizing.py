@@ -13,7 +13,7 @@ from perdure.protocol.settings import Settings
 
 from ..harness import CoreHarness
 from ..harness_with_saves import BOTH, SavingHarness
-from .test_script_requests import forming, start
+from .forming_job import forming, start
 
 
 def shrunk(**settings):

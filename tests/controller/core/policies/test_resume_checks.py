@@ -3,7 +3,6 @@
 import msgspec
 import pytest
 
-from perdure.controller.core.state import wording
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import ReplicasCompared
 from perdure.controller.core.state.phase import JobPhase
@@ -15,6 +14,7 @@ from perdure.protocol.reports.rescue import RescueOffer
 from perdure.protocol.reports.resume_check import Comparison, ResumeCheck
 from perdure.protocol.training import TrainingRecord
 
+from ..harness import last_line
 from ..harness_with_operator import OperatedHarness
 from ..harness_with_saves import DURABLE
 
@@ -50,13 +50,6 @@ class Resumed(OperatedHarness):
     @property
     def generations(self):
         return {state.generation for state in self.states.values()}
-
-
-def last_line(core):
-    core.returns(*core.seats)
-    for slot in core.states:
-        core.gone(slot, 0)
-    return wording.ended(core.finished)
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])

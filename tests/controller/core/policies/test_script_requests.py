@@ -9,18 +9,7 @@ from perdure.protocol.settings import Settings
 
 from ....mentions import Mentions
 from ..harness import CoreHarness
-
-
-def forming(layout=(2, 2), **launchers):
-    core = CoreHarness(layout, Settings(**launchers))
-    core.state.sources = dict.fromkeys(launchers, "perdure.toml")
-    core.attach()
-    return core
-
-
-def start(core):
-    core.gate(*core.states)
-    core.enter(*core.seats)
+from .forming_job import forming, start
 
 
 def test_the_scripts_settings_shape_the_first_round_and_reach_every_agent():

@@ -6,8 +6,8 @@ from perdure.controller.core.state.events import ScriptConfigured
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.exit_codes import ExitCode
 
-from ..phases.test_running_plain import plain, renew
-from .test_script_requests import forming, start
+from ..phases.unmodified_job import plain, renew
+from .forming_job import forming, start
 
 
 @pytest.mark.parametrize(

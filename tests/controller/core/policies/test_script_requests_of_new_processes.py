@@ -5,7 +5,7 @@ from perdure.controller.core.state.script import ScriptState
 from perdure.protocol.control.script_requests import TRAINING_FIELDS
 from perdure.protocol.settings import Settings
 
-from .test_script_requests import forming, start
+from .forming_job import forming, start
 
 
 def configure(core, soft_timeout, function=0):

@@ -1,6 +1,5 @@
 """An unmodified script that makes no progress is diagnosed, and restarted only on a timeout or on proof."""
 
-import msgspec
 import pytest
 
 from perdure.controller.core.state.events import Opened
@@ -8,16 +7,10 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.reports.observation import StallPositions, StallReport
 from perdure.protocol.reports.position import Operation, Position
 
-from ..harness import RANK, CoreHarness
+from .started_job import started
 
 WAITING = Position("train.py:9", begun=(Operation("0", "", "all_reduce", 5, ((0, 1, 1),)),), entered=(("0", 5),))
 WORKING = Position("train.py:3", "export", entered=(("0", 4),))
-
-
-def started(**settings):
-    core = CoreHarness((1, 1), msgspec.structs.replace(RANK, respawn=True, **settings))
-    core.states = {slot: msgspec.structs.replace(state, plain=True) for slot, state in core.states.items()}
-    return core.form()
 
 
 def stall(core, agents=("n0", "n1"), **fields):

@@ -13,7 +13,7 @@ from perdure.protocol.settings import Settings
 
 from ..harness import RANK
 from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
-from ..phases.test_ending import complete
+from ..phases.completion import complete
 
 BOTH_TIERS = (LOCAL, DURABLE)
 SKIPPED = "skipped: both buffers are in use"

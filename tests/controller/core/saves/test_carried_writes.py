@@ -14,7 +14,7 @@ from perdure.protocol.messages.controller_agent import Phase
 from perdure.protocol.reports.rescue import RescueOffer
 
 from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
-from .test_speeds import TERM, TIERS, WARNING, SlowJob, measured
+from .slow_job import TERM, TIERS, WARNING, SlowJob, measured
 
 SERVED = StagedShard("writer")
 

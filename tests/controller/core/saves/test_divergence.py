@@ -8,9 +8,9 @@ from perdure.protocol.divergence import LossReport, LossState
 from perdure.protocol.training import TrainingRecord
 
 from ....mentions import Mentions
+from ..harness import last_line
 from ..harness_with_operator import OperatedHarness
 from ..harness_with_saves import DURABLE, LOCAL, SavingHarness
-from ..policies.test_resume_checks import last_line
 
 
 def report(core, state, step, rank=0, **fields):

@@ -6,7 +6,7 @@ from perdure.protocol.control.script_requests import FrameworkCheckpoint, OwnChe
 from perdure.protocol.settings import Settings
 
 from ..harness import CoreHarness
-from .test_outcomes import code_after, running
+from .outcomes import code_after, running
 
 
 @pytest.mark.parametrize(("saved", "code"), [(10, 99), (20, 0)])

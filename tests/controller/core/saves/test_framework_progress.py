@@ -6,7 +6,7 @@ from perdure.controller.core.state.phase import ENDING
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.control.script_requests import FrameworkCheckpoint
 
-from .test_speeds import WARNING, SlowJob
+from .slow_job import WARNING, SlowJob
 
 
 def test_a_stop_waits_while_the_save_advances():

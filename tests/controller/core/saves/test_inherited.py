@@ -8,7 +8,7 @@ from perdure.checkpoint_io.directory.training_file import read_training, write_t
 from perdure.protocol.checkpoints import SaveEvent, SaveId, Tier
 
 from ....mentions import Mentions
-from .test_training_chains import Element
+from .chains import Element
 
 
 def following(record, element, arguments, saves):

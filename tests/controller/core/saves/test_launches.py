@@ -6,7 +6,7 @@ from perdure.protocol.control.script_requests import TrainingStage
 from perdure.protocol.remarks import Topic
 
 from ....mentions import Mentions
-from .test_training_chains import FINISHED, Element
+from .chains import FINISHED, Element
 
 
 def launched(stored, arguments, first_step, last_step):

@@ -17,12 +17,12 @@ from perdure.protocol.checkpoints import (
     checkpoint_digest,
 )
 from perdure.protocol.exit_codes import ExitCode
-from perdure.protocol.messages.controller_agent import Phase, Stage
+from perdure.protocol.messages.controller_agent import Phase
 from perdure.protocol.names import AgentName
 
 from ....mentions import Mentions
-from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
-from ..phases.test_ending import complete
+from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness, leave
+from ..phases.completion import complete
 
 
 def test_the_last_shard_triggers_a_commit_by_the_agent_of_rank_0() -> None:
@@ -447,15 +447,6 @@ def test_an_agent_lost_during_the_inventory_wait_causes_no_timer_loop() -> None:
     while core.phase is JobPhase.FORMING:
         core.wait()
     assert core.now - began == pytest.approx(core.settings.forming_timeout, abs=0.1)
-
-
-# ---- the end --------------------------------------------------------------------------------------------------
-
-
-def leave(core: SavingHarness) -> None:
-    for slot in core.states:
-        core.report(slot, stage=Stage.OUTSIDE, functions=1)
-        core.gone(slot, 0)
 
 
 def test_the_job_does_not_end_before_its_last_checkpoint_is_committed() -> None:

@@ -3,7 +3,7 @@
 from perdure.protocol.checkpoints import SaveEvent
 
 from ..harness_with_saves import LOCAL
-from .test_speeds import TIERS, SlowJob
+from .slow_job import TIERS, SlowJob
 
 
 def test_automatic_checkpoints_are_logged_once_a_minute_after_a_failure_and_at_the_end() -> None:

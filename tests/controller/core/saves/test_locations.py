@@ -13,7 +13,7 @@ from perdure.protocol.messages.controller_agent import InventoryPart, Phase, Sta
 from perdure.protocol.settings import Settings
 
 from ..harness_with_saves import LOCAL, SavingHarness
-from ..test_job_scale import benchmark
+from ..scale_benchmark import benchmark
 
 SAVE = SaveId(100, 1, 0)
 RANK_PACKET = 131_072

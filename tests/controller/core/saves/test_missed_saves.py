@@ -11,8 +11,8 @@ from perdure.protocol.settings import Settings
 
 from ....mentions import Mentions
 from ..harness import RANK
-from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
-from .test_ledger import complete, leave
+from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness, leave
+from ..phases.completion import complete
 
 DURABLE_ONLY: Settings = msgspec.structs.replace(RANK, save="/save")
 

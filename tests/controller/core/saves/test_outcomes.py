@@ -1,33 +1,19 @@
 """Exit code 0 means that the work is stored, and `last=True` writes a step again if it is not."""
 
 import pytest
-from msgspec.structs import replace
 
 from perdure.protocol.checkpoints import SaveEvent, ShardFailure
 from perdure.protocol.messages.controller_agent import Stage
 
-from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
+from ..harness_with_saves import DURABLE, LOCAL
+from .outcomes import code_after, running
 
 BUSY = ShardFailure.BUSY
-
-
-def running(**settings):
-    return SavingHarness((1, 1), replace(BOTH, **settings)).open()
 
 
 def fail(core, step, failure=ShardFailure.ERROR, tier=DURABLE, why="ENOSPC"):
     core.written(step, tier, [1])
     core.report_saves("n0", core.save_report(core.save(step), SaveEvent.FAILED, tier, 0, failure=failure, why=why))
-
-
-def code_after(core, step, left=False):
-    for slot in core.seats:
-        core.report(slot, step=step)
-    core.returns(*core.seats, left=left)
-    for slot, state in core.states.items():
-        core.report(slot, stage=Stage.OUTSIDE, functions=state.functions + 1)
-        core.gone(slot, 0)
-    return core.finished.code
 
 
 @pytest.mark.parametrize(("failure", "code"), [(ShardFailure.ERROR, 99), (ShardFailure.NOT_STAGED, 99), (BUSY, 0)])

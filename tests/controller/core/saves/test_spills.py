@@ -5,7 +5,7 @@ import pytest
 from perdure.protocol.checkpoints import SaveEvent
 
 from ..harness_with_saves import LOCAL
-from .test_speeds import TIERS, SlowJob, measured
+from .slow_job import TIERS, SlowJob, measured
 
 
 @pytest.mark.parametrize(

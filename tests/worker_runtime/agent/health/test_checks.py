@@ -13,8 +13,8 @@ from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent.health import checks
 from perdure.worker_runtime.shared.beat_page import W_STEP
 
-from .test_gpus import counters as counters
-from .test_gpus import nvml
+from .fake_nvml import counters as counters
+from .fake_nvml import nvml
 
 
 class Node:

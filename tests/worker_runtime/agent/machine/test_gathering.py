@@ -11,7 +11,7 @@ from perdure.worker_runtime.agent.machine.actions import Action
 from perdure.worker_runtime.agent.machine.gathering import GATHER_FROM, GATHER_S
 from perdure.worker_runtime.agent.machine.machine import AgentMachine
 
-from .test_machine import S0, S1, machine, running
+from .driving import S0, S1, machine, running
 
 BACK = Ready(port=9000, round=0)
 

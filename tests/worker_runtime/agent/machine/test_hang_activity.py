@@ -8,7 +8,7 @@ from perdure.protocol.config.given_sections import SECTIONS, as_fields
 from perdure.protocol.settings import OFF, Settings
 from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, RankSection, check_hang
 
-from .test_long_work import NOW, is_covered
+from .long_work import NOW, is_covered
 
 DEFAULT = Limits(Settings())
 SOFT_IS_SET = Limits(Settings(), given=["soft_timeout"])

@@ -13,7 +13,7 @@ from perdure.protocol.settings import OFF, Settings
 from perdure.worker_runtime.agent.machine.actions import KillProcess, LocateRank
 from perdure.worker_runtime.agent.machine.hang import RankProgress, RankSection
 
-from .test_machine import S0, S1, kinds, running
+from .driving import S0, S1, kinds, running
 
 SILENT = RankProgress(auto=5, ping=5, pause_until=0, entered=2, runtime_ran=5, uses_nccl=True)
 IN_SECTION = replace(SILENT, sections=(RankSection("step", 5),))

@@ -5,15 +5,11 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from perdure.protocol.messages.controller_agent import Activity, Directive, Phase, SlotAssignment, Stage
-from perdure.protocol.names import Slot
+from perdure.protocol.messages.controller_agent import Activity
 from perdure.protocol.settings import OFF, Settings
 from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, RankSection, check_hang
-from perdure.worker_runtime.agent.machine.long_work import sample
-from perdure.worker_runtime.agent.machine.slot import LocalSlot
 
-LIMITS = Limits(Settings())
-NOW = 1000.0
+from .long_work import LIMITS, NOW, is_covered, sampled
 
 WAITING = RankProgress(auto=960, ping=960, pause_until=0, entered=1, collective=NOW)
 PAUSED = RankProgress(auto=NOW, ping=960, pause_until=2000, entered=1, pause_max_s=1040)
@@ -23,20 +19,6 @@ IN_SETUP = RankProgress(auto=600, ping=None, pause_until=0, entered=600)
 
 def interrupted_at(progress, limits=LIMITS):
     return next((now for now in range(3000) if check_hang(progress, now, limits, with_ping=True).soft), OFF)
-
-
-def sampled(*pages, connected=True, **directive):
-    slots = [LocalSlot.new(Slot(f"n0/{index}"), index, 1, 0.0) for index in range(len(pages))]
-    for local in slots:
-        local.change(stage=Stage.RUNNING, round=0)
-    seats = tuple(SlotAssignment(local.slot, 1, rank) for rank, local in enumerate(slots))
-    order = Directive(0, Phase.RUN, seats, **{"world_size": len(slots), **directive})
-    by_slot = {local.slot: page for local, page in zip(slots, pages, strict=True)}
-    return slots, sample(slots, by_slot, order, LIMITS, NOW, connected=connected)
-
-
-def is_covered(*pages, **options):
-    return sampled(*pages, **options)[0][0].waited_until == NOW
 
 
 def test_the_setup_timeout_applies_until_the_first_ping():

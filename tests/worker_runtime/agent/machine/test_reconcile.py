@@ -6,7 +6,7 @@ from perdure.protocol.checkpoints import SaveId
 from perdure.protocol.messages.agent_rank import CancelSaves, Enter, Entered, Interrupt, Ready, Returned
 from perdure.protocol.messages.controller_agent import Directive, Phase
 
-from .test_machine import S0, S1, SETTINGS, machine, run_order, running, sent
+from .driving import S0, S1, SETTINGS, machine, run_order, running, sent
 
 FIRST, SECOND, THIRD = (SaveId(step, 7, 0) for step in (10, 20, 30))
 

@@ -7,7 +7,7 @@ from perdure.protocol.messages.controller_agent import Report
 from perdure.protocol.reports.position import Operation, Position
 from perdure.worker_runtime.agent.machine.actions import LocateRank
 
-from .test_machine import S0, S1, kinds, run_order, running, stuck
+from .driving import S0, S1, kinds, run_order, running, stuck
 
 HERE = Position("train.py:7", "step", "", (Operation("1", "dp", "all_reduce", 9, ((0, 1, 1),)),))
 

@@ -7,7 +7,7 @@ from perdure.protocol.messages.controller_agent import Directive, Phase
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent.machine.actions import KillProcess
 
-from .test_machine import S0, kinds, lines_of, run_order, running
+from .driving import S0, kinds, lines_of, run_order, running
 
 STEP = Recovering("the abort", elapsed_s=1.0)
 

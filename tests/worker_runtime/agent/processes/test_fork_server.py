@@ -15,7 +15,6 @@ import trio
 import trio.testing
 
 from perdure.protocol.control.script_requests import SCRIPT_SAVE
-from perdure.protocol.names import Slot
 from perdure.worker_runtime.agent.processes import fork_server, tree
 from perdure.worker_runtime.agent.processes.fork_child import target_of
 from perdure.worker_runtime.agent.processes.fork_server import ForkServer
@@ -24,10 +23,10 @@ from perdure.worker_runtime.agent.processes.rank_process import finish, kill, sp
 from perdure.worker_runtime.agent.processes.reaper import children
 
 from ....mentions import Mentions
+from .exits import SLOT, end_of
 
 Run = Callable[[Callable[[], Any]], Any]
 Until = Callable[[Callable[[], bool]], Awaitable[None]]
-SLOT = Slot("n0/0")
 
 
 def preloading(*modules: str) -> Preload:
@@ -70,16 +69,6 @@ sys.stderr.write(json.dumps({
     "stderr": [sys.stderr.line_buffering, sys.stderr.errors],
 }))
 """
-
-
-async def end_of(
-    command: list[str], env: dict[str, str], server: ForkServer | None, generation: int = 1
-) -> tuple[int, str]:
-    process = await spawn(command, SLOT, generation, env, fork_server=server)
-    assert process.forked == (server is not None)
-    code = await wait_exit(process)
-    await finish(process, 0.1)
-    return code, process.stderr.text()
 
 
 @pytest.mark.parametrize("flags", [(), ("-u",), ("-m",), ("-u", "-m")])

@@ -7,7 +7,7 @@ import trio
 from perdure.worker_runtime.agent.processes.fork_server import ForkServer
 from perdure.worker_runtime.agent.processes.preload import Preload, PreloadStep
 
-from .test_fork_server import end_of
+from .exits import end_of
 
 
 def test_a_preloaded_module_sees_the_arguments(run, env, tmp_path):

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from ....faults.test_integrations import _preload  # noqa: F401  # its template has imported transformers
+from ....faults.decorated_trainers import _preload  # noqa: F401  # its template has imported transformers
 from ....warm import run_warm
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("integrations")]

@@ -1,7 +1,7 @@
 """What a healthy step pays for rescues, and that a cheap record still refuses a changed state."""
 
 from itertools import count
-from unittest.mock import MagicMock, Mock
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -9,64 +9,11 @@ import torch
 from torch import nn
 
 import perdure
-from perdure.protocol.config.knobs import parse
-from perdure.protocol.messages.agent_rank import Enter
-from perdure.protocol.reports.risk import RiskReport
-from perdure.protocol.settings import KNOBS, Settings
 from perdure.worker_runtime.own_loop import inferred_steps
-from perdure.worker_runtime.rank.interrupt import FunctionCall, NoAbort
 from perdure.worker_runtime.rank.rescue import assembled, updates, watching
-from perdure.worker_runtime.rank.rescue.rescuing import RescueServices, Rescuing
 
 from ....mentions import Mentions
-
-
-class Rank:
-    """One rank, and the state function of its integration."""
-
-    def __init__(self, rescue="on", layers=1, **entries):
-        self.model = nn.Sequential(*(nn.Linear(2, 2) for _ in range(layers)))
-        self.optimizer = torch.optim.SGD(self.model.parameters(), momentum=0.9)
-        self.entries = {"model": self.model, "optimizer": self.optimizer, **entries}
-        self.step = 0
-        self.records = 0
-        self.warnings = []
-        self.sent = []
-        self.checkpoints = MagicMock()
-        settings = Settings(rescue=parse(KNOBS["rescue"], rescue))
-        enter = Enter(0, 0, 1, 0, 1, "", 0, "job", settings=settings, resume=Mock())
-        services = RescueServices(self.sent.append, Mock(), self.warnings.append, self.checkpoints, MagicMock())
-        self.rescuing = Rescuing(enter, FunctionCall(0, NoAbort(), Mock()), services, Mock(), Mock(), Mock())
-
-    def __call__(self):
-        self.records += 1
-        return self.entries
-
-    def assemble(self, entries):
-        return entries
-
-    def train(self, steps, before=id, after=id):
-        for _ in range(steps):
-            self.step += 1
-            before(self)
-            for parameter in self.model.parameters():
-                parameter.grad = torch.ones_like(parameter)
-            with self.rescuing.update(self.step, self):
-                self.optimizer.step()
-                after(self)
-        return self
-
-    @property
-    def reports(self):
-        return [message for message in self.sent if isinstance(message, RiskReport)]
-
-    @property
-    def causes(self):
-        return list(self.reports[-1].gaps.values())
-
-    @property
-    def updates(self):
-        return self.rescuing._updates
+from .rescuing_rank import Rank
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from perdure.worker_runtime.rank.rescue.risk_reporter import FIRST_STEPS
 from perdure.worker_runtime.rank.rescue.state_backups import Replica
 
 from ....mentions import Mentions
-from .test_rescuing_cost import Rank
+from .rescuing_rank import Rank
 
 
 def test_the_report_waits_for_the_standbys_and_is_repeated_only_after_a_change():

@@ -20,7 +20,7 @@ from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import Resume, SaveEvent, Tier, checkpoint_digest
 from perdure.protocol.reports.rescue import RescueOrder
 
-from ...own_loop.test_inferred_steps import Trainer
+from ...own_loop.trainer import Trainer
 
 pytestmark = pytest.mark.slow
 

@@ -11,10 +11,11 @@ import torch
 from torch.utils.data import DataLoader
 
 import perdure
-from perdure.worker_runtime.rank.reuse.data_loaders import BUILT
-from perdure.worker_runtime.training.data.histories import LoaderHistories, patch_dataloader
+from perdure.worker_runtime.training.data.histories import LoaderHistories
 
-from .test_loader import Augmented, Buckets, check_resumes, noise, seed
+from .resuming import Augmented, Buckets, check_resumes, noise, seed
+from .wrappers import Doubling, Prefetcher
+from .wrappers import _end_workers as _end_workers
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:This DataLoader will create")]
 
@@ -23,26 +24,6 @@ STORED = Path(__file__).parents[3] / "stored"
 
 def persistent(kind=DataLoader, workers=1):
     return kind(Augmented(), 2, shuffle=True, num_workers=workers, persistent_workers=True)
-
-
-class Prefetcher:
-    """Is one batch ahead, and draws random numbers for each."""
-
-    def __init__(self, source):
-        self.source = source
-
-    def __iter__(self):
-        batches = (batch + noise() for batch in self.source)
-        held = next(batches)
-        for batch in batches:
-            yield held
-            held = batch
-        yield held
-
-
-class Doubling(DataLoader):
-    def __iter__(self):
-        return (2 * batch for batch in super().__iter__())
 
 
 def in_closure():
@@ -78,14 +59,6 @@ WRAPPERS = {
     "accelerate": lambda: pytest.importorskip("accelerate.data_loader").prepare_data_loader(persistent()),
     "fabric": lambda: pytest.importorskip("lightning.fabric.wrappers")._FabricDataLoader(persistent()),
 }
-
-
-@pytest.fixture(autouse=True)
-def _end_workers():
-    patch_dataloader()
-    yield
-    for loader in list(BUILT.values()):
-        loader._iterator = None
 
 
 @pytest.mark.parametrize("kind", WRAPPERS)

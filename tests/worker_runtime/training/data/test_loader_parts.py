@@ -16,7 +16,7 @@ from perdure.checkpoint_io.state.walk.worker_copies import WorkerCopy
 from perdure.worker_runtime.training.data.loader_parts import LoaderParts
 from perdure.worker_runtime.training.state.changes import Changes
 
-from .test_loader import Augmented, Stream, check_resumes
+from .resuming import Augmented, Stream, check_resumes
 
 
 class Noise:

@@ -3,7 +3,6 @@
 import itertools
 import json
 import os
-import re
 import subprocess
 import sys
 import tempfile
@@ -19,12 +18,7 @@ from perdure.worker_runtime.training.data import replay
 
 from ....integrations.extra_packages import python_path
 from ....suites import in_release
-
-
-def manual_example():
-    manual = (Path(__file__).parents[4] / "docs" / "state.md").read_text()
-    (example,) = re.findall(r"```python\n(.*?)```", manual, re.DOTALL)
-    return example
+from .manual import manual_example
 
 
 @pytest.mark.parametrize("step", [100, pytest.param(100_000, marks=pytest.mark.slow)])

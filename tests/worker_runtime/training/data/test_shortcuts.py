@@ -13,8 +13,8 @@ from torch.utils.data import DataLoader
 
 import perdure
 
-from .test_histories import Doubling, Prefetcher, _end_workers  # noqa: F401
-from .test_loader import noise, seed
+from .resuming import noise, seed
+from .wrappers import Doubling, Prefetcher, _end_workers  # noqa: F401
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:This DataLoader will create")]
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from .test_steps import Run, build, update, weights
+from .runs import Run, build, update, weights
 
 
 def stopping_early(round, *, skips_batches=False):

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from .test_steps import Run, build, update, weights
+from .runs import Run, build, update, weights
 
 SAMPLES = torch.arange(24.0).view(8, 3) / 24
 

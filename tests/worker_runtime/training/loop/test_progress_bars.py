@@ -5,7 +5,7 @@ import io
 import pytest
 from tqdm.auto import tqdm
 
-from .test_steps import Run, build, update
+from .runs import Run, build, update
 
 
 def bar_of(items=None, **options):

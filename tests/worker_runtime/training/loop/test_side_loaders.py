@@ -6,7 +6,7 @@ from torch.utils.data import DataLoader
 
 import perdure
 
-from .test_steps import Run, build, update, weights
+from .runs import Run, build, update, weights
 
 
 def wrapped():

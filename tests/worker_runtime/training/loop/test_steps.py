@@ -1,13 +1,11 @@
 """`round.steps` in one process, with checkpoints in memory. tests/faults/test_loop.py has the real jobs."""
 
-import copy
 import gc
 import json
 import pickle
 import sys
 import weakref
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -17,87 +15,10 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau, StepLR
 from torch.utils.data import DataLoader, DistributedSampler
 
 import perdure
-from perdure.protocol.settings import Settings
 from perdure.worker_runtime.resume_check.check import current_check
 from perdure.worker_runtime.training.loop.long_work import Evaluations
 
-
-def dump(entry):
-    if hasattr(entry, "state_dict"):
-        return copy.deepcopy(entry.state_dict())
-    return {key: dump(each) for key, each in entry.items()} if isinstance(entry, dict) else copy.deepcopy(entry)
-
-
-def load(state, saved):
-    for key, each in saved.items():
-        if hasattr(state.get(key), "load_state_dict"):
-            state[key].load_state_dict(each)
-        elif isinstance(state.get(key), dict):
-            load(state[key], each)
-        else:
-            state[key] = each
-
-
-class Run:
-    """Calls a training function, and is its checkpointer, for which every step is due."""
-
-    def __init__(self, train, saved=None, step=None):
-        self.saved, self.last, self.postponed, self.checks = {} if saved is None else saved, [], [], 0
-        self._step = step
-
-        @perdure.resilient
-        def call(round):
-            round.settings = Settings(save="/unused", save_interval=1)
-            save = SimpleNamespace(epoch=round.attempt_id - 1, step=step)
-            round.resume = step and SimpleNamespace(step=step, save=save, world_size=1)
-            torch.manual_seed(0)
-            return train(round)
-
-        with patch.object(perdure.Round, "checkpointer", self):
-            self.result = call()
-
-    def restore(self, state):
-        if self._step:
-            saved = copy.deepcopy(self.saved[self._step])
-            if "changes" in saved["perdure"]:
-                state["perdure"]["changes"].prepare(saved["perdure"]["changes"]["record"])
-            load(state, saved)
-        return self._step
-
-    @property
-    def restorer(self):
-        def read(state, **_):
-            load(state, {key: self.saved[self._step][key] for key in state})
-
-        return SimpleNamespace(read=read, note_options=lambda state: None)
-
-    def check(self, state):
-        self.checks += 1
-
-    def due(self, step):
-        return True
-
-    def postpone(self, step):
-        self.postponed.append(step)
-
-    def save(self, step, state, last=False):
-        self.saved.setdefault(step, dump(state))
-        self.last += [step] * last
-
-
-def build(kind=torch.optim.Adam, **options):
-    model = nn.Sequential(nn.Linear(3, 4), nn.Dropout(0.2), nn.Linear(4, 3))
-    return model, kind(model.parameters(), lr=0.1, **options), DataLoader(torch.randn(10, 3), 2, shuffle=True)
-
-
-def update(model, optimizer, batch):
-    optimizer.zero_grad()
-    model(batch).square().mean().backward()
-    optimizer.step()
-
-
-def weights(*models):
-    return [each.tolist() for model in models for each in model.parameters()]
+from .runs import Run, build, update, weights
 
 
 def epochs(round):

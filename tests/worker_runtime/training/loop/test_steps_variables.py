@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from perdure.checkpoint_io.restore.plan import StateMismatch
 from perdure.worker_runtime.training.state.variables import LoopVariables
 
-from .test_steps import Run
+from .runs import Run
 
 best = 0.5
 

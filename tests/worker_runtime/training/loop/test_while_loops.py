@@ -6,7 +6,7 @@ import textwrap
 import pytest
 import torch
 
-from .test_steps import Run, build, update, weights
+from .runs import Run, build, update, weights
 
 SCRIPT = """
 model, optimizer, loader = build()

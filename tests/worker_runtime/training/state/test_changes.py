@@ -9,7 +9,7 @@ from perdure import checkpoint_io
 from perdure.worker_runtime.training.state.changes import Changes
 from perdure.worker_runtime.training.state.state import state_with
 
-from ....checkpoint_io.restore.test_target import App, equal, saved  # noqa: F401
+from ....checkpoint_io.restore.sample_targets import App, equal, saved  # noqa: F401
 
 # ruff: noqa: F811
 

@@ -6,24 +6,9 @@ import pytest
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.reports.node_health import HealthFinding, Problem
-from perdure.protocol.reports.rescue import RescueOffer
 
-from ...harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
-
-
-def start(**settings):
-    return SavingHarness((1, 1, 1), msgspec.structs.replace(BOTH, **settings)).open()
-
-
-def offer(job, *slots, **fields):
-    for slot in slots or job.seats:
-        job.report(slot, rescue=RescueOffer(job.index, **fields))
-
-
-def leave(job):
-    for slot, state in job.states.items():
-        job.states[slot] = msgspec.structs.replace(state, rescue=None)
-    job.settle()
+from ...harness_with_saves import DURABLE, LOCAL
+from .rescues import leave, offer, start
 
 
 def rescue(job, step):

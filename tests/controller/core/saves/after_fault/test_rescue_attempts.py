@@ -7,19 +7,7 @@ import pytest
 from perdure.protocol.checkpoints import SaveEvent, ShardFailure, StagedShard
 
 from ...harness_with_saves import DURABLE, LOCAL, SavingHarness
-from .test_rescue import leave, offer, start
-
-SURVIVORS = ("n0/0", "n2/0")
-BACKUP = {"step": 7, "backups": ((1, 7),)}
-
-
-def order_of(job):
-    return job.order("n0").rescue
-
-
-def fail(job, step, failure, rank=1):
-    report = job.save_report(job.save(step), SaveEvent.FAILED, LOCAL, rank, f"host{rank}", failure=failure, alone=True)
-    job.report_saves(f"n{rank}", report)
+from .rescues import BACKUP, SURVIVORS, fail, leave, offer, order_of, start
 
 
 def test_the_survivors_leave_once_the_step_is_written():

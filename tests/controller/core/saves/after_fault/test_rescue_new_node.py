@@ -5,8 +5,7 @@ import pytest
 from perdure.protocol.checkpoints import SaveEvent
 
 from ...harness_with_saves import DURABLE, LOCAL
-from .test_rescue import offer, start
-from .test_rescue_attempts import BACKUP, SURVIVORS, order_of
+from .rescues import BACKUP, SURVIVORS, offer, order_of, start
 
 
 def replaced(**settings):

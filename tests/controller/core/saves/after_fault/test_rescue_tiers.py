@@ -6,8 +6,7 @@ from perdure.protocol.checkpoints import ShardFailure
 
 from .....mentions import Mentions
 from ...harness_with_saves import DURABLE, LOCAL
-from .test_rescue import leave, offer, start
-from .test_rescue_attempts import fail, order_of
+from .rescues import fail, leave, offer, order_of, start
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,49 @@
+"""Drives a job through an operator's rollback."""
+
+from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.control.operator_request import Action
+
+from ..harness_with_operator import OperatedHarness
+
+
+def trained(steps=(10, 20, 30), **knobs):
+    core = OperatedHarness(**knobs).open()
+    for step in steps:
+        core.published(step)
+    core.report("n0/0", step=35)
+    return core
+
+
+def ask(core, step):
+    """Ask for a rollback, and let the ranks find its checkpoint intact."""
+    core.ask(Action.ROLLBACK, step=step)
+    core.reply(35, 35)
+
+
+def reenter(core):
+    assert core.phase is JobPhase.PLANNING
+    core.gate(*core.states)
+    for slot in core.seats:
+        core.report(slot, step=-1)
+    core.enter(*core.seats)
+
+
+def come_back(core):
+    """Let the ranks enter the next round and finish a step."""
+    reenter(core)
+    core.reply(-1, -1)
+
+
+def roll_back(core, step, *, is_recorded=True):
+    ask(core, step)
+    come_back(core)
+    assert core.outcome() is None
+    core.stored = core.orders("n0").training if is_recorded else None
+    core.take_stock("n0", included_step=step)
+
+
+def next_attempt(core, **knobs):
+    later = OperatedHarness(core.orders("n0").training, **knobs)
+    committed = (each.save for each in core.state.saves.records.values() if each.durable_is_good)
+    later.stock["n0"] = [later.found(0, save=save) for save in committed]
+    return later.open()

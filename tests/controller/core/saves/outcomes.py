@@ -1,0 +1,21 @@
+"""Runs a job with checkpoints to its exit code."""
+
+from msgspec.structs import replace
+
+from perdure.protocol.messages.controller_agent import Stage
+
+from ..harness_with_saves import BOTH, SavingHarness
+
+
+def running(**settings):
+    return SavingHarness((1, 1), replace(BOTH, **settings)).open()
+
+
+def code_after(core, step, left=False):
+    for slot in core.seats:
+        core.report(slot, step=step)
+    core.returns(*core.seats, left=left)
+    for slot, state in core.states.items():
+        core.report(slot, stage=Stage.OUTSIDE, functions=state.functions + 1)
+        core.gone(slot, 0)
+    return core.finished.code
