@@ -140,8 +140,9 @@ ONE_AT_A_TIME = ("netns", "slurm")
 
 
 def add_implied_markers(item: pytest.Item) -> None:
-    if marker := OF_FOLDER.get(item.path.parent.name):
-        item.add_marker(marker)
+    for folder, marker in OF_FOLDER.items():
+        if item.path.is_relative_to(Path(__file__).with_name(folder)):
+            item.add_marker(marker)
     parameters = getattr(getattr(item, "callspec", None), "params", {})  # pytest lists these among the fixtures
     for fixture in set(item.fixturenames) - set(parameters):
         for marker in OF_FIXTURE.get(fixture, ()):

@@ -5,7 +5,8 @@ and the fields are its keys in `perdure.jsonl`. Both are public and never change
 in a paragraph that starts with `Action:`, what the user should do. `docs/log.md` is generated from these docstrings.
 
 The console is written for a user who has read no manual. An event therefore also declares how the console shows it
-(`shown_as`, `is_routine`, `brief`), and its text follows these rules, which `tests/faults/test_console.py` checks:
+(`shown_as`, `is_routine`, `brief`), and its text follows these rules, which `tests/faults/operating/test_console.py`
+checks:
 
 - The console says each thing once.
 - The controller and the agents do not know whether a framework, perdure's loop or the user's own code drives the

@@ -35,6 +35,9 @@ from ..cpu_sharing import ALONE_BELOW_S, reserve_cpu
 from ..warm import LightPopen, WarmPopen
 from .processes import Key, command_of, is_zombie, kill_all_with, lives, processes_with, shared_memory, signal_all_with
 
+KITS = Path(__file__).parent
+"""The directory of the modules that test trainers import."""
+
 T = TypeVar("T")
 
 DEADLINE_S = 120.0
@@ -210,7 +213,7 @@ class Job:
             **kept,
             "FAULTS_MARK": self.mark,
             "FAULTS_FOLDER": str(folder),
-            "PYTHONPATH": os.pathsep.join([str(Path(__file__).parent), *filter(None, [kept.get("PYTHONPATH")])]),
+            "PYTHONPATH": os.pathsep.join([str(KITS), *filter(None, [kept.get("PYTHONPATH")])]),
             "TMPDIR": self._temporary,
             "TORCHINDUCTOR_CACHE_DIR": str(folder / "inductor"),  # created when an optimizer is used
             "OMP_NUM_THREADS": "1",

@@ -1,4 +1,4 @@
-"""The rerun state machine in a Megatron-style loop. For whole jobs, see tests/faults/test_results.py."""
+"""The rerun state machine in a Megatron-style loop. For whole jobs, see tests/faults/detection/test_results.py."""
 
 import sys
 import weakref

@@ -96,7 +96,7 @@ def test_each_way_to_use_a_name_is_found(code):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_the_installed_torch_has_the_declared_names():
-    """The frameworks' names are checked by every job in tests/faults/test_integrations.py."""
+    """The frameworks' names are checked by every job in tests/faults/adapters/test_integrations.py."""
     import torch
 
     from perdure.worker_runtime.collectives.compatibility import watched

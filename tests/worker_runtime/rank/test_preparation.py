@@ -1,4 +1,4 @@
-"""What a hot spare does while it waits. `tests/faults/test_spare_preparation.py` has a real job."""
+"""What a hot spare does while it waits. `tests/faults/restarts/test_spare_preparation.py` has a real job."""
 
 import os
 import sys

@@ -1,4 +1,7 @@
-"""`SeenSamples` detects a data loader that was not restored. For whole jobs, see tests/faults/test_results.py."""
+"""`SeenSamples` detects a data loader that was not restored.
+
+For whole jobs, see tests/faults/detection/test_results.py.
+"""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Reruns and their reports on a single rank. For several ranks, see tests/faults/test_results.py."""
+"""Reruns and their reports on a single rank. For several ranks, see tests/faults/detection/test_results.py."""
 
 import random
 from collections import UserDict

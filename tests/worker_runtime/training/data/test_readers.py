@@ -1,4 +1,4 @@
-"""Which values of a state count as a reader's position. tests/faults/test_whole_resume.py has the real jobs."""
+"""Which values of a state count as a reader's position. tests/faults/resumes/test_whole_resume.py has the real jobs."""
 
 import itertools
 import pickle

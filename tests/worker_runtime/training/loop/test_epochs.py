@@ -1,4 +1,4 @@
-"""`round.epochs` in one process. tests/faults/test_script_loops.py has the real jobs."""
+"""`round.epochs` in one process. tests/faults/loops/test_script_loops.py has the real jobs."""
 
 from types import SimpleNamespace
 

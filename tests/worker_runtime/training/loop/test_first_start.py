@@ -1,4 +1,7 @@
-"""Which starts from step 0 count as a script's own resume. tests/faults/test_script_loops.py has the real jobs."""
+"""Which starts from step 0 count as a script's own resume.
+
+tests/faults/loops/test_script_loops.py has the real jobs.
+"""
 
 import pytest
 

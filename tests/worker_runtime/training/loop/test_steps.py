@@ -1,4 +1,4 @@
-"""`round.steps` in one process, with checkpoints in memory. tests/faults/test_loop.py has the real jobs."""
+"""`round.steps` in one process, with checkpoints in memory. tests/faults/loops/test_loop.py has the real jobs."""
 
 import gc
 import json

@@ -1,4 +1,4 @@
-"""The variables that a script passes to a loop by name. tests/faults/test_script_loops.py has the real jobs."""
+"""The variables that a script passes to a loop by name. tests/faults/loops/test_script_loops.py has the real jobs."""
 
 from types import SimpleNamespace
 

@@ -1,0 +1,39 @@
+"""torchtitan 0.4's own entry point, attached from the command line. test_integrations.py tests version 0.2."""
+
+import pytest
+
+from perdure.protocol.exit_codes import ExitCode
+
+from ...gpu.machines import CudaPopen
+from ...gpu.scripts import GpuScript, TorchtitanPopen, assert_no_memory_left
+from ...suites import in_release
+from ..framework_scripts import SCRIPTS
+
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("torchtitan")]
+
+RECIPE = "torchtitan_recipe"
+FAULTS = {"step 5": "raise 1", "step 8": "kill 1", "step 9": "preempt 0"}
+
+
+class RecipePopen(TorchtitanPopen):
+    imports = (*CudaPopen.imports, RECIPE)
+    packages = "cuda/torchtitan-0.4"
+
+
+@pytest.mark.parametrize("version", [None, in_release("0.9.0")])
+def test_the_unedited_trainer_survives_faults_and_a_stop_exactly(launch, tmp_path, gpus, version, pytestconfig):
+    """An unknown version gets the fallback level."""
+    run = GpuScript(
+        launch, tmp_path, gpus, "torchtitan_recipe", popen=RecipePopen, **{"version": version} if version else {}
+    )
+    if pytestconfig.getoption("--cold"):
+        run.env["PYTHONPATH"] += f":{SCRIPTS / 'cold_torchtitan'}"
+    run.command = [RecipePopen.python, "-m", "torchtitan.train", f"--module={RECIPE}", "--config=tiny"]
+    job = run.run_job(FAULTS, ExitCode.TERMINATED, framework="torchtitan")
+    assert ("fallback level" if version else "exact level") in str(job.log())
+    stopped = run.last_step()
+    assert run.first_steps()[:2] == [1, 5]
+    run.run_job({}, framework="torchtitan")
+    assert run.first_steps() == [stopped + 1]
+    assert run.digests() == run.run_alone()
+    assert_no_memory_left(job)

@@ -1,0 +1,100 @@
+"""A launch with other arguments that gets a finished training's model is warned of that."""
+
+import os
+import sys
+
+import pytest
+
+from perdure.cli.launch.framework_option import attached
+
+from ...mentions import Mentions
+from ..decorated_trainers import _preload  # noqa: F401
+from ..framework_scripts import OFFLINE
+
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
+
+HEAD = """
+import os, sys, torch, perdure
+from pathlib import Path
+from torch.utils.data import DataLoader
+
+os.chdir(Path(__file__).parent)
+torch.manual_seed(0)
+data = [{"x": row} for index, row in enumerate(torch.randn(12, 3)) if f"--fold={index % 3}" not in sys.argv]
+"""
+LOOP = """
+torch.distributed.init_process_group("gloo")
+model = torch.nn.Linear(3, 1)
+optimizer = torch.optim.SGD(model.parameters())
+for epoch, batches in perdure.epochs(2, loader=DataLoader(data, 4, shuffle=True), model=model, optimizer=optimizer):
+    for batch in batches:
+        optimizer.zero_grad()
+        model(batch["x"]).sum().backward()
+        optimizer.step()
+"""
+HUGGINGFACE = """
+from transformers import Trainer, TrainingArguments
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).sum()}
+
+class OwnSaves(Trainer):
+    def _save_checkpoint(self, *args, **kwargs):
+        super()._save_checkpoint(*args, **kwargs)
+
+kind = OwnSaves if "--level=fallback" in sys.argv else Trainer
+kind(Model(3, 1), TrainingArguments("out", max_steps=4, use_cpu=True), train_dataset=data).train()
+"""
+LIGHTNING = """
+import lightning.pytorch as pl
+
+class Model(pl.LightningModule):
+    def training_step(self, batch):
+        return self.layer(batch["x"]).sum()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters())
+
+class OwnLoads(pl.strategies.SingleDeviceStrategy):
+    def load_checkpoint(self, *args, **kwargs):
+        return super().load_checkpoint(*args, **kwargs)
+
+model = Model()
+model.layer = torch.nn.Linear(3, 1)
+strategy = OwnLoads() if "--level=fallback" in sys.argv else "auto"
+pl.Trainer(max_epochs=2, accelerator="cpu", strategy=strategy, logger=False).fit(model, DataLoader(data, 4))
+"""
+BODIES = {"loop": LOOP, "huggingface": HUGGINGFACE, "lightning": LIGHTNING}
+
+
+@pytest.mark.parametrize(
+    ("framework", "level"),
+    [
+        *((framework, "exact") for framework in BODIES),
+        *(pytest.param(framework, "fallback", marks=pytest.mark.release) for framework in ("huggingface", "lightning")),
+    ],
+)
+def test_another_fold_gets_the_earlier_model_with_a_warning(launch, tmp_path, framework, level):
+    script = tmp_path / "folds.py"
+    script.write_text(f"{HEAD}{BODIES[framework]}Path('evaluated').touch()")
+    evaluated = tmp_path / "evaluated"
+    options = {"nproc": 2 if framework == "loop" else 1, "save": tmp_path / "saved", "exit_interval": 4}
+
+    def run(*arguments):
+        command = [sys.executable, str(script), f"--level={level}", *arguments]
+        job = launch("", command=attached(framework, command, os.environ), env=OFFLINE, torch=True, **options)
+        assert job.wait_end() == 0, job.output()
+        evaluated.unlink()
+        return job.output(), (job.run_dir / "verdict.json").read_text()
+
+    output, verdict = run("--fold=0", "--token", "hunter2")
+    assert ("fallback level" in output) == (level == "fallback")
+    assert "no step ran" not in verdict
+    assert "exit_interval" not in verdict, "the training is finished, although at a multiple of that"
+    output, verdict = run("--fold=1", "--token", "hunter3")
+    warning, last_line = [line for line in output.splitlines() if "earlier training's model" in line]
+    assert warning == Mentions("(--fold, --token)", "--save")
+    assert last_line == Mentions("code 0", "(--fold, --token)")
+    assert "no step ran" in verdict
+    assert [path for path in tmp_path.rglob("*") if path.is_file() and b"hunter" in path.read_bytes()] == []

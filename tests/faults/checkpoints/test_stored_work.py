@@ -1,0 +1,168 @@
+"""Real jobs whose checkpoints fail: a reload is called off, `last=True` writes again, and the exit code is honest."""
+
+from pathlib import Path
+
+import pytest
+
+from ...suites import in_release
+from ..operator_commands import perdure
+
+KIT = """
+import os, time, torch, perdure
+from pathlib import Path
+from perdure.checkpoint_io.format.names import saving_name
+from perdure.protocol.checkpoints import SaveId
+
+def obstruct(round, step):
+    '''Make this rank's shard fail, in a directory that is otherwise writable.'''
+    name = saving_name(SaveId(step, round.checkpointer.context.epoch, round.index))
+    Path(round.settings.save, name, f"__{round.rank}_0.distcp").mkdir(parents=True)
+"""
+
+RELOADED = """
+from types import SimpleNamespace
+from trainer_kit import step_together
+from perdure.worker_runtime.training.boundary.training import resilient_main
+
+trainings = []
+
+@resilient_main(None, {}, "Toy", trainings.append)
+def train(round):
+    def collect():
+        if round.rank == 1 and not has_flag("repaired"):
+            obstruct(round, step)
+        return state
+
+    state = {"weight": torch.zeros(2)}
+    done = round.checkpointer.restore(state) or 0
+    for step in range(done + 1, 10**6):
+        step_together(round, step)
+        state["weight"] += 1
+        round.ping(step)
+        emit("step", round, step=step, weight=state["weight"][0].item(), script=__file__)
+        if os.environ["LOOP"] == "framework":  # must_save, save, should_stop
+            trainings[-1].end_step(step, SimpleNamespace(state=collect))
+        elif round.checkpointer.due(step):
+            round.checkpointer.save(step, collect())
+        if round.index:
+            break
+        time.sleep(0.05)
+
+train()
+"""
+
+
+@pytest.mark.parametrize("loop", ["framework", in_release("only due")])
+def test_a_reload_is_called_off_until_its_code_compiles_and_its_checkpoint_is_stored(launch, tmp_path, loop):
+    job = launch(KIT + RELOADED, nproc=2, save=tmp_path / "saves", env={"LOOP": loop})
+    script = Path(job.wait_for(lambda: job.events("step")[2:], "the second step")[0].more["script"])
+    job.wait_log("running")
+    source = script.read_text()
+    script.write_text(source + "def broken(:\n")
+    code, text = perdure(job, "reload", "--run-dir", job.run_dir)
+    assert (code, "SyntaxError" in text) == (1, True), text
+    script.write_text(source)
+    code, text = perdure(job, "reload", "--run-dir", job.run_dir)
+    assert (code, "called off" in text, "rank 1 could not write" in text) == (1, True, True), text
+    job.set_flag("repaired")
+    assert perdure(job, "reload", "--run-dir", job.run_dir)[0] == 0
+    assert job.wait_end() == 0
+    steps = job.events("step", rank=0)
+    if loop == "only due":  # such a loop is ended in the step after its checkpoint
+        del steps[-2]
+    assert [(each.more["step"], each.more["weight"]) for each in steps] == [(n + 1, n + 1) for n in range(len(steps))]
+    assert steps[-1].round == 1
+
+
+SAVED_TWICE = """
+@perdure.resilient
+def train(round):
+    for step in (10, 20, 40):  # the first attempt stays local, fails on one rank, or succeeds
+        state = {"weight": torch.full((100_000,), float(step))}
+        round.ping(step)
+        if (step, round.rank) == (20, 1):
+            obstruct(round, step)
+        round.checkpointer.save(step, state)
+        saving = round.checkpointer.save(step, state, last=True)
+        emit("again", round, wrote=saving is not None and saving.wait(60))
+
+train()
+"""
+
+
+def test_last_makes_a_step_durable_whatever_happened_to_it(launch, tmp_path):
+    local = {"non_persistent_local_ckpt_dir": tmp_path / "local", "non_persistent_save_interval": 10}
+    job = launch(KIT + SAVED_TWICE, nproc=2, save=tmp_path / "saves", save_interval=20, most_recent_k=3, **local)
+    assert job.wait_end() == 0
+    assert [each.more["wrote"] for each in job.events("again", rank=0)] == [True, True, False]
+    assert sorted(each.name for each in tmp_path.glob("saves/iter_*")) == [f"iter_00000{n}0" for n in (1, 2, 4)]
+    assert perdure(job, "checkpoints", "verify", "--save", tmp_path / "saves")[0] == 0
+
+
+ENDS_LOCALLY = """
+from fractions import Fraction
+
+@perdure.resilient
+def train(round):
+    state = {"shared": torch.zeros(100_000), "own": torch.zeros(3), "sealed": Fraction(0)}
+    if round.checkpointer.restore(state) is None:
+        state = {"shared": torch.ones(100_000), "own": torch.ones(3) * round.rank, "sealed": Fraction(1, 3)}
+        obstruct(round, 5)
+        round.checkpointer.save(5, state, last=True)
+    emit("state", round, sums=[state["shared"].sum().item(), state["own"].sum().item(), str(state["sealed"])])
+    state["shared"].zero_()
+
+train()
+"""
+
+
+def test_a_job_with_no_step_left_copies_its_local_checkpoint_to_the_durable_tier(launch, tmp_path):
+    local = {"non_persistent_local_ckpt_dir": tmp_path / "local", "non_persistent_local_ckpt_algo": "atomic"}
+    local["non_persistent_save_interval"] = 100
+    for settings, code in ((local, 99), (local, 0), ({}, 0)):
+        job = launch(KIT + ENDS_LOCALLY, nproc=2, save=tmp_path / "saves", **settings)
+        assert job.wait_end() == code
+        assert job.events("state", rank=1)[0].more["sums"] == [100_000, 3, "1/3"]
+
+
+def test_a_failed_drop_in_save_that_the_script_ignores_is_no_success(launch, tmp_path):
+    (tmp_path / "file").touch()
+    source = "import torch; from perdure.checkpoint_io import async_save\n"
+    source += f"run(lambda *_: None)\nasync_save({{'w': torch.ones(2)}}, checkpoint_id='{tmp_path}/file/step')"
+    job = launch(source, nproc=1)
+    assert job.finish() == 99
+    assert "Not a directory" in job.log("ending")[0]["text"]
+
+
+DROP_IN = """
+from trainer_kit import step_together
+from perdure.checkpoint_io import async_save
+
+@perdure.resilient
+def train(round):
+    torch.distributed.init_process_group("gloo")
+    for step in range(1, 1 if round.index else 10**6):
+        step_together(round, step)
+        emit("step", round)
+        if round.must_save(step):
+            async_save({"weight": torch.ones(2)}, checkpoint_id=os.environ["TARGET"])
+        if round.should_stop(step):
+            break
+        time.sleep(0.05)
+
+train()
+"""
+
+
+@pytest.mark.release
+def test_a_reload_follows_the_outcome_of_a_drop_in_save(launch, tmp_path):
+    (tmp_path / "own").touch()
+    job = launch(KIT + DROP_IN, nproc=2, env={"TARGET": str(tmp_path / "own" / "latest")})
+    job.wait_for(lambda: job.events("step")[2:], "the second step")
+    job.wait_log("running")
+    code, text = perdure(job, "reload", "--run-dir", job.run_dir)
+    assert (code, "called off" in text) == (1, True), text
+    (tmp_path / "own").unlink()
+    assert perdure(job, "reload", "--run-dir", job.run_dir)[0] == 0
+    assert job.wait_end() == 0
+    assert (tmp_path / "own" / "latest" / ".metadata").exists()
