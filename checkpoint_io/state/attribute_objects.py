@@ -41,8 +41,8 @@ from .kinds import (
     is_stateful,
     nested_entries,
 )
+from .objects.process import is_resource
 from .subclasses import address_of, is_wrapper, plain_parts
-from .walk.process import is_resource
 
 CLASS = "__object_v1__"
 """The key that marks a saved mapping as the attributes of an object. It holds the class, or a local class's name."""

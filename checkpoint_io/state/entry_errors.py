@@ -9,7 +9,7 @@ from linecache import getline
 from traceback import walk_tb
 
 from .kinds import UnsavableState
-from .walk.process import is_local_module
+from .objects.process import is_local_module
 
 _ENTRY = "perdure_entry"
 

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from .kinds import SCALARS, attributes_of, entries_of, is_attribute_object, nested_entries
-from .walk.process import is_resource
+from .objects.process import is_resource
 
 
 class CannotUpdate(ValueError):

@@ -29,9 +29,9 @@ import xxhash
 from .attribute_objects import needs_adapter
 from .clocks import is_clock_seed
 from .kinds import SCALARS, OptionalState, entries_of
-from .walk.decoding import put, slots_of
-from .walk.graph import Graph
-from .walk.nodes import MISSING, Form, Node, is_a
+from .objects.graph import Graph
+from .objects.nodes import MISSING, Form, Node, is_a
+from .objects.slots import put, slots_of
 
 INITIAL = "__initial_v1__"
 """The top-level entry of a checkpoint that holds the digests."""

@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 from xxhash import xxh3_64_hexdigest
 
-from ...checkpoint_io.state.walk.nodes import class_of, is_a
+from ...checkpoint_io.state.objects.nodes import class_of, is_a
 from ...protocol.patching.patches import fields_of
 from ..results.fsdp import optimized_by
 from ..results.signature import local_part, signature

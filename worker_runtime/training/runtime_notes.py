@@ -1,7 +1,7 @@
 """What the adapters use of the runtime beyond the public API: facts for warnings and checks, and `restartable`."""
 
 from ...checkpoint_io.state.kinds import ResizingState
-from ...checkpoint_io.state.walk.iterators import is_iterator
+from ...checkpoint_io.state.objects.iterators import is_iterator
 from ...protocol.host.source import parsed_source
 from ..identity.output_directory import is_placeholder, note_training, refusal_in
 from ..identity.record import current as current_run

@@ -6,8 +6,8 @@ from torch import nn
 import perdure
 from perdure.checkpoint_io.state.flatten import flatten
 from perdure.checkpoint_io.state.kinds import UnsavableState
+from perdure.checkpoint_io.state.objects.graph import Graph
 from perdure.checkpoint_io.state.statefuls import unwrapped
-from perdure.checkpoint_io.state.walk.graph import Graph
 
 from ...worker_runtime.training.loop.runs import Run
 

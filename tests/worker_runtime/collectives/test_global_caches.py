@@ -314,7 +314,7 @@ def test_fp8_tables_are_reset_and_compiled_code_is_left_alone(monkeypatch: pytes
 LEAVES_STATE = """
 import gc, json, multiprocessing, types, weakref
 from perdure.checkpoint_io.state.kinds import has_plain_attributes
-from perdure.checkpoint_io.state.walk.nodes import has_slots, is_leaf
+from perdure.checkpoint_io.state.objects.nodes import has_slots, is_leaf
 
 megatron = sys.modules["megatron.core.parallel_state"] = types.ModuleType("megatron.core.parallel_state")
 megatron.destroy_model_parallel = lambda: os.write(1, b"teardown with groups: %d\\n" % dist.is_initialized())

@@ -27,9 +27,9 @@ from torch.utils.data import IterableDataset
 
 from ....checkpoint_io.random_state import launched_world_size
 from ....checkpoint_io.random_streams import reseeded
-from ....checkpoint_io.state.walk.worker_copies import WorkerCopy
 from ...rank.process_hooks import current_round
 from ...resume_check.check import Doubt, current_check
+from ..walk.worker_copies import WorkerCopy
 from .dealing import Division, division_of, global_order, length_of, order_rule
 from .histories import LoaderHistories, dataloaders_in
 from .lazy_loaders import LazyLoader

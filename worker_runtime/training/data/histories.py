@@ -20,12 +20,12 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from ....checkpoint_io.random_state import with_arrays, without_arrays
 from ....checkpoint_io.state.kinds import Bookkeeping, OptionalState
-from ....checkpoint_io.state.walk.worker_copies import WorkerCopy
 from ....protocol.formats import require_format
 from ....protocol.patching.patches import PERMANENT
 from ...collectives.method_hooks import after_method
 from ...rank.process_hooks import current_round
 from ...rank.reuse.data_loaders import BUILT, FailedRounds, note_loader
+from ..walk.worker_copies import WorkerCopy
 from .loader_parts import LoaderParts, parts_of
 from .resizing import launched_rank
 from .seeking import ReportingWorkers, can_report, is_seeking_copy, workers_of

@@ -20,8 +20,8 @@ from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from ....checkpoint_io.random_state import Streams
-from ....checkpoint_io.state.walk.nodes import HasWorkers
-from ....checkpoint_io.state.walk.worker_copies import WorkerCopy, worker_copy_of
+from ....checkpoint_io.state.objects.nodes import HasWorkers
+from ..walk.worker_copies import WorkerCopy, worker_copy_of
 from .epochs import EpochReader
 from .loader_parts import has_exact_length, samplers_of
 from .positions import Position, encoded

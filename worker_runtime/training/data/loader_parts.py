@@ -33,8 +33,8 @@ from ....checkpoint_io.random_state import (
     set_streams,
 )
 from ....checkpoint_io.state.kinds import SCALARS
-from ....checkpoint_io.state.walk.nodes import is_a, items_in, items_of
-from ....checkpoint_io.state.walk.process import ADAPTER_FIELDS, Locality, is_trained
+from ....checkpoint_io.state.objects.nodes import is_a, items_in, items_of
+from ....checkpoint_io.state.objects.process import ADAPTER_FIELDS, Locality, is_trained
 from .fingerprints import fingerprint
 
 OPTIONAL_INTERNALS = ("_indices",)

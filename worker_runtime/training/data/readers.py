@@ -34,8 +34,8 @@ from torch.utils.data import DataLoader
 from ....checkpoint_io.random_state import digest_of
 from ....checkpoint_io.random_streams import receive_text, send_text
 from ....checkpoint_io.state.kinds import OptionalState
-from ....checkpoint_io.state.walk.graph import Graph
-from ....checkpoint_io.state.walk.nodes import Form, Node, is_a, is_leaf
+from ....checkpoint_io.state.objects.graph import Graph
+from ....checkpoint_io.state.objects.nodes import Form, Node, is_a, is_leaf
 from ....protocol.formats import require_format
 from ...rank.process_hooks import current_round
 from ...rank.round import Round

@@ -22,9 +22,9 @@ from torch.utils.data import DataLoader, IterableDataset, dataloader, get_worker
 from ....checkpoint_io.host_random import state_bytes, state_tensor
 from ....checkpoint_io.random_state import with_arrays, without_arrays
 from ....checkpoint_io.state.kinds import Bookkeeping
-from ....checkpoint_io.state.walk.worker_copies import Outdated, WorkerCopy, take_back
 from ...rank.reuse.data_loaders import FailedRounds
 from ...shared.threads import is_main_thread
+from ..walk.worker_copies import Outdated, WorkerCopy, take_back
 from .loader_parts import LoaderParts
 
 OPTIONAL_INTERNALS = ("_get_iterator", "_initial_iter_for_state_dict", "_shutdown", "_tasks_outstanding")

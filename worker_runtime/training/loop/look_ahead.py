@@ -14,9 +14,9 @@ from torch.utils.data import Dataset
 
 from ....checkpoint_io.random_state import digest_of, get_state, is_generator, set_state
 from ....checkpoint_io.state.kinds import SCALARS
-from ....checkpoint_io.state.walk.decoding import put, refill, slots_of
-from ....checkpoint_io.state.walk.graph import Graph
-from ....checkpoint_io.state.walk.nodes import MISSING, WIDTH, Form, Keeper, Node, Part, class_of, is_a, items_in
+from ....checkpoint_io.state.objects.graph import Graph
+from ....checkpoint_io.state.objects.nodes import MISSING, WIDTH, Form, Keeper, Node, Part, class_of, is_a, items_in
+from ....checkpoint_io.state.objects.slots import put, refill, slots_of
 from ..data.loader import IteratorControl, ResumableLoader
 
 _Values = dict[tuple[str, Any], Any]

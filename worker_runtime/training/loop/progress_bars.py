@@ -11,7 +11,7 @@ from types import FrameType
 from typing import Any
 from weakref import WeakValueDictionary
 
-from ....checkpoint_io.state.walk.nodes import is_a
+from ....checkpoint_io.state.objects.nodes import is_a
 from ...cpython.control_flow import ForStatement, consumer
 from ...cpython.frames import assign, callers, locals_of, module_of, script_frames
 

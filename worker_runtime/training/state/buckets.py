@@ -28,7 +28,7 @@ from torch.utils._pytree import tree_map_only
 
 from ....checkpoint_io.state.attribute_objects import AttributeAdapter, References
 from ....checkpoint_io.state.kinds import SCALARS
-from ....checkpoint_io.state.walk.process import is_resource
+from ....checkpoint_io.state.objects.process import is_resource
 from ....protocol.patching.declared import DDP_BUCKETS
 from ...rank.process_hooks import current_round
 from ..data.resizing import log_once

@@ -1,7 +1,7 @@
 """`Changes`: the entry of a state that holds what training has changed in the other entries beyond their state dicts.
 
-`checkpoint_io/state/walk/` finds, records and applies the changes. This module connects that to the round: it logs what
-cannot come back when a save first sees it, and passes what a resume lacks to the check of that resume, as a doubt.
+`worker_runtime/training/walk/` finds, records and applies the changes. This module connects that to the round: it logs
+what cannot come back when a save first sees it, and passes what a resume lacks to the check of that resume, as a doubt.
 
 Much is set up lazily: a script adds its hooks in its first step, and a dataset opens its files. A change that the first
 step seems to repeat is never a reason to refuse. It stays a doubt, because a name or a length proves nothing.
@@ -23,19 +23,12 @@ from xxhash import xxh32_intdigest
 from ....checkpoint_io.format.names import named
 from ....checkpoint_io.state.garbage import collection_paused
 from ....checkpoint_io.state.kinds import LateState, entries_of, objects_in, refuse_endless_entries
+from ....checkpoint_io.state.objects.graph import Graph
+from ....checkpoint_io.state.objects.nodes import MISSING, Form, Keeper, Node, Part, class_of, is_a, is_leaf, is_same
+from ....checkpoint_io.state.objects.process import ADAPTER_FIELDS, LocalFields, Locality
+from ....checkpoint_io.state.objects.slots import slots_of
 from ....checkpoint_io.state.options import APPLY, InitialValues, dict_options, listed, override
 from ....checkpoint_io.state.values import unpacked
-from ....checkpoint_io.state.walk.decoding import slots_of
-from ....checkpoint_io.state.walk.graph import Graph
-from ....checkpoint_io.state.walk.lazy_setup import without_lazy_setup
-from ....checkpoint_io.state.walk.losses import Presence, presence_of
-from ....checkpoint_io.state.walk.nodes import MISSING, Form, Keeper, Node, Part, class_of, is_a, is_leaf, is_same
-from ....checkpoint_io.state.walk.process import ADAPTER_FIELDS, LocalFields, Locality
-from ....checkpoint_io.state.walk.record import Aspect, Loss, Record, Severity, read_record
-from ....checkpoint_io.state.walk.recording import Recorder
-from ....checkpoint_io.state.walk.restoring import Restoration
-from ....checkpoint_io.state.walk.survivors import Undo, undo, undos_of
-from ....checkpoint_io.state.walk.tracker import Tracker
 from ....protocol.settings import Settings
 from ...rank.process_hooks import current_round
 from ...rank.round import Round, scope_of
@@ -43,6 +36,13 @@ from ...resume_check.check import Doubt, current_check
 from ...resume_check.lost_changes import LostChange, describe_outcome, refuses_doubts
 from ..checkpointer import checkpointer_of
 from ..data.resizing import is_later_job, is_resized
+from ..walk.lazy_setup import without_lazy_setup
+from ..walk.losses import Presence, presence_of
+from ..walk.record import Aspect, Loss, Record, Severity, read_record
+from ..walk.recording import Recorder
+from ..walk.restoring import Restoration
+from ..walk.survivors import Undo, undo, undos_of
+from ..walk.tracker import Tracker
 from .doubts import note_lost_change
 from .restored_numbers import RestoredNumbers
 from .variables import PassedVariables

@@ -27,15 +27,15 @@ from torch import nn
 from ....checkpoint_io.restore.plan import StateMismatch
 from ....checkpoint_io.state.clocks import is_timer_start
 from ....checkpoint_io.state.kinds import LateState
+from ....checkpoint_io.state.objects.nodes import Form, is_a, is_leaf, is_same
 from ....checkpoint_io.state.options import listed, process_numbers, shown
-from ....checkpoint_io.state.walk.earlier_states import pin_differences, record_small_parts, restore_small_parts
-from ....checkpoint_io.state.walk.nodes import Form, is_a, is_leaf, is_same
-from ....checkpoint_io.state.walk.record import Loss
 from ....protocol.formats import require_format
 from ...rank.round import Round
 from ...resume_check.lost_changes import LostChange
 from ..checkpointer import checkpointer_of
 from ..data.resizing import is_later_job, is_resized, log_once, read_entry
+from ..walk.earlier_states import pin_differences, record_small_parts, restore_small_parts
+from ..walk.record import Loss
 from .changes import Changes
 from .doubts import note_lost_change, warn_of_lost_change
 from .engines import deepspeed_members

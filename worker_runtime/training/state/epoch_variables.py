@@ -15,8 +15,8 @@ from inspect import CO_VARARGS, CO_VARKEYWORDS
 from types import CodeType, FrameType, ModuleType
 from typing import Any
 
-from ....checkpoint_io.state.walk.nodes import builtin_of, is_a, is_leaf, items_in, items_of
-from ....checkpoint_io.state.walk.process import is_local_module
+from ....checkpoint_io.state.objects.nodes import builtin_of, is_a, is_leaf, items_in, items_of
+from ....checkpoint_io.state.objects.process import is_local_module
 from ...cpython.control_flow import Assignments
 from ...cpython.frames import FrameId, assign, callers, locals_of, module_of
 from ...cpython.wrappers import Wrappers

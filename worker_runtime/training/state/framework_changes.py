@@ -15,15 +15,15 @@ from typing import Any
 from torch import Tensor
 
 from ....checkpoint_io.format.names import named
+from ....checkpoint_io.state.objects.nodes import MISSING, Form, Keeper, Node, Part, Slot, is_leaf, is_same
 from ....checkpoint_io.state.options import listed, override, shown
-from ....checkpoint_io.state.walk.earlier_values import Values, assigned, changed_values
-from ....checkpoint_io.state.walk.nodes import MISSING, Form, Keeper, Node, Part, Slot, is_leaf, is_same
-from ....checkpoint_io.state.walk.record import Aspect, Loss, Record, Severity
-from ....checkpoint_io.state.walk.repeats import RepeatedHooks, Timing
-from ....checkpoint_io.state.walk.stages import StagedRestoration
 from ....protocol.formats import require_format
 from ...rank.round import Round
 from ..data.resizing import is_later_job, is_resized, log_once, read_entry
+from ..walk.earlier_values import Values, assigned, changed_values
+from ..walk.record import Aspect, Loss, Record, Severity
+from ..walk.repeats import RepeatedHooks, Timing
+from ..walk.stages import StagedRestoration
 from .changes import Changes, LocalFields, lost_change
 from .doubts import refuse_lost_change
 

@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from ....checkpoint_io.state.walk.decoding import slots_of
-from ....checkpoint_io.state.walk.graph import Graph
-from ....checkpoint_io.state.walk.nodes import MISSING, Node, class_of, is_a
-from ....checkpoint_io.state.walk.record import Action, Record, is_tagged
+from ....checkpoint_io.state.objects.graph import Graph
+from ....checkpoint_io.state.objects.nodes import MISSING, Node, class_of, is_a
+from ....checkpoint_io.state.objects.slots import slots_of
 from ...rank.failure import is_user_code
+from ..walk.record import Action, Record, is_tagged
 
 _MOST_CHANGES = 1000
 _TOLERANCE = 1e-3

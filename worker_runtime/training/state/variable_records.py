@@ -1,4 +1,4 @@
-"""Saves the values of a script's variables, with the walk that saves the changes to a state (`state/walk/`).
+"""Saves the values of a script's variables, with the walk that saves the changes to a state (`../walk/`).
 
 The variables of each frame are one dict, so a variable that has got another value is a changed entry of that dict.
 Objects that belong to the state, or to code outside the loop, get a path but are not entered.
@@ -15,19 +15,19 @@ from torch import Tensor
 from ....checkpoint_io.format.names import named
 from ....checkpoint_io.state.clocks import is_timer_start
 from ....checkpoint_io.state.kinds import PER_RANK, SCALARS, LateState, OptionalState, nested_entries
+from ....checkpoint_io.state.objects.graph import Graph
+from ....checkpoint_io.state.objects.nodes import MISSING, Form, Keeper, Node, Part, is_a, is_leaf, is_same
+from ....checkpoint_io.state.objects.process import Locality
 from ....checkpoint_io.state.options import describes_process, listed, override, process_numbers, shown
 from ....checkpoint_io.state.values import unpacked
-from ....checkpoint_io.state.walk.earlier_states import restore_small_parts
-from ....checkpoint_io.state.walk.graph import Graph
-from ....checkpoint_io.state.walk.nodes import MISSING, Form, Keeper, Node, Part, is_a, is_leaf, is_same
-from ....checkpoint_io.state.walk.process import Locality
-from ....checkpoint_io.state.walk.record import Action, Change, Loss, read_record
-from ....checkpoint_io.state.walk.recording import Recorder
-from ....checkpoint_io.state.walk.restoring import Restoration
-from ....checkpoint_io.state.walk.tracker import Tracker
 from ....protocol.formats import require_format
 from ...resume_check.lost_changes import LostChange
 from ..data.resizing import is_later_job, is_resized, log_once, read_entry
+from ..walk.earlier_states import restore_small_parts
+from ..walk.record import Action, Change, Loss, read_record
+from ..walk.recording import Recorder
+from ..walk.restoring import Restoration
+from ..walk.tracker import Tracker
 from .doubts import note_lost_change, refuse_lost_change, warn_of_lost_change
 from .variables import LoopVariables
 

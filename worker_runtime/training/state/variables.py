@@ -15,7 +15,7 @@ import numpy as np
 from torch import Tensor
 
 from ....checkpoint_io.state.kinds import nested_entries
-from ....checkpoint_io.state.walk.nodes import is_leaf
+from ....checkpoint_io.state.objects.nodes import is_leaf
 from ...cpython.frames import FrameId, assign, locals_of, script_frames
 from ...cpython.self_test import Feature, works
 

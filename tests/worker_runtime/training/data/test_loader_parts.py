@@ -12,9 +12,9 @@ import torch
 from torch.utils.data import DataLoader, Dataset, Subset
 
 import perdure
-from perdure.checkpoint_io.state.walk.worker_copies import WorkerCopy
 from perdure.worker_runtime.training.data.loader_parts import LoaderParts
 from perdure.worker_runtime.training.state.changes import Changes
+from perdure.worker_runtime.training.walk.worker_copies import WorkerCopy
 
 from .resuming import Augmented, Stream, check_resumes
 

@@ -12,9 +12,9 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import PurePath
 from typing import Any
 
+from ....checkpoint_io.state.objects.graph import Graph
+from ....checkpoint_io.state.objects.nodes import MISSING, SIZED_FORMS, Form, Node, Part, Slot, is_a, is_leaf, mark_of
 from .contents import sample_items
-from .graph import Graph
-from .nodes import MISSING, SIZED_FORMS, Form, Node, Part, Slot, is_a, is_leaf, mark_of
 from .tracker import Difference
 
 

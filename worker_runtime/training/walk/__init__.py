@@ -9,8 +9,8 @@ are saved, so constant data costs no storage, and a later job keeps the options 
 
 | Stage | Module | Its helpers |
 |---|---|---|
-| Walk the built objects | `graph` | `nodes`, `classifying`, `process` |
-| Find the differences | `tracker` | `contents`, `iterators`, `following` |
+| Walk the built objects | `checkpoint_io/state/objects/` | |
+| Find the differences | `tracker` | `contents`, `following` |
 | Decide what is saved | `recording` | `encoding`, `record`, `caches`, `lazy_setup`, `severities`, `worker_copies` |
 | Apply the record | `restoring` | `decoding` |
 | The same in a framework's order | `stages` | `repeats`, `earlier_values` |

@@ -8,10 +8,10 @@ from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from ..kinds import SCALARS
-from .decoding import put, slots_of
-from .graph import Graph
-from .nodes import MISSING, Form, Node, Slot, is_same
+from ....checkpoint_io.state.kinds import SCALARS
+from ....checkpoint_io.state.objects.graph import Graph
+from ....checkpoint_io.state.objects.nodes import MISSING, Form, Node, Slot, is_same
+from ....checkpoint_io.state.objects.slots import put, slots_of
 
 Values = dict[tuple[str, str], Any]
 """The values of changed attributes, by the path of their object and their name."""

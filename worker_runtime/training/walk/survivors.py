@@ -13,10 +13,22 @@ from collections import deque
 from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 
+from ....checkpoint_io.state.objects.graph import Graph
+from ....checkpoint_io.state.objects.nodes import (
+    MISSING,
+    Form,
+    Keeper,
+    Node,
+    Part,
+    Slot,
+    is_a,
+    is_leaf,
+    is_same,
+    items_in,
+    mark_of,
+)
+from ....checkpoint_io.state.objects.slots import put, refill, slots_of
 from .contents import are_same
-from .decoding import put, refill, slots_of
-from .graph import Graph
-from .nodes import MISSING, Form, Keeper, Node, Part, Slot, is_a, is_leaf, is_same, items_in, mark_of
 from .tracker import Difference, Tracker
 
 _WHOLE: Any = object()

@@ -10,9 +10,9 @@ from torch.utils.data import DataLoader, Dataset
 import perdure
 from perdure import checkpoint_io
 from perdure.checkpoint_io.restore.restore import StateMismatch
-from perdure.checkpoint_io.state.walk import worker_copies
+from perdure.worker_runtime.training.walk import worker_copies
 
-from ...restore.sample_targets import saved  # noqa: F401
+from ....checkpoint_io.restore.sample_targets import saved  # noqa: F401
 from .fixtures import log, strict  # noqa: F401
 from .trainers import Shift
 

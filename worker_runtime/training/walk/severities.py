@@ -2,8 +2,8 @@
 
 from typing import Any
 
+from ....checkpoint_io.state.objects.nodes import MISSING, Form, Node, Part, description
 from .encoding import Obstacle, Purpose, Unencodable
-from .nodes import MISSING, Form, Node, Part, description
 from .record import Aspect, Loss, Severity
 
 REPEAT = "repeat the change before the restore if the job resumes from a later step (see docs/state.md)"

@@ -15,15 +15,13 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from ...format.sidecar import SMALL_BYTES
-from ...random_state import get_state, is_generator
-from ..dtensors import is_dtensor, local_of
-from ..flatten import UNSAVED
-from ..kinds import PER_RANK, SCALARS, attributes_of, has_plain_attributes, nested_entries
-from ..subclasses import PLAIN_TENSOR_TYPES, address_of, is_wrapper
-from .contents import ITEMS, has_data
-from .graph import Graph
-from .nodes import (
+from ....checkpoint_io.format.sidecar import SMALL_BYTES
+from ....checkpoint_io.random_state import get_state, is_generator
+from ....checkpoint_io.state.dtensors import is_dtensor, local_of
+from ....checkpoint_io.state.flatten import UNSAVED
+from ....checkpoint_io.state.kinds import PER_RANK, SCALARS, attributes_of, has_plain_attributes, nested_entries
+from ....checkpoint_io.state.objects.graph import Graph
+from ....checkpoint_io.state.objects.nodes import (
     HOOKS,
     MISSING,
     NOT_PERSISTENT,
@@ -37,7 +35,9 @@ from .nodes import (
     items_in,
     items_of,
 )
-from .process import is_importable
+from ....checkpoint_io.state.objects.process import is_importable
+from ....checkpoint_io.state.subclasses import PLAIN_TENSOR_TYPES, address_of, is_wrapper
+from .contents import ITEMS, has_data
 from .record import Shape, Tag, TensorForm
 
 OPTIONAL_INTERNALS = ("_base",)

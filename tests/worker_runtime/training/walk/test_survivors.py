@@ -3,8 +3,8 @@
 import torch
 from torch import nn
 
-from perdure.checkpoint_io.state.walk.survivors import undo
 from perdure.worker_runtime.training.state.changes import Changes
+from perdure.worker_runtime.training.walk.survivors import undo
 
 from .fixtures import log  # noqa: F401
 from .trainers import LazySetup

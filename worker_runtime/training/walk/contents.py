@@ -15,13 +15,13 @@ import torch
 from torch import Tensor
 from xxhash import xxh3_64_intdigest
 
-from ...format.sidecar import SMALL_BYTES
-from ...random_state import digest_of, get_state
-from ..comparing import blocks_of, bytes_of, sample_of
-from ..dtensors import local_of
-from ..subclasses import PLAIN_TENSOR_TYPES, address_of, plain_parts
-from .iterators import position_of
-from .nodes import Form, Node, builtin_of, class_of, is_a, is_same, items_in, items_of
+from ....checkpoint_io.format.sidecar import SMALL_BYTES
+from ....checkpoint_io.random_state import digest_of, get_state
+from ....checkpoint_io.state.comparing import blocks_of, bytes_of, sample_of
+from ....checkpoint_io.state.dtensors import local_of
+from ....checkpoint_io.state.objects.iterators import position_of
+from ....checkpoint_io.state.objects.nodes import Form, Node, builtin_of, class_of, is_a, is_same, items_in, items_of
+from ....checkpoint_io.state.subclasses import PLAIN_TENSOR_TYPES, address_of, plain_parts
 
 ITEMS = 200_000
 """Of a longer container, only the length and a sample are compared, and a change cannot be saved."""

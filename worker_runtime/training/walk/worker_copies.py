@@ -13,11 +13,12 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from ..kinds import Bookkeeping
+from ....checkpoint_io.state.kinds import Bookkeeping
+from ....checkpoint_io.state.objects.nodes import MISSING, Form, Keeper, Node, Part, is_a
+from ....checkpoint_io.state.objects.process import ADAPTER_FIELDS, Locality, is_trained
+from ....checkpoint_io.state.objects.slots import put, refill
 from .contents import has_data
-from .decoding import copy_into, put, refill
-from .nodes import MISSING, Form, Keeper, Node, Part, is_a
-from .process import ADAPTER_FIELDS, Locality, is_trained
+from .decoding import copy_into
 from .tracker import Difference, Tracker
 
 KEPT_BYTES = 16 << 20

@@ -11,9 +11,9 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 from perdure import ResumableLoader
-from perdure.checkpoint_io.state.walk import contents
-from perdure.checkpoint_io.state.walk.nodes import Keeper
+from perdure.checkpoint_io.state.objects.nodes import Keeper
 from perdure.worker_runtime.training.state.changes import Changes
+from perdure.worker_runtime.training.walk import contents
 
 from .snapshots import python_calls, settled, snapshot
 

@@ -6,7 +6,17 @@ The estimate goes by names and lengths, so it may spare a resume its refusal, bu
 import enum
 from typing import Any
 
-from .nodes import MISSING, SIZED_FORMS, Form, Node, Part, description, is_a, is_leaf, is_same
+from ....checkpoint_io.state.objects.nodes import (
+    MISSING,
+    SIZED_FORMS,
+    Form,
+    Node,
+    Part,
+    description,
+    is_a,
+    is_leaf,
+    is_same,
+)
 from .record import Aspect, Loss, Severity, is_tagged
 from .tracker import Tracker, describe_hooks, hooks_of
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from torch import nn
 
-from .nodes import MISSING, Form, Node, Part, Slot, is_a
+from ....checkpoint_io.state.objects.nodes import MISSING, Form, Node, Part, Slot, is_a
 from .record import Record
 from .tracker import Difference, Tracker
 

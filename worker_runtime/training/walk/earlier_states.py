@@ -6,7 +6,7 @@ set-up, so it would not undo a change that a later step had undone itself. `pin_
 
 from typing import Any
 
-from .nodes import Form, Keeper, is_leaf
+from ....checkpoint_io.state.objects.nodes import Form, Keeper, is_leaf
 from .record import Loss, read_record
 from .recording import Recorder
 from .restoring import Restoration

@@ -17,13 +17,14 @@ from contextlib import contextmanager
 from numbers import Number
 from typing import Any, NamedTuple
 
-from ...format.sidecar import SMALL_BYTES
-from ..clocks import is_clock_seed
-from ..dtensors import local_of
+from ....checkpoint_io.format.sidecar import SMALL_BYTES
+from ....checkpoint_io.state.clocks import is_clock_seed
+from ....checkpoint_io.state.dtensors import local_of
+from ....checkpoint_io.state.objects.graph import Graph
+from ....checkpoint_io.state.objects.nodes import MISSING, NOT_PERSISTENT, Form, Node, Slot, is_leaf, is_same
+from ....checkpoint_io.state.objects.slots import refill
 from .contents import has_data, look_at_all, read_samples
-from .decoding import copy_into, refill
-from .graph import Graph
-from .nodes import MISSING, NOT_PERSISTENT, Form, Node, Slot, is_leaf, is_same
+from .decoding import copy_into
 from .record import Action, Record
 from .tracker import Difference, Tracker
 

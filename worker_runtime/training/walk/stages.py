@@ -11,7 +11,7 @@ from typing import Any
 
 from torch import Tensor
 
-from .nodes import MISSING, Slot, description
+from ....checkpoint_io.state.objects.nodes import MISSING, Slot, description
 from .record import Action, Change, Record, Shape, Tag, is_tagged
 from .repeats import LoadedWeights
 from .restoring import Restoration

@@ -11,8 +11,8 @@ from typing import Any
 
 from torch import Tensor
 
-from .graph import Graph
-from .nodes import MISSING, Form, Node, Part, description, is_leaf, is_same
+from ....checkpoint_io.state.objects.graph import Graph
+from ....checkpoint_io.state.objects.nodes import MISSING, Form, Node, Part, description, is_leaf, is_same
 from .record import Action, Aspect, Change, Loss, Record, Severity
 from .severities import REPEAT
 from .tracker import Difference

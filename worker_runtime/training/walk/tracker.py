@@ -14,11 +14,10 @@ from typing import Any, NamedTuple
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from ..clocks import is_clock_seed
-from ..garbage import collection_paused
-from .contents import Contents, look_at_all, watch_all
-from .graph import Graph
-from .nodes import (
+from ....checkpoint_io.state.clocks import is_clock_seed
+from ....checkpoint_io.state.garbage import collection_paused
+from ....checkpoint_io.state.objects.graph import Graph
+from ....checkpoint_io.state.objects.nodes import (
     MISSING,
     SIZED_FORMS,
     WIDTH,
@@ -36,7 +35,8 @@ from .nodes import (
     is_leaf,
     is_same,
 )
-from .process import Locality
+from ....checkpoint_io.state.objects.process import Locality
+from .contents import Contents, look_at_all, watch_all
 
 OPTIONAL_INTERNALS = ("_backward_hooks",)
 

@@ -16,14 +16,14 @@ from torch.utils.data import DataLoader, Subset
 import perdure
 from perdure import checkpoint_io
 from perdure.checkpoint_io.restore.restore import StateMismatch, Untrusted
+from perdure.checkpoint_io.state.objects.graph import Graph
 from perdure.checkpoint_io.state.statefuls import unwrapped
 from perdure.checkpoint_io.state.values import dump
-from perdure.checkpoint_io.state.walk.decoding import Decoder
-from perdure.checkpoint_io.state.walk.graph import Graph
-from perdure.checkpoint_io.state.walk.record import Tag
 from perdure.worker_runtime.rank.rescue.snapshot import Snapshots, rewound
+from perdure.worker_runtime.training.walk.decoding import Decoder
+from perdure.worker_runtime.training.walk.record import Tag
 
-from ...restore.sample_targets import equal, saved  # noqa: F401
+from ....checkpoint_io.restore.sample_targets import equal, saved  # noqa: F401
 from .fixtures import log as log
 from .fixtures import strict as strict
 from .trainers import CHANGE, EXACT, ITERATORS, REFUSED, OpenShard, Shift, changing, loading, mixing, plain

@@ -15,8 +15,8 @@ from torch import nn
 import perdure
 from perdure import checkpoint_io
 
-from ....worker_runtime.own_loop.trainer import Trainer
-from ...restore.sample_targets import saved  # noqa: F401
+from ....checkpoint_io.restore.sample_targets import saved  # noqa: F401
+from ...own_loop.trainer import Trainer
 from .fixtures import log  # noqa: F401
 
 # ruff: noqa: F811

@@ -18,11 +18,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from ..comparing import overlaps_itself, same_value
-from ..kinds import has_plain_attributes, has_state_dict
-from .contents import look_at_all
-from .decoding import Decoder, Undecodable, copy_into, put, refill, replace_data, slots_of
-from .nodes import (
+from ....checkpoint_io.state.comparing import overlaps_itself, same_value
+from ....checkpoint_io.state.kinds import has_plain_attributes, has_state_dict
+from ....checkpoint_io.state.objects.nodes import (
     MISSING,
     SIZED_FORMS,
     Form,
@@ -36,6 +34,9 @@ from .nodes import (
     is_leaf,
     is_same,
 )
+from ....checkpoint_io.state.objects.slots import put, refill, slots_of
+from .contents import look_at_all
+from .decoding import Decoder, Undecodable, copy_into, replace_data
 from .record import Action, Aspect, Change, Loss, Record, Severity, Tag, is_tagged
 from .severities import REPEAT
 from .tracker import Tracker, describe_hooks, hooks_of

@@ -16,19 +16,13 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ..comparing import is_same_view
-from ..dtensors import is_dtensor
-from ..garbage import collection_paused
-from ..kinds import has_state_dict
-from ..subclasses import PLAIN_TENSOR_TYPES, address_of
-from .caches import Followers
-from .classifying import is_structure_slot
-from .contents import ITEMS, BoundarySamples, BulkContents, Contents, are_same, look_at_all, sample_items
-from .encoding import Coverage, Encoder, Obstacle, Purpose, Unencodable, pickled_data
-from .following import Following, switched
-from .iterators import has_own_position, is_iterator
-from .lazy_setup import LazySetup
-from .nodes import (
+from ....checkpoint_io.state.comparing import is_same_view
+from ....checkpoint_io.state.dtensors import is_dtensor
+from ....checkpoint_io.state.garbage import collection_paused
+from ....checkpoint_io.state.kinds import has_state_dict
+from ....checkpoint_io.state.objects.classifying import is_structure_slot
+from ....checkpoint_io.state.objects.iterators import has_own_position, is_iterator
+from ....checkpoint_io.state.objects.nodes import (
     MISSING,
     NOT_PERSISTENT,
     SIZED_FORMS,
@@ -43,6 +37,12 @@ from .nodes import (
     is_leaf,
     is_same,
 )
+from ....checkpoint_io.state.subclasses import PLAIN_TENSOR_TYPES, address_of
+from .caches import Followers
+from .contents import ITEMS, BoundarySamples, BulkContents, Contents, are_same, look_at_all, sample_items
+from .encoding import Coverage, Encoder, Obstacle, Purpose, Unencodable, pickled_data
+from .following import Following, switched
+from .lazy_setup import LazySetup
 from .record import Action, Aspect, Change, Loss, Record, Severity, Tag, is_tagged, packed_modes
 from .severities import REPEAT, RESTART_WORKERS, lost_contents, lost_position, lost_slot
 from .tracker import Difference, TensorFacts, Tracker, describe_hooks, hooks_of

@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch import nn
 
-from perdure.checkpoint_io.state.walk import contents
 from perdure.worker_runtime.training.state.changes import Changes
+from perdure.worker_runtime.training.walk import contents
 
 from .snapshots import python_calls, settled, snapshot
 
