@@ -11,8 +11,8 @@ from itertools import dropwhile
 from pathlib import Path
 
 from ...protocol.frameworks import FRAMEWORKS, LOOP, PYTHON, RUNNER, split_python_command, with_runner
-from ...worker_runtime.agent.recognition import calls_loop, calls_resilient, framework_in
 from .peer_options import ignoring, refusal
+from .recognition import calls_loop, calls_resilient, framework_in
 
 
 def add_argument(parser: argparse.ArgumentParser) -> None:

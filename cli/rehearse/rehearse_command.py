@@ -12,10 +12,10 @@ from pathlib import Path
 import msgspec
 
 from ...protocol.config.rules import ConfigurationError, Violation
-from ...worker_runtime.agent.recognition import calls_resilient
 from .. import configuration, early_signals
 from ..launch import framework_option, nested_launchers, torchrun_options
 from ..launch.peer_options import refusal
+from ..launch.recognition import calls_resilient
 from ..printing import print_note
 from .launching import RehearsalInterrupted, ScriptLauncher
 from .rehearsal import MIN_STEPS, rehearse

@@ -16,11 +16,11 @@ from ...protocol.patching.patches import attribute
 from ...worker_runtime.training.boundary.training import FrameworkRound, Main, resilient_main
 from ...worker_runtime.training.boundary.updates import LongWork, RecordedState, StateParts
 from ...worker_runtime.training.data.resizing import GlobalBatch, WorldSizeMismatch, read_entry
-from ...worker_runtime.training.data.stream_shards import StreamShards
 from ...worker_runtime.training.state.framework_changes import ENTRY, FrameworkChanges, LocalFields
 from ...worker_runtime.training.state.random_state import RandomSnapshot, preserved_random
 from ...worker_runtime.training.state.state import ADDED, state_with
 from .checkpoints import TitanCheckpoints
+from .stream_shards import StreamShards
 
 WATCHDOG_VARIABLES = ("TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_NCCL_DUMP_ON_TIMEOUT")
 """The variables that perdure sets to 0 and torchtitan overwrites."""

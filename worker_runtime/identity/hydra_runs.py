@@ -1,7 +1,7 @@
 """Keeps Hydra's output directory, whose default name is the time at which each process has started.
 
-If Hydra starts inside a round, `${now:...}` is the time at which the run began. If `hydra.main` has called the
-resilient function, Hydra has already chosen, so the process moves to the directory that the first rank had.
+If Hydra starts inside a round, `${now:...}` is the time at which the run began (`run_clock.py`). If `hydra.main` has
+called the resilient function, Hydra has already chosen, so the process moves to the directory that the first rank had.
 """
 
 import logging
@@ -9,33 +9,12 @@ import os
 import shutil
 import sys
 from contextlib import suppress
-from datetime import datetime
 from inspect import currentframe
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
-from ...protocol.patching.patches import PERMANENT
 from ..cpython.frames import callers, module_of
-from .record import RunRecord, current
-
-
-def install() -> None:
-    # torchtitan names its TensorBoard directory after the time. Version 0.4 has moved that module.
-    for name in ("hydra.core.utils", "torchtitan.components.metrics", "torchtitan.observability.metrics"):
-        PERMANENT.when_imported(name, _stop_clock)
-
-
-class _RunClock(datetime):
-    @classmethod
-    def now(cls, tz: Any = None) -> Any:
-        record = current()
-        return datetime.now(tz) if record is None or tz is not None else record.began()
-
-
-def _stop_clock(module: ModuleType) -> None:
-    if getattr(module, "datetime", None) is datetime:
-        PERMANENT.replace(module, "datetime", _RunClock)
+from .record import RunRecord
 
 
 def redirect_running_job(record: RunRecord) -> None:

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
-from .loader import FrameworkLoader
-from .resizing import WorldSizeMismatch, log_once
+from ...worker_runtime.training.data.loader import FrameworkLoader
+from ...worker_runtime.training.data.resizing import WorldSizeMismatch, log_once
 
 FORMAT = "shards-1"
 

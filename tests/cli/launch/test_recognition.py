@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from perdure.worker_runtime.agent.recognition import calls_resilient
+from perdure.cli.launch.recognition import calls_resilient
 
 DECORATED = "import perdure\n\n@perdure.resilient\ndef train(round): ...\n"
 FILES = {
@@ -70,8 +70,8 @@ COMMANDS = {
 @pytest.fixture(autouse=True)
 def _allow_a_slow_search(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine, reading the metadata of all installed packages can exceed the search's time limit."""
-    monkeypatch.setattr("perdure.worker_runtime.agent.recognition.SECONDS", 120.0)
-    monkeypatch.setattr("perdure.worker_runtime.agent.recognition.CPU_SECONDS", 120.0)
+    monkeypatch.setattr("perdure.cli.launch.recognition.SECONDS", 120.0)
+    monkeypatch.setattr("perdure.cli.launch.recognition.CPU_SECONDS", 120.0)
 
 
 @pytest.fixture

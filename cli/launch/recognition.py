@@ -1,10 +1,10 @@
 """Detects by static analysis whether a command calls a function decorated with `perdure.resilient`.
 
 Such a program is started before the first round, so that its hot spares have finished their imports when they are
-needed. Any other program is started as an unmodified script (see `machine/unmodified.py`), including one that uses
-`resilient` only under a condition. If it calls a resilient function after all, the call works, but the hot spares
-start later, and the script's own settings need a restart. The search is bounded: it follows shell scripts, and the
-imports of the user's own modules and of installed packages that require perdure.
+needed. Any other program is started as an unmodified script (see `worker_runtime/agent/machine/unmodified.py`),
+including one that uses `resilient` only under a condition. If it calls a resilient function after all, the call works,
+but the hot spares start later, and the script's own settings need a restart. The search is bounded: it follows shell
+scripts, and the imports of the user's own modules and of installed packages that require perdure.
 """
 
 import ast
@@ -21,7 +21,7 @@ from importlib.metadata import distributions
 from os.path import isfile  # unlike Path.is_file, returns False in an unreadable directory, as imports do
 from pathlib import Path
 
-from ..shared.environment_rules import Environ
+from ...worker_runtime.shared.environment_rules import Environ
 
 FILES, BYTES, CPU_SECONDS, SECONDS = 1000, 1 << 20, 1.0, 10.0
 """The bounds of the search: number of files, bytes per file, CPU time, and total time on a slow or busy machine."""
