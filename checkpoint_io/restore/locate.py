@@ -171,7 +171,7 @@ class Shards:
         """wanted: the names whose metadata is validated in each sidecar; None means all. Opens no file."""
         self.resume = resume
         self.same_world = where.rank >= 0 and where.world_size == resume.world_size
-        self.kin = where.rank % resume.world_size if where.rank >= 0 and resume.world_size else 0
+        self.source_rank = where.rank % resume.world_size if where.rank >= 0 and resume.world_size else 0
         """The saving rank whose per-rank values the reader gets, at any world size."""
         self.present: dict[int, FoundShard] = {}
         """The replica in use, for each rank whose shard has been found."""

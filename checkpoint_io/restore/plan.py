@@ -4,10 +4,10 @@ The state needs a box of elements for each local tensor, and bytes for each othe
 offers, and `choose` assigns missing data to shards. So every mismatch is known before any data is read. `take_back`
 undoes the assignments of a shard that turns out to be bad.
 
-Ranks may have saved different data under one name. The reader's own sidecar (`kin`) identifies the reader's data: its
-own items, and for each name that it left out the writer and the checksum. Other items of that name are ignored. If the
-own sidecar does not settle the question, because the world size or the sharding has changed, the name is *unproven*,
-and the restore goes ahead only if all ranks that saved the name agree.
+Ranks may have saved different data under one name. The reader's own sidecar (`source_rank`) identifies the reader's
+data: its own items, and for each name that it left out the writer and the checksum. Other items of that name are
+ignored. If the own sidecar does not settle the question, because the world size or the sharding has changed, the name
+is *unproven*, and the restore goes ahead only if all ranks that saved the name agree.
 
 A piece of a Megatron tensor (`format/pieces.py`) that the reader saved itself is restored like any plain tensor. Other
 pieces are assembled from the saved pieces that overlap them.
@@ -134,7 +134,7 @@ class Plan:
         tensors: Mapping[str, torch.Tensor],
         values: Iterable[str],
         *,
-        kin: int = 0,
+        source_rank: int = 0,
         same_world: bool = True,
         partial: bool = False,
         padded: Collection[str] = (),
@@ -142,7 +142,7 @@ class Plan:
     ) -> None:
         """tensors: the tensors to fill, by name.
         values: the names of the other values.
-        kin: the rank whose per-rank values are wanted.
+        source_rank: the rank whose per-rank values are wanted.
         same_world: whether the reader is that rank, in a world of unchanged size.
         partial: skip names that no shard has.
         padded: tensors whose whole shape may differ from the saved one. Elements beyond the saved shape become zero.
@@ -165,15 +165,18 @@ class Plan:
         self.unwanted: set[str] = set()
         """Names that are in a sidecar and not in the state."""
         self._save = save
-        self._kin = kin
+        self._source_rank = source_rank
         self._partial = partial
         self._same_world = same_world
         self._own: dict[str, bytes | None] = {}
-        """The checksum of each value and plain tensor of `kin`. Empty: accept only its own item. None: accept any."""
+        """The checksum of each value and plain tensor of `source_rank`.
+
+        Empty: accept only its own item. None: accept any.
+        """
         self._sources: dict[str, int] = {}
-        """For each name of `kin`, the rank that wrote its data."""
+        """For each name of `source_rank`, the rank that wrote its data."""
         self._left_out: set[str] = set()
-        """The plain tensors that `kin` left to another rank."""
+        """The plain tensors that `source_rank` left to another rank."""
         self._digests: dict[tuple[str, tuple[int, ...] | None], bytes] = {}
         """The first checksum seen for each name and offset."""
         self._fitting: set[str] = set()
@@ -216,12 +219,15 @@ class Plan:
     # ---- recording offers -------------------------------------------------------------------------------------
 
     def add(self, sidecar: Sidecar) -> None:
-        """Record which data to restore a shard has, replacing what was known of another replica. Add `kin` first."""
+        """Record which data to restore a shard has, replacing what was known of another replica.
+
+        Add `source_rank` first.
+        """
         arrays = self.arrays[sidecar.rank] = {}
         for item in sidecar.items:
             if item.fqn.startswith(ARRAYS):
                 arrays.setdefault(item.path[1], []).append(item)
-        if sidecar.rank == self._kin:
+        if sidecar.rank == self._source_rank:
             self._add_own(sidecar)
         nbytes = 0
         items: list[tuple[Item, RequiredTensor | None]] = []
@@ -234,7 +240,7 @@ class Plan:
             digest = self._digest_of(item, sidecar)
             if digest and self._digests.setdefault((fqn, None if item.is_per_rank else item.offsets), digest) != digest:
                 self.differing.update(need.fqn if need else fqn for need in needs)
-            if sidecar.rank != self._kin and item.is_per_rank and not self._is_own(fqn, digest, sidecar.rank):
+            if sidecar.rank != self._source_rank and item.is_per_rank and not self._is_own(fqn, digest, sidecar.rank):
                 continue
             item = _placed(item)
             for need in needs:
@@ -250,7 +256,7 @@ class Plan:
         self._own = dict.fromkeys(sidecar.held) | sidecar.checks
         self._left_out = set(sidecar.checks)
         for item in sidecar.items:
-            self._sources[item.fqn] = self._kin
+            self._sources[item.fqn] = self._source_rank
             self._left_out.discard(item.fqn)
             if item.is_per_rank:
                 self._own[item.fqn] = self._digest_of(item, sidecar)
@@ -263,7 +269,7 @@ class Plan:
         return digest
 
     def _is_own(self, fqn: str, digest: bytes, rank: int) -> bool:
-        """Whether another rank's value or plain tensor may stand for that of the rank being restored (`kin`)."""
+        """Whether another rank's value or plain tensor may stand for that of the rank being restored (`source_rank`)."""
         own = self._own.get(fqn)
         if own is None:
             return True
@@ -319,14 +325,14 @@ class Plan:
     # ---- choosing sources -------------------------------------------------------------------------------------
 
     def choose(self, ranks: Iterable[int]) -> None:
-        """Assign missing data to the shards of these ranks: `kin` first, then the shards that offer the most.
+        """Assign missing data to the shards of these ranks: `source_rank` first, then the shards that offer the most.
 
         The shards must have been added. Raises StateMismatch if their data does not fit.
         """
         offers = {rank: self._offers[rank] for rank in ranks}
         misfits = {fqn: why for offer in offers.values() for fqn, why in offer.misfits.items()}
         self._refuse(why for fqn, why in misfits.items() if fqn not in self._fitting)
-        order = sorted(offers, key=lambda rank: (rank != self._kin, -offers[rank].nbytes, rank))
+        order = sorted(offers, key=lambda rank: (rank != self._source_rank, -offers[rank].nbytes, rank))
         for only_sources in (True, False):
             for rank in order:
                 if self.complete:
@@ -382,7 +388,7 @@ class Plan:
     def conclude(self) -> None:
         """Raise StateMismatch if the checkpoint lacks part of the state. Call this after all shards have been added."""
         if lost := sorted(fqn for fqn in self._left_out if fqn in self._needs and self._needs[fqn].left):
-            raise RestoreError(self._save, [explain_loss(lost, self._kin)])
+            raise RestoreError(self._save, [explain_loss(lost, self._source_rank)])
         if not self._partial:
             self._refuse(map(self._why_unseen, self._unseen))
         for fqn in self._unseen:

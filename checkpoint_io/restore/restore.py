@@ -146,7 +146,7 @@ def fill(
             resume.save,
             flat.tensors | sharded.targets(),
             [*flat.values, *sharded.objects],
-            kin=shards.kin,
+            source_rank=shards.source_rank,
             same_world=shards.same_world,
             partial=partial,
             padded=sharded.padded(),
@@ -195,7 +195,9 @@ def _prepare_late_entries(state: Mapping[str, Any], shards: Shards, own: Sidecar
     names = [name for name in records if name in saved]
     if not names:
         return []
-    passes = _Passes(shards, Plan(shards.resume.save, {}, names, kin=shards.kin, same_world=shards.same_world))
+    passes = _Passes(
+        shards, Plan(shards.resume.save, {}, names, source_rank=shards.source_rank, same_world=shards.same_world)
+    )
     values, sidecars = passes.read_ahead(own, trust=trust)
     for name in names:
         records[name].prepare(values[name])
@@ -209,7 +211,7 @@ def read(
     RESUME_WATCH.note_read(resume.save)
 
     def attempt(shards: Shards, own: Sidecar) -> dict[str, object]:
-        plan = Plan(resume.save, tensors, values, kin=shards.kin, same_world=shards.same_world)
+        plan = Plan(resume.save, tensors, values, source_rank=shards.source_rank, same_world=shards.same_world)
         passes = _Passes(shards, plan)
         passes.unpacks = False
         return passes.run(own, lambda _: None, trust=trust)
@@ -223,7 +225,7 @@ class _TierRefused(Exception):
 
 def _from_committed_tier(shards: Shards, attempt: Callable[[Shards, Sidecar], _T]) -> _T:
     """Call `attempt` with this rank's sidecar, and again from the next tier if shards are not the committed ones."""
-    while (own := shards.try_next_replica(shards.kin)) is not None:
+    while (own := shards.try_next_replica(shards.source_rank)) is not None:
         with suppress(_TierRefused):
             return attempt(shards, own)
     raise RestoreError(shards.resume.save, shards.lost())  # no other sidecar says what this rank saved

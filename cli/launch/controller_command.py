@@ -222,7 +222,7 @@ def _await_turn(
         yields = is_late and (held.holder is None or held.holder.who.startswith(HOLDER))
         if not (replaced_in or is_failover or yields):
             raise
-        _announce_standby(held.holder.describe() if held.holder else "another controller")
+        _announce_waiting(held.holder.describe() if held.holder else "another controller")
         lease = Lease.acquire(directory.lock, who, wait=True)
         has_waited = not yields
     # Locks may not exclude other nodes, so the leader's heartbeat decides.
@@ -230,7 +230,7 @@ def _await_turn(
     if leader := live_leader(directory.path, attempt, now=lease.file_time):
         with suppress(OtherRules):
             require_own_journal(directory.journal, job)
-        _announce_standby(f"controller incarnation {leader[1]}")
+        _announce_waiting(f"controller incarnation {leader[1]}")
         has_waited = True
         watch_s = max(STALE_S, min(settings.takeover_timeout, settings.heartbeat_timeout))
         while directory.unfinished_attempt() <= attempt and live_leader(directory.path, attempt, watch_s):
@@ -243,7 +243,7 @@ def _await_turn(
     return end.code if end is not None else ExitCode.CONTROLLER_LOST
 
 
-def _announce_standby(leader: str) -> None:
+def _announce_waiting(leader: str) -> None:
     text = f"{leader} leads the job; this controller waits until it exits"
     print_note("controller", text)
 

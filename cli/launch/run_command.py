@@ -143,7 +143,7 @@ def main(args: argparse.Namespace) -> int:
         first_index=place.local_id * args.nproc if place.tasks_on_node > 1 else 0,
         controller=controller if leads else (),
         leads_step=leads_step,
-        standby_s=member.standby_s if member is not None else 0.0,
+        takeover_delay_s=member.takeover_delay_s if member is not None else 0.0,
         requeue=(*PERDURE, "requeue", "--run-dir", str(member.registry.run_dir if member else run_dir)),
         other_jobs=member.other_jobs if member is not None else list[str],
         deputy=() if place.alone else _controller_of(place, run_dir, "--deputy", "--owner", str(os.getpid())),

@@ -23,9 +23,9 @@ from .peer_options import refusal
 
 REGISTER_S = 600.0
 """The timeout for the run directory. It allows for the recovery of a Lustre server."""
-STANDBY_NODES = 3
+TAKEOVER_NODES = 3
 """How many nodes after the first may start the step's controller."""
-STANDBY_FACTOR = 3
+TAKEOVER_DELAY_FACTOR = 3
 """The delay between those nodes, in multiples of `takeover_timeout`. Tasks do not start at the same time."""
 
 
@@ -38,12 +38,12 @@ class Membership:
     sibling: Sibling
     starts_controller: bool
     """This agent is the first task of a step for which nothing else starts a controller."""
-    standby_s: float = 0.0
+    takeover_delay_s: float = 0.0
     """If not 0, this agent starts that controller after so long without one. Failover needs a job that has begun."""
 
     @property
     def may_lead(self) -> bool:
-        return self.starts_controller or self.standby_s > 0
+        return self.starts_controller or self.takeover_delay_s > 0
 
     @property
     def begins_attempt(self) -> bool:
@@ -146,9 +146,9 @@ def join_allocation(
     if not is_first_step or has_leader or _expects_controller(args, environ, run_dir):
         return Membership(registry, index, sibling, starts_controller=False)
     node = environ.get("SLURM_NODEID", "")
-    turn = int(node) if node.isdecimal() and int(node) <= STANDBY_NODES and place.order and not place.local_id else 0
-    standby_s = turn * STANDBY_FACTOR * settings.takeover_timeout if turn and not way.address else 0.0
-    return Membership(registry, index, sibling, place.order == 0, standby_s)
+    turn = int(node) if node.isdecimal() and int(node) <= TAKEOVER_NODES and place.order and not place.local_id else 0
+    takeover_delay_s = turn * TAKEOVER_DELAY_FACTOR * settings.takeover_timeout if turn and not way.address else 0.0
+    return Membership(registry, index, sibling, place.order == 0, takeover_delay_s)
 
 
 def _register(

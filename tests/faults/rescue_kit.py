@@ -121,12 +121,14 @@ class Faults:
             if how == "random":
                 delay_s = random.Random(self.round.index).uniform(0, 2 * (time.monotonic() - self.began))
                 threading.Timer(delay_s, os.kill, (os.getpid(), signal.SIGKILL)).start()
-            elif how == "late":  # let the other ranks pass the gate, and fail before this rank notices that it has
+            elif how == "late":  # let the other ranks pass the barrier, and fail before this rank notices that it has
                 for other in set(range(self.round.world_size)) - {rank}:
                     wait_flag(f"updated-{self.round.index}-{other}")
                 raise RuntimeError("Connection reset by peer")
             else:
-                for other in range(self.round.world_size) if place == "evaluation" else ():  # none is still at the gate
+                for other in (
+                    range(self.round.world_size) if place == "evaluation" else ()
+                ):  # none is still at the barrier
                     wait_flag(f"updated-{self.round.index}-{other}")
                 victims = [other for there, _, other in self.faults if there == place]
                 with self.round.atomic() if len(victims) > 1 else nullcontext():  # no fault may prevent another
@@ -159,7 +161,7 @@ def run(kind, plans, *, steps=None, device="cpu", begin=_nothing, change=_nothin
     Training.inside = staticmethod(inside)
     state_backups.BackupExchange.send = _with_places(state_backups.BackupExchange.send, "capsule", "sent")
     stretch_limits()
-    state_backups.maximum = _with_places(state_backups.maximum, "gate", "passed")
+    state_backups.maximum = _with_places(state_backups.maximum, "barrier", "passed")
     rescue.RescueWriter.write = _with_places(rescue.RescueWriter.write, "rescue")
 
     @perdure.resilient

@@ -9,7 +9,7 @@ pytestmark = pytest.mark.fault
 
 @pytest.mark.newest
 def test_no_step_is_lost_even_if_a_device_has_failed(launch_on_gpus, tmp_path):
-    plans = [[(place, "kill", 1)] for place in ("forward", "backward", "gate", "sent")]
+    plans = [[(place, "kill", 1)] for place in ("forward", "backward", "barrier", "sent")]
     plans += [[("forward", "raise", 0)], [("passed", "late", 1)], [("forward", "device", 1)]]
     job = launch_on_gpus(
         f"""
@@ -120,7 +120,7 @@ def test_work_counts_only_if_the_gpu_has_finished_it_before_an_abort(run_on_gpus
         assert updates.state_of(0)["model"].offloaded.item() == 1
         del model.offloaded
 
-        def interrupted_gate(numbers, device):
+        def interrupted_barrier(numbers, device):
             if has_gradients:
                 release()
             updates.hooks.call.request("a fault")
@@ -130,7 +130,7 @@ def test_work_counts_only_if_the_gpu_has_finished_it_before_an_abort(run_on_gpus
         for has_gradients in (False, True):
             updates = train()
             updates.hooks.world_size = 2
-            with patch.object(state_backups, "maximum", interrupted_gate), pytest.raises(RoundInterrupted):
+            with patch.object(state_backups, "maximum", interrupted_barrier), pytest.raises(RoundInterrupted):
                 updates.enter(2, {"model": model})
             assert updates.hooks.is_to_update.called == has_gradients
         assert [thread.name for thread in threading.enumerate()].count("perdure-transfer") == 1

@@ -39,11 +39,13 @@ class ControllerHost:
     async def run(self) -> None:
         """Keep the controller running, in a job whose first controller is started by this agent."""
         context = self._context
-        if standby_s := context.options.standby_s:
-            await trio.sleep(standby_s)
+        if takeover_delay_s := context.options.takeover_delay_s:
+            await trio.sleep(takeover_delay_s)
             if context.machine.incarnation or self.agent_code is not None:
                 return
-            context.warn(f"no controller has answered within {standby_s:g} s; starting one in place of the first task")
+            context.warn(
+                f"no controller has answered within {takeover_delay_s:g} s; starting one in place of the first task"
+            )
         self._has_started = True
         await self._keep(context.options.controller, self._controller_exited)
         if context.options.address and self._exit_code == ExitCode.USAGE:
@@ -78,7 +80,9 @@ class ControllerHost:
         options = self._context.options
         # A step can lose the batch script's node without losing its controller.
         is_leader = self._has_started and self.job_ended and "SLURM_SRUN_COMM_PORT" in options.environ
-        is_last = self._ran_last_controller or (is_leader and options.standby_s > 0 and self._exit_code != YIELDED)
+        is_last = self._ran_last_controller or (
+            is_leader and options.takeover_delay_s > 0 and self._exit_code != YIELDED
+        )
         is_last = is_last or (is_leader and await self._allocation.is_last_step_after_node_loss())
         if (delay_s := allocation_delay_s(code, options.order, ran_last_controller=is_last)) is not None:
             await self._allocation.end(code, delay_s)

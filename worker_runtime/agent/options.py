@@ -54,7 +54,7 @@ class AgentOptions:
     """The command of the controller that this agent keeps running; empty if it is started elsewhere."""
     leads_step: bool = False
     """`controller` is that of a Slurm step. It ends with this agent, as a failover controller does."""
-    standby_s: float = 0.0
+    takeover_delay_s: float = 0.0
     """If not 0, `controller` is started only if no other controller has accepted this agent within this time."""
     requeue: tuple[str, ...] = ("perdure", "requeue")
     """The command that requeues the Slurm job."""

@@ -46,8 +46,8 @@ def rows_read(plan: Plan) -> dict[int, list[tuple[str, int, int]]]:
     }
 
 
-def test_each_element_is_read_once_from_kin_or_else_the_largest_offer() -> None:
-    plan = plan_for("w", kin=2)
+def test_each_element_is_read_once_from_source_rank_or_else_the_largest_offer() -> None:
+    plan = plan_for("w", source_rank=2)
     for rank, rows in enumerate([(0, 3), (1, 12), (4, 6)]):
         plan.add(sidecar(rank, {"w": rows}))
     plan.choose(range(3))

@@ -67,7 +67,7 @@ def test_the_name_of_the_host_chooses_its_network(words, host, address, monkeypa
 def test_a_waiting_controller_survives_sigusr1(capsys):
     before = signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     try:
-        controller_command._announce_standby("another controller")
+        controller_command._announce_waiting("another controller")
         signal.raise_signal(signal.SIGUSR1)
     finally:
         signal.signal(signal.SIGUSR1, before)

@@ -153,7 +153,7 @@ def test_a_job_knows_the_named_jobs_of_its_allocation(slurm, tmp_path):
 
 @pytest.mark.parametrize(("line", "delays"), [("t.py", [0, 30, 60, 90, 0]), ("--external-controller t.py", [0] * 5)])
 def test_a_few_nodes_stand_by_to_start_the_controller(slurm, line, delays):
-    assert [slurm.task(0, line, task, 5, SLURM_NODEID=str(task)).standby_s for task in range(5)] == delays
+    assert [slurm.task(0, line, task, 5, SLURM_NODEID=str(task)).takeover_delay_s for task in range(5)] == delays
 
 
 def test_the_users_controller_serves_one_launch(slurm):

@@ -10,7 +10,7 @@ from ..rescue_results import assert_same_bits, lost_steps, reasons
 
 pytestmark = pytest.mark.fault
 
-KILLS = ["forward", "backward", "gate", "sent", "start"]
+KILLS = ["forward", "backward", "barrier", "sent", "start"]
 
 
 @pytest.fixture
@@ -41,7 +41,7 @@ def test_ddp_loses_no_step_wherever_a_rank_fails_between_two_updates(start):
 @pytest.mark.release
 def test_hsdp_loses_no_step_unless_a_shard_has_no_replica_left(start):
     both = [("backward", "kill", 1), ("backward", "kill", 3)]
-    plans = [[("backward", "kill", 1), ("backward", "kill", 2)], [("gate", "kill", 0)], [("sent", "kill", 3)], both]
+    plans = [[("backward", "kill", 1), ("backward", "kill", 2)], [("barrier", "kill", 0)], [("sent", "kill", 3)], both]
     job = start("hsdp", plans, nproc=4)
     assert_same_bits(job)
     assert lost_steps(job) == [0, 0, 0, 2]
@@ -171,7 +171,7 @@ def test_a_job_that_fails_after_every_step_does_not_crawl_to_its_end(start):
 
 @pytest.mark.release
 @pytest.mark.timeout(3600)
-def test_kills_at_random_moments_lose_steps_only_between_the_gate_and_the_boundary(start):
+def test_kills_at_random_moments_lose_steps_only_between_the_barrier_and_the_boundary(start):
     """Set RESCUE_FAULTS=1000 for a long run, and RESCUE_KIND=hsdp for four ranks."""
     count, kind = int(os.environ.get("RESCUE_FAULTS", 8)), os.environ.get("RESCUE_KIND", "ddp")
     ranks, victims = 2 if kind == "ddp" else 4, random.Random(0)

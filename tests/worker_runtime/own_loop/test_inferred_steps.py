@@ -169,7 +169,7 @@ def test_a_trainer_that_saves_only_after_epochs_is_not_rescued_inside_one(fault,
 def test_replicas_that_were_given_up_are_searched_for_again_later():
     trainer, exchange = Trainer(), Mock(obstacle=None)
     trainer.world_size, trainer.master_addr, trainer.secret, trainer.updates._exchange = 2, "", "", exchange
-    exchange.pass_gate = lambda step, outdated, **_: UpdateBarrierResult(step, step, outdated or step < 5, False)
+    exchange.pass_barrier = lambda step, outdated, **_: UpdateBarrierResult(step, step, outdated or step < 5, False)
     for step in range(SEARCH_PERIOD + 1):
         trainer.updates.enter(step, {})
         trainer.updates.leave_at_boundary()

@@ -81,9 +81,9 @@ def test_an_update_waits_for_the_interrupt_once_any_rank_has_been_asked():
     def interrupt(seconds):
         rank.call.wanted = "the stop"
 
-    gate = UpdateBarrierResult(2, 2, outdated=False, refused=False, is_asked=True)
+    barrier = UpdateBarrierResult(2, 2, outdated=False, refused=False, is_asked=True)
     with (
-        patch.object(BackupExchange, "pass_gate", return_value=gate),
+        patch.object(BackupExchange, "pass_barrier", return_value=barrier),
         patch.object(rescue_readiness, "sleep", interrupt),
         patch.object(rescue_readiness, "monotonic", return_value=0.0),
         pytest.raises(Interrupted),

@@ -111,7 +111,7 @@ class Rescuing:
         """Prepare the rescue.
 
         Args:
-            end_round: Reports an error of the gate as this rank's fault, and aborts the communicators.
+            end_round: Reports an error of the barrier as this rank's fault, and aborts the communicators.
             create_boundary: Is given `warn`, the function that logs the round's warnings.
         """
         self.call = call
@@ -215,7 +215,10 @@ class Rescuing:
             self._services.warn_once(text)
 
     def is_to_update(self, step: int, error: BaseException) -> bool:
-        """After the gate of `step` has failed, ask the controller whether to run the update. If so, it is shielded."""
+        """After the barrier of `step` has failed, ask the controller whether to run the update.
+
+        If so, it is shielded.
+        """
         if self._order is not None or not isinstance(error, RuntimeError | RoundInterrupted):
             self.call.unshield()
             return False

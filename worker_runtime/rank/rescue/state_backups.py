@@ -1,6 +1,6 @@
-"""The communication for rescues: the *gate* before each update, and the *backups* after each step.
+"""The communication for rescues: the *update barrier* before each update, and the *backups* after each step.
 
-The gate is one small collective of all ranks. No rank changes its parameters until all have finished their backward
+The barrier is one small collective of all ranks. No rank changes its parameters until all have finished their backward
 pass, so after a fault in that pass, every survivor still has the tensors of the step before.
 
 A backup is the pickled part of a rank's snapshot: its random number generators, its loader's position and so on. Up to
@@ -33,7 +33,7 @@ class Replica(NamedTuple):
 
 
 class UpdateBarrierResult(NamedTuple):
-    """What all ranks learn at the gate.
+    """What all ranks learn at the barrier.
 
     first, last: the lowest and the highest step of any rank.
     outdated: the replicas must be searched for, as when they have diverged or a connection has failed.
@@ -141,7 +141,7 @@ class BackupExchange:
         self._links = BackupLinks(self._own.rank, "")
         self.replicas = [self._own]
 
-    def pass_gate(
+    def pass_barrier(
         self, step: int, *, outdated: bool, refused: bool, is_asked: bool, excessive_ms: int, votes: Sequence[int]
     ) -> UpdateBarrierResult:
         """Wait for all ranks. This is a collective call."""
@@ -154,7 +154,7 @@ class BackupExchange:
         )
 
     def send(self, backup: StateBackup) -> None:
-        """Another thread may call this during `pass_gate`, but during no other method."""
+        """Another thread may call this during `pass_barrier`, but during no other method."""
         self._fingerprints.append((backup.step, backup.fingerprint))
         self.is_oversized = len(backup.data) > BACKUP_LIMIT and len(self.replicas) > 1
         if not self.is_oversized:

@@ -1,17 +1,17 @@
 """The steps of one round on one rank, from the entry of `Round.update` to the step boundary.
 
-Entering passes the gate (`state_backups.py`). From then on the state is *torn*, until the step's remaining code has
+Entering passes the barrier (`state_backups.py`). From then on the state is *torn*, until the step's remaining code has
 run. An integration leaves the block at that boundary, and for a hand-written loop `own_loop/` finds it. There the rank
 takes the snapshot that a rescue saves, and sends it to its replicas. The interrupt waits for the boundary, but only for
 a limited time, because the code may contain a collective that needs an abort to end.
 
-A rank whose gate fails is *in doubt*: it has complete gradients, and other ranks may have passed the gate. It asks the
-controller, and finishes the step only if the rescue is of this step.
+A rank whose barrier fails is *in doubt*: it has complete gradients, and other ranks may have passed the barrier. It
+asks the controller, and finishes the step only if the rescue is of this step.
 
 An aborted NCCL collective looks like a successful one, so results count only if they were complete before the abort
-began. The host waits for its GPU once per step, for the result of the gate, which is queued behind the backward pass.
-A declared boundary only queues its copies (`transfers.py`), unless a further collective has followed the gate. After a
-fault, marks in the stream show what was complete in time (`collectives/stream_marks.py`).
+began. The host waits for its GPU once per step, for the result of the barrier, which is queued behind the backward
+pass. A declared boundary only queues its copies (`transfers.py`), unless a further collective has followed the barrier.
+After a fault, marks in the stream show what was complete in time (`collectives/stream_marks.py`).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -149,10 +149,10 @@ class Updates:
         self._modes = Modes()
         self._exchange: BackupExchange | None = None
         self._device = CPU
-        """The device on which the gate runs."""
+        """The device on which the barrier runs."""
         self._doubted_step = -1
-        self._gate_error: BaseException | None = None
-        """The error of a failed gate, which is raised at the boundary."""
+        self._barrier_error: BaseException | None = None
+        """The error of a failed barrier, which is raised at the boundary."""
         self._survey_at = SURVEY_EVERY
         self._searches = 0
         self._backup_obstacle: str | None = None
@@ -186,14 +186,16 @@ class Updates:
 
     def await_device(self) -> None:
         """Wait for the work that is queued on the GPU. Raises an error if its results may be those of an abort."""
-        if self._gate_error is not None:  # the abort was complete before the update, so a collective would have raised
+        if (
+            self._barrier_error is not None
+        ):  # the abort was complete before the update, so a collective would have raised
             await_queued_work()
         else:
             self.hooks.call.await_device()
 
     @property
     def _has_one_stream(self) -> bool:
-        """Whether all of this process's work runs on the gate's GPU, so that one stream orders it."""
+        """Whether all of this process's work runs on the barrier's GPU, so that one stream orders it."""
         return devices_with_context() == [self._device.index] and not torch.cuda.is_current_stream_capturing()
 
     def _end_transfer(self) -> None:
@@ -210,7 +212,7 @@ class Updates:
     # ---- entering the update --------------------------------------------------------------------------------------
 
     def enter(self, step: int, state: State, votes: Sequence[int] = ()) -> Sequence[int]:
-        """Begin the update of `step`. Return the maxima of all ranks' `votes`, or nothing without a passed gate."""
+        """Begin the update of `step`. Return the maxima of all ranks' `votes`, or nothing without a passed barrier."""
         if self.is_off:
             return ()
         if self._exchange is None:
@@ -218,26 +220,26 @@ class Updates:
         if self.step is not None and step <= self.step.number:
             fix = "use one block for each step, with all optimizers in it, and keep counting across epochs"
             self.hooks.refuse(f"updates its model for step {step} after step {self.step.number}: {fix}")
-        gate = self._pass_gate(step, state, votes)
-        if gate is not None and (gate.refused or gate.first != gate.last or self._gives_up(gate, state)):
-            self._turn_off(step, gate)
+        barrier = self._pass_barrier(step, state, votes)
+        if barrier is not None and (barrier.refused or barrier.first != barrier.last or self._gives_up(barrier, state)):
+            self._turn_off(step, barrier)
             return ()
-        if gate is not None and self.hooks.readiness.must_wait(is_any_rank_asked=gate.is_asked):
+        if barrier is not None and self.hooks.readiness.must_wait(is_any_rank_asked=barrier.is_asked):
             self._unshield()
             self.hooks.readiness.await_interrupt()
             self._shield()
         self.step = Step(step, state, monotonic(), f"had begun the update of step {step}, but not finished that step")
         self.count += 1
         self._modes.note_update(self.surveyed)
-        if gate is None:
+        if barrier is None:
             return ()
-        return gate.votes
+        return barrier.votes
 
-    def _gives_up(self, gate: UpdateBarrierResult, state: State) -> bool:
+    def _gives_up(self, barrier: UpdateBarrierResult, state: State) -> bool:
         """Return whether rescues end because of their cost. All ranks log the same text, which gives one line."""
-        if not gate.excessive_ms:
+        if not barrier.excessive_ms:
             return False
-        cost = f"takes {gate.excessive_ms} ms to record in each step, which is over both 10 ms and 1 % of a step"
+        cost = f"takes {barrier.excessive_ms} ms to record in each step, which is over both 10 ms and 1 % of a step"
         why = f"has a state that {cost}: set rescue = on to accept that cost"
         if is_assembled(state):
             self.hooks.refuse(why, is_exact=True)
@@ -245,17 +247,17 @@ class Updates:
         self.hooks.warn(f"the trainer {why}, or remove round.update")
         return False
 
-    def _turn_off(self, step: int, gate: UpdateBarrierResult) -> None:
-        """Give up rescues, as all ranks do after this gate. Raises StepsDiffer if that is the reason."""
+    def _turn_off(self, step: int, barrier: UpdateBarrierResult) -> None:
+        """Give up rescues, as all ranks do after this barrier. Raises StepsDiffer if that is the reason."""
         self._unshield()
         self.close()
         self.is_off = True
         self.hooks.risk.is_in_doubt = False
         self.step = None
-        if gate.first != gate.last:
+        if barrier.first != barrier.last:
             raise StepsDiffer(
-                f"this rank updates its model for step {step}, and the ranks are at steps from {gate.first} to "
-                f"{gate.last}: all ranks must mark the same steps"
+                f"this rank updates its model for step {step}, and the ranks are at steps from {barrier.first} to "
+                f"{barrier.last}: all ranks must mark the same steps"
             )
 
     def _survey(self, snapshot: Snapshot) -> None:
@@ -343,8 +345,8 @@ class Updates:
     def _is_scan_due(self) -> bool:
         return self.count <= EARLY_STEPS or self.count % SCAN_EVERY == 0
 
-    def _pass_gate(self, step: int, state: State, votes: Sequence[int]) -> UpdateBarrierResult | None:
-        """Pass the gate and shield the update. Return None if the gate has failed but the update is to run."""
+    def _pass_barrier(self, step: int, state: State, votes: Sequence[int]) -> UpdateBarrierResult | None:
+        """Pass the barrier and shield the update. Return None if the barrier has failed but the update is to run."""
         is_marked = self.hooks.world_size > 1 and self._has_one_stream
         if is_marked:
             after_backward.queue(self._device)
@@ -352,7 +354,7 @@ class Updates:
             is_marked = False
             self.hooks.call.await_device()
         try:
-            gate = self._communicate(step, state, votes)
+            barrier = self._communicate(step, state, votes)
             self._shield()
         except BaseException as error:
             if is_marked and not after_backward.is_trusted:  # the gradients may be those of an abort
@@ -364,9 +366,9 @@ class Updates:
                     raise
             finally:
                 self._doubted_step = -1  # the update cannot be run later
-            self._gate_error = error
+            self._barrier_error = error
             return None
-        return gate
+        return barrier
 
     def _communicate(self, step: int, state: State, votes: Sequence[int]) -> UpdateBarrierResult:
         exchange = self._exchange
@@ -377,7 +379,7 @@ class Updates:
                 outdated = True
             self._searches = 0
         hooks = self.hooks
-        gate = exchange.pass_gate(
+        barrier = exchange.pass_barrier(
             step,
             outdated=outdated,
             refused=bool(hooks.refusal),
@@ -386,10 +388,10 @@ class Updates:
             votes=votes,
         )
         self._check_previous()
-        if gate.outdated and not gate.refused and hooks.world_size > 1:
+        if barrier.outdated and not barrier.refused and hooks.world_size > 1:
             self._search_replicas(exchange, state)
         self._report_backups(exchange)
-        return gate
+        return barrier
 
     def _report_backups(self, exchange: BackupExchange) -> None:
         obstacle = exchange.obstacle
@@ -433,7 +435,7 @@ class Updates:
     def leave_with_error(self) -> None:
         """End a block that has raised an exception. The state stays torn."""
         if self.step is not None:
-            self._gate_error = None
+            self._barrier_error = None
             self._unshield()
 
     def leave_at_boundary(self) -> None:
@@ -459,7 +461,7 @@ class Updates:
 
     def _must_wait_at_boundary(self) -> bool:
         call = self.hooks.call
-        if not self._has_one_stream or call.wanted is not None or self._gate_error is not None:
+        if not self._has_one_stream or call.wanted is not None or self._barrier_error is not None:
             return True
         # A `state_dict` that reads from the GPU spins until the update is done, which must not count as a cost.
         return self._cost.is_about_to_give_up or not call.collectives.are_all_confirmed()
@@ -515,12 +517,12 @@ class Updates:
             self._exchange.send(StateBackup(step, record.watch.fingerprint, record.snapshot.data))
 
     def end_step(self, obstacle: str) -> None:
-        """Allow the interrupt again, and raise the error of a failed gate. obstacle: see `Step`."""
+        """Allow the interrupt again, and raise the error of a failed barrier. obstacle: see `Step`."""
         assert self.step is not None
         self.step.obstacle = obstacle
         self._unshield()
-        error = self._gate_error
-        self._gate_error = None
+        error = self._barrier_error
+        self._barrier_error = None
         if error is not None:
             raise error
 

@@ -37,8 +37,8 @@ from ...resume_check.lost_changes import LostChange, describe_outcome, refuses_d
 from ..checkpointer import checkpointer_of
 from ..data.resizing import is_later_job, is_resized
 from ..walk.lazy_setup import without_lazy_setup
-from ..walk.losses import Presence, presence_of
-from ..walk.record import Aspect, Loss, Record, Severity, read_record
+from ..walk.presence import Presence, presence_of
+from ..walk.record import Aspect, Record, Severity, UnsavedChange, read_record
 from ..walk.recording import Recorder
 from ..walk.restoring import Restoration
 from ..walk.survivors import Undo, undo, undos_of
@@ -89,13 +89,13 @@ class Changes(LateState):
         self._snapshots = 0
         self.variables: PassedVariables | None = None
         """The script's variables that hold the entries, if a script has passed them."""
-        self._pending: list[Loss] = []
-        """The losses of the restored checkpoint that the first step may still repeat."""
-        self._inherited: list[Loss] = []
+        self._pending: list[UnsavedChange] = []
+        """The unsaved changes of the restored checkpoint that the first step may still repeat."""
+        self._inherited: list[UnsavedChange] = []
         """Those that the set-up has repeated. Another set-up may not, so later checkpoints list them too."""
         self._reported = set[str]()
-        self._saved_losses = set[str]()
-        self._recorded_losses: list[Loss] = []
+        self._checkpoint_lacks = set[str]()
+        self._record_lacks: list[UnsavedChange] = []
         self._settings = Settings(inexact_data="allow")  # outside a job, a lost change causes only a warning
         self._follow_round()
         self._built: dict[str, int] = {}
@@ -149,17 +149,17 @@ class Changes(LateState):
         self._snapshots += is_quick
         is_thorough = not is_quick or self._snapshots <= THOROUGH_SNAPSHOTS
         record, tensors = self._recorder.record(saved, is_quick=is_quick, is_thorough=is_thorough)
-        record.losses.extend(self._rebound(saved))
-        self._report(record.losses)
-        self._recorded_losses = list(record.losses)
+        record.unsaved_changes.extend(self._rebound(saved))
+        self._report(record.unsaved_changes)
+        self._record_lacks = list(record.unsaved_changes)
         if is_thorough:
-            self._saved_losses = {loss.name for loss in record.losses}
-        known = {(loss.path, loss.name) for loss in record.losses}
+            self._checkpoint_lacks = {unsaved.name for unsaved in record.unsaved_changes}
+        known = {(unsaved.path, unsaved.name) for unsaved in record.unsaved_changes}
         carried = [*self._pending, *self._with_presence(self._inherited, Presence.PRESENT)]
-        record.losses.extend(loss for loss in carried if (loss.path, loss.name) not in known)
+        record.unsaved_changes.extend(unsaved for unsaved in carried if (unsaved.path, unsaved.name) not in known)
         return {self.RECORD: record.stored(), "built": self._stored_built, "tensors": tensors}
 
-    def _rebound(self, saved: Any) -> Iterator[Loss]:
+    def _rebound(self, saved: Any) -> Iterator[UnsavedChange]:
         """A loop's own state cannot get other entries, whereas a script may replace those of `exact_state`."""
         if self.variables is None:
             return
@@ -172,18 +172,18 @@ class Changes(LateState):
             severity = Severity.WARNING
             if name in self.variables.with_tensors:
                 severity = Severity.STRUCTURE
-            yield Loss(name, Aspect.VARIABLE, None, name, why, fix, severity.value)
+            yield UnsavedChange(name, Aspect.VARIABLE, None, name, why, fix, severity.value)
 
-    def _named(self, losses: list[Loss]) -> list[Loss]:
-        """Return the losses that a resume is not expected to make up for."""
-        return [loss for loss in losses if not loss.is_quiet]
+    def _named(self, unsaved_changes: list[UnsavedChange]) -> list[UnsavedChange]:
+        """Return the unsaved changes that a resume is not expected to make up for."""
+        return [unsaved for unsaved in unsaved_changes if not unsaved.is_quiet]
 
-    def _report(self, losses: list[Loss]) -> None:
-        new = [loss for loss in self._named(losses) if loss.name not in self._reported]
+    def _report(self, unsaved_changes: list[UnsavedChange]) -> None:
+        new = [unsaved for unsaved in self._named(unsaved_changes) if unsaved.name not in self._reported]
         if not new:
             return
-        self._reported.update(loss.name for loss in new)
-        new.sort(key=lambda loss: -loss.severity)
+        self._reported.update(unsaved.name for unsaved in new)
+        new.sort(key=lambda unsaved: -unsaved.severity)
         outcome = "may not be exact"
         if new[0].severity > Severity.WARNING:
             outcome = describe_outcome(self._settings)
@@ -192,8 +192,12 @@ class Changes(LateState):
     def objection(self) -> str:
         if refuses_doubts(self._settings) and (missing := self._refusable(self._pending)):
             return f"has trained without a change that the resume lacks: {_listed(missing)}"
-        new = (loss for loss in self._recorded_losses if loss.name not in self._saved_losses and not loss.is_quiet)
-        critical = next((loss for loss in new if loss.severity > Severity.WARNING), None)
+        new = (
+            unsaved
+            for unsaved in self._record_lacks
+            if unsaved.name not in self._checkpoint_lacks and not unsaved.is_quiet
+        )
+        critical = next((unsaved for unsaved in new if unsaved.severity > Severity.WARNING), None)
         if critical is not None:  # the latest checkpoint is from before the change, and so resumes exactly
             return f"has made a change that no checkpoint can hold: {critical}"
         path = self._recorder.missed_change()
@@ -211,7 +215,9 @@ class Changes(LateState):
         if round is not None and round.resume is not None and round.resume.world_size != round.world_size:
             read = without_lazy_setup(self.graph, read, is_own=round.rank < round.resume.world_size)
         self._recorder.lazy_setup.inherit(read)
-        structural = self._refusable([loss for loss in read.losses if loss.severity == Severity.STRUCTURE])
+        structural = self._refusable(
+            [unsaved for unsaved in read.unsaved_changes if unsaved.severity == Severity.STRUCTURE]
+        )
         self._refuse_if_strict(structural)
         if structural:  # the state dicts may not fit, and that error does not name the cause
             _warn(f"restore: not restored: {_listed(structural)}. For an exact resume, {structural[0].fix}")
@@ -234,17 +240,20 @@ class Changes(LateState):
         self._end_restore(restoration, state["built"])
 
     def _end_restore(self, restoration: Restoration, built: bytes) -> None:
-        """Log what differs from the set-up, and leave the losses to the first step. built: the saved digests."""
+        """Log what differs from the set-up, and leave the unsaved changes to the first step.
+
+        built: the saved digests.
+        """
         self._log_differences(restoration, json.loads(zlib.decompress(built)))
-        losses = restoration.losses
+        unsaved_changes = restoration.unsaved_changes
         round = current_round()
         self._recorder.followers.begin(self._tracker.scan())
-        present = self._with_presence(losses, Presence.PRESENT)
-        repeated = [loss for loss in present if loss.was != loss.now]
-        self._inherited = [loss._replace(is_quiet=True) for loss in repeated]
-        self._pending = [loss for loss in losses if loss not in repeated]
-        self._saved_losses = {loss.name for loss in losses}
-        self._reported |= self._saved_losses
+        present = self._with_presence(unsaved_changes, Presence.PRESENT)
+        repeated = [unsaved for unsaved in present if unsaved.was != unsaved.now]
+        self._inherited = [unsaved._replace(is_quiet=True) for unsaved in repeated]
+        self._pending = [unsaved for unsaved in unsaved_changes if unsaved not in repeated]
+        self._checkpoint_lacks = {unsaved.name for unsaved in unsaved_changes}
+        self._reported |= self._checkpoint_lacks
         if round is None or not round.supervised:
             if doubt := self._doubt(self._pending):
                 _warn(f"the restore may not be exact: {doubt.text}")
@@ -261,21 +270,25 @@ class Changes(LateState):
         self._refuse_if_strict(self._refusable(self._pending))
         self._pending = []
 
-    def _with_presence(self, losses: list[Loss], *wanted: Presence) -> list[Loss]:
-        return [loss for loss in losses if presence_of(self._tracker, loss) in wanted]
+    def _with_presence(self, unsaved_changes: list[UnsavedChange], *wanted: Presence) -> list[UnsavedChange]:
+        return [unsaved for unsaved in unsaved_changes if presence_of(self._tracker, unsaved) in wanted]
 
-    def _refusable(self, losses: list[Loss]) -> list[Loss]:
-        """Return the losses that may affect the computation, and that the script has not even begun to repeat."""
-        return self._with_presence([loss for loss in losses if loss.severity > Severity.WARNING], Presence.MISSING)
+    def _refusable(self, unsaved_changes: list[UnsavedChange]) -> list[UnsavedChange]:
+        """Return the unsaved changes that may affect the computation, and that the script has not even begun to repeat."""
+        return self._with_presence(
+            [unsaved for unsaved in unsaved_changes if unsaved.severity > Severity.WARNING], Presence.MISSING
+        )
 
-    def _doubt(self, losses: list[Loss]) -> Doubt | None:
-        if refusable := self._refusable(losses):
+    def _doubt(self, unsaved_changes: list[UnsavedChange]) -> Doubt | None:
+        if refusable := self._refusable(unsaved_changes):
             return lost_change(refusable).doubt(self._settings)
-        if others := self._named(losses) or self._with_presence(losses, Presence.MISSING, Presence.BEGUN):
+        if others := self._named(unsaved_changes) or self._with_presence(
+            unsaved_changes, Presence.MISSING, Presence.BEGUN
+        ):
             return Doubt(_listed(others))
         return None
 
-    def _refuse_if_strict(self, missing: list[Loss]) -> None:
+    def _refuse_if_strict(self, missing: list[UnsavedChange]) -> None:
         if missing and refuses_doubts(self._settings):
             note_lost_change(lost_change(missing))
 
@@ -341,14 +354,14 @@ def _packed(digests: Mapping[str, int]) -> bytes:
     return zlib.compress(json.dumps(digests).encode())
 
 
-def lost_change(losses: list[Loss]) -> LostChange:
-    return LostChange(_listed(losses), f"To continue, {losses[0].fix}")
+def lost_change(unsaved_changes: list[UnsavedChange]) -> LostChange:
+    return LostChange(_listed(unsaved_changes), f"To continue, {unsaved_changes[0].fix}")
 
 
-def _listed(losses: list[Loss]) -> str:
-    phrases = [str(loss) for loss in losses[:_SHOWN]]
-    if len(losses) > _SHOWN:
-        phrases.append(f"likewise for {len(losses) - _SHOWN} more")
+def _listed(unsaved_changes: list[UnsavedChange]) -> str:
+    phrases = [str(unsaved) for unsaved in unsaved_changes[:_SHOWN]]
+    if len(unsaved_changes) > _SHOWN:
+        phrases.append(f"likewise for {len(unsaved_changes) - _SHOWN} more")
     return "; ".join(phrases)
 
 

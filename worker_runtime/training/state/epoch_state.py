@@ -35,7 +35,7 @@ from ...resume_check.lost_changes import LostChange
 from ..checkpointer import checkpointer_of
 from ..data.resizing import is_later_job, is_resized, log_once, read_entry
 from ..walk.earlier_states import pin_differences, record_small_parts, restore_small_parts
-from ..walk.record import Loss
+from ..walk.record import UnsavedChange
 from .changes import Changes
 from .doubts import note_lost_change, warn_of_lost_change
 from .engines import deepspeed_members
@@ -46,7 +46,7 @@ from .variable_records import (
     VariablesEntry,
     WalkedVariables,
     belongs_to_process,
-    describe_losses,
+    describe_unsaved_changes,
 )
 
 EPOCH = "perdure_epoch"
@@ -153,9 +153,11 @@ class EpochEntry(LateState):
         if self._start is None or self.place is None or self._walked is None:
             return {self.RECORD: (FORMAT,), "computed": {}, "changed": {}, "process": ()}
         changed = self._walked.changes(is_quick=is_quick)
-        if not self._has_reported and (losses := self._needed(self._walked.losses)):
+        if not self._has_reported and (unsaved_changes := self._needed(self._walked.unsaved_changes)):
             self._has_reported = True
-            warn_of_lost_change(LostChange(describe_losses(losses), _FIX), "A resume within such an epoch")
+            warn_of_lost_change(
+                LostChange(describe_unsaved_changes(unsaved_changes), _FIX), "A resume within such an epoch"
+            )
         record = FORMAT, tuple(self._start), tuple(self.place), self._computed.record, changed.record
         return {
             self.RECORD: record,
@@ -164,8 +166,8 @@ class EpochEntry(LateState):
             "process": self._process,
         }
 
-    def _needed(self, losses: list[Loss]) -> list[Loss]:
-        return [loss for loss in losses if loss.name not in self._dispensable]
+    def _needed(self, unsaved_changes: list[UnsavedChange]) -> list[UnsavedChange]:
+        return [unsaved for unsaved in unsaved_changes if unsaved.name not in self._dispensable]
 
     def objection(self) -> str:
         if self._walked is None:
@@ -212,8 +214,8 @@ class EpochEntry(LateState):
             self._restore_computed(variables, Values(computed, loaded["computed"]), loaded.get("process"))
         walked = self._walk_twice(variables)
         walked.restore(Values(changed, loaded["changed"]), skips=lambda _, own: is_timer_start(own))
-        if losses := self._needed(walked.losses):
-            note_lost_change(LostChange(describe_losses(losses), _FIX))
+        if unsaved_changes := self._needed(walked.unsaved_changes):
+            note_lost_change(LostChange(describe_unsaved_changes(unsaved_changes), _FIX))
 
     def _restore_computed(self, variables: EpochVariables, computed: Values, process: Any) -> None:
         before = {frame: dict(values) for frame, values in variables.values.items()}
@@ -221,7 +223,7 @@ class EpochEntry(LateState):
         walked.restore(computed, skips=partial(belongs_to_process, process))
         if walked.misfits:
             fix = "Create it before the epoch loop and pass it to the loop"
-            note_lost_change(LostChange(describe_losses(walked.misfits), fix))
+            note_lost_change(LostChange(describe_unsaved_changes(walked.misfits), fix))
         if not is_later_job():
             return
         phrases = [

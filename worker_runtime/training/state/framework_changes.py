@@ -21,7 +21,7 @@ from ....protocol.formats import require_format
 from ...rank.round import Round
 from ..data.resizing import is_later_job, is_resized, log_once, read_entry
 from ..walk.earlier_values import Values, assigned, changed_values
-from ..walk.record import Aspect, Loss, Record, Severity
+from ..walk.record import Aspect, Record, Severity, UnsavedChange
 from ..walk.repeats import RepeatedHooks, Timing
 from ..walk.stages import StagedRestoration
 from .changes import Changes, LocalFields, lost_change
@@ -103,9 +103,9 @@ class FrameworkChanges(Changes):
         hooks = FORMAT, self._launch, self._hooks.held()
         return super().state_dict_beside(saved, is_quick=is_quick) | {"hooks": hooks}
 
-    def _named(self, losses: list[Loss]) -> list[Loss]:
+    def _named(self, unsaved_changes: list[UnsavedChange]) -> list[UnsavedChange]:
         """A resume is known to repeat the hooks that a start hook adds."""
-        return super()._named([loss for loss in losses if loss.path not in self._hooks.hooked])
+        return super()._named([unsaved for unsaved in unsaved_changes if unsaved.path not in self._hooks.hooked])
 
     # ---- restoring ------------------------------------------------------------------------------------------------
 
@@ -248,7 +248,7 @@ def _signal_flags(saved: Mapping[Slot, Any]) -> Iterator[Slot]:
     return ((node, key) for (node, key), value in saved.items() if value is True and id(node.value) in owners)
 
 
-def _overwritten(node: Node) -> Loss:
+def _overwritten(node: Node) -> UnsavedChange:
     why = "is overwritten by a hook that a resume runs again"
     fix = "let that hook change it only if the trainer's global_step has the value of the hook's first call"
-    return Loss(node.path, Aspect.CONTENTS, None, node.path, why, fix, Severity.COMPUTATION.value)
+    return UnsavedChange(node.path, Aspect.CONTENTS, None, node.path, why, fix, Severity.COMPUTATION.value)

@@ -24,7 +24,7 @@ from ....protocol.formats import require_format
 from ...resume_check.lost_changes import LostChange
 from ..data.resizing import is_later_job, is_resized, log_once, read_entry
 from ..walk.earlier_states import restore_small_parts
-from ..walk.record import Action, Change, Loss, read_record
+from ..walk.record import Action, Change, UnsavedChange, read_record
 from ..walk.recording import Recorder
 from ..walk.restoring import Restoration
 from ..walk.tracker import Tracker
@@ -62,7 +62,7 @@ class WalkedVariables:
     """Dicts of variables as they are now, and what changes in them afterwards.
 
     Attributes:
-        losses: What the latest record or restore lacks.
+        unsaved_changes: What the latest record or restore lacks.
         misfits: The changes of the latest restore that do not fit the present objects.
     """
 
@@ -73,8 +73,8 @@ class WalkedVariables:
         self.recorder.at_boundary = True
         self.recorder.most_items = sys.maxsize  # a list of predictions has an item for each sample
         self._records = 0
-        self.losses: list[Loss] = []
-        self.misfits: list[Loss] = []
+        self.unsaved_changes: list[UnsavedChange] = []
+        self.misfits: list[UnsavedChange] = []
 
     @property
     def graph(self) -> Graph:
@@ -85,7 +85,7 @@ class WalkedVariables:
         self._records += 1
         is_thorough = not is_quick or self._records <= _THOROUGH_RECORDS
         record, tensors = self.recorder.record(None, is_quick=is_quick, is_thorough=is_thorough)
-        self.losses = [loss for loss in record.losses if not loss.is_quiet]
+        self.unsaved_changes = [unsaved for unsaved in record.unsaved_changes if not unsaved.is_quiet]
         return Values(record.stored(), {_per_rank(name): tensor for name, tensor in tensors.items()})
 
     def objection(self) -> str:
@@ -127,8 +127,8 @@ class WalkedVariables:
         restoration.prepare()
         unmarked = {name.removesuffix(PER_RANK): tensor for name, tensor in values.tensors.items()}
         restoration.finish(values.tensors | unmarked, is_same_world=True)
-        self.losses = [loss for loss in restoration.losses if not loss.is_quiet]
-        self.misfits = [loss for loss in self.losses if loss not in record.losses]
+        self.unsaved_changes = [unsaved for unsaved in restoration.unsaved_changes if not unsaved.is_quiet]
+        self.misfits = [unsaved for unsaved in self.unsaved_changes if unsaved not in record.unsaved_changes]
 
     def _is_skipped(self, change: Change, skips: Callable[[Change, Any], bool]) -> bool:
         node = self.graph.nodes.get(change.path)
@@ -161,8 +161,8 @@ def belongs_to_process(saved_numbers: Sequence[str | None] | None, change: Chang
     return (str(change.value), str(own)) in zip(saved_numbers, process_numbers(), strict=True)
 
 
-def describe_losses(losses: list[Loss]) -> str:
-    return named([_as_written(str(loss)) for loss in losses])
+def describe_unsaved_changes(unsaved_changes: list[UnsavedChange]) -> str:
+    return named([_as_written(str(unsaved)) for unsaved in unsaved_changes])
 
 
 def _as_written(path: str) -> str:
@@ -220,16 +220,16 @@ class VariablesEntry(LateState):
 
     def return_to(self, stored: tuple[Any, ...]) -> None:
         """Apply a result of `record_small_parts`. A variable that was too large for it gets the checkpoint's value."""
-        large = {loss.key for loss in restore_small_parts(self.recorder.tracker, stored)}
+        large = {unsaved.key for unsaved in restore_small_parts(self.recorder.tracker, stored)}
         if large and (state := read_entry(VARIABLES, _Received()).state):
             *_, record = state[self.RECORD]
             self._walked.restore(Values(record, state["tensors"]), skips=lambda change, _: change.key not in large)
 
     def state_dict_beside(self, saved: object, *, is_quick: bool = False) -> dict[str, Any]:
         record, tensors = self._walked.changes(is_quick=is_quick)
-        if self._walked.losses and not self._has_reported:
+        if self._walked.unsaved_changes and not self._has_reported:
             self._has_reported = True
-            warn_of_lost_change(LostChange(describe_losses(self._walked.losses), _FIX), "A resume")
+            warn_of_lost_change(LostChange(describe_unsaved_changes(self._walked.unsaved_changes), _FIX), "A resume")
         return {self.RECORD: (FORMAT, dict(self._first), record), "tensors": tensors}
 
     def prepare(self, record: Any) -> None:
@@ -249,8 +249,8 @@ class VariablesEntry(LateState):
             if is_same(own, values[name]) and not _keeps_new_value(own, first[name]):
                 values[name] = first[name]
         self._walked.restore(Values(record, state["tensors"]), skips=lambda _change, _first: False)
-        if self._walked.losses:
-            note_lost_change(LostChange(describe_losses(self._walked.losses), _FIX))
+        if self._walked.unsaved_changes:
+            note_lost_change(LostChange(describe_unsaved_changes(self._walked.unsaved_changes), _FIX))
         if absent := sorted(values.keys() - self._variables.keywords.keys()):
             problem = f"training has changed {named(absent)}, but the script no longer passes that to its loop"
             refuse_lost_change(LostChange(problem, "To continue, pass it under the same name"))

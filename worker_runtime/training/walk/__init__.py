@@ -15,7 +15,7 @@ are saved, so constant data costs no storage, and a later job keeps the options 
 | Apply the record | `restoring` | `decoding` |
 | The same in a framework's order | `stages` | `repeats`, `earlier_values` |
 | The same before an epoch's code runs again | `earlier_states` | |
-| Check what a resume lacks | `losses` | |
+| Check what a resume lacks | `presence` | |
 | Reset what outlives a round | `survivors` | |
 
 `worker_runtime/training/state/changes.py` connects the stages to a round. The terms are:
@@ -25,7 +25,7 @@ are saved, so constant data costs no storage, and a later job keeps the options 
 - *Leaf*: an immutable value, which is compared by equality. Everything else is a *node*, and is compared by identity.
 - *Bulk*: a container that is too long for its items to be nodes.
 - *Local*: belonging to the process, like a logger, and so neither saved nor reported.
-- *Loss*: a change that cannot come back.
+- *Unsaved change*: a change that cannot come back.
 - *Followed*: compared in every step. The other nodes are compared in the first steps, for a checkpoint and at a fault.
 - *Quick*: made in every step, for a rescue. *Thorough*: made for a checkpoint, and reading contents.
 """

@@ -7,7 +7,7 @@ set-up, so it would not undo a change that a later step had undone itself. `pin_
 from typing import Any
 
 from ....checkpoint_io.state.objects.nodes import Form, Keeper, is_leaf
-from .record import Loss, read_record
+from .record import UnsavedChange, read_record
 from .recording import Recorder
 from .restoring import Restoration
 from .tracker import Tracker
@@ -21,12 +21,12 @@ def record_small_parts(recorder: Recorder) -> tuple[Any, ...]:
     return own.record(None, is_quick=False, is_thorough=False).record.stored()
 
 
-def restore_small_parts(tracker: Tracker, stored: tuple[Any, ...]) -> list[Loss]:
+def restore_small_parts(tracker: Tracker, stored: tuple[Any, ...]) -> list[UnsavedChange]:
     """Apply a result of `record_small_parts` to the objects as they were built, and return what it has omitted."""
     restoration = Restoration(tracker, read_record(stored))
     restoration.prepare()
     restoration.finish({}, is_same_world=True)
-    return restoration.losses
+    return restoration.unsaved_changes
 
 
 def pin_differences(tracker: Tracker) -> None:

@@ -36,7 +36,7 @@ class Following:
     def note_full_scan(self, differences: Mapping[Node, Difference], record: Record) -> None:
         """A layer is not followed for its mode, or for a difference that no record has, such as one of FSDP2."""
         tracker = self._tracker
-        self._paths.update(item.path for item in (*record.changes, *record.losses))
+        self._paths.update(item.path for item in (*record.changes, *record.unsaved_changes))
         self._paths.update(node.path for node in differences if node.place.part is not Part.MODEL)
         self._paths.update(node.path for node, contents in tracker.contents.items() if contents.has_changed)
         paths = self._paths | tracker.outermost

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from ....checkpoint_io.state.objects.graph import Graph
 from ....checkpoint_io.state.objects.nodes import MISSING, Form, Node, Part, description, is_leaf, is_same
-from .record import Action, Aspect, Change, Loss, Record, Severity
+from .record import Action, Aspect, Change, Record, Severity, UnsavedChange
 from .severities import REPEAT
 from .tracker import Difference
 
@@ -94,17 +94,17 @@ def _mark(value: Any) -> Any:
 
 
 def without_lazy_setup(graph: Graph, record: Record, *, is_own: bool) -> Record:
-    """Return a record for another world, in which the lazy set-up is a loss that the first step must repeat.
+    """Return a record for another world, in which the lazy set-up is an unsaved change that the first step must repeat.
 
     is_own: this rank has saved the record. A new rank has that of another, which may have set more.
     """
     changes = [change for change in record.changes if not change.is_lazy_setup]
-    losses = list(record.losses)
+    unsaved_changes = list(record.unsaved_changes)
     why = "was set once by the first step, and may depend on the rank or the world size"
     for change in record.changes:
         node = graph.nodes.get(change.path)
         if is_own and change.is_lazy_setup and node is not None and node.form is Form.ATTRIBUTES:
             name = node.name_of(change.key)
-            loss = Loss(change.path, Aspect.SLOT, change.key, name, why, REPEAT, Severity.COMPUTATION.value)
-            losses.append(loss._replace(was=description(None), is_quiet=True))
-    return record._replace(changes=changes, losses=losses)
+            unsaved = UnsavedChange(change.path, Aspect.SLOT, change.key, name, why, REPEAT, Severity.COMPUTATION.value)
+            unsaved_changes.append(unsaved._replace(was=description(None), is_quiet=True))
+    return record._replace(changes=changes, unsaved_changes=unsaved_changes)

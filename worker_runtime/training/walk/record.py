@@ -126,7 +126,7 @@ class Severity(enum.IntEnum):
 
 
 class Aspect:
-    """What a `Loss` is about."""
+    """What an `UnsavedChange` is about."""
 
     SLOT = "slot"
     CONTENTS = "contents"
@@ -142,7 +142,7 @@ class Aspect:
     """An earlier state of an object, which a loader's workers still have."""
 
 
-class Loss(NamedTuple):
+class UnsavedChange(NamedTuple):
     """A change that cannot come back.
 
     name, why, fix: for the message, in which `why` continues a sentence that starts with `name`.
@@ -173,12 +173,18 @@ class Record(NamedTuple):
 
     changes: list[Change]
     objects: list[Any]
-    losses: list[Loss]
+    unsaved_changes: list[UnsavedChange]
     dropped: list[str]
 
     def stored(self) -> tuple[Any, ...]:
         """Return one value for a checkpoint, so that a further change does not alter the checkpoint's layout."""
-        return FORMAT, list(map(tuple, self.changes)), self.objects, list(map(tuple, self.losses)), self.dropped
+        return (
+            FORMAT,
+            list(map(tuple, self.changes)),
+            self.objects,
+            list(map(tuple, self.unsaved_changes)),
+            self.dropped,
+        )
 
 
 def packed_modes(modes: dict[str, bool]) -> list[Change]:
@@ -201,6 +207,6 @@ def _unpacked(change: Change) -> list[Change]:
 def read_record(stored: Any) -> Record:
     """Invert `Record.stored`. Raises ValueError for a later format."""
     require_format("the record of changes", stored[0], FORMAT, 1)
-    _, changes, objects, losses, dropped = stored
+    _, changes, objects, unsaved_changes, dropped = stored
     changes = [single for change in changes for single in _unpacked(Change(*change))]
-    return Record(changes, objects, [Loss(*loss) for loss in losses], dropped)
+    return Record(changes, objects, [UnsavedChange(*unsaved) for unsaved in unsaved_changes], dropped)

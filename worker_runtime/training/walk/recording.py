@@ -6,7 +6,7 @@
   `if not self.is_open:`, because the next process would otherwise skip that set-up. See also `caches.py`.
 - A hook is never added, because scripts add theirs again. torch's own for pruning and weight normalization are the
   exception, because they belong to the parameters that they compute.
-- Everything else is saved if it can be encoded, and is otherwise a `Loss`.
+- Everything else is saved if it can be encoded, and is otherwise an `UnsavedChange`.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -43,7 +43,7 @@ from .contents import ITEMS, BoundarySamples, BulkContents, Contents, are_same, 
 from .encoding import Coverage, Encoder, Obstacle, Purpose, Unencodable, pickled_data
 from .following import Following, switched
 from .lazy_setup import LazySetup
-from .record import Action, Aspect, Change, Loss, Record, Severity, Tag, is_tagged, packed_modes
+from .record import Action, Aspect, Change, Record, Severity, Tag, UnsavedChange, is_tagged, packed_modes
 from .severities import REPEAT, RESTART_WORKERS, lost_contents, lost_position, lost_slot
 from .tracker import Difference, TensorFacts, Tracker, describe_hooks, hooks_of
 from .worker_copies import Outdated, worker_copy_of
@@ -323,7 +323,7 @@ class _Recording:
         self._encoder.omits_large = recorder.stands_alone
         self._encoder.most_items = recorder.most_items
         self._changes: list[Change] = []
-        self._losses: list[Loss] = []
+        self._unsaved_changes: list[UnsavedChange] = []
         self._flags: dict[Slot, Any] = {}
         """The changed attributes that may be flags of a lazy set-up."""
         self._lazy_owners = set[Node]()
@@ -351,7 +351,7 @@ class _Recording:
             for node in tracker.loaders:
                 self._record_workers(node)
         changes = self._recorder.lazy_setup.marked(self._changes, differences)
-        record = Record(changes, self._encoder.objects, self._losses, sorted(tracker.dropped))
+        record = Record(changes, self._encoder.objects, self._unsaved_changes, sorted(tracker.dropped))
         return Recorded(record, self._encoder.tensors)
 
     def record_objects(self, differences: dict[Node, Difference]) -> list[str]:
@@ -366,7 +366,7 @@ class _Recording:
                 self._record_tensor_hooks(node)
             elif node in tracker.classes and type(node.value) is not tracker.classes[node]:
                 self._record_class(node)
-        return [item.path for item in (*self._changes, *self._losses)]
+        return [item.path for item in (*self._changes, *self._unsaved_changes)]
 
     def _is_in_checkpoint(self, node: Node) -> bool:
         return node.place.keeper is Keeper.CHECKPOINT and not self._recorder.stands_alone
@@ -462,7 +462,7 @@ class _Recording:
                 lazy.pop(slot, None)
                 self._set(node, key, value)
             else:
-                self._losses.append(self._left_out(node, key))
+                self._unsaved_changes.append(self._left_out(node, key))
 
     def _leave_out_followers(self) -> None:
         followers = self._recorder.followers
@@ -476,16 +476,18 @@ class _Recording:
             if slot not in leaders:
                 kept.append(change)
             elif node.form is Form.ATTRIBUTES:
-                loss = self._left_out(node, change.key)
-                self._losses.append(loss._replace(severity=Severity.COMPUTATION.value, leaders=leaders[slot]))
+                unsaved = self._left_out(node, change.key)
+                self._unsaved_changes.append(
+                    unsaved._replace(severity=Severity.COMPUTATION.value, leaders=leaders[slot])
+                )
         self._changes = kept
 
-    def _left_out(self, node: Node, key: Any) -> Loss:
+    def _left_out(self, node: Node, key: Any) -> UnsavedChange:
         """Any value that the first step of a resume gives the attribute counts as a repetition."""
         now = description(self._graph.entries(node).get(key, MISSING))
         why = f"was set to {now} together with something that cannot be saved"
-        loss = Loss(node.path, Aspect.SLOT, key, node.name_of(key), why, REPEAT, Severity.WARNING.value)
-        return loss._replace(was=description(None), now=now, is_quiet=True)
+        unsaved = UnsavedChange(node.path, Aspect.SLOT, key, node.name_of(key), why, REPEAT, Severity.WARNING.value)
+        return unsaved._replace(was=description(None), now=now, is_quiet=True)
 
     def _set(self, node: Node, key: Any, value: Any) -> None:
         built = node.built.get(key, MISSING)
@@ -514,7 +516,7 @@ class _Recording:
 
     def _lose_slot(self, node: Node, key: Any, value: Any, purpose: Purpose, error: Unencodable) -> None:
         if is_iterator(value) and self._is_lost_position(node, value):
-            self._losses.append(lost_position(node.name_of(key), node.place.part))
+            self._unsaved_changes.append(lost_position(node.name_of(key), node.place.part))
             return
         self._unsaved.add(self._recorder.followers.slot_of(node, key))
         is_new = (node, key) not in self._recorder.known_slots
@@ -526,7 +528,7 @@ class _Recording:
         if node.form is Form.DICT and (is_cache or not is_leaf(key)) and not purpose.is_structure:
             self._lose_contents(node, error)  # the first step of a resume adds other keys
             return
-        self._losses.append(lost_slot(node, key, value, purpose, error))
+        self._unsaved_changes.append(lost_slot(node, key, value, purpose, error))
 
     # ---- contents -------------------------------------------------------------------------------------------------
 
@@ -560,7 +562,7 @@ class _Recording:
     def _record_position(self, node: Node) -> None:
         holder = self._graph.nodes.get(node.parent)
         if holder is not None and self._is_lost_position(holder, node.value):
-            self._losses.append(lost_position(node.path, node.place.part))
+            self._unsaved_changes.append(lost_position(node.path, node.place.part))
 
     def _is_lost_position(self, holder: Node, iterator: object) -> bool:
         """An owner with a state dict of its own is trusted to continue its iterator."""
@@ -623,9 +625,9 @@ class _Recording:
 
     def _lose_contents(self, node: Node, error: Unencodable) -> None:
         self._unsaved.add(self._recorder.followers.slot_of(node, MISSING))
-        if self._losses and self._losses[-1].name == node.path:
+        if self._unsaved_changes and self._unsaved_changes[-1].name == node.path:
             return
-        self._losses.append(lost_contents(node, error, is_cache=self._is_cache(node)))
+        self._unsaved_changes.append(lost_contents(node, error, is_cache=self._is_cache(node)))
 
     # ---- what a loader's workers have not seen ---------------------------------------------------------------------
 
@@ -665,7 +667,9 @@ class _Recording:
                 self._changes.append(Change(loader.path, Action.WORKERS, None, encoded))
                 return
         why = f"has changed since the workers of {loader.path} copied it, and their copy cannot be saved"
-        self._losses.append(Loss(name, Aspect.WORKERS, None, name, why, RESTART_WORKERS, Severity.STRUCTURE.value))
+        self._unsaved_changes.append(
+            UnsavedChange(name, Aspect.WORKERS, None, name, why, RESTART_WORKERS, Severity.STRUCTURE.value)
+        )
 
     # ---- tensors, hooks and classes -------------------------------------------------------------------------------
 
@@ -705,8 +709,8 @@ class _Recording:
     def _lose_hooks(self, node: Node, owner: str, hooks: list[Any], was: str) -> None:
         now = describe_hooks(hooks)
         why = f"has other hooks ({now}) than before the first step"
-        self._losses.append(
-            Loss(node.path, Aspect.HOOKS, None, owner, why, REPEAT, Severity.COMPUTATION.value, was, now)
+        self._unsaved_changes.append(
+            UnsavedChange(node.path, Aspect.HOOKS, None, owner, why, REPEAT, Severity.COMPUTATION.value, was, now)
         )
         self._slots.add((node, MISSING))
         if (node, MISSING) not in self._recorder.known_slots:
@@ -719,8 +723,8 @@ class _Recording:
         now = description(node.value)
         why = f"has become {now}"
         severity = Severity.STRUCTURE.value
-        self._losses.append(
-            Loss(node.path, Aspect.CLASS, None, node.path, why, REPEAT, severity, node.description, now)
+        self._unsaved_changes.append(
+            UnsavedChange(node.path, Aspect.CLASS, None, node.path, why, REPEAT, severity, node.description, now)
         )
 
 

@@ -37,7 +37,7 @@ from ....checkpoint_io.state.objects.nodes import (
 from ....checkpoint_io.state.objects.slots import put, refill, slots_of
 from .contents import look_at_all
 from .decoding import Decoder, Undecodable, copy_into, replace_data
-from .record import Action, Aspect, Change, Loss, Record, Severity, Tag, is_tagged
+from .record import Action, Aspect, Change, Record, Severity, Tag, UnsavedChange, is_tagged
 from .severities import REPEAT
 from .tracker import Tracker, describe_hooks, hooks_of
 from .worker_copies import worker_copy_of
@@ -49,12 +49,12 @@ class Restoration:
     """One restore of a record.
 
     Attributes:
-        losses: The record's losses, and the changes that could not be applied.
+        unsaved_changes: The record's unsaved changes, and the changes that could not be applied.
         unknown: The paths of changed objects that this set-up has not built.
     """
 
     def __init__(self, tracker: Tracker, record: Record) -> None:
-        self.losses = list(record.losses)
+        self.unsaved_changes = list(record.unsaved_changes)
         self.unknown: list[str] = []
         self._tracker = tracker
         self._graph = tracker.graph
@@ -90,7 +90,7 @@ class Restoration:
         """Conclude a load of state dicts, and return the `id` of each change that it has made."""
         self._repair_copies()
         look_at_all(self._tracker.contents.values(), is_thorough=True)
-        self.losses = [loss for loss in self.losses if not self._has_loaded(loss)]
+        self.unsaved_changes = [unsaved for unsaved in self.unsaved_changes if not self._has_loaded(unsaved)]
         later = (change for change in self._record.changes if not change.is_structure)
         loaded = [change for change in later if self._was_loaded(change, is_same_world=is_same_world)]
         for change in loaded:
@@ -128,7 +128,9 @@ class Restoration:
                 aspect = Aspect.SLOT
                 name = node.name_of(change.key)
             severity = Severity.COMPUTATION.value
-            self.losses.append(Loss(node.path, aspect, change.key, name, why, REPEAT, severity, change.was, change.now))
+            self.unsaved_changes.append(
+                UnsavedChange(node.path, aspect, change.key, name, why, REPEAT, severity, change.was, change.now)
+            )
 
     def _change(self, node: Node, change: Change) -> None:
         value = node.value
@@ -210,17 +212,17 @@ class Restoration:
                 pairs = zip(entry[2], list(node.value), strict=True)
                 refill(node.value, [self._decoder.adopt(encoded, item, self._merge) for encoded, item in pairs])
 
-    def _has_loaded(self, loss: Loss) -> bool:
-        node = self._graph.nodes.get(loss.path)
-        if node is None or loss.aspect not in (Aspect.SLOT, Aspect.CONTENTS, Aspect.LEFT_TO_LOAD):
+    def _has_loaded(self, unsaved: UnsavedChange) -> bool:
+        node = self._graph.nodes.get(unsaved.path)
+        if node is None or unsaved.aspect not in (Aspect.SLOT, Aspect.CONTENTS, Aspect.LEFT_TO_LOAD):
             return False
         if node.form is Form.OPTIMIZER_STATE and node.value:
             return True
-        if loss.aspect != Aspect.SLOT or loss.key is None or is_tagged(loss.key):
+        if unsaved.aspect != Aspect.SLOT or unsaved.key is None or is_tagged(unsaved.key):
             return self._is_touched(node)
-        built = node.built.get(loss.key)
-        is_filled = loss.is_quiet and type(built) is Node and self._is_touched(built)  # as by `copy_`
-        return is_filled or self._is_touched(node, loss.key)
+        built = node.built.get(unsaved.key)
+        is_filled = unsaved.is_quiet and type(built) is Node and self._is_touched(built)  # as by `copy_`
+        return is_filled or self._is_touched(node, unsaved.key)
 
     # ---- putting originals back -----------------------------------------------------------------------------------
 
@@ -229,14 +231,16 @@ class Restoration:
         """The slots into which training has put another object, and with MISSING the sequences that it has changed."""
         later = [change for change in self._record.changes if not change.is_structure]
         slots = [(change.path, change.key) for change in later if change.action == Action.SET]
-        slots += [(loss.path, loss.key) for loss in self._record.losses if loss.aspect == Aspect.SLOT]
+        slots += [
+            (unsaved.path, unsaved.key) for unsaved in self._record.unsaved_changes if unsaved.aspect == Aspect.SLOT
+        ]
         slots += [(change.path, MISSING) for change in later if change.action == Action.FILL]
         return {(path, key) for path, key in slots if not is_tagged(key)}
 
     @cached_property
     def _changed(self) -> set[Node]:
         """The nodes in or below which training has changed anything."""
-        paths = {item.path for item in (*self._record.changes, *self._record.losses)}
+        paths = {item.path for item in (*self._record.changes, *self._record.unsaved_changes)}
         nodes = (self._graph.nodes[path] for path in paths if path in self._graph.nodes)
         return {outer for node in nodes for outer in self._graph.ancestors(node)}
 

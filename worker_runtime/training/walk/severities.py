@@ -4,7 +4,7 @@ from typing import Any
 
 from ....checkpoint_io.state.objects.nodes import MISSING, Form, Node, Part, description
 from .encoding import Obstacle, Purpose, Unencodable
-from .record import Aspect, Loss, Severity
+from .record import Aspect, Severity, UnsavedChange
 
 REPEAT = "repeat the change before the restore if the job resumes from a later step (see docs/state.md)"
 SAVE_IT = "give its owner state_dict and load_state_dict, and pass that owner as an entry of the state"
@@ -13,16 +13,16 @@ RESTART_WORKERS = "make such a change only at the end of an epoch, and without p
 _QUIET = (Obstacle.SAVED, Obstacle.LOCAL)
 
 
-def lost_slot(node: Node, key: Any, value: Any, purpose: Purpose, error: Unencodable) -> Loss:
+def lost_slot(node: Node, key: Any, value: Any, purpose: Purpose, error: Unencodable) -> UnsavedChange:
     severity = _slot_severity(value, purpose, error.obstacle)
     now = description(value)
     why, fix = _explanation(f"is now {now}", value, error)
     was = description(node.built.get(key, MISSING))
     is_quiet = error.obstacle in _QUIET and severity is not Severity.STRUCTURE
-    return Loss(node.path, Aspect.SLOT, key, node.name_of(key), why, fix, severity.value, was, now, is_quiet)
+    return UnsavedChange(node.path, Aspect.SLOT, key, node.name_of(key), why, fix, severity.value, was, now, is_quiet)
 
 
-def lost_contents(node: Node, error: Unencodable, *, is_cache: bool) -> Loss:
+def lost_contents(node: Node, error: Unencodable, *, is_cache: bool) -> UnsavedChange:
     severity = _contents_severity(node, error.obstacle, is_cache=is_cache)
     why, fix = _explanation("has other contents", node.value, error)
     aspect = Aspect.CONTENTS
@@ -30,16 +30,16 @@ def lost_contents(node: Node, error: Unencodable, *, is_cache: bool) -> Loss:
         aspect = Aspect.LEFT_TO_LOAD
     now = description(node.value)
     is_quiet = error.obstacle in _QUIET
-    return Loss(node.path, aspect, None, node.path, why, fix, severity.value, node.description, now, is_quiet)
+    return UnsavedChange(node.path, aspect, None, node.path, why, fix, severity.value, node.description, now, is_quiet)
 
 
-def lost_position(name: str, part: Part) -> Loss:
+def lost_position(name: str, part: Part) -> UnsavedChange:
     severity = Severity.STRUCTURE
     if part is Part.OTHER:
         severity = Severity.WARNING
     why = "is an iterator, whose position cannot be saved"
     fix = "select the item by a counter in an attribute, or pass the data as a further loader"
-    return Loss(name, Aspect.POSITION, None, name, why, fix, severity.value)
+    return UnsavedChange(name, Aspect.POSITION, None, name, why, fix, severity.value)
 
 
 def _contents_severity(node: Node, obstacle: Obstacle, *, is_cache: bool) -> Severity:
@@ -66,7 +66,7 @@ def _slot_severity(value: Any, purpose: Purpose, obstacle: Obstacle) -> Severity
 
 
 def _explanation(subject: str, value: Any, error: Unencodable) -> tuple[str, str]:
-    """Return the `why` and the `fix` of a loss."""
+    """Return the `why` and the `fix` of an unsaved change."""
     if error.obstacle is Obstacle.SAVED:
         return f"{subject}, and no load_state_dict restores it", SAVE_IT
     if error.obstacle is Obstacle.TOO_LARGE:

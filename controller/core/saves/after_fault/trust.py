@@ -3,8 +3,8 @@
 Evidence of wrong results forbids a rescue and a standby checkpoint alike.
 
 A rank whose GPU has failed counts as dead, and nothing is read from it. The other ranks' state stays valid: that GPU's
-wrong gradients of step N + 1 cannot reach the state of step N before the gate, which it cannot pass any more. Its own
-copies of step N exist only if it had finished that step. Corruption before the error can be in any checkpoint.
+wrong gradients of step N + 1 cannot reach the state of step N before the barrier, which it cannot pass any more. Its
+own copies of step N exist only if it had finished that step. Corruption before the error can be in any checkpoint.
 
 Neither kind of checkpoint is progress (`saves/ledger.py`) or displaces another one (`saves/retention.py`). After a
 failure that bad state can cause, a step is also not rescued if it was reached before, or if the step before it failed

@@ -112,8 +112,8 @@ def test_an_adapter_lists_what_belongs_to_the_process():
     changes = Changes({}, local={Callback: {"handle"}})
     changes.watch({"callbacks": [callback]}, Keeper.STATE_DICT)
     callback.handle, callback.count = (lambda: None), 1
-    _, recorded, _, losses, _ = changes.state_dict()["record"]
-    assert ([change[:4] for change in recorded], losses) == ([("callbacks[0]", "set", "count", 1)], [])
+    _, recorded, _, unsaved, _ = changes.state_dict()["record"]
+    assert ([change[:4] for change in recorded], unsaved) == ([("callbacks[0]", "set", "count", 1)], [])
 
 
 def test_a_step_does_not_look_at_each_tensor_of_a_dataset():
@@ -142,7 +142,7 @@ def test_a_dataset_that_moves_to_shared_memory_is_not_saved():
         assert changes.state_dict()["tensors"] == {}
 
 
-def test_a_mapped_file_that_is_opened_later_is_no_loss(tmp_path):
+def test_a_mapped_file_that_is_opened_later_is_no_unsaved_change(tmp_path):
     items = Items(1)
     changes = settled(loader=ResumableLoader(DataLoader(items)))
     items.tokens = np.memmap(tmp_path / "tokens", mode="w+", shape=8)
@@ -156,10 +156,10 @@ def test_a_tensor_that_cannot_be_read_does_not_end_the_job():
         snapshot(changes)
 
 
-def test_a_scheduler_that_training_creates_leaves_no_loss_in_its_optimizer():
+def test_a_scheduler_that_training_creates_leaves_no_unsaved_change_in_its_optimizer():
     optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters())
     changes = Changes({"optimizer": optimizer})
     torch.optim.lr_scheduler.StepLR(optimizer, 1)
     optimizer.step()
-    _, _, _, losses, _ = changes.state_dict()["record"]
-    assert losses == []
+    _, _, _, unsaved, _ = changes.state_dict()["record"]
+    assert unsaved == []

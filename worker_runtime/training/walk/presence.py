@@ -17,7 +17,7 @@ from ....checkpoint_io.state.objects.nodes import (
     is_leaf,
     is_same,
 )
-from .record import Aspect, Loss, Severity, is_tagged
+from .record import Aspect, Severity, UnsavedChange, is_tagged
 from .tracker import Tracker, describe_hooks, hooks_of
 
 _EMPTY = tuple(map(description, (None, MISSING, False)))
@@ -33,35 +33,35 @@ class Presence(enum.Enum):
     PRESENT = enum.auto()
 
 
-def presence_of(tracker: Tracker, loss: Loss) -> Presence:
-    if loss.aspect in (Aspect.VARIABLE, Aspect.WORKERS, Aspect.POSITION):
+def presence_of(tracker: Tracker, unsaved: UnsavedChange) -> Presence:
+    if unsaved.aspect in (Aspect.VARIABLE, Aspect.WORKERS, Aspect.POSITION):
         return Presence.MISSING
-    node = tracker.graph.nodes.get(loss.path)
-    if node is None or _is_repeated(tracker, node, loss):  # without a node, this set-up has no use for the change
+    node = tracker.graph.nodes.get(unsaved.path)
+    if node is None or _is_repeated(tracker, node, unsaved):  # without a node, this set-up has no use for the change
         return Presence.PRESENT
-    if loss.severity == Severity.STRUCTURE:
+    if unsaved.severity == Severity.STRUCTURE:
         return Presence.MISSING
-    if loss.leaders and not any(_is_renewed(tracker, node, name) for name in loss.leaders):
+    if unsaved.leaders and not any(_is_renewed(tracker, node, name) for name in unsaved.leaders):
         return Presence.BEGUN
-    may_be_cache = is_a(node.value, dict | set) or loss.was == loss.now
-    if loss.aspect == Aspect.CONTENTS and may_be_cache and _has_changed(tracker, node):
+    may_be_cache = is_a(node.value, dict | set) or unsaved.was == unsaved.now
+    if unsaved.aspect == Aspect.CONTENTS and may_be_cache and _has_changed(tracker, node):
         return Presence.BEGUN
-    if node.place.part is Part.DATA and _is_filled_elsewhere(tracker, node, loss):
+    if node.place.part is Part.DATA and _is_filled_elsewhere(tracker, node, unsaved):
         return Presence.BEGUN
     return Presence.MISSING
 
 
-def _is_filled_elsewhere(tracker: Tracker, node: Node, loss: Loss) -> bool:
+def _is_filled_elsewhere(tracker: Tracker, node: Node, unsaved: UnsavedChange) -> bool:
     """Return whether another object of the same class has filled the same empty attribute since the restore.
 
     The shards of a dataset each open their file or fill their cache on first use, and one step reads few of them.
     """
     owner = node
-    name = loss.key
-    if loss.aspect == Aspect.CONTENTS and node.form is Form.DICT and not node.built:
+    name = unsaved.key
+    if unsaved.aspect == Aspect.CONTENTS and node.form is Form.DICT and not node.built:
         owner = tracker.graph.nodes.get(node.parent, node)
         name = node.keys[-1]
-    elif loss.aspect != Aspect.SLOT or loss.was not in _EMPTY:
+    elif unsaved.aspect != Aspect.SLOT or unsaved.was not in _EMPTY:
         return False
     if owner.form is not Form.ATTRIBUTES:
         return False
@@ -77,20 +77,20 @@ def _is_renewed(tracker: Tracker, owner: Node, name: Any) -> bool:
     return not is_same(built, tracker.graph.entries(owner).get(name, MISSING))
 
 
-def _is_repeated(tracker: Tracker, node: Node, loss: Loss) -> bool:
+def _is_repeated(tracker: Tracker, node: Node, unsaved: UnsavedChange) -> bool:
     graph = tracker.graph
-    if loss.aspect == Aspect.HOOKS:
-        return node.form in (Form.HOOKS, Form.TENSOR) and describe_hooks(hooks_of(graph, node)) == loss.now
-    if loss.aspect in (Aspect.CLASS, Aspect.CONTENTS):
-        return loss.was != loss.now == description(node.value)
-    if loss.aspect != Aspect.SLOT or is_tagged(loss.key):
+    if unsaved.aspect == Aspect.HOOKS:
+        return node.form in (Form.HOOKS, Form.TENSOR) and describe_hooks(hooks_of(graph, node)) == unsaved.now
+    if unsaved.aspect in (Aspect.CLASS, Aspect.CONTENTS):
+        return unsaved.was != unsaved.now == description(node.value)
+    if unsaved.aspect != Aspect.SLOT or is_tagged(unsaved.key):
         return False
-    value = graph.entries(node).get(loss.key, MISSING)
-    has_changed = not is_same(node.built.get(loss.key, MISSING), value)
-    if loss.was in _EMPTY and loss.severity < Severity.STRUCTURE:
-        is_built_leaf = is_leaf(value) and not has_changed and description(value) != loss.now
+    value = graph.entries(node).get(unsaved.key, MISSING)
+    has_changed = not is_same(node.built.get(unsaved.key, MISSING), value)
+    if unsaved.was in _EMPTY and unsaved.severity < Severity.STRUCTURE:
+        is_built_leaf = is_leaf(value) and not has_changed and description(value) != unsaved.now
         return description(value) not in _EMPTY and not is_built_leaf
-    return description(value) == loss.now and (has_changed or loss.was != loss.now)
+    return description(value) == unsaved.now and (has_changed or unsaved.was != unsaved.now)
 
 
 def _has_changed(tracker: Tracker, node: Node) -> bool:
