@@ -128,7 +128,7 @@ class ModelledJob:
         since_first_s = 60.0 * (step - self._first_step - 1)
         pinged = RoundProgress(round.index, step, self._first_step + 1, since_first_s, 0.0, 1)
         self.monitor.progressed(self._crowd.agents[0], pinged)
-        save, is_durable = SaveId(step, self._state.epoch, round.index), step % 60 == 0
+        save, is_durable = SaveId(step, self._state.attempt_id, round.index), step % 60 == 0
         shard = SaveReport(save, SaveEvent.WRITTEN, Tier.LOCAL, 0, "", round.size, 2 << 30, b"x" * 16, 1.5)
         for tier in (Tier.LOCAL, Tier.DURABLE)[: 1 + is_durable]:
             one, is_local = replace(shard, tier=tier, alone=not is_durable), tier is Tier.LOCAL

@@ -92,34 +92,40 @@ def due_tiers(step: int, local_every: int | str | None, durable_every: int | str
 class SaveId(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
     """Identifies one attempt to save a checkpoint of a step.
 
-    epoch: Identifies the journal that `round` belongs to, because rounds restart at 0 with each new journal. It
+    attempt_id: Identifies the journal that `round` belongs to, because rounds restart at 0 with each new journal. It
         includes the ID of the training; see `training.py`.
     """
 
     step: int
-    epoch: int
+    attempt_id: int
     round: int
 
     def __str__(self) -> str:
         return f"step {self.step} (round {self.round})"
+
+    @property
+    def epoch(self) -> int:
+        """The released name of `attempt_id`."""
+        return self.attempt_id
 
 
 def abandoned_by_rollback(saves: Iterable[SaveId], *, youngest: int = -1) -> set[SaveId]:
     """Return the checkpoints on an abandoned branch of training.
 
     A checkpoint is abandoned if a later job saved a smaller step, which means that the user rolled back with
-    `ckpt_step`. Epochs are ordered by their timestamps, except that the epoch `youngest` always counts as the latest.
+    `ckpt_step`. Attempt IDs are ordered by their timestamps, except that the attempt ID `youngest` always counts as the
+    latest.
     """
     least: dict[int, int] = {}
     given = list(saves)
     for save in given:
-        least[save.epoch] = min(save.step, least.get(save.epoch, save.step))
+        least[save.attempt_id] = min(save.step, least.get(save.attempt_id, save.step))
     later: dict[int, float] = {}
     smallest = inf
-    for epoch in sorted(least, key=lambda epoch: (epoch == youngest, epoch), reverse=True):
-        later[epoch] = smallest
-        smallest = min(smallest, least[epoch])
-    return {save for save in given if save.step > later[save.epoch]}
+    for attempt_id in sorted(least, key=lambda attempt_id: (attempt_id == youngest, attempt_id), reverse=True):
+        later[attempt_id] = smallest
+        smallest = min(smallest, least[attempt_id])
+    return {save for save in given if save.step > later[save.attempt_id]}
 
 
 RESUME_CANDIDATES = 32
@@ -132,15 +138,15 @@ def resume_candidates(saves: Iterable[SaveId], *, youngest: int = -1, step: int 
     It has the newest ones, the best ones, the greatest step, those of `step`, and those that show a rollback.
     See `abandoned_by_rollback` for `youngest`.
     """
-    by_age = sorted(saves, key=lambda save: (save.epoch == youngest, save.epoch, save.round, save.step))
+    by_age = sorted(saves, key=lambda save: (save.attempt_id == youngest, save.attempt_id, save.round, save.step))
     left = abandoned_by_rollback(by_age, youngest=youngest)
     best = sorted(by_age, key=lambda save: (save not in left, save.step))
     kept = {*by_age[-RESUME_CANDIDATES:], *best[-RESUME_CANDIDATES:], *sorted(by_age)[-1:]}
     kept.update(save for save in by_age if save.step == step)
-    least = {save.epoch: save for save in sorted(by_age, reverse=True)}
+    least = {save.attempt_id: save for save in sorted(by_age, reverse=True)}
     greatest_step = -1
     for save in by_age:
-        if save == least[save.epoch] and save.step < greatest_step:
+        if save == least[save.attempt_id] and save.step < greatest_step:
             kept.add(save)
         if save in kept and save in left:
             greatest_step = max(greatest_step, save.step)
@@ -486,9 +492,9 @@ class Replicate(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Sweep(msgspec.Struct, frozen=True, array_like=True):
-    """At the end of the job, delete all checkpoints of `epoch` from a tier that are neither committed nor in `keep`."""
+    """At the end of the job, delete an attempt's checkpoints from a tier that are neither committed nor in `keep`."""
 
-    epoch: int
+    attempt_id: int
     tier: Tier
     keep: tuple[SaveId, ...] = ()
 

@@ -1,13 +1,15 @@
 """The identity of a training, and its rollbacks.
 
-A *training* is a series of jobs that continue each other's work. Each attempt of a job has an *epoch*, which is part of
-the name and the metadata of every checkpoint that the attempt saves. The epoch consists of the attempt's start time and
-the training's ID, so shards, replicas and rescues carry the identity on every tier. After `perdure rollback`, the
-attempt continues with a new epoch, as if it were the next one.
+A *training* is a series of jobs that continue each other's work. Each attempt of a job has an *attempt ID*, which is
+part of the name and the metadata of every checkpoint that the attempt saves. The attempt ID consists of the attempt's
+start time and the training's ID, so shards, replicas and rescues carry the identity on every tier. After `perdure
+rollback`, the attempt continues with a new ID, as if it were the next one. Stored files and messages have the attempt
+ID under the key `epoch`.
 
 The training's record is stored in its *home*, the directory of its durable checkpoints. Whatever is in the home belongs
-to the training, because the user has put it there. A local checkpoint belongs to it only if the record lists its epoch.
-The ID alone would not do: a backup of the home has the same ID, but none of the work that was done afterwards.
+to the training, because the user has put it there. A local checkpoint belongs to it only if the record lists its
+attempt ID. The training's ID alone would not do: a backup of the home has the same ID, but none of the work that was
+done afterwards.
 
 Jobs without a home have no lasting name. They share the ID `LOCAL_ONLY`, and their record exists only on the nodes.
 
@@ -29,7 +31,7 @@ ID_BITS = 30
 LOCAL_ONLY = 1
 """The ID of the training of all jobs that have only local checkpoints. Other IDs are random and greater."""
 NO_ID = 0
-"""The ID in the epochs of earlier releases, which are plain Unix times."""
+"""The ID in the attempt IDs of earlier releases, which are plain Unix times."""
 IDLE_S = 7 * 86_400.0
 """A training whose last job was killed or requeued counts as ended when its home has not changed for this long."""
 NEVER_STORED = (0, 0)
@@ -42,13 +44,13 @@ UNANSWERED = "%?"
 _HAS_ID = 1 << 62
 
 
-def new_epoch(training_id: int, wall_s: int, after: int) -> int:
-    """Return an attempt's epoch. It is greater than the epoch `after`, even if the clock was set back."""
+def new_attempt_id(training_id: int, wall_s: int, after: int) -> int:
+    """Return an attempt's ID. It is greater than the attempt ID `after`, even if the clock was set back."""
     return max(_HAS_ID >> ID_BITS | wall_s, (after >> ID_BITS) + 1) << ID_BITS | training_id
 
 
-def training_id_of(epoch: int) -> int:
-    return epoch % (1 << ID_BITS) if epoch >= _HAS_ID else NO_ID
+def training_id_of(attempt_id: int) -> int:
+    return attempt_id % (1 << ID_BITS) if attempt_id >= _HAS_ID else NO_ID
 
 
 def home_of(settings: Settings) -> str | None:
@@ -57,28 +59,30 @@ def home_of(settings: Settings) -> str | None:
 
 
 class Rollback(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The attempt `epoch` went back to the checkpoint of `step` that the attempt `base_epoch` had saved.
+    """The attempt `attempt_id` went back to the checkpoint of `step` that the attempt `base_attempt_id` had saved.
 
     launched_with: Only for `perdure rollback`: the job's `ckpt_step` and `rollback_id`, which count as carried out.
     """
 
     step: int
-    base_epoch: int
-    epoch: int
+    base_attempt_id: int = msgspec.field(name="base_epoch")
+    attempt_id: int = msgspec.field(name="epoch")
     rollback_id: int | None = None
     launched_with: tuple[int | None, int | None] | None = None
 
-    def abandons(self, step: int, epoch: int, function: int = 0) -> bool:
+    def abandons(self, step: int, attempt_id: int, function: int = 0) -> bool:
         """Whether a checkpoint is on the branch that this rollback has left. The base is one of function 0."""
-        return epoch < self.epoch and (step > self.step or (function == 0 and epoch > self.base_epoch))
+        return attempt_id < self.attempt_id and (
+            step > self.step or (function == 0 and attempt_id > self.base_attempt_id)
+        )
 
 
 class StageHome(msgspec.Struct, frozen=True):
-    """Since the attempt `epoch`, a later resilient function saves to `directory`, which is relative to the home."""
+    """Since the attempt `attempt_id`, a later resilient function saves to `directory`, relative to the home."""
 
     function: int
     directory: str
-    epoch: int
+    attempt_id: int = msgspec.field(name="epoch")
 
 
 class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -86,7 +90,8 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         directory: The real path of the home when the record was written; empty without a home.
-        epochs: The recent attempts and those with known local checkpoints, ending with the one that wrote the record.
+        attempt_ids: The recent attempts and those with known local checkpoints, ending with the one that wrote the
+            record.
         revision: Counts that attempt's changes to the record.
         rollbacks: The rollbacks that have taken effect, oldest first.
         pending: The attempt's rollback, until the attempt completes a checkpoint.
@@ -99,7 +104,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         element: The attempt's `JobIdentity.element`.
         launch: The digest of the attempt's arguments. Empty in the records of earlier releases.
         arguments: Those of the latest attempt that has saved a checkpoint. Empty if they are unknown.
-        heirs: The epochs of the latest attempts that have continued a killed sibling with other arguments.
+        heirs: The IDs of the latest attempts that have continued a killed sibling with other arguments.
         divergences: The resilient functions whose loss is no longer finite.
         longest_setup_s: The longest time from the start of a round to its training; 0 if all were short.
         stages: The `trainer_save_dir` of the resilient functions after the first.
@@ -108,7 +113,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
     id: int
     directory: str = ""
-    epochs: tuple[int, ...] = ()
+    attempt_ids: tuple[int, ...] = msgspec.field(default=(), name="epochs")
     revision: int = 0
     rollbacks: tuple[Rollback, ...] = ()
     pending: Rollback | None = None
@@ -130,7 +135,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def age(self) -> tuple[int, int]:
         """A sort key; greater is newer."""
-        return max(self.epochs, default=0), self.revision
+        return max(self.attempt_ids, default=0), self.revision
 
     @property
     def was_killed(self) -> bool:
@@ -145,9 +150,9 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         """Whether this record may overwrite `stored`. A daemon that was suspended may hold an outdated one."""
         return stored is None or self.age >= stored.age
 
-    def owns(self, epoch: int) -> bool:
-        """Whether the local checkpoints of `epoch` belong to this training."""
-        return epoch in self.epochs or self.id == training_id_of(epoch) == LOCAL_ONLY
+    def owns(self, attempt_id: int) -> bool:
+        """Whether the local checkpoints of `attempt_id` belong to this training."""
+        return attempt_id in self.attempt_ids or self.id == training_id_of(attempt_id) == LOCAL_ONLY
 
     def sibling_of(self, element: str) -> str:
         """Return the ID of the other element of the array of `element` that wrote this record, or an empty string."""
@@ -167,9 +172,9 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
             return "that element had other arguments, and has not stopped in order with steps left"
         return ""
 
-    def abandons(self, step: int, epoch: int, function: int = 0) -> bool:
+    def abandons(self, step: int, attempt_id: int, function: int = 0) -> bool:
         """Whether a rollback that has taken effect has left the branch of a checkpoint."""
-        return any(each.abandons(step, epoch, function) for each in self.rollbacks)
+        return any(each.abandons(step, attempt_id, function) for each in self.rollbacks)
 
 
 class TrainingScan(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -185,7 +190,8 @@ class TrainingScan(msgspec.Struct, frozen=True, omit_defaults=True):
         on_node: The records in the node's local directory.
         problem: Why the job's own record cannot be read, with the fix.
         element: This job's `JobIdentity.element`.
-        saved_here, saved_elsewhere: Epochs of an earlier release whose run directories name this home, and another.
+        saved_here, saved_elsewhere: Attempt IDs of an earlier release whose run directories name this home, and
+            another.
         has_framework_checkpoint: The home lists a framework's own checkpoint, which the ranks will load.
         included_step: The step whose checkpoints the inventory lists however old they are.
     """
@@ -207,19 +213,27 @@ class TrainingScan(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def may_evict(
-    step: int, epoch: int, owner: TrainingRecord, durable_step: int, durable_epoch: int | None, *, idle_s: float = 0.0
+    step: int,
+    attempt_id: int,
+    owner: TrainingRecord,
+    durable_step: int,
+    durable_attempt_id: int | None,
+    *,
+    idle_s: float = 0.0,
 ) -> bool:
     """Return whether another training may delete a local checkpoint: its owner has ended, and would lose no step.
 
     Args:
-        step, epoch: The local checkpoint.
+        step, attempt_id: The local checkpoint.
         owner: The current record in the home of the checkpoint's training.
-        durable_step, durable_epoch: A usable checkpoint of the same resilient function in that home. The epoch is None
-            if the trainer has saved it by itself.
+        durable_step, durable_attempt_id: A usable checkpoint of the same resilient function in that home. The attempt
+            ID is None if the trainer has saved it by itself.
         idle_s: The time since the home last changed.
     """
-    if not owner.owns(epoch) or not (owner.has_ended or idle_s >= IDLE_S):
+    if not owner.owns(attempt_id) or not (owner.has_ended or idle_s >= IDLE_S):
         return False
-    if durable_epoch is not None and (durable_epoch < epoch or owner.abandons(durable_step, durable_epoch)):
+    if durable_attempt_id is not None and (
+        durable_attempt_id < attempt_id or owner.abandons(durable_step, durable_attempt_id)
+    ):
         return False
     return durable_step >= step

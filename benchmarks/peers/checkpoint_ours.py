@@ -25,7 +25,7 @@ from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport
 
-EPOCH, ROUND = 1, 0
+ATTEMPT_ID, ROUND = 1, 0
 PREPARE_S = 60.0
 STAGING_THREADS = ("perdure-layout", "perdure-staging")
 """The saver's threads that allocate staging buffers. The first starts the second."""
@@ -56,7 +56,7 @@ class Ours(Method):
         )
         port = int(os.environ["MASTER_PORT"])
         store = partial(dist.TCPStore, "127.0.0.1", port, None, False)
-        self.saver.begin(RoundContext(rank, world_size, EPOCH, ROUND, store=store))
+        self.saver.begin(RoundContext(rank, world_size, ATTEMPT_ID, ROUND, store=store))
         self.saver.prepare(state)
         wait_ready()
 
@@ -78,7 +78,7 @@ class Ours(Method):
 
     def load(self, step: int, into: State) -> None:
         digest = bytes.fromhex((self.published / str(step)).read_text())
-        save, folder = SaveId(step, EPOCH, ROUND), self.place.folder
+        save, folder = SaveId(step, ATTEMPT_ID, ROUND), self.place.folder
         durable = self.SETTING == "save"
         resume = Resume(save, self.place.world_size, digest, durable=durable, local=not durable)
         where = ShardLocations(rank=self.place.rank, world_size=self.place.world_size, **{self.SETTING: folder})
@@ -97,7 +97,7 @@ class OursLocal(Ours):
     SETTING = "local"
 
     def delete(self, step: int) -> None:
-        shutil.rmtree(self.place.folder / local_name(SaveId(step, EPOCH, ROUND)), ignore_errors=True)
+        shutil.rmtree(self.place.folder / local_name(SaveId(step, ATTEMPT_ID, ROUND)), ignore_errors=True)
 
 
 def note(level: str, text: str) -> None:
@@ -119,8 +119,8 @@ def start_publisher(pipe: Path, folder: Path | None, published: Path, world_size
     program = Path(__file__).with_name("checkpoint_publisher.py")
     where = [f"--pipe={pipe}", f"--published={published}", f"--world-size={world_size}"]
     where += [f"--folder={folder}"] if folder is not None else []
-    epoch = [f"--epoch={EPOCH}", f"--round={ROUND}"]
-    return subprocess.Popen([sys.executable, "-P", str(program), *where, *epoch])
+    attempt_id = [f"--attempt-id={ATTEMPT_ID}", f"--round={ROUND}"]
+    return subprocess.Popen([sys.executable, "-P", str(program), *where, *attempt_id])
 
 
 METHODS: dict[str, type[Method]] = {"ours_durable": Ours, "ours_local": OursLocal}

@@ -27,7 +27,7 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, help="checkpoint directory; without it, nothing is committed")
     parser.add_argument("--published", type=Path, required=True, help="directory for the completion files")
     parser.add_argument("--world-size", type=int, required=True)
-    parser.add_argument("--epoch", type=int, required=True)
+    parser.add_argument("--attempt-id", type=int, required=True)
     parser.add_argument("--round", type=int, required=True)
     options = parser.parse_args()
     digests: dict[int, dict[int, bytes]] = {}
@@ -39,7 +39,7 @@ def main() -> None:
             if len(shards) < options.world_size:
                 continue
             digest = checkpoint_digest(shards[rank] for rank in range(options.world_size))
-            save = SaveId(report["step"], options.epoch, options.round)
+            save = SaveId(report["step"], options.attempt_id, options.round)
             if options.folder is not None:
                 commit(options.folder, CommitOrder(save, options.world_size, digest), created=time.time())
             announce(options.published, save.step, digest)

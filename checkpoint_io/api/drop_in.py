@@ -91,23 +91,23 @@ class _Group:
             lambda: self.saver.pipeline.writer.moved_at,
             partial(note_progress, reports=rank == 0),
         )
-        self.epoch = self._agree_on_epoch()
+        self.attempt_id = self._agree_on_attempt_id()
         settings = CheckpointSettings(node="", on_busy="wait", save_timeout=LIMIT_S, save_timeout_mode="stall")
         self.saver: Saver = Saver(settings, self.committer.on_report, _note)
-        self.saver.begin(RoundContext(rank, world_size, self.epoch, 0, store=connect, group=of.ranks))
+        self.saver.begin(RoundContext(rank, world_size, self.attempt_id, 0, store=connect, group=of.ranks))
 
-    def _agree_on_epoch(self) -> int:
-        """Agree on an epoch (a timestamp), so that an earlier process group's files and store keys differ from ours."""
+    def _agree_on_attempt_id(self) -> int:
+        """Agree on an attempt ID (a timestamp), so that an earlier group's files and store keys differ from ours."""
         mine = int(time() * 1e6)
         if self.store is None:
             return mine
         life = self.store.add(f"perdure/lives/{self.rank}", 1)  # all ranks of a group get the same count
-        epoch = int(self.store.compare_set(f"perdure/epoch/{life}", "", str(mine)).decode())
-        # The count is not signed. With an earlier group's epoch, that group's signed results would pass as ours.
-        if (self.of.ranks, epoch) in _ProcessState.epochs:
+        attempt_id = int(self.store.compare_set(f"perdure/epoch/{life}", "", str(mine)).decode())
+        # The count is not signed. With an earlier group's attempt ID, that group's signed results would pass as ours.
+        if (self.of.ranks, attempt_id) in _ProcessState.attempt_ids:
             raise ForgedValue("the counter perdure/lives in the rendezvous store was changed; see docs/security.md")
-        _ProcessState.epochs.add((self.of.ranks, epoch))
-        return epoch
+        _ProcessState.attempt_ids.add((self.of.ranks, attempt_id))
+        return attempt_id
 
     def report(self, save: SaveId, committed: "Future[Manifest]") -> None:
         if save in self.unreported:
@@ -133,8 +133,8 @@ class _ProcessState:
     pid: int | None = None
     """The process that waits for pending checkpoints at exit. A forked child must not."""
     exiting = False
-    epochs: ClassVar[set[tuple[object, int]]] = set()
-    """The ranks and the epoch of every group that has saved in this process."""
+    attempt_ids: ClassVar[set[tuple[object, int]]] = set()
+    """The ranks and the attempt ID of every group that has saved in this process."""
 
 
 def async_save(
@@ -199,7 +199,7 @@ def async_save(
             _ProcessState.pid = os.getpid()
             atexit.register(_at_exit)
         group = _group(group_of(process_group, no_dist=no_dist))
-        save = SaveId(group.calls, group.epoch, 0)
+        save = SaveId(group.calls, group.attempt_id, 0)
         into = checkpoint_at(final).destination(save)
         group.calls += 1
         group.directories[save] = final

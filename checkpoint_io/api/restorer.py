@@ -111,7 +111,7 @@ class Restorer:
     def _keep_options(self, state: Mapping[str, Any], options: Mapping[str, Attribute], resume: Resume) -> list[str]:
         """Put back the options that this job has set differently. Return the warnings about them."""
         if self._initial.is_loaded:
-            same_job = resume.save.epoch == self._context.epoch
+            same_job = resume.save.attempt_id == self._context.attempt_id
             resized = resume.world_size != self._context.world_size
             return self._initial.keep_options(options, same_job=same_job, resized=resized)
         if self.wrappers:
@@ -146,7 +146,7 @@ class Restorer:
         if resume.local:
             self._fetching = Fetching(self.settings, context, self._send_report)
         where = self._locations(resume, context.rank if rank is None else rank)
-        same_job = resume.save.epoch == context.epoch
+        same_job = resume.save.attempt_id == context.attempt_id
         try:
             restored, flat = fill(
                 state, resume, where, trust=trust, partial=partial, wrappers=wrappers, same_job=same_job
@@ -236,7 +236,7 @@ class Restorer:
         if self._has_restored:
             why = f"the trainer has restored step {resume.step}, and now saves the lower step {step}"
             raise StateMismatch(resume.save, [f"{why}: count on from the step that restore returns; {other_ways}"])
-        if resume.save.epoch != context.epoch:
+        if resume.save.attempt_id != context.attempt_id:
             why = (
                 f"the trainer has not called restore, and its step {step} would displace the checkpoint of the "
                 "earlier job"

@@ -151,7 +151,7 @@ class Committer:
             return
         moved_at = max(self._moved_at(), self._streamed_at)
         own, self._counted_at, self._followed_at = int(moved_at > self._counted_at), moved_at, monotonic()
-        key = f"perdure/save/{save.epoch:x}/advances"
+        key = f"perdure/save/{save.attempt_id:x}/advances"
         advances = self._call_store("add", key, own) if self._world_size > 1 and self._connect else self._advances + own
         if advances != self._advances:
             self._advances, self._advanced_at = advances, monotonic()

@@ -89,7 +89,7 @@ def _by_function(founds: list[FoundSave]) -> list[set[SaveId]]:
 def _is_abandoned(found: FoundSave, training: TrainingRecord | None) -> bool:
     if training is None or found.save is None:
         return False
-    return training.abandons(found.step, found.save.epoch, found.function)
+    return training.abandons(found.step, found.save.attempt_id, found.function)
 
 
 def _check_unreadable(
@@ -112,6 +112,6 @@ def _is_superseded(found: FoundSave, usable: list[FoundSave]) -> bool:
     if found.save is None:
         groups = [saves - abandoned_by_rollback(saves) for saves in _by_function(usable)]
         return bool(groups) and all(max(saves).step > found.step for saves in groups)
-    age = (found.save.epoch, found.save.round, found.step)
+    age = (found.save.attempt_id, found.save.round, found.step)
     saves = (other.save for other in usable if other.function == found.function and other.save is not None)
-    return any((save.epoch, save.round, save.step) > age for save in saves)
+    return any((save.attempt_id, save.round, save.step) > age for save in saves)

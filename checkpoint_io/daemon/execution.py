@@ -67,7 +67,7 @@ def carry_out_sweep(order: Sweep, begin: Begin, guard: Guard = unguarded) -> Non
     """Delete this job's leftover checkpoints, best effort. The next job deletes whatever remains."""
 
     def is_unwanted(save: SaveId) -> bool:
-        return save.epoch == order.epoch and save not in order.keep
+        return save.attempt_id == order.attempt_id and save not in order.keep
 
     with suppress(OSError):
         if order.tier is Tier.LOCAL and begin.local is not None:

@@ -60,7 +60,7 @@ def local_inventory(begin: Begin) -> Inventory:
     had_checkpoint = {file.training.id: file.had_checkpoint for file in trainings_on_node(directory)}
     reports: list[SaveReport] = []
     for report in reports_of(founds):
-        is_confirmed = had_checkpoint.get(training_id_of(report.save.epoch), True)
+        is_confirmed = had_checkpoint.get(training_id_of(report.save.attempt_id), True)
         reports.append(replace(report, unconfirmed=is_marked or not is_confirmed))
     return Inventory(tuple(reports), training=scan_node(begin, directory))
 

@@ -118,7 +118,7 @@ class _Lane:
 
 def _urgency(order: CommitOrder) -> tuple[bool, int, int, int]:
     """Return a key that is greatest for the checkpoint of `perdure checkpoint --keep`, or else for the newest."""
-    return order.keeps, order.save.epoch, order.save.round, order.save.step
+    return order.keeps, order.save.attempt_id, order.save.round, order.save.step
 
 
 class Work:

@@ -23,7 +23,7 @@ from ...protocol.messages.agent_daemon import Begin
 from ...protocol.training import ID_BITS, LOCAL_ONLY, NEVER_STORED, TrainingRecord, TrainingScan
 from ..directory import training_file
 from ..directory.claim import DirectoryInUse
-from ..directory.earlier_releases import attribute_epochs
+from ..directory.earlier_releases import attribute_attempt_ids
 from ..directory.eviction import evict
 from ..directory.training_file import IN_HOME, MOVED, name_on_node, read_training, write_training
 from ..format.names import TRACKER
@@ -54,7 +54,7 @@ def scan_home(begin: Begin) -> TrainingScan:
     if file is None:
         path = storage(home).mounted_path()  # earlier releases could save nowhere else
         if begin.local is not None and begin.job is not None and path is not None:
-            here, elsewhere = attribute_epochs(path, Path(begin.local, begin.node), Path(begin.job.run_dir))
+            here, elsewhere = attribute_attempt_ids(path, Path(begin.local, begin.node), Path(begin.job.run_dir))
             scan = replace(scan, saved_here=here, saved_elsewhere=elsewhere)
         return replace(scan, lacks_tracker=not (home / TRACKER).exists())
     if moved := training_file.read_moved(home):

@@ -1,7 +1,8 @@
 """Finds out from run directories where the jobs of an earlier release saved, because their checkpoints do not show it.
 
-Each segment of such a job's history begins with its start time, which is the epoch of its checkpoints, and its `save`.
-The run directories are expected next to this job's, as in `./perdure-runs`. All functions block on the file system.
+Each segment of such a job's history begins with its start time, which is the attempt ID of its checkpoints, and its
+`save`. The run directories are expected next to this job's, as in `./perdure-runs`. All functions block on the file
+system.
 """
 
 import os
@@ -24,7 +25,7 @@ _COMMIT = b'"event":"checkpoint"'
 
 
 Attribution = tuple[tuple[int, ...], tuple[int, ...]]
-"""The epochs of the jobs that saved here, and of those that saved elsewhere."""
+"""The attempt IDs of the jobs that saved here, and of those that saved elsewhere."""
 
 
 class _Header(msgspec.Struct):
@@ -34,11 +35,11 @@ class _Header(msgspec.Struct):
     settings: dict[str, str]
 
 
-def attribute_epochs(home: Path, node_directory: Path, run_dir: Path) -> Attribution:
-    """Return the epochs of the jobs that saved to `home`, and of those whose directory is another that still exists."""
+def attribute_attempt_ids(home: Path, node_directory: Path, run_dir: Path) -> Attribution:
+    """Return the attempts that saved to `home`, and of those whose directory is another that still exists."""
     with suppress(OSError):  # without this evidence, only the checkpoints in the home count
         saves = filter(None, map(local_save, os.listdir(node_directory)))
-        if any(training_id_of(save.epoch) == NO_ID for save in saves):
+        if any(training_id_of(save.attempt_id) == NO_ID for save in saves):
             return _attribute(home, run_dir)
     return (), ()
 
@@ -48,14 +49,14 @@ def _attribute(home: Path, run_dir: Path) -> Attribution:
     elsewhere = set[int]()
     is_empty = not has_checkpoints(home)
     for segment, header in _headers(run_dir):
-        epochs = {int(header.at - _HEADER_LAG_S), int(header.at)}
+        attempt_ids = {int(header.at - _HEADER_LAG_S), int(header.at)}
         save = header.settings.get("save", "")
         if os.path.isdir(save) and os.path.samefile(save, home):
             if is_empty and _has_committed(segment):
                 return (), ()  # the user has deleted that training
-            here |= epochs
+            here |= attempt_ids
         elif os.path.isdir(save):
-            elsewhere |= epochs
+            elsewhere |= attempt_ids
     return tuple(sorted(here - elsewhere)), tuple(sorted(elsewhere - here))  # two jobs may start in one second
 
 

@@ -40,17 +40,17 @@ class EvictionResult(NamedTuple):
 
 def evict(directory: Path, own: TrainingRecord, guard: Guard) -> EvictionResult:
     """Evict from a node's local directory. `guard` prevents a deletion by raising. Blocks, and raises OSError."""
-    foreign = {save for name in os.listdir(directory) if (save := local_save(name)) and not own.owns(save.epoch)}
+    foreign = {save for name in os.listdir(directory) if (save := local_save(name)) and not own.owns(save.attempt_id)}
     shards = [each for each in scan_local(directory.parent, directory.name) if each.save in foreign] if foreign else []
     left = set(foreign)
     for other in (file.training for file in trainings_on_node(directory) if file.training.id != own.id):
-        theirs = [each for each in shards if each.save is not None and other.owns(each.save.epoch)]
+        theirs = [each for each in shards if each.save is not None and other.owns(each.save.attempt_id)]
         with suppress(OSError, ValueError):
             for save in _evictable(location_of(other.directory), theirs) if other.directory and theirs else ():
                 guard()
                 if not delete_tree(directory / local_name(save)):
                     left.discard(save)
-        if not any(other.owns(save.epoch) for save in left):
+        if not any(other.owns(save.attempt_id) for save in left):
             guard()
             remove_file(directory / name_on_node(other.id))
     return EvictionResult(len(foreign - left), len(left), sum(each.nbytes for each in shards if each.save in left))
@@ -62,11 +62,13 @@ def _evictable(home: Location, shards: list[FoundSave]) -> set[SaveId]:
     if file is None or step is None or not _is_usable(directory := home / committed_name(step)) or live_owner(home):
         return set()
     manifest = read_manifest(directory) if has_own_manifest(directory) else None
-    epoch, function = (manifest.epoch, manifest.function or 0) if manifest else (None, 0)
+    attempt_id, function = (manifest.attempt_id, manifest.function or 0) if manifest else (None, 0)
     idle_s = time.time() - storage(home).changed_at(witness=TRACKER)
     saves = {each.save for each in shards if each.save is not None}
     saves -= {each.save for each in shards if each.unsure or each.function != function}
-    return {save for save in saves if may_evict(save.step, save.epoch, file.training, step, epoch, idle_s=idle_s)}
+    return {
+        save for save in saves if may_evict(save.step, save.attempt_id, file.training, step, attempt_id, idle_s=idle_s)
+    }
 
 
 def _is_usable(directory: Location) -> bool:

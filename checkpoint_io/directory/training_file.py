@@ -45,7 +45,7 @@ def read_training(path: Location) -> TrainingFile | None:
     """Read a training's file, or return None if there is none. Raises BadFormat, OSError."""
     try:
         found = decode_versioned(path.read_bytes(), TrainingFile, str(path), VERSION)
-        if found.training.id >> ID_BITS or any(epoch >> 63 for epoch in found.training.epochs):
+        if found.training.id >> ID_BITS or any(attempt_id >> 63 for attempt_id in found.training.attempt_ids):
             raise ValueError("a number is out of range")
     except (FileNotFoundError, NotADirectoryError):
         return None

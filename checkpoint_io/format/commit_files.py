@@ -76,7 +76,7 @@ def write_commit_files(
         Manifest(
             version=VERSION,
             step=order.save.step,
-            epoch=order.save.epoch,
+            attempt_id=order.save.attempt_id,
             round=order.save.round,
             world_size=order.world_size,
             nbytes=index.nbytes,

@@ -188,7 +188,7 @@ def _write(path: Path, keys: list[bytes], *, replace: bool) -> None:
 def contents(save: SaveId, rank: int, world_size: int, items: Iterable[Item]) -> bytes:
     """Return the digest of a shard's identity and pickled values, which its seal (an authentication code) covers."""
     values = [(item.fqn, item.digest) for item in items if item.offsets is None]
-    data = msgspec.msgpack.encode([save.step, save.epoch, save.round, rank, world_size, values])
+    data = msgspec.msgpack.encode([save.step, save.attempt_id, save.round, rank, world_size, values])
     return hashlib.blake2b(data, digest_size=_SEAL).digest()
 
 

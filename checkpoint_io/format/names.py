@@ -2,14 +2,14 @@
 
     <save>/                                           durable tier, shared by all nodes
         iter_0000100/                                 committed
-        iter_0000200.saving-<epoch>-<round>/          being written by all ranks of that round
-        iter_0000100.bad-<epoch>-<round>/             replaced, because it was bad or from an earlier job
-        iter_0000100.kept-<epoch>-<round>/            committed, and set aside for that of another resilient function
+        iter_0000200.saving-<attempt>-<round>/          being written by all ranks of that round
+        iter_0000100.bad-<attempt>-<round>/             replaced, because it was bad or from an earlier job
+        iter_0000100.kept-<attempt>-<round>/            committed, and set aside for that of another resilient function
         latest_checkpointed_iteration.txt
         MOVED                                         see `directory/training_file.py`
         .perdure-*                                    see `side_files.py`
     <non_persistent_local_ckpt_dir>/<node>/           local tier of one node
-        iter_0000150.<epoch>-<round>/
+        iter_0000150.<attempt>-<round>/
             __<rank>_0.distcp  __<rank>_1.distcp  __<rank>.shard
 
 Entries with other names are never touched. A name that starts with `.trash-` is being deleted. For object stores,
@@ -46,7 +46,7 @@ def committed_name(step: int) -> str:
 
 
 def _name(save: SaveId, kind: str) -> str:
-    return f"iter_{save.step:07d}.{kind}{save.epoch:x}-{save.round}"
+    return f"iter_{save.step:07d}.{kind}{save.attempt_id:x}-{save.round}"
 
 
 def saving_name(save: SaveId) -> str:
@@ -64,7 +64,7 @@ def kept_name(save: SaveId) -> str:
 
 def save_key(save: SaveId) -> str:
     """Return a checkpoint's ID as text. In an object store, this prefix below `iter_N` holds its files."""
-    return f"{save.step}-{save.epoch:x}-{save.round}"
+    return f"{save.step}-{save.attempt_id:x}-{save.round}"
 
 
 def local_name(save: SaveId) -> str:

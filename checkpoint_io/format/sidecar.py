@@ -162,7 +162,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
     version: int
     step: int
-    epoch: int
+    attempt_id: int = msgspec.field(name="epoch")
     round: int
     world_size: int
     nbytes: int
@@ -174,7 +174,12 @@ class Manifest(msgspec.Struct, frozen=True):
 
     @property
     def save(self) -> SaveId:
-        return SaveId(self.step, self.epoch, self.round)
+        return SaveId(self.step, self.attempt_id, self.round)
+
+    @property
+    def epoch(self) -> int:
+        """The released name of `attempt_id`."""
+        return self.attempt_id
 
 
 class BadFormat(PerdureError, ValueError):

@@ -269,7 +269,7 @@ class Plan:
         return digest
 
     def _is_own(self, fqn: str, digest: bytes, rank: int) -> bool:
-        """Whether another rank's value or plain tensor may stand for that of the rank being restored (`source_rank`)."""
+        """Whether another rank's value or plain tensor may stand for that of `source_rank`."""
         own = self._own.get(fqn)
         if own is None:
             return True

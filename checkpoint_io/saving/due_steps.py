@@ -196,7 +196,7 @@ class DueSteps:
                 open_tasks = [task for task in open_tasks if not self._threads.over.is_set() and not task(store)]
 
     def _key(self, step: int) -> str:
-        return f"{_PREFIX}/{self._cadence.setting}/{self._context.epoch:x}-{self._context.round}-{step}"
+        return f"{_PREFIX}/{self._cadence.setting}/{self._context.attempt_id:x}-{self._context.round}-{step}"
 
     def _announce(self, step: int, due: DueStep, store: Any) -> bool:
         store.set(self._key(step), f"{due.step} {int(due.saved)} {due.standby_steps}")

@@ -69,7 +69,7 @@ class NodeExchange:
     def __init__(self, context: RoundContext, connect: Callable[[], Store], node: str) -> None:
         self._context = context
         self._connect = connect
-        self._prefix = f"perdure/node/{context.epoch:x}-{context.round}/{node}"
+        self._prefix = f"perdure/node/{context.attempt_id:x}-{context.round}/{node}"
         self._threads = StoreThreads()
         self._requests: SimpleQueue[tuple[Contribution, OnChecksums] | Literal["progress"] | None] = SimpleQueue()
         self._reported_at = self._progress_at = 0.0

@@ -93,7 +93,7 @@ class Pipeline:
         self.context = context
         self.pending.steps.clear()
         carried = context.resume.carried if context.resume is not None else ()
-        self.writer.abandon(context.epoch, context.round, carried)
+        self.writer.abandon(context.attempt_id, context.round, carried)
         self.buffers.begin(NodeDemand(context.node_ranks, self.settings.local))
         self.end_store_threads()
         if not self.buffers.is_atomic:  # with that algorithm, each rank's local shard must have all its tensors

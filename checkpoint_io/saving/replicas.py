@@ -97,7 +97,10 @@ class ReplicaFinder:
         """Start comparing a shard's checksums with other ranks'. Return False and never answer if its round is over."""
         save = hashed.save
         with self._lock:
-            if self._threads.over.is_set() or (save.epoch, save.round) != (self._context.epoch, self._context.round):
+            if self._threads.over.is_set() or (save.attempt_id, save.round) != (
+                self._context.attempt_id,
+                self._context.round,
+            ):
                 return False
             # A rank that abstains is counted, but waits for no answer.
             if hashed.checksums:

@@ -490,11 +490,11 @@ class Writer:
         with self._open():
             return any(save in child.flights for child in self._children)
 
-    def abandon(self, epoch: int, round: int, carried: tuple[SaveId, ...] = ()) -> None:
+    def abandon(self, attempt_id: int, round: int, carried: tuple[SaveId, ...] = ()) -> None:
         """Abandon other rounds' checkpoints except `carried`. Only their releases and completed shards are reported."""
         with self._open():
             for child in self._children:
-                child.abandon(Abandon(epoch, round, carried), self._clock() + ABANDON_LIMIT_S)
+                child.abandon(Abandon(attempt_id, round, carried), self._clock() + ABANDON_LIMIT_S)
             self._wake_thread()
         self.release_held(carried)
 

@@ -125,7 +125,7 @@ class RoundContext:
 
     Attributes:
         rank, world_size: Their values in this round.
-        epoch, round: As in the `SaveId` of the round's checkpoints.
+        attempt_id, round: As in the `SaveId` of the round's checkpoints.
         resume: The checkpoint to restore, or None.
         store: Connects to the round's store; None if there is no store.
         group: The global rank of each rank here, if these ranks are a subgroup.
@@ -139,7 +139,7 @@ class RoundContext:
 
     rank: int
     world_size: int
-    epoch: int
+    attempt_id: int
     round: int
     resume: Resume | None = None
     store: Callable[[], Store] | None = None
@@ -156,7 +156,12 @@ class RoundContext:
 
     def save_id(self, step: int) -> SaveId:
         """Return the ID of this round's checkpoint of `step`."""
-        return SaveId(step, self.epoch, self.round)
+        return SaveId(step, self.attempt_id, self.round)
+
+    @property
+    def epoch(self) -> int:
+        """The released name of `attempt_id`."""
+        return self.attempt_id
 
     def pause(self, limit_s: float) -> AbstractContextManager[None]:
         """Shorthand for `control.pause`."""

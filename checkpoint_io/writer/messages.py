@@ -187,14 +187,14 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
 
 
 class Abandon(msgspec.Struct, frozen=True, tag="abandon"):
-    """Cancels all checkpoints of other epochs and rounds except `carried`, and removes their unfinished files."""
+    """Cancels all checkpoints of other attempt IDs and rounds except `carried`, and removes their unfinished files."""
 
-    epoch: int
+    attempt_id: int = msgspec.field(name="epoch")
     round: int
     carried: tuple[SaveId, ...] = ()
 
     def cancels(self, save: SaveId) -> bool:
-        return (save.epoch, save.round) != (self.epoch, self.round) and save not in self.carried
+        return (save.attempt_id, save.round) != (self.attempt_id, self.round) and save not in self.carried
 
 
 class OfferShards(msgspec.Struct, frozen=True, tag="offer"):

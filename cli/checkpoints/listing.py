@@ -128,11 +128,11 @@ def mark_unused(rows: Iterable[Row], save: Location) -> None:
     for row in rows:
         if row.save is None:
             continue
-        is_own = record.owns(row.save.epoch) if record else training_id_of(row.save.epoch) == NO_ID
+        is_own = record.owns(row.save.attempt_id) if record else training_id_of(row.save.attempt_id) == NO_ID
         if row.tier is Tier.LOCAL and not is_own:
             row.is_foreign = True
         elif record is not None:
-            row.is_abandoned = record.abandons(row.step, row.save.epoch, row.found[0].function)
+            row.is_abandoned = record.abandons(row.step, row.save.attempt_id, row.found[0].function)
 
 
 def durable_row(found: FoundSave) -> Row:
@@ -264,7 +264,7 @@ def encode(rows: Iterable[Row]) -> list[str]:
 def described(row: Row) -> dict[str, object]:
     return {
         "step": row.step,
-        "epoch": None if row.save is None else f"{row.save.epoch:x}",
+        "epoch": None if row.save is None else f"{row.save.attempt_id:x}",
         "round": None if row.save is None else row.save.round,
         "tier": row.tier.value,
         "bytes": row.nbytes,

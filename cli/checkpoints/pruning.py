@@ -55,7 +55,7 @@ def newest(rows: Sequence[Row], count: int) -> set[int]:
 
 def series_of(row: Row) -> tuple[int, int]:
     """Return the resilient function of a checkpoint and, on the local tier, the ID of its training."""
-    return row.found[0].function, training_id_of(row.save.epoch) if row.save and row.tier is Tier.LOCAL else NO_ID
+    return row.found[0].function, training_id_of(row.save.attempt_id) if row.save and row.tier is Tier.LOCAL else NO_ID
 
 
 def chosen_for_step(rows: Sequence[Row], step: int) -> tuple[list[Row], str]:

@@ -108,7 +108,7 @@ _entries = msgspec.msgpack.Decoder(tuple[float, _JournalEvent])
 class _Reports(msgspec.Struct):
     """What the agents reported, by round and slot."""
 
-    epoch: int = 0
+    attempt_id: int = 0
     settings: dict[str, Any] = {}
     agents: dict[str, _AgentHello] = {}
     planned: dict[int, float] = {}
@@ -124,7 +124,7 @@ class _Reports(msgspec.Struct):
             now, event = _entries.decode(payload)
             if event.type == "opened":
                 base = (event.wall or before) - now
-                self.epoch, self.settings = self.epoch or int(event.wall), event.settings
+                self.attempt_id, self.settings = self.attempt_id or int(event.wall), event.settings
             if event.hello is not None:
                 self.agents[event.hello.agent] = event.hello
             for state in map(_state, (*event.hello.pending, *event.hello.slots) if event.hello else event.slots):
@@ -224,7 +224,7 @@ def _complete_rounds(history: AttemptHistory, reports: _Reports) -> None:
         round.step = max((s.step for each in states.values() for s in each if s.stage == "returned"), default=-1)
         for line in round.lines:
             if line.event in ("running", "recovered"):
-                _enter(round, line, saves, reports.epoch)
+                _enter(round, line, saves, reports.attempt_id)
                 history.rank_faults = line.fields.get("faults", history.rank_faults)
             elif line.event in ("checkpoint", "local_save"):
                 saves.setdefault(line.fields["step"], []).append(line)
@@ -240,7 +240,7 @@ def _complete_rounds(history: AttemptHistory, reports: _Reports) -> None:
         history.phase = "aborting" if before.failure else "released" if before.completed else "running"
 
 
-def _enter(round: RoundHistory, line: LoggedLine, saves: dict[int, list[LoggedLine]], epoch: int) -> None:
+def _enter(round: RoundHistory, line: LoggedLine, saves: dict[int, list[LoggedLine]], attempt_id: int) -> None:
     spares = re.search(r"(\d+) (?:reserve|hot spare)", line.text)
     round.entered, round.world_size, round.spares = line.at, line.fields["world_size"], int(spares[1]) if spares else 0
     step = line.fields.get("resume_step")
@@ -250,8 +250,8 @@ def _enter(round: RoundHistory, line: LoggedLine, saves: dict[int, list[LoggedLi
     ours = saves.get(step, [])
     durable = next((each.fields for each in reversed(ours) if each.event == "checkpoint"), None)
     ranks = re.search(r": (\d+) rank", ours[-1].text) if ours else None
-    # An earlier job's checkpoint has an unknown epoch, round and world size.
-    origin = (epoch, ours[-1].round or 0, int(ranks[1]) if ranks else 0) if ours else (0, 0, 0)
+    # An earlier job's checkpoint has an unknown attempt ID, round and world size.
+    origin = (attempt_id, ours[-1].round or 0, int(ranks[1]) if ranks else 0) if ours else (0, 0, 0)
     round.resume = ResumedFrom(
         step, *origin, is_local, bool(durable) or not is_local, durable["digest"] if durable else ""
     )

@@ -323,5 +323,5 @@ def _resumed_from(round: RoundState) -> ResumedFrom | None:
     resume = round.resumes_from.resume
     save = resume.save
     return ResumedFrom(
-        save.step, save.epoch, save.round, resume.world_size, resume.local, resume.durable, resume.digest.hex()
+        save.step, save.attempt_id, save.round, resume.world_size, resume.local, resume.durable, resume.digest.hex()
     )

@@ -78,7 +78,7 @@ class ResumedFrom(msgspec.Struct, frozen=True):
     """The checkpoint that a round resumes from. The fields are keys of `perdure inspect --json`."""
 
     step: int
-    epoch: int
+    attempt_id: int = msgspec.field(name="epoch")
     round: int
     world_size: int
     local: bool

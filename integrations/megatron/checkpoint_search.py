@@ -167,7 +167,11 @@ class ResumeSearch:
         if found is None:
             return _Tracked.GONE, step
         context = checkpointer_of(round).context
-        if found.save is not None and found.save.epoch == context.epoch and found.function == context.function:
+        if (
+            found.save is not None
+            and found.save.attempt_id == context.attempt_id
+            and found.function == context.function
+        ):
             return _Tracked.REJECTED, step
         return _Tracked.LEFT_TO_MEGATRON, step
 

@@ -61,7 +61,7 @@ class SaveLines:
         resume = self._round.resume
         if resume is None or not resume.durable or resume.step in _reported_steps:
             return
-        if resume.save.epoch >= self._round.attempt_id:  # a lower epoch is that of an earlier job
+        if resume.save.attempt_id >= self._round.attempt_id:  # a lower attempt ID is that of an earlier job
             self.on_commit(resume.step)
 
     # ---- Megatron's writer ----------------------------------------------------------------------------------------

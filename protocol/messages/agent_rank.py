@@ -213,7 +213,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     """A rank assignment: set the environment and call the training function.
 
     rank: RESERVE for a hot spare, which stays idle.
-    epoch, function: Recorded in the checkpoints of this round.
+    attempt_id, function: Recorded in the checkpoints of this round.
     resume: The checkpoint to resume from.
     settings: The controller's settings, so that all ranks of a round use the same ones whenever they were started.
     doubted: Previously rejected steps, for which the rank also reports accepted results.
@@ -224,7 +224,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     group_rank, group_world_size: The index of the rank's node, and the number of nodes with ranks.
     overrides: Variables that replace the usual ones of the round, such as ROLE_NAME.
     store_secret: Signs perdure's values in the rendezvous store; empty if the job has no keys.
-    is_elastic, first_round, first_epoch, interval_is_off: See `Directive`.
+    is_elastic, first_round, first_attempt_id, interval_is_off: See `Directive`.
     """
 
     round: int
@@ -235,7 +235,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     master_addr: str
     master_port: int
     job: str
-    epoch: int = 0
+    attempt_id: int = msgspec.field(default=0, name="epoch")
     resume: Resume | None = None
     settings: Settings = Settings()
     node: str = ""
@@ -253,7 +253,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     """See `TrainingRecord`."""
     is_elastic: bool = False
     first_round: int = 0
-    first_epoch: int = 0
+    first_attempt_id: int = msgspec.field(default=0, name="first_epoch")
     given: tuple[str, ...] = ()
     """The names of the settings that the user has given."""
     standby_cost: StandbyCost | None = None
@@ -261,9 +261,9 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     interval_is_off: bool = False
 
     @property
-    def attempt_id(self) -> int:
-        """The attempt's first epoch. Checkpoints with a lower one are those of earlier jobs."""
-        return self.first_epoch or self.epoch
+    def original_attempt_id(self) -> int:
+        """The attempt's first ID. Checkpoints with a lower one are those of earlier jobs."""
+        return self.first_attempt_id or self.attempt_id
 
     @property
     def is_last_round(self) -> bool:

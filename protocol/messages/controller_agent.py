@@ -403,7 +403,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     stop_step: The step after which all ranks leave the function; -1 until it is agreed.
     locate: `round` hangs, so its ranks must report their positions before it is aborted.
     show: Slots whose positions must include their stacks.
-    epoch: Recorded in the checkpoints of `round`.
+    attempt_id: Recorded in the checkpoints of `round`.
     resume: The checkpoint from which `round` resumes.
     daemon_orders: The orders for the agent's checkpoint daemon.
     cancelled: Checkpoints of `round` that can no longer complete. Ranks drop their unwritten shards.
@@ -444,7 +444,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     stop_step: int = -1
     locate: bool = False
     show: tuple[Slot, ...] = ()
-    epoch: int = 0
+    attempt_id: int = msgspec.field(default=0, name="epoch")
     resume: Resume | None = None
     daemon_orders: DaemonOrders = msgspec.field(default=NO_ORDERS, name="depot")
     cancelled: tuple[SaveId, ...] = ()
@@ -474,9 +474,9 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     orders: RankOrders | None = None
     """What operators have asked of the ranks; None if they have asked for nothing."""
     first_round: int = 0
-    """The first round that has `epoch`. Only `perdure rollback` changes the epoch within an attempt."""
-    first_epoch: int = 0
-    """The epoch with which the attempt began, or 0 if that is `epoch`."""
+    """The first round that has `attempt_id`. Only `perdure rollback` changes the attempt ID within an attempt."""
+    first_attempt_id: int = msgspec.field(default=0, name="first_epoch")
+    """The ID with which the attempt began, or 0 if that is `attempt_id`."""
     save_verdict: tuple[int, bool] | None = None
     """The step and the answer of the latest `SaveVerdict` of `round`."""
     rescue: RescueOrder | None = None

@@ -62,7 +62,7 @@ def write_shard(
 
 def small_shard(folder: Path, save: SaveId, rank: int, world_size: int) -> bytes:
     """A few KB of noise that claim to be one row of a tensor, and a value on rank 0."""
-    noise = random.Random(f"{save}{save.epoch}-{rank}")
+    noise = random.Random(f"{save}{save.attempt_id}-{rank}")
     row = Item("w", ("w",), (world_size, 8), (rank, 0), (1, 8), "float32", None, 0, 0, 4000, 100, 32)
     lone = Item("lr", ("lr",), (), None, (), "", None, 1, 0, 70, 0, 0)
     if rank:

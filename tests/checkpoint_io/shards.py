@@ -134,7 +134,7 @@ def publish(root: Path, digests: Sequence[bytes], save: SaveId = SAVE, folder: P
     metadata = b"not to be opened"
     (folder / DCP_METADATA).write_bytes(metadata)
     manifest = Manifest(
-        VERSION, save.step, save.epoch, save.round, len(digests), 0, checkpoint_digest(digests).hex(),
+        VERSION, save.step, save.attempt_id, save.round, len(digests), 0, checkpoint_digest(digests).hex(),
         digest_of(metadata).hex(), 0.0,
     )  # fmt: skip
     (folder / MANIFEST).write_bytes(encode_manifest(manifest))

@@ -129,9 +129,9 @@ class Past:
         record = ExitRecord(code, stderr=exit.pop("stderr", "stderr tail"), **exit)
         self.reported(self.state("n0", index, Stage.GONE, round=round, step=8, exit=record), after=after)
 
-    def saved(self, step: int, round: int, ranks: int = 3, epoch: int = 1_800_000_000) -> None:
+    def saved(self, step: int, round: int, ranks: int = 3, attempt_id: int = 1_800_000_000) -> None:
         """Record that the ranks of agent n0 wrote a checkpoint to the durable tier and that it was committed."""
-        save = SaveId(step, epoch, round)
+        save = SaveId(step, attempt_id, round)
         shards = [
             SaveReport(save, SaveEvent.WRITTEN, Tier.DURABLE, rank, "", ranks, 1000, b"d", 0.25)
             for rank in range(ranks)

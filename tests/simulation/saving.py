@@ -72,7 +72,7 @@ class Saver:
         self._rank.clock.after((step - first_step) / steps_per_s, due)
 
     def _save(self, directive: Directive, step: int) -> None:
-        save = SaveId(step, directive.epoch, directive.round)
+        save = SaveId(step, directive.attempt_id, directive.round)
         if self._rank.rank == 0 and self._storage.bad_luck(0.1):
             self._storage.poisoned.add(save)
         tiers = [Tier.LOCAL] if _is_local_only(save) else [Tier.LOCAL, Tier.DURABLE]

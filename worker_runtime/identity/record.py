@@ -51,8 +51,8 @@ class RunRecord:
 
     def began(self) -> datetime:
         """Return the local time at which the run began."""
-        epoch = self._enter.epoch
-        seconds = epoch if training_id_of(epoch) == NO_ID else (epoch >> ID_BITS) % (1 << 32)
+        attempt_id = self._enter.attempt_id
+        seconds = attempt_id if training_id_of(attempt_id) == NO_ID else (attempt_id >> ID_BITS) % (1 << 32)
         first = datetime.fromtimestamp(seconds) if seconds else datetime.now()
         return datetime.fromisoformat(self.value("began", first.isoformat))
 
@@ -101,7 +101,7 @@ class RunRecord:
         enter = self._enter
         save = self._enter.settings.save
         home = location_of(save or os.environ.get("PERDURE_RUN_DIR", "."))
-        training = f"function{enter.function}-{training_id_of(enter.epoch):08x}"
+        training = f"function{enter.function}-{training_id_of(enter.attempt_id):08x}"
         job = _digest(enter.job)
         latest = max(_entries(home / DIRECTORY, f"{training}-*"), key=str, default=None)
         has_checkpoint = enter.resume is not None or bool(save and lists_framework_checkpoints(home))
@@ -109,7 +109,7 @@ class RunRecord:
         may_resume = enter.settings.trainer_save_dir or not save  # the trainer may have checkpoints of its own
         if latest is not None and (has_checkpoint or ((is_requeued or may_resume) and latest.name.endswith(job))):
             return latest
-        return home / DIRECTORY / f"{training}-{enter.epoch:016x}-{job}"
+        return home / DIRECTORY / f"{training}-{enter.attempt_id:016x}-{job}"
 
     def _create_directory(self) -> None:
         """Create the run's directory, and delete those of earlier runs."""

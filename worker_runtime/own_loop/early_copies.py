@@ -178,7 +178,7 @@ class EarlyCopies:
         directory = self._directory_of(copy.step) or enter.settings.save
         file = self._own_files.setdefault(directory, self._file(enter.rank, directory))
         try:
-            file.write(SaveId(copy.step, enter.epoch, enter.round), list(changes.values()))
+            file.write(SaveId(copy.step, enter.attempt_id, enter.round), list(changes.values()))
         except (OSError, ValueError) as error:
             self._warn(f"cannot list the changes that follow a save in {file.path}, retrying: {error}")
 
@@ -195,7 +195,7 @@ class EarlyCopies:
         resume = self._enter.resume
         if resume is None or not self._resumed:
             return
-        is_same_job = resume.save.epoch >= enter.attempt_id
+        is_same_job = resume.save.attempt_id >= enter.original_attempt_id
         if has_returned:  # another job may only evaluate the checkpoint, and no step draws random numbers any more
             self._resumed = [each for each in self._resumed if is_same_job and each.kind == "tensor"]
         # Another launch may have other options. With a loader, it is known to run the code after its inner loop.

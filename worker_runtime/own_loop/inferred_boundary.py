@@ -193,7 +193,7 @@ class InferredBoundary:
             self._steps.copy_deferred()
 
     def _save_id(self, step: int) -> SaveId:
-        return SaveId(step, self._enter.epoch, self._enter.round)
+        return SaveId(step, self._enter.attempt_id, self._enter.round)
 
     def _stands_for(self, step: int) -> int:
         """Return the step whose checkpoint takes the place of that of `step`, because the stop is late."""
@@ -235,7 +235,7 @@ class InferredBoundary:
         """Whether the rest of this step may fail each time, so that the job would end without its work."""
         enter = self._enter
         first_round = enter.first_round
-        if enter.resume is not None and enter.resume.save.epoch == enter.epoch:
+        if enter.resume is not None and enter.resume.save.attempt_id == enter.attempt_id:
             first_round = enter.resume.save.round + 1
         undeferred = sum(round >= first_round for round in self._undeferred_rounds)
         fruitless = enter.round - first_round - undeferred

@@ -176,7 +176,7 @@ class Checkpoints:
         context = RoundContext(
             rank=round.rank,
             world_size=round.world_size,
-            epoch=0,
+            attempt_id=0,
             round=round.index,
             resume=round.resume,
             control=RankControl(round, self._note_save, self._waited, self._send),
@@ -187,7 +187,7 @@ class Checkpoints:
             return context
         return replace(
             context,
-            epoch=enter.epoch,
+            attempt_id=enter.attempt_id,
             function=enter.function,
             node_ranks=enter.local_world_size,
             store=partial(_store_of, enter, self._note),
@@ -227,7 +227,7 @@ class Checkpoints:
 
     @property
     def attempt_id(self) -> int:
-        return 0 if self._enter is None else self._enter.attempt_id
+        return 0 if self._enter is None else self._enter.original_attempt_id
 
     @property
     def keeps(self) -> bool:
@@ -269,7 +269,7 @@ class Checkpoints:
         if enter is None or enter.resume is None or step >= enter.resume.step:
             return
         self.current.restorer.start_at(step)
-        self._report(SaveReport(SaveId(step, enter.epoch, enter.round), SaveEvent.STARTED, Tier.DURABLE))
+        self._report(SaveReport(SaveId(step, enter.attempt_id, enter.round), SaveEvent.STARTED, Tier.DURABLE))
 
     def follow_settings(self) -> None:
         """Adopt the settings that an operator has changed during this round."""

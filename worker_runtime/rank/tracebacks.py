@@ -36,7 +36,7 @@ class Tracebacks:
         self._last = traceback
         # The message is left out, because it often names the rank's device or its free memory.
         frames = [line for line in traceback.splitlines() if line.startswith('  File "')]
-        if not _is_printed_elsewhere(repr((enter.attempt_id, type(error).__name__, frames))):
+        if not _is_printed_elsewhere(repr((enter.original_attempt_id, type(error).__name__, frames))):
             print_line(f"rank {enter.rank} failed in round {enter.round}:\n{traceback}")
 
 

@@ -307,7 +307,7 @@ class RoundCheck:
         if self._recorder is not None:  # the script may have failed because of that step's loss
             self._losses.add(step + 1, self._recorder.draft)
         if step in self._after_boundary:
-            checkpoint = SaveId(step, self._enter.epoch, self._enter.round)
+            checkpoint = SaveId(step, self._enter.attempt_id, self._enter.round)
             self._followed.append(_Followed(checkpoint, "durable", [self._after_boundary.pop(step)]))
         self._store_followed()
 
@@ -358,7 +358,7 @@ class RoundCheck:
         self._followed = unfinished
 
     def _conditions(self, recorder: "Recorder") -> Conditions:
-        return Conditions(self._enter.world_size, self._enter.attempt_id, *self._program, *recorder.kernels())
+        return Conditions(self._enter.world_size, self._enter.original_attempt_id, *self._program, *recorder.kernels())
 
     # ---- reporting ------------------------------------------------------------------------------------------------
 

@@ -87,7 +87,7 @@ class SourceFiles:
         if enter.rank == 0:
             self.report_all(enter.round, send, preloaded)
             return
-        began = _start_of(enter.attempt_id)
+        began = _start_of(enter.original_attempt_id)
         recent = [file for file in self._take(preloaded) if file.status.st_ctime >= began]
         if recent and enter.round:
             send(_report_of(enter.round, recent[:FILES_PER_REPORT]))
@@ -114,11 +114,11 @@ def _was_loaded_before(attributes: dict[str, Any], status: os.stat_result) -> bo
     return False
 
 
-def _start_of(epoch: int) -> int:
-    """Return the Unix time at which the attempt of `epoch` began."""
-    if training_id_of(epoch) == NO_ID:
-        return epoch
-    return (epoch >> ID_BITS) % (1 << 32)
+def _start_of(attempt_id: int) -> int:
+    """Return the Unix time at which the attempt of `attempt_id` began."""
+    if training_id_of(attempt_id) == NO_ID:
+        return attempt_id
+    return (attempt_id >> ID_BITS) % (1 << 32)
 
 
 def _report_of(round: int, files: list[_Loaded]) -> LoadedCode:

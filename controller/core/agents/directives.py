@@ -88,7 +88,7 @@ def _shared(job: JobState) -> Directive:
         cause=job.reason,
         code=job.code,
         completed=job.completed,
-        epoch=job.epoch,
+        attempt_id=job.attempt_id,
         daemon_orders=_shared_daemon_orders(job),
         from_script=job.script.changed,
         is_debugged=job.debuggers.suspends_timeouts,
@@ -137,7 +137,7 @@ def _with_round(directive: Directive, job: JobState, round: RoundState) -> Direc
         called_off=round.checkpoints.called_off,
         orders=_rank_orders(job, round),
         first_round=job.training.first_round,
-        first_epoch=job.training.first_epoch,
+        first_attempt_id=job.training.first_attempt_id,
         save_verdict=round.checkpoints.verdict,
         carried=job.saves.carried_saves,
         may_overwrite=round.restart.may_overwrite,
@@ -306,7 +306,7 @@ def _sweeps(job: JobState, agent: AgentRecord) -> tuple[Sweep, ...]:
     """Return the orders for the agent's checkpoint daemon to delete unfinished checkpoints at the end of the job."""
     if job.phase not in ENDING or job.saves.carried:
         return ()
-    ours = [record for record in job.saves.records.values() if record.save.epoch == job.epoch]
+    ours = [record for record in job.saves.records.values() if record.save.attempt_id == job.attempt_id]
     sweeps: list[Sweep] = []
     first = first_rank(job)
     if first is None or first.lost or not first.attached:
@@ -315,10 +315,10 @@ def _sweeps(job: JobState, agent: AgentRecord) -> tuple[Sweep, ...]:
         complete = [record for record in ours if record.durable.complete and not record.durable.dropped]
         # Exempt complete checkpoints whose commit is still outstanding.
         keep = tuple(record.save for record in complete if not record.is_committed)
-        sweeps.append(Sweep(job.epoch, Tier.DURABLE, keep))
+        sweeps.append(Sweep(job.attempt_id, Tier.DURABLE, keep))
     if job.has_local_tier and job.daemons.speaker(agent.node) is agent:
         keep = tuple(record.save for record in ours if record.local.complete and not record.local.dropped)
-        sweeps.append(Sweep(job.epoch, Tier.LOCAL, keep))
+        sweeps.append(Sweep(job.attempt_id, Tier.LOCAL, keep))
     return tuple(sweeps)
 
 

@@ -44,7 +44,7 @@ def on_opened(job: JobState, event: Opened) -> None:
     job.chaos.runs_since = None  # the old value is on the previous controller's clock
     _translate_start(job, event.wall, first=first)
     if first:
-        job.epoch = int(event.wall)
+        job.attempt_id = int(event.wall)
         job.origin = event.wall
         past = event.past
         job.retries.follow(past)

@@ -3,7 +3,7 @@
 Rules:
 1. Nothing is given up before the checkpoint is verified. The round continues while the checkpoint is searched, if it is
    too old for the ledger, and while the ranks read its bytes.
-2. The attempt continues with a new epoch, so the result is that of a requeue with `ckpt_step` (`saves/rollback.py`).
+2. The attempt continues with a new ID, so the result is that of a requeue with `ckpt_step` (`saves/rollback.py`).
    The rollback takes effect when the ranks have finished a step, because only that proves that the trainer can use the
    checkpoint. It is undone if the checkpoint is lost before that, or may have caused a failure.
 3. The steps since the newest checkpoint are not saved. Later checkpoints are abandoned, not deleted, and a rollback to
@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from ....protocol.checkpoints import Resume, SaveId
 from ....protocol.control.rank_orders import StepQuestion
 from ....protocol.log_events.checkpoints import RollbackEvent
-from ....protocol.training import Rollback, new_epoch
+from ....protocol.training import Rollback, new_attempt_id
 from ..saves import carried_writes, quarantine, retention, rollback
 from ..state import wording
 from ..state.blame import RootCause
@@ -114,7 +114,7 @@ def _read_limit_s(job: JobState, base: CheckpointRecord) -> float:
 def _is_unloadable(job: JobState, save: SaveId) -> bool:
     """Whether the trainer has ruled out the step of `save`. That says nothing about checkpoints saved since."""
     limits = job.command_limits
-    is_newer = save.epoch == job.epoch and save.round >= limits.round
+    is_newer = save.attempt_id == job.attempt_id and save.round >= limits.round
     return not is_newer and any(first <= save.step <= last for first, last in limits.unloadable)
 
 
@@ -173,27 +173,31 @@ def _roll_back(job: JobState, pending: PendingRequest, base: SaveId) -> None:
     is_in_home = job.saves.records[base].durable_is_good and not job.former_directory(base)
     read_s = _read_limit_s(job, job.saves.records[base])
     pending.needs_checkpoint = not is_in_home
-    _begin_epoch(job, base)
+    _renew_attempt_id(job, base)
     _forget_abandoned_steps(job, base.step)
     job.budget.go_back(base.step, next_round)
     job.retries.go_back()
-    pending.first_save = SaveId(base.step, job.epoch, next_round)
+    pending.first_save = SaveId(base.step, job.attempt_id, next_round)
     pending.move_to(RequestStage.RESTARTING)
     pending.wait(job.now, job.settings.barrier_timeout + job.settings.startup_timeout + read_s)
     job.log(RollbackEvent(f"{pending.title}: abandoning all steps after step {base.step}", step=base.step))
     job.touch_all()
 
 
-def _begin_epoch(job: JobState, base: SaveId) -> None:
-    """Continue the attempt with a new epoch, and add the pending rollback to `base` to the training's record."""
+def _renew_attempt_id(job: JobState, base: SaveId) -> None:
+    """Continue the attempt with a new ID, and add the pending rollback to `base` to the training's record."""
     training = job.training
     assert training.record is not None, "`_refusal` rejects a rollback of a job without a training record"
     training.before_rollback = (training.record.pending, training.rollbacks)
-    training.first_epoch = training.first_epoch or job.epoch
+    training.first_attempt_id = training.first_attempt_id or job.attempt_id
     training.first_round = job.round.index + 1
-    job.epoch = new_epoch(training.record.id, int(job.began_wall + job.now - job.began), job.epoch)
-    made = Rollback(base.step, base.epoch, job.epoch, launched_with=(job.settings.ckpt_step, job.settings.rollback_id))
-    training.record = replace(training.record, epochs=(*training.record.epochs, job.epoch), revision=0, pending=made)
+    job.attempt_id = new_attempt_id(training.record.id, int(job.began_wall + job.now - job.began), job.attempt_id)
+    made = Rollback(
+        base.step, base.attempt_id, job.attempt_id, launched_with=(job.settings.ckpt_step, job.settings.rollback_id)
+    )
+    training.record = replace(
+        training.record, attempt_ids=(*training.record.attempt_ids, job.attempt_id), revision=0, pending=made
+    )
     training.rollbacks = rollback.take_effect(training.record).rollbacks
     training.is_rollback_done = True
 
@@ -249,7 +253,7 @@ def _has_trained(job: JobState) -> bool:
 def _take_effect(job: JobState, pending: PendingRequest) -> None:
     round = job.round
     record = job.training.record
-    assert record is not None, "`_begin_epoch` has added the rollback to the training record"
+    assert record is not None, "`_renew_attempt_id` has added the rollback to the training record"
     done = f"the steps after {pending.request.step} are abandoned"
     plan = round.resumes_from
     if plan is None or plan.resume.step < pending.request.step:
@@ -282,7 +286,7 @@ def _confirm_record(job: JobState, pending: PendingRequest) -> bool:
     if _is_scanning(job, pending) and job.now < pending.until and not has_ended:
         return False
     has_committed = any(record.ours and record.durable_is_good for record in job.saves.records.values())
-    if has_committed or job.training.stored_epoch == job.epoch:
+    if has_committed or job.training.stored_attempt_id == job.attempt_id:
         return job.conclude(pending, text=pending.changes)
     if has_ended:
         why = "the job has ended meanwhile"

@@ -250,7 +250,7 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
     assert index == previous.index + 1, "checkpoints and reports name their round, so no number is used twice"
     assert assignments, "every allowed world size has a rank 0"
     if index == 0:  # even if the clock was set back, this job must be newer than all existing checkpoints
-        job.epoch = max(job.epoch, *(record.save.epoch + 1 for record in job.saves.records.values()), 0)
+        job.attempt_id = max(job.attempt_id, *(record.save.attempt_id + 1 for record in job.saves.records.values()), 0)
     if index == 0 and job.settings.warm_spares:
         why = "every hot spare is warm once it has its imports, its writer and its CUDA context"
         job.log(WarmUpEvent(f"warm_spares has no effect: {why}, and none runs training code ahead"))

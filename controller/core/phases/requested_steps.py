@@ -252,7 +252,9 @@ def _follow_checkpoint(job: JobState, pending: PendingRequest) -> bool:
     first = pending.first_save
     known = outcomes.of(job, first)
     stored = _stored_step(job, first)
-    if stored is not None and _conclude_stored(job, pending, pending.kept or SaveId(stored, first.epoch, first.round)):
+    if stored is not None and _conclude_stored(
+        job, pending, pending.kept or SaveId(stored, first.attempt_id, first.round)
+    ):
         return True
     is_over = first.round != job.round.index
     failed = _step_from(first, known.failed)
@@ -306,7 +308,7 @@ def _is_being_saved(job: JobState, first: SaveId) -> bool:
     saves = [*job.saves.commits, *job.saves.carried_saves]
     if first.round == job.round.index:
         saves += job.round.checkpoints.awaited
-        saves += (SaveId(step, first.epoch, first.round) for step in progress.steps(job))
+        saves += (SaveId(step, first.attempt_id, first.round) for step in progress.steps(job))
     return any(save.round == first.round and save.step >= first.step for save in saves)
 
 

@@ -35,7 +35,7 @@ SIMULATED = 0
 
 
 def simulate(job: JobState, *, was_injected: bool) -> None:
-    """Turn the setting `simulate_fault` into a chaos plan with one fault. The job's epoch is the random seed."""
+    """Turn the setting `simulate_fault` into a chaos plan with one fault. The job's attempt ID is the random seed."""
     settings = job.settings
     chaos = job.chaos
     chaos.has_simulated = was_injected
@@ -43,11 +43,11 @@ def simulate(job: JobState, *, was_injected: bool) -> None:
         return
     hangs = settings.simulated_fault_type == "rank_hung"
     if settings.simulated_fault_type == "random":
-        hangs = job.epoch % 2 == 1
+        hangs = job.attempt_id % 2 == 1
     kind = ChaosKind.SIGSTOP if hangs else ChaosKind.SIGKILL
     rank = -1 if settings.simulated_fault_rank is None else settings.simulated_fault_rank
     after_s = settings.simulated_fault_base_delay
-    chaos.waiting = [PlannedFault(SIMULATED, kind, after_s=after_s, rank=rank, draw=job.epoch // 2)]
+    chaos.waiting = [PlannedFault(SIMULATED, kind, after_s=after_s, rank=rank, draw=job.attempt_id // 2)]
 
 
 def on_plan(job: JobState, event: Planned) -> None:

@@ -80,7 +80,7 @@ def undo(job: JobState) -> None:
     """Return to the home before the next resilient function, if the current directory has no checkpoint."""
     moves = job.saves.moves
     if home := moves.home:
-        begin(job, SaveId(0, job.epoch, job.round.index + 1), "")
+        begin(job, SaveId(0, job.attempt_id, job.round.index + 1), "")
         text = operator_settings.apply(job, {SAVE: home})
         moves.home = ""
         why = "because the first resilient function has committed no checkpoint in the new directory"

@@ -49,7 +49,7 @@ def _saved_size(job: JobState) -> tuple[int, bool]:
             return script.framework_size, True
     if plan is None:
         return _largest_allowed(job), False
-    return plan.resume.world_size, plan.resume.save.epoch == job.epoch
+    return plan.resume.world_size, plan.resume.save.attempt_id == job.attempt_id
 
 
 def _largest_allowed(job: JobState) -> int:

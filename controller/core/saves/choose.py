@@ -129,7 +129,7 @@ def _lost_branch(job: JobState) -> str:
 def _best_first(job: JobState, allowed: list[CheckpointRecord]) -> list[CheckpointRecord]:
     """Sort checkpoints by preference: those not abandoned by a rollback, then the greatest step, then the newest."""
     were_good = (record.save for record in allowed if record.was_saved)
-    abandoned = abandoned_by_rollback(were_good, youngest=job.epoch)
+    abandoned = abandoned_by_rollback(were_good, youngest=job.attempt_id)
     abandoned.update(record.save for record in allowed if job.training.abandons(record))
     return sorted(allowed, key=lambda record: (record.save not in abandoned, record.step, record.age), reverse=True)
 
@@ -206,10 +206,10 @@ def _allowed(job: JobState, *, first: bool) -> list[CheckpointRecord]:
     """Return the checkpoints that the next round may resume from, without checking that they are usable."""
     wanted_step = rollback.wanted_step(job)
     base_age = job.saves.base_age
-    first_epoch = stages.first_epoch(job)
+    first_attempt_id = stages.first_attempt_id(job)
 
     def is_allowed(record: CheckpointRecord) -> bool:
-        if record.function != job.completed or record.save.epoch < first_epoch:
+        if record.function != job.completed or record.save.attempt_id < first_attempt_id:
             return False
         if base_age is not None and record.age <= base_age:
             return False
@@ -217,7 +217,7 @@ def _allowed(job: JobState, *, first: bool) -> list[CheckpointRecord]:
             return record.step == wanted_step
         if job.training.abandons(record):
             return False
-        return wanted_step is None or record.step == wanted_step or record.save.epoch == job.epoch
+        return wanted_step is None or record.step == wanted_step or record.save.attempt_id == job.attempt_id
 
     return [record for record in job.saves.records.values() if is_allowed(record)]
 
@@ -236,7 +236,7 @@ def _note_result(job: JobState) -> None:
         result = job.save_id(saved_step)
     else:
         return
-    age = age_of(result, ours=result.epoch == job.epoch)
+    age = age_of(result, ours=result.attempt_id == job.attempt_id)
     if job.saves.base_age is None or age > job.saves.base_age:
         job.saves.base_age = age
 

@@ -49,7 +49,7 @@ def on_planned_steps(job: JobState, event: PlannedSteps) -> None:
 
 
 def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
-    save = SaveId(event.step, job.epoch, event.round)
+    save = SaveId(event.step, job.attempt_id, event.round)
     script = job.script
     function = job.function_of(save)
     # Without a duration, the framework has only loaded the checkpoint.

@@ -25,7 +25,7 @@ def begin(job: JobState, sibling: str) -> None:
     """Record that this attempt continues the training of the killed element `sibling`, and warn of that."""
     record = job.training.record
     assert record is not None, "the training is identified"
-    heirs = (*record.heirs, job.epoch)
+    heirs = (*record.heirs, job.attempt_id)
     job.training.record = replace(record, heirs=heirs[-HEIRS_KEPT:])
 
     text = f"this job continues the training of array element {sibling}, which was killed and had other arguments"
@@ -34,7 +34,7 @@ def begin(job: JobState, sibling: str) -> None:
     tier = Tier.DURABLE
     if job.settings.save is None:
         tier = Tier.LOCAL
-    steps = sorted(save.step for save in _newest_before(job.epoch, _good(job, tier)))
+    steps = sorted(save.step for save in _newest_before(job.attempt_id, _good(job, tier)))
     if steps:
         text += f"; its checkpoint of step {wording.listing(steps)} is exempt from retention"
     else:
@@ -50,7 +50,7 @@ def exempt(job: JobState, tier: Tier) -> set[SaveId]:
         return set()
     good = _good(job, tier)
     if tier is Tier.DURABLE:
-        return {save for epoch in record.heirs for save in _newest_before(epoch, good)}
+        return {save for attempt_id in record.heirs for save in _newest_before(attempt_id, good)}
     # Local storage is small. It keeps only the latest one, and only if there is no other place for it.
     if job.settings.save is None:
         return _newest_before(record.heirs[-1], good)
@@ -64,10 +64,10 @@ def _good(job: JobState, tier: Tier) -> list[CheckpointRecord]:
     return [record for record in records if record.local.sound]
 
 
-def _newest_before(epoch: int, records: Iterable[CheckpointRecord]) -> set[SaveId]:
-    """Return each resilient function's newest checkpoint from the attempts before `epoch`."""
+def _newest_before(attempt_id: int, records: Iterable[CheckpointRecord]) -> set[SaveId]:
+    """Return each resilient function's newest checkpoint from the attempts before `attempt_id`."""
     newest: dict[int, SaveId] = {}
     for record in sorted(records, key=lambda record: record.age):
-        if record.save.epoch < epoch:
+        if record.save.attempt_id < attempt_id:
             newest[record.function] = record.save
     return set(newest.values())

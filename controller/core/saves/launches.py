@@ -41,7 +41,7 @@ def on_stage(job: JobState, event: TrainingStage) -> None:
     script.stage = event
     if not event.has_ended and event.round == job.round.index:
         _note_setup(job)
-    function = job.function_of(SaveId(event.step, job.epoch, event.round))
+    function = job.function_of(SaveId(event.step, job.attempt_id, event.round))
     first_step = script.first_steps.setdefault(function, event.step)
     script.idle_functions.discard(function)
     if event.is_finished and event.step == first_step:

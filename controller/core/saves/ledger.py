@@ -168,7 +168,7 @@ def _new_record(job: JobState, report: SaveReport) -> CheckpointRecord:
     save = report.save
     round = _round_of(job, report)
     world_size = round.size if round else report.world_size
-    ours = save.epoch == job.epoch
+    ours = save.attempt_id == job.attempt_id
     function = job.function_of(save) if ours else report.function
     record = CheckpointRecord(save, world_size, ours, seen=round is not None, function=function)
     standbys.mark(job, record)
@@ -312,7 +312,7 @@ def _written_late(job: JobState, report: SaveReport) -> None:
         if report.tier is Tier.LOCAL and 0 <= report.rank < record.world_size:
             _add_holder(job, record, report)
     elif is_dropped or retention.is_over(job, report.save):
-        job.saves.note_dropped(report.save, report.tier, job.epoch)
+        job.saves.note_dropped(report.save, report.tier, job.attempt_id)
         retention.drop_again(job, report)
 
 
@@ -532,7 +532,7 @@ def _mark_if_asked_to_keep(job: JobState, record: CheckpointRecord) -> None:
         if not pending.request.keeps or pending.stage is not RequestStage.SAVING or pending.kept is not None:
             continue
         first = pending.first_save
-        if (save.epoch, save.round) == (first.epoch, first.round) and save.step >= first.step:
+        if (save.attempt_id, save.round) == (first.attempt_id, first.round) and save.step >= first.step:
             pending.kept = save
             record.is_kept = True
 
@@ -710,7 +710,7 @@ def _retry_over_found(job: JobState, pending_commit: PendingCommit, agent: Agent
 def _commit_failed(job: JobState, report: SaveReport, agent: AgentRecord, *, from_scan: bool) -> None:
     """Handle a failed or delayed commit, or an uncommitted checkpoint that the initial scan has found."""
     if from_scan:
-        if report.save.epoch != job.epoch:
+        if report.save.attempt_id != job.attempt_id:
             orders.prune_durable(job, report.save, agent)  # left unfinished by an earlier job
         return
     pending_commit = job.saves.commits.get(report.save)

@@ -35,7 +35,7 @@ def _has_all_disks(job: JobState, record: CheckpointRecord) -> bool:
     missing. Such a checkpoint has confirmed the directories before this function saved anything."""
     reachable = job.daemons.reachable()
     earlier = (other for other in job.saves.records.values() if other.function < record.function)
-    return any(other.save.epoch == record.save.epoch and other.local_is_good(reachable) for other in earlier)
+    return any(other.save.attempt_id == record.save.attempt_id and other.local_is_good(reachable) for other in earlier)
 
 
 def refusal(job: JobState, allowed: list[CheckpointRecord]) -> str:

@@ -57,9 +57,9 @@ def _old(job: JobState, records: list[CheckpointRecord]) -> list[CheckpointRecor
         return []
     recent = good[-RESUME_CANDIDATES:]
     lowest_step = min(record.step for record in recent)
-    needed = resume_candidates((record.save for record in good), youngest=job.epoch, step=job.settings.ckpt_step)
+    needed = resume_candidates((record.save for record in good), youngest=job.attempt_id, step=job.settings.ckpt_step)
     on_branch = (record.save for record in good if not job.training.abandons(record))
-    needed |= resume_candidates(on_branch, youngest=job.epoch)
+    needed |= resume_candidates(on_branch, youngest=job.attempt_id)
     needed |= _needed_for_mismatch(job, good)
     if last_good := divergence.last_good(job, good[0].function, Tier.DURABLE):
         needed.add(last_good.save)
@@ -107,7 +107,12 @@ def was_deleted(job: JobState, save: SaveId, tier: Tier) -> bool:
     if (record := saves.records.get(save)) is not None:
         return record.on[tier].dropped
     # Only this job's local checkpoints are known to be deleted in the order of their age.
-    if tier is Tier.DURABLE or save.epoch != job.epoch or saves.last_local is None or not saves.last_local.ours:
+    if (
+        tier is Tier.DURABLE
+        or save.attempt_id != job.attempt_id
+        or saves.last_local is None
+        or not saves.last_local.ours
+    ):
         return False
     last = saves.last_local.save
     return (save.round, save.step) < min(saves.unlisted_local, (last.round, last.step))

@@ -13,7 +13,7 @@ def last_step(job: JobState) -> int:
     function = job.function_of(job.save_id(0)) if job.round.assignments else 0
     good = [r for r in job.saves.records.values() if r.durable_is_good and r.function == function]
     good = [record for record in good if not job.training.abandons(record)]
-    left = abandoned_by_rollback((record.save for record in good), youngest=job.epoch)
+    left = abandoned_by_rollback((record.save for record in good), youngest=job.attempt_id)
     frameworks = job.script.framework_step if job.script.framework_function == function else -1
     return max([frameworks, *(record.step for record in good if record.save not in left)])
 

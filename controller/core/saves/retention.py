@@ -34,7 +34,7 @@ def drop(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
     """Order the deletion of a checkpoint from `tier`. No round will resume from it there."""
     record.on[tier].drop()
     orders.end_carry(job, record.save, tier)
-    job.saves.note_dropped(record.save, tier, job.epoch)
+    job.saves.note_dropped(record.save, tier, job.attempt_id)
     if tier is Tier.DURABLE:
         orders.end_commit(job, record.save)
         orders.end_certification(job, record.save)
@@ -93,8 +93,8 @@ def drop_unfinished(job: JobState) -> None:
 
 def is_over(job: JobState, save: SaveId) -> bool:
     """Whether the checkpoint `save` belongs to an earlier round of this job."""
-    is_before_rollback = 0 < job.training.first_epoch <= save.epoch < job.epoch
-    return is_before_rollback or (save.epoch == job.epoch and save.round < job.round.index)
+    is_before_rollback = 0 < job.training.first_attempt_id <= save.attempt_id < job.attempt_id
+    return is_before_rollback or (save.attempt_id == job.attempt_id and save.round < job.round.index)
 
 
 def pruned(job: JobState, report: SaveReport) -> None:
@@ -106,11 +106,11 @@ def pruned(job: JobState, report: SaveReport) -> None:
     if report.tier is Tier.DURABLE:
         record.durable.move_to(TierState.DELETED)
         record.durable = record.on[Tier.DURABLE] = OnTier(TierState.DELETED)  # forget its shards and failures
-        job.saves.note_dropped(report.save, Tier.DURABLE, job.epoch)
+        job.saves.note_dropped(report.save, Tier.DURABLE, job.attempt_id)
     else:
         record.leave_node(report.node)
     # Ranks of the current round may still report on the checkpoint, so its record stays for now.
-    if not record.local.held and (is_over(job, record.save) or record.save.epoch != job.epoch):
+    if not record.local.held and (is_over(job, record.save) or record.save.attempt_id != job.attempt_id):
         record_limits.forget_if_deleted(job, record)
 
 
@@ -244,7 +244,7 @@ def _mismatch_fallback(job: JobState, good: list[CheckpointRecord]) -> Checkpoin
 def is_recent_history(job: JobState, record: CheckpointRecord) -> bool:
     """Whether the checkpoint was written by the current or previous round, or the current round resumed from it."""
     save = record.save
-    is_recent = save.epoch == job.epoch and save.round >= job.round.index - 1
+    is_recent = save.attempt_id == job.attempt_id and save.round >= job.round.index - 1
     return is_recent or job.round.resumed_save == save
 
 

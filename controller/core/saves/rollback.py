@@ -27,7 +27,9 @@ def wanted_step(job: JobState) -> int | None:
 def inherit(job: JobState, record: TrainingRecord, *, is_copy: bool) -> TrainingRecord:
     """Apply the rollbacks of earlier jobs, once all checkpoints are known. Return this attempt's record."""
     if (pending := record.pending) is not None:  # the attempt may have been killed before it updated the record
-        saved = (checkpoint for checkpoint in job.saves.records.values() if checkpoint.save.epoch == pending.epoch)
+        saved = (
+            checkpoint for checkpoint in job.saves.records.values() if checkpoint.save.attempt_id == pending.attempt_id
+        )
         if any(checkpoint.durable.complete or checkpoint.local.complete or checkpoint.spent for checkpoint in saved):
             record = take_effect(record)
     job.training.rollbacks = record.rollbacks
@@ -56,7 +58,7 @@ def begin(job: JobState, base: SaveId) -> None:
     training = job.training
     if training.record is None:
         return
-    pending = Rollback(base.step, base.epoch, job.epoch, job.settings.rollback_id)
+    pending = Rollback(base.step, base.attempt_id, job.attempt_id, job.settings.rollback_id)
     training.record = replace(training.record, pending=pending)
     training.rollbacks = take_effect(training.record).rollbacks
     text = f"rolling back to step {base.step} (ckpt_step); this job's first checkpoint abandons all later steps"
@@ -67,7 +69,7 @@ def take_effect(record: TrainingRecord) -> TrainingRecord:
     """Return `record` with its pending rollback in effect. That undoes the rollbacks since its base was saved."""
     if (pending := record.pending) is None:
         return record
-    earlier = (rollback for rollback in record.rollbacks if rollback.epoch <= pending.base_epoch)
+    earlier = (rollback for rollback in record.rollbacks if rollback.attempt_id <= pending.base_attempt_id)
     return replace(record, rollbacks=(*earlier, pending)[-ROLLBACKS_KEPT:], pending=None, is_step_used=True)
 
 

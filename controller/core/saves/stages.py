@@ -19,14 +19,14 @@ def note_directory(job: JobState) -> None:
     if home:
         directory = _relative(directory, home)
     if known is None or known.directory != directory:
-        stage = StageHome(job.completed, directory, job.epoch if known else 0)
+        stage = StageHome(job.completed, directory, job.attempt_id if known else 0)
         stages = (*(other for other in record.stages if other is not known), stage)
         job.training.revise(record, stages=stages)
 
 
-def first_epoch(job: JobState) -> int:
-    """Return the oldest epoch whose checkpoints the current resilient function may resume from."""
-    return stage.epoch if (stage := _stage(job)) else 0
+def first_attempt_id(job: JobState) -> int:
+    """Return the oldest attempt ID whose checkpoints the current resilient function may resume from."""
+    return stage.attempt_id if (stage := _stage(job)) else 0
 
 
 def _stage(job: JobState) -> StageHome | None:

@@ -34,7 +34,7 @@ from ....protocol.training import (
     TrainingRecord,
     TrainingScan,
     home_of,
-    new_epoch,
+    new_attempt_id,
     training_id_of,
 )
 from ..state.events import InventoryReceived, SavesReported
@@ -42,7 +42,7 @@ from ..state.job_state import JobState
 from ..state.phase import JobPhase
 from . import framework, inherited, launches, ledger, rollback
 
-EPOCHS_KEPT = 32
+ATTEMPT_IDS_KEPT = 32
 """How many of the latest attempts stay in the record, for their checkpoints on nodes that this job does not have."""
 
 
@@ -64,9 +64,9 @@ def on_inventory(job: JobState, event: InventoryReceived) -> None:
     if search is not None and scan is not None and event.last and scan.included_step == search[1]:
         job.operator.search = None
         if scan.stored and scan.stored.pending is None:
-            state.stored_epoch = scan.stored.age[0]
+            state.stored_attempt_id = scan.stored.age[0]
         else:
-            state.stored_epoch = 0
+            state.stored_attempt_id = 0
         job.touch_all()
     _note_progress(job, event.reports)
 
@@ -87,13 +87,15 @@ def _is_own(job: JobState, report: SaveReport) -> bool:
     if report.tier is Tier.DURABLE:
         return True
     if (record := job.training.record) is None:
-        return bool(job.round.assignments) and report.save.epoch == job.epoch
-    return record.owns(report.save.epoch)
+        return bool(job.round.assignments) and report.save.attempt_id == job.attempt_id
+    return record.owns(report.save.attempt_id)
 
 
 def _note_progress(job: JobState, reports: tuple[SaveReport, ...]) -> None:
     """Update the record at the attempt's first checkpoints, and at the first one after a rollback."""
-    has_committed = any(report.event is SaveEvent.COMMITTED and report.save.epoch == job.epoch for report in reports)
+    has_committed = any(
+        report.event is SaveEvent.COMMITTED and report.save.attempt_id == job.attempt_id for report in reports
+    )
     has_local = job.saves.last_local is not None and job.saves.last_local.ours
     if has_committed or has_local:
         launches.note_saved(job)
@@ -101,7 +103,7 @@ def _note_progress(job: JobState, reports: tuple[SaveReport, ...]) -> None:
     if record is None or (record.has_committed and record.pending is None):
         return
     # After `perdure rollback`, a local checkpoint suffices only in a job that commits none.
-    local_suffices = not job.training.first_epoch or job.settings.save is None
+    local_suffices = not job.training.first_attempt_id or job.settings.save is None
     if has_committed:
         record = replace(rollback.take_effect(record), has_committed=True)
     elif has_local and local_suffices:
@@ -119,7 +121,7 @@ def is_home_unknown(job: JobState) -> bool:
 
 
 def identify(job: JobState) -> None:
-    """Decide on the training and the epoch of a job that has formed, and give the ledger its local checkpoints."""
+    """Decide on the training and the attempt ID of a job that has formed, and give the ledger its local checkpoints."""
     state = job.training
     if (scan := state.scans.get(home_of(job.settings))) is None:
         return
@@ -134,22 +136,26 @@ def identify(job: JobState) -> None:
         return
     is_doubtful = record.was_killed and record.had_other_arguments(launch)
     record = replace(record, launch=launch, is_paused=False, ended_early=False)
-    epochs = (*record.epochs, *_adopted(job, scan, record, local, durable))
-    record = replace(record, element=scan.element.removesuffix(UNANSWERED), epochs=epochs)
+    attempt_ids = (*record.attempt_ids, *_adopted(job, scan, record, local, durable))
+    record = replace(record, element=scan.element.removesuffix(UNANSWERED), attempt_ids=attempt_ids)
 
-    # The new epoch must exceed all known ones, even if this host's clock is behind that of an earlier job.
+    # The new attempt ID must exceed all known ones, even if this host's clock is behind that of an earlier job.
     recorded = (known.age[0] for known in (*state.on_nodes, scan.stored or record))
-    job.epoch = new_epoch(record.id, job.epoch, max((*recorded, *(save.epoch for save in local | durable))))
-    in_use = {save.epoch for save in local} | {max((save.epoch for save in durable), default=0)}
-    epochs = sorted({*sorted(record.epochs)[-EPOCHS_KEPT:], *in_use.intersection(record.epochs), job.epoch})
-    record = replace(record, directory=scan.directory, epochs=tuple(epochs), revision=0, has_ended=False)
+    job.attempt_id = new_attempt_id(
+        record.id, job.attempt_id, max((*recorded, *(save.attempt_id for save in local | durable)))
+    )
+    in_use = {save.attempt_id for save in local} | {max((save.attempt_id for save in durable), default=0)}
+    attempt_ids = sorted(
+        {*sorted(record.attempt_ids)[-ATTEMPT_IDS_KEPT:], *in_use.intersection(record.attempt_ids), job.attempt_id}
+    )
+    record = replace(record, directory=scan.directory, attempt_ids=tuple(attempt_ids), revision=0, has_ended=False)
 
     for agent, reports in state.held.items():
         # An agent that has been replaced may have had another disk. Its successor reports its own.
         if job.roster.agents.get(agent.name) is agent:
-            own = tuple(report for report in reports if record.owns(report.save.epoch))
+            own = tuple(report for report in reports if record.owns(report.save.attempt_id))
             ledger.take(job, agent, own, from_scan=True)
-    _log_ignored(job, scan, {save for save in local if not record.owns(save.epoch)})
+    _log_ignored(job, scan, {save for save in local if not record.owns(save.attempt_id)})
     state.record = rollback.inherit(job, record, is_copy=scan.is_copy)
     if sibling and is_doubtful:
         inherited.begin(job, sibling)
@@ -169,7 +175,7 @@ def _record_in_home(job: JobState, scan: TrainingScan, durable: set[SaveId]) -> 
     new = TrainingRecord(scan.new_id)
     if stored is None:
         return _never_stored(job, scan) or new
-    has_own = any(stored.owns(save.epoch) or training_id_of(save.epoch) == stored.id for save in durable)
+    has_own = any(stored.owns(save.attempt_id) or training_id_of(save.attempt_id) == stored.id for save in durable)
     if scan.is_emptied or (stored.has_committed and durable and not has_own):
         job.log(TrainingEvent(f"the checkpoints in {scan.home} were deleted or replaced, so this is a new training"))
         return new
@@ -181,7 +187,7 @@ def _record_in_home(job: JobState, scan: TrainingScan, durable: set[SaveId]) -> 
     later = [record for record in job.training.on_nodes if record.id == stored.id or record.owns(stored.age[0])]
     if any(record.home_age is not None and record.home_age > stored.age for record in later):
         job.log(TrainingEvent(f"{scan.home} is an earlier copy of a training, and is now a training of its own"))
-        return replace(stored, id=scan.new_id, epochs=(), has_committed=False)
+        return replace(stored, id=scan.new_id, attempt_ids=(), has_committed=False)
     # Only a node that writes to the home knows that a whole attempt is missing there.
     missed = (record for record in later if record.home_age is not None or record.age[0] == stored.age[0])
     stored = replace(max((stored, *missed), key=lambda record: record.age), home_age=None)
@@ -230,36 +236,40 @@ def _may_continue(job: JobState, scan: TrainingScan, record: TrainingRecord, sib
 def _adopted(
     job: JobState, scan: TrainingScan, record: TrainingRecord, local: set[SaveId], durable: set[SaveId]
 ) -> set[int]:
-    """Return the epochs without a home that become part of this training."""
-    taken = {epoch for other in job.training.on_nodes if other.id != LOCAL_ONLY for epoch in other.epochs}
+    """Return the attempt IDs without a home that become part of this training."""
+    taken = {
+        attempt_id for other in job.training.on_nodes if other.id != LOCAL_ONLY for attempt_id in other.attempt_ids
+    }
     if scan.home is None:
         evidence = local
     elif scan.stored or scan.lacks_tracker:
-        # The record already says which epochs belong here, or no job has committed these checkpoints in the home.
+        # The record already says which attempt IDs belong here, or no job has committed these checkpoints in the home.
         evidence = set[SaveId]()
     else:
         evidence = durable
-    epochs = {save.epoch for save in evidence if training_id_of(save.epoch) == NO_ID}
-    newest = max((save.epoch for save in durable), default=0)
+    attempt_ids = {save.attempt_id for save in evidence if training_id_of(save.attempt_id) == NO_ID}
+    newest = max((save.attempt_id for save in durable), default=0)
     if not (durable and scan.lacks_tracker):
-        epochs |= {save.epoch for save in local if save.epoch > newest}.intersection(scan.saved_here)
-    epochs -= taken.union(scan.saved_elsewhere)
-    own = durable | {save for save in local if record.owns(save.epoch) or save.epoch in epochs}
+        attempt_ids |= {save.attempt_id for save in local if save.attempt_id > newest}.intersection(scan.saved_here)
+    attempt_ids -= taken.union(scan.saved_elsewhere)
+    own = durable | {save for save in local if record.owns(save.attempt_id) or save.attempt_id in attempt_ids}
     step = job.settings.ckpt_step
     if not record.is_step_used and all(save.step != step for save in own):
-        epochs |= {save.epoch for save in local if save.step == step and _has_no_home(save)} - taken
-    return epochs
+        attempt_ids |= {save.attempt_id for save in local if save.step == step and _has_no_home(save)} - taken
+    return attempt_ids
 
 
 def _has_no_home(save: SaveId) -> bool:
-    return training_id_of(save.epoch) in (NO_ID, LOCAL_ONLY)
+    return training_id_of(save.attempt_id) in (NO_ID, LOCAL_ONLY)
 
 
 def _log_ignored(job: JobState, scan: TrainingScan, ignored: set[SaveId]) -> None:
     if not ignored:
         return
-    newest = max(ignored, key=lambda save: (save.epoch, save.step))
-    homes = sorted(other.directory for other in job.training.on_nodes if other.directory and other.owns(newest.epoch))
+    newest = max(ignored, key=lambda save: (save.attempt_id, save.step))
+    homes = sorted(
+        other.directory for other in job.training.on_nodes if other.directory and other.owns(newest.attempt_id)
+    )
     where = job.settings.non_persistent_local_ckpt_dir
     text = f"ignoring the local checkpoints of other trainings in {where}; the newest is step {newest.step}"
     if scan.stored is None and scan.directory in homes:
@@ -269,6 +279,6 @@ def _log_ignored(job: JobState, scan: TrainingScan, ignored: set[SaveId]) -> Non
     if homes or not _has_no_home(newest):
         job.log(TrainingEvent(f"{text}, of a job that saved to {homes[0] if homes else 'another directory'}"))
         return
-    writer = "an earlier release" if training_id_of(newest.epoch) == NO_ID else "a job without durable checkpoints"
+    writer = "an earlier release" if training_id_of(newest.attempt_id) == NO_ID else "a job without durable checkpoints"
     fix = f"if it belongs to this training, set ckpt_step = {newest.step} to resume from it"
     job.log(TrainingEvent(f"{text}, of {writer}; {fix}", level="warning"))

@@ -28,7 +28,7 @@ class Opened(msgspec.Struct, frozen=True, tag="opened"):
 
     incarnation: 1 for the first controller, and higher for each later one.
     expected: the number of agents that the launcher starts; 0 if only the agents know it.
-    wall: the Unix time of the start. The first controller's value is the job's initial epoch.
+    wall: the Unix time of the start. The first controller's value is the job's initial attempt ID.
     sources: where each explicitly set value in `settings` came from.
     past: the history of earlier attempts, if the job was requeued.
     limits: timeouts learned by earlier runs.

@@ -142,7 +142,7 @@ class JobState(msgspec.Struct):
     """The node that the current controller runs on."""
     quoted_run_dir: str = ""
     """See `Opened.quoted_run_dir`."""
-    epoch: int = 0
+    attempt_id: int = 0
     """Distinguishes this job's checkpoints from other jobs'. From the first round on, only a rollback changes it."""
     began: float = 0.0
     """When the attempt began, in seconds on the current controller's clock."""
@@ -315,15 +315,15 @@ class JobState(msgspec.Struct):
 
     def save_id(self, step: int) -> SaveId:
         """Return the ID of the current round's checkpoint of `step`."""
-        return SaveId(step, self.epoch, self.round.index)
+        return SaveId(step, self.attempt_id, self.round.index)
 
     def is_of_round(self, save: SaveId) -> bool:
         """Whether the checkpoint `save` belongs to the current round."""
-        return save.epoch == self.epoch and save.round == self.round.index
+        return save.attempt_id == self.attempt_id and save.round == self.round.index
 
     def function_of(self, save: SaveId) -> int:
         """Return the index of the resilient function that saved the checkpoint, or -1 if an earlier job saved it."""
-        if save.epoch != self.epoch:
+        if save.attempt_id != self.attempt_id:
             return -1
         return bisect_right(self.budget.first_rounds, save.round) - 1
 

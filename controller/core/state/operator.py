@@ -148,6 +148,6 @@ class Moves(msgspec.Struct):
     def former_directory(self, save: SaveId, current: str | None) -> str:
         """Return the directory of a durable checkpoint, or an empty string if that is the `current` one."""
         for move in self.made:
-            if (save.epoch, save.round, save.step) < (move.first.epoch, move.first.round, move.first.step):
+            if (save.attempt_id, save.round, save.step) < (move.first.attempt_id, move.first.round, move.first.step):
                 return "" if move.former == current else move.former
         return ""

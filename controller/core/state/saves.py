@@ -19,7 +19,10 @@ from .roster import AgentRecord
 from .transfers import CarriedWrite, WriteKey
 
 Age = tuple[bool, int, int, int]
-"""A sort key; greater is newer. This job's checkpoints are always the newest, because epochs come from wall clocks."""
+"""A sort key; greater is newer.
+
+This job's checkpoints are always the newest, because attempt IDs come from wall clocks.
+"""
 
 NO_AGENT = AgentName("")
 """The assignee of an order while no agent is available."""
@@ -30,7 +33,7 @@ RECENT = 128
 
 
 def age_of(save: SaveId, *, ours: bool) -> Age:
-    return (ours, save.epoch, save.round, save.step)
+    return (ours, save.attempt_id, save.round, save.step)
 
 
 class TierState(str, Enum):
@@ -506,11 +509,11 @@ class Saves(msgspec.Struct):
         """Return the checkpoints of `step`, from any round or job."""
         return [self.records[save] for save in self.by_step.get(step, ())]
 
-    def note_dropped(self, save: SaveId, tier: Tier, epoch: int) -> None:
-        """Record that a checkpoint is deleted from `tier`. `epoch` is this job's."""
+    def note_dropped(self, save: SaveId, tier: Tier, attempt_id: int) -> None:
+        """Record that a checkpoint is deleted from `tier`. `attempt_id` is this job's."""
         self.dropped[save, tier] = None
         if len(self.dropped) > RECENT:
             oldest, its_tier = next(iter(self.dropped))
             del self.dropped[oldest, its_tier]
-            if its_tier is Tier.LOCAL and oldest.epoch == epoch:
+            if its_tier is Tier.LOCAL and oldest.attempt_id == attempt_id:
                 self.unlisted_local = max(self.unlisted_local, (oldest.round, oldest.step + 1))

@@ -48,12 +48,12 @@ class TrainingState(msgspec.Struct):
     """The record's `pending`, and `rollbacks`, before the latest `perdure rollback`."""
     is_rollback_done: bool = False
     """Whether an earlier job has carried out the rollback that `ckpt_step` asks for."""
-    first_epoch: int = 0
-    """The epoch with which the attempt began, if `perdure rollback` has changed it."""
+    first_attempt_id: int = 0
+    """The ID with which the attempt began, if `perdure rollback` has changed it."""
     first_round: int = 0
-    """The first round with the current epoch."""
-    stored_epoch: int = 0
-    """The epoch of the record that the latest search has found in the home; 0 if its rollback is pending."""
+    """The first round with the current attempt ID."""
+    stored_attempt_id: int = 0
+    """The attempt ID of the record that the latest search has found in the home; 0 if its rollback is pending."""
     scans: dict[str | None, TrainingScan] = {}
     """The latest scan of each home. A script may change the home after the first scan."""
     on_nodes: set[TrainingRecord] = set()
@@ -72,4 +72,4 @@ class TrainingState(msgspec.Struct):
     def abandons(self, checkpoint: CheckpointRecord) -> bool:
         """Whether a rollback has left the branch of `checkpoint`."""
         save = checkpoint.save
-        return any(rollback.abandons(save.step, save.epoch, checkpoint.function) for rollback in self.rollbacks)
+        return any(rollback.abandons(save.step, save.attempt_id, checkpoint.function) for rollback in self.rollbacks)

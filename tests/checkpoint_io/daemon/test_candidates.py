@@ -40,9 +40,9 @@ def add(tmp_path_factory):
     """Return a function that commits checkpoints of one rank."""
     scratch = tmp_path_factory.mktemp("shard")
 
-    def commit_steps(root, steps, epoch=7, round=0, function=0, over=None):
+    def commit_steps(root, steps, attempt_id=7, round=0, function=0, over=None):
         for step in steps:
-            save = SaveId(step, epoch, round)
+            save = SaveId(step, attempt_id, round)
             small_shard(scratch, save, 0, 1)
             sidecar = encode_sidecar(replace(decode_sidecar((scratch / "__0.shard").read_bytes()), function=function))
             (scratch / "__0.shard").write_bytes(sidecar)
@@ -121,7 +121,7 @@ def test_the_branch_after_a_rollback_is_found_below_the_abandoned_steps(tmp_path
         record = TrainingRecord(5, str(tmp_path), rollbacks=(Rollback(20, 7, 8),))
         write_training(tmp_path / IN_HOME, record, had_checkpoint=True)
     else:
-        add(tmp_path, [21], epoch=8)
+        add(tmp_path, [21], attempt_id=8)
     verified.clear()
     assert ({10, 20} <= set(usable(tmp_path)), max(verified)) == (True, 21 - is_recorded)
 
@@ -145,7 +145,7 @@ def test_in_a_bucket_an_old_checkpoint_costs_one_request_and_may_be_archived(s3,
     monkeypatch.setattr(candidates, "VERIFIED", 1)
     monkeypatch.setattr("perdure.checkpoint_io.storage.commits.marker.scan.REQUESTS", 1)
     root = location_of(f"{s3.url}/run")
-    add(root, [1], epoch=6)
+    add(root, [1], attempt_id=6)
     add(root, range(2, 6))
     s3.proxy.requests.clear()
     assert usable(root) == [4, 5]

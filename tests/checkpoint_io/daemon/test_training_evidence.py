@@ -103,17 +103,17 @@ def test_a_later_stage_with_another_directory_starts_anew(directory, step):
     assert [second_stage(first_stage(shards), directory).step for _ in range(2)] == [step, step]
 
 
-def earlier_release(save, epoch, *steps):
+def earlier_release(save, attempt_id, *steps):
     """Leave the checkpoints and the history of a job. Multiples of 10 are durable too."""
     Path(save).mkdir(exist_ok=True)
-    lines = [f'{{"type":"header","at":{epoch}.5,"version":1,"settings":{{"save":"{Path(save).absolute()}"}}}}']
+    lines = [f'{{"type":"header","at":{attempt_id}.5,"version":1,"settings":{{"save":"{Path(save).absolute()}"}}}}']
     for step in steps:
-        local_save_of(Path("local"), "host0", SaveId(step, epoch, 0), (0, 1))
+        local_save_of(Path("local"), "host0", SaveId(step, attempt_id, 0), (0, 1))
         if step % 10 == 0:
-            commit(Path(save), written_save(Path(save), SaveId(step, epoch, 0)), created=0.0)
+            commit(Path(save), written_save(Path(save), SaveId(step, attempt_id, 0)), created=0.0)
             lines += (STORED / "finished/328f39a/history/1.jsonl").read_text().splitlines()[1:]
-    Path(f"run-{epoch}/history").mkdir(parents=True)
-    Path(f"run-{epoch}/history/1.jsonl").write_text("\n".join(lines))
+    Path(f"run-{attempt_id}/history").mkdir(parents=True)
+    Path(f"run-{attempt_id}/history/1.jsonl").write_text("\n".join(lines))
 
 
 @pytest.mark.parametrize("earlier", [(), (10,)])

@@ -45,7 +45,7 @@ def names(folder: Path) -> list[str]:
 def test_a_written_checkpoint_gets_its_final_name(tmp_path: Path) -> None:
     order = written_save(tmp_path, A)
     manifest = commit(tmp_path, order, created=1234.5)
-    assert (manifest.step, manifest.epoch, manifest.round, manifest.world_size) == (100, 5, 1, 2)
+    assert (manifest.step, manifest.attempt_id, manifest.round, manifest.world_size) == (100, 5, 1, 2)
     assert manifest.nbytes == 2 * 4096 + 70
     assert manifest.digest == order.digest.hex()
     assert names(tmp_path) == ["iter_0000100", "latest_checkpointed_iteration.txt"]
@@ -318,7 +318,7 @@ def test_a_commit_survives_a_kill_at_any_point(tmp_path: Path, before: str) -> N
     for folder, _ in runs:
         only_whole_ones(folder, named)
         manifest = commit(folder, order, created=2.0)
-        assert (manifest.epoch, manifest.round) == ((5, 1) if before == "a good one" else (6, 0))
+        assert (manifest.attempt_id, manifest.round) == ((5, 1) if before == "a good one" else (6, 0))
         assert problems(folder / "iter_0000100") == []
         assert read_tracker(folder) == 100
         assert sweep(folder) == []
@@ -410,7 +410,7 @@ def test_the_tracker_follows_a_rollback(tmp_path: Path) -> None:
     """A later job resumes from step 100, replaces the older job's step 200, and leaves its step 300 behind."""
     for step in (100, 200, 300):
         commit(tmp_path, written_save(tmp_path, msgspec.structs.replace(A, step=step)), created=1.0)
-    again = msgspec.structs.replace(A, step=200, epoch=A.epoch + 1)
+    again = msgspec.structs.replace(A, step=200, attempt_id=A.attempt_id + 1)
     over = msgspec.structs.replace(A, step=200)
     commit(tmp_path, msgspec.structs.replace(written_save(tmp_path, again), over=over), created=1.0)
     assert read_tracker(tmp_path) == 200

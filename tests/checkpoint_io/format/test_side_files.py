@@ -35,7 +35,9 @@ def first_number(root, seed, rank=0, *, resumes=True, warn=pytest.fail):
     random.seed(seed)
     initial = InitialRandom(warn)
     resume = Resume(SAVE, 2, durable=True) if resumes else None
-    initial.begin(Enter(0, rank, 2, 0, 2, "", 0, "job", settings=Settings(save=str(root)), resume=resume, epoch=seed))
+    initial.begin(
+        Enter(0, rank, 2, 0, 2, "", 0, "job", settings=Settings(save=str(root)), resume=resume, attempt_id=seed)
+    )
     initial.keep()
     return random.random()
 

@@ -211,7 +211,7 @@ def test_another_shard_with_the_same_elements_is_as_good(tmp_path: Path) -> None
 
 def test_a_shard_of_another_checkpoint_is_refused(site: Site) -> None:
     """For example, a later attempt at the same step has replaced the directory."""
-    other = SaveId(SAVE.step, SAVE.epoch, SAVE.round + 1)
+    other = SaveId(SAVE.step, SAVE.attempt_id, SAVE.round + 1)
     write_shard(site.here, 0, WORLD, {"w": split(FULL + 1, WORLD)[0]}, {"v0": 9}, save=other)
     assert (0, Tier.DURABLE, "") in site.restore().shards
     assert "round 4" in site.reports[0].why

@@ -121,7 +121,7 @@ def test_list_entries_written_by_other_ranks_count(tmp_path: Path) -> None:
     resume = resume_of(digests, local=True)
     folder = tmp_path / "local"
     folder.mkdir()
-    durable(tmp_path).rename(folder / f"iter_{SAVE.step:07d}.{SAVE.epoch:x}-{SAVE.round}")
+    durable(tmp_path).rename(folder / f"iter_{SAVE.step:07d}.{SAVE.attempt_id:x}-{SAVE.round}")
     with pytest.raises(StateMismatch, match="the list 'layers' has 1 entries"):
         restore({"layers": [torch.zeros(2)]}, resume, ShardLocations(local=folder, node="n", rank=1, world_size=2))
 

@@ -58,7 +58,7 @@ def blank(size: int) -> dict[str, Any]:
 
 def back(folder: Path, step: int, rank: int, world_size: int, state: dict[str, Any]) -> Restored:
     manifest = read_manifest(folder / committed_name(step))
-    save = SaveId(manifest.step, manifest.epoch, manifest.round)
+    save = SaveId(manifest.step, manifest.attempt_id, manifest.round)
     resume = Resume(save, manifest.world_size, bytes.fromhex(manifest.digest), durable=True)
     return restore(state, resume, ShardLocations(save=folder, rank=rank, world_size=world_size))
 

@@ -44,7 +44,7 @@ class Rank:
 
     def publish(self, step: int, state: dict[str, Any]) -> Any:
         """Save, overwrite the state at once, and return what to wait for."""
-        future = self.committer.expect(SaveId(step, self.context.epoch, self.context.round))
+        future = self.committer.expect(SaveId(step, self.context.attempt_id, self.context.round))
         assert self.saver.save(step, state) is not None, self.notes
         return future
 

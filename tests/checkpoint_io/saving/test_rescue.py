@@ -21,7 +21,7 @@ from perdure.protocol.reports.rescue import RescueOrder
 from .saving_ranks import DEADLINE_S
 from .staged_states import laid_out
 
-CONTEXT = RoundContext(rank=0, world_size=2, epoch=1, round=0, node_ranks=2)
+CONTEXT = RoundContext(rank=0, world_size=2, attempt_id=1, round=0, node_ranks=2)
 SAVE = SaveId(5, 1, 0)
 ORDER = RescueOrder(0, SAVE.step, (Tier.LOCAL,), limit_s=DEADLINE_S, stages=True)
 

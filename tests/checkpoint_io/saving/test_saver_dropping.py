@@ -254,7 +254,7 @@ def test_cancellations_before_the_checkpointer_exists_are_remembered(tmp_path: P
     checkpoints = Checkpoints(reports.append, lambda level, text: None)
     round = unsupervised_round()
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    enter = Enter(0, 0, 1, 0, 1, "127.0.0.1", store.port, "job", epoch=7, settings=Settings(save=str(tmp_path)))
+    enter = Enter(0, 0, 1, 0, 1, "127.0.0.1", store.port, "job", attempt_id=7, settings=Settings(save=str(tmp_path)))
     checkpoints.begin(enter, round, StepOrders(round._call, enter.settings))
     checkpoints.drop((SaveId(1, 7, 0),))
     try:

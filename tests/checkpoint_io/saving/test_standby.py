@@ -40,7 +40,7 @@ class Rank:
         usual = {"node": "n", "save": str(root / "save"), "local": str(self.local), "standby_interval": 1}
         self.saver = Saver(CheckpointSettings(**usual | settings), self._report, print, agent=agent)
         self.shards = self.saver.standby_shards
-        place = {"rank": 0, "world_size": 1, "epoch": 1, "round": 0, **(context or {})}
+        place = {"rank": 0, "world_size": 1, "attempt_id": 1, "round": 0, **(context or {})}
         self.saver.begin(RoundContext(**place, orders=orders_with(must_repeat=self._meet)))
 
     def _meet(self, save, limit_s):

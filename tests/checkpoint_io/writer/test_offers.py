@@ -26,7 +26,7 @@ from ..saving.saving_ranks import DEADLINE_S, stopped
 def test_a_changed_or_released_buffer_is_not_restored(tmp_path):
     (agent, end), reports, saved = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET), [], torch.rand(1 << 16)
     checkpointer = Checkpointer(CheckpointSettings(node="n", save=str(tmp_path)), reports.append, print, end.fileno())
-    context = RoundContext(rank=0, world_size=2, epoch=1, round=0)
+    context = RoundContext(rank=0, world_size=2, attempt_id=1, round=0)
 
     def restored(root):
         state = {"w": torch.zeros_like(saved)}
@@ -103,7 +103,7 @@ def test_the_writer_of_a_dying_rank_takes_its_last_requests_before_the_socket_cl
     agent, end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     checkpointer = Checkpointer(CheckpointSettings(node="n", save=str(tmp_path)), print, print, end.fileno())
     with agent, end, closing(checkpointer):
-        checkpointer.begin(RoundContext(rank=0, world_size=1, epoch=1, round=0))
+        checkpointer.begin(RoundContext(rank=0, world_size=1, attempt_id=1, round=0))
         assert checkpointer.save(1, {"w": torch.ones(9)}).wait(DEADLINE_S)
         writer = checkpointer.saver.pipeline.writer._children[-1].pid
         with os.fdopen(pidfd_open(writer)) as pidfd:
@@ -119,7 +119,7 @@ def test_only_the_agent_can_tell_a_writer_that_its_rank_is_dying(tmp_path):
     agent, end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     checkpointer = Checkpointer(CheckpointSettings(node="n", save=str(tmp_path)), print, print, end.fileno())
     with agent, end, closing(checkpointer):
-        checkpointer.begin(RoundContext(rank=0, world_size=1, epoch=1, round=0))
+        checkpointer.begin(RoundContext(rank=0, world_size=1, attempt_id=1, round=0))
         assert checkpointer.save(1, {"w": torch.ones(9)}).wait(DEADLINE_S)
         children = checkpointer.saver.pipeline.writer._children
         writer = children[-1].pid

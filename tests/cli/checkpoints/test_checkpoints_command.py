@@ -367,7 +367,7 @@ def test_the_command_is_torch_free(save: Path) -> None:
 def test_prune_keeps_checkpoints_saved_after_a_rollback(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for step in (10, 20, 30):
         published(tmp_path, step)
-    commit(tmp_path, written_save(tmp_path, SaveId(15, save_of(0).epoch + 1, 0)), created=0.0)
+    commit(tmp_path, written_save(tmp_path, SaveId(15, save_of(0).attempt_id + 1, 0)), created=0.0)
     assert call(capsys, "prune", "--keep", 1, "--yes", "--save", tmp_path)[0] == 0
     assert steps(tmp_path) == ["iter_0000015"]
 

@@ -8,8 +8,8 @@ from perdure.cli.checkpoints.pruning import newest
 from perdure.protocol.checkpoints import SaveId, Tier
 
 
-def row(step: int, epoch: int, function: int) -> Row:
-    path, save = Path(f"iter_{step:07}"), SaveId(step, epoch, function)
+def row(step: int, attempt_id: int, function: int) -> Row:
+    path, save = Path(f"iter_{step:07}"), SaveId(step, attempt_id, function)
     found = FoundSave(kind=FoundKind.COMMITTED, path=path, save=save, step=step, function=function, complete=True)
     about = {"nbytes": 1, "complete": True, "damaged": False, "why": "", "world_size": 1, "age": 0.0}
     return Row(step=step, save=save, tier=Tier.DURABLE, kind=found.kind, found=(found,), directories=(path,), **about)  # pyright: ignore[reportArgumentType]

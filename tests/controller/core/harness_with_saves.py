@@ -54,7 +54,7 @@ class SavingHarness(CoreHarness):
     # ---- reports ----------------------------------------------------------------------------------------------
 
     def save(self, step: int, round: int | None = None) -> SaveId:
-        return SaveId(step, self.state.epoch, self.index if round is None else round)
+        return SaveId(step, self.state.attempt_id, self.index if round is None else round)
 
     def save_report(
         self, save: SaveId, event: SaveEvent, tier: Tier, rank: int = -1, node: str = "", **rest: object
@@ -82,10 +82,10 @@ class SavingHarness(CoreHarness):
         self.report_saves(agent, self.save_report(save, SaveEvent.COMMITTED, DURABLE))
         return save
 
-    def found(self, step: int, epoch: int = 1, **rest: object) -> SaveReport:
+    def found(self, step: int, attempt_id: int = 1, **rest: object) -> SaveReport:
         """Return an inventory entry for a committed checkpoint of an earlier job."""
         return msgspec.structs.replace(
-            SaveReport(SaveId(step, epoch, 3), SaveEvent.COMMITTED, DURABLE, world_size=2, nbytes=2000), **rest
+            SaveReport(SaveId(step, attempt_id, 3), SaveEvent.COMMITTED, DURABLE, world_size=2, nbytes=2000), **rest
         )
 
     def bad(self, save: SaveId, tier: Tier, rank: int = -1, node: str = "") -> None:

@@ -72,8 +72,8 @@ def stale_report(core: CoreHarness) -> Event:
 def reports_of_everything() -> tuple[SaveReport, ...]:
     """Return every kind of report on both tiers, for the current round, an earlier one and another job."""
     return tuple(
-        SaveReport(SaveId(7, epoch, round), what, tier, rank, "host0", 3)
-        for epoch in (0, 9)
+        SaveReport(SaveId(7, attempt_id, round), what, tier, rank, "host0", 3)
+        for attempt_id in (0, 9)
         for round in (0, 1)
         for tier in Tier
         for what in SaveEvent

@@ -36,10 +36,10 @@ def test_megatrons_line_about_success_waits_for_the_commit(round, capsys):
 
 
 @pytest.mark.parametrize(
-    ("epoch", "is_durable", "expected"), [(ATTEMPT, True, [SAVED]), (ATTEMPT, False, []), (ATTEMPT - 1, True, [])]
+    ("attempt_id", "is_durable", "expected"), [(ATTEMPT, True, [SAVED]), (ATTEMPT, False, []), (ATTEMPT - 1, True, [])]
 )
-def test_a_commit_between_two_rounds_is_reported_once(round, capsys, epoch, is_durable, expected):
-    round.resume = Resume(SaveId(4, epoch, 0), world_size=2, durable=is_durable)
+def test_a_commit_between_two_rounds_is_reported_once(round, capsys, attempt_id, is_durable, expected):
+    round.resume = Resume(SaveId(4, attempt_id, 0), world_size=2, durable=is_durable)
     save_lines.SaveLines(round, CONFIG).on_resume()
     save_lines.SaveLines(round, CONFIG).on_resume()
     assert capsys.readouterr().out.splitlines() == expected

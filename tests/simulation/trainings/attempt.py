@@ -176,7 +176,7 @@ class Attempt(World):
         self.on_step()
 
     def begin_checkpoint(self, rank: Trainer, *, is_rescue: bool) -> SaveId:
-        save, training = SaveId(rank.truth.step, rank.order.epoch, rank.round), self.training
+        save, training = SaveId(rank.truth.step, rank.order.attempt_id, rank.round), self.training
         checkpoint = Checkpoint(save, rank.truth.size, training.name, rank.truth.branch, is_rescue, self.is_old_release)
         training.disks.checkpoints.setdefault(save, checkpoint)
         if is_rescue:
@@ -184,7 +184,7 @@ class Attempt(World):
         return save
 
     def begin_trial(self, rank: Trainer, step: int) -> SaveId:
-        save = SaveId(step, rank.order.epoch, rank.round)
+        save = SaveId(step, rank.order.attempt_id, rank.round)
         trial = Checkpoint(save, rank.truth.size, self.training.name, self.training.branch, False, False, is_trial=True)
         self.training.disks.checkpoints.setdefault(save, trial)
         self.covers("search")

@@ -56,7 +56,7 @@ class Daemon:
             return
         reports = list(self._scan_durable(self._durable)) if self._durable else []
         for save, ranks in self._local.shards.items() if self._local else ():
-            unconfirmed = training.training_id_of(save.epoch) not in self._local.confirmed
+            unconfirmed = training.training_id_of(save.attempt_id) not in self._local.confirmed
             reports += [replace(self._shard(save, rank, Tier.LOCAL), unconfirmed=unconfirmed) for rank in sorted(ranks)]
         _, included_step = self._orders.search or (None, None)
         scan = None if self._attempt.is_old_release else replace(self._scan_records(), included_step=included_step)
@@ -110,8 +110,12 @@ class Daemon:
                 continue
             committed = home.committed.values()
             tracked = max(set(committed) - abandoned_by_rollback(committed))
-            for save in [save for save in local.shards if other.owns(save.epoch) and not own.owns(save.epoch)]:
-                if training.may_evict(save.step, save.epoch, home.records[IN_HOME], tracked.step, tracked.epoch):
+            for save in [
+                save for save in local.shards if other.owns(save.attempt_id) and not own.owns(save.attempt_id)
+            ]:
+                if training.may_evict(
+                    save.step, save.attempt_id, home.records[IN_HOME], tracked.step, tracked.attempt_id
+                ):
                     self._attempt.covers("eviction")
                     self._attempt.delete(local, save)
 

@@ -529,7 +529,7 @@ class Trainer(SimRank):
 
     def _offer(self, attempt: int, come_back: Callable[[], None]) -> None:
         backups = tuple((rank, self.step) for rank in range(self.truth.size) if rank != self.rank)
-        save = SaveId(self.step, self.order.epoch, self.round)
+        save = SaveId(self.step, self.order.attempt_id, self.round)
         offer = RescueOffer(
             self.round,
             self.step,

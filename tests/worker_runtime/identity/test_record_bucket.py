@@ -12,9 +12,9 @@ from perdure.worker_runtime.identity.record import RunRecord
 def test_ranks_and_later_jobs_without_a_shared_directory_agree(s3, tmp_path, monkeypatch):
     monkeypatch.setattr(outages, "PAUSE_S", 0.001)
 
-    def record(job, epoch, rank=0, resume=None):
+    def record(job, attempt_id, rank=0, resume=None):
         monkeypatch.setenv("PERDURE_RUN_DIR", str(tmp_path / f"{job}-{rank}"))
-        enter = Enter(0, rank, 2, 0, 1, "", 0, job, epoch, resume, Settings(save=f"{s3.url}/run"))
+        enter = Enter(0, rank, 2, 0, 1, "", 0, job, attempt_id, resume, Settings(save=f"{s3.url}/run"))
         return RunRecord(enter, pytest.fail)
 
     assert [record("first", 1, rank).put("id", f"of rank {rank}") for rank in (0, 1)] == ["of rank 0"] * 2

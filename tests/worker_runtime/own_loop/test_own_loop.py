@@ -77,7 +77,7 @@ class Trainer:
         self.objects["random"] = self.state["perdure"]["random"]
         for name, each in (saved or {}).items():
             self.objects[name].load_state_dict(each)
-        enter = Mock(rank=0, world_size=1, epoch=7, attempt_id=7, round=int(bool(saved)), function=0)
+        enter = Mock(rank=0, world_size=1, attempt_id=7, original_attempt_id=7, round=int(bool(saved)), function=0)
         enter.resume, enter.settings = (
             saved and Resume(SaveId(4, 7, 0), 1),
             Settings(save=str(folder), inexact_data=inexact_data),

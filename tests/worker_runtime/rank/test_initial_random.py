@@ -49,12 +49,12 @@ def test_kept_generators_follow_the_rank(draws):
     assert (
         draws(other, 1)
         == draws(process(3), 1)
-        == draws(process(4, (warnings := []).append), epoch=1, resume=RESUME)
+        == draws(process(4, (warnings := []).append), attempt_id=1, resume=RESUME)
         == first
     )
     assert warnings[0] == Mentions("seed 4", "first seed, 1")
-    assert draws(process(1), epoch=1, resume=RESUME) == first, "no warning for the same seed"
-    assert draws(process(5), 1, epoch=1) != first, "a new training"
+    assert draws(process(1), attempt_id=1, resume=RESUME) == first, "no warning for the same seed"
+    assert draws(process(5), 1, attempt_id=1) != first, "a new training"
 
 
 def test_a_job_with_only_a_local_tier_keeps_them_in_its_run_directory(tmp_path, monkeypatch):
@@ -71,7 +71,7 @@ def test_a_job_with_only_a_local_tier_keeps_them_in_its_run_directory(tmp_path, 
 
 def test_a_later_function_shares_them_only_within_the_attempt_unless_they_are_kept(draws):
     first = draws(process(1), function=1)
-    assert draws(process(2), 1, function=1) == first != draws(process(3), function=1, epoch=1, resume=RESUME)
+    assert draws(process(2), 1, function=1) == first != draws(process(3), function=1, attempt_id=1, resume=RESUME)
 
 
 def test_a_stored_file_opens_and_a_damaged_one_is_reported(draws, tmp_path):

@@ -43,7 +43,7 @@ class Trainer:
     @contextmanager
     def round(self, **fields):
         self.check = RoundCheck()
-        enter = replace(Enter(0, 0, 1, 0, 1, "", 0, "job", epoch=7, settings=self.settings), **fields)
+        enter = replace(Enter(0, 0, 1, 0, 1, "", 0, "job", attempt_id=7, settings=self.settings), **fields)
         self.check.open(enter, lambda: self.settings, self.receive, self.warnings.append)
         try:
             yield self.check
@@ -241,7 +241,7 @@ def test_a_constant_mask_does_not_hide_other_tokens():
 
 def test_a_difference_after_a_change_by_the_user_remains_a_doubt(trainer):
     trainer.train()
-    assert trainer.resume({"epoch": 9 << 32}, rate=0.5) == ["NO_RECORD"]
+    assert trainer.resume({"attempt_id": 9 << 32}, rate=0.5) == ["NO_RECORD"]
     assert "learning rate" in trainer.reports[-1].doubt
     assert not trainer.reports[-1].refusal
 

@@ -65,8 +65,8 @@ def test_an_edit_between_the_import_and_the_report_is_not_taken_for_the_loaded_c
 
 def test_other_ranks_report_only_what_has_changed_since_the_job_began(path):
     now = int(time.time())
-    assert digest(process_with(path, "a = 1"), path, rank=1, epoch=now - 1)
-    assert digest(process_with(path, "a = 1"), path, rank=1, epoch=now + 1000) is None
+    assert digest(process_with(path, "a = 1"), path, rank=1, attempt_id=now - 1)
+    assert digest(process_with(path, "a = 1"), path, rank=1, attempt_id=now + 1000) is None
 
 
 def test_a_preloaded_module_is_not_reported(path):

@@ -78,7 +78,7 @@ class InitialRandom:
             if stored:
                 self._used = stored["generators"]
                 self._is_kept = stored["kept"]
-            if stored and stored["attempt"] != enter.epoch and enter.rank == 0:
+            if stored and stored["attempt"] != enter.attempt_id and enter.rank == 0:
                 self._log_other_seed()
             if not (stored or self._error) and enter.function:  # a replacement would not run the earlier functions
                 self._write_to(_path(enter), enter, kept=False)
@@ -194,7 +194,7 @@ class InitialRandom:
     def _write_to(self, path: Location | None, enter: Enter, *, kept: bool) -> bool:
         if path is None:
             return True
-        stored = {"format": FORMAT, "attempt": enter.epoch, "kept": kept, "generators": self._used}
+        stored = {"format": FORMAT, "attempt": enter.attempt_id, "kept": kept, "generators": self._used}
         return self._store(path, stored | {"checksum": _checksum(self._used)})
 
     def _store(self, path: Location, stored: dict[str, Any]) -> bool:
@@ -221,7 +221,7 @@ def _applicable(content: bytes | None, enter: Enter) -> dict[str, Any] | None:
         raise NotImplementedError(f"format {stored['format']} needs a newer perdure")
     if stored.get("checksum") not in (None, _checksum(stored["generators"])):  # the first files have none
         raise ValueError("wrong checksum")
-    if (stored["kept"] and enter.resume is not None) or stored["attempt"] == enter.epoch:
+    if (stored["kept"] and enter.resume is not None) or stored["attempt"] == enter.attempt_id:
         return stored
     return None
 
@@ -262,7 +262,7 @@ def _handed_over(enter: Enter) -> dict[str, Any] | None:
         return None  # without `save`, the caller has read that file
     with suppress(*_UNUSABLE):
         stored = _applicable(path.read_bytes(), enter)
-        if stored is not None and stored["attempt"] == enter.epoch:
+        if stored is not None and stored["attempt"] == enter.attempt_id:
             return stored
     return None
 

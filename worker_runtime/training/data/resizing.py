@@ -44,7 +44,7 @@ def is_resized() -> bool:
 def is_later_job() -> bool:
     """Whether the running round resumes from a checkpoint of an earlier job."""
     round = current_round()
-    return bool(round and round.resume and round.resume.save.epoch < round.attempt_id)
+    return bool(round and round.resume and round.resume.save.attempt_id < round.attempt_id)
 
 
 def log_once(text: str, level: Literal["info", "warning"] = "info") -> None:

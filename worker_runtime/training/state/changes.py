@@ -274,7 +274,7 @@ class Changes(LateState):
         return [unsaved for unsaved in unsaved_changes if presence_of(self._tracker, unsaved) in wanted]
 
     def _refusable(self, unsaved_changes: list[UnsavedChange]) -> list[UnsavedChange]:
-        """Return the unsaved changes that may affect the computation, and that the script has not even begun to repeat."""
+        """Return the unsaved changes that may affect the computation, and that the script has not begun to repeat."""
         return self._with_presence(
             [unsaved for unsaved in unsaved_changes if unsaved.severity > Severity.WARNING], Presence.MISSING
         )

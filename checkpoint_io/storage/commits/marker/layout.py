@@ -6,7 +6,7 @@ the *data directory* into which they were written, and one small object commits 
     iter_0000100/
         manifest.json           the commit record: a copy of the manifest, whose id names the data directory
         .metadata               DCP's index, with paths into the data directory
-        100-<epoch>-<round>/    the same files as in a directory
+        100-<attempt>-<round>/    the same files as in a directory
 
 A data directory that was committed gets a mark before another checkpoint takes its name. `KEPT` corresponds to
 `iter_N.kept-*`, and `REPLACED` to `iter_N.bad-*`. A mark has no meaning while the commit record names its directory.

@@ -49,7 +49,7 @@ def outline(root: ObjectPath) -> list[FoundSave]:
 
 
 def _outline_step(name: ObjectPath, functions: dict[tuple[int, int], int]) -> FoundSave:
-    """Identify the checkpoint that has a name. functions: the resilient function of each known epoch and round."""
+    """Identify the checkpoint that has a name. functions: the resilient function of each known attempt ID and round."""
     unclear = FoundSave(kind=FoundKind.OTHER, path=name, step=_step_of(name))
     try:
         entries = name.names()
@@ -62,15 +62,15 @@ def _outline_step(name: ObjectPath, functions: dict[tuple[int, int], int]) -> Fo
         return unclear
     save = saves[-1]
     found = replace(unclear, kind=FoundKind.COMMITTED, save=save)
-    if (save.epoch, save.round) not in functions:
+    if (save.attempt_id, save.round) not in functions:
         try:
             manifest = read_commit(name).manifest
         except OSError as error:
             return found.after_error(error)
         if manifest is None or manifest.save != save:
             return unclear
-        functions[save.epoch, save.round] = manifest.function or 0
-    return replace(found, function=functions[save.epoch, save.round], complete=True)
+        functions[save.attempt_id, save.round] = manifest.function or 0
+    return replace(found, function=functions[save.attempt_id, save.round], complete=True)
 
 
 def scan(root: ObjectPath, steps: Collection[int] | None, *, reads_shards: bool) -> list[FoundSave]:

@@ -1,4 +1,4 @@
-"""Commits a checkpoint by renaming `iter_N.saving-<epoch>-<round>/` to `iter_N`. Its files never change afterwards.
+"""Commits a checkpoint by renaming `iter_N.saving-<attempt>-<round>/` to `iter_N`. Its files never change afterwards.
 
 The commit is idempotent, and may run in several processes at once: files appear by rename, all contents except the
 manifest's timestamp follow from the sidecars, and a process that finds the final name is done.

@@ -162,7 +162,7 @@ def _order_rescue(job: JobState, plan: rescue.RescuePlan) -> None:
 
 def _forget_failures(job: JobState, order: RescueOrder) -> None:
     """Let the checkpoint complete although earlier writes of its shards have failed, or will never finish."""
-    save = SaveId(order.step, job.epoch, order.round)
+    save = SaveId(order.step, job.attempt_id, order.round)
     tier = order.tiers[0]
     checkpoints = job.round.checkpoints
     checkpoints.cancelled = tuple(other for other in checkpoints.cancelled if other != save)

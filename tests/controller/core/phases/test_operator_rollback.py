@@ -107,10 +107,10 @@ def test_a_checkpoint_that_the_ledger_has_forgotten_is_searched_while_the_ranks_
 def test_a_rollback_that_could_be_ignored_is_refused(prepare, reason):
     core = trained()
     prepare(core)
-    epoch = core.state.epoch
+    attempt_id = core.state.attempt_id
     core.ask(Action.ROLLBACK, step=10)
     assert reason in core.outcome()
-    assert (core.phase, core.state.epoch) == (JobPhase.RUNNING, epoch)
+    assert (core.phase, core.state.attempt_id) == (JobPhase.RUNNING, attempt_id)
 
 
 def test_a_rollback_that_the_home_has_not_stored_is_no_success():

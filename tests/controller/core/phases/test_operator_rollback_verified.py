@@ -11,13 +11,13 @@ from .rollbacks import ask, next_attempt, reenter, roll_back, trained
 
 def test_the_ranks_train_on_if_one_finds_the_checkpoint_damaged():
     core = trained()
-    epoch = core.state.epoch
+    attempt_id = core.state.attempt_id
     core.ask(Action.ROLLBACK, step=10)
     checkpoint = core.order("n1").orders.question.verifies
     assert (checkpoint.save, checkpoint.directory, checkpoint.durable) == (core.save(10), "/old", True)
     core.reply(35, 35, objection="bytes 0 to 9 are corrupt")
     assert core.outcome().startswith("ERROR rank 0 on host0 cannot read step 10: bytes 0 to 9 are corrupt; nothing")
-    assert (core.phase, core.index, core.state.epoch) == (JobPhase.RUNNING, 0, epoch)
+    assert (core.phase, core.index, core.state.attempt_id) == (JobPhase.RUNNING, 0, attempt_id)
 
 
 def test_a_verification_without_an_answer_changes_nothing():

@@ -22,12 +22,12 @@ OWN_DIRECTORY = {"save": None, "trainer_save_dir": "/own"}
 )
 def test_a_refusal_gives_the_trainers_reason_and_changes_nothing(name, action, fields):
     core = trained()
-    before = core.state.settings, core.state.epoch
+    before = core.state.settings, core.state.attempt_id
     core.do(CommandLimits(0, {name: "the reason: the fix"}))
     core.ask(action, **fields)
     assert core.outcome().startswith("ERROR")
     assert core.outcome().endswith("the reason: the fix")
-    assert (core.state.settings, core.state.epoch) == before
+    assert (core.state.settings, core.state.attempt_id) == before
 
 
 @pytest.mark.parametrize("values", [{"save_interval": "auto"}, {"save_interval": None}, {"most_recent_k": None}])

@@ -179,9 +179,9 @@ def test_a_long_last_round_clears_the_restarts_of_a_trainer_without_pings():
 
 def test_long_rounds_are_progress_if_save_is_set_but_unused():
     core = trained(save_interval=None, non_persistent_save_interval=None, num_in_job_restarts=2)
-    for step_in_epoch in (95, 40, 70, 10, 55):
+    for step_in_attempt_id in (95, 40, 70, 10, 55):
         core.now += LONG_ROUND_S
-        fail(core, step_in_epoch)
+        fail(core, step_in_attempt_id)
         assert core.phase is JobPhase.RUNNING
 
 

@@ -36,7 +36,9 @@ def kill(job):
 
 def report(job, event, ranks=(0, 1), **fields):
     for rank in ranks:
-        job.report_saves(f"n{rank}", job.save_report(SaveId(150, job.state.epoch, 0), event, DURABLE, rank, **fields))
+        job.report_saves(
+            f"n{rank}", job.save_report(SaveId(150, job.state.attempt_id, 0), event, DURABLE, rank, **fields)
+        )
     for order in job.orders("n0").commit:
         job.report_saves("n0", job.save_report(order.save, SaveEvent.COMMITTED, DURABLE))
 
@@ -246,7 +248,7 @@ def test_a_write_is_carried_although_the_writer_of_a_dead_rank_has_yet_to_confir
 
 def test_a_durable_write_is_not_read_from_memory_after_a_local_shard_has_released_its_buffer():
     job = staged(**TIERS)
-    save = SaveId(150, job.state.epoch, 0)
+    save = SaveId(150, job.state.attempt_id, 0)
     job.report_saves("n0", job.save_report(save, SaveEvent.FAILED, LOCAL, 0, "host0", why="ENOSPC"))
     job.report_saves("n1", job.save_report(save, SaveEvent.WRITTEN, LOCAL, 1, "host1"))
     job.fault("n1/0")

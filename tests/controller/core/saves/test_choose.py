@@ -227,8 +227,8 @@ def test_the_next_job_continues_the_branch_started_with_ckpt_step() -> None:
         core.found(20),
         core.found(50),
         core.found(60),
-        core.found(30, epoch=2),
-        core.found(40, epoch=2),
+        core.found(30, attempt_id=2),
+        core.found(40, attempt_id=2),
     ]
     core.open()
     assert core.resumed == (40, "durable")
@@ -245,7 +245,7 @@ def test_the_next_job_continues_the_branch_started_with_ckpt_step() -> None:
 
 def test_resuming_from_an_earlier_job_abandons_no_checkpoint() -> None:
     core = SavingHarness()
-    core.stock["n0"] = [core.found(20), core.found(40), core.found(60, epoch=2)]
+    core.stock["n0"] = [core.found(20), core.found(40), core.found(60, attempt_id=2)]
     core.open()
     assert core.resumed == (60, "durable")
     assert core.logged("older_branch") == []
@@ -254,13 +254,13 @@ def test_resuming_from_an_earlier_job_abandons_no_checkpoint() -> None:
 def test_a_job_whose_clock_was_set_back_still_counts_as_newer() -> None:
     """Otherwise the next job would treat its checkpoints as abandoned, and go back to where it started."""
     former = SavingHarness()
-    former.stock["n0"] = [former.found(20, epoch=2_000), former.found(40, epoch=2_000)]
+    former.stock["n0"] = [former.found(20, attempt_id=2_000), former.found(40, attempt_id=2_000)]
     former.open()
     core = SavingHarness()
-    core.stock["n0"] = [*former.stock["n0"], core.found(60, epoch=former.state.epoch)]
+    core.stock["n0"] = [*former.stock["n0"], core.found(60, attempt_id=former.state.attempt_id)]
     core.open()
     assert core.resumed == (60, "durable")
-    assert core.order("n0").epoch == core.state.epoch > former.state.epoch > 2_000
+    assert core.order("n0").attempt_id == core.state.attempt_id > former.state.attempt_id > 2_000
 
 
 def test_a_missing_ckpt_step_ends_the_job_and_lists_the_available_steps() -> None:
@@ -340,7 +340,7 @@ def test_each_function_of_a_resubmitted_job_resumes_from_its_own_checkpoint(
 ) -> None:
     """The exception is a checkpoint that depends on a result that the preceding function has since retrained."""
     core = SavingHarness()
-    core.stock["n0"] = [core.found(1000), core.found(1300, function=1), core.found(50, epoch=2, function=1)]
+    core.stock["n0"] = [core.found(1000), core.found(1300, function=1), core.found(50, attempt_id=2, function=1)]
     core.open()
     assert core.resumed == (1000, "durable")
     for step in saved:

@@ -13,7 +13,7 @@ from .chains import Element
 
 def following(record, element, arguments, saves):
     core = Element(element, record, arguments, most_recent_k=1)
-    core.stock["n0"] = [core.found(save.step, save.epoch) for save in saves]
+    core.stock["n0"] = [core.found(save.step, save.attempt_id) for save in saves]
     return core.open()
 
 
@@ -48,7 +48,7 @@ def test_the_exemption_holds_in_later_jobs(tmp_path, arguments, deleted):
 def test_a_job_without_save_keeps_the_local_checkpoint():
     knobs = {"save": None, "non_persistent_local_ckpt_dir": "/local"}
     killed = Element("80_1%1", None, **knobs).open()
-    save = SaveId(4, killed.state.epoch, 0)
+    save = SaveId(4, killed.state.attempt_id, 0)
     core = Element("80_2%1", killed.record, "--lr 2", **knobs)
     for rank, (agent, node) in enumerate(core.nodes.items()):
         core.stock[agent] = [killed.save_report(save, SaveEvent.WRITTEN, Tier.LOCAL, rank, node)]

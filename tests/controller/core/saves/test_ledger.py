@@ -51,12 +51,12 @@ def test_reports_may_arrive_twice_and_in_any_order() -> None:
     assert len(core.logged("checkpoint")) == 1
 
 
-@pytest.mark.parametrize("missing", ["rank", "world", "epoch"])
+@pytest.mark.parametrize("missing", ["rank", "world", "attempt_id"])
 def test_reports_from_another_world_complete_nothing(missing: str) -> None:
     core = SavingHarness().open()
     save = core.written(100, DURABLE, ranks=(0, 1, 2))
-    changes = {"rank": {"rank": 4}, "world": {"rank": 3, "world_size": 8}, "epoch": {"rank": 3}}[missing]
-    other = SaveId(100, 9, 0) if missing == "epoch" else save
+    changes = {"rank": {"rank": 4}, "world": {"rank": 3, "world_size": 8}, "attempt_id": {"rank": 3}}[missing]
+    other = SaveId(100, 9, 0) if missing == "attempt_id" else save
     core.report_saves("n1", msgspec.structs.replace(core.save_report(other, SaveEvent.WRITTEN, DURABLE), **changes))
     assert core.orders("n0") == NO_ORDERS
 
@@ -267,9 +267,9 @@ def test_unfinished_checkpoints_of_an_earlier_job_are_deleted() -> None:
     assert [order.save for order in core.orders("n0").prune] == [left]
 
 
-def whole(core: SavingHarness, step: int, epoch: int = 6) -> list[SaveReport]:
+def whole(core: SavingHarness, step: int, attempt_id: int = 6) -> list[SaveReport]:
     """Return the inventory of a complete checkpoint whose job was killed before committing it."""
-    save = SaveId(step, epoch, 2)
+    save = SaveId(step, attempt_id, 2)
     return [core.save_report(save, SaveEvent.WRITTEN, DURABLE, rank, world_size=2) for rank in range(2)]
 
 
@@ -281,10 +281,10 @@ def forming(stock: dict[str, list[SaveReport]]) -> SavingHarness:
     return core
 
 
-@pytest.mark.parametrize(("epoch", "is_published"), [(5, True), (7, False)])
-def test_the_newer_of_two_earlier_jobs_keeps_the_name_of_a_step(epoch: int, is_published: bool) -> None:
+@pytest.mark.parametrize(("attempt_id", "is_published"), [(5, True), (7, False)])
+def test_the_newer_of_two_earlier_jobs_keeps_the_name_of_a_step(attempt_id: int, is_published: bool) -> None:
     core = SavingHarness()
-    there = core.found(200, epoch=epoch)
+    there = core.found(200, attempt_id=attempt_id)
     core = forming({"n0": [there, *whole(core, 200)]})
     left = SaveId(200, 6, 2)
     orders = core.orders("n0")
@@ -328,7 +328,7 @@ def test_the_first_round_waits_for_all_parts_of_an_inventory() -> None:
 
 def test_an_uncommitted_checkpoint_of_an_earlier_job_is_committed_and_resumed_from() -> None:
     core = SavingHarness(settings=msgspec.structs.replace(BOTH, most_recent_k=1, ckpt_step=100))
-    core.state.epoch = 7
+    core.state.attempt_id = 7
     core.stock["n0"] = [*whole(core, 200), core.found(100)]
     core.arrive()
     assert core.phase is JobPhase.FORMING, "the round waits for the commit"
@@ -363,14 +363,14 @@ def test_the_job_does_not_start_from_scratch_before_the_durable_tier_is_scanned(
     assert "no agent could scan /save within" in core.state.reason
 
 
-def test_the_epoch_stays_the_wall_time_of_the_first_controller() -> None:
+def test_the_attempt_id_stays_the_wall_time_of_the_first_controller() -> None:
     core = SavingHarness()
-    core.state.epoch = 1_234
+    core.state.attempt_id = 1_234
     core.open()
     core.do(Opened("job", 1, 2, 2, BOTH, 5_678.9))
-    assert core.state.epoch == 1_234
+    assert core.state.attempt_id == 1_234
     core.attach()
-    assert {core.order(agent).epoch for agent in core.nodes} == {1_234}
+    assert {core.order(agent).attempt_id for agent in core.nodes} == {1_234}
 
 
 def test_a_restarted_controller_gives_the_same_orders() -> None:

@@ -170,7 +170,7 @@ def test_unfinished_checkpoints_are_swept_after_the_ranks_exit() -> None:
     sweeps = {agent: core.orders(agent).sweep for agent in ("n0", "n1")}
     assert [sweep.tier for sweep in sweeps["n0"]] == [DURABLE, LOCAL]
     assert [sweep.tier for sweep in sweeps["n1"]] == [LOCAL]
-    assert all(sweep.epoch == core.state.epoch for agent in sweeps.values() for sweep in agent)
+    assert all(sweep.attempt_id == core.state.attempt_id for agent in sweeps.values() for sweep in agent)
     assert [sweep.keep for sweep in sweeps["n0"]] == [(), (kept,)]
     assert core.written(130, DURABLE, [1, 2, 3]) == core.orders("n0").commit[0].save
     assert core.orders("n0").sweep[0].keep == (core.save(130),), "it has become complete after all"

@@ -24,7 +24,7 @@ def test_the_job_stops_names_what_is_missing_and_deletes_nothing():
     assert reason == Mentions("step 30", "rank 1", "with shards: host0", "without any shard: host1")
     assert "--on-partial-checkpoint=start_over" in reason
     assert core.orders("n0").prune == ()
-    assert {sweep.epoch for sweep in core.orders("n0").sweep} == {0}, "the shards are of epoch 1"
+    assert {sweep.attempt_id for sweep in core.orders("n0").sweep} == {0}, "the shards are of attempt 1"
 
 
 def test_a_running_job_stops_if_a_lost_node_had_shards_of_its_only_checkpoints():

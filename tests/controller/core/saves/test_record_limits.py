@@ -109,12 +109,12 @@ def test_step_that_is_saved_again_counts_once():
 
 def best_first(saves):
     left = abandoned_by_rollback(saves)
-    return sorted(saves, key=lambda save: (save not in left, save.step, save.epoch), reverse=True)
+    return sorted(saves, key=lambda save: (save not in left, save.step, save.attempt_id), reverse=True)
 
 
 @given(st.lists(st.tuples(st.integers(0, 300), st.integers(1, 100)), min_size=1, max_size=5))
 def test_candidates_give_the_same_fallback_order_as_all_checkpoints(jobs):
-    saves = [SaveId(first + i, epoch, 0) for epoch, (first, count) in enumerate(jobs) for i in range(count)]
+    saves = [SaveId(first + i, attempt_id, 0) for attempt_id, (first, count) in enumerate(jobs) for i in range(count)]
     candidates = resume_candidates(saves)
     assert len(candidates) <= 2 * RESUME_CANDIDATES + 1 + len(jobs)
     assert best_first(candidates)[:RESUME_CANDIDATES] == best_first(saves)[:RESUME_CANDIDATES]

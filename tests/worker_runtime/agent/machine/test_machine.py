@@ -590,10 +590,10 @@ def test_checkpoint_reports_of_a_dead_rank_are_forwarded() -> None:
 def test_a_rank_assignment_includes_the_checkpoint_to_resume_from() -> None:
     agent = machine()
     resume = Resume(SAVE, 2, durable=True)
-    order = msgspec.structs.replace(run_order(0), epoch=0xAB, resume=resume)
+    order = msgspec.structs.replace(run_order(0), attempt_id=0xAB, resume=resume)
     (enter,) = sent(agent.directed(1, order, 2.0))
     assert isinstance(enter, Enter)
-    assert (enter.epoch, enter.resume) == (0xAB, resume)
+    assert (enter.attempt_id, enter.resume) == (0xAB, resume)
 
 
 def test_the_checkpoint_daemon_gets_only_changed_orders() -> None:

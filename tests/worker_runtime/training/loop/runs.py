@@ -38,7 +38,7 @@ class Run:
         @perdure.resilient
         def call(round):
             round.settings = Settings(save="/unused", save_interval=1)
-            save = SimpleNamespace(epoch=round.attempt_id - 1, step=step)
+            save = SimpleNamespace(attempt_id=round.attempt_id - 1, step=step)
             round.resume = step and SimpleNamespace(step=step, save=save, world_size=1)
             torch.manual_seed(0)
             return train(round)
