@@ -14,7 +14,7 @@ __version__ = "0.6.0"
 
 _sys.meta_path.insert(0, _AliasImporter())
 
-_FRAMEWORKS = ("huggingface", "inprocess", "lightning", "megatron", "torchtitan")
+_PUBLIC_SUBMODULES = ("huggingface", "inprocess", "lightning", "megatron", "torchtitan")
 
 __all__ = [
     "BadFormat",
@@ -175,7 +175,7 @@ def __dir__() -> list[str]:
 def __getattr__(name: str) -> Any:
     if name in _MODULES:
         return getattr(_import_module(f"perdure.{_MODULES[name]}"), name)
-    if name in _FRAMEWORKS:
+    if name in _PUBLIC_SUBMODULES:
         return _import_module(f"perdure.{name}")
     raise AttributeError(f"module 'perdure' has no attribute {name!r}")
 

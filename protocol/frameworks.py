@@ -1,7 +1,8 @@
 """The frameworks that `--framework` attaches to an unedited script, and the module that runs such a script."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from itertools import pairwise
 
 RUNNER = "perdure.integrations.attach"
@@ -12,27 +13,75 @@ LOOP = "loop"
 NOT_A_RANK = "cannot save or restart this process"
 """Part of the error of such a call in a job's process whose script perdure does not run."""
 
-FRAMEWORKS = {
-    "huggingface": ("transformers.trainer",),
-    "lightning": ("lightning.pytorch", "pytorch_lightning"),
-    "torchtitan": ("torchtitan.train",),
-    "megatron": ("megatron.bridge.training.pretrain", "megatron.training"),
-    LOOP: ("perdure.worker_runtime.training.loop.epochs",),
-}
-"""The modules that a script imports to train with each framework."""
 
-EXACT_VERSIONS = {"transformers": ("5.23", "5.27"), "Lightning": ("2.6",), "torchtitan": ("0.2", "0.4")}
-"""The versions of each framework with which the exact level is tested, oldest first."""
+@dataclass(frozen=True, kw_only=True)
+class FrameworkSpec:
+    """All that perdure knows about a framework without importing its adapter, which is `integrations/<name>/`."""
 
-REHEARSAL_ADAPTERS = {
-    "transformers.trainer": "perdure.integrations.huggingface.rehearsal:TrainerRehearsal",
-    "lightning.pytorch": "perdure.integrations.lightning.rehearsal:LightningRehearsal",
-    "pytorch_lightning": "perdure.integrations.lightning.rehearsal:LightningRehearsal",
-    "torchtitan.train": "perdure.integrations.torchtitan.rehearsal:TitanRehearsal",
-    "megatron.bridge.training.train": "perdure.integrations.megatron.rehearsal:BridgeRehearsal",
-    "megatron.training.training": "perdure.integrations.megatron.rehearsal:MegatronLMRehearsal",
-}
-"""The `RehearsalAdapter` that `perdure rehearse` attaches when a script imports each of these modules."""
+    name: str
+    """The value of `--framework`."""
+    title: str
+    """The framework's name in messages."""
+    modules: tuple[str, ...]
+    """The modules that a script imports to train with the framework."""
+    source_pattern: str | None = None
+    """What a source file, or the name after `-m`, contains if it trains with the framework."""
+    exact_versions: tuple[str, ...] = ()
+    """The versions with which the exact level is tested, oldest first."""
+    rehearsal_adapters: Mapping[str, str] = field(default_factory=dict[str, str])
+    """The class in the adapter's `rehearsal.py` that `perdure rehearse` attaches when a script imports each module."""
+    program_module: str | None = None
+    """The module that defines the trainer, if users run that module as the program instead of importing it."""
+    has_resilient_function: bool = False
+    """The adapter makes a function of the framework the round, instead of the whole script.
+
+    Its package then has `enable` and `install_when_imported`. Any other adapter has `attach` in its `script.py`.
+    """
+
+
+_SPECS = (
+    FrameworkSpec(
+        name="megatron",
+        title="Megatron",
+        modules=("megatron.bridge.training.pretrain", "megatron.training"),
+        source_pattern=r"^[ \t]*(?:import|from) megatron\.(?:bridge|training)\b",
+        rehearsal_adapters={
+            "megatron.bridge.training.train": "BridgeRehearsal",
+            "megatron.training.training": "MegatronLMRehearsal",
+        },
+        has_resilient_function=True,
+    ),
+    FrameworkSpec(
+        name="torchtitan",
+        title="torchtitan",
+        modules=("torchtitan.train",),
+        source_pattern=r"^[ \t]*(?:(?:import|from) )?torchtitan\.train",
+        exact_versions=("0.2", "0.4"),
+        rehearsal_adapters={"torchtitan.train": "TitanRehearsal"},
+        program_module="torchtitan.train",
+    ),
+    FrameworkSpec(
+        name="lightning",
+        title="Lightning",
+        modules=("lightning.pytorch", "pytorch_lightning"),
+        source_pattern=r"(?s)\A(?=.*?(?:Trainer|LightningCLI)\b).*?^[ \t]*(?:import|from) (?:pytorch_)?lightning\b",
+        exact_versions=("2.6",),
+        rehearsal_adapters={"lightning.pytorch": "LightningRehearsal", "pytorch_lightning": "LightningRehearsal"},
+    ),
+    FrameworkSpec(
+        name="huggingface",
+        title="transformers",
+        modules=("transformers.trainer",),
+        source_pattern=r"\Atrl\.scripts\.|\b(?:transformers|trl)\.\w*Trainer\b"
+        r"|^[ \t]*from (?:\w*transformers|trl)\b[.\w]* import (?:\([^)]*|[^\n]*)Trainer\b",
+        exact_versions=("5.23", "5.27"),
+        rehearsal_adapters={"transformers.trainer": "TrainerRehearsal"},
+    ),
+    FrameworkSpec(name=LOOP, title="the loop", modules=("perdure.worker_runtime.training.loop.epochs",)),
+)
+
+FRAMEWORKS = {spec.name: spec for spec in _SPECS}
+"""If a source file matches several frameworks, it counts as a script of the first."""
 
 RECORD = ".perdure-framework-{}.json"
 """The file that lists the framework's own committed checkpoints, for the number of a decorated function's call."""
@@ -71,8 +120,9 @@ def framework_of(command: Sequence[str]) -> str:
 
 def inexact_version(framework: str, version: str) -> str:
     """Return the reason for the fallback level with this version of a framework, and the versions that avoid it."""
-    exact = " or ".join(EXACT_VERSIONS[framework])
-    return f"perdure cannot save the state of {framework} {version} (use version {exact} for the exact level)"
+    spec = FRAMEWORKS[framework]
+    exact = " or ".join(spec.exact_versions)
+    return f"perdure cannot save the state of {spec.title} {version} (use version {exact} for the exact level)"
 
 
 def way_in(framework: str) -> str:

@@ -55,7 +55,7 @@ class FrameworkFunction(NamedTuple):
 
 
 class RehearsalAdapter(ABC):
-    """What a rehearsal needs to know about one framework. `REHEARSAL_ADAPTERS` in `frameworks.py` lists the subclasses.
+    """What a rehearsal needs to know about one framework. Its `FrameworkSpec` names the subclass.
 
     A script may run a framework inside `perdure.resilient` with its own callbacks, and so without the framework's
     integration. Its checkpoints need the same protection. Therefore the rehearsal installs this adapter when the

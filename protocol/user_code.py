@@ -8,7 +8,7 @@ from pathlib import Path
 from .frameworks import FRAMEWORKS
 
 LIBRARIES = frozenset(
-    {"perdure", "torch", *(name.partition(".")[0] for names in FRAMEWORKS.values() for name in names)}
+    {"perdure", "torch", *(name.partition(".")[0] for spec in FRAMEWORKS.values() for name in spec.modules)}
 )
 """The packages that are libraries even in a clone beside the script."""
 

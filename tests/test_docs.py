@@ -24,9 +24,9 @@ import perdure
 from perdure import checkpoint_io
 from perdure.checkpoint_io.saving.handle import Saving
 from perdure.cli.main import COMMANDS, build_parsers
+from perdure.protocol import frameworks
 from perdure.protocol.config.bridge import IGNORED, REFUSED
 from perdure.protocol.exit_codes import ExitCode
-from perdure.protocol.frameworks import EXACT_VERSIONS
 from perdure.protocol.log_events.catalog import SUBJECTS
 from perdure.protocol.settings import KNOBS
 
@@ -278,7 +278,8 @@ def test_the_exit_code_table_matches_the_enum() -> None:
 
 def test_the_table_of_exact_versions_matches_the_code() -> None:
     listed = re.findall(r"^\| (\w+) \| (\d[\d., ]*) \|$", (DOCS / "frameworks.md").read_text(), re.MULTILINE)
-    assert {name: tuple(versions.split(", ")) for name, versions in listed} == EXACT_VERSIONS
+    declared = {spec.title: spec.exact_versions for spec in frameworks.FRAMEWORKS.values() if spec.exact_versions}
+    assert {name: tuple(versions.split(", ")) for name, versions in listed} == declared
 
 
 def test_the_round_table_lists_every_public_member() -> None:

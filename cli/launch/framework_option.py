@@ -16,8 +16,9 @@ from .recognition import calls_loop, calls_resilient, framework_in
 
 
 def add_argument(parser: argparse.ArgumentParser) -> None:
-    text = "Protect an unedited script that uses huggingface, lightning, torchtitan or megatron."
-    parser.add_argument("--framework", choices=list(FRAMEWORKS), metavar="NAME", help=text)
+    *others, last = sorted(FRAMEWORKS.keys() - {LOOP})
+    text = f"Protect an unedited script that uses {', '.join(others)} or {last}."
+    parser.add_argument("--framework", choices=sorted(FRAMEWORKS), metavar="NAME", help=text)
 
 
 def apply(

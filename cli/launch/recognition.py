@@ -21,6 +21,7 @@ from importlib.metadata import distributions
 from os.path import isfile  # unlike Path.is_file, returns False in an unreadable directory, as imports do
 from pathlib import Path
 
+from ...protocol.frameworks import FRAMEWORKS
 from ...worker_runtime.shared.environment_rules import Environ
 
 FILES, BYTES, CPU_SECONDS, SECONDS = 1000, 1 << 20, 1.0, 10.0
@@ -48,14 +49,6 @@ _ADAPTER = re.compile(
 """A use of an adapter that makes the script resilient. Even a conditional one counts, because the script's settings
 must precede the first round."""
 _NEEDS_US = re.compile(r"^Requires-Dist: perdure\b", re.MULTILINE)
-_TRAINS_WITH = {
-    "megatron": r"^[ \t]*(?:import|from) megatron\.(?:bridge|training)\b",
-    "torchtitan": r"^[ \t]*(?:(?:import|from) )?torchtitan\.train",
-    "lightning": r"(?s)\A(?=.*?(?:Trainer|LightningCLI)\b).*?^[ \t]*(?:import|from) (?:pytorch_)?lightning\b",
-    "huggingface": r"\Atrl\.scripts\.|\b(?:transformers|trl)\.\w*Trainer\b"
-    r"|^[ \t]*from (?:\w*transformers|trl)\b[.\w]* import (?:\([^)]*|[^\n]*)Trainer\b",
-}
-"""What a source file, or the name after `-m`, contains if it trains with a framework."""
 
 
 def framework_in(command: Sequence[str], cwd: Path, environ: Environ) -> str:
@@ -63,7 +56,9 @@ def framework_in(command: Sequence[str], cwd: Path, environ: Environ) -> str:
     found: list[str] = []
 
     def uses_framework(source: str) -> bool:
-        found.extend(name for name, pattern in _TRAINS_WITH.items() if re.search(pattern, source, re.MULTILINE))
+        for spec in FRAMEWORKS.values():
+            if spec.source_pattern is not None and re.search(spec.source_pattern, source, re.MULTILINE):
+                found.append(spec.name)
         return bool(found)
 
     return found[0] if _names_resilient(_Search(uses_framework), list(command), [cwd], environ) else ""

@@ -193,8 +193,8 @@ def arrive() -> None:
 
 
 def _attach_to_child(framework: str) -> None:
-    if framework == "megatron":
-        import_module("..megatron", __package__).install_when_imported()
+    if FRAMEWORKS[framework].has_resilient_function:
+        import_module(f"..{framework}", __package__).install_when_imported()
         return
     text = (
         f"{way_in(framework)} does not reach this process, which a shell has started as its child: write `exec` "
@@ -210,7 +210,7 @@ def before_trainer(framework: str, action: Callable[[], object]) -> None:
         if hasattr(module, "Trainer"):
             PERMANENT.before(module.Trainer, "__init__", action)
 
-    for name in FRAMEWORKS[framework]:
+    for name in FRAMEWORKS[framework].modules:
         PERMANENT.when_imported(name, watch)
 
 

@@ -60,7 +60,7 @@ def _names_in(statement: ast.stmt) -> set[str]:
 
 def _is_in_framework(module: str, framework: str) -> bool:
     package = module.partition(".")[0]
-    return any(name.partition(".")[0] == package for name in FRAMEWORKS[framework])
+    return any(name.partition(".")[0] == package for name in FRAMEWORKS[framework].modules)
 
 
 def _until_framework(tree: ast.Module, framework: str) -> ast.Module:

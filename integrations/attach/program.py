@@ -68,7 +68,7 @@ class Program:
             for root in self._roots
         )
 
-    def run(self, library: str = "") -> None:
+    def run(self, library: str | None = None) -> None:
         """Run the program.
 
         library: a module whose classes are patched. If the program is that module, it uses those classes.
@@ -79,10 +79,11 @@ class Program:
             sys.modules["__mp_main__"] = main
         names, code = self._compile()
         blank: dict[str, Any] = {"__builtins__": builtins, "__annotations__": {}, **vars(main)}
-        patched = getattr(sys.modules.get(library), "__file__", None)
+        module = None if library is None else sys.modules.get(library)
+        patched = getattr(module, "__file__", None)
         if patched and os.path.realpath(patched) == os.path.realpath(code.co_filename):
             body = [each for each in ast.parse(Path(patched).read_bytes()).body if is_main_block(each)]
-            blank = vars(sys.modules[library]) | blank
+            blank = vars(module) | blank
             code = compile(ast.Module(body, []), patched, "exec")
         vars(main).update(blank | names)
         exec(code, vars(main))

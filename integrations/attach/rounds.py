@@ -25,10 +25,8 @@ from ...worker_runtime.training.job_requests import refuse_script
 from ...worker_runtime.training.runtime_notes import is_placeholder, restartable
 from .execs import Exec, ExecCarrier, refuse_in_round
 from .first_training import LOOP_CALL, Call, FirstTraining, call_with
+from .interface import TrainingMethod, UneditedScript
 from .program import Program
-
-NAMES = {"huggingface": "transformers", "lightning": "Lightning", "torchtitan": "torchtitan", LOOP: "the loop"}
-"""The name of each framework in the log."""
 
 
 def run_as_round(framework: str, program: Program, carrier: ExecCarrier) -> None:
@@ -51,7 +49,7 @@ class _Stage(enum.Enum):
     """The program has begun another training, so the adapter is removed for the rest of the round."""
 
 
-class _Script:
+class _Script(UneditedScript):
     """Runs the program with a framework's adapter, and removes the adapter before any training but the first."""
 
     def __init__(self, framework: str, program: Program, carrier: ExecCarrier) -> None:
@@ -59,6 +57,7 @@ class _Script:
         self.last_exec: Exec | None = None
         """The call with which the run has ended."""
         self._framework = framework
+        self._spec = FRAMEWORKS[framework]
         self._program = program
         self._carrier = carrier
         self._first = FirstTraining()
@@ -68,15 +67,15 @@ class _Script:
 
     def run(self, round: Round) -> None:
         if not round.supervised:
-            self._program.run(FRAMEWORKS["torchtitan"][0])
+            self._program.run(self._spec.program_module)
             return
-        name = NAMES[self._framework]
+        name = self._spec.title
         self.training = FrameworkRound(round, name, 0, InitialWeights(), rescue=True, can_fall_back=True)
         self._carrier.in_round = self._defer_exec
         with running(self.training):
             self._attach()
             try:
-                self._program.run(FRAMEWORKS["torchtitan"][0])
+                self._program.run(self._spec.program_module)
             except SystemExit as exit:
                 if not exit.code:
                     self._end_script()
@@ -97,14 +96,14 @@ class _Script:
 
     def _attach(self) -> None:
         training = self.training
-        if self._framework == "torchtitan":  # its trainer's module is the program, and is not imported by it
-            import_module(FRAMEWORKS["torchtitan"][0])
+        if self._spec.program_module is not None:  # the program would not import it
+            import_module(self._spec.program_module)
         training.patches.callback(SCRIPT_TRAININGS.pop, training.round, None)
         SCRIPT_TRAININGS[training.round] = training  # a script may use perdure's loop under any `--framework`
         if self._framework == LOOP:
             training.check_loop = self._check_loop
         else:
-            for name in FRAMEWORKS[self._framework]:
+            for name in self._spec.modules:
                 training.patches.when_imported(name, self._attach_module)
         training.watch_only_training()
 
@@ -145,54 +144,35 @@ class _Script:
         if self._framework == LOOP:
             self.training.log("the script has ended without a loop over perdure.steps or perdure.epochs")
         else:
-            name = NAMES[self._framework]
+            name = self._spec.title
             text = f"--framework has had no effect, because the script has not trained with {name}'s Trainer"
             self.training.log(text)
 
     def _attach_module(self, module: Any) -> None:
-        adapter = import_module(f"..{self._framework}.adapter", __package__)
-        if self._framework == "lightning":
-            adapter.attach_package(self.training, module)
-            self._guard(module.Trainer, "fit")
-            return
-        adapter.attach(self.training)
-        if self._framework == "huggingface":
-            patches = self.training.patches
-            patches.wrap(module.Trainer, "__init__", self._create_trainer)
-            search = partial(self._detach, "searches for hyperparameters")  # a restart would draw other trials
-            patches.before(module.Trainer, "hyperparameter_search", search)
+        adapter = import_module(f"..{self._framework}.script", __package__)
+        adapter.attach(self, module)
 
-    def _create_trainer(self, original: Any, trainer: Any, *args: Any, **kwargs: Any) -> None:
-        """Guard `train` of a subclass of Hugging Face's `Trainer`, after the adapter has wrapped it in `original`."""
-        original(trainer, *args, **kwargs)
-        self._guard(trainer.__class__, "train")
+    def guard(self, method: TrainingMethod) -> None:
+        if method.owner not in self._guarded:
+            self._guarded.add(method.owner)
+            self.training.patches.wrap(method.owner, method.name, partial(self._train, method))
 
-    def _guard(self, kind: type, method: str) -> None:
-        if kind not in self._guarded:
-            self._guarded.add(kind)
-            self.training.patches.wrap(kind, method, partial(self._train, kind, method))
-
-    def _train(self, kind: type, method: str, original: Any, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def _train(self, method: TrainingMethod, original: Any, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Run the first training with the adapter, and any other without it."""
         if self._stage is _Stage.IN_TRAINING:
             return original(trainer, *args, **kwargs)
-        arguments = MethodCall(original, list(args), kwargs)
-        if self._framework == "lightning":
-            directory = trainer.default_root_dir
-            requested = arguments.get(4, "ckpt_path")
-        else:
-            directory = trainer.args.output_dir
-            requested = arguments.get(0, "resume_from_checkpoint")
+        directory = method.output_directory(trainer)
         call = call_with(directory)
         if self.training.has_trained:
             self._first.note(0, self._first_call)  # the script may have caught an exception of it
             self._first.note(1, call)
-            self._detach("trains a second time")
+            self.detach("trains a second time")
         elif not self._is_first(call):
-            self._detach("may have skipped the first of its trainings")
+            self.detach("may have skipped the first of its trainings")
         if self._stage is _Stage.DETACHED:
+            requested = method.requested_checkpoint(trainer, MethodCall(original, list(args), kwargs))
             _refuse_extra(self.training, directory, requested)
-            return getattr(kind, method)(trainer, *args, **kwargs)
+            return getattr(method.owner, method.name)(trainer, *args, **kwargs)
         self._first_call = call
         try:
             self._stage = _Stage.IN_TRAINING
@@ -210,7 +190,7 @@ class _Script:
         except ValueError as error:
             self.training.refuse(str(error))
 
-    def _detach(self, reason: str) -> None:
+    def detach(self, reason: str) -> None:
         training = self.training
         self._stage = _Stage.DETACHED
         training.report_stage(has_ended=True)
@@ -227,10 +207,8 @@ class _Script:
 def _refuse_extra(training: FrameworkRound, directory: str, requested: object) -> None:
     """Keep a later training from finding a checkpoint of the first that would not exist without perdure.
 
-    requested: the checkpoint that the script has chosen, or True for the last one in `directory`.
+    requested: the checkpoint that the script has chosen.
     """
-    if requested is True and os.path.isdir(directory):
-        requested = import_module("transformers.trainer_utils").get_last_checkpoint(directory)
     if not isinstance(requested, str | Path):
         return
     path = os.path.abspath(requested)

@@ -32,15 +32,16 @@ def run(framework: str, arguments: list[str], command: str) -> None:
     previous = take_handover()
     carrier = ExecCarrier(Handover(framework, os.getpid(), zlib.crc32(program.source())))
     carrier.install()
-    if framework == "megatron":  # its `pretrain` is the resilient function, so the script runs once
-        import_module("..megatron", __package__).enable()
+    spec = FRAMEWORKS[framework]
+    if spec.has_resilient_function:  # such as Megatron's `pretrain`, so the script runs once
+        import_module(f"..{framework}", __package__).enable()
         program.run()
         return
     has_replaced_itself = previous == carrier.handover
     if not has_replaced_itself and may_exec(program, framework) and is_rank():
         run_as_launcher(program, arguments, carrier)
         return
-    EarlyImports(program).run(FRAMEWORKS[framework])
+    EarlyImports(program).run(spec.modules)
     from .rounds import run_as_round  # imports torch
 
     run_as_round(framework, program, carrier)

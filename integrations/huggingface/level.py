@@ -43,7 +43,7 @@ def obstacle_to_restore(trainer: Any) -> str:
     if isinstance(trainer.model, FullyShardedDataParallel) or getattr(plugin, "fsdp_version", 2) == 1:
         return "perdure cannot save the state of FSDP1"
     if HUGGINGFACE.missing():  # last, because another version would not remove the other obstacles
-        return inexact_version("transformers", import_module("transformers").__version__)
+        return inexact_version("huggingface", import_module("transformers").__version__)
     return ""
 
 

@@ -9,7 +9,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from ...protocol.frameworks import EXACT_VERSIONS, inexact_version
+from ...protocol.frameworks import FRAMEWORKS, inexact_version
 from ...protocol.patching.declared import LIGHTNING
 from ...protocol.patching.internals import UnsupportedVersion
 from ...protocol.patching.patches import Patches, argument
@@ -50,8 +50,8 @@ def fallback_reason(trainer: Any, package: Any) -> str:
             methods = sorted(vars(kind).keys() & {"save_checkpoint", "load_checkpoint"})
             if methods and not kind.__module__.startswith(("lightning.", "lightning_fabric.", "pytorch_lightning.")):
                 return f"{kind.__name__} defines {methods[0]}, which may keep state that perdure would not save"
-    if ".".join(map(str, _version(package))) not in EXACT_VERSIONS["Lightning"]:
-        return inexact_version("Lightning", package.__version__)
+    if ".".join(map(str, _version(package))) not in FRAMEWORKS["lightning"].exact_versions:
+        return inexact_version("lightning", package.__version__)
     return ""
 
 
@@ -175,7 +175,7 @@ def fit_with_callback(
     training: FrameworkRound, package: Any, searches: Searches, original: Any, trainer: Any, *args: Any, **kwargs: Any
 ) -> Any:
     """Connect a call of `Trainer.fit` to the round, in a version of Lightning with unknown loops."""
-    reason = inexact_version("Lightning", package.__version__)
+    reason = inexact_version("lightning", package.__version__)
     training.begin_training(trainer.default_root_dir, fallback=reason)
     saves = LightningSaves(training, trainer, package, searches)
     with suppress(AttributeError, UnsupportedVersion):

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from ...protocol.frameworks import inexact_version
+from ...protocol.frameworks import FRAMEWORKS, inexact_version
 from ...protocol.patching.patches import attribute
 from ...worker_runtime.training.boundary.training import FrameworkRound, Main, resilient_main
 from ...worker_runtime.training.boundary.updates import LongWork, RecordedState, StateParts
@@ -25,8 +25,6 @@ from .stream_shards import StreamShards
 WATCHDOG_VARIABLES = ("TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_NCCL_DUMP_ON_TIMEOUT")
 """The variables that perdure sets to 0 and torchtitan overwrites."""
 SIZE_ERRORS = ("global batch size must be", "Invalid parallel dims")
-KNOWN_VERSIONS = ("0.2.", "0.4.")
-"""The versions whose state perdure saves itself: without an engine, and with one."""
 
 
 def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: Any) -> Main:
@@ -105,7 +103,9 @@ def _init_process_group(
 def _fallback_reason(trainer: Any, engine: Any) -> str:
     """Return why perdure's own checkpoints are not known to be safe for this trainer, or an empty string."""
     version = str(getattr(import_module("torchtitan"), "__version__", "unknown"))
-    if not version.startswith(KNOWN_VERSIONS[engine is not trainer]):
+    without_engine, with_engine = FRAMEWORKS["torchtitan"].exact_versions
+    expected = without_engine if engine is trainer else with_engine
+    if not version.startswith(f"{expected}."):
         return inexact_version("torchtitan", version)
     if _config_of(trainer).parallelism.pipeline_parallel_degree > 1:
         return "pipeline parallelism is not tested with perdure's checkpoints"

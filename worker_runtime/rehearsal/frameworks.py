@@ -6,7 +6,7 @@ from pkgutil import resolve_name
 from typing import Any
 
 from ...checkpoint_io.api.observer import CheckpointObserver
-from ...protocol.frameworks import REHEARSAL_ADAPTERS
+from ...protocol.frameworks import FRAMEWORKS
 from ...protocol.patching.patches import Call, Patches
 from ...protocol.rehearsal import CheckpointRedirect, RehearsalAdapter
 
@@ -33,8 +33,10 @@ class RehearsedFrameworks:
 
     def install(self, patches: Patches) -> None:
         """Attach each adapter as soon as its framework is imported."""
-        for module, adapter in REHEARSAL_ADAPTERS.items():
-            patches.when_imported(module, partial(self._attach, patches, adapter))
+        for spec in FRAMEWORKS.values():
+            for module, class_name in spec.rehearsal_adapters.items():
+                adapter = f"perdure.integrations.{spec.name}.rehearsal:{class_name}"
+                patches.when_imported(module, partial(self._attach, patches, adapter))
 
     def end_round(self) -> None:
         """Drop the references to the round's objects, which would look like a leak of the script."""

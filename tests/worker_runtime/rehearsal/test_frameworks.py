@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from perdure.checkpoint_io.api.observer import NO_OBSERVER
-from perdure.protocol.frameworks import REHEARSAL_ADAPTERS
+from perdure.protocol.frameworks import FRAMEWORKS
 from perdure.protocol.patching.patches import Patches
 from perdure.protocol.rehearsal import CheckpointRedirect
 from perdure.worker_runtime.rehearsal.frameworks import RehearsedFrameworks
@@ -41,8 +41,9 @@ class Trainer:
 
 @pytest.fixture
 def frameworks(tmp_path, monkeypatch):
-    for name in REHEARSAL_ADAPTERS:
-        monkeypatch.delitem(sys.modules, name, raising=False)
+    for spec in FRAMEWORKS.values():
+        for name in spec.rehearsal_adapters:
+            monkeypatch.delitem(sys.modules, name, raising=False)
     module = SimpleNamespace(Trainer=Trainer, TrainingArguments=TrainingArguments)
     monkeypatch.setitem(sys.modules, "transformers.trainer", module)
     frameworks = RehearsedFrameworks(CheckpointRedirect(str(tmp_path)), NO_OBSERVER)
