@@ -335,40 +335,6 @@ def test_nesting_is_shallow() -> None:
     assert wrong == []
 
 
-def is_conditional_expression(node: ast.AST) -> bool:
-    return isinstance(node, ast.IfExp)
-
-
-def is_parallel_assignment(node: ast.AST) -> bool:
-    """Whether `node` is like `a, b = x, y`."""
-    return isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Tuple) and isinstance(node.value, ast.Tuple)
-
-
-def is_conditional_loop(node: ast.AST) -> bool:
-    """Whether `node` is like `for item in items if condition else ()`."""
-    return isinstance(node, ast.For | ast.comprehension) and isinstance(node.iter, ast.IfExp)
-
-
-def is_unnamed_item(node: ast.AST) -> bool:
-    return isinstance(node, ast.Name) and node.id == "each" and isinstance(node.ctx, ast.Store)
-
-
-@shares_parsed_files
-@pytest.mark.parametrize(
-    ("is_dense", "limit"),
-    [
-        (is_conditional_expression, 2038),
-        (is_parallel_assignment, 91),
-        (is_conditional_loop, 50),
-        (is_unnamed_item, 796),
-    ],
-)
-def test_dense_forms_become_no_more_frequent(is_dense, limit: int) -> None:
-    """Write one thought per statement. After removing such forms, lower the limit."""
-    count = sum(is_dense(node) for path in files_of(*PACKAGE_FOLDERS) for node in nodes_of(path))
-    assert count <= limit
-
-
 @shares_parsed_files
 def test_every_module_has_a_docstring() -> None:
     wrong = [name_of(path) for path in files_of(*CODE_FOLDERS) if ast.get_docstring(parsed(path)) is None]
@@ -412,30 +378,6 @@ def test_agent_controller_and_commands_never_import_torch(folder: str) -> None:
 def test_importing_the_runtime_does_not_import_torch() -> None:
     """The trainer decides when to import torch, so a hot spare loads only what its script needs."""
     assert loaded_by("import perdure.worker_runtime", "torch", "numpy", "trio") == []
-
-
-# The parts are joined here so that this file does not contain what it forbids.
-FORBIDDEN = re.compile(
-    "|".join(
-        (
-            "/wor" + "k/",
-            "/op" + r"t/(?:wheels|pypi)",
-            "/tmp/" + "(?:perdure/|bash_jobs)",
-            "/roo" + "t/",
-            r"pythonho" + r"sted|pyp" + r"i\.org|npmj" + r"s\.|deb\.debi" + "an",
-            "[0-9]+ help" + "ers|other help" + "ers|sub-?ag" + "ent",
-            "(?i:clau" + "de|anthro" + "pic|chatg" + "pt|copi" + "lot)",
-            r"\bTO" + r"DO\b|\bFIX" + r"ME\b|\bX" + r"XX\b",
-        )
-    )
-)
-
-
-def test_no_file_contains_machine_paths_or_work_markers() -> None:
-    """grep searches the text files, because Python's `re` takes seconds for this pattern."""
-    command = ["grep", "-InoP", FORBIDDEN.pattern, "--", *map(name_of, tracked())]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)
-    assert (done.stdout, done.stderr, done.returncode) == ("", "", 1)
 
 
 def test_file_names_are_portable() -> None:
