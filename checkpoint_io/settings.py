@@ -28,17 +28,17 @@ class CheckpointSettings(msgspec.Struct, frozen=True):
     keys: str = ""
     patience: float = PATIENCE_S
     save: str | None = DEFAULTS.save
-    save_interval: int | str | None = DEFAULTS.save_interval
-    non_persistent_save_interval: int | str | None = DEFAULTS.non_persistent_save_interval
-    non_persistent_local_ckpt_algo: str = DEFAULTS.non_persistent_local_ckpt_algo
+    save_interval: int | Literal["auto", "continuous"] | None = DEFAULTS.save_interval
+    non_persistent_save_interval: int | Literal["auto"] | None = DEFAULTS.non_persistent_save_interval
+    non_persistent_local_ckpt_algo: Literal["fully_parallel", "atomic"] = DEFAULTS.non_persistent_local_ckpt_algo
     replication: int = DEFAULTS.replication
     async_save: bool = DEFAULTS.async_save
-    on_busy: str = DEFAULTS.on_busy
+    on_busy: Literal["skip", "wait"] = DEFAULTS.on_busy
     save_timeout: float = DEFAULTS.save_timeout
     trainer_save_dir: str | None = DEFAULTS.trainer_save_dir
     save_timeout_mode: Literal["auto", "total", "stall"] = DEFAULTS.save_timeout_mode
-    standby_interval: int | str | None = DEFAULTS.standby_interval
-    rescue: str = DEFAULTS.rescue
+    standby_interval: int | Literal["auto"] | None = DEFAULTS.standby_interval
+    rescue: Literal["auto", "on", "off"] = DEFAULTS.rescue
 
     @property
     def save_is_total(self) -> bool:

@@ -7,6 +7,7 @@ other settings, which `config/rules.py` checks. The parsers for perdure.toml, th
 Only values that all processes of a job must agree on belong here. Names follow Megatron Bridge where it has one.
 """
 
+from collections.abc import Mapping
 from typing import Annotated, Literal
 
 import msgspec
@@ -781,9 +782,25 @@ class Settings(msgspec.Struct, frozen=True):
     given_sections: str | None = None
     """The part of `rank_section_timeouts` that the user has given, such as `step=180`. This is not a setting."""
 
+    @property
+    def section_timeouts(self) -> Mapping[str, float]:
+        """The timeout of each section in seconds, by name.
+
+        `rank_section_timeouts` has the same as text, for journals, JSON output and users' scripts. A process parses
+        each text only once.
+        """
+        return limits_of(self.rank_section_timeouts)
+
+    @property
+    def given_section_timeouts(self) -> Mapping[str, float]:
+        """The part of `section_timeouts` that the user has given."""
+        if self.given_sections is None:
+            return {}
+        return limits_of(self.given_sections)
+
     def is_section_given(self, name: str) -> bool:
         """Whether the user has given a timeout for the section `name`, even if that is its default."""
-        return self.given_sections is not None and name in limits_of(self.given_sections)
+        return name in self.given_section_timeouts
 
     @property
     def save_is_total(self) -> bool:

@@ -7,7 +7,7 @@ Megatron prints them (`integrations/megatron/save_lines.py`).
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from ...protocol.config.knobs import limits_of, show
+from ...protocol.config.knobs import show
 from ...protocol.control.script_requests import MEGATRON_BLOCKS
 from ...protocol.log_events.faults import MegatronEvent
 from ..core.state.commands import Log
@@ -45,7 +45,7 @@ def _timeouts(job: JobState) -> str:
     settings = job.settings
     if job.round.limits is not None:
         settings = job.round.limits.applied_to(settings)
-    limits = limits_of(settings.rank_section_timeouts)
+    limits = settings.section_timeouts
     sections = ", ".join(f"{name} {show(limit_s)}" for name, limit_s in limits.items())
     return f"section timeouts: {sections}; out of section: {show(settings.rank_out_of_section_timeout)}"
 

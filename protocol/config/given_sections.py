@@ -15,7 +15,7 @@ from .knobs import Value, limits_of, written_limits
 SECTIONS = "rank_section_timeouts"
 GIVEN_SECTIONS = "given_sections"
 
-DEFAULT_LIMITS = limits_of(str(KNOBS[SECTIONS].default))
+DEFAULT_LIMITS = Settings().section_timeouts
 
 _COPIED_LIMITS = {"setup": 600.0, "checkpointing": 420.0}
 """The values in the launch line of Megatron Bridge's guide. Users copy that line whatever the size of their job, so
@@ -33,10 +33,8 @@ def as_fields(values: Mapping[str, Value], earlier: Settings | None = None) -> d
         return fields
     earlier = earlier or Settings()
     given = limits_of(text)
-    fields[SECTIONS] = written_limits({**limits_of(earlier.rank_section_timeouts), **given})
-    if earlier.given_sections is not None:
-        given = {**limits_of(earlier.given_sections), **given}
-    fields[GIVEN_SECTIONS] = written_limits(given)
+    fields[SECTIONS] = written_limits({**earlier.section_timeouts, **given})
+    fields[GIVEN_SECTIONS] = written_limits({**earlier.given_section_timeouts, **given})
     return fields
 
 
@@ -49,9 +47,7 @@ def as_given(settings: Settings, name: str) -> Value:
 
 def has_total_limit(settings: Settings, section: str) -> bool:
     """Whether the user has limited the total time of `setup` or `checkpointing`, and not its time without progress."""
-    if settings.given_sections is None:
-        return False
-    given = limits_of(settings.given_sections)
+    given = settings.given_section_timeouts
     return section in given and given[section] != _COPIED_LIMITS[section]
 
 

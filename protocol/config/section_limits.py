@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from ..host.text import excerpt
 from ..settings import Settings
 from .documents import BadDocument, parse_json, plain_key
-from .knobs import OFF, limits_of, written_limits
+from .knobs import OFF, written_limits
 from .values import MAX_NUMBER, seconds_of, whole_number_of
 
 OUTSIDE = "outside of sections"
@@ -77,7 +77,7 @@ class LearnedLimits(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def applied_to(self, settings: Settings) -> Settings:
         """Return `settings` with the learned timeouts replacing the configured ones."""
-        sections = limits_of(settings.rank_section_timeouts)
+        sections = settings.section_timeouts
         text = written_limits({name: self.limits.get(name, limit) for name, limit in sections.items()})
         others = {name: self.limits.get(name, getattr(settings, name)) for name in OTHERS}
         return replace(settings, rank_section_timeouts=text, **others)
@@ -109,7 +109,7 @@ def _plain_limit(name: str, given: object) -> tuple[str, float]:
 
 def limits_in(settings: Settings, program: str, world_size: int) -> LearnedLimits:
     """Return the current values in `settings` of the learnable timeouts: those of sections and heartbeats."""
-    limits = {**limits_of(settings.rank_section_timeouts), **{name: getattr(settings, name) for name in OTHERS}}
+    limits = {**settings.section_timeouts, **{name: getattr(settings, name) for name in OTHERS}}
     finite = {name: limit for name, limit in limits.items() if limit != OFF}
     return LearnedLimits(program, world_size, configured_limits(settings), limits=finite)
 
@@ -117,13 +117,13 @@ def limits_in(settings: Settings, program: str, world_size: int) -> LearnedLimit
 def shortest_timeout(settings: Settings) -> float:
     """Return the shortest timeout after which a rank can be found to hang; OFF if hang detection is off."""
     general = min(settings.soft_timeout, settings.hard_timeout)
-    others = (*limits_of(settings.rank_section_timeouts).values(), *(getattr(settings, name) for name in OTHERS))
+    others = (*settings.section_timeouts.values(), *(getattr(settings, name) for name in OTHERS))
     return OFF if general == OFF else min(general, *others)
 
 
 def limit_set(settings: Settings, name: str) -> float:
     """Return the configured timeout for a section or setting name."""
-    return getattr(settings, name) if name in OTHERS else limits_of(settings.rank_section_timeouts).get(name, OFF)
+    return getattr(settings, name) if name in OTHERS else settings.section_timeouts.get(name, OFF)
 
 
 def configured_limits(settings: Settings) -> str:

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from perdure.protocol.config.given_sections import SECTIONS, as_fields
-from perdure.protocol.config.knobs import KnobKind, Unusable, limits_of, parse, show
+from perdure.protocol.config.knobs import KnobKind, Unusable, parse, show
 from perdure.protocol.config.rules import ConfigurationError, size_violations, violations
 from perdure.protocol.settings import KNOBS, OFF, Settings
 
@@ -29,8 +29,9 @@ def test_every_setting_is_used() -> None:
     texts = [path.read_text() for path in files - {ROOT / "checkpoint_io" / "settings.py"}]
     trees = (ast.parse(text) for text in texts if "settings." in text)
     attributes = (node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Attribute))
-    read = {node.attr for node in attributes if node.attr in KNOBS and ast.unparse(node.value).endswith("settings")}
-    assert KNOBS.keys() - read == set()
+    names = (KNOBS.keys() - {SECTIONS}) | {"section_timeouts"}
+    read = {node.attr for node in attributes if node.attr in names and ast.unparse(node.value).endswith("settings")}
+    assert names - read == set()
 
 
 def test_a_knob_is_completed_from_its_field() -> None:
@@ -131,7 +132,8 @@ def test_section_timeouts_are_merged_with_the_defaults(given: object, limits: st
     assert settings.rank_section_timeouts == limits
     assert settings.is_section_given("step")
     assert not settings.is_section_given("setup")
-    assert limits_of(limits)["step"] in (9.0, OFF)
+    assert settings.section_timeouts["step"] in (9.0, OFF)
+    assert settings.section_timeouts == {"setup": 600, "checkpointing": 420, **settings.given_section_timeouts}
 
 
 @pytest.mark.parametrize("given", [3, "", "step", "step=", "step=0", "step=-1", "a b=3", "=3", {}, {"step": True}, []])

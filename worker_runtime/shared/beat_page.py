@@ -31,7 +31,7 @@ from contextlib import suppress
 from time import monotonic_ns
 from typing import NamedTuple
 
-from ...protocol.config.knobs import LIMIT_NAME_BYTES, MAX_SECTIONS, limits_of
+from ...protocol.config.knobs import LIMIT_NAME_BYTES, MAX_SECTIONS
 from ...protocol.config.section_limits import shortest_timeout
 from ...protocol.host.syscalls import (
     F_ADD_SEALS,
@@ -414,7 +414,7 @@ class BeatPage:
         size changes, which alters the duration of the work.
         """
         words = self.words
-        sections = limits_of(settings.rank_section_timeouts)
+        sections = settings.section_timeouts
         table = b"".join(name.encode().ljust(LIMIT_NAME_BYTES, b"\0") for name in sections)
         new = memoryview(table.ljust(8 * (W_ENTRIES - W_NAMES), b"\0")).cast("q")
         if words[W_NAMES:W_ENTRIES] != new or words[W_WORLD] != world_size:

@@ -20,7 +20,6 @@ from math import exp, log
 from operator import attrgetter
 from statistics import median, median_high
 
-from ....protocol.config.knobs import limits_of
 from ....protocol.names import NO_ROUND, AgentName
 from ....protocol.reports.step_times import StepTimes
 from ....protocol.settings import Settings
@@ -351,7 +350,7 @@ def _describe(track: Track, stages: Mapping[int, list[Track]], settings: Setting
         healthy = (peer for peer in stages[track.newest.stage] if not peer.suspect)
         others = [time_breakdown(peer.last, peer.newest) for peer in islice(healthy, MAX_PEERS)]
         excess = exp(track.work) - exp(track.work - track.slower)
-        names = tuple(limits_of(settings.rank_section_timeouts))
+        names = tuple(settings.section_timeouts)
         track.cause = find_cause(time_breakdown(track.last, track.newest), others, excess, names)
     return Straggler(
         track.rank,

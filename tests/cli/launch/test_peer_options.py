@@ -16,7 +16,7 @@ import pytest
 from perdure.cli import configuration
 from perdure.cli.launch import run_command, torchrun_options
 from perdure.cli.options import Parser
-from perdure.protocol.config.knobs import OFF, limits_of
+from perdure.protocol.config.knobs import OFF
 from perdure.protocol.config.rules import ConfigurationError
 
 PARSER = Parser(allow_abbrev=False)
@@ -31,7 +31,7 @@ class Line:
         self.notes = torchrun_options.apply(self.args, environ)
         self.settings = configuration.load(self.args, environ, Path.cwd()).settings
         self.command = torchrun_options.command_of(self.args, environ)
-        self.sections = dict(limits_of(self.settings.rank_section_timeouts))
+        self.sections = dict(self.settings.section_timeouts)
 
 
 @pytest.fixture(autouse=True)

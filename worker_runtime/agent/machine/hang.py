@@ -36,7 +36,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from ....protocol.config.given_sections import has_total_limit
-from ....protocol.config.knobs import OFF, limits_of
+from ....protocol.config.knobs import OFF
 from ....protocol.config.section_limits import LearnedLimits, shortest_timeout
 from ....protocol.names import Slot
 from ....protocol.settings import Settings
@@ -209,7 +209,7 @@ class Limits:
         """The setting that limits the time outside of sections during warm-up, if it is longer than `outside_s`."""
         # Use the configured value, because a learned timeout describes the steps after warm-up.
         self.warm_up_outside_s: float = getattr(settings, self.warm_up_outside)
-        configured = limits_of(settings.rank_section_timeouts)
+        configured = settings.section_timeouts
         self.setup_limits_end = has_total_limit(settings, "setup")
         """`setup` limits the code after the training even while that executes Python."""
         self.activity_s = max(configured.get("setup", OFF), settings.soft_timeout)
@@ -221,7 +221,7 @@ class Limits:
         self.warm_up_s = settings.section_warmup_timeout
         self.first_heartbeat_s = settings.initial_rank_heartbeat_timeout
         self.heartbeat_s = settings.rank_heartbeat_timeout
-        self.sections = limits_of(settings.rank_section_timeouts)
+        self.sections = settings.section_timeouts
         self.setup_s = self.sections.get("setup", OFF)
         learned_sections = {name for name in configured if self.sections[name] != configured[name]}
         self.chosen_sections = learned_sections.union(filter(settings.is_section_given, configured))
