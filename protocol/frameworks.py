@@ -74,7 +74,7 @@ _SPECS = (
         modules=("transformers.trainer",),
         source_pattern=r"\Atrl\.scripts\.|\b(?:transformers|trl)\.\w*Trainer\b"
         r"|^[ \t]*from (?:\w*transformers|trl)\b[.\w]* import (?:\([^)]*|[^\n]*)Trainer\b",
-        exact_versions=("5.23", "5.27"),
+        exact_versions=("5.6", "5.23", "5.27"),
         rehearsal_adapters={"transformers.trainer": "TrainerRehearsal"},
     ),
     FrameworkSpec(name=LOOP, title="the loop", modules=("perdure.worker_runtime.training.loop.epochs",)),

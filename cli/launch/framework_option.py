@@ -52,24 +52,28 @@ def has_script_loop(command: Sequence[str], environ: Mapping[str, str]) -> bool:
 
 
 def _calls_loop(command: Sequence[str], environ: Mapping[str, str]) -> bool:
-    return calls_loop(_with_interpreter(command, environ), Path.cwd(), environ)
+    return calls_loop(with_interpreter(command, environ), Path.cwd(), environ)
 
 
 def _is_resilient(command: Sequence[str], environ: Mapping[str, str]) -> bool:
-    return calls_resilient(_with_interpreter(command, environ) or command, Path.cwd(), environ)
+    return calls_resilient(with_interpreter(command, environ) or command, Path.cwd(), environ)
 
 
 def suggestion(command: Sequence[str], environ: Mapping[str, str]) -> list[str]:
     """Return the line that recommends `--framework` for an unmodified script, if it uses a known framework."""
-    words = _with_interpreter(command, environ)
+    words = with_interpreter(command, environ)
     name = words and framework_in(words, Path.cwd(), environ)
+    return [recommendation(name)] if name else []
+
+
+def recommendation(framework: str) -> str:
     gain = "checkpoints, an exact resume and hang detection"
-    return [f"add --framework {name} to give this script {gain}, without editing it"] if name else []
+    return f"add --framework {framework} to give this script {gain}, without editing it"
 
 
 def attached(framework: str, command: Sequence[str], environ: Mapping[str, str]) -> list[str]:
     """Return `command` with the runner before its script. Raises ConfigurationError if it names no Python program."""
-    words = _with_interpreter(command, environ)
+    words = with_interpreter(command, environ)
     at = next((at for at, word in enumerate(words) if PYTHON.fullmatch(word)), len(words))
     interpreter, program = split_python_command(words[at:])
     if program[:1] in ([], ["-"]):
@@ -79,7 +83,7 @@ def attached(framework: str, command: Sequence[str], environ: Mapping[str, str])
     return [*words[:at], *with_runner(framework, interpreter, program)]
 
 
-def _with_interpreter(command: Sequence[str], environ: Mapping[str, str]) -> list[str]:
+def with_interpreter(command: Sequence[str], environ: Mapping[str, str]) -> list[str]:
     """Return `command` with an explicit interpreter, or nothing if it runs no Python. Wrappers such as `env` stay."""
     for at, word in enumerate(command):
         if PYTHON.fullmatch(word):

@@ -64,6 +64,14 @@ def framework_in(command: Sequence[str], cwd: Path, environ: Environ) -> str:
     return found[0] if _names_resilient(_Search(uses_framework), list(command), [cwd], environ) else ""
 
 
+def uses_accelerate(command: Sequence[str], cwd: Path, environ: Environ) -> bool:
+    """Whether the Python program in `command` seems to train with accelerate, or with a trainer that builds on it."""
+    search = _Search(re.compile(r"\bAccelerator\(").search)
+    if _names_resilient(search, list(command), [cwd], environ):
+        return True
+    return framework_in(command, cwd, environ) == "huggingface"
+
+
 def calls_loop(command: Sequence[str], cwd: Path, environ: Environ) -> bool:
     """Whether the Python program in `command`, or a module that it imports, uses `perdure.steps` or `epochs`."""
     return _names_resilient(_Search(_has_loop), list(command), [cwd], environ)

@@ -22,7 +22,7 @@ from ...worker_runtime.shared.environment_rules import check_environment, observ
 from .. import configuration, early_signals
 from ..options import Parser
 from ..printing import print_note
-from . import cluster_defaults, framework_option, joining, nested_launchers, torchrun_options
+from . import cluster_defaults, framework_option, front_ends, joining, nested_launchers, torchrun_options
 from .launch_registry import sibling_name
 from .launcher import AgentIdentity, add_job_arguments, find_place, find_run_dir
 from .peer_options import ignoring
@@ -67,8 +67,9 @@ def main(args: argparse.Namespace) -> int:
     try:
         joining.export_keys(args, os.environ)
         export_job_name(args.job, os.environ)
-        notes = torchrun_options.apply(args, os.environ)
-        command = torchrun_options.command_of(args, os.environ)
+        replacement, notes = front_ends.apply(args, os.environ)
+        notes += torchrun_options.apply(args, os.environ)
+        command = replacement or torchrun_options.command_of(args, os.environ)
         chosen = configuration.load(args, os.environ, Path.cwd())
         settings = chosen.settings
         place = find_place(os.environ, args.job, args.agents)
@@ -116,7 +117,7 @@ def main(args: argparse.Namespace) -> int:
         # Nodes that join by address may each have a table of their own, but must agree on the ID.
         place = replace(place, job=place.job if way.address else sibling_name(place.job, member.index))
         notes.append(f"the allocation has several jobs; this one is {place.job}, with the run directory {run_dir}")
-    for note in notes if order == 0 or place.alone else ():
+    for note in dict.fromkeys(notes) if order == 0 or place.alone else ():
         print_note("run", note)
     leads_step = member is not None and member.may_lead
     is_external = is_external or (member is not None and member.sibling.is_external and place.alone)

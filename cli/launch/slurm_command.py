@@ -20,7 +20,7 @@ from ...protocol.settings import KNOBS, Settings
 from .. import configuration
 from ..options import positive_integer
 from ..printing import UsageError, print_note
-from . import framework_option, job_paths, nested_launchers
+from . import framework_option, front_ends, job_paths, nested_launchers
 from .peer_options import refusal
 
 DERIVED_OPTIONS = {"--nodes": "--nodes N", "--signal": "--preempt-time TIME"}
@@ -135,6 +135,10 @@ def check_program(args: argparse.Namespace, program: list[str]) -> None:
     """Refuse now what `perdure run` would refuse after the wait in the queue, and suggest `--framework`."""
     launch = nested_launchers.Launch(args.own_words, args.nproc, args.nodes, 0, args.framework)
     nested_launchers.check(program, launch, os.environ)
+    for line in front_ends.check_batch_job(args, program, os.environ):
+        print_note("slurm", line)
+    if args.framework and front_ends.find(program):
+        return
     if not args.framework or program[0].endswith((".sh", "bash")):  # other programs may exist only on the nodes
         for line in framework_option.apply(args.framework, program, os.environ, is_unmodified=None)[2]:
             print_note("slurm", line)

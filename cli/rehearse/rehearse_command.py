@@ -13,7 +13,7 @@ import msgspec
 
 from ...protocol.config.rules import ConfigurationError, Violation
 from .. import configuration, early_signals
-from ..launch import framework_option, nested_launchers, torchrun_options
+from ..launch import framework_option, front_ends, nested_launchers, torchrun_options
 from ..launch.peer_options import refusal
 from ..launch.recognition import calls_resilient
 from ..printing import print_note
@@ -28,7 +28,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         *("--nproc", "--nproc-per-node"),
         type=torchrun_options.ranks,
-        default=1,
         metavar="N",
         help="Start N ranks on this node; gpu, cpu or auto starts one per device. (default: 1)",
     )
@@ -50,7 +49,9 @@ def main(args: argparse.Namespace) -> int:
     """Rehearse the script, print the result and return its exit code."""
     words = ["--", *args.program[args.program[:1] == ["--"] :]]
     program = argparse.Namespace(program=words, module=args.module, no_python=False, run_path=False)
-    command = torchrun_options.command_of(program, os.environ)
+    command, ranks = _without_front_end(torchrun_options.command_of(program, os.environ), args.framework)
+    if args.nproc is None:
+        args.nproc = ranks
     if not nested_launchers.find(command):
         command = framework_option.apply(args.framework, command, os.environ, is_unmodified=None)[0]
     if wrong := list(_violations(args, command)):
@@ -75,6 +76,20 @@ def main(args: argparse.Namespace) -> int:
             shutil.rmtree(scratch, ignore_errors=True)
     print(msgspec.json.format(msgspec.json.encode(report)).decode() if args.json else format_report(report))
     return EXIT_CODES[report.result]
+
+
+def _without_front_end(command: list[str], framework: str | None) -> tuple[list[str], int]:
+    """Return each rank's command and the default number of ranks, and set a front end's variables for all runs."""
+    front_end = front_ends.find(command)
+    if front_end is None:
+        for line in front_ends.unapplied_configuration(command, framework, os.environ):
+            print_note("rehearse", line)
+        return command, 1
+    launch = front_ends.record(front_end, os.environ, needs_runtime=True)
+    if launch.command is None:
+        return command, 1
+    os.environ.update(launch.variables)
+    return [*front_end.wrapper, *launch.command], front_ends.ranks_per_node(launch.placement)
 
 
 def _violations(args: argparse.Namespace, command: list[str]) -> Iterator[Violation]:

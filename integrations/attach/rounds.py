@@ -23,6 +23,7 @@ from ...worker_runtime.training.boundary.reuse import InitialWeights
 from ...worker_runtime.training.boundary.training import SCRIPT_TRAININGS, FrameworkRound, running
 from ...worker_runtime.training.job_requests import refuse_script
 from ...worker_runtime.training.runtime_notes import is_placeholder, restartable
+from .children import Children
 from .execs import Exec, ExecCarrier, refuse_in_round
 from .first_training import LOOP_CALL, Call, FirstTraining, call_with
 from .interface import TrainingMethod, UneditedScript
@@ -61,6 +62,7 @@ class _Script(UneditedScript):
         self._program = program
         self._carrier = carrier
         self._first = FirstTraining()
+        self._children = Children()
         self._stage = _Stage.OUTSIDE_TRAINING
         self._first_call = LOOP_CALL
         self._guarded: set[type] = set()
@@ -74,6 +76,7 @@ class _Script(UneditedScript):
         self._carrier.in_round = self._defer_exec
         with running(self.training):
             self._attach()
+            self._children.watch(self.training.patches)
             try:
                 self._program.run(self._spec.program_module)
             except SystemExit as exit:
@@ -85,6 +88,8 @@ class _Script(UneditedScript):
                 raise
             finally:
                 self.training.phases.resume_timeouts()
+                if not self.training.has_trained:
+                    self._children.refuse_port_conflict()
             self._end_script()
 
     def _defer_exec(self, call: Exec) -> NoReturn:

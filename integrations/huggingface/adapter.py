@@ -40,11 +40,11 @@ CHECKPOINT = "resume_from_checkpoint"
 RESUMED = "perdure"
 """Passed as the checkpoint's path, so that the trainer takes its branches for a resume."""
 
-TOTALS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step")
+TOTALS = ("_total_loss_scalar", "_globalstep_last_logged")
 """The attributes from which the trainer computes the logged losses and the result of `train`."""
 
-OPTIONAL_INTERNALS = ("_total_train_tokens",)
-"""The totals that TRL's trainers log."""
+OPTIONAL_INTERNALS = ("_initial_global_step", "_total_train_tokens")
+"""The totals that only newer versions of transformers have, or only TRL's trainers."""
 
 
 def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: Any) -> Main:

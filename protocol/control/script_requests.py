@@ -39,11 +39,14 @@ class RestartRequest(msgspec.Struct, frozen=True, tag="restart_request"):
 
     ends_job: End the job instead of restarting. Otherwise restart without the rank's node.
     is_refusal: perdure makes the request, and not the script.
+    if_printed: A regular expression for an error that shows the job's command to be wrong. The agent passes the
+        request on only if the rank's stderr has that error.
     """
 
     ends_job: bool
     reason: str
     is_refusal: bool = False
+    if_printed: str | None = None
 
 
 class OwnCheckpointsDeclared(msgspec.Struct, frozen=True, tag="own_checkpoints"):

@@ -73,7 +73,7 @@ HUGGINGFACE = Internals(
             *members(
                 "Trainer",
                 "_eval_dataloaders _evaluate _finalize_training _get_output_dir _globalstep_last_logged "
-                "_init_training_state _initial_global_step _load_rng_state _prepare_for_training _push_from_checkpoint "
+                "_init_training_state _load_rng_state _prepare_for_training _push_from_checkpoint "
                 "_run_epoch _save_checkpoint _total_loss_scalar _tr_loss get_batch_samples "
                 "get_total_train_batch_size set_initial_training_values",
             ),

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Installs each tests/integrations/packages/NAME.txt into build/packages/NAME, or only the sets that are named.
 # These sets are for the Python of .venv. The sets cuda/NAME are for build/cuda, and `install.sh cuda` installs all of them.
+# `install.sh release` installs the sets release/NAME, which only the release suite needs.
 # These packages stay out of both, because frameworks change their behaviour when they find one of them, and because
 # some are other versions of a package there. Each file lists all that its Python lacks, so pip never pulls another torch.
 set -euo pipefail
@@ -9,7 +10,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 lists=tests/integrations/packages
 case "$*" in
 "") mapfile -t names < <(basename -s .txt $lists/*.txt) ;;
-cuda) mapfile -t names < <(basename -s .txt $lists/cuda/*.txt | sed 's|^|cuda/|') ;;
+cuda | release) mapfile -t names < <(basename -s .txt $lists/"$1"/*.txt | sed "s|^|$1/|") ;;
 *) names=("$@") ;;
 esac
 

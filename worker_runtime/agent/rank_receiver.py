@@ -1,5 +1,6 @@
 """Receives the messages of an agent's ranks, and passes each to the state machine or on to the controller."""
 
+import re
 import time
 
 import trio
@@ -109,6 +110,8 @@ class RankReceiver:
                 self._forks.importing(
                     process.slot, process.generation, message, is_unmodified=machine.table.is_unmodified
                 )
+            case RestartRequest(if_printed=str(error)) if not re.search(error, process.stderr.text()):
+                pass
             case ModelHash() | HashedParameters():
                 context.link.send_unreliable(replace(message, slot=process.slot))
             case (

@@ -120,6 +120,12 @@ def refuse_script(reason: str) -> ScriptRefused:
     return ScriptRefused(reason)
 
 
+def refuse_command(reason: str, *, if_printed: str) -> None:
+    """End the job with code 78 if this rank's recent stderr matches the regular expression `if_printed`."""
+    reason = shortened(reason, USER_TEXT_LIMIT)
+    _send_if_supervised(RestartRequest(ends_job=True, reason=reason, is_refusal=True, if_printed=if_printed))
+
+
 def report_checkpoint(step: int, *, seconds: float | None = None, nbytes: int = 0) -> None:
     """Report a complete durable checkpoint that perdure did not write, for the log, the status and the metrics.
 

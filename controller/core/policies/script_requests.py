@@ -244,6 +244,9 @@ def on_restriction(job: JobState, event: RestartRestricted) -> None:
     agent = job.roster.agents.get(event.agent)
     if agent is None or job.phase in ENDING:
         return
+    if event.is_wrong_command:
+        job.end(ExitCode.USAGE, event.reason)
+        return
     if event.is_refusal:
         job.script.refusal = event.reason
         return

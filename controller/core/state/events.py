@@ -220,6 +220,7 @@ class RestartRestricted(msgspec.Struct, frozen=True, tag="restart_request"):
     ends_job: bool
     reason: str
     is_refusal: bool = False
+    is_wrong_command: bool = False
 
 
 class Tick(msgspec.Struct, frozen=True, tag="tick"):
@@ -285,7 +286,8 @@ def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:
         case messages.Unwritable():
             return DirectoriesUnwritable(agent, message.directories)
         case RestartRequest():
-            return RestartRestricted(agent, message.ends_job, message.reason, message.is_refusal)
+            is_wrong_command = message.if_printed is not None
+            return RestartRestricted(agent, message.ends_job, message.reason, message.is_refusal, is_wrong_command)
         case ScriptSettings():
             return ScriptConfigured(message.values, message.ignored, function=message.function)
         case messages.Heartbeat() if message.ranks:

@@ -97,12 +97,15 @@ def test_deepspeed(script, stage):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("version", ["4.57", "5.15"])
-def test_an_older_transformers(script, version):
+@pytest.mark.parametrize(
+    ("version", "level", "reason", "first_steps"),
+    [("4.57", "fallback", "transformers 4.57", [1, 5, 9]), ("5.15", "exact", "perdure's checkpoints", [1, 6, 10])],
+)
+def test_an_older_transformers(script, version, level, reason, first_steps):
     run = script(f"transformers-{version}", args={"save_total_limit": 2})
     job, first = run.survives()
-    assert_level(job, "fallback", f"transformers {version}")
-    assert first == [1, 5, 9]
+    assert_level(job, level, reason)
+    assert first == first_steps
     assert run.checkpoints() == [14], "no extra checkpoint remains"
 
 
