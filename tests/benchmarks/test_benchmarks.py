@@ -13,6 +13,7 @@ SCRIPTS = [
     "restart.py",
     "overhead.py",
     "step_cost.py",
+    "step_path.py",
     "standby.py",
     "scale.py",
     "report_bursts.py",
