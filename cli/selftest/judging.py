@@ -44,6 +44,10 @@ class CaseResult(msgspec.Struct):
     measurements: dict[str, float] = {}
     logs: str = ""
     """The run directory of a case that has failed."""
+    log_tail: list[str] = []
+    """The last lines of the job's log, if the case has failed."""
+    recovery_parts_s: dict[str, float] = {}
+    """In a default job, the stages from the detection of the fault to the end of the next step."""
 
 
 def judge_case(
@@ -62,18 +66,18 @@ def judge_case(
     recoveries = {each.round: each for each in events if each.event == "recovered" and each.round is not None}
     if end not in ready or first_round not in ready:
         extra = recoveries.get(end + 1 if first_round in ready else first_round + 1)
-        return extra and CaseResult(case.name, "fail", f"an unexpected fault ended a round: {_cause(extra)}")
+        return extra and unexpected_fault(case, extra)
     if end not in recoveries:
         return None
     before = ready[first_round]
     after = ready[end]
     own = [each.ranks for each in records if first_round <= _owning_round(each) < end]
-    replaced = _replaced(before, after)
+    replaced = replaced_ranks(before, after)
     expected = _expected_replacements(case, before)
     measurements = _measurements(case, own, [ready[index] for index in range(first_round, end + 1) if index in ready])
     problems = [
         *(f"rank {rank}: {text}" for ranks in own for rank, each in enumerate(ranks) for text in each.problems),
-        *_wrong_causes(case, len(before), [recoveries.get(index) for index in range(first_round + 1, end + 1)]),
+        *wrong_causes(case, len(before), [recoveries.get(index) for index in range(first_round + 1, end + 1)]),
         *_wrong_processes(case, replaced, expected, len(before), len(after)),
         *_special_problems(case, ready[0], measurements, [each for each in events if each.round == end - 1]),
     ]
@@ -92,12 +96,16 @@ def judge_case(
     )
 
 
+def unexpected_fault(case: SelftestCase, recovery: LoggedEvent) -> CaseResult:
+    return CaseResult(case.name, "fail", f"an unexpected fault ended a round: {_cause(recovery)}")
+
+
 def _owning_round(record: RoundRecord) -> int:
     """Return the round that a self-test record is about. A `ready` record verifies the previous round, if any."""
     return max(record.round - 1, 0) if record.stage == "ready" else record.round
 
 
-def _replaced(before: Sequence[RankObservation], after: Sequence[RankObservation]) -> set[int]:
+def replaced_ranks(before: Sequence[RankObservation], after: Sequence[RankObservation]) -> set[int]:
     alive = {(each.node, each.process) for each in after}
     return {rank for rank, each in enumerate(before) if (each.node, each.process) not in alive}
 
@@ -109,7 +117,7 @@ def _expected_replacements(case: SelftestCase, before: Sequence[RankObservation]
     return {victim} if case.fault in ("kill", "sticky") else set()
 
 
-def _wrong_causes(case: SelftestCase, world_size: int, recoveries: Sequence[LoggedEvent | None]) -> Iterator[str]:
+def wrong_causes(case: SelftestCase, world_size: int, recoveries: Sequence[LoggedEvent | None]) -> Iterator[str]:
     victim = case.victim(world_size)
     for number, logged in enumerate(recoveries, 1):
         fault = case.fault if number == case.rounds else "exception"

@@ -13,12 +13,14 @@ from ...protocol.run_files.verdict import JobEnd
 from ...worker_runtime.selftest.cases import SelftestCase, SelftestJob
 from ...worker_runtime.selftest.records import LOG_NAME, RECORDS_NAME, JsonLines, LoggedEvent, RoundRecord
 from ..trial_job import KILL_S
+from .default_judging import judge_default_case
 from .judging import CaseResult, judge_case
 from .node_job import START_S, STOP_S, NodeJob, NodePlace
 from .selection import next_job
 from .shared_directory import LeaderOrder, SelftestNode, SharedDirectory
 from .waiting import SelftestAborted, Waiter
 
+LOG_TAIL_LINES = 40
 DEPARTURE_S = 3.0
 """How long the leader waits for another node to report its exit, after a job has failed to start."""
 
@@ -41,6 +43,10 @@ class Leader:
     def nodes(self) -> list[SelftestNode]:
         return [self._joined[index] for index in sorted(self._joined)]
 
+    @property
+    def world_size(self) -> int:
+        return sum(node.nproc for node in self.nodes)
+
     def gather(self) -> None:
         """Wait for all nodes to join the self-test. Raises SelftestAborted on a timeout or if backends differ."""
 
@@ -61,7 +67,6 @@ class Leader:
         """Run self-test cases in order and yield the results. `show` gets progress lines. Raises SelftestAborted."""
         pending = list(cases)
         number = 0
-        world_size = sum(node.nproc for node in self.nodes)
         while pending:
             number += 1
             chosen = next_job(pending)
@@ -69,8 +74,8 @@ class Leader:
             names = tuple(each.name for each in chosen)
             job = SelftestJob(str(run_dir), self.nodes[0].backend, names, self._timeout_s, self._state_bytes)
             show(f"starting job {number}")
-            self._directory.publish(LeaderOrder(job, world_size))
-            with NodeJob(job, self._place, world_size) as running:
+            self._directory.publish(LeaderOrder(job, self.world_size))
+            with NodeJob(job, self._place, self.world_size) as running:
                 for result in self._watch(chosen, running, job):
                     del pending[0]
                     yield result
@@ -89,12 +94,15 @@ class Leader:
         run_dir = Path(job.run_dir)
         records = JsonLines(run_dir / RECORDS_NAME, RoundRecord)
         events = JsonLines(run_dir / LOG_NAME, LoggedEvent)
+        judge = judge_case
+        if cases[0].is_default_job:
+            judge = judge_default_case
 
         def poll(case: SelftestCase, first_round: int) -> CaseResult | None:
             self._require_all_nodes()
             has_ended = running.exit_code() is not None
             logged = events.read()
-            result = judge_case(case, first_round, records.read(), logged)
+            result = judge(case, first_round, records.read(), logged)
             return result or (CaseResult(case.name, "fail", _end_of(running, run_dir)) if has_ended else None)
 
         failure = self._waiter.until(lambda: poll(cases[0], 0) or records.read() or None, max(START_S, self._timeout_s))
@@ -120,10 +128,23 @@ class Leader:
                 result.detail = _end_of(running, run_dir)
             if result.status == "fail":
                 result.logs = job.run_dir
+                result.log_tail = _log_tail(events.read())
                 yield result
                 return
             yield result
             first_round += case.rounds
+
+
+def _log_tail(events: Sequence[LoggedEvent]) -> list[str]:
+    lines: list[str] = []
+    for event in events:
+        if event.level == "debug":
+            continue
+        source = event.event
+        if event.rank is not None:
+            source += f" (rank {event.rank})"
+        lines.append(f"{source}: {event.text}")
+    return lines[-LOG_TAIL_LINES:]
 
 
 def _end_of(running: NodeJob, run_dir: Path) -> str:

@@ -3,16 +3,18 @@
 import os
 import secrets
 import sys
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 
-from ...worker_runtime.selftest.cases import BY_NAME, MARK, SelftestJob
+from ...protocol.frameworks import LOOP
+from ...worker_runtime.selftest.cases import BY_NAME, MARK, SelftestCase, SelftestJob
+from ...worker_runtime.selftest.timeline import STANDBY_INTERVAL
 from ..configuration import PREFIX
 from ..trial_job import TrialJob
 
+DEFAULT_JOB = "perdure.worker_runtime.selftest.default_job"
 WORKLOAD = "perdure.worker_runtime.selftest.workload"
 
 KEPT_VARIABLES = ("PERDURE_NODE", "PERDURE_NODE_GROUP", "PERDURE_KEYS", "PERDURE_KEYS_FILE")
@@ -43,8 +45,17 @@ class NodeJob(TrialJob):
         run_dir = Path(job.run_dir)
         environment = {k: v for k, v in os.environ.items() if not k.startswith((PREFIX, "PET_")) or k in KEPT_VARIABLES}
         environment[MARK] = secrets.token_hex(8)
-        workload = [sys.executable, "-m", WORKLOAD, msgspec.json.encode(job).decode()]
-        arguments = [*_options(job, place, world_size), "--", *workload]
+        options = _common_options(run_dir, place)
+        first_case = BY_NAME[job.cases[0]]
+        if first_case.is_default_job:
+            module = DEFAULT_JOB
+            options |= _default_job_options(first_case, world_size)
+            environment["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8"  # torch's deterministic mode requires it
+        else:
+            module = WORKLOAD
+            options |= _in_process_options(job, world_size)
+        flags = [f"--{name}={value}" for name, value in options.items()]
+        arguments = [*flags, "--", sys.executable, "-m", module, msgspec.json.encode(job).decode()]
         output = run_dir.with_name(f"{run_dir.name}.node-{place.index}.log")
         super().__init__(arguments, environment, mark=MARK, output=output, cwd=run_dir.parent, stop_s=STOP_S)
 
@@ -53,10 +64,8 @@ class NodeJob(TrialJob):
         return " | ".join(line.strip() for line in self.output.read_text(errors="replace").splitlines()[-3:])
 
 
-def _options(job: SelftestJob, place: NodePlace, world_size: int) -> Iterator[str]:
-    limit_s = job.timeout_s
-    run_dir = Path(job.run_dir)
-    options = {
+def _common_options(run_dir: Path, place: NodePlace) -> dict[str, object]:
+    return {
         "job": f"{run_dir.parent.name}-{run_dir.name}",
         "run-dir": run_dir,
         "agents": place.nodes,
@@ -64,6 +73,20 @@ def _options(job: SelftestJob, place: NodePlace, world_size: int) -> Iterator[st
         "nproc": place.nproc,
         "save": run_dir / "checkpoints",
         "most-recent-k": 2,
+    }
+
+
+def _default_job_options(case: SelftestCase, world_size: int) -> dict[str, object]:
+    # The job ends before its first periodic checkpoint, so only a rescue or a standby checkpoint can keep its steps.
+    options: dict[str, object] = {"framework": LOOP, "save-interval": 500, "min-world-size": world_size}
+    if not case.has_replicas(world_size):
+        options["standby-interval"] = STANDBY_INTERVAL
+    return options
+
+
+def _in_process_options(job: SelftestJob, world_size: int) -> dict[str, object]:
+    limit_s = job.timeout_s
+    return {
         "on-busy": "wait",
         "granularity": "rank",
         "min-world-size": 1 if "node-loss" in job.cases else world_size,
@@ -80,4 +103,3 @@ def _options(job: SelftestJob, place: NodePlace, world_size: int) -> Iterator[st
         "replica-check-interval": "off",
         "preempt-time": 0,
     }
-    yield from (f"--{name}={value}" for name, value in options.items())

@@ -1,10 +1,11 @@
 """The report of a self-test: JSON for bug reports, and a table for the terminal. Pure."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from ...protocol.host.text import size
 from ...worker_runtime.selftest.cases import BY_NAME, DEFAULT_STATE_BYTES
 from .advice import TimeoutAdvice
 from .judging import CaseResult
@@ -49,6 +50,34 @@ def row(result: CaseResult) -> str:
     survivors = "-" if result.survivors is None else f"{result.survivors} of {result.world_size}"
     cells = f"{result.name:<{_NAME_WIDTH}}  {result.status.upper():<6}  {recovery:>9}  {survivors:<9}"
     return f"{cells}  {' '.join(result.detail.split())}".rstrip()
+
+
+def figures(results: Sequence[CaseResult]) -> Iterator[str]:
+    """Yield the lines with the costs of the default jobs, and with the parts of their recoveries."""
+    measured = [result for result in results if result.recovery_parts_s]
+    if not measured:
+        return
+    yield ""
+    by_parallelism = {BY_NAME[result.name].scenario: result.measurements for result in measured}
+    for parallelism, numbers in by_parallelism.items():
+        yield from _costs(parallelism, numbers)
+    yield ""
+    columns = [f"{name:>6}" for name in (*measured[0].recovery_parts_s, "total")]
+    yield "  ".join([f"{'seconds to recover':<{_NAME_WIDTH}}", *columns])
+    for result in measured:
+        parts = result.recovery_parts_s.values()
+        cells = [f"{seconds:{len(column)}.2f}" for seconds, column in zip((*parts, sum(parts)), columns, strict=True)]
+        yield "  ".join([f"{result.name:<{_NAME_WIDTH}}", *cells])
+
+
+def _costs(parallelism: str, numbers: dict[str, float]) -> Iterator[str]:
+    conditions = f"{parallelism.upper()} with {size(int(numbers['state_bytes']))} of state per rank"
+    if "gpu_memory_percent" in numbers:
+        conditions += f" and {numbers['gpu_memory_percent']:.0f} % of the GPU's memory in use"
+    yield f"{conditions}:"
+    yield f"  perdure's loop adds {numbers['step_cost_ms']:.1f} ms to a step of {numbers['plain_step_ms']:.1f} ms"
+    if "standby_stall_ms" in numbers:
+        yield f"  a standby checkpoint stalls the training for {numbers['standby_stall_ms']:.1f} ms"
 
 
 def summary(results: Sequence[CaseResult], duration_s: float) -> str:

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
+from itertools import takewhile
 
 from ...worker_runtime.selftest.cases import BY_NAME, CASES, SelftestCase
 from ..options import nearest
@@ -18,16 +19,20 @@ def select(patterns: Sequence[str]) -> list[SelftestCase]:
     return [case for case in CASES if any(fnmatchcase(case.name, pattern) for pattern in patterns)]
 
 
-def skip_reason(case: SelftestCase, patterns: Sequence[str], backend: str, nodes: int) -> str:
+def skip_reason(case: SelftestCase, patterns: Sequence[str], backend: str, nodes: int, ranks: int) -> str:
     """Return why the self-test must skip `case`, or an empty string if it is to run."""
     if case.needs_gpu and backend != "nccl":
         return "needs GPUs and NCCL"
     if case.fault == "node-loss" and nodes < 2:
         return "needs two nodes or more"
+    if ranks < 2 and not case.is_default_job:
+        return "needs two ranks or more"
     return "" if case.name in patterns else case.optional
 
 
 def next_job(pending: Sequence[SelftestCase]) -> list[SelftestCase]:
     """Return the leading self-test cases of `pending` that can share one job."""
+    if pending[0].is_default_job:
+        return list(takewhile(lambda case: case.scenario == pending[0].scenario, pending))
     shared = next((index for index, case in enumerate(pending) if case.own_job), len(pending))
     return list(pending[: max(shared, 1)])

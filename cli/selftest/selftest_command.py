@@ -25,7 +25,7 @@ from .advice import advise
 from .judging import CaseResult
 from .leader import Leader
 from .node_job import START_S, NodeJob, NodePlace
-from .report import FORMAT_VERSION, HEADER, SelftestReport, row, summary
+from .report import FORMAT_VERSION, HEADER, SelftestReport, figures, row, summary
 from .selection import select, skip_reason
 from .shared_directory import DEFAULT_PARENT, LeaderOrder, SelftestNode, SharedDirectory
 from .waiting import SelftestAborted, SelftestInterrupted, Waiter
@@ -58,7 +58,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add("--cases", default="*", metavar="NAMES", help="Run the test cases that match patterns such as 'kill-*,leaks'.")
     add("--list", action="store_true", help="Print the names of the selected test cases and exit.")
-    add("--timeout", type=float, default=120.0, metavar="SECONDS", help="Timeout per test case. (default: 120)")
+    add(
+        "--timeout",
+        type=float,
+        default=120.0,
+        metavar="SECONDS",
+        help="Timeout per test case; longer cases get a multiple. (default: 120)",
+    )
     add(
         "--state-size",
         type=state_size,
@@ -127,12 +133,12 @@ def _check(args: argparse.Namespace, place: NodePlace, backend: str, cases: Sequ
     """Raise UsageError if the options do not describe a self-test that can run."""
     if not 0 <= place.index < place.nodes:
         raise UsageError(f"--nnodes {place.nodes}: give at least 1 node, and each a --node-rank below that, from 0")
-    if place.nproc < 1 or place.nproc * place.nodes < 2:
-        fix = "raise --nproc" if backend == "gloo" else "use two GPUs or two nodes, or pass --backend gloo"
-        raise UsageError(f"{counted(place.nproc * place.nodes, 'rank')} cannot survive a fault; 2 are needed: {fix}")
+    if place.nproc < 1:
+        raise UsageError(f"--nproc {place.nproc}: give at least 1 rank")
     if not MIN_TIMEOUT_S <= args.timeout <= MAX_TIMEOUT_S:
         raise UsageError(f"--timeout {args.timeout:g}: give between {MIN_TIMEOUT_S:g} and {MAX_TIMEOUT_S:g} seconds")
-    reasons = [skip_reason(case, args.cases.split(","), backend, place.nodes) for case in cases]
+    world_size = place.nproc * place.nodes
+    reasons = [skip_reason(case, args.cases.split(","), backend, place.nodes, world_size) for case in cases]
     if all(reasons):
         raise UsageError(f"--cases {args.cases}: none of them can run here ({reasons[0]}); select others")
     if place.index == 0 and (args.report.is_dir() or not os.access(args.report.parent, os.W_OK)):
@@ -146,6 +152,8 @@ def _check_state_size(args: argparse.Namespace, place: NodePlace, cases: Sequenc
     given = f"--state-size {size(args.state_size)}"
     if all(case.scenario != "checkpoint" for case in cases):
         raise UsageError(f"{given} applies to the case checkpoint: add it to --cases")
+    if place.nproc * place.nodes < 2:
+        raise UsageError(f"{given} applies to the case checkpoint, which needs two ranks: add a rank, or leave it out")
     parent = next(each for each in _directory(args, place).parents if os.path.exists(each))
     needed = STORED_CHECKPOINTS * args.state_size * place.nproc * place.nodes
     space = shutil.disk_usage(parent)
@@ -185,7 +193,8 @@ def _lead(
         report = _run_cases(args, cases, leader, backend)
         code = ExitCode.COMPLETED if report.passed else ExitCode.FAILED
         keep_logs = not report.passed
-        print("", HEADER, *map(row, report.cases), "", summary(report.cases, report.duration_s), sep="\n")
+        print("", HEADER, *map(row, report.cases), *figures(report.cases), sep="\n")
+        print("", summary(report.cases, report.duration_s), sep="\n")
         if report.timeouts:
             hint = "" if args.state_size else " (pass --state-size for those of checkpoints)"
             print(f"timeouts that follow from these measurements{hint}:", *report.timeouts, sep="\n  ")
@@ -215,10 +224,10 @@ def _run_cases(args: argparse.Namespace, cases: Sequence[SelftestCase], leader: 
     try:
         leader.gather()
         for case in cases:
-            if reason := skip_reason(case, args.cases.split(","), backend, len(leader.nodes)):
+            if reason := skip_reason(case, args.cases.split(","), backend, len(leader.nodes), leader.world_size):
                 results[case.name] = CaseResult(case.name, "skip", reason)
         pending = [case for case in cases if case.name not in results]
-        size = f"{sum(node.nproc for node in leader.nodes)} ranks on {counted(len(leader.nodes), 'node')}"
+        size = f"{counted(leader.world_size, 'rank')} on {counted(len(leader.nodes), 'node')}"
         show(f"{counted(len(pending), 'case')} with {backend}, {size}")
         for number, result in enumerate(leader.run(pending, show), 1):
             results[result.name] = result

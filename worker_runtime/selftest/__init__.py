@@ -1,4 +1,5 @@
-"""The training program that `perdure selftest` runs as a real job, and the faults that it injects into itself.
+"""The training programs that `perdure selftest` runs as real jobs, and the faults that they inject into themselves.
 
-`cases.py` and `records.py` are shared with the command (`cli/selftest`) and do not import torch.
+`default_job.py` is a script with perdure's loop, and `workload.py` a resilient function that restarts in process.
+`cases.py`, `records.py` and `timeline.py` are shared with the command (`cli/selftest`) and do not import torch.
 """

@@ -1,7 +1,7 @@
 """The cases of `perdure selftest`, and how they map to the rounds of a job. Pure.
 
 One job runs many cases. Every round ends with an injected fault, so the round's index tells each rank, including a
-replacement process, what to do. A case is verified at the start of the round that follows its last one.
+replacement process, what to do. A case is verified in the round that follows its last one.
 """
 
 from collections.abc import Sequence
@@ -12,6 +12,8 @@ import msgspec
 
 InjectedKind = Literal["exception", "kill", "hang", "sticky", "oom", "node-loss"]
 
+PARALLELISMS = ("ddp", "fsdp2")
+"""The scenarios of `default_job.py`. Each needs a job of its own, because a script has only one loop."""
 LEAK_ROUNDS = 20
 DEFAULT_STATE_BYTES = 32 << 20
 """Small enough for any machine. It checks that checkpoints are correct, and is too small to predict their speed."""
@@ -27,14 +29,14 @@ class SelftestCase:
 
     Attributes:
         name: The name for `--cases`.
-        scenario: What the ranks do, as a key of `scenarios.SCENARIOS`.
+        scenario: What the ranks do, as a key of `scenarios.SCENARIOS` or one of `PARALLELISMS`.
         fault: What ends the last round. Earlier rounds end with an exception.
         rounds: The number of rounds that the case takes.
         hits_rank_0: The fault hits rank 0, which hosts the store, instead of the last rank.
         needs_gpu: The case does not apply to gloo.
         may_replace: perdure is allowed to recover by replacing healthy processes.
         own_job: The case changes the job so that no other case can follow it.
-        optional: Why the case runs only when it is selected by its full name; empty for a default case.
+        optional: Why the case runs only when it is selected by its full name; empty for any other case.
     """
 
     name: str
@@ -47,6 +49,14 @@ class SelftestCase:
     own_job: bool = False
     optional: str = ""
 
+    @property
+    def is_default_job(self) -> bool:
+        return self.scenario in PARALLELISMS
+
+    def has_replicas(self, world_size: int) -> bool:
+        """Return whether a default job can rescue a dead rank's state. Otherwise it needs a standby checkpoint."""
+        return self.scenario == "ddp" and world_size > 1
+
     def victim(self, world_size: int) -> int:
         """Return the rank into which this self-test case injects its fault."""
         return 0 if self.hits_rank_0 else world_size - 1
@@ -56,6 +66,10 @@ _FAULTS: tuple[InjectedKind, ...] = ("exception", "kill", "hang")
 _PLACES = ("item", "backward", "barrier", "save")
 
 CASES = (
+    SelftestCase("default-ddp-kill", "ddp", "kill"),
+    SelftestCase("default-ddp-sticky", "ddp", "sticky", hits_rank_0=True, needs_gpu=True),
+    SelftestCase("default-fsdp2-kill", "fsdp2", "kill", hits_rank_0=True),
+    SelftestCase("default-fsdp2-sticky", "fsdp2", "sticky", needs_gpu=True),
     SelftestCase("environment", "environment"),
     SelftestCase("devices", "devices", needs_gpu=True),
     SelftestCase("checkpoint", "checkpoint"),
@@ -78,7 +92,7 @@ CASES = (
         rounds=LEAK_ROUNDS,
         needs_gpu=True,
         own_job=True,
-        optional="perdure turns NVLS off; to test it, pass --cases leaks-nvls",
+        optional="restarts in process turn NVLS off; to test them with it, pass --cases leaks-nvls",
     ),
 )
 BY_NAME = {case.name: case for case in CASES}
@@ -102,6 +116,8 @@ class SelftestJob(msgspec.Struct, frozen=True):
 
     def limit_s(self, case: SelftestCase) -> float:
         """Return the time limit of `case`. The `checkpoint` case writes the state three times and reads it once."""
+        if case.is_default_job:  # perdure's default timeouts should expire first, because they name the blocked rank
+            return 2 * self.timeout_s
         return self.timeout_s * max(1, case.rounds / 5) + (4 * self.transfer_s if case.scenario == "checkpoint" else 0)
 
 

@@ -10,6 +10,14 @@ LOG_NAME = "perdure.jsonl"
 
 T = TypeVar("T")
 
+Stage = Literal["ready", "armed", "trained"]
+"""When the ranks report.
+
+ready: A collective has worked, and the previous case is verified.
+armed: The fault is about to happen.
+trained: The default job has reached the compared step of its round.
+"""
+
 
 class RankObservation(msgspec.Struct):
     """The problems and measurements that one rank of a self-test has collected since its last report."""
@@ -20,14 +28,19 @@ class RankObservation(msgspec.Struct):
     problems: list[str] = []
     numbers: dict[str, float] = {}
     facts: dict[str, str] = {}
+    resumed_step: int | None = None
+    """The step after which the default job's loop has begun."""
+    digest: str | None = None
+    """The hash of the default job's state before the compared step of this round."""
+    reference_digests: list[str] = []
+    """In round 0, the `digest` that each round must reach."""
 
 
 class RoundRecord(msgspec.Struct, frozen=True):
     """One self-test report of all ranks, in rank order. Rank 0 appends it to `RECORDS_NAME` in the run directory."""
 
     round: int
-    stage: Literal["ready", "armed"]
-    """`ready`: a collective has worked and the previous case is verified. `armed`: the fault is about to happen."""
+    stage: Stage
     ranks: list[RankObservation]
 
 
@@ -42,6 +55,8 @@ class LoggedEvent(msgspec.Struct, frozen=True):
     ranks: list[int] | int = 0
     step: int | None = None
     phases: dict[str, float | None] = {}
+    level: str = "info"
+    result: str | None = None
 
 
 class JsonLines(Generic[T]):

@@ -19,8 +19,10 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from ..agent.processes.tree import read_entry
+from .faults import POLL_S
+from .ranks import dist
 from .saved_state import SavedState
-from .trial import POLL_S, STEPS_PER_ROUND, Trial, dist
+from .trial import STEPS_PER_ROUND, Trial
 
 Blocking = Callable[[], object]
 

@@ -1,25 +1,17 @@
 """One round of a self-test on one rank: its process group, its reports, and the fault that ends it."""
 
-import os
-import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Literal, NoReturn
+from typing import NoReturn
 
-import msgspec
 import torch
-import torch.distributed
 
-from ...checkpoint_io.state.signed_store import sign_from_environment
-from ...protocol.host.process_id import this_process
-from ..agent.processes import tree
 from ..rank.round import Round
-from .cases import MARK, InjectedKind, SelftestCase, SelftestJob
-from .records import LOG_NAME, RECORDS_NAME, JsonLines, LoggedEvent, RankObservation, RoundRecord
-
-dist: Any = torch.distributed
-"""torch.distributed is not fully typed."""
+from .cases import SelftestCase, SelftestJob
+from .faults import idle, inject
+from .ranks import dist, new_observation, publish, select_device
+from .records import LOG_NAME, JsonLines, LoggedEvent, Stage
 
 STEPS_PER_ROUND = 100_000
 """Step numbers grow from round to round, so that every round counts as progress."""
@@ -27,28 +19,18 @@ STEPS_PER_ROUND = 100_000
 HEAD_START_S = 0.2
 """The faulty rank waits this long, so that the other ranks are blocked in their operation when the fault happens."""
 
-POLL_S = 0.02
-
-
-class SelftestFault(RuntimeError):
-    """Raised on purpose by `perdure selftest`."""
-
 
 class Trial:
     def __init__(self, round: Round, job: SelftestJob) -> None:
         self.round = round
         self.job = job
         self.on_gpu = job.backend == "nccl"
-        self.device = torch.device("cpu")
         self.is_last_rank = round.rank == round.world_size - 1
         self.step = round.index * STEPS_PER_ROUND
-        self.found = _new_observation()
+        self.found = new_observation()
         self._log = JsonLines(Path(job.run_dir, LOG_NAME), LoggedEvent)
         round.ping(self.step)
-        if self.on_gpu:
-            # Slurm may show each task only its own GPU.
-            self.device = torch.device("cuda", round.local_rank % max(torch.cuda.device_count(), 1))
-            torch.cuda.set_device(self.device)
+        self.device = select_device(round, job)
 
     def init_group(self, *, eager: bool = False) -> None:
         """Create the default process group. NCCL connects in the first collective, unless `eager`."""
@@ -92,18 +74,9 @@ class Trial:
             if outcome := self.sum(1.0 if found else -1.0 if late else 0.0):
                 return outcome > 0
 
-    def report(self, stage: Literal["ready", "armed"]) -> None:
-        """Record the observations of all ranks. This is a barrier through the store, independent of the backend."""
-        store = sign_from_environment(dist.PrefixStore(f"selftest/{stage}", dist.distributed_c10d._get_default_store()))
-        store.set(str(self.round.rank), msgspec.json.encode(self.found))
-        self.found = _new_observation()
-        if self.round.rank == 0:
-            encoded = (store.get(str(rank)) for rank in range(self.round.world_size))
-            ranks = [msgspec.json.decode(each, type=RankObservation) for each in encoded]
-            with open(Path(self.job.run_dir, RECORDS_NAME), "ab") as file:
-                file.write(msgspec.json.encode(RoundRecord(self.round.index, stage, ranks)) + b"\n")
-            store.set("written", b"")
-        store.get("written")
+    def report(self, stage: Stage) -> None:
+        publish(self.round, self.job, stage, self.found)
+        self.found = new_observation()
 
     def fail(self, case: SelftestCase, operation: Callable[[], object]) -> NoReturn:
         """Inject the fault of `case` on one rank while all others are blocked in `operation`."""
@@ -116,34 +89,7 @@ class Trial:
         with self.round.section("hang" if case.fault == "hang" and (is_victim or is_connected) else "case"):
             if is_victim:
                 time.sleep(HEAD_START_S)
-                self._inject(case.fault)
+                inject(case.fault, self.device)
             else:
                 operation()
-            _idle()  # an aborted NCCL operation returns before the interrupt arrives
-
-    def _inject(self, fault: InjectedKind) -> None:
-        match fault:
-            case "exception":
-                raise SelftestFault("injected")
-            case "kill":
-                os.kill(os.getpid(), signal.SIGKILL)
-            case "hang":
-                _idle()
-            case "oom":
-                torch.empty(1 << 46, dtype=torch.uint8, device=self.device)
-            case "sticky":  # an index out of range trips a device-side assertion, which ruins the CUDA context
-                torch.zeros(1, device=self.device)[torch.full((1,), 7, device=self.device)].item()
-            case "node-loss":
-                tree.kill_all(lambda: tree.marked((f"{MARK}={os.environ[MARK]}".encode(),)))
-                os.kill(os.getpid(), signal.SIGKILL)
-        raise RuntimeError(f"the fault {fault!r} had no effect")
-
-
-def _idle() -> NoReturn:
-    while True:
-        time.sleep(POLL_S)
-
-
-def _new_observation() -> RankObservation:
-    node = os.environ.get("PERDURE_SLOT", "").rpartition("/")[0]
-    return RankObservation(msgspec.json.encode(this_process()).decode(), node)
+            idle()  # an aborted NCCL operation returns before the interrupt arrives

@@ -1,4 +1,4 @@
-"""The program that every rank of a self-test runs: `python -m perdure.worker_runtime.selftest.workload JOB_JSON`."""
+"""The program of the self-test's cases that restart in process. Its only argument is the `SelftestJob`, in JSON."""
 
 import os
 import sys
@@ -6,21 +6,17 @@ import time
 from collections.abc import Generator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
-from typing import Any
 
 import msgspec
 import torch
 
 from ..rank.entry import resilient
 from ..rank.round import Round
-from ..results.device import kind_of, name_of
 from ..shared.environment_rules import NVLS
 from .cases import SelftestJob, schedule
+from .ranks import describe_rank, dist
 from .scenarios import BEFORE_GROUP, SCENARIOS, VERIFICATIONS
-from .trial import Trial, dist
-
-VARIABLES = ("NCCL_", "TORCH_NCCL_", "TORCH_CPP_", "TORCH_FR_", "GLOO_", "CUDA_VISIBLE_DEVICES")
-"""Prefixes of the environment variables whose effective values go into the report."""
+from .trial import Trial
 
 
 @resilient
@@ -69,15 +65,7 @@ def _connect(trial: Trial, began: float) -> None:
         free, capacity = torch.cuda.mem_get_info(trial.device)
         numbers["MiB of device memory"] = (capacity - free) >> 20
     if trial.round.index == 0:
-        trial.found.facts = _facts(trial)
-
-
-def _facts(trial: Trial) -> dict[str, str]:
-    facts = {"torch": str(torch.__version__), "device": name_of(trial.device), "device type": kind_of(trial.device)}
-    if trial.on_gpu:
-        cuda: Any = torch.cuda
-        facts |= {"CUDA": str(torch.version.cuda), "NCCL": ".".join(map(str, cuda.nccl.version()))}
-    return facts | {name: value for name, value in sorted(os.environ.items()) if name.startswith(VARIABLES)}
+        trial.found.facts = describe_rank(trial.device)
 
 
 if __name__ == "__main__":
