@@ -20,6 +20,10 @@ MAX_ATTEMPTS = 10
 TRIAL_S = 20.0
 """Timeout for checking one directory."""
 
+BUCKET_ADVICE = "if this is a mounted bucket, give `save` its URL instead, such as s3://BUCKET/PATH"
+UNSUPPORTED = (errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM)
+"""The errors of a mount that cannot rename or delete even a file, such as Mountpoint for S3."""
+
 _running: set[threading.Thread] = set()
 """Threads that `within` is currently waiting for."""
 
@@ -60,7 +64,7 @@ def check_writable(directory: Path, *, commits: bool = True) -> str:
     With `commits`, also rename a directory that holds a file, as a commit does. Some bucket mounts rename only files.
     """
     for _ in range(MAX_ATTEMPTS):
-        result = _try_once(directory)
+        result = _try_once(directory, commits=commits)
         if result == "" and commits:
             result = _try_commit(directory)
         if result is not None:
@@ -68,7 +72,7 @@ def check_writable(directory: Path, *, commits: bool = True) -> str:
     return f"cannot keep a file in {directory}: another process keeps deleting it"
 
 
-def _try_once(directory: Path) -> str | None:
+def _try_once(directory: Path, *, commits: bool) -> str | None:
     """Make one attempt of `check_writable`. Return None if the file vanished, probably in another node's cleanup."""
     content = secrets.token_bytes(TRIAL_BYTES)
     first, second = (directory / f"{TRIAL}{secrets.token_hex(8)}" for _ in range(2))
@@ -94,7 +98,10 @@ def _try_once(directory: Path) -> str | None:
             remove_file(leftover)
         if written and isinstance(error, FileNotFoundError):
             return None
-        return problem_of(f"cannot {operation}: {error.strerror or error}", error)
+        message = f"cannot {operation}: {error.strerror or error}"
+        if commits and error.errno in UNSUPPORTED:
+            message += f" ({BUCKET_ADVICE})"
+        return problem_of(message, error)
     return ""
 
 
@@ -109,7 +116,7 @@ def _try_commit(directory: Path) -> str | None:
         if error.errno in (errno.ENOENT, errno.ESTALE):
             return None
         what = f"cannot create and rename a directory in {directory}, which commits a checkpoint"
-        return problem_of(f"{what}: {error.strerror or error} (a mounted bucket needs a hierarchical namespace)", error)
+        return problem_of(f"{what}: {error.strerror or error} ({BUCKET_ADVICE})", error)
     finally:
         delete_tree(first)
         delete_tree(second)

@@ -51,6 +51,15 @@ def test_a_check_that_hangs_is_abandoned() -> None:
     assert within(60.0, lambda: "result", "late") == "result"
 
 
+def test_a_mount_without_renames_gets_the_advice_to_use_a_url(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def rename(old: Path, new: Path) -> None:
+        raise OSError(errno.ENOSYS, "Function not implemented")
+
+    monkeypatch.setattr(os, "rename", rename)
+    assert "s3://" in check_writable(tmp_path)
+    assert "s3://" not in check_writable(tmp_path, commits=False)
+
+
 def test_a_mount_that_renames_only_files_takes_no_checkpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def rename(old: Path, new: Path) -> None:
         if old.is_dir() and os.listdir(old):
@@ -59,5 +68,6 @@ def test_a_mount_that_renames_only_files_takes_no_checkpoints(tmp_path: Path, mo
 
     monkeypatch.setattr(os, "rename", rename)
     assert "rename a directory" in check_writable(tmp_path)
+    assert "s3://" in check_writable(tmp_path)
     assert check_writable(tmp_path, commits=False) == ""
     assert list(tmp_path.iterdir()) == []
