@@ -75,7 +75,8 @@ def _costs(parallelism: str, numbers: dict[str, float]) -> Iterator[str]:
     if "gpu_memory_percent" in numbers:
         conditions += f" and {numbers['gpu_memory_percent']:.0f} % of the GPU's memory in use"
     yield f"{conditions}:"
-    yield f"  perdure's loop adds {numbers['step_cost_ms']:.1f} ms to a step of {numbers['plain_step_ms']:.1f} ms"
+    times = f"{numbers['plain_step_ms']:.1f} ms in a plain loop, and {numbers['step_ms']:.1f} ms in perdure's"
+    yield f"  a step takes {times} ({numbers['step_cost_ms']:+.1f} ms)"
     if "standby_stall_ms" in numbers:
         yield f"  a standby checkpoint stalls the training for {numbers['standby_stall_ms']:.1f} ms"
 

@@ -54,6 +54,7 @@ def selftest(start, work, gpus):  # noqa: F811
     return run
 
 
+@pytest.mark.release
 @pytest.mark.gpus(3)
 def test_the_selftest_survives_faults_and_a_lost_node(selftest):
     report = selftest("--cases=devices,kill-rank0-save,hang-backward,node-loss", nodes=3, nproc=1)
@@ -63,7 +64,14 @@ def test_the_selftest_survives_faults_and_a_lost_node(selftest):
 
 @pytest.mark.newest
 def test_the_whole_selftest_passes_with_the_newest_torch(selftest):
-    selftest(nodes=2, nproc=1)
+    cases = selftest(nodes=2, nproc=1)["cases"]
+    assert cases["default-ddp-sticky"]["detail"] == "same bits after the rescue of step 38"
+    sharded = cases["default-fsdp2-sticky"]
+    assert sharded["detail"] == "same bits after the standby of step 36"
+    assert sharded["measurements"]["gpu_memory_percent"] > 75
+    assert {"step_cost_ms", "standby_stall_ms"} <= sharded["measurements"].keys()
+    assert sum(sharded["recovery_parts_s"].values()) > sharded["recovery_s"]
+    assert (sharded["survivors"], cases["node-loss"]["survivors"]) == (0, 1)
 
 
 @pytest.mark.release

@@ -10,15 +10,21 @@ def test_cases_run_in_their_own_order_and_once():
     assert [each.name for each in select(["leaks", "kill-i*", "kill-item"])] == ["kill-item", "leaks"]
 
 
-def test_all_default_cases_but_the_loss_of_a_node_share_one_job():
-    cases = [each for each in CASES if not skip_reason(each, ["*"], "nccl", nodes=2)]
-    assert next_job(cases) == cases[:-1]
+def test_a_single_gpu_runs_the_default_jobs():
+    assert [case for case in CASES if not skip_reason(case, ["*"], "nccl", nodes=1, ranks=1)] == select(["default-*"])
+
+
+def test_the_default_jobs_come_first_and_all_other_cases_but_the_loss_of_a_node_share_one_job():
+    cases = [case for case in CASES if not skip_reason(case, ["*"], "nccl", nodes=2, ranks=2)]
+    assert next_job(cases) == select(["default-ddp-*"])
+    assert next_job(cases[2:]) == select(["default-fsdp2-*"])
+    assert next_job(cases[4:]) == cases[4:-1]
     assert next_job(cases[-1:]) == [BY_NAME["node-loss"]]
 
 
 def test_an_optional_case_runs_only_by_its_full_name():
-    assert skip_reason(BY_NAME["leaks-nvls"], ["leaks*"], "nccl", nodes=1)
-    assert not skip_reason(BY_NAME["leaks-nvls"], ["leaks-nvls"], "nccl", nodes=1)
+    assert skip_reason(BY_NAME["leaks-nvls"], ["leaks*"], "nccl", nodes=1, ranks=2)
+    assert not skip_reason(BY_NAME["leaks-nvls"], ["leaks-nvls"], "nccl", nodes=1, ranks=2)
 
 
 def test_the_manual_names_every_case():

@@ -33,14 +33,16 @@ def with_startup_code(tmp_path, source):
 @pytest.mark.fault
 def test_it_passes_on_gloo_and_ignores_the_users_settings(start, work, tmp_path):
     (work / "perdure.toml").write_text("respawn = false\n")
-    env = {"PERDURE_SAVE": str(tmp_path / "precious"), "PERDURE_NUM_IN_JOB_RESTARTS": "0"}
-    cases = "environment,checkpoint,rerun,straggler-fsdp2,kill-rank0-save,hang-item,leaks,sticky-error,kill-eager-init"
+    env = {"PERDURE_SAVE": str(tmp_path / "precious"), "PERDURE_NUM_IN_JOB_RESTARTS": "0", "PERDURE_RESCUE": "off"}
+    cases = "default-ddp-kill,checkpoint,kill-rank0-save,sticky-error"
     code, output, report = finish(start("--nproc=2", "--state-size=70MB", f"--cases={cases}", env=env), work)
     assert code == 0, output
-    assert "8 passed, 0 failed, 1 skipped" in output
+    assert "3 passed, 0 failed, 1 skipped" in output
     assert (report["state_bytes"], len(report["timeouts"])) == (70_000_000, 4)
+    assert "same bits after the rescue of step 34" in output
+    assert "seconds to recover" in output
     assert "preempt_time: at least" in output
-    assert "2/8 checkpoint: pass" in output
+    assert "2/3 checkpoint: pass" in output
     assert (report["format_version"], report["passed"], report["backend"]) == (1, True, "gloo")
     assert {"perdure", "Python", "torch", "Linux"} <= report["versions"].keys()
     killed = report["cases"]["kill-rank0-save"]
@@ -76,6 +78,59 @@ def test_it_fails_when_the_abort_is_broken(start_on_gpus, gpus, work):
     assert "did not recover in process" in failed["detail"] or "timed out" in failed["detail"]
     assert "FAIL" in output
     assert Path(failed["logs"], "perdure.log").exists()
+    assert any("SelftestFault" in line for line in failed["log_tail"])
+
+
+WITHOUT_RESCUES_AND_STANDBYS = """
+import sys
+if "selftest" in sys.orig_argv:
+    from perdure.cli.selftest import node_job
+    usual = node_job._default_job_options
+    node_job._default_job_options = lambda *arguments: usual(*arguments) | {"rescue": "off", "standby-interval": "off"}
+"""
+WITH_A_FLIPPED_BIT = """
+import perdure, torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+@register_optimizer_step_post_hook
+def flip(optimizer, *_):
+    round = perdure.current_round()
+    for state in optimizer.state.values():
+        if (round.index, round.rank, state["step"]) == (1, 1, 36):
+            state["exp_avg"].to_local().view(torch.int32)[-1, -1] ^= 1
+"""
+
+
+@pytest.mark.release
+@pytest.mark.fault
+@pytest.mark.parametrize(
+    ("name", "defect", "reason"),
+    [
+        ("default-ddp-kill", WITHOUT_RESCUES_AND_STANDBYS, "from step 0 instead of the rescue of step 34"),
+        ("default-fsdp2-kill", WITHOUT_RESCUES_AND_STANDBYS, "from step 0 instead of the standby of step 32"),
+        ("default-fsdp2-kill", WITH_A_FLIPPED_BIT, "after step 36, the bits of rank 1 differ"),
+    ],
+    ids=["no rescue", "no standby", "one bit"],
+)
+def test_a_default_job_fails_if_it_loses_steps_or_changes_a_bit(start, work, tmp_path, name, defect, reason):
+    code, output, report = finish(start("--nproc=2", f"--cases={name}", env=with_startup_code(tmp_path, defect)), work)
+    assert code == 1, output
+    assert reason in report["cases"][name]["detail"]
+
+
+@pytest.mark.release
+@pytest.mark.fault
+def test_all_cases_pass_on_gloo(start, work):
+    code, output, _ = finish(start(), work)
+    assert code == 0, output
+
+
+@pytest.mark.release
+@pytest.mark.fault
+def test_the_default_jobs_pass_on_a_single_gpu(start_on_gpus, work):
+    code, output, _ = finish(start_on_gpus("--nproc=1"), work)
+    assert code == 0, output
+    assert output.count("same bits after the standby") == 4
 
 
 @pytest.mark.release
@@ -96,10 +151,10 @@ os.kill = lambda pid, number: time.sleep(900) if (pid, number) == (os.getpid(), 
 
 
 @pytest.mark.fault
-def test_a_job_that_cannot_start_fails_with_the_reason(start_on_gpus, work):
-    code, _, report = finish(start_on_gpus(TORCH_NCCL_ASYNC_ERROR_HANDLING="1"), work)
+def test_a_job_that_cannot_start_fails_with_the_reason(start, work):
+    code, _, report = finish(start(env={"PERDURE_KEYS_FILE": str(work / "missing-keys")}), work)
     assert (code, report["passed"]) == (1, False)
-    assert "TORCH_NCCL_ASYNC_ERROR_HANDLING" in report["error"]
+    assert "missing-keys" in report["error"]
     assert {case["status"] for case in report["cases"].values()} == {"skip"}
 
 
@@ -110,6 +165,7 @@ def start_two_nodes(start, *words):
     ]
 
 
+@pytest.mark.release
 @pytest.mark.fault
 def test_two_nodes_pass_and_one_survives_the_loss_of_the_other(start, work):
     first, second = start_two_nodes(start, "--cases=kill-save,node-loss")
@@ -123,7 +179,7 @@ def test_two_nodes_pass_and_one_survives_the_loss_of_the_other(start, work):
 
 @pytest.mark.fault
 def test_ctrl_c_on_the_first_node_leaves_nothing_behind_on_any(start, work):
-    first, second = start_two_nodes(start)
+    first, second = start_two_nodes(start, "--cases=environment,leaks")
     assert any("environment: pass" in line for line in first.stderr)
     os.killpg(first.pid, signal.SIGINT)
     assert [process.wait(DEADLINE_S) for process in (first, second)] == [130, 130]
@@ -144,7 +200,9 @@ def test_a_node_that_is_interrupted_fails_the_test(start, work):
     [
         (["--cases=kil-item"], "did you mean kill-item?"),
         (["--cases=sticky-error"], "none of them can run here (needs GPUs and NCCL)"),
-        (["--nproc=1"], "1 rank cannot survive a fault"),
+        (["--nproc=1", "--cases=kill-item"], "needs two ranks"),
+        (["--nproc=1", "--state-size=1GB"], "which needs two ranks"),
+        (["--nproc=0"], "at least 1 rank"),
         (["--backend=nccl"], "has 0 GPUs"),
         (["--nnodes=2"], "--node-rank"),
         (["--timeout=nan"], "--timeout nan"),
