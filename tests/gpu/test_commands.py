@@ -59,6 +59,7 @@ def test_selftest_refuses_what_the_machine_cannot_run(perdure, gpus, words, mess
 
 
 @pytest.mark.fault
+@pytest.mark.release
 def test_selftest_finds_no_leak_with_nvls(perdure, tmp_path):
     code, output = perdure("selftest", "--nproc=2", "--cases=leaks-nvls")
     assert code == 0, output

@@ -33,16 +33,14 @@ def with_startup_code(tmp_path, source):
 @pytest.mark.fault
 def test_it_passes_on_gloo_and_ignores_the_users_settings(start, work, tmp_path):
     (work / "perdure.toml").write_text("respawn = false\n")
-    env = {"PERDURE_SAVE": str(tmp_path / "precious"), "PERDURE_NUM_IN_JOB_RESTARTS": "0", "PERDURE_RESCUE": "off"}
-    cases = "default-ddp-kill,checkpoint,kill-rank0-save,sticky-error"
+    env = {"PERDURE_SAVE": str(tmp_path / "precious"), "PERDURE_NUM_IN_JOB_RESTARTS": "0"}
+    cases = "checkpoint,kill-rank0-save,sticky-error"
     code, output, report = finish(start("--nproc=2", "--state-size=70MB", f"--cases={cases}", env=env), work)
     assert code == 0, output
-    assert "3 passed, 0 failed, 1 skipped" in output
+    assert "2 passed, 0 failed, 1 skipped" in output
     assert (report["state_bytes"], len(report["timeouts"])) == (70_000_000, 4)
-    assert "same bits after the rescue of step 34" in output
-    assert "seconds to recover" in output
     assert "preempt_time: at least" in output
-    assert "2/3 checkpoint: pass" in output
+    assert "1/2 checkpoint: pass" in output
     assert (report["format_version"], report["passed"], report["backend"]) == (1, True, "gloo")
     assert {"perdure", "Python", "torch", "Linux"} <= report["versions"].keys()
     killed = report["cases"]["kill-rank0-save"]
@@ -121,8 +119,10 @@ def test_a_default_job_fails_if_it_loses_steps_or_changes_a_bit(start, work, tmp
 @pytest.mark.release
 @pytest.mark.fault
 def test_all_cases_pass_on_gloo(start, work):
-    code, output, _ = finish(start(), work)
+    code, output, _ = finish(start(env={"PERDURE_RESCUE": "off"}), work)
     assert code == 0, output
+    assert "same bits after the rescue of step 34" in output
+    assert "seconds to recover" in output
 
 
 @pytest.mark.release
