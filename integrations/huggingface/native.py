@@ -25,6 +25,7 @@ from ...worker_runtime.training.boundary import files
 from ...worker_runtime.training.boundary.checkpoint_record import last_good_paths, newest
 from ...worker_runtime.training.boundary.training import FrameworkRound
 from .generations import is_buffering, warn_of_own_resume
+from .siblings import linked_siblings
 
 OPTIONAL_INTERNALS = ("_maybe_log_save_evaluate", "_rotate_checkpoints", "_sorted_checkpoints")
 
@@ -317,6 +318,8 @@ class TrainerCheckpoints:
             patches.replace(trainer, "_get_output_dir", partial(_constant, str(hidden)))
             if options.push_to_hub:
                 patches.replace(trainer, "_push_from_checkpoint", ignored)
+            if options.process_index == 0 and trainer.__class__ is not _module.Trainer:
+                patches.enter_context(linked_siblings(hidden / final.name, final.parent))
             original(trainer, *args, **kwargs)
         state.best_model_checkpoint = self._scripts_best(state, final) or best_before
         if options.should_save:

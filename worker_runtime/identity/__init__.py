@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 from ...protocol.host.notes import Warn
 from ...protocol.messages.agent_rank import Enter
-from . import hydra_runs, lightning_loggers, output_directory, run_clock, trackers
+from . import hydra_runs, lightning_loggers, output_directory, run_clock, swift_directories, trackers
 from .record import RunRecord, set_current
 
 
@@ -30,5 +30,5 @@ def same_run(enter: Enter, warn: Warn) -> Generator[None]:
 @functools.cache
 def install_patches() -> None:
     """Call this before a round, which would take a patched global of the script for a change by its set-up."""
-    for module in (run_clock, lightning_loggers, output_directory, trackers):
+    for module in (run_clock, lightning_loggers, output_directory, swift_directories, trackers):
         module.install()
