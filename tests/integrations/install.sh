@@ -27,5 +27,7 @@ for name in "${names[@]}"; do
     # DeepSpeed has no wheel, and its build imports the torch of the environment.
     DS_ACCELERATOR=cpu "$python" -m pip install -qq --disable-pip-version-check --no-deps --no-build-isolation \
         --no-compile --target "$target" -r "$list"
+    # LLaMA-Factory imports torchaudio, whose optional libraries would fail to load beside a CPU build of torch.
+    rm -f "$target"/torchaudio/lib/*.so
     echo "$want" >"$target/packages.stamp"
 done
