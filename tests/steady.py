@@ -18,7 +18,7 @@ LIMITS = {
     "perdure.controller.monitor": ("FLUSH_TIMEOUT_S",),
     "perdure.worker_runtime.agent.daemon_link": ("EXIT_WAIT_S", "FINISH_S"),
     "perdure.worker_runtime.agent.processes.fork_server": ("REPLY_S",),
-    "perdure.worker_runtime.rank.rescue.assembled": ("FREE_S",),
+    "perdure.worker_runtime.rank.rescue.boundary_cost": ("FREE_S",),
     UPDATES: ("LEAST_SHIELD_S",),
 }
 """Module -> its limits that should expire only if something hangs.

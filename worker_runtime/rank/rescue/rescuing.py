@@ -34,9 +34,9 @@ from ..checkpoints import Checkpoints
 from ..failure import is_device_failure
 from ..interrupt import FunctionCall, RoundInterrupted
 from ..step_boundary import StepBoundary
-from .assembled import is_assembled, next_work_of
 from .rescue_readiness import RescueReadiness
 from .risk_reporter import RiskReporter
+from .step_state import is_assembled, next_work_of
 
 if TYPE_CHECKING:
     from .updates import State, Updates

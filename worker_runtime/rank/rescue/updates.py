@@ -14,12 +14,12 @@ pass. A declared boundary only queues its copies (`transfers.py`), unless a furt
 After a fault, marks in the stream show what was complete in time (`collectives/stream_marks.py`).
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from time import monotonic, thread_time
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, NamedTuple, Protocol
 
 import torch
 import torch.distributed as dist
@@ -34,18 +34,17 @@ from ...results.agreement import StepsDiffer
 from ...results.device import CPU, collective_device, compute_device
 from ...resume_check.check import current_check
 from ..interrupt import FunctionCall
-from .assembled import BoundaryCost, assembled, is_assembled
 from .backup_links import StateBackup
+from .boundary_cost import BoundaryCost
 from .replica_search import UpdateInputs
 from .rescue_readiness import RescueReadiness
 from .risk_reporter import RiskReporter
 from .snapshot import Snapshot, Snapshots, largest_entry, rewound
 from .state_backups import BackupExchange, UpdateBarrierResult
+from .step_state import State, assembled, entries_of_state, is_assembled
 from .transfers import Reader, Transfer, read_bytes
 from .unsaved import Modes, PendingGradients
 from .watching import TensorWatch, has_nan, hash_large_buffers, host_bytes, referenced
-
-State = Mapping[str, Any] | Callable[[], Mapping[str, Any]]
 
 SURVEY_EVERY = 100
 """The number of updates after which the modules are searched again for their parameters, buffers and hooks."""
@@ -603,25 +602,3 @@ class Updates:
         nodes = {replica.rank: replica.node for replica in self._exchange.replicas}
         own_node = nodes[self.hooks.rank]
         return {rank: node for rank, node in nodes.items() if node == own_node or not on_this_node}
-
-
-def entries_of_state(state: State, *, is_first: bool = False) -> Mapping[str, Any]:
-    """Return the dict that `state` is or returns. Raises TypeError. is_first: also check its entries."""
-    entries = cast("object", state)
-    if callable(state) and not isinstance(state, Mapping):
-        entries = cast("object", state())
-    if not isinstance(entries, Mapping):
-        raise TypeError(f"round.update(step, state) takes the dict that you save, not a {type(entries).__name__}")
-    entries = cast("Mapping[str, Any]", entries)
-    if is_first and entries is state:
-        _refuse_optimizer_state_dicts(entries)
-    return entries
-
-
-def _refuse_optimizer_state_dicts(entries: Mapping[str, Any]) -> None:
-    for name, entry in entries.items():
-        if isinstance(entry, Mapping) and "param_groups" in entry:
-            raise TypeError(
-                f"{name!r} is an optimizer's state dict, which would not show the update; pass the "
-                "optimizer itself, or a function that returns the state"
-            )

@@ -10,7 +10,7 @@ from torch import nn
 
 import perdure
 from perdure.worker_runtime.own_loop import inferred_steps
-from perdure.worker_runtime.rank.rescue import assembled, updates, watching
+from perdure.worker_runtime.rank.rescue import boundary_cost, updates, watching
 
 from ....mentions import Mentions
 from .rescuing_rank import Rank
@@ -22,10 +22,10 @@ from .rescuing_rank import Rank
 )
 def test_auto_gives_up_above_both_limits(monkeypatch, rescue, cost_s, step_s, gives_up):
     rank = Rank(rescue)
-    monkeypatch.setattr(assembled, "FREE_S", 0.01)
-    monkeypatch.setattr(assembled, "monotonic", lambda: rank.step * step_s)
+    monkeypatch.setattr(boundary_cost, "FREE_S", 0.01)
+    monkeypatch.setattr(boundary_cost, "monotonic", lambda: rank.step * step_s)
     monkeypatch.setattr(updates, "thread_time", count(0, cost_s).__next__)
-    records = rank.train(assembled.JUDGED_STEPS).records
+    records = rank.train(boundary_cost.JUDGED_STEPS).records
     assert (rank.train(3).records == records) == gives_up
     assert rank.causes == [Mentions("16 ms", "rescue = on")] * gives_up
     assert "results differ" not in str(rank.warnings)
@@ -34,7 +34,7 @@ def test_auto_gives_up_above_both_limits(monkeypatch, rescue, cost_s, step_s, gi
 def test_auto_only_warns_a_hand_written_loop(monkeypatch):
     monkeypatch.setattr(inferred_steps, "thread_time", count(0, 1000).__next__)
     rank = Rank("auto")
-    for step in range(assembled.JUDGED_STEPS + 3):
+    for step in range(boundary_cost.JUDGED_STEPS + 3):
         with rank.rescuing.update(step, rank.entries):
             inferred_steps.InferredSteps(rank.updates).record()
             rank.updates.finish()
@@ -43,8 +43,8 @@ def test_auto_only_warns_a_hand_written_loop(monkeypatch):
 
 
 def test_slow_first_steps_do_not_count():
-    cost = assembled.BoundaryCost()
-    for cpu_s in [1000] * updates.EARLY_STEPS + [0] * assembled.JUDGED_STEPS:
+    cost = boundary_cost.BoundaryCost()
+    for cpu_s in [1000] * updates.EARLY_STEPS + [0] * boundary_cost.JUDGED_STEPS:
         cost.note(cpu_s)
     assert not cost.excessive_ms
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import torch
 
-from perdure.worker_runtime.rank.rescue.assembled import is_too_slow
+from perdure.worker_runtime.rank.rescue.boundary_cost import is_too_slow
 from perdure.worker_runtime.rank.rescue.snapshot import Snapshots
 from perdure.worker_runtime.rank.rescue.updates import Updates
 from perdure.worker_runtime.training.boundary.updates import MarkedUpdates, StateParts

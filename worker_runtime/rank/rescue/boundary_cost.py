@@ -1,34 +1,12 @@
-"""State functions of perdure's framework integrations, which return only the parts of a state.
+"""Decides whether the snapshots at the step boundaries cost too much for `rescue = auto`."""
 
-Such a function has a method `assemble`, which builds the state to save from the parts. The integration builds its
-periodic checkpoints from the same parts, so the two need not be compared. Its attribute `next_work` is the long work
-that the integration expects in the next step (`checkpoint_io/saving/precautions.py`).
-
-The user has not asked for these snapshots. So a state that cannot be recorded, or only slowly, ends the rescues instead
-of the training.
-"""
-
-from collections.abc import Mapping
 from math import ceil
 from time import monotonic
-from typing import Any, cast
 
 JUDGED_STEPS = 20
 FREE_S = 0.01
 AFFORDED_SHARE = 0.01
 """A step boundary is too slow if its CPU time is above both FREE_S and this share of the step."""
-
-
-def is_assembled(state: object) -> bool:
-    return callable(state) and hasattr(type(state), "assemble")
-
-
-def assembled(state: object, entries: Mapping[str, Any]) -> Mapping[str, Any]:
-    return cast("Any", state).assemble(entries) if is_assembled(state) else entries
-
-
-def next_work_of(state: Any) -> int:
-    return int(getattr(state, "next_work", 0))
 
 
 def is_too_slow(cost_s: float, step_s: float) -> bool:
