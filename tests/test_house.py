@@ -149,6 +149,17 @@ def test_integrations_use_only_the_public_api_and_the_training_layer() -> None:
 
 
 @shares_parsed_files
+def test_only_hand_written_loops_need_the_inference_of_steps() -> None:
+    wrong = [
+        f"{name_of(path)} imports {module}"
+        for path in files_of("worker_runtime/rank", "worker_runtime/training", "integrations")
+        for module in imports_of(path)
+        if module.startswith("perdure.worker_runtime.own_loop")
+    ]
+    assert wrong == []
+
+
+@shares_parsed_files
 def test_protocol_host_imports_no_other_perdure_module() -> None:
     allowed = sys.stdlib_module_names | {"msgspec"}
     wrong = [

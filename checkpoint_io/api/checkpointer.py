@@ -22,7 +22,6 @@ from ..state.statefuls import without_side_effects
 from ..writer.transfer import OnReport
 from . import interface
 from .early_check import EarlyCheck, check_savable
-from .observer import NO_OBSERVER, CheckpointObserver
 from .restorer import Restorer
 from .trainer_calls import DirectCalls, TrainerCalls
 
@@ -32,7 +31,6 @@ class Checkpointer:
 
     Attributes:
         context: The current round; None before the first one.
-        observer: Follows the trainer's calls during a rehearsal.
     """
 
     def __init__(self, settings: CheckpointSettings, on_report: OnReport, note: Note, agent: int = -1) -> None:
@@ -40,7 +38,6 @@ class Checkpointer:
         if settings.keeps:
             CHECKPOINTS.require()
         self.context: RoundContext | None = None
-        self.observer: CheckpointObserver = NO_OBSERVER
         self.restorer = Restorer(settings, on_report, note)
         self.saver = Saver(settings, on_report, note, agent=agent, flatten=self.restorer.flatten)
         self._log = note
@@ -70,9 +67,7 @@ class Checkpointer:
         restored = self.restorer.restore(state, trust=trust)
         if self._keeps:
             self._prepare_after_restore(state, restored, context)
-            context.steps.note_restore()
-        self._calls.note_restore(state)
-        self.observer.on_restore(state, self.restorer.differing_values)
+        self._calls.note_restore(state, self.restorer.differing_values)
         if context.resume is None:
             return None
         return context.resume.step
@@ -98,7 +93,6 @@ class Checkpointer:
         self._early.check_optimizers()
         if not is_due:
             self._check_early(number)
-        self.observer.on_due(step)
         return is_due
 
     def _check_early(self, step: int) -> None:
@@ -116,6 +110,7 @@ class Checkpointer:
         """See `perdure.Checkpointer.postpone`."""
         self.saver.postpone(step)
 
+    @collection_paused()
     def save(
         self,
         step: SupportsIndex,
@@ -126,12 +121,6 @@ class Checkpointer:
         home: str | None = None,
     ) -> Saving | None:
         """See `perdure.Checkpointer.save`, and `Saver.save` for `into` and `home`."""
-        return self.observer.run_save(partial(self._save, step, state, last=last, into=into, home=home))
-
-    @collection_paused()
-    def _save(
-        self, step: SupportsIndex, state: Mapping[str, Any], *, last: bool, into: str | None, home: str | None
-    ) -> Saving | None:
         if not self._keeps:
             return None
         number = self.saver.checked_step(step)
@@ -185,6 +174,11 @@ class Checkpointer:
         """See `Restorer.note_step`. A loop calls this at each boundary, because it may not ask what is `due`."""
         self.restorer.note_step(step)
 
+    def is_scheduled(self, step: int) -> bool:
+        """See `Saver.is_scheduled`."""
+        self.restorer.warn_unrestored()
+        return self.saver.is_scheduled(step)
+
     def needs_precaution(self, step: int) -> bool:
         """See `Saver.needs_precaution`. Call this after `due`, and instead of a `save` that is only due."""
         return self.saver.needs_precaution(step)
@@ -192,8 +186,8 @@ class Checkpointer:
     def save_precaution(self, step: int, state: Mapping[str, Any]) -> Saving | None:
         """Save the checkpoint that `needs_precaution` has asked for."""
         self.restorer.check_rollback(step)
-        save = partial(self.saver.save, step, state, before_copy=self._calls.note_copy, is_precaution=True)
-        return self.observer.run_save(save)
+        save_now = partial(self.saver.save, step, before_copy=self._calls.note_copy, is_precaution=True)
+        return self._calls.run_save(step, state, save_now, last=False, into=None)
 
     def expect_standby(self, *, script_allows: bool = True) -> None:
         """See `Standbys.expect`."""

@@ -208,7 +208,6 @@ class Restorer:
         while self._checks and (resume is None or step != resume.step):
             self._checks[0]()
             del self._checks[0]  # only if it has passed, because the trainer may catch the error
-        self._context.steps.note_step(step)
 
     def warn_unrestored(self) -> None:
         """Log the saved entries that training continues without. Until now, another `restore` could have read them."""

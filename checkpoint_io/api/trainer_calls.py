@@ -1,6 +1,6 @@
 """The interface through which the runtime follows a trainer's calls of the checkpointer, and times its saves."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
@@ -13,8 +13,11 @@ SaveNow = Callable[[Mapping[str, Any]], "Saving | None"]
 class TrainerCalls(Protocol):
     """Receives the calls of `restore`, `due` and `save`, in the thread that makes them."""
 
-    def note_restore(self, state: Mapping[str, Any]) -> None:
-        """Note that `restore` has filled `state`, or has found no checkpoint."""
+    def note_restore(self, state: Mapping[str, Any], differing: Sequence[str]) -> None:
+        """Note that `restore` has filled `state`, or has found no checkpoint.
+
+        differing: the names of the values that the saving ranks disagreed on, in all restores of this round.
+        """
 
     def note_due(self, step: int) -> None:
         """Note that the trainer asks whether `step` is due."""

@@ -118,6 +118,15 @@ class Saver:
         pipeline.schedule.reach(number)
         return bool(pipeline.schedule.tiers(number))
 
+    def is_scheduled(self, step: int) -> bool:
+        """Like `due`, for a caller that knows that neither a stop nor an operator requires `step`."""
+        pipeline = self.pipeline
+        context = pipeline.current_context()
+        pipeline.buffers.pin(context, pipeline.settings.save_timeout)
+        context.orders.reach(step)
+        pipeline.schedule.reach(step)
+        return bool(pipeline.schedule.tiers(step))
+
     def postpone(self, step: SupportsIndex) -> None:
         """See `perdure.Checkpointer.postpone`."""
         number = step_number(step)
@@ -231,7 +240,7 @@ class Saver:
         stall_s = monotonic() - began
         pipeline.schedule.held(stall_s)
         if saving is not None:
-            context.steps.note_copy(request.save, request.plan)
+            context.control.note_copy(request.save, request.plan)
             self.precautions.note_save(stall_s, stores_work=facts.settings.storing_tier in saving.tiers)
         if request.plan.reason is SaveReason.PRECAUTION:
             self._precaution = saving

@@ -349,7 +349,7 @@ class Standbys:
             patience_s = limit_s
         with self._context.pause(limit_s):
             self._shards.stage(request, flat, patience_s=patience_s, needs_two_buffers=self._needs_two_buffers)
-        self._context.steps.note_copy(request.save, request.plan)
+        self._context.control.note_copy(request.save, request.plan)
         return update_s
 
     def _flatten(self, state_of: StateOf) -> Flat:

@@ -39,6 +39,9 @@ class RoundControl(Protocol):
     def note_save(self, step: int) -> None:
         """Record that this rank saves `step` or skips it, so that the controller can find ranks that do neither."""
 
+    def note_copy(self, save: SaveId, plan: SavePlan) -> None:
+        """Record that a checkpoint holds the present state, so that a resume from it can be checked."""
+
     def note_wait(self, seconds: float) -> None:
         """Record for how long `Saving.wait` or a standby checkpoint has blocked the training thread."""
 
@@ -92,23 +95,6 @@ class SaveOrders(Protocol):
         return False
 
 
-class StepListener(Protocol):
-    """Follows the restores and saves of a round, in order to check each resume against the steps that ran before."""
-
-    def note_restore(self) -> None:
-        """Note that `restore` has filled the state, or has found no checkpoint."""
-
-    def note_step(self, step: int) -> None:
-        """Note that `step` has ended, and may be saved next."""
-
-    def note_copy(self, save: SaveId, plan: SavePlan) -> None:
-        """Note that a checkpoint holds the present state."""
-
-
-class NoListener(StepListener):
-    """The `StepListener` of a process without a controller."""
-
-
 class NoControl(RoundControl):
     """The `RoundControl` of a process that is neither interrupted nor monitored."""
 
@@ -152,7 +138,6 @@ class RoundContext:
     standby_cost: StandbyCost | None = None
     control: RoundControl = field(default_factory=NoControl)
     orders: SaveOrders = field(default_factory=NoOrders)
-    steps: StepListener = field(default_factory=NoListener)
 
     def save_id(self, step: int) -> SaveId:
         """Return the ID of this round's checkpoint of `step`."""

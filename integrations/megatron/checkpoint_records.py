@@ -13,17 +13,17 @@ from ...protocol.reports.resume_check import Comparison
 from ...worker_runtime import Round
 from ...worker_runtime.resume_check.check import current_check
 from ...worker_runtime.resume_check.records import native_id
+from ...worker_runtime.training.runtime_notes import cycle_of
 from .checkpoint_directory import save_roots
 from .checkpoint_divergence import inherit_divergence
 from .checkpoint_origin import ResumeCandidate, is_same_directory
 
 
 def follow_passes(patches: Patches, schedules: object) -> None:
-    """Report each microbatch after its forward pass. Call this before Megatron loads.
+    """Report each microbatch after its forward pass.
 
     The backward pass would be too late: a pipeline has freed the values of its outputs by then, even that of the loss.
     """
-    current_check().is_declared = True
     if hasattr(schedules, "forward_step"):
         patches.wrap(schedules, "forward_step", _forward_and_note)
 
@@ -40,7 +40,7 @@ def _forward_and_note(original: Callable[..., Any], *args: Any, **kwargs: Any) -
 
 def note_load(round: Round, step: int, chosen: ResumeCandidate | None, config: Any) -> None:
     """Begin to record after `step`. `config` has the blocks of Bridge's configuration."""
-    current_check().begin(step, _recorded_as(round, chosen, config.checkpoint))
+    cycle_of(round).begin(step, _recorded_as(round, chosen, config.checkpoint))
     inherit_divergence(config.checkpoint.save)
     model = config.model
     # The check cannot find this by itself, because a replayed graph runs no Python that could record a step.

@@ -1,6 +1,6 @@
 """Saves the checkpoints of Bridge or Megatron-LM with perdure's writer, and marks the framework's updates.
 
-The update block runs from the optimizer's step to the step boundary, where Megatron decides whether to save. Megatron
+An update lasts from the optimizer's step to the step boundary, where Megatron decides whether to save. Megatron
 still does the loads (`checkpoint_loads.py`), and the saves that perdure's writer does not cover.
 
 Megatron knows nothing of standby checkpoints, nor of the local ones of an automatic interval. Its own save would gather
@@ -27,9 +27,9 @@ from ...checkpoint_io.storage.commits.tracker import read_tracker
 from ...protocol.checkpoints import Tier
 from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
-from ...worker_runtime.training.boundary.updates import LongWork, MarkedUpdates
+from ...worker_runtime.training.boundary.updates import LongWork, SourceState, has_group_of_all_ranks
 from ...worker_runtime.training.checkpointer import checkpointer_of
-from ...worker_runtime.training.runtime_notes import risk_of
+from ...worker_runtime.training.runtime_notes import cycle_of, risk_of
 from .checkpoint_directory import (
     beyond_most_recent,
     delete_checkpoints,
@@ -104,7 +104,7 @@ class PerdureWriter:
         self._context: Any = None
         self._source: MegatronState | None = None
         """None as long as Megatron saves."""
-        self._updates = MarkedUpdates(round)
+        self._cycle = cycle_of(round)
         self._awaited = deque[_AwaitedCommit]()
         self._is_checked = False
         self._precaution_step: int | None = None
@@ -120,7 +120,7 @@ class PerdureWriter:
     def connect(self, loop: Any, patches: Patches) -> None:
         """Follow the step boundaries in Megatron's module `loop`, until `patches` ends."""
         patches.wrap(loop, "checkpoint_and_decide_exit", self._decide_exit)
-        patches.callback(self._updates.abandon)
+        patches.callback(self._cycle.abandon_update)
 
     def after_initialization(self) -> None:
         self._config.async_save = self._is_async
@@ -145,7 +145,7 @@ class PerdureWriter:
 
     def _delegate(self, why: str) -> None:
         self._source = None
-        self._updates.abandon()
+        self._cycle.abandon_update()
         log_delegation(self._round, self._framework, why)
         warn_of_automatic_local_interval(self._round)
         declare_limits(self._round, self._config, {}, saves_itself=True)
@@ -183,10 +183,14 @@ class PerdureWriter:
         def marked_update() -> bool:
             if self._source is not None:
                 step = self._framework.step + 1
-                self._updates.begin(step, source, self._work_after(step))
+                self._begin_update(step, source, self._work_after(step))
             return update()
 
         optimizer.step_with_ready_grads = marked_update
+
+    def _begin_update(self, step: int, source: MegatronState, next_work: LongWork = LongWork.NONE) -> None:
+        if has_group_of_all_ranks(self._round):
+            self._cycle.begin_update(step, SourceState(source), next_work)
 
     def _work_after(self, step: int) -> LongWork:
         """Megatron's own saves follow the step boundary, so only its evaluations count."""
@@ -221,19 +225,23 @@ class PerdureWriter:
         checkpointer.stand_by(step, lambda: source.assemble(source.parts()), is_saved=is_last)
 
     def _at_step_boundary(self) -> None:
-        """End the update. Save the step of a stop now, because a planned restart is called off if that fails."""
+        """End the update, and save what cannot wait for Megatron's decision. `StepCycle.end_step` follows.
+
+        A stop's checkpoint cannot wait, because a planned restart is called off if it fails. The check of the state
+        precedes the round's first ping, so that it has the timeout of the set-up.
+        """
         source = self._source
         step = self._framework.step
         if source is None:
             return
-        self._updates.end(step)
+        self._cycle.end_update(step)
         if not self._is_checked and (why := self._check(source)):
-            self._updates.begin(step + 1, source)  # an abandoned update rules out a rescue
+            self._begin_update(step + 1, source)  # an abandoned update rules out a rescue
             self._delegate(why)
         elif self._round.must_save(step):
             self._save(source, is_persistent=True)
-        elif self._updates.needs_precaution(step) and not self._does_megatron_save(step):
-            self._precaution = self._updates.save_precaution(step, self._assemble(source))
+        elif self._cycle.needs_precaution(step) and not self._does_megatron_save(step):
+            self._precaution = checkpointer_of(self._round).save_precaution(step, self._assemble(source))
             self._precaution_step = step
 
     def _does_megatron_save(self, step: int) -> bool:

@@ -21,8 +21,8 @@ from typing import Any
 from ...protocol.patching.patches import Patches, ignored
 from ...worker_runtime import Round, RoundInterrupted
 from ...worker_runtime.rank.process_hooks import current_round
-from ...worker_runtime.resume_check.check import current_check
 from ...worker_runtime.training.job_requests import refuse_script
+from ...worker_runtime.training.runtime_notes import cycle_of, declare_boundaries
 from .checkpoint_records import follow_passes
 
 SCHEDULES = "megatron.core.pipeline_parallel.schedules"
@@ -53,7 +53,7 @@ class LoopProgress:
         """Whether all ranks stop after the latest step."""
         self.must_save = False
         """Whether all ranks have to save the latest step, for a stop or for `perdure checkpoint`."""
-        self._round = round
+        self.round = round
         self._finished_steps = finished_steps
         self._uses_sections = uses_sections or settings.calc_ft_timeouts
         self._open: dict[str, AbstractContextManager[None]] = {}
@@ -90,9 +90,11 @@ class LoopProgress:
         self._is_in_eval_step = True
         self._report_activity()
         if self._has_unreported_step:  # a fault in the evaluation must not hide the progress
-            self._report_step(self._finished_steps())
+            step = self._finished_steps()
+            self.leave_step(step)
+            self.round.ping(step)
         if not self._is_evaluating:  # the first step of an evaluation may start data loaders and compile
-            self._pause(self._round.settings.section_warmup_timeout)
+            self._pause(self.round.settings.section_warmup_timeout)
         elif self._times_steps():
             self._enter("step")
         self._is_evaluating = True
@@ -102,7 +104,7 @@ class LoopProgress:
         self._report_activity()
         self._leave("pause", "step")
         if self._step is not None:
-            self._round.ping(self._step)
+            self.round.ping(self._step)
         elif "setup" in self._open:  # training may follow, and its first step must still count as setup
             self._enter("setup")
 
@@ -121,15 +123,26 @@ class LoopProgress:
     def shutdown(self) -> None:
         """Megatron now closes its loggers, which may upload data."""
         self.on_train_end()
-        self._pause(self._round.settings.exit_timeout)
+        self._pause(self.round.settings.exit_timeout)
 
     def finish_step(self, step: int) -> bool:
         """Report that `step` is complete, and return whether all ranks stop after it."""
-        current_check().end_step(step)
-        self._report_step(step)
-        self.must_save = self._round.must_save(step)
-        self.stops = self._round.should_stop(step)
+        self.stops = cycle_of(self.round).end_step(step, self, None)
         return self.stops
+
+    def leave_step(self, step: int) -> None:
+        """See `DeclaredLoop`. Megatron's hooks have closed the step's section."""
+        if self._step is None:
+            self.round.resumed_after(step - 1)
+        self._step = step
+        self._has_unreported_step = False
+
+    def savable(self, source: None) -> None:
+        """See `DeclaredLoop`. Megatron keeps its own schedule, even with perdure's writer."""
+
+    def delegate_save(self, step: int, source: None, *, is_required: bool) -> None:
+        """See `DeclaredLoop`. Megatron saves in `checkpoint_and_decide_exit`, which follows `finish_step`."""
+        self.must_save = is_required
 
     def connect(self, patches: Patches, fault_tolerance: Any, hooks: Iterable[str], handler: Any) -> None:
         """Follow those `hooks` that Megatron's fault tolerance module has, and replace its signal `handler` class."""
@@ -140,6 +153,7 @@ class LoopProgress:
         def signals_received(instance: object) -> list[bool]:
             return [self.stops]
 
+        declare_boundaries(self.round)
         for name in hooks:
             if hasattr(fault_tolerance, name):
                 patches.before(fault_tolerance, name, getattr(self, name))
@@ -155,25 +169,18 @@ class LoopProgress:
         """Whether the next step is a section. A timeout for `step` alone does not limit the setup or the first step."""
         if self._uses_sections:
             return True
-        return self._step is not None and self._round.settings.is_section_given("step")
+        return self._step is not None and self.round.settings.is_section_given("step")
 
     def _report_activity(self) -> None:
-        self._round.report_activity(has_trained=self._has_trained and not self._is_in_eval_step)
-
-    def _report_step(self, step: int) -> None:
-        if self._step is None:
-            self._round.resumed_after(step - 1)
-        self._step = step
-        self._has_unreported_step = False
-        self._round.ping(step)
+        self.round.report_activity(has_trained=self._has_trained and not self._is_in_eval_step)
 
     def _pause(self, limit_s: float) -> None:
         if limit_s:
-            self._enter("pause", self._round.pause(max=limit_s))
+            self._enter("pause", self.round.pause(max=limit_s))
 
     def _enter(self, name: str, context: AbstractContextManager[None] | None = None) -> None:
         self._leave(name)
-        context = context or self._round.section(name)
+        context = context or self.round.section(name)
         context.__enter__()
         self._open[name] = context
 

@@ -67,6 +67,7 @@ def test_work_counts_only_if_the_gpu_has_finished_it_before_an_abort(run_on_gpus
         from perdure.worker_runtime.collectives import peer_aborts
         from perdure.worker_runtime.rank.interrupt import FunctionCall, NoAbort, RoundInterrupted
         from perdure.worker_runtime.rank.rescue import state_backups, transfers
+        from perdure.worker_runtime.rank.rescue.step_state import StepState
         from perdure.worker_runtime.rank.rescue.updates import Updates
 
         init_alone()
@@ -90,11 +91,12 @@ def test_work_counts_only_if_the_gpu_has_finished_it_before_an_abort(run_on_gpus
             hooks = Mock(rank=0, world_size=1, node="n0", refusal="", call=FunctionCall(0, NoAbort(), Mock()))
             hooks.readiness.must_wait.return_value = hooks.is_to_update.return_value = False
             updates = Updates(hooks)
-            updates.enter(1, {"model": model})
+            updates.enter(1, StepState({"model": model}))
             update()
             model.running_mean.fill_(1)
             send.reset_mock()
-            updates.leave_at_boundary()
+            updates.record_boundary()
+            updates.leave_boundary()
             model.running_mean.fill_(2)
             return updates
 
@@ -131,7 +133,7 @@ def test_work_counts_only_if_the_gpu_has_finished_it_before_an_abort(run_on_gpus
             updates = train()
             updates.hooks.world_size = 2
             with patch.object(state_backups, "maximum", interrupted_barrier), pytest.raises(RoundInterrupted):
-                updates.enter(2, {"model": model})
+                updates.enter(2, StepState({"model": model}))
             assert updates.hooks.is_to_update.called == has_gradients
         assert [thread.name for thread in threading.enumerate()].count("perdure-transfer") == 1
         dist.destroy_process_group()

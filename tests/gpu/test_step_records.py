@@ -49,13 +49,13 @@ def test_no_step_waits_for_the_gpu_and_no_loss_from_after_the_abort_is_kept(run_
         hold()
         for step in range(1, 6):
             train(step)
-            check.note_boundary(step)
+            check.end_step(step)
+            check.follow_boundary(step)
             if step == 1:
                 check.note_checkpoint(SaveId(1, 0, 0), "durable")
         train(6)
         release()
         hold()
-        check.is_declared = True
         train(7)
         check.freeze()
         release()

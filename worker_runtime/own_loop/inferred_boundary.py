@@ -7,32 +7,29 @@ A resume should not skip the code that follows `save` or `should_stop` in a step
    The stop is then *late*, and the further step is not saved.
 3. Any other checkpoint is an early copy, and a resume that skips a change may not be exact (`own_loop.py`). By default
    it continues, unless a repeated step has another loss for the same inputs.
-
-A rank imports this module before it has torch, and the two modules above when the trainer first needs them.
 """
 
-from collections import deque
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
 from inspect import currentframe
 from types import CodeType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any
 
 from ...checkpoint_io.api.trainer_calls import SaveNow
+from ...checkpoint_io.saving.handle import Saving
 from ...protocol.checkpoints import SaveId
 from ...protocol.host.notes import Warn
 from ...protocol.messages.agent_rank import Enter
 from ..collectives.deadlines import StepDeadlines
+from ..rank.checkpoints import Checkpoints
+from ..rank.interrupt import FunctionCall
+from ..rank.rescue.step_state import StateInParts, StepState
+from ..rank.step_cycle import StepCycle
 from ..shared.threads import is_main_thread
 from .boundary import enclosing_loops
-
-if TYPE_CHECKING:
-    from ...checkpoint_io.api.checkpointer import Checkpointer
-    from ...checkpoint_io.saving.handle import Saving
-    from ..rank.rescue.updates import State, Updates
-    from .inferred_steps import InferredSteps
-    from .own_loop import OwnLoop
+from .inferred_steps import InferredSteps
+from .own_loop import OwnLoop
 
 FRUITLESS_ROUNDS = 3
 """After this many rounds that may have lost a deferred save, the next is not deferred: the code after it may fail."""
@@ -42,68 +39,33 @@ _LATE_STOP = (
 )
 
 
-class Stop(Protocol):
-    """The part of `AgreedStop` that the boundary needs."""
-
-    limit: float
-    signalled: bool
-    late_step: int | None
-
-    @property
-    def step(self) -> int | None: ...
-    @property
-    def own_handlers(self) -> bool: ...
-    @property
-    def is_repeated(self) -> bool: ...
-    def stands_for(self, step: int) -> int: ...
-
-
-class Call(Protocol):
-    """The part of `FunctionCall` that the boundary needs."""
-
-    @property
-    def stop(self) -> Stop: ...
-    @property
-    def depth(self) -> int: ...
-
-
-class RankCheckpoints(Protocol):
-    """The part of `Checkpoints` that the boundary needs."""
-
-    @property
-    def keeps(self) -> bool: ...
-    @property
-    def current(self) -> "Checkpointer": ...
-    @property
-    def saved_step(self) -> int: ...
-    def has_saved(self, step: int) -> bool: ...
-
-
 class InferredBoundary:
     """The step boundaries of one round. See `StepBoundary` for the public methods."""
 
     def __init__(
         self,
         enter: Enter,
-        call: Call,
-        checkpoints: RankCheckpoints,
+        call: FunctionCall,
+        checkpoints: Checkpoints,
+        cycle: StepCycle,
         *,
         edge: CodeType,
         log: Warn,
         warn: Warn,
-        undeferred_rounds: deque[int],
+        undeferred_rounds: Collection[int],
     ) -> None:
-        """Prepare for a round. Nothing is inferred until the trainer calls `restore` or `Round.update` itself.
+        """Begin to follow a trainer that has called `restore` or `Round.update` itself.
 
         Args:
             edge: The code that calls the training function.
             log: Logs a line.
             warn: Logs a warning.
-            undeferred_rounds: The earlier rounds that have ended without a deferred save. This one may be added.
+            undeferred_rounds: The earlier rounds that have ended without a deferred save.
         """
         self._enter = enter
         self._call = call
         self._checkpoints = checkpoints
+        self._cycle = cycle
         self._edge = edge
         self._log = log
         self._warn = warn
@@ -112,13 +74,9 @@ class InferredBoundary:
         """None until the first `Round.update`."""
         self._loop: OwnLoop | None = None
         """None unless the trainer has called `restore` itself."""
-        self._is_declared = False
-        self._has_deferred = False
+        self.has_deferred = False
         self._saved_for_trainer = -1
         """The step that `delays_stop` has saved, unless the trainer's own save has replaced that."""
-
-    def declare(self) -> None:
-        self._is_declared = True
 
     def close(self) -> None:
         if self._steps is not None:
@@ -130,29 +88,32 @@ class InferredBoundary:
 
     # ---- the update -----------------------------------------------------------------------------------------------
 
-    def note_update(self, updates: "Updates", state: "State") -> None:
+    def note_update(self, state: StepState) -> None:
         if self._steps is None:
-            from .inferred_steps import InferredSteps  # the trainer has imported torch by now
-
-            self._steps = InferredSteps(updates)
+            self._steps = InferredSteps(self._cycle)
         if self._loop is not None:
-            self._loop.note_update(self._steps, state)
+            self._loop.note_update(self._steps, state.given)
 
-    def before_update(self) -> None:
-        if self._steps is not None:
-            self._steps.before_update()
+    def enter_update(self, step: int, state: StepState) -> None:
+        if isinstance(state, StateInParts):
+            self._cycle.begin_update(step, state)
+        else:
+            self._cycle.enter_block(step, state)
 
-    def after_update(self) -> None:
-        if self._steps is not None:
-            self._steps.after_update(enclosing_loops(currentframe(), self._edge))
+    def leave_update(self, step: int, state: StepState, *, has_failed: bool) -> None:
+        match state:
+            case StateInParts() if has_failed:
+                self._cycle.abandon_update()
+            case StateInParts():
+                self._cycle.end_update(step)
+            case _ if has_failed or self._steps is None:
+                self._cycle.abandon_block()
+            case _:
+                self._steps.after_update(enclosing_loops(currentframe(), self._edge))
 
     # ---- the trainer's calls of the checkpointer ------------------------------------------------------------------
 
     def note_restore(self, state: Mapping[str, Any]) -> None:
-        from .own_loop import OwnLoop  # the trainer has imported torch by now
-
-        if self._is_declared or not self._checkpoints.keeps:
-            return
         context = self._checkpoints.current.context
         if context is None:
             return
@@ -174,7 +135,7 @@ class InferredBoundary:
 
     def run_save(
         self, step: int, state: Mapping[str, Any], save_now: SaveNow, *, last: bool, into: str | None
-    ) -> "Saving | None":
+    ) -> Saving | None:
         if into is None:
             stop_step = self._stands_for(step)
             if stop_step != step:  # this step runs only to reach `should_stop`
@@ -201,7 +162,7 @@ class InferredBoundary:
             self._call.stop.late_step = None  # the checkpoint that `delays_stop` has made lacks the preparation
         return self._call.stop.stands_for(step)
 
-    def _defer(self, step: int, state: Mapping[str, Any], save_later: SaveNow) -> "Saving | None":
+    def _defer(self, step: int, state: Mapping[str, Any], save_later: SaveNow) -> Saving | None:
         """Defer a save to the step boundary, and return its handle. Return None if it must be copied now."""
         steps = self._steps
         loop = self._loop
@@ -226,7 +187,7 @@ class InferredBoundary:
         saving = steps.defer(self._save_id(step), state, save_later)
         if saving is None:
             return None
-        self._has_deferred = True
+        self.has_deferred = True
         if loop is not None:
             loop.note_save(step, is_copied=False)
         return saving
@@ -290,7 +251,7 @@ class InferredBoundary:
         self._saved_for_trainer = step
         return True
 
-    def _must_finish_step(self, loop: "OwnLoop") -> bool:
+    def _must_finish_step(self, loop: OwnLoop) -> bool:
         """Return whether a late stop stays delayed in a further call of `should_stop` with the same step."""
         if loop.is_in_further_loop:
             return not self.prepare_to_park()
@@ -310,8 +271,6 @@ class InferredBoundary:
             self._loop.note_return()
 
     def cut_short(self, deadlines: StepDeadlines, *, is_last_chance: bool) -> bool:
-        if not self._has_deferred:
-            self._undeferred_rounds.append(self._enter.round)
         is_accepted = False
         if is_last_chance and self._steps is not None:
             is_accepted = self._steps.accept_deferred()

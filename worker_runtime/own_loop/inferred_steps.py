@@ -1,6 +1,6 @@
 """Follows each step of a hand-written loop from the end of `Round.update` to its boundary.
 
-`BoundarySearch` finds the boundary, and `Updates` records the state there. In between, the trainer may call `due` and
+`BoundarySearch` finds the boundary, and `StepCycle` ends the step there. In between, the trainer may call `due` and
 `save`. Such a save is deferred to the boundary if possible, and otherwise compared with the state there.
 """
 
@@ -12,8 +12,10 @@ from ...checkpoint_io.api.trainer_calls import SaveNow
 from ...checkpoint_io.saving.handle import Saving
 from ...protocol.checkpoints import SaveId
 from ..rank.rescue.snapshot import Snapshots, has_fsdp1
-from ..rank.rescue.updates import EARLY_STEPS, State, Step, Updates, entries_of_state
+from ..rank.rescue.step_state import State, entries_of_state
+from ..rank.rescue.updates import EARLY_STEPS, Step
 from ..rank.rescue.watching import hash_samples, sample_trained
+from ..rank.step_cycle import StepCycle
 from .boundary import BoundarySearch, RunningLoops, StepEnd
 from .deferred_save import DeferredSaving
 from .differences import have_same_tensors
@@ -27,10 +29,12 @@ class InferredSteps(StepEnd):
         search: The search for the running step's boundary; None if no step is between its update and its boundary.
     """
 
-    def __init__(self, updates: Updates) -> None:
-        self.updates = updates
+    def __init__(self, cycle: StepCycle) -> None:
+        assert cycle.updates is not None
+        self._cycle = cycle
+        self.updates = cycle.updates
         self.search: BoundarySearch | None = None
-        self._own = OwnCheckpoints(updates.hooks.refuse)
+        self._own = OwnCheckpoints(self.updates.hooks.refuse)
         self._is_asked = False
         """Whether the trainer has called `due` or `save` for the latest step."""
         self._weights = b""
@@ -53,7 +57,7 @@ class InferredSteps(StepEnd):
 
     # ---- the update -----------------------------------------------------------------------------------------------
 
-    def before_update(self) -> None:
+    def _before_update(self) -> None:
         """End the previous step, because the next update begins."""
         if self.search is not None:
             self.abandon("was not seen to return to the top of its loop, as under a debugger or a coverage tool")
@@ -61,10 +65,10 @@ class InferredSteps(StepEnd):
 
     def after_update(self, loops: RunningLoops) -> None:
         """Search for the boundary of the step whose block has ended. loops: the trainer's loops around the block."""
-        if self.updates.step is None:
+        has_boundary = self._cycle.leave_block(end_search=self._before_update)
+        if not has_boundary:
             return
         self._is_asked = False
-        self.updates.leave_before_boundary()
         self._weights = sample_trained(self.updates.surveyed)
         self.search = BoundarySearch(loops, self)
         self.search.start()
@@ -99,11 +103,11 @@ class InferredSteps(StepEnd):
         if is_nested and not self._is_asked and not self._own.resumes_in_inner_loop(snapshot):
             obstacle = "has called neither due nor save in its inner loop, so it may be unable to resume there"
         self.stop_search()
-        self.updates.finish(obstacle)
+        self._cycle.reach_boundary(step.number, obstacle)
 
     def abandon(self, why: str) -> None:
         self.stop_search()
-        self.updates.end_step(why)
+        self._cycle.miss_boundary(why)
 
     # ---- the trainer's calls of due and save ----------------------------------------------------------------------
 
@@ -114,8 +118,6 @@ class InferredSteps(StepEnd):
         """
         updates = self.updates
         step = updates.step
-        if copies:
-            updates.note_checkpoint()
         if step is None or not step.is_inferred or updates.hooks.refusal or self._is_recording:
             return
         if number != step.number:
@@ -141,7 +143,7 @@ class InferredSteps(StepEnd):
         if updates.hooks.refusal or self._own.deferred is not None or self._has_fsdp1:
             return None
         given = dict(state)
-        is_same = _is_state_of_update(given, step.state)
+        is_same = _is_state_of_update(given, step.state.given)
         updates.await_device()
         if not is_same or self._weights != sample_trained(updates.surveyed):
             return None
@@ -150,7 +152,7 @@ class InferredSteps(StepEnd):
             return None
         updates.record(snapshot)
         self.note_call(step.number, copies=False)
-        self._own.deferred = DeferredSaving(save, lambda: save_now({**given, **entries_of_state(step.state)}))
+        self._own.deferred = DeferredSaving(save, lambda: save_now({**given, **step.state.entries()}))
         return self._own.deferred
 
     @property
@@ -173,7 +175,7 @@ class InferredSteps(StepEnd):
         step = self.updates.step
         if step is None or step.number != number or self._has_fsdp1:
             return None
-        return entries_of_state(step.state)
+        return step.state.entries()
 
     def drop_deferred(self) -> None:
         if self.is_deferring:

@@ -28,7 +28,8 @@ from ...protocol.messages.agent_rank import Enter
 from ..cpython.frames import callers, module_of
 from ..cpython.loops import has_code_after
 from ..rank.rescue.snapshot import Snapshots
-from ..rank.rescue.updates import EARLY_STEPS, State, entries_of_state
+from ..rank.rescue.step_state import State, entries_of_state
+from ..rank.rescue.updates import EARLY_STEPS
 from .boundary import BoundarySearch, RunningLoops, StepEnd, enclosing_loops
 from .differences import hashes_of
 from .early_copies import EarlyCopies

@@ -13,7 +13,8 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ...checkpoint_io.api.observer import NO_OBSERVER, CheckpointObserver
+from ...checkpoint_io.api.trainer_calls import TrainerCalls
+from ...checkpoint_io.save_plan import SavePlan
 from ...checkpoint_io.settings import CheckpointSettings
 from ...checkpoint_io.state.signed_store import sign
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, due_tiers
@@ -23,12 +24,10 @@ from ...protocol.reports.rescue import RescueOffer
 from ...protocol.reports.standby import StandbyCost, StandbyOutlook
 from ...protocol.settings import Settings
 from ..collectives.hooks import ATTEMPT_S
-from ..resume_check.check import current_check
 from .commands import restart_checks
 from .commands.step_orders import StepOrders
 from .interrupt import FunctionCall, NoAbort
 from .save_orders import CheckpointRound, RankControl, RankSaveOrders, SaveVerdicts
-from .step_boundary import StepBoundary
 
 if TYPE_CHECKING:
     from ...checkpoint_io.api.checkpointer import Checkpointer
@@ -70,7 +69,6 @@ class Checkpoints:
         self._agent = agent
         self._waited = waited
         self._send = send
-        self._observer: CheckpointObserver = NO_OBSERVER
         self._settings: CheckpointSettings | None = None
         """None if the job has no checkpoint directory."""
         self._job_settings: Settings | None = None
@@ -88,7 +86,8 @@ class Checkpoints:
         self._round: CheckpointRound | None = None
         self._step_orders = StepOrders(FunctionCall(0, NoAbort(), lambda: None), Settings())
         self._verdicts: SaveVerdicts | None = None
-        self._boundary: StepBoundary | None = None
+        self._calls: TrainerCalls | None = None
+        self._after_copy: Callable[[SaveId, SavePlan], None] = lambda save, plan: None
         self._saved_step = -1
         self._cancelled: set[SaveId] = set()
         """The cancelled saves of the current round. The runtime thread adds to them and the main thread reads them."""
@@ -102,14 +101,16 @@ class Checkpoints:
         step_orders: StepOrders,
         *,
         verdicts: SaveVerdicts | None = None,
-        boundary: StepBoundary | None = None,
+        calls: TrainerCalls | None = None,
+        after_copy: Callable[[SaveId, SavePlan], None] = lambda save, plan: None,
     ) -> None:
         """Start a round. Unfinished saves of earlier rounds are dropped."""
         self._enter = enter
         self._round = round
         self._step_orders = step_orders
         self._verdicts = verdicts
-        self._boundary = boundary
+        self._calls = calls
+        self._after_copy = after_copy
         self._saved_step = -1
         self._job_settings = enter.settings
         self._adopt(CheckpointSettings.of(enter.settings, enter.node, enter.keys))
@@ -142,12 +143,6 @@ class Checkpoints:
         assert self._round is not None
         return self.get(self._round)
 
-    def observe(self, observer: CheckpointObserver) -> None:
-        """Let `observer` follow the trainer's calls of the present checkpointer and of any later one."""
-        self._observer = observer
-        if self._checkpointer is not None:
-            self._checkpointer.observer = observer
-
     def _make(self) -> "Checkpointer":
         settings = self._settings
         if settings is None:
@@ -155,13 +150,11 @@ class Checkpoints:
             settings = CheckpointSettings(node="")
         from ...checkpoint_io.api.checkpointer import Checkpointer  # the trainer has imported torch by now
 
-        checkpointer = Checkpointer(settings, self._report, self._note, self._agent)
-        checkpointer.observer = self._observer
-        return checkpointer
+        return Checkpointer(settings, self._report, self._note, self._agent)
 
     def _bind_round(self, checkpointer: "Checkpointer", round: CheckpointRound) -> None:
         self._bound_round = round
-        checkpointer.begin(self._context_of(round), self._boundary)
+        checkpointer.begin(self._context_of(round), self._calls)
 
     def _context_of(self, round: CheckpointRound) -> "RoundContext":
         from ...checkpoint_io.state.round_context import RoundContext  # the trainer has imported torch by now
@@ -179,7 +172,7 @@ class Checkpoints:
             attempt_id=0,
             round=round.index,
             resume=round.resume,
-            control=RankControl(round, self._note_save, self._waited, self._send),
+            control=RankControl(round, self._note_save, self._after_copy, self._waited, self._send),
             orders=orders,
         )
         enter = self._enter
@@ -194,7 +187,6 @@ class Checkpoints:
             faults=enter.faults,
             standby_is_given="standby_interval" in enter.given,
             standby_cost=enter.standby_cost,
-            steps=current_check(),
             interval_is_off=enter.interval_is_off,
         )
 

@@ -4,16 +4,14 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from ...checkpoint_io.api.observer import NO_OBSERVER
 from ..rehearsal import PLAN_VARIABLE
-from .checkpoints import Checkpoints
 from .failure import is_user_code
 from .round import Round, RoundFunction, set_observer
 
 Function = RoundFunction
 
 
-def rehearsed(function: Function, number: int, checkpoints: Checkpoints, is_stopping: Callable[[], bool]) -> Function:
+def rehearsed(function: Function, number: int, is_stopping: Callable[[], bool]) -> Function:
     """Return what a round calls to run the script's resilient function number `number`. In a job, that is `function`.
 
     is_stopping: returns whether the ranks have begun to agree on a stop.
@@ -27,10 +25,8 @@ def rehearsed(function: Function, number: int, checkpoints: Checkpoints, is_stop
     def run_observed(round: Round) -> Any:
         try:
             set_observer(round, probe)
-            checkpoints.observe(probe)
             return probe.run(function, number, is_stopping, round)
         finally:
             set_observer(round, None)
-            checkpoints.observe(NO_OBSERVER)
 
     return run_observed

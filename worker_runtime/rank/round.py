@@ -13,13 +13,13 @@ from operator import index
 from pkgutil import resolve_name
 from threading import get_ident
 from time import monotonic_ns
-from typing import TYPE_CHECKING, Any, Literal, Protocol, SupportsIndex, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, SupportsIndex, TypeVar
 
 from ...protocol.checkpoints import Resume
 from ...protocol.config.knobs import limits_of
 from ...protocol.host.notes import Note
 from ...protocol.settings import Settings
-from ..resume_check.check import current_check
+from ..resume_check.check import RoundCheck
 from ..shared.beat_page import (
     PAGE_BYTES,
     STEP_MAX,
@@ -47,10 +47,12 @@ from .commands.step_orders import StepOrders
 from .heartbeats.sections import Section, unknown_section
 from .heartbeats.sections import UnknownSection as UnknownSection
 from .interrupt import FunctionCall
-from .rescue.rescuing import Rescuing, Update
+from .rescue.rescuing import Rescuing
 from .rescue.risk_reporter import RiskReporter
 from .results import Results
 from .save_orders import round_over_error
+from .script_calls import RehearsalObserver, ScriptCalls, Update
+from .step_cycle import StepCycle
 from .steps import EPOCHS, STEPS, FunctionScope, Steps
 
 if TYPE_CHECKING:
@@ -67,19 +69,6 @@ _OBSERVED_STOP_CALLS = 3
 
 WAIT_LIMIT_S = 86_400.0
 """An upper bound on the wait for all ranks to agree on the last step of an orderly stop."""
-
-
-class RoundObserver(Protocol):
-    """Follows the training function's calls of its `Round`. Only `perdure rehearse` has an observer."""
-
-    def on_loop(self, name: str, state: Mapping[str, Any]) -> None:
-        """Note that the script has called the loop `name`, such as `perdure.steps`. `state` includes the loader."""
-
-    def on_update(self, state: object) -> None:
-        """Note the state of `Round.update`, or the function that returns it."""
-
-    def on_ping(self, step: int) -> None:
-        """Note that `Round.ping` has reported `step`. An exception from here is raised by `ping`."""
 
 
 class _Atomic:
@@ -145,9 +134,9 @@ class Round:
         "_atomic",
         "_checkpoints",
         "_call",
+        "_calls",
         "_note",
         "_observed_stop_calls",
-        "_observer",
         "_orders",
         "_rescuing",
         "_results",
@@ -184,6 +173,7 @@ class Round:
         note: Note = lambda level, text: print_line(text),
         rescuing: Rescuing | None = None,
         orders: StepOrders | None = None,
+        calls: ScriptCalls | None = None,
     ) -> None:
         """For perdure's own use. `sections` lists the section names in the order of the heartbeat page `words`."""
         self._orders = orders or StepOrders(call, settings or Settings())
@@ -209,7 +199,10 @@ class Round:
         self._thread = get_ident()
         self._observed_stop_calls = 0
         self._stalls = StallMeter()
-        self._observer: RoundObserver | None = None
+        if calls is None:
+            check = RoundCheck()  # never opened, so it records nothing
+            calls = ScriptCalls(StepCycle(checkpoints, check), checkpoints, check)
+        self._calls = calls
 
     @property
     def settings(self) -> Settings:
@@ -392,8 +385,8 @@ class Round:
         if is_early and get_ident() == self._thread:
             self._scope.on_early_ping()
             self._checkpoints.check_optimizers()
-        if self._observer is not None:
-            self._observer.on_ping(int(step))
+        if self._calls.observer is not None:
+            self._calls.observer.on_ping(int(step))
 
     def report_activity(self, *, has_trained: bool = False) -> None:
         """Report progress within a step, such as a microbatch. This is for the adapters of frameworks.
@@ -583,14 +576,10 @@ class Round:
         """
         if self.over:
             raise round_over_error(self.index, "update")
-        if self._observer is not None:
-            self._observer.on_update(state)
         number = _number(step, "update(step, state)")
         if number < 0:
             raise ValueError(f"round.update(step={number}): the step must not be negative")
-        if self._rescuing is None:
-            return Update(None, number, state)
-        return self._rescuing.update(number, state)
+        return self._calls.update(number, state)
 
     def replayable(self, step: SupportsIndex, data: Iterator[T], *modules: "nn.Module") -> Iterator[Iterator[T]]:
         """Loop over the forward and backward pass of one step, so that the step can be rerun to detect corruption.
@@ -701,14 +690,16 @@ class Round:
         number = _number(step, "should_stop(step)")
         if self._scope.is_in_step():
             return False
+        boundary = self._calls.boundary
         if self._stop.passes(number):
-            if self._observed_stop_calls < _OBSERVED_STOP_CALLS and self._rescuing is not None:
+            if self._observed_stop_calls < _OBSERVED_STOP_CALLS:
                 self._observed_stop_calls += 1
-                self._rescuing.boundary.note_stop_call()
+                if boundary is not None:
+                    boundary.note_stop_call()
             return False
         if not self._is_last(number):
             return False
-        if self._rescuing is not None and self._rescuing.boundary.delays_stop(number):
+        if boundary is not None and boundary.delays_stop(number):
             return False
         if not self._stop.is_confirmed(number):
             return False
@@ -806,19 +797,23 @@ def open_loop(
     """Create a loop. kind: the path of its class. name: that of the function which the script has called."""
     if round.over:
         raise round_over_error(round.index, name.partition(".")[2])
-    observer = round._observer  # pyright: ignore[reportPrivateUsage]
+    observer = round._calls.observer  # pyright: ignore[reportPrivateUsage]
     if observer is not None:
         observer.on_loop(name, state if loader is None else {**state, "loader": loader})
     return resolve_name(kind)(round, scope_of(round), state, name=name, loader=loader, **options)
 
 
-def declare_boundary(round: Round) -> None:
-    """For `steps` and the adapters, which save only at the step boundary, so that nothing is inferred."""
-    current_check().is_declared = True
-    rescuing = round._rescuing  # pyright: ignore[reportPrivateUsage]
-    if rescuing is not None:
-        rescuing.boundary.declare()
-        rescuing.risk.expect_boundaries()
+def cycle_of(round: Round) -> StepCycle:
+    return round._calls.cycle  # pyright: ignore[reportPrivateUsage]
+
+
+def declare_boundaries(round: Round) -> None:
+    """For perdure's loops and the adapters, which call `StepCycle.end_step`, so that nothing is inferred."""
+    calls = round._calls  # pyright: ignore[reportPrivateUsage]
+    calls.cycle.declare()
+    if calls.boundary is not None:  # the script has called `restore` itself, or has trained by itself first
+        calls.boundary.copy_deferred()
+        calls.close_boundary()
 
 
 def risk_of(round: Round) -> RiskReporter:
@@ -841,8 +836,8 @@ def scope_of(round: Round) -> FunctionScope:
     return round._scope  # pyright: ignore[reportPrivateUsage]
 
 
-def set_observer(round: Round, observer: RoundObserver | None) -> None:
-    round._observer = observer  # pyright: ignore[reportPrivateUsage]
+def set_observer(round: Round, observer: RehearsalObserver | None) -> None:
+    round._calls.observer = observer  # pyright: ignore[reportPrivateUsage]
 
 
 def end_round(round: Round) -> None:

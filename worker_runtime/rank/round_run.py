@@ -16,6 +16,7 @@ import sys
 from functools import partial
 from inspect import currentframe
 from math import inf
+from pkgutil import resolve_name
 from time import monotonic
 from typing import Any, NamedTuple
 
@@ -69,7 +70,6 @@ from ..collectives.timed_calls import Hook
 from ..collectives.wait_probe import WaitProbe
 from ..collectives.waits import Waits
 from ..identity import trackers
-from ..own_loop.inferred_boundary import InferredBoundary
 from ..rehearsal import PLAN_VARIABLE
 from ..resume_check.check import Doubt, RoundCheck
 from ..shared import beat_page as beats
@@ -96,6 +96,9 @@ from .reuse.leftover_groups import LeftoverGroups
 from .reuse.setup_changes.watch import SetupWatch
 from .reuse.temporary_files import remove_temporary_files
 from .round import Round, RoundFunction, end_round, scope_of
+from .script_calls import INFERRED_BOUNDARY, ScriptCalls
+from .step_boundary import StepBoundary
+from .step_cycle import StepCycle
 from .stopping.stop_orders import StopOrders
 from .stopping.stop_signal import LOADER_SIGNALS, LoaderWorkers, StopSignal
 from .stopping.stop_waits import RoundStopWaits
@@ -281,26 +284,34 @@ class RoundRun:
             self.call, enter.settings, enter.rank, link.send, runtime.pinged_step, partial(verify_share, enter)
         )
 
-        create_boundary = partial(
-            InferredBoundary,
-            enter,
-            self.call,
-            runtime.checkpoints,
-            edge=FunctionCall.run.__code__,
-            log=partial(link.note, "info"),
-            undeferred_rounds=runtime.rescues.undeferred_rounds,
-        )
         self.rescuing = Rescuing(
-            enter, self.call, runtime.rescues, self._deadlines, self._end_in_function, create_boundary
+            enter, self.call, runtime.rescues, self._deadlines, self._end_in_function, lambda: self._calls.boundary
         )
         self.blocked_watch: BlockedWatch = BlockedWatch(self.call, self._deadlines, runtime.page, enter.settings)
         self._check = RoundCheck()
+        self._cycle = StepCycle(runtime.checkpoints, self._check, self.rescuing)
+        self._calls: ScriptCalls = ScriptCalls(
+            self._cycle, runtime.checkpoints, self._check, enter.resume, self._create_boundary
+        )
         self._store: Any = None
         """The round's store, if this rank hosts it."""
         self._left_at = 0.0
         """When an exception has left the training function."""
         self._had_gradients = True
         """Whether torch's grad mode was enabled when the function was called."""
+
+    def _create_boundary(self) -> StepBoundary:
+        runtime = self._runtime
+        return resolve_name(INFERRED_BOUNDARY)(
+            self.enter,
+            self.call,
+            runtime.checkpoints,
+            self._cycle,
+            edge=FunctionCall.run.__code__,
+            log=partial(runtime.link.note, "info"),
+            warn=self.rescuing.warn,
+            undeferred_rounds=runtime.rescues.undeferred_rounds,
+        )
 
     @property
     def _is_forked_child(self) -> bool:
@@ -347,7 +358,7 @@ class RoundRun:
     def _train(self, function: RoundFunction, round: Round) -> Any:
         """Call the training function. During an orderly stop, wait for its checkpoints afterwards."""
         stop = self.call.stop
-        function = rehearsed(function, self.enter.function, self._runtime.checkpoints, lambda: stop.held)
+        function = rehearsed(function, self.enter.function, lambda: stop.held)
         value = None
         try:
             value = function(round)
@@ -359,7 +370,8 @@ class RoundRun:
                 raise
             self.exit = error
         self._runtime.shutdowns.catch_up()
-        self.rescuing.boundary.note_return()
+        if self._calls.boundary is not None:
+            self._calls.boundary.note_return()
         self._check.conclude()
         if stop.step is not None or stop.signalled:
             self._await_checkpoints(round)
@@ -436,21 +448,23 @@ class RoundRun:
             note=runtime.link.note,
             rescuing=self.rescuing,
             orders=self.orders,
+            calls=self._calls,
         )
         scope_of(round).is_elastic = enter.is_elastic
         scope_of(round).longest_setup_s = enter.longest_setup_s
         set_current_round(round)
-        runtime.waits.listener = self._check
+        runtime.waits.listener = self._calls
         self._check.open(enter, lambda: round.settings, runtime.link.send, runtime.link.warn_once)
         self.call.stop.waits = RoundStopWaits(
-            round, self.call, runtime.page, runtime.checkpoints, self.rescuing.boundary, runtime.link.send
+            round, self.call, runtime.page, runtime.checkpoints, self._calls, runtime.link.send
         )
         runtime.checkpoints.begin(
             enter,
             round,
             self.orders,
             verdicts=self.stop_orders,
-            boundary=self.rescuing.boundary,
+            calls=self._calls,
+            after_copy=self._cycle.after_copy,
         )
         runtime.results.begin(enter, runtime.link.send)
         return round
@@ -545,8 +559,8 @@ class RoundRun:
 
     def _release_round(self) -> None:
         """Drop the references to the trainer's state, and stop following the round's connections."""
-        self.rescuing.release()
-        self._check.close()
+        self._calls.close_boundary()
+        self._cycle.close()
         self._runtime.checkpoints.end_round()
         self._connections.close()
         self._runtime.torch.connections = None

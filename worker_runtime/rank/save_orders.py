@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence, Set
 from contextlib import AbstractContextManager
 from typing import Protocol
 
-from ...checkpoint_io.save_plan import SaveReason
+from ...checkpoint_io.save_plan import SavePlan, SaveReason
 from ...protocol.checkpoints import Resume, SaveId
 from ...protocol.messages.agent_rank import NO_SPILLS, SpillSaves
 from ...protocol.reports.standby import StandbyCost
@@ -64,11 +64,13 @@ class RankControl:
         self,
         round: CheckpointRound,
         note_save: Callable[[int], object],
+        note_copy: Callable[[SaveId, SavePlan], object],
         note_wait: Callable[[float], object],
         send: Callable[[StandbyCost], object],
     ) -> None:
         self._round = round
         self._note_save = note_save
+        self._note_copy = note_copy
         self._note_wait = note_wait
         self._send = send
 
@@ -93,6 +95,9 @@ class RankControl:
 
     def note_save(self, step: int) -> None:
         self._note_save(step)
+
+    def note_copy(self, save: SaveId, plan: SavePlan) -> None:
+        self._note_copy(save, plan)
 
     def note_wait(self, seconds: float) -> None:
         self._note_wait(seconds)

@@ -1,35 +1,40 @@
-"""The interface behind which the runtime finds the end of a step that the trainer does not declare.
+"""The interface of `own_loop/`, which finds the step boundaries of a hand-written loop; see `step_cycle.py`."""
 
-The *step boundary* is the place in a training loop at which a resumed trainer begins. A checkpoint is exact only if it
-holds the state there. `Round.steps` and the framework integrations declare the boundary: they leave `Round.update` and
-save at that place. For a hand-written loop, `own_loop/` infers it.
-"""
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Protocol
 
-from typing import TYPE_CHECKING, Protocol
-
-from ...checkpoint_io.api.trainer_calls import TrainerCalls
+from ...checkpoint_io.api.trainer_calls import SaveNow
 from ..collectives.deadlines import StepDeadlines
+from .rescue.step_state import StepState
 
-if TYPE_CHECKING:  # a rank imports this module before it has torch
-    from .rescue.updates import State, Updates
+if TYPE_CHECKING:
+    from ...checkpoint_io.saving.handle import Saving
 
 
-class StepBoundary(TrainerCalls, Protocol):
+class StepBoundary(Protocol):
     """Follows a hand-written loop through one round, and may defer its saves and stops to the end of their step.
 
-    As a `TrainerCalls`, it receives the loop's calls of `restore`, `due` and `save`.
+    Attributes:
+        has_deferred: Whether any save of the round has waited for its boundary.
     """
 
-    def declare(self) -> None:
-        """Note that `Round.steps` or an integration runs the loop, so that later calls of `restore` are theirs."""
+    has_deferred: bool
 
-    def note_update(self, updates: "Updates", state: "State") -> None:
-        """Note a call of `Round.update`. `updates` is the same object in all calls of a round."""
+    # `TrainerCalls` describes these four.
+    def note_restore(self, state: Mapping[str, Any]) -> None: ...
+    def note_due(self, step: int) -> None: ...
+    def note_copy(self, step: int) -> None: ...
+    def run_save(
+        self, step: int, state: Mapping[str, Any], save_now: SaveNow, *, last: bool, into: str | None
+    ) -> "Saving | None": ...
 
-    def before_update(self) -> None:
-        """Note that the trainer enters the block of `Round.update`, so that the previous step is over."""
+    def note_update(self, state: StepState) -> None:
+        """Note a call of `Round.update`."""
 
-    def after_update(self) -> None:
+    def enter_update(self, step: int, state: StepState) -> None:
+        """Begin the update, because the trainer enters the block of `Round.update`."""
+
+    def leave_update(self, step: int, state: StepState, *, has_failed: bool) -> None:
         """Find the boundary of the step whose block has ended, and finish the step there."""
 
     @property

@@ -5,7 +5,6 @@ from functools import partial
 from pkgutil import resolve_name
 from typing import Any
 
-from ...checkpoint_io.api.observer import CheckpointObserver
 from ...protocol.frameworks import FRAMEWORKS
 from ...protocol.patching.patches import Call, Patches
 from ...protocol.rehearsal import CheckpointRedirect, RehearsalAdapter
@@ -19,12 +18,12 @@ class RehearsedFrameworks:
         batch: The arguments of the framework's latest forward pass.
     """
 
-    def __init__(self, paths: CheckpointRedirect, observer: CheckpointObserver) -> None:
-        """observer: runs a framework's own saves."""
+    def __init__(self, paths: CheckpointRedirect, time_save: Callable[[Callable[[], Any]], Any]) -> None:
+        """time_save: runs a framework's own saves."""
         self.trained_objects: Callable[[], dict[str, Any]] | None = None
         self.batch: Any = None
         self._paths = paths
-        self._observer = observer
+        self._time_save = time_save
 
     @property
     def is_training(self) -> bool:
@@ -61,4 +60,4 @@ class RehearsedFrameworks:
         self.batch = [*call.args, call.kwargs]
 
     def _run_save(self, original: Any, /, *args: Any, **kwargs: Any) -> Any:
-        return self._observer.run_save(partial(original, *args, **kwargs))
+        return self._time_save(partial(original, *args, **kwargs))

@@ -13,11 +13,10 @@ from dataclasses import dataclass, field
 from inspect import CO_GENERATOR
 from pathlib import Path
 from types import CodeType, FrameType
-from typing import Any, NoReturn, SupportsIndex, TypeVar, cast
+from typing import Any, NoReturn, TypeVar, cast
 
 import msgspec
 
-from ...checkpoint_io.api.observer import CheckpointObserver
 from ...checkpoint_io.saving.handle import Saving
 from ...checkpoint_io.state.class_cache import cache_by_class
 from ...protocol.patching.patches import PERMANENT
@@ -81,8 +80,8 @@ class _RoundProgress:
     """The first checkpoint of a round that began without one."""
 
 
-class RankProbe(CheckpointObserver):
-    """The rehearsal in one process. It also implements the runtime's `RoundObserver`."""
+class RankProbe:
+    """The rehearsal in one process. It implements the runtime's `RehearsalObserver`."""
 
     def __init__(self, is_user_code: Callable[[CodeType], bool]) -> None:
         self._plan = msgspec.json.decode(Path(os.environ[PLAN_VARIABLE]).read_bytes(), type=RehearsalPlan)
@@ -92,7 +91,7 @@ class RankProbe(CheckpointObserver):
         self._leaks = ModelLeaks()
         paths = CheckpointRedirect(self._plan.redirected)
         activate_redirect(paths)
-        self._frameworks = RehearsedFrameworks(paths, self)
+        self._frameworks = RehearsedFrameworks(paths, self.run_save)
         self._frameworks.install(PERMANENT)
         self._trained_function: int | None = None
         self._now: _RoundProgress
@@ -136,10 +135,10 @@ class RankProbe(CheckpointObserver):
             now.given = {**now.given, **state}
         self._tracer.start()  # before the first `round.update`, which may chain to it
 
-    def on_due(self, step: SupportsIndex) -> None:
+    def on_due(self, step: int) -> None:
         now = self._now
         if now.step is None and self._is_reference:
-            now.unreported.add(int(step))
+            now.unreported.add(step)
             if len(now.unreported) > self._plan.steps:
                 self._end(problem=NO_PING)
 

@@ -1,8 +1,8 @@
 """One round's part in the check: which records are kept, and when a repeated step is compared and reported.
 
 The backward passes that follow a restore must be those that followed the save. So the check needs to know little about
-a loop. An integration reports where its steps end. A hand-written loop's step ends at `due`, at `save`, at the boundary
-of `Round.update`, or at a backward pass that follows an update.
+a loop. The `StepCycle` reports where the steps end. A hand-written loop's step ends at `due`, at `save`, at the
+boundary of `Round.update`, or at a backward pass that follows an update (`rank/script_calls.py`).
 
 Only the round that has saved a checkpoint records its next steps, because two resumes could be wrong in the same way.
 The same records show whether the loss is finite (`losses.py`), and the same moments serve to report the loaded code
@@ -21,9 +21,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, NamedTuple, ParamS
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
-from ...checkpoint_io.save_plan import SavePlan, SaveReason
 from ...protocol.arguments import arguments_of, digest_of
-from ...protocol.checkpoints import SaveId, Tier
+from ...protocol.checkpoints import SaveId
 from ...protocol.divergence import LossReport
 from ...protocol.host.notes import Warn
 from ...protocol.host.text import clean, shortened
@@ -82,8 +81,6 @@ class RoundCheck:
 
     def __init__(self) -> None:
         self.is_open = False
-        self.is_declared = False
-        """An integration calls `begin` and `end_step`, so nothing is inferred."""
         self.is_in_trial = False
         """The backward passes belong to no step, because a framework will undo them."""
         self.is_after_training = False
@@ -199,8 +196,6 @@ class RoundCheck:
         recorder = self._recorder
         if recorder is None or self._is_frozen or self.is_in_trial:
             return
-        if recorder.draft.record.rates and not self.is_declared:
-            self.end_step(recorder.draft.step)
         recorder.note_backward(roots)
 
     @_guarded
@@ -252,52 +247,43 @@ class RoundCheck:
         if self._report is not None and step > self._report.resumed_step and not can_compare:
             self.conclude()
 
-    # ---- the trainer's calls of the checkpointer; see `StepListener` ----------------------------------------------
-
     @_guarded
-    def note_restore(self) -> None:
-        if self.is_declared:
-            return
-        resume = self._enter.resume
-        if resume is None:
-            self.begin(0, None)
-        else:
-            self.begin(resume.step, resume.save)
+    def end_updated_step(self) -> None:
+        """End the running step if an optimizer has stepped in it."""
+        recorder = self._recorder
+        if recorder is not None and recorder.draft.record.rates and not self._is_frozen:
+            self.end_step(recorder.draft.step)
 
-    def note_step(self, step: int) -> None:
-        if self.is_declared:
-            return
-        # A loop may ask about the resumed step before it trains. The passes so far have only warmed up.
-        if self._report is None or step != self._report.resumed_step:
-            self.end_step(step)
+    def has_ended(self, step: int) -> bool:
+        """Return whether `step` has ended, and nothing has been recorded since."""
+        recorder = self._recorder
+        return recorder is not None and recorder.draft.step == step + 1 and not recorder.draft.has_begun
 
-    def note_copy(self, save: SaveId, plan: SavePlan) -> None:
-        # An integration reports the end itself. Megatron saves each step outside its interval as if it were the last.
-        if plan.reason is SaveReason.LAST and not self.is_declared:
-            self.end_step(save.step)
-            self.end_training()
-        elif plan.reason is SaveReason.STANDBY:
-            self.note_checkpoint(save, "standby")
-        elif Tier.DURABLE in plan.tiers:
-            self.note_checkpoint(save, "durable")
-        else:
-            self.note_checkpoint(save, "local")
+    @property
+    def resumed_step(self) -> int | None:
+        if self._report is None:
+            return None
+        return self._report.resumed_step
 
     # ---- keeping records ------------------------------------------------------------------------------------------
 
-    @_guarded
     def note_checkpoint(self, checkpoint: SaveId, kind: Kind) -> None:
-        """Keep the next steps' records for a checkpoint that holds the present state."""
-        self.end_step(checkpoint.step)
+        """Like `follow_checkpoint`, for a framework's own checkpoint, which may precede the boundary of its step."""
+        if not self.has_ended(checkpoint.step):
+            self.end_step(checkpoint.step)
+        self.follow_checkpoint(checkpoint, kind)
+
+    @_guarded
+    def follow_checkpoint(self, checkpoint: SaveId, kind: Kind) -> None:
+        """Keep the next steps' records for a checkpoint of the step that has just ended."""
         if self._recorder is not None:
             # A trainer without backward passes never completes a record.
             waiting = [followed for followed in self._followed if followed.drafts[0].has_begun]
             self._followed = [*waiting, _Followed(checkpoint, kind, [self._recorder.draft])]
 
     @_guarded
-    def note_boundary(self, step: int) -> None:
-        """Note that a rescue of `step` would hold the present state."""
-        self.end_step(step)
+    def follow_boundary(self, step: int) -> None:
+        """Keep the next step's record for a rescue of `step`, which has just ended."""
         if self._recorder is not None:
             self._after_boundary = {step: self._recorder.draft}
 

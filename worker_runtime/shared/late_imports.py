@@ -2,7 +2,7 @@
 
 LATE_MODULES = (
     "perdure.checkpoint_io.api.checkpointer",
-    "perdure.worker_runtime.own_loop.own_loop",
+    "perdure.worker_runtime.own_loop.inferred_boundary",
     "perdure.worker_runtime.training.loop.steps",
 )
 """The parts of perdure that need torch, and that a rank therefore imports only when its trainer first uses them."""

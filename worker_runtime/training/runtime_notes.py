@@ -6,7 +6,7 @@ from ...protocol.host.source import parsed_source
 from ..identity.output_directory import is_placeholder, note_training, refusal_in
 from ..identity.record import current as current_run
 from ..rank.entry import restartable
-from ..rank.round import request_relaunch, risk_of
+from ..rank.round import cycle_of, declare_boundaries, request_relaunch, risk_of
 from .job_requests import (
     report_added_checkpoint,
     report_last_step,
@@ -17,6 +17,8 @@ from .job_requests import (
 __all__ = [
     "ResizingState",
     "current_run",
+    "cycle_of",
+    "declare_boundaries",
     "is_iterator",
     "is_placeholder",
     "note_training",

@@ -1,7 +1,9 @@
 """Trains eight steps with the kind of loop that the first argument names."""
 
+import os
 import sys
 from contextlib import nullcontext
+from inspect import CO_OPTIMIZED
 
 import torch
 
@@ -77,6 +79,14 @@ def hand_written_with_parts(round, model, optimizer):
     hand_written(round, model, optimizer, lambda step, state: round.update(step, Parts(state)))
 
 
+def refuse_inference(frame, event, argument):
+    """End the job if a loop that declares its boundaries calls anything in `own_loop/`."""
+    if "/own_loop/" in frame.f_code.co_filename and frame.f_code.co_flags & CO_OPTIMIZED:  # not a mere import
+        print(f"the loop has called {frame.f_code}", flush=True)
+        perdure.forbid_restart("the loop has used own_loop")
+        os._exit(1)
+
+
 @perdure.resilient
 def train(round):
     torch.manual_seed(0)
@@ -85,4 +95,6 @@ def train(round):
 
 
 if __name__ == "__main__":
+    if sys.argv[1] in ("steps", "epochs"):
+        sys.setprofile(refuse_inference)
     train()

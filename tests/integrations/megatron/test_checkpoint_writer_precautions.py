@@ -13,10 +13,9 @@ def test_megatrons_callbacks_follow_the_commit_of_that_precaution():
     framework.config.checkpoint.save_interval = 100
     writer = checkpoint_writer.PerdureWriter(round, framework, MagicMock(), MagicMock(), is_default=True)
     writer._source = MagicMock()
-    writer._updates = MagicMock()
     writer._is_checked = True
 
     writer._at_step_boundary()
     writer.save(is_persistent=True)
     (commit,) = writer._awaited
-    assert commit.saving is writer._updates.save_precaution.return_value
+    assert commit.saving is round.checkpointer.save_precaution.return_value

@@ -10,9 +10,11 @@ from perdure.integrations.megatron.progress import LoopProgress
 from perdure.protocol.config.given_sections import SECTIONS, as_fields
 from perdure.protocol.settings import Settings
 
+from ...worker_runtime.mock_rounds import mock_round
+
 
 def test_a_step_is_reported_before_its_evaluation():
-    round = MagicMock(settings=Settings())
+    round = mock_round(settings=Settings())
     progress = LoopProgress(round, lambda: 4, uses_sections=False)
     progress.on_eval_step_start()
     progress.on_eval_step_end()
@@ -28,7 +30,7 @@ def test_a_step_is_reported_before_its_evaluation():
 
 
 def test_only_the_code_around_the_last_evaluations_follows_the_training():
-    round = MagicMock(settings=Settings())
+    round = mock_round(settings=Settings())
     progress = LoopProgress(round, lambda: 4, uses_sections=False)
     hooks = ["on_training_step_start", "on_training_step_end", "on_train_end", "on_eval_step_start", "on_eval_step_end"]
     for hook in hooks:
@@ -53,7 +55,7 @@ def test_megatrons_timer_logs_the_traceback_of_an_error_but_not_of_an_interrupt(
 
 
 def test_the_upload_of_the_loggers_has_the_exit_timeout():
-    round = MagicMock(settings=Settings(exit_timeout=3600))
+    round = mock_round(settings=Settings(exit_timeout=3600))
     LoopProgress(round, lambda: 4, uses_sections=False).shutdown()
     round.pause.assert_called_once_with(max=3600)
 
@@ -67,7 +69,7 @@ def test_the_upload_of_the_loggers_has_the_exit_timeout():
     ],
 )
 def test_without_fault_tolerance_only_a_step_timeout_puts_steps_into_sections(timeouts, sections):
-    round = MagicMock(settings=Settings(**as_fields({SECTIONS: timeouts})))
+    round = mock_round(settings=Settings(**as_fields({SECTIONS: timeouts})))
     progress = LoopProgress(round, lambda: 4, uses_sections=False)
     with progress:
         for step in (4, 5):

@@ -8,6 +8,7 @@ import pytest
 from perdure.integrations.megatron.checkpoint_writer import PerdureWriter
 from perdure.protocol.patching.patches import Patches
 
+from ...worker_runtime.mock_rounds import mock_round
 from .jobs import BRIDGES, SHORT, options, reports, resumed_from, weights
 from .lm_jobs import OVERLAPS, SCRIPT
 from .lm_jobs import run as run_megatron_lm
@@ -22,7 +23,7 @@ LAST_STEP = 10
 
 def checkpointer_after(step, *, saves=False, exits=False):
     """Pass a step boundary at which a local checkpoint is due. The flags say what Megatron decides there."""
-    round = MagicMock()
+    round = mock_round()
     round.must_save.return_value = False
     round.settings.non_persistent_save_interval = "auto"
     framework = MagicMock(step=step)

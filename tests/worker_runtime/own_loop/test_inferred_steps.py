@@ -9,6 +9,7 @@ from torch import nn
 import perdure
 from perdure.protocol.checkpoints import SaveId
 from perdure.worker_runtime.rank.rescue.state_backups import UpdateBarrierResult
+from perdure.worker_runtime.rank.rescue.step_state import StepState
 from perdure.worker_runtime.rank.rescue.updates import SEARCH_PERIOD, SEARCHES
 
 from .trainer import Fault, Trainer
@@ -63,7 +64,7 @@ def test_a_scheduler_that_steps_after_the_checkpoint_is_no_step_counter():
         {"end3": lambda t: t.model.eval(), "start4": lambda t: t.model.train()},
         {"start4": lambda t: t.model.eval()},
         {"after3": lambda t: (t.backward(), t.state.update(pending=[each.grad for each in t.model.parameters()]))},
-        {"start2": lambda t: t.layer.requires_grad_(False), "end2": lambda t: t.steps.note_call(2, copies=True)},
+        {"start2": lambda t: t.layer.requires_grad_(False), "end2": lambda t: t.cycle.before_copy()},
         {"end3": lambda t: t.optimizer.zero_grad(set_to_none=False)},
         {"start3": lambda t: nn.init.zeros_(t.layer.bias), "after3": lambda t: t.layer.bias.data.add_(1)},
         {"end3": lambda t: t.steps.note_call(4, copies=False)},
@@ -171,8 +172,9 @@ def test_replicas_that_were_given_up_are_searched_for_again_later():
     trainer.world_size, trainer.master_addr, trainer.secret, trainer.updates._exchange = 2, "", "", exchange
     exchange.pass_barrier = lambda step, outdated, **_: UpdateBarrierResult(step, step, outdated or step < 5, False)
     for step in range(SEARCH_PERIOD + 1):
-        trainer.updates.enter(step, {})
-        trainer.updates.leave_at_boundary()
+        trainer.updates.enter(step, StepState({}))
+        trainer.updates.record_boundary()
+        trainer.updates.leave_boundary()
     assert (exchange.find_replicas.call_count, exchange.forget_replicas.call_count) == (SEARCHES + 1, 1)
 
 

@@ -9,7 +9,10 @@ from torch import nn
 
 from perdure.worker_runtime.own_loop.boundary import enclosing_loops
 from perdure.worker_runtime.own_loop.inferred_steps import InferredSteps
+from perdure.worker_runtime.rank.rescue.step_state import StepState
 from perdure.worker_runtime.rank.rescue.updates import Updates
+from perdure.worker_runtime.rank.step_cycle import StepCycle
+from perdure.worker_runtime.resume_check.check import RoundCheck
 
 
 class Fault(Exception):
@@ -33,7 +36,8 @@ class Trainer:
         self.note_shield = Mock()
         self.readiness = Mock(is_asked=False, **{"must_wait.return_value": False})
         self.updates = Updates(self)
-        self.steps = InferredSteps(self.updates)
+        self.cycle = StepCycle(Mock(), RoundCheck(), self)
+        self.steps = InferredSteps(self.cycle)
         self.is_skipped = False
 
     def refuse(self, why):
@@ -41,8 +45,7 @@ class Trainer:
 
     @contextmanager
     def update(self, step):
-        self.steps.before_update()
-        self.updates.enter(step, self.state)
+        self.cycle.enter_block(step, StepState(self.state))
         yield
         self.steps.after_update(enclosing_loops(inspect.currentframe(), Trainer.offer.__code__))
 

@@ -9,6 +9,7 @@ import torch
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank.rescue import rescue_readiness
 from perdure.worker_runtime.rank.rescue.state_backups import BackupExchange, UpdateBarrierResult
+from perdure.worker_runtime.rank.rescue.step_state import StepState
 from perdure.worker_runtime.rank.rescue.updates import Updates
 
 
@@ -48,11 +49,12 @@ class Rank:
         return step.number
 
     def enter(self, step):
-        self.updates.enter(step, {"model": self.model})
+        self.updates.enter(step, StepState({"model": self.model}))
 
     def train(self, step):
         self.enter(step)
-        self.updates.leave_at_boundary()
+        self.updates.record_boundary()
+        self.updates.leave_boundary()
 
     def answer(self):
         self.readiness.is_asked = True
@@ -65,7 +67,8 @@ def test_a_rank_can_save_only_from_a_boundary_until_its_state_changes():
     rank.train(1)
     rank.enter(2)
     assert rank.answer() == -1
-    rank.updates.leave_at_boundary()
+    rank.updates.record_boundary()
+    rank.updates.leave_boundary()
     assert rank.answer() == 2
     with torch.no_grad():
         rank.model.weight.zero_()

@@ -16,11 +16,11 @@ def test_a_survivor_outwaits_the_long_writes_of_other_ranks(monkeypatch):
     vars(survivor).update(
         rank=0,
         call=Mock(),
-        boundary=Mock(),
+        _boundary=Mock(),
         _enter=Mock(round=0, settings=Settings()),
         _services=Mock(),
         _deadlines=Mock(),
-        _updates=Mock(),
+        updates=Mock(),
         _write=Mock(),
         _offered=RescueOffer(0),
         _order=local,

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from perdure.checkpoint_io.api.observer import NO_OBSERVER
 from perdure.protocol.frameworks import FRAMEWORKS
 from perdure.protocol.patching.patches import Patches
 from perdure.protocol.rehearsal import CheckpointRedirect
@@ -46,7 +45,7 @@ def frameworks(tmp_path, monkeypatch):
             monkeypatch.delitem(sys.modules, name, raising=False)
     module = SimpleNamespace(Trainer=Trainer, TrainingArguments=TrainingArguments)
     monkeypatch.setitem(sys.modules, "transformers.trainer", module)
-    frameworks = RehearsedFrameworks(CheckpointRedirect(str(tmp_path)), NO_OBSERVER)
+    frameworks = RehearsedFrameworks(CheckpointRedirect(str(tmp_path)), lambda save: save())
     with Patches() as patches:
         frameworks.install(patches)
         yield frameworks

@@ -17,6 +17,8 @@ from perdure.protocol.reports.resume_check import Comparison, ResumeCheck
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.collectives.hooks import TorchHooks
 from perdure.worker_runtime.collectives.waits import Waits
+from perdure.worker_runtime.rank.script_calls import ScriptCalls
+from perdure.worker_runtime.rank.step_cycle import StepCycle
 from perdure.worker_runtime.resume_check import records
 from perdure.worker_runtime.resume_check.check import Doubt, RoundCheck
 from perdure.worker_runtime.resume_check.comparing import compare
@@ -43,6 +45,7 @@ class Trainer:
     @contextmanager
     def round(self, **fields):
         self.check = RoundCheck()
+        self.calls = ScriptCalls(StepCycle(None, self.check), None, self.check)
         enter = replace(Enter(0, 0, 1, 0, 1, "", 0, "job", attempt_id=7, settings=self.settings), **fields)
         self.check.open(enter, lambda: self.settings, self.receive, self.warnings.append)
         try:
@@ -58,16 +61,17 @@ class Trainer:
             return
         random.seed()
         if warms_up:
-            self.check.note_backward([torch.zeros(())])
-            self.check.note_step(3)
+            self.calls.note_backward([torch.zeros(())])
+            self.calls.note_due(3)
         loss = scale * (self.model(inputs) + torch.rand(2, 1)).square().mean()
         self.optimizer.zero_grad()
-        self.check.note_backward([loss])
+        self.calls.note_backward([loss])
         loss.backward()
         if until == "loss":
             return
         self.optimizer.step()
-        self.check.note_boundary(step)
+        self.check.end_step(step)
+        self.check.follow_boundary(step)
 
     def train(self, *, until="", **options):
         """Save step 3 and train on, or with `until`, rescue it from within step 4."""
@@ -221,7 +225,8 @@ def test_a_compiled_step_is_recorded_and_compiled_only_once(trainer, tmp_path):
     hooks.install()
     try:
         for _ in range(2):
-            with trainer.round() as waits.listener:
+            with trainer.round():
+                waits.listener = trainer.calls
                 trainer.check.begin(0, None)
                 for step in range(1, 5):
                     train_step()

@@ -1,6 +1,6 @@
 """A rank's part in a *rescue*: the checkpoint of the last finished step that the survivors of a fault save.
 
-`Round.update` keeps that step's state available (`rank/rescue/updates.py`). After the abort, and before the process
+The `StepCycle` keeps that step's state available (`rank/rescue/updates.py`). After the abort, and before the process
 groups and the model are freed, the rank sends an offer to the controller and waits for its order. It then writes its
 own shard and those of the dead replicas that it stands in for. Whatever the outcome, it offers the step again, and
 keeps the state until the controller has nothing left to order.
@@ -15,7 +15,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
 from queue import Empty, SimpleQueue
-from threading import get_ident, main_thread
 from time import monotonic
 from typing import TYPE_CHECKING
 
@@ -36,10 +35,10 @@ from ..interrupt import FunctionCall, RoundInterrupted
 from ..step_boundary import StepBoundary
 from .rescue_readiness import RescueReadiness
 from .risk_reporter import RiskReporter
-from .step_state import is_assembled, next_work_of
+from .step_state import StepState, entries_of_state
 
 if TYPE_CHECKING:
-    from .updates import State, Updates
+    from .updates import Updates
 
 POLL_S = 0.05
 """The wait for the order returns to the interpreter this often, so that the automatic heartbeat continues."""
@@ -74,25 +73,6 @@ class RescueServices:
     undeferred_rounds: deque[int] = field(default_factory=lambda: deque[int](maxlen=100))
 
 
-@dataclass(slots=True)
-class Update:
-    """The context manager of `Round.update`. Without `rescuing` it does nothing."""
-
-    _rescuing: "Rescuing | None"
-    _step: int
-    _state: "State"
-
-    def __enter__(self) -> None:
-        if get_ident() != main_thread().ident:
-            raise RuntimeError("round.update() works in the main thread only: other threads are never interrupted")
-        if self._rescuing is not None:
-            self._rescuing.enter_update(self._step, self._state)
-
-    def __exit__(self, kind: object, error: object, at: object) -> None:
-        if self._rescuing is not None:
-            self._rescuing.leave_update(self._state, has_failed=kind is not None)
-
-
 class Rescuing:
     """The rescue of one round. `obey` runs in the runtime thread, and the other methods in the main thread.
 
@@ -106,13 +86,13 @@ class Rescuing:
         services: RescueServices,
         deadlines: StepDeadlines,
         end_round: Callable[[BaseException], None],
-        create_boundary: Callable[..., StepBoundary],
+        boundary: Callable[[], StepBoundary | None],
     ) -> None:
         """Prepare the rescue.
 
         Args:
             end_round: Reports an error of the barrier as this rank's fault, and aborts the communicators.
-            create_boundary: Is given `warn`, the function that logs the round's warnings.
+            boundary: Returns what follows the script's hand-written loop, if it has one.
         """
         self.call = call
         self.rank = enter.rank
@@ -120,16 +100,17 @@ class Rescuing:
         self.node = enter.node
         self.master_addr = enter.master_addr
         self.secret = enter.store_secret
-        self.boundary = create_boundary(warn=self.warn)
+        self.is_turned_off = enter.settings.rescue == "off"
         self.readiness = RescueReadiness(enter, call, self._rescuable_step, services.send)
         self.risk = RiskReporter(enter.round, enter.rank, enter.settings, services.checkpoints, services.send)
         self._enter = enter
         self._services = services
         self._deadlines = deadlines
         self._end_round = end_round
+        self._boundary = boundary
         self._warned: set[str] = set()
-        self._updates: Updates | None = None
-        """None until the first `Round.update`, and in a job without a checkpoint directory."""
+        self.updates: Updates | None = None
+        """None until the first update, and in a job without a checkpoint directory."""
         self._orders: SimpleQueue[RescueOrder] = SimpleQueue()
         self._order: RescueOrder | None = None
         """None until this rank has made its offer."""
@@ -138,54 +119,20 @@ class Rescuing:
 
     # ---- in the training function ---------------------------------------------------------------------------------
 
-    def update(self, step: int, state: "State") -> Update:
-        """See `Round.update`."""
-        self.risk.note_update(step, is_hand_written=not is_assembled(state))
-        if self._enter.settings.rescue == "off" and is_assembled(state):
-            self._services.checkpoints.before_update()
-        elif self._updates is None and self._services.checkpoints.keeps:
-            self._begin_updates(state)
-        if self._updates is None:
-            return Update(None, step, state)
-        self.boundary.note_update(self._updates, state)
-        return Update(self, step, state)
-
-    def _begin_updates(self, state: "State") -> None:
-        from .updates import Updates, entries_of_state  # the trainer has imported torch by now
+    def begin_updates(self, state: StepState) -> None:
+        """Create `updates`, before the round's first update."""
+        from .updates import Updates  # the trainer has imported torch by now
 
         setting = self._enter.settings.rescue
-        if not is_assembled(state):
-            self._services.checkpoints.require_restored_entries(entries_of_state(state, is_first=True))
-        if setting == "off":  # the block may also defer the script's saves, on which their exactness depends
+        if not state.is_optional:
+            self._services.checkpoints.require_restored_entries(entries_of_state(state.given, is_first=True))
+        if self.is_turned_off:  # the block may also defer the script's saves, on which their exactness depends
             self.warn("rescue = off does not apply to the script's own round.update: remove that block to end rescues")
-        self._updates = Updates(self, is_new_training=self._enter.resume is None, limits_cost=setting == "auto")
+        self.updates = Updates(self, is_new_training=self._enter.resume is None, limits_cost=setting == "auto")
         if self.refusal:  # of an earlier round
             self.risk.forgo_rescues(f"the trainer {self.refusal}")
         if self.rank == 0:
             self._services.send(CanRescue(self._enter.round))
-
-    def enter_update(self, step: int, state: "State") -> None:
-        if self._updates is None:  # the round is over
-            return
-        self._services.checkpoints.before_update()
-        self.boundary.before_update()
-        if not is_assembled(state):
-            self._updates.enter(step, state)
-            return
-        saver = self._services.checkpoints.current.saver
-        maxima = self._updates.enter(step, state, saver.vote(step, next_work_of(state)))
-        saver.agree(step, maxima)
-
-    def leave_update(self, state: "State", *, has_failed: bool) -> None:
-        if self._updates is None:
-            return
-        if has_failed:
-            self._updates.leave_with_error()
-        elif is_assembled(state):  # an integration declares its step boundary
-            self._services.checkpoints.current.saver.precautions.note_boundary()
-            self._updates.leave_at_boundary()
-        else:
-            self.boundary.after_update()
 
     # ---- for the updates; see `RoundHooks` ------------------------------------------------------------------------
 
@@ -237,10 +184,11 @@ class Rescuing:
 
     def _rescuable_step(self) -> int:
         """Return the step that an interrupt would save, or -1. For any thread."""
-        updates = self._updates
+        updates = self.updates
         if updates is None:
             return -1
-        step = updates.intact_step(is_cut_short=self.boundary.is_deferring)
+        boundary = self._boundary()
+        step = updates.intact_step(is_cut_short=boundary is not None and boundary.is_deferring)
         if step is None:
             return -1
         # An integration saves as soon as it has reached the stop step, and a hand-written loop may take its time.
@@ -272,11 +220,8 @@ class Rescuing:
         """
         if self._has_failed_device:
             return
-        stop = self.call.stop
-        is_stop_final = stop.step is not None and not stop.tentative
-        is_ending = is_stop_final or self._enter.is_last_round
-        is_cut_short = self.boundary.cut_short(self._deadlines, is_last_chance=is_ending and self._order is None)
-        if self._updates is None:
+        is_cut_short = self._cut_step_short()
+        if self.updates is None:
             return
         order = self._order
         if order is None:
@@ -286,7 +231,7 @@ class Rescuing:
         current_check().note_rescue(order.step)
         while order.tiers and self.rank not in order.absent:
             try:
-                self._write(self._updates, order, is_cut_short=is_cut_short)
+                self._write(self.updates, order, is_cut_short=is_cut_short)
             except Exception as error:
                 why = _for_log(str(error) or type(error).__name__)
                 self._services.note("warning", f"rank {self.rank} cannot save step {order.step} at the fault: {why}")
@@ -297,6 +242,18 @@ class Rescuing:
             assert order is not None
         if order.is_saved:
             self._services.checkpoints.drop_standbys()
+
+    def _cut_step_short(self) -> bool:
+        """End a hand-written loop's step. Return whether a rescue is to hold the state of its deferred save."""
+        boundary = self._boundary()
+        if boundary is None or not boundary.has_deferred:
+            self._services.undeferred_rounds.append(self._enter.round)
+        if boundary is None:
+            return False
+        stop = self.call.stop
+        is_stop_final = stop.step is not None and not stop.tentative
+        is_ending = is_stop_final or self._enter.is_last_round
+        return boundary.cut_short(self._deadlines, is_last_chance=is_ending and self._order is None)
 
     def _write(self, updates: "Updates", order: RescueOrder, *, is_cut_short: bool) -> None:
         """is_cut_short: this rank has the state of a deferred save, and not that of the step's boundary."""
@@ -316,10 +273,9 @@ class Rescuing:
 
     def release(self) -> None:
         """Drop all references to the trainer's state."""
-        self.boundary.close()
-        if self._updates is not None:
-            self._updates.close()
-        self._updates = None
+        if self.updates is not None:
+            self.updates.close()
+        self.updates = None
 
     @property
     def _patience_s(self) -> float:
@@ -349,12 +305,12 @@ class Rescuing:
         return None
 
     def _offer(self, *, has_raised: bool) -> RescueOffer:
-        assert self._updates is not None
+        assert self.updates is not None
         if self.risk.has_own_checkpoints:  # the updates from before that decision say nothing about this fault
             return RescueOffer(self._enter.round, refusal="has left the checkpoints to its framework")
         try:
             with self._deadlines.step("the check of its state"):
-                offer = self._updates.offer(self._enter.round, has_raised=has_raised)
+                offer = self.updates.offer(self._enter.round, has_raised=has_raised)
         except Exception as error:
             if is_device_failure(error):
                 self.note_failed_device()
@@ -362,7 +318,7 @@ class Rescuing:
             why = _for_log(described(error))
             return RescueOffer(self._enter.round, refusal=f"cannot read its state: {why}")
         checkpoints = self._services.checkpoints
-        if self._updates.has_found_nan:
+        if self.updates.has_found_nan:
             checkpoints.drop_standbys()
         # A rescue of the same step has the same files, and only adds the missing shards.
         checkpoints.write_standbys(from_step=offer.step)

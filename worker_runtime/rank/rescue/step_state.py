@@ -1,12 +1,4 @@
-"""State functions of perdure's framework integrations, which return only the parts of a state.
-
-Such a function has a method `assemble`, which builds the state to save from the parts. The integration builds its
-periodic checkpoints from the same parts, so the two need not be compared. Its attribute `next_work` is the long work
-that the integration expects in the next step (`checkpoint_io/saving/precautions.py`).
-
-The user has not asked for these snapshots. So a state that cannot be recorded, or only slowly, ends the rescues instead
-of the training.
-"""
+"""The state that each step boundary records for a rescue: whole, or in cheap parts that are assembled after a fault."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, cast
@@ -14,16 +6,46 @@ from typing import Any, cast
 State = Mapping[str, Any] | Callable[[], Mapping[str, Any]]
 
 
-def is_assembled(state: object) -> bool:
-    return callable(state) and hasattr(type(state), "assemble")
+class StepState:
+    """The whole state, as a script passes it to `Round.update` and to `save`.
+
+    Attributes:
+        given: The entries, or a function that returns them.
+        is_optional: Whether rescues end if the state cannot be recorded, or only slowly. Otherwise the former is an
+            error and the latter a warning, because the script's deferred saves depend on the snapshots too.
+    """
+
+    is_optional = False
+
+    def __init__(self, given: State) -> None:
+        self.given = given
+
+    def entries(self) -> Mapping[str, Any]:
+        return entries_of_state(self.given)
+
+    def assemble(self, entries: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the state that a rescue saves, given the recorded entries."""
+        return entries
+
+    def by_known_names(self, entries: dict[str, Any]) -> dict[str, Any]:
+        """Return the recorded entries under the names that the user knows, for messages."""
+        return entries
 
 
-def assembled(state: object, entries: Mapping[str, Any]) -> Mapping[str, Any]:
-    return cast("Any", state).assemble(entries) if is_assembled(state) else entries
+class StateInParts(StepState):
+    """A script's function that returns cheap parts, and has a method `assemble`. Its block ends at the boundary."""
+
+    is_optional = True
+
+    def assemble(self, entries: Mapping[str, Any]) -> Mapping[str, Any]:
+        return cast("Any", self.given).assemble(entries)
 
 
-def next_work_of(state: Any) -> int:
-    return int(getattr(state, "next_work", 0))
+def state_of_script(given: State) -> StepState:
+    """Convert the argument of `Round.update`, which documents both forms."""
+    if callable(given) and hasattr(type(given), "assemble"):
+        return StateInParts(given)
+    return StepState(given)
 
 
 def entries_of_state(state: State, *, is_first: bool = False) -> Mapping[str, Any]:

@@ -1,7 +1,7 @@
-"""The steps of one round on one rank, from the entry of `Round.update` to the step boundary.
+"""The barrier, the shield and the snapshot that keep the last finished step available. `StepCycle` drives them.
 
 Entering passes the barrier (`state_backups.py`). From then on the state is *torn*, until the step's remaining code has
-run. An integration leaves the block at that boundary, and for a hand-written loop `own_loop/` finds it. There the rank
+run. An integration declares that boundary, and for a hand-written loop `own_loop/` finds it. There the rank
 takes the snapshot that a rescue saves, and sends it to its replicas. The interrupt waits for the boundary, but only for
 a limited time, because the code may contain a collective that needs an abort to end.
 
@@ -32,7 +32,6 @@ from ...collectives.devices import await_queued_work, devices_with_context
 from ...collectives.stream_marks import after_backward
 from ...results.agreement import StepsDiffer
 from ...results.device import CPU, collective_device, compute_device
-from ...resume_check.check import current_check
 from ..interrupt import FunctionCall
 from .backup_links import StateBackup
 from .boundary_cost import BoundaryCost
@@ -41,7 +40,7 @@ from .rescue_readiness import RescueReadiness
 from .risk_reporter import RiskReporter
 from .snapshot import Snapshot, Snapshots, largest_entry, rewound
 from .state_backups import BackupExchange, UpdateBarrierResult
-from .step_state import State, assembled, entries_of_state, is_assembled
+from .step_state import StepState
 from .transfers import Reader, Transfer, read_bytes
 from .unsaved import Modes, PendingGradients
 from .watching import TensorWatch, has_nan, hash_large_buffers, host_bytes, referenced
@@ -108,15 +107,17 @@ class Step:
         obstacle: Why it cannot be rescued, as in `RescueOffer.refusal`; empty once it is finished.
         recorded: Its state at the boundary, or until then at a deferred `save`.
         transfer: Completes that record, if the boundary is declared.
+        has_arrived: False if the boundary leaves the record's bytes to be copied from the GPU.
         is_inferred: Its boundary is searched for in the trainer's loop.
     """
 
     number: int
-    state: State
+    state: StepState
     began: float
     obstacle: str
     recorded: Record | None = None
     transfer: Transfer = field(default_factory=Transfer)
+    has_arrived: bool = True
     is_inferred: bool = False
 
 
@@ -142,6 +143,8 @@ class Updates:
         self._snapshots = Snapshots(is_new_training=is_new_training)
         self._limits_cost = limits_cost
         self._cost = BoundaryCost()
+        self._boundary_began = 0.0
+        """The main thread's CPU time before the latest snapshot of a declared boundary."""
         self._writes_silently = False
         """Whether the trainer has changed a tensor before an update without advancing a version counter."""
         self._gradients = PendingGradients()
@@ -170,24 +173,22 @@ class Updates:
         if self._exchange is not None:
             self._exchange.close()
 
-    def take_snapshot(self, state: State, read: Reader = read_bytes) -> Snapshot:
-        """If an integration's state cannot be recorded, end the rescues and return an empty snapshot."""
+    def take_snapshot(self, state: StepState, read: Reader = read_bytes) -> Snapshot:
+        """If an optional state cannot be recorded, end the rescues and return an empty snapshot."""
         try:
-            snapshot = self._snapshots.take(entries_of_state(state), read)
+            snapshot = self._snapshots.take(state.entries(), read)
         except (TypeError, ValueError, AttributeError, LookupError) as error:
-            if not is_assembled(state):
+            if not state.is_optional:
                 raise
             self.hooks.refuse(f"has a state that cannot be recorded in every step: {error}")
             return self._snapshots.take({})
-        if is_assembled(state):  # the user knows the entries without the key under which `MarkedUpdates` has them
-            snapshot.entries |= snapshot.entries.pop("objects", {})
+        snapshot.entries = state.by_known_names(snapshot.entries)
         return snapshot
 
     def await_device(self) -> None:
         """Wait for the work that is queued on the GPU. Raises an error if its results may be those of an abort."""
-        if (
-            self._barrier_error is not None
-        ):  # the abort was complete before the update, so a collective would have raised
+        if self._barrier_error is not None:
+            # The abort was complete before the update, so a collective would have raised.
             await_queued_work()
         else:
             self.hooks.call.await_device()
@@ -210,7 +211,7 @@ class Updates:
 
     # ---- entering the update --------------------------------------------------------------------------------------
 
-    def enter(self, step: int, state: State, votes: Sequence[int] = ()) -> Sequence[int]:
+    def enter(self, step: int, state: StepState, votes: Sequence[int] = ()) -> Sequence[int]:
         """Begin the update of `step`. Return the maxima of all ranks' `votes`, or nothing without a passed barrier."""
         if self.is_off:
             return ()
@@ -234,13 +235,13 @@ class Updates:
             return ()
         return barrier.votes
 
-    def _gives_up(self, barrier: UpdateBarrierResult, state: State) -> bool:
+    def _gives_up(self, barrier: UpdateBarrierResult, state: StepState) -> bool:
         """Return whether rescues end because of their cost. All ranks log the same text, which gives one line."""
         if not barrier.excessive_ms:
             return False
         cost = f"takes {barrier.excessive_ms} ms to record in each step, which is over both 10 ms and 1 % of a step"
         why = f"has a state that {cost}: set rescue = on to accept that cost"
-        if is_assembled(state):
+        if state.is_optional:
             self.hooks.refuse(why, is_exact=True)
             return True
         self.hooks.warn(f"the trainer {why}, or remove round.update")
@@ -265,7 +266,7 @@ class Updates:
         self.surveyed = Snapshot(modules=modules, late=snapshot.late)
         self._gradients.watch(snapshot)
 
-    def _begin(self, state: State) -> None:
+    def _begin(self, state: StepState) -> None:
         hooks = self.hooks
         hooks.call.await_device()
         snapshot = self.take_snapshot(state)
@@ -344,7 +345,7 @@ class Updates:
     def _is_scan_due(self) -> bool:
         return self.count <= EARLY_STEPS or self.count % SCAN_EVERY == 0
 
-    def _pass_barrier(self, step: int, state: State, votes: Sequence[int]) -> UpdateBarrierResult | None:
+    def _pass_barrier(self, step: int, state: StepState, votes: Sequence[int]) -> UpdateBarrierResult | None:
         """Pass the barrier and shield the update. Return None if the barrier has failed but the update is to run."""
         is_marked = self.hooks.world_size > 1 and self._has_one_stream
         if is_marked:
@@ -369,7 +370,7 @@ class Updates:
             return None
         return barrier
 
-    def _communicate(self, step: int, state: State, votes: Sequence[int]) -> UpdateBarrierResult:
+    def _communicate(self, step: int, state: StepState, votes: Sequence[int]) -> UpdateBarrierResult:
         exchange = self._exchange
         assert exchange is not None
         outdated = self._are_replicas_unknown(exchange)
@@ -410,7 +411,7 @@ class Updates:
             return False
         return len(exchange.replicas) > 1
 
-    def _search_replicas(self, exchange: BackupExchange, state: State) -> None:
+    def _search_replicas(self, exchange: BackupExchange, state: StepState) -> None:
         self._searches += 1
         if self._searches <= SEARCHES:
             inputs = UpdateInputs(self.take_snapshot(state))
@@ -432,26 +433,28 @@ class Updates:
     # ---- leaving the update ---------------------------------------------------------------------------------------
 
     def leave_with_error(self) -> None:
-        """End a block that has raised an exception. The state stays torn."""
+        """End an update that will not reach its boundary. The state stays torn."""
         if self.step is not None:
             self._barrier_error = None
             self._unshield()
 
-    def leave_at_boundary(self) -> None:
-        """End the block, which also ends the step."""
+    def record_boundary(self) -> None:
+        """Take the snapshot at a declared boundary, if possible without waiting for the GPU."""
         step = self.step
-        if step is None:
-            return
-        waits = self._must_wait_at_boundary()
-        if waits:
+        assert step is not None
+        step.has_arrived = self._must_wait_at_boundary()
+        if step.has_arrived:
             self.await_device()
         self._shield(even_if_wanted=True)
-        began = thread_time()
+        self._boundary_began = thread_time()
         self.record(self.take_snapshot(step.state, step.transfer.add), step.transfer.add)
-        if waits:
+        if step.has_arrived:
             step.transfer.copy_now()
-        self.finish(has_arrived=waits)
-        self.note_cost(thread_time() - began)
+
+    def leave_boundary(self) -> None:
+        """Finish the step of `record_boundary`, and raise an interrupt that the shield has deferred."""
+        self.finish()
+        self.note_cost(thread_time() - self._boundary_began)
         self.hooks.call.raise_if_wanted()
 
     def note_cost(self, cpu_s: float) -> None:
@@ -486,24 +489,22 @@ class Updates:
         watch = TensorWatch(snapshot, read, is_thorough=self._is_scan_due or self._writes_silently)
         self.step.recorded = Record(snapshot, watch)
 
-    def finish(self, obstacle: str = "", *, has_arrived: bool = True) -> None:
+    def finish(self, obstacle: str = "") -> None:
         """Take the last record as the state of the finished step, and send it to the replicas if it can be rescued.
 
         obstacle: the caller's reason why it cannot, if any.
-        has_arrived: if not, the record's bytes are still to be copied from the GPU.
         """
         step = self.step
         assert step is not None
         assert step.recorded is not None
         snapshot = step.recorded.snapshot
-        current_check().note_boundary(step.number)
         self._modes.note_boundary(self.surveyed)
         if not obstacle and self._modes.have_changed:
             obstacle = _MODES
         if self._gradients.exist(snapshot):
             obstacle = "has gradients that no optimizer has used yet, and a checkpoint does not hold them"
         send = partial(self._send_backup, step.number, step.recorded, obstacle)
-        if has_arrived:
+        if step.has_arrived:
             send()
         else:
             step.transfer.start(self._device, send)
@@ -592,7 +593,7 @@ class Updates:
             data = self._exchange.kept().get((rank, step.number))
         if data is None:
             raise RuntimeError(f"its tensors differ from those of rank {rank}")
-        return assembled(step.state, rewound(snapshot.tree(data), snapshot))
+        return step.state.assemble(rewound(snapshot.tree(data), snapshot))
 
     def replicas(self, *, on_this_node: bool) -> dict[int, int]:
         """Return this rank and its data-parallel replicas, each with a number that identifies its node."""

@@ -12,7 +12,7 @@ from ...shared.beat_page import BeatPage
 from ..checkpoints import Checkpoints
 from ..interrupt import FunctionCall
 from ..round import WAIT_LIMIT_S, Round
-from ..step_boundary import StepBoundary
+from ..script_calls import ScriptCalls
 
 ORDINARY_SECTIONS = frozenset({"setup", "step", "checkpointing"})
 """Any other section declares long work between two steps."""
@@ -27,14 +27,14 @@ class RoundStopWaits:
         call: FunctionCall,
         page: BeatPage,
         checkpoints: Checkpoints,
-        boundary: StepBoundary,
+        calls: ScriptCalls,
         send: Callable[[Parked | AwaitsSave], None],
     ) -> None:
         self._round = round
         self._call = call
         self._page = page
         self._checkpoints = checkpoints
-        self._boundary = boundary
+        self._calls = calls
         self._send = send
 
     def confirm(self, step: int) -> bool:
@@ -43,7 +43,8 @@ class RoundStopWaits:
         Raises:
             RoundInterrupted: If the round ends meanwhile.
         """
-        self._boundary.copy_deferred()
+        if self._calls.boundary is not None:
+            self._calls.boundary.copy_deferred()
         call = self._call
         stop = call.stop
         saved_step = self._checkpoints.saved_step
@@ -76,7 +77,11 @@ class RoundStopWaits:
         finished = stop.step - 1
         if not (is_unusual or self._is_in_long_work()):
             return
-        if not self._boundary.prepare_to_park() or not self._checkpoints.can_be_last(finished):
+        if self._calls.boundary is not None:
+            can_park = self._calls.boundary.prepare_to_park()
+            if not can_park:
+                return
+        if not self._checkpoints.can_be_last(finished):
             return
         self._send(Parked(call.index, repeat))
         with self._round.pause(max=WAIT_LIMIT_S):

@@ -27,7 +27,8 @@ from ....protocol.formats import require_format
 from ....protocol.patching.patches import Patches
 from ....protocol.reports.risk import Gap
 from ...rank.entry import resilient
-from ...rank.round import Round, declare_boundary, risk_of, scope_of
+from ...rank.round import Round, cycle_of, declare_boundaries, risk_of, scope_of
+from ...rank.step_cycle import Savable
 from ...resume_check.check import current_check
 from ...resume_check.records import native_id
 from ..checkpointer import checkpointer_of
@@ -39,7 +40,7 @@ from .fallback import NativeCheckpoints
 from .files import FrameworkSaves, is_url
 from .phases import TrainingPhases
 from .reuse import InitialWeights
-from .updates import ForecastingSource, MarkedUpdates
+from .updates import ForecastingSource, SourceState, has_group_of_all_ranks
 
 SCRIPT_TRAININGS: dict[Round, "FrameworkRound"] = {}
 """The training that perdure's loop uses, during a round in which perdure runs the whole script."""
@@ -59,10 +60,6 @@ class StepSource(Protocol):
         ...
 
 
-def has_save_interval(round: Round) -> bool:
-    return bool(round.settings.save_interval or round.settings.non_persistent_save_interval)
-
-
 class _Stage(enum.Enum):
     """How far the training has come in this round."""
 
@@ -77,7 +74,8 @@ class FrameworkRound:
     """One round of a script that trains with a framework.
 
     An adapter calls `begin_training` when the script asks the framework to train, and `begin_steps` once the state is
-    restored. In each step it calls `begin_update` and then `end_step`, or `end_last_step` in the last one.
+    restored. In each step it calls `begin_update` and then `end_step`, or `end_last_step` in the last one. The round's
+    `StepCycle` carries these out, and this class adds the level and the timeouts.
 
     Attributes:
         patches: Undone when the round ends.
@@ -104,7 +102,7 @@ class FrameworkRound:
         rescue: save the last finished step at a fault.
         can_fall_back: the framework has its own checkpoints, for a state that perdure cannot save.
         """
-        declare_boundary(round)
+        declare_boundaries(round)
         self.round = round
         self.patches = Patches()
         self.phases = TrainingPhases(round)
@@ -119,6 +117,7 @@ class FrameworkRound:
         """Whether this round resumes from one of perdure's checkpoints, which is possible at either level."""
         self.risk = risk_of(round)
         """Takes the facts about the cost of a fault."""
+        self.risk.expect_boundaries()
         self._framework = framework
         self._call = call
         self._initial = initial
@@ -126,7 +125,7 @@ class FrameworkRound:
         self._stage = _Stage.SETUP
         self._output_directory = ""
         self._is_under_way = False
-        """The step at which training began. None before that, and once its end is reported."""
+        """Whether the training has begun, and its end is not reported yet."""
         self._stored_step = 0
         """The step at which training began or ended, which needs no further last checkpoint."""
         self.saves = self.has_directory
@@ -136,8 +135,8 @@ class FrameworkRound:
         self._rescues = rescue and self.saves
         if self.saves and not rescue:
             self.risk.note_gap(Gap.UNMARKED, "the script passes rescue=False")
-        self._updates = MarkedUpdates(round)
-        self.patches.callback(self._updates.abandon)
+        self._cycle = cycle_of(round)
+        self.patches.callback(self._cycle.abandon_update)
         if self.saves:
             patch_dataloader()  # the set-up may already start workers
 
@@ -240,7 +239,7 @@ class FrameworkRound:
                 f"save = {save} is an object store, but restarts need the checkpoints that {self._framework} writes "
                 f"to a directory, because {reason}: set save to a directory that all nodes and jobs share"
             )
-        self._updates.abandon()
+        self._cycle.abandon_update()
         self._has_fallen_back = True
         self._rescues = False
         self.saves = False
@@ -289,13 +288,13 @@ class FrameworkRound:
         finished_steps: returns the framework's count of optimizer updates.
         model: the model, if the script has created it.
         """
-        self._updates.abandon()
+        self._cycle.abandon_update()
         self.round.keep_initial_random()
         self.step = finished_steps()
         self._stored_step = self.step
         self.native.begin_steps(self.step, is_restored=self.resumes)
         self.round.resumed_after(self.step)
-        current_check().begin(self.step, self._restored_checkpoint())
+        self._cycle.begin(self.step, self._restored_checkpoint())
         self._is_under_way = True
         self.report_stage(has_ended=False, step=self.step)
         if model is not None and self.step == 0:
@@ -333,17 +332,20 @@ class FrameworkRound:
     def begin_update(self, step: int, source: ForecastingSource) -> None:
         """Note that the optimizer is about to run for `step`, with complete and clipped gradients."""
         if self._rescues:
-            self._updates.begin(step, source, source.work_after(step))
+            if has_group_of_all_ranks(self.round):
+                self._cycle.begin_update(step, SourceState(source), source.work_after(step))
         elif self.saves:
             checkpointer_of(self.round).before_update()
 
     def abandon_update(self) -> None:
         """Note that an update which has begun will not reach its boundary."""
-        self._updates.abandon()
+        self._cycle.abandon_update()
 
     def wants_checkpoint(self, step: int) -> bool:
         """At the fallback level, return whether `step` has to be saved. This may be asked before its boundary."""
-        return self.round.must_save(step) or self.native.is_due(step)
+        if self.round.must_save(step):
+            return True
+        return self.native.is_due(step)
 
     def end_step(self, step: int, source: StepSource) -> None:
         """Report progress, and save or stop if that is due. Does nothing if no step has finished since the last call.
@@ -354,15 +356,9 @@ class FrameworkRound:
         """
         if step == self.step:
             return
-        self._reach_boundary(step)
-        if self._stage is not _Stage.LATER_STEPS:
-            self._stage = _Stage.LATER_STEPS
-            self._check_state(source)
-        if self.saves:
-            self._save_if_due(step, source)
-        elif self.wants_checkpoint(step) or self.framework_saved:
-            self._save_natively(step, source)
-        if self.round.should_stop(step):  # a planned restart is called off if its checkpoint fails
+        self.step = step
+        stops = self._cycle.end_step(step, self, source)
+        if stops:
             raise SystemExit(0)
         self.risk.note_boundary(step)
         self.framework_saved = False
@@ -382,7 +378,8 @@ class FrameworkRound:
         source: None if the framework has had its last chance to save.
         is_stop: the trainer has left its loop for a stop, so the next launch continues.
         """
-        self._reach_boundary(step)
+        self.step = step
+        self._cycle.end_last_step(step, self)
         if source is not None and self.has_directory and step != self._stored_step:
             self._stored_step = step
             if self.saves:
@@ -392,7 +389,7 @@ class FrameworkRound:
         self.native.note_ended(step)
         self.phases.end_training()
         if is_stop:
-            current_check().end_training()
+            self._cycle.finish()
             self.report_stage(has_ended=True)
         else:
             self.finish()
@@ -402,34 +399,30 @@ class FrameworkRound:
         if not self._is_under_way:
             return
         self._is_under_way = False
-        current_check().end_training()
+        self._cycle.finish()
         self.report_stage(has_ended=True, step=self.step)
 
-    def _reach_boundary(self, step: int) -> None:
-        self.step = step
-        current_check().end_step(step)
-        self._updates.end(step)
+    # ---- for the cycle; see `DeclaredLoop` --------------------------------------------------------------------
+
+    def leave_step(self, step: int) -> None:
         self.phases.end_step()
-        self.round.ping(step)
 
-    # ---- saving -----------------------------------------------------------------------------------------------
+    def savable(self, source: StepSource) -> Savable | None:
+        if self._stage is not _Stage.LATER_STEPS:
+            self._stage = _Stage.LATER_STEPS
+            self._check_state(source)
+        if not self.saves:
+            return None
+        return Savable(
+            state=functools.partial(self._collect, source),
+            standby_state=source.state,
+            is_requested=self.framework_saved,  # so that a restart never goes back further than without perdure
+            allows_standbys=self._script_rescues,
+        )
 
-    def _save_if_due(self, step: int, source: StepSource) -> None:
-        """Also save whenever the framework has, so that a restart never goes back further than without perdure."""
-        round = self.round
-        is_needed = round.must_save(step)
-        if round.supervised and round.resume is not None:
-            checkpointer_of(round).note_step(step)
-        if round.supervised:
-            checkpointer_of(round).expect_standby(script_allows=self._script_rescues)
-        is_asked_for = is_needed or self.framework_saved
-        is_due = is_asked_for or (has_save_interval(round) and round.checkpointer.due(step))
-        if not is_asked_for and self._updates.needs_precaution(step):
-            self._updates.save_precaution(step, self._collect(source))
-        elif is_due:
-            round.checkpointer.save(step, self._collect(source), last=False)
-        if round.supervised:
-            checkpointer_of(round).stand_by(step, source.state)
+    def delegate_save(self, step: int, source: StepSource, *, is_required: bool) -> None:
+        if is_required or self.framework_saved or self.native.is_due(step):
+            self._save_natively(step, source)
 
     def _collect(self, source: StepSource) -> Mapping[str, Any]:
         """Return the state, within the timeout of a save, because that runs the framework's and the user's hooks."""

@@ -11,6 +11,9 @@ from perdure.protocol.reports.risk import RiskReport
 from perdure.protocol.settings import KNOBS, Settings
 from perdure.worker_runtime.rank.interrupt import FunctionCall, NoAbort
 from perdure.worker_runtime.rank.rescue.rescuing import RescueServices, Rescuing
+from perdure.worker_runtime.rank.rescue.step_state import StateInParts, StepState
+from perdure.worker_runtime.rank.step_cycle import StepCycle
+from perdure.worker_runtime.resume_check.check import RoundCheck
 
 
 class Rank:
@@ -28,7 +31,9 @@ class Rank:
         settings = Settings(rescue=parse(KNOBS["rescue"], rescue))
         enter = Enter(0, 0, 1, 0, 1, "", 0, "job", settings=settings, resume=Mock())
         services = RescueServices(self.sent.append, Mock(), self.warnings.append, self.checkpoints, MagicMock())
-        self.rescuing = Rescuing(enter, FunctionCall(0, NoAbort(), Mock()), services, Mock(), Mock(), Mock())
+        self.rescuing = Rescuing(enter, FunctionCall(0, NoAbort(), Mock()), services, Mock(), Mock(), lambda: None)
+        self.check = RoundCheck()
+        self.cycle = StepCycle(self.checkpoints, self.check, self.rescuing)
 
     def __call__(self):
         self.records += 1
@@ -43,10 +48,17 @@ class Rank:
             before(self)
             for parameter in self.model.parameters():
                 parameter.grad = torch.ones_like(parameter)
-            with self.rescuing.update(self.step, self):
-                self.optimizer.step()
-                after(self)
+            self.cycle.begin_update(self.step, StateInParts(self))
+            self.optimizer.step()
+            after(self)
+            self.cycle.end_update(self.step)
         return self
+
+    def enter_block(self, step):
+        """Begin an update as a hand-written loop does."""
+        state = StepState(self.entries)
+        self.cycle.expect_update(step, state)
+        self.cycle.enter_block(step, state)
 
     @property
     def reports(self):
@@ -58,4 +70,4 @@ class Rank:
 
     @property
     def updates(self):
-        return self.rescuing._updates
+        return self.rescuing.updates

@@ -35,9 +35,9 @@ def test_auto_only_warns_a_hand_written_loop(monkeypatch):
     monkeypatch.setattr(inferred_steps, "thread_time", count(0, 1000).__next__)
     rank = Rank("auto")
     for step in range(boundary_cost.JUDGED_STEPS + 3):
-        with rank.rescuing.update(step, rank.entries):
-            inferred_steps.InferredSteps(rank.updates).record()
-            rank.updates.finish()
+        rank.enter_block(step)
+        inferred_steps.InferredSteps(rank.cycle).record()
+        rank.updates.finish()
     assert rank.updates.can_save(step)
     assert rank.warnings == [Mentions("rescue = on", "round.update")]
 
@@ -56,8 +56,8 @@ def test_off_records_nothing_but_each_update_still_waits_for_a_checkpoints_copy(
 
 def test_off_leaves_a_scripts_own_block_alone():
     rank = Rank("off")
-    with rank.rescuing.update(1, rank.entries):
-        assert rank.updates.step.number == 1
+    rank.enter_block(1)
+    assert rank.updates.step.number == 1
     assert rank.warnings == [Mentions("rescue = off", "round.update")]
 
 

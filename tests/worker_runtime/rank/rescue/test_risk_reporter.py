@@ -98,7 +98,7 @@ def inputs_of(average, gradient):
     torch.manual_seed(0)
     rank = Rank(ema={"shadow": [torch.zeros(20_000), torch.full([20_000], average)]}).train(1)
     rank.model[0].bias.grad.fill_(gradient)
-    return UpdateInputs(rank.updates.take_snapshot(rank))
+    return UpdateInputs(rank.updates.take_snapshot(rank.updates.step.state))
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import Resume, SaveEvent, Tier, checkpoint_digest
 from perdure.protocol.reports.rescue import RescueOrder
+from perdure.worker_runtime.rank.rescue.step_state import StepState
 
 from ...own_loop.trainer import Trainer
 
@@ -158,9 +159,10 @@ def test_all_ways_to_save_restore_the_state_of_the_boundary(tmp_path):
         state, folder = build(plan), tmp_path / f"drop-in-{next(rounds)}"
         with closing(Trainer().updates) as updates:
             for step in range(1, steps + 1):
-                updates.enter(step, state)
+                updates.enter(step, StepState(state))
                 advanced(state, updates=True)
-                updates.leave_at_boundary()
+                updates.record_boundary()
+                updates.leave_boundary()
         expected = contents(state)
 
         begin_round()

@@ -7,15 +7,17 @@ import pytest
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.training.boundary.training import FrameworkRound
 
+from ...mock_rounds import mock_round
+
 
 @pytest.mark.parametrize("reason", ["is_needed", "framework_saved", "is_due", None])
 def test_perdure_saves_for_any_reason_and_the_framework_unless_it_has(reason):
-    round = MagicMock(settings=Settings(save="/checkpoints", save_interval=4), rank=1)
+    round = mock_round(settings=Settings(save="/checkpoints", save_interval=4), rank=1)
     round.must_save.return_value = reason == "is_needed"
     round.should_stop.return_value = False
     native = MagicMock()
     source = MagicMock()
-    round.checkpointer.due.return_value = reason == "is_due"
+    round.checkpointer.is_scheduled.return_value = reason == "is_due"
     native.is_due.return_value = reason == "is_due"
 
     training = FrameworkRound(round, "a framework", 0, MagicMock(), rescue=False)

@@ -8,9 +8,11 @@ from perdure import UnsavableState
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.training.boundary.training import FrameworkRound
 
+from ...mock_rounds import mock_round
+
 
 def training_with(**options):
-    round = MagicMock(resume=None, rank=0, **{"should_stop.return_value": False, "must_save.return_value": True})
+    round = mock_round(resume=None, rank=0, **{"should_stop.return_value": False, "must_save.return_value": True})
     round.checkpointer.check.side_effect = UnsavableState("'odd' is sparse")
     round.settings = Settings(save="/checkpoints")
     training = FrameworkRound(round, "Trainer", 0, MagicMock(), rescue=False, **options)

@@ -67,6 +67,14 @@ class Run:
     def due(self, step):
         return True
 
+    def is_scheduled(self, step):
+        return self.due(step)
+
+    def ignore(self, *args, **kwargs):
+        pass
+
+    note_step = expect_standby = stand_by = ignore
+
     def postpone(self, step):
         self.postponed.append(step)
 

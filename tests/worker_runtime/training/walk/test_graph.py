@@ -14,6 +14,7 @@ from torch import nn
 
 import perdure
 from perdure import checkpoint_io
+from perdure.worker_runtime.rank.rescue.step_state import StepState
 
 from ....checkpoint_io.restore.sample_targets import saved  # noqa: F401
 from ...own_loop.trainer import Trainer
@@ -144,10 +145,11 @@ def train_and_resume(seed, keeps_references, save, log):
     for _ in range(2):  # the second checkpoint must still hold the changes that the first has restored
         with closing(Trainer().updates) as updates:
             for step in range(1, 6):
-                updates.enter(step, state)
+                updates.enter(step, StepState(state))
                 for _ in range(3):
                     change(draw, entries)
-                updates.leave_at_boundary()
+                updates.record_boundary()
+                updates.leave_boundary()
         expected = picture(entries, built)
         if draw.random() < 0.5:
             change(draw, entries)  # in the step that fails
