@@ -90,7 +90,7 @@ class LateState(OptionalState, Bookkeeping):
         """Complete the restore, after all other state dicts are loaded."""
         raise NotImplementedError
 
-    def objection(self) -> str:
+    def find_obstacle(self) -> str:
         """After a fault, return why the latest snapshot must not be saved, or an empty string."""
         raise NotImplementedError
 

@@ -1,6 +1,6 @@
 """Chooses between perdure's writer and Megatron's, as far as options decide that.
 
-The state that a job really has decides the rest (`MegatronState.objection`). The options here show in no state.
+The state that a job really has decides the rest (`MegatronState.find_obstacle`). The options here show in no state.
 """
 
 import os

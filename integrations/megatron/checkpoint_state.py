@@ -112,7 +112,7 @@ class MegatronState(ABC):
 
     # ---- the common part ------------------------------------------------------------------------------------------
 
-    def objection(self) -> str:
+    def find_obstacle(self) -> str:
         """Return why this model cannot be saved exactly, or an empty string. This is a collective call."""
         ranges = {each for stage in gathered(self._ranges, self._groups.mp) for each in stage or ()}
         ddp = self._config.ddp

@@ -126,7 +126,7 @@ class PerdureWriter:
         self._config.async_save = self._is_async
 
     def on_train_start(self, context: Any, chosen: ResumeCandidate | None) -> None:
-        source = uncovered_field(self._framework.config) or self._state_or_objection(context)
+        source = uncovered_field(self._framework.config) or self._state_or_obstacle(context)
         if isinstance(source, str):
             self._delegate(source)
             return
@@ -151,13 +151,13 @@ class PerdureWriter:
         declare_limits(self._round, self._config, {}, saves_itself=True)
         self._framework.start_workers()
 
-    def _state_or_objection(self, context: Any) -> MegatronState | str:
+    def _state_or_obstacle(self, context: Any) -> MegatronState | str:
         """Return the state to save, or why Megatron has to save it. This is a collective call."""
         try:
             source = self._framework.state(context, self._origin, self._round.rank)
         except Exception as error:
             return first_of_any_rank(f"perdure's writer cannot save this model: {error!r}")
-        return first_of_any_rank("") or source.objection() or from_rank_zero(self._make_room) or source
+        return first_of_any_rank("") or source.find_obstacle() or from_rank_zero(self._make_room) or source
 
     def repeat_lost_save(self) -> None:
         """Save the resumed step if it was due, but has reached only the local tier. It may be the last step."""

@@ -118,7 +118,7 @@ class InferredSteps(StepEnd):
         """
         updates = self.updates
         step = updates.step
-        if step is None or not step.is_inferred or updates.hooks.refusal or self._is_recording:
+        if step is None or not step.is_inferred or updates.hooks.lasting_obstacle or self._is_recording:
             return
         if number != step.number:
             if not self._is_asked:
@@ -140,7 +140,7 @@ class InferredSteps(StepEnd):
         step = updates.step
         if step is None or self.search is None or not self.search.will_record or step.number != save.step:
             return None
-        if updates.hooks.refusal or self._own.deferred is not None or self._has_fsdp1:
+        if updates.hooks.lasting_obstacle or self._own.deferred is not None or self._has_fsdp1:
             return None
         given = dict(state)
         is_same = _is_state_of_update(given, step.state.given)

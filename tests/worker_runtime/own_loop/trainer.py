@@ -22,7 +22,7 @@ class Fault(Exception):
 class Trainer:
     """One rank, with the hooks of its round."""
 
-    rank, world_size, node, refusal = 0, 1, "n0", ""
+    rank, world_size, node, lasting_obstacle = 0, 1, "n0", ""
 
     def __init__(self):
         self.call, self.warn = Mock(), Mock()
@@ -41,7 +41,7 @@ class Trainer:
         self.is_skipped = False
 
     def refuse(self, why):
-        self.refusal = self.refusal or why
+        self.lasting_obstacle = self.lasting_obstacle or why
 
     @contextmanager
     def update(self, step):

@@ -60,7 +60,7 @@ class RescueServices:
         note: Logs a line, given its level.
         warn_once: Logs a warning that appears once for the whole job.
         words: The words of the rank's heartbeat page.
-        refusal: Why no rescue would be exact. It outlasts the round, because it is about the trainer's code.
+        lasting_obstacle: Why no rescue would be exact. It outlasts the round, because it is about the trainer's code.
         undeferred_rounds: The rounds that have ended without a deferred save, so that deferring has cost them nothing.
     """
 
@@ -69,7 +69,7 @@ class RescueServices:
     warn_once: Warn
     checkpoints: Checkpoints
     words: "memoryview[int]"
-    refusal: str = ""
+    lasting_obstacle: str = ""
     undeferred_rounds: deque[int] = field(default_factory=lambda: deque[int](maxlen=100))
 
 
@@ -129,16 +129,16 @@ class Rescuing:
         if self.is_turned_off:  # the block may also defer the script's saves, on which their exactness depends
             self.warn("rescue = off does not apply to the script's own round.update: remove that block to end rescues")
         self.updates = Updates(self, is_new_training=self._enter.resume is None, limits_cost=setting == "auto")
-        if self.refusal:  # of an earlier round
-            self.risk.forgo_rescues(f"the trainer {self.refusal}")
+        if self.lasting_obstacle:  # of an earlier round
+            self.risk.forgo_rescues(f"the trainer {self.lasting_obstacle}")
         if self.rank == 0:
             self._services.send(CanRescue(self._enter.round))
 
     # ---- for the updates; see `RoundHooks` ------------------------------------------------------------------------
 
     @property
-    def refusal(self) -> str:
-        return self._services.refusal
+    def lasting_obstacle(self) -> str:
+        return self._services.lasting_obstacle
 
     def note_shield(self, *, is_shielded: bool) -> None:
         self._services.words[W_SHIELDED] = is_shielded
@@ -149,12 +149,12 @@ class Rescuing:
         why: a phrase that follows "the trainer".
         is_exact: the reason casts no doubt on earlier rescues.
         """
-        if self.refusal:
+        if self.lasting_obstacle:
             return
-        self._services.refusal = _for_log(why)
-        self.risk.forgo_rescues(f"the trainer {self.refusal}")
+        self._services.lasting_obstacle = _for_log(why)
+        self.risk.forgo_rescues(f"the trainer {self.lasting_obstacle}")
         if self._enter.resume is not None and not is_exact:
-            self.warn(f"the trainer {self.refusal}{_EARLIER_RESCUES}")
+            self.warn(f"the trainer {self.lasting_obstacle}{_EARLIER_RESCUES}")
 
     def warn(self, text: str) -> None:
         if text not in self._warned and len(self._warned) < WARNINGS_OF_A_ROUND:
@@ -262,7 +262,7 @@ class Rescuing:
                 raise RuntimeError("other ranks have saved the end of that step, which it has not reached")
             self.warn(f"step {order.step} was interrupted after its save; a resume skips the rest of it")
         if not updates.can_save(order.step):
-            raise RuntimeError(f"it {updates.objection() or 'does not have that step'}")
+            raise RuntimeError(f"it {updates.find_obstacle() or 'does not have that step'}")
         dead_replicas = [absent for absent, stand_in in order.stand_ins if stand_in == self.rank]
         replicas = updates.replicas(on_this_node=order.tiers == (Tier.LOCAL,))
         writers = sorted(set(replicas).difference(order.absent))

@@ -80,7 +80,7 @@ class RoundHooks(Protocol):
     risk: RiskReporter
 
     @property
-    def refusal(self) -> str:
+    def lasting_obstacle(self) -> str:
         """Why no rescue would be exact, as in `RescueOffer`; empty if none is known."""
         ...
 
@@ -382,7 +382,7 @@ class Updates:
         barrier = exchange.pass_barrier(
             step,
             outdated=outdated,
-            refused=bool(hooks.refusal),
+            refused=bool(hooks.lasting_obstacle),
             is_asked=hooks.readiness.is_asked,
             excessive_ms=self._cost.excessive_ms,
             votes=votes,
@@ -513,7 +513,7 @@ class Updates:
 
     def _send_backup(self, step: int, record: Record, obstacle: str) -> None:
         assert self._exchange is not None
-        if not obstacle and not self.hooks.refusal:
+        if not obstacle and not self.hooks.lasting_obstacle:
             self._exchange.send(StateBackup(step, record.watch.fingerprint, record.snapshot.data))
 
     def end_step(self, obstacle: str) -> None:
@@ -527,12 +527,12 @@ class Updates:
             raise error
 
     def intact_step(self, *, is_cut_short: bool) -> Step | None:
-        """Return the last step, unless an `objection` is known without reading a tensor.
+        """Return the last step, unless an obstacle is known without reading a tensor.
 
         is_cut_short: the state of a deferred save may stand for that of the step's boundary.
         """
         step = self.step
-        if step is None or self.hooks.refusal or (step.obstacle and not is_cut_short):
+        if step is None or self.hooks.lasting_obstacle or (step.obstacle and not is_cut_short):
             return None
         recorded = step.recorded
         if recorded is None or recorded.watch.was_written() or self._modes.may_change(self.surveyed):
@@ -552,20 +552,20 @@ class Updates:
         if self._exchange is not None:
             self._exchange.close()
             offer = replace(offer, backups=tuple(self._exchange.kept()), senders=self._exchange.senders)
-        refusal = self.objection()
+        obstacle = self.find_obstacle()
         step = self.step
         if step is None:
-            return replace(offer, refusal=refusal)
-        if not refusal and has_raised and step.recorded is not None and has_nan(step.recorded.snapshot):
+            return replace(offer, refusal=obstacle)
+        if not obstacle and has_raised and step.recorded is not None and has_nan(step.recorded.snapshot):
             self.has_found_nan = True
-            refusal = "has NaN in its training state"
-        return replace(offer, step=step.number, refusal=refusal)
+            obstacle = "has NaN in its training state"
+        return replace(offer, step=step.number, refusal=obstacle)
 
-    def objection(self) -> str:
+    def find_obstacle(self) -> str:
         """Return why the state of the last step's boundary is not there, or an empty string."""
         step = self.step
-        if self.hooks.refusal or step is None:
-            return self.hooks.refusal
+        if self.hooks.lasting_obstacle or step is None:
+            return self.hooks.lasting_obstacle
         if step.obstacle or step.recorded is None:
             return step.obstacle
         snapshot = step.recorded.snapshot
@@ -573,7 +573,7 @@ class Updates:
             return "has replaced or added parameters, buffers or state dict hooks of a module"
         if self._modes.may_change(self.surveyed):
             return _MODES
-        return self._change_since(step) or max((late.objection() for late in snapshot.late), default="")
+        return self._change_since(step) or max((late.find_obstacle() for late in snapshot.late), default="")
 
     def can_save(self, step: int) -> bool:
         return self.step is not None and self.step.number == step and not self.step.obstacle

@@ -169,10 +169,10 @@ class EpochEntry(LateState):
     def _needed(self, unsaved_changes: list[UnsavedChange]) -> list[UnsavedChange]:
         return [unsaved for unsaved in unsaved_changes if unsaved.name not in self._dispensable]
 
-    def objection(self) -> str:
+    def find_obstacle(self) -> str:
         if self._walked is None:
             return ""
-        return self._walked.objection()
+        return self._walked.find_obstacle()
 
     # ---- restoring ------------------------------------------------------------------------------------------------
 

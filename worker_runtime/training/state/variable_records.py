@@ -88,7 +88,7 @@ class WalkedVariables:
         self.unsaved_changes = [unsaved for unsaved in record.unsaved_changes if not unsaved.is_quiet]
         return Values(record.stored(), {_per_rank(name): tensor for name, tensor in tensors.items()})
 
-    def objection(self) -> str:
+    def find_obstacle(self) -> str:
         """See `LateState`."""
         if path := self.recorder.missed_change():
             return f"has changed {_as_written(path)} for the first time since the last checkpoint"
@@ -271,5 +271,5 @@ class VariablesEntry(LateState):
         for line in lines:
             log_once(f"restore: {line}", "warning")
 
-    def objection(self) -> str:
-        return self._walked.objection()
+    def find_obstacle(self) -> str:
+        return self._walked.find_obstacle()

@@ -65,19 +65,19 @@ def test_a_large_array_is_not_copied_and_any_later_write_prevents_the_rescue():
     rows = np.zeros((50_000, 16))
     rank = Rank(replay={"rows": rows}).train(5, after=lambda rank: rows[rank.step].fill(1))
     assert len(rank.updates.step.recorded.snapshot.data) < 10_000
-    assert rank.updates.objection() == ""
+    assert rank.updates.find_obstacle() == ""
     assert rank.updates.state_of(0)["replay"]["rows"] is rows
     rows[12_345, 1] = 1
-    assert rank.updates.objection() == Mentions("replay.rows")
+    assert rank.updates.find_obstacle() == Mentions("replay.rows")
 
 
 def test_a_write_to_an_array_in_a_layer_prevents_the_rescue():
     rank = Rank()
     rank.model.rows = np.zeros((50_000, 4))
     rank.entries = perdure.exact_state(**rank.entries)
-    assert rank.train(5, after=lambda rank: rank.model.rows[rank.step].fill(1)).updates.objection() == ""
+    assert rank.train(5, after=lambda rank: rank.model.rows[rank.step].fill(1)).updates.find_obstacle() == ""
     rank.model.rows[12_345, 1] = 1
-    assert "'model.rows'" in rank.updates.objection()
+    assert "'model.rows'" in rank.updates.find_obstacle()
 
 
 def test_a_later_step_samples_few_tensors(monkeypatch):
@@ -108,23 +108,23 @@ def test_a_common_write_prevents_the_rescue_even_if_it_begins_late(habit):
     rank = Rank(layers=50)
     rank.model[7].scale = nn.Parameter(torch.ones(()))
     rank.model.requires_grad_(False)[7].bias.requires_grad_()
-    assert rank.train(updates.EARLY_STEPS + 2).updates.objection() == ""
+    assert rank.train(updates.EARLY_STEPS + 2).updates.find_obstacle() == ""
     HABITS[habit](rank)
-    assert "before the next update" in rank.updates.objection()
+    assert "before the next update" in rank.updates.find_obstacle()
 
 
 @pytest.mark.parametrize("healthy_steps", [1, 10])
 def test_once_a_scan_has_seen_a_write_through_data_all_parameters_are_sampled(monkeypatch, healthy_steps):
     monkeypatch.setattr(updates, "SCAN_EVERY", 10)
     rank = Rank(layers=50).train(healthy_steps).train(1, before=lambda rank: rank.model[1].bias.data.add_(1))
-    assert rank.train(4).updates.objection() == ""
+    assert rank.train(4).updates.find_obstacle() == ""
     rank.model[2].bias.data.add_(1)
-    assert "before the next update" in rank.updates.objection()
+    assert "before the next update" in rank.updates.find_obstacle()
 
 
 def test_a_new_buffer_prevents_rescues_only_until_the_next_survey():
     rank = Rank().train(1)
     rank.model.register_buffer("late", torch.ones(1))
-    assert "added" in rank.train(1).updates.objection()
-    assert rank.train(updates.SURVEY_EVERY).updates.objection() == ""
+    assert "added" in rank.train(1).updates.find_obstacle()
+    assert rank.train(updates.SURVEY_EVERY).updates.find_obstacle() == ""
     assert rank.records == rank.step + 1

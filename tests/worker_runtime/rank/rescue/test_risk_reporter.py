@@ -47,7 +47,7 @@ def test_a_write_before_each_update_is_named_until_it_has_stopped(monkeypatch, h
     (cause,) = rank.train(FIRST_STEPS, before=habit).causes
     assert name in cause
     habit(rank)
-    assert name in rank.updates.objection()
+    assert name in rank.updates.find_obstacle()
     rank.model.queue.fill_(name == "'queue'")  # its value at the first update
     assert rank.train(10).causes == []
 
