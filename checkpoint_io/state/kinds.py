@@ -90,8 +90,8 @@ class LateState(OptionalState, Bookkeeping):
         """Complete the restore, after all other state dicts are loaded."""
         raise NotImplementedError
 
-    def find_obstacle(self) -> str:
-        """After a fault, return why the latest snapshot must not be saved, or an empty string."""
+    def find_obstacle(self) -> str | None:
+        """After a fault, return why the latest snapshot must not be saved, or None."""
         raise NotImplementedError
 
 

@@ -65,9 +65,9 @@ class BridgeState(MegatronState):
     def _interleaves_weights(self) -> bool:
         return any(self._bridge._get_model_glu_interleave_sizes(self._model, self._config))
 
-    def _unknown_state(self) -> str:
+    def _unknown_state(self) -> str | None:
         if is_tested_version():
-            return ""
+            return None
         trial = TrialSave(bridge_release(), self._bridge, self._config.checkpoint, arguments=STATE_ARGUMENTS)
         unknown = trial.run(self._save_for_trial, self._counters.step, self._files)
         return first_of_any_rank(unknown_interface() or unknown)

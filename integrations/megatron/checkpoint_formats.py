@@ -151,7 +151,7 @@ class MegatronFormat(NativeCheckpointFormat[ResumeCandidate]):
                 point_trackers(Path(checkpoint.root), checkpoint.step)
 
 
-def _verify(round: Round, checkpoint: Path) -> str:
+def _verify(round: Round, checkpoint: Path) -> str | None:
     """Read all shards, which may take minutes, and describe a damaged one. A collective call."""
     with round.pause(max=round.settings.save_timeout):
         return first_of_any_rank(content_damage(checkpoint, round.rank, round.world_size))

@@ -37,9 +37,9 @@ def gathered(value: _T, group: object = None) -> list[_T]:
     return values
 
 
-def first_of_any_rank(text: str) -> str:
-    """Return the lowest rank's `text` that is not empty, or an empty string."""
+def first_of_any_rank(text: str | None) -> str | None:
+    """Return the `text` of the lowest rank that has one, or None."""
     for reported in gathered(text):
         if reported:
             return reported
-    return ""
+    return None

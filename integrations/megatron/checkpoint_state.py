@@ -107,13 +107,13 @@ class MegatronState(ABC):
         """Whether the framework's save reorders the weights of gated linear units."""
 
     @abstractmethod
-    def _unknown_state(self) -> str:
+    def _unknown_state(self) -> str | None:
         """Describe what this version of the framework saves beyond perdure's writer. This is a collective call."""
 
     # ---- the common part ------------------------------------------------------------------------------------------
 
-    def find_obstacle(self) -> str:
-        """Return why this model cannot be saved exactly, or an empty string. This is a collective call."""
+    def find_obstacle(self) -> str | None:
+        """Return why this model cannot be saved exactly, or None. This is a collective call."""
         ranges = {each for stage in gathered(self._ranges, self._groups.mp) for each in stage or ()}
         ddp = self._config.ddp
         uncovered = {
@@ -126,7 +126,7 @@ class MegatronState(ABC):
             "weights that are converted for a checkpoint": self._ranges is None,
             "shared weights that ranks split differently": len(dict(ranges)) < len(ranges),
         }
-        found = first_of_any_rank(next((what for what, is_used in uncovered.items() if is_used), ""))
+        found = first_of_any_rank(next((what for what, is_used in uncovered.items() if is_used), None))
         if found:
             return f"perdure's writer does not support {found}"
         return self._unknown_state()

@@ -126,7 +126,7 @@ class PerdureWriter:
         self._config.async_save = self._is_async
 
     def on_train_start(self, context: Any, chosen: ResumeCandidate | None) -> None:
-        source = uncovered_field(self._framework.config) or self._state_or_obstacle(context)
+        source = self._state_or_obstacle(context)
         if isinstance(source, str):
             self._delegate(source)
             return
@@ -153,18 +153,33 @@ class PerdureWriter:
 
     def _state_or_obstacle(self, context: Any) -> MegatronState | str:
         """Return the state to save, or why Megatron has to save it. This is a collective call."""
+        if uncovered := uncovered_field(self._framework.config):
+            return uncovered
+        source = None
+        own_obstacle = None
         try:
             source = self._framework.state(context, self._origin, self._round.rank)
         except Exception as error:
-            return first_of_any_rank(f"perdure's writer cannot save this model: {error!r}")
-        return first_of_any_rank("") or source.find_obstacle() or from_rank_zero(self._make_room) or source
+            own_obstacle = f"perdure's writer cannot save this model: {error!r}"
+        # Each of these three collectives gives all ranks the same result, so they all return at the same place.
+        obstacle = first_of_any_rank(own_obstacle)
+        if obstacle is not None:
+            return obstacle
+        assert source is not None
+        obstacle = source.find_obstacle()
+        if obstacle is not None:
+            return obstacle
+        obstacle = from_rank_zero(self._make_room)
+        if obstacle is not None:
+            return obstacle
+        return source
 
     def repeat_lost_save(self) -> None:
         """Save the resumed step if it was due, but has reached only the local tier. It may be the last step."""
         if self._source is not None and self._does_megatron_save(self._framework.step):
             self._save(self._source, is_persistent=True)
 
-    def _make_room(self) -> str:
+    def _make_room(self) -> str | None:
         """Move Megatron's unused checkpoints of later steps aside, or return why they must stay."""
         root = Path(self._config.save)
         step = self._framework.step
@@ -175,7 +190,7 @@ class PerdureWriter:
             return f"this round starts at step {step}, and only {name} can replace its checkpoint of step {kept[0]}"
         for each in later:
             self._round.log(f"moved {name}'s unused checkpoint of step {each} to {set_aside(root, each)}")
-        return ""
+        return None
 
     def _mark_updates(self, optimizer: Any, source: MegatronState) -> None:
         update = optimizer.step_with_ready_grads
@@ -235,10 +250,13 @@ class PerdureWriter:
         if source is None:
             return
         self._cycle.end_update(step)
-        if not self._is_checked and (why := self._check(source)):
-            self._begin_update(step + 1, source)  # an abandoned update rules out a rescue
-            self._delegate(why)
-        elif self._round.must_save(step):
+        if not self._is_checked:
+            obstacle = self._check(source)
+            if obstacle is not None:
+                self._begin_update(step + 1, source)  # an abandoned update rules out a rescue
+                self._delegate(obstacle)
+                return
+        if self._round.must_save(step):
             self._save(source, is_persistent=True)
         elif self._cycle.needs_precaution(step) and not self._does_megatron_save(step):
             self._precaution = checkpointer_of(self._round).save_precaution(step, self._assemble(source))
@@ -252,10 +270,10 @@ class PerdureWriter:
         with self._round.section("checkpointing"):
             return source.assemble(source.parts())
 
-    def _check(self, source: MegatronState) -> str:
+    def _check(self, source: MegatronState) -> str | None:
         """Once the optimizer has its state, return why any rank cannot save. This is a collective call."""
         self._is_checked = any(gathered(source.has_optimizer_state()))
-        why = ""
+        why = None
         try:
             source.check_extra_state()
             if self._is_checked:

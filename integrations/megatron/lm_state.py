@@ -83,7 +83,7 @@ class MegatronLMState(MegatronState):
     def _interleaves_weights(self) -> bool:
         return any(import_module(GLU)._interleave_sizes(self._megatron.get_args()).values())
 
-    def _unknown_state(self) -> str:
+    def _unknown_state(self) -> str | None:
         """Every version gets the trial, because most users run a checkout whose version number says little."""
         checkpoint = self._megatron.get_run_config().checkpoint
         entries = {ARGUMENTS, OPERATIONS}

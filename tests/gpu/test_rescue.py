@@ -88,7 +88,8 @@ def test_work_counts_only_if_the_gpu_has_finished_it_before_an_abort(run_on_gpus
             await_backup()
 
         def train(update=hold):
-            hooks = Mock(rank=0, world_size=1, node="n0", lasting_obstacle="", call=FunctionCall(0, NoAbort(), Mock()))
+            call = FunctionCall(0, NoAbort(), Mock())
+            hooks = Mock(rank=0, world_size=1, node="n0", lasting_obstacle=None, call=call)
             hooks.readiness.must_wait.return_value = hooks.is_to_update.return_value = False
             updates = Updates(hooks)
             updates.enter(1, StepState({"model": model}))

@@ -31,11 +31,11 @@ class Wrappers:
     """The wrappers of one iterator. Create this before any of them, and call `find` while the iterator is read.
 
     Attributes:
-        obstacle: Why a resume could not continue the loop, or an empty string.
+        obstacle: Why a resume could not continue the loop, or None.
     """
 
     def __init__(self) -> None:
-        self.obstacle = ""
+        self.obstacle: str | None = None
         self._collections = _collections_so_far()
         self._counters: list[enumerate[Any]] = []
         self._known = set[int]()
@@ -46,7 +46,7 @@ class Wrappers:
 
     def find(self, iterator: object, statements: list[ForStatement]) -> None:
         """statements: the result of `running_statements`. The caller checks the last one, which is the batch loop."""
-        self.obstacle = ""
+        self.obstacle = None
         self._counters = []
         self._known = {id(iterator)}
         candidates = _iterators(self._collections)

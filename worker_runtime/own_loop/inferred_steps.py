@@ -185,7 +185,7 @@ class InferredSteps(StepEnd):
         """Let a rescue hold the state of a `save` whose step was cut short. Return whether there is such a save."""
         if not self.is_deferring:
             return False
-        self._step.obstacle = ""
+        self._step.obstacle = None
         self._step.is_inferred = False
         return True
 

@@ -59,10 +59,10 @@ class OwnCheckpoints:
         others = _without_own_counter(snapshot)
         return not any(_holds(each, step) for name, each in small_tree(snapshot.data).items() if name not in others)
 
-    def compare(self, step: int, snapshot: Snapshot) -> str:
+    def compare(self, step: int, snapshot: Snapshot) -> str | None:
         """Compare the call with the boundary. Return the obstacle to a rescue, if any."""
         if not self._at_call:
-            return ""
+            return None
         self._has_compared, found = True, differences(self._at_call, snapshot.data)
         for name, then, now in found:
             is_own = not any(name.startswith(f"{entry}.") for entry in _without_own_counter(snapshot))
@@ -70,7 +70,7 @@ class OwnCheckpoints:
                 # A resumed trainer probably adds one to the saved counter, which is wrong for a state of the boundary.
                 self._refuse(f"advances {name!r} after its call of due or save: {SAVE_LAST}")
         if self._copied is None or (not found and self._copied == hash_samples(snapshot)):
-            return ""
+            return None
         what = repr(found[0][0]) if found else "a parameter or another large tensor"
         # The shards of a rescue would be mixed with the saved ones.
         return f"changes {'its random number generators' if '.random.generators' in what else what} after its save"

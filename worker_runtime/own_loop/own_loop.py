@@ -73,7 +73,7 @@ class OwnLoop:
         """`should_stop` precedes the optimizer's step, so a resume repeats the code after it."""
         self._at_stop: dict[int, Hashes] = {}
         self._met_step = -1
-        self._meeting = ""
+        self._meeting: str | None = None
         """The store's key at which the ranks have yet to meet; see `meet_before_copy`."""
 
     def close(self) -> None:
@@ -232,9 +232,9 @@ class OwnLoop:
     def _meet(self, *, waits: bool) -> None:
         """Count this rank in the store. waits: until all have come, or for `lead_s`. The copy is valid either way."""
         key = self._meeting
-        self._meeting = ""
+        self._meeting = None
         context = self._context
-        if not key or context.store is None:
+        if key is None or context.store is None:
             return
         until = monotonic() + self._lead_s
         pause_s = POLL_S * context.world_size**0.5

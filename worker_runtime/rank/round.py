@@ -732,7 +732,9 @@ class Round:
             ```
         """
         number = _number(step, "must_save(step)")
-        stops = not self._stop.passes(number) and self._is_last(number)
+        stops = False
+        if not self._stop.passes(number):
+            stops = self._is_last(number)  # waits for all ranks
         self._stop.uncount()
         self._orders.reach(number, self.pause, asks_due=True)
         if stops and not self._stop.is_further_step(number):

@@ -330,7 +330,7 @@ class StepCycle:
         """Like `abandon_update`, for a block that has raised an exception."""
         self._abandon(Event.ABANDON_BLOCK)
 
-    def reach_boundary(self, step: int, obstacle: str) -> None:
+    def reach_boundary(self, step: int, obstacle: str | None) -> None:
         """Take the latest snapshot as the state of the finished step. obstacle: why it cannot be rescued, if so."""
         updates = self.updates
         if updates is None or not self._allows(Event.REACH_BOUNDARY):

@@ -83,7 +83,9 @@ class LossScaling:
         """
         broken = self.scale() < MIN_SCALE or not all(isfinite(float(loss)) for loss in self._losses)
         suspected, scaled, broken = any_rank([suspected, bool(self._scalers), broken], device)
-        return suspected and scaled and not broken and any_rank([_gradients_overflow(modules)], device)[0]
+        if broken or not suspected or not scaled:
+            return False
+        return any_rank([_gradients_overflow(modules)], device)[0]
 
 
 def _gradients_overflow(modules: Iterable[nn.Module]) -> bool:

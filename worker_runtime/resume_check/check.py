@@ -48,7 +48,7 @@ class Doubt(NamedTuple):
     """A change of the training state that a resume lacks; see `doubt` and `refusal` of `ResumeCheck`."""
 
     text: str
-    refusal: str = ""
+    refusal: str | None = None
 
 
 class _Followed(NamedTuple):
@@ -411,8 +411,8 @@ class RoundCheck:
         return doubts
 
     def _send_with_doubt(self, report: ResumeCheck) -> None:
-        doubt = max(self.doubts(), key=lambda doubt: bool(doubt.refusal), default=Doubt(""))
-        self._send(replace(report, doubt=_for_log(doubt.text), refusal=_for_log(doubt.refusal)))
+        doubt = max(self.doubts(), key=lambda doubt: doubt.refusal is not None, default=Doubt(""))
+        self._send(replace(report, doubt=_for_log(doubt.text), refusal=_for_log(doubt.refusal or "")))
 
 
 RoundCheck.current = RoundCheck()

@@ -113,10 +113,10 @@ def _distance(losses: tuple[float, float | None]) -> float:
     return abs(now - then) / max(abs(then), SMALLEST_LOSS)
 
 
-def _other_rate(recorded: StepRecord, step: StepRecord, tolerance: float) -> str:
+def _other_rate(recorded: StepRecord, step: StepRecord, tolerance: float) -> str | None:
     for earlier_update, update in zip(recorded.rates, step.rates, strict=False):
         for then, now in zip(earlier_update, update, strict=False):
             # A scheduler that is built again at its step may round differently, which float32 does not show.
             if not isclose(then, now, rel_tol=tolerance or 1e-12):
                 return f"{now:g} instead of {then:g}"
-    return ""
+    return None

@@ -22,7 +22,7 @@ class Fault(Exception):
 class Trainer:
     """One rank, with the hooks of its round."""
 
-    rank, world_size, node, lasting_obstacle = 0, 1, "n0", ""
+    rank, world_size, node, lasting_obstacle = 0, 1, "n0", None
 
     def __init__(self):
         self.call, self.warn = Mock(), Mock()

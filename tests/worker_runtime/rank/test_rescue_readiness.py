@@ -23,7 +23,7 @@ class Rank:
     rank = 0
     world_size = 1
     node = "n0"
-    lasting_obstacle = ""
+    lasting_obstacle = None
 
     def __init__(self):
         self.call = Mock(wanted=None, index=0)

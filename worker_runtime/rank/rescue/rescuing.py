@@ -69,7 +69,7 @@ class RescueServices:
     warn_once: Warn
     checkpoints: Checkpoints
     words: "memoryview[int]"
-    lasting_obstacle: str = ""
+    lasting_obstacle: str | None = None
     undeferred_rounds: deque[int] = field(default_factory=lambda: deque[int](maxlen=100))
 
 
@@ -137,7 +137,7 @@ class Rescuing:
     # ---- for the updates; see `RoundHooks` ------------------------------------------------------------------------
 
     @property
-    def lasting_obstacle(self) -> str:
+    def lasting_obstacle(self) -> str | None:
         return self._services.lasting_obstacle
 
     def note_shield(self, *, is_shielded: bool) -> None:

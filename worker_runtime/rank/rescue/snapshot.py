@@ -108,9 +108,9 @@ class Snapshot(msgspec.Struct):
         """All that is not kept by reference."""
         return pickle.dumps((self.pickled, self.small), pickle.HIGHEST_PROTOCOL)
 
-    def changed_schedule(self) -> str:
-        """Return the name of a scheduler that has stepped since this snapshot, or an empty string."""
-        return next((name for name, (each, then) in self.schedules.items() if each.last_epoch != then), "")
+    def changed_schedule(self) -> str | None:
+        """Return the name of a scheduler that has stepped since this snapshot, or None."""
+        return next((name for name, (each, then) in self.schedules.items() if each.last_epoch != then), None)
 
     def has_other_structure(self) -> bool:
         """Whether an ordinary module has other parameters, buffers or hooks than this snapshot assumes."""

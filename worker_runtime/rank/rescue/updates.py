@@ -80,8 +80,8 @@ class RoundHooks(Protocol):
     risk: RiskReporter
 
     @property
-    def lasting_obstacle(self) -> str:
-        """Why no rescue would be exact, as in `RescueOffer`; empty if none is known."""
+    def lasting_obstacle(self) -> str | None:
+        """Why no rescue would be exact, as in `RescueOffer`; None if no reason is known."""
         ...
 
     def note_shield(self, *, is_shielded: bool) -> None:
@@ -104,7 +104,7 @@ class Step:
     """The step whose update has begun last.
 
     Attributes:
-        obstacle: Why it cannot be rescued, as in `RescueOffer.refusal`; empty once it is finished.
+        obstacle: Why it cannot be rescued, as in `RescueOffer.refusal`; None once it is finished.
         recorded: Its state at the boundary, or until then at a deferred `save`.
         transfer: Completes that record, if the boundary is declared.
         has_arrived: False if the boundary leaves the record's bytes to be copied from the GPU.
@@ -114,7 +114,7 @@ class Step:
     number: int
     state: StepState
     began: float
-    obstacle: str
+    obstacle: str | None
     recorded: Record | None = None
     transfer: Transfer = field(default_factory=Transfer)
     has_arrived: bool = True
@@ -221,13 +221,14 @@ class Updates:
             fix = "use one block for each step, with all optimizers in it, and keep counting across epochs"
             self.hooks.refuse(f"updates its model for step {step} after step {self.step.number}: {fix}")
         barrier = self._pass_barrier(step, state, votes)
-        if barrier is not None and (barrier.refused or barrier.first != barrier.last or self._gives_up(barrier, state)):
-            self._turn_off(step, barrier)
-            return ()
-        if barrier is not None and self.hooks.readiness.must_wait(is_any_rank_asked=barrier.is_asked):
-            self._unshield()
-            self.hooks.readiness.await_interrupt()
-            self._shield()
+        if barrier is not None:
+            if barrier.refused or barrier.first != barrier.last or self._gives_up(barrier, state):
+                self._turn_off(step, barrier)
+                return ()
+            if self.hooks.readiness.must_wait(is_any_rank_asked=barrier.is_asked):
+                self._unshield()
+                self.hooks.readiness.await_interrupt()
+                self._shield()
         self.step = Step(step, state, monotonic(), f"had begun the update of step {step}, but not finished that step")
         self.count += 1
         self._modes.note_update(self.surveyed)
@@ -292,7 +293,7 @@ class Updates:
             self._learn_from(previous.recorded)
         self._count_misses(previous)
         # A change is looked for again in the next step, because a single one is no habit.
-        if not previous.obstacle and (self._is_scan_due or self._changes == 1):
+        if previous.obstacle is None and (self._is_scan_due or self._changes == 1):
             self._look_for_habit(previous)
 
     def _count_misses(self, previous: Step) -> None:
@@ -308,7 +309,7 @@ class Updates:
 
     def _look_for_habit(self, previous: Step) -> None:
         change = self._change_since(previous)
-        if not change:
+        if change is None:
             self._changes = 0
             self.hooks.risk.note_gap(Gap.CHANGED_STATE, None)
             return
@@ -316,8 +317,8 @@ class Updates:
         if self._changes > 1:
             self.hooks.risk.note_gap(Gap.CHANGED_STATE, f"the trainer {change}")
 
-    def _change_since(self, step: Step) -> str:
-        """Describe what the trainer has changed since the boundary of `step`, or return an empty string."""
+    def _change_since(self, step: Step) -> str | None:
+        """Describe what the trainer has changed since the boundary of `step`, or return None."""
         assert step.recorded is not None
         snapshot, watch = step.recorded
         if step.is_inferred:
@@ -331,7 +332,7 @@ class Updates:
         tensor = watch.changed()
         if tensor:
             return f"changes {tensor} before the next update: if possible, do that after the optimizer's step"
-        return ""
+        return None
 
     def _learn_from(self, previous: Record) -> None:
         if self._is_scan_due and not previous.watch.was_written() and previous.watch.has_other_samples():
@@ -382,7 +383,7 @@ class Updates:
         barrier = exchange.pass_barrier(
             step,
             outdated=outdated,
-            refused=bool(hooks.lasting_obstacle),
+            refused=hooks.lasting_obstacle is not None,
             is_asked=hooks.readiness.is_asked,
             excessive_ms=self._cost.excessive_ms,
             votes=votes,
@@ -489,7 +490,7 @@ class Updates:
         watch = TensorWatch(snapshot, read, is_thorough=self._is_scan_due or self._writes_silently)
         self.step.recorded = Record(snapshot, watch)
 
-    def finish(self, obstacle: str = "") -> None:
+    def finish(self, obstacle: str | None = None) -> None:
         """Take the last record as the state of the finished step, and send it to the replicas if it can be rescued.
 
         obstacle: the caller's reason why it cannot, if any.
@@ -499,7 +500,7 @@ class Updates:
         assert step.recorded is not None
         snapshot = step.recorded.snapshot
         self._modes.note_boundary(self.surveyed)
-        if not obstacle and self._modes.have_changed:
+        if obstacle is None and self._modes.have_changed:
             obstacle = _MODES
         if self._gradients.exist(snapshot):
             obstacle = "has gradients that no optimizer has used yet, and a checkpoint does not hold them"
@@ -511,12 +512,12 @@ class Updates:
         self._fastest_s = min(self._fastest_s, monotonic() - step.began)
         self.end_step(obstacle)
 
-    def _send_backup(self, step: int, record: Record, obstacle: str) -> None:
+    def _send_backup(self, step: int, record: Record, obstacle: str | None) -> None:
         assert self._exchange is not None
-        if not obstacle and not self.hooks.lasting_obstacle:
+        if obstacle is None and self.hooks.lasting_obstacle is None:
             self._exchange.send(StateBackup(step, record.watch.fingerprint, record.snapshot.data))
 
-    def end_step(self, obstacle: str) -> None:
+    def end_step(self, obstacle: str | None) -> None:
         """Allow the interrupt again, and raise the error of a failed barrier. obstacle: see `Step`."""
         assert self.step is not None
         self.step.obstacle = obstacle
@@ -555,14 +556,14 @@ class Updates:
         obstacle = self.find_obstacle()
         step = self.step
         if step is None:
-            return replace(offer, refusal=obstacle)
-        if not obstacle and has_raised and step.recorded is not None and has_nan(step.recorded.snapshot):
+            return replace(offer, refusal=obstacle or "")
+        if obstacle is None and has_raised and step.recorded is not None and has_nan(step.recorded.snapshot):
             self.has_found_nan = True
             obstacle = "has NaN in its training state"
-        return replace(offer, step=step.number, refusal=obstacle)
+        return replace(offer, step=step.number, refusal=obstacle or "")
 
-    def find_obstacle(self) -> str:
-        """Return why the state of the last step's boundary is not there, or an empty string."""
+    def find_obstacle(self) -> str | None:
+        """Return why the state of the last step's boundary is not there, or None."""
         step = self.step
         if self.hooks.lasting_obstacle or step is None:
             return self.hooks.lasting_obstacle
@@ -573,10 +574,14 @@ class Updates:
             return "has replaced or added parameters, buffers or state dict hooks of a module"
         if self._modes.may_change(self.surveyed):
             return _MODES
-        return self._change_since(step) or max((late.find_obstacle() for late in snapshot.late), default="")
+        change = self._change_since(step)
+        if change is not None:
+            return change
+        obstacles = [late.find_obstacle() for late in snapshot.late]
+        return max(filter(None, obstacles), default=None)
 
     def can_save(self, step: int) -> bool:
-        return self.step is not None and self.step.number == step and not self.step.obstacle
+        return self.step is not None and self.step.number == step and self.step.obstacle is None
 
     def state_of(self, rank: int) -> Mapping[str, Any]:
         """Return the state at the last boundary, of this rank or of a replica.

@@ -92,8 +92,8 @@ class TensorWatch:
     def has_other_samples(self) -> bool:
         return any(samples.have_changed() for samples in self._samples)
 
-    def changed(self) -> str:
-        """Return a phrase for a tensor or an array that has changed, or an empty string."""
+    def changed(self) -> str | None:
+        """Return a phrase for a tensor or an array that has changed, or None."""
         snapshot = self._snapshot
         tensors = referenced(snapshot, WATCHED_STATES)
         if list(map(id, tensors + _optimized(snapshot))) != list(map(id, self._tensors + self._optimized)):
@@ -110,7 +110,7 @@ class TensorWatch:
                 if changed is None:
                     return "the storage of its tensors"
                 return name_of(changed, snapshot)
-        return ""
+        return None
 
 
 def hash_samples(snapshot: Snapshot) -> int:

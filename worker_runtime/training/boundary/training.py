@@ -109,7 +109,7 @@ class FrameworkRound:
         self.native = NativeCheckpoints(round, call)
         self.framework_saved = False
         self.step = 0
-        self.check_loop: Callable[[], str] = lambda: ""
+        self.check_loop: Callable[[], str | None] = lambda: None
         """Is called when perdure's loop begins, and returns why the checkpoints may belong to another loop."""
         self.has_directory = round.settings.save is not None or round.settings.non_persistent_local_ckpt_dir is not None
         """Whether the job has a checkpoint directory."""
@@ -171,7 +171,9 @@ class FrameworkRound:
 
     # ---- the level --------------------------------------------------------------------------------------------
 
-    def begin_training(self, directory: str | None = None, *, fallback: str = "", can_restore: bool = False) -> None:
+    def begin_training(
+        self, directory: str | None = None, *, fallback: str | None = None, can_restore: bool = False
+    ) -> None:
         """Note that the script has asked the framework to train, and log the level. All ranks must call this alike.
 
         directory: the framework's output directory.
@@ -264,7 +266,7 @@ class FrameworkRound:
         """Fall back or fail after the first step, and not hours later, if any rank's state cannot be saved."""
         if not self.saves or self.round.resume is not None:
             return  # perdure does not save the state, or has saved it before
-        reason = ""
+        reason = None
         with preserved_random():
             state = self._collect(source)
             try:
@@ -277,8 +279,9 @@ class FrameworkRound:
         if self._can_fall_back and dist.is_initialized():
             reasons *= dist.get_world_size()
             vars(dist)["all_gather_object"](reasons, reason)
-        if any(reasons):
-            self.use_native_checkpoints(max(reasons))
+        found = [reason for reason in reasons if reason is not None]
+        if found:
+            self.use_native_checkpoints(max(found))
 
     # ---- the steps --------------------------------------------------------------------------------------------
 

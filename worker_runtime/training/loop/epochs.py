@@ -104,8 +104,8 @@ class _Pass(Iterator[Any]):
         self.statements: list[ForStatement] = []
         self.while_loop: WhileLoop | None = None
         self.autograd_nodes = count_autograd_nodes()
-        self.obstacle = ""
-        """Why the pass has no step boundaries. Empty if it has them."""
+        self.obstacle: str | None = None
+        """Why the pass has no step boundaries. None if it has them."""
         self.lead = 0
         """The number of batches that had been taken at the first backward pass or update. 0 before that."""
         self.may_read_ahead = False

@@ -29,10 +29,10 @@ class UnsetVariables:
             if argument.arg in keywords and is_variable and _is_none(path, frame):
                 self._paths[str(argument.arg)] = path
 
-    def take_problem(self) -> str:
-        """Return which further variable training has assigned to, and the fix, or else an empty string."""
+    def take_problem(self) -> str | None:
+        """Return which further variable training has assigned to, and the fix, or else None."""
         if not self._paths or (frame := self._frame.find()) is None:
-            return ""
+            return None
         for keyword, path in self._paths.items():
             if not _is_none(path, frame):
                 del self._paths[keyword]
@@ -42,7 +42,7 @@ class UnsetVariables:
                     f"a variable of the calling function, a global or an instance attribute under its own name, as in "
                     f"{name}={name} or {name}=self.{name}, or keep the value in a dict and pass that"
                 )
-        return ""
+        return None
 
 
 def _keyword_arguments(frame: FrameType) -> list[ast.keyword]:

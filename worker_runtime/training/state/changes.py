@@ -189,7 +189,7 @@ class Changes(LateState):
             outcome = describe_outcome(self._settings)
         _warn(f"{_listed(new)}. A resume that does not repeat such a change {outcome}. To avoid that, {new[0].fix}")
 
-    def find_obstacle(self) -> str:
+    def find_obstacle(self) -> str | None:
         if refuses_doubts(self._settings) and (missing := self._refusable(self._pending)):
             return f"has trained without a change that the resume lacks: {_listed(missing)}"
         new = (
@@ -203,7 +203,7 @@ class Changes(LateState):
         path = self._recorder.missed_change()
         if path:
             return f"has changed {path} for the first time since the last checkpoint"
-        return ""
+        return None
 
     # ---- restoring ------------------------------------------------------------------------------------------------
 

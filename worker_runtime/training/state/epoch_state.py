@@ -169,9 +169,9 @@ class EpochEntry(LateState):
     def _needed(self, unsaved_changes: list[UnsavedChange]) -> list[UnsavedChange]:
         return [unsaved for unsaved in unsaved_changes if unsaved.name not in self._dispensable]
 
-    def find_obstacle(self) -> str:
+    def find_obstacle(self) -> str | None:
         if self._walked is None:
-            return ""
+            return None
         return self._walked.find_obstacle()
 
     # ---- restoring ------------------------------------------------------------------------------------------------

@@ -88,11 +88,11 @@ class WalkedVariables:
         self.unsaved_changes = [unsaved for unsaved in record.unsaved_changes if not unsaved.is_quiet]
         return Values(record.stored(), {_per_rank(name): tensor for name, tensor in tensors.items()})
 
-    def find_obstacle(self) -> str:
+    def find_obstacle(self) -> str | None:
         """See `LateState`."""
         if path := self.recorder.missed_change():
             return f"has changed {_as_written(path)} for the first time since the last checkpoint"
-        return ""
+        return None
 
     def numbers_and_tensors(self, omitted: Collection[tuple[str, str]]) -> Values:
         """Return all numbers, tensors and arrays as changes. This object is of no further use afterwards.
@@ -271,5 +271,5 @@ class VariablesEntry(LateState):
         for line in lines:
             log_once(f"restore: {line}", "warning")
 
-    def find_obstacle(self) -> str:
+    def find_obstacle(self) -> str | None:
         return self._walked.find_obstacle()

@@ -220,18 +220,18 @@ class Recorder:
     # ---- after a fault --------------------------------------------------------------------------------------------
 
     @collection_paused()
-    def missed_change(self) -> str:
-        """Scan fully, and return the path of a change that the latest quick record may lack, or an empty string.
+    def missed_change(self) -> str | None:
+        """Scan fully, and return the path of a change that the latest quick record may lack, or None.
 
         A change outside of what that record has compared counts even if the interrupted step has made it, because
         nothing shows its time.
         """
         boundary = self._boundary
         if boundary is None:
-            return ""
+            return None
         paths = [node.path for node in (*self._missed_contents(boundary), *self._missed_facts(boundary))]
         paths += self._missed_slots(boundary)
-        return min(paths, default="")
+        return min(paths, default=None)
 
     def _missed_slots(self, boundary: _Boundary) -> Iterator[str]:
         graph = self.tracker.graph

@@ -65,7 +65,7 @@ def test_a_large_array_is_not_copied_and_any_later_write_prevents_the_rescue():
     rows = np.zeros((50_000, 16))
     rank = Rank(replay={"rows": rows}).train(5, after=lambda rank: rows[rank.step].fill(1))
     assert len(rank.updates.step.recorded.snapshot.data) < 10_000
-    assert rank.updates.find_obstacle() == ""
+    assert rank.updates.find_obstacle() is None
     assert rank.updates.state_of(0)["replay"]["rows"] is rows
     rows[12_345, 1] = 1
     assert rank.updates.find_obstacle() == Mentions("replay.rows")
@@ -75,7 +75,7 @@ def test_a_write_to_an_array_in_a_layer_prevents_the_rescue():
     rank = Rank()
     rank.model.rows = np.zeros((50_000, 4))
     rank.entries = perdure.exact_state(**rank.entries)
-    assert rank.train(5, after=lambda rank: rank.model.rows[rank.step].fill(1)).updates.find_obstacle() == ""
+    assert rank.train(5, after=lambda rank: rank.model.rows[rank.step].fill(1)).updates.find_obstacle() is None
     rank.model.rows[12_345, 1] = 1
     assert "'model.rows'" in rank.updates.find_obstacle()
 
@@ -108,7 +108,7 @@ def test_a_common_write_prevents_the_rescue_even_if_it_begins_late(habit):
     rank = Rank(layers=50)
     rank.model[7].scale = nn.Parameter(torch.ones(()))
     rank.model.requires_grad_(False)[7].bias.requires_grad_()
-    assert rank.train(updates.EARLY_STEPS + 2).updates.find_obstacle() == ""
+    assert rank.train(updates.EARLY_STEPS + 2).updates.find_obstacle() is None
     HABITS[habit](rank)
     assert "before the next update" in rank.updates.find_obstacle()
 
@@ -117,7 +117,7 @@ def test_a_common_write_prevents_the_rescue_even_if_it_begins_late(habit):
 def test_once_a_scan_has_seen_a_write_through_data_all_parameters_are_sampled(monkeypatch, healthy_steps):
     monkeypatch.setattr(updates, "SCAN_EVERY", 10)
     rank = Rank(layers=50).train(healthy_steps).train(1, before=lambda rank: rank.model[1].bias.data.add_(1))
-    assert rank.train(4).updates.find_obstacle() == ""
+    assert rank.train(4).updates.find_obstacle() is None
     rank.model[2].bias.data.add_(1)
     assert "before the next update" in rank.updates.find_obstacle()
 
@@ -126,5 +126,5 @@ def test_a_new_buffer_prevents_rescues_only_until_the_next_survey():
     rank = Rank().train(1)
     rank.model.register_buffer("late", torch.ones(1))
     assert "added" in rank.train(1).updates.find_obstacle()
-    assert rank.train(updates.SURVEY_EVERY).updates.find_obstacle() == ""
+    assert rank.train(updates.SURVEY_EVERY).updates.find_obstacle() is None
     assert rank.records == rank.step + 1

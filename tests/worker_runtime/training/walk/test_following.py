@@ -55,7 +55,7 @@ def test_a_first_change_of_a_layer_prevents_rescues_until_a_checkpoint_has_found
     assert "model.7" in changes.find_obstacle()  # the snapshot still lacks it
     CHANGES[name](model[7])
     assert restored(snapshot(changes), build()) == picture(model)
-    assert changes.find_obstacle() == ""
+    assert changes.find_obstacle() is None
 
 
 def test_a_frozen_layer_is_recorded_and_the_flags_of_the_interrupted_step_cost_no_rescue():
@@ -63,7 +63,7 @@ def test_a_frozen_layer_is_recorded_and_the_flags_of_the_interrupted_step_cost_n
     model[7].requires_grad_(False)
     assert restored(snapshot(changes), build()) == picture(model)
     model.requires_grad_(False)
-    assert changes.find_obstacle() == ""
+    assert changes.find_obstacle() is None
 
 
 def test_a_new_hook_of_a_layer_prevents_the_rescue():
@@ -78,7 +78,7 @@ def test_a_first_change_of_an_outer_object_leads_to_a_full_scan():
     model.is_frozen = True
     model.requires_grad_(False)
     assert restored(snapshot(changes), build()) == picture(model)
-    assert changes.find_obstacle() == ""
+    assert changes.find_obstacle() is None
 
 
 @pytest.mark.parametrize("mode", [False, True])
@@ -88,7 +88,7 @@ def test_the_mode_of_the_boundary_is_recorded_and_that_of_the_interrupted_step_c
     for _ in range(2):
         assert restored(snapshot(changes), build().train(not mode)) == picture(model)
     model.train(not mode)
-    assert changes.find_obstacle() == ""
+    assert changes.find_obstacle() is None
 
 
 def test_a_step_costs_the_same_for_any_number_of_layers_that_were_built_in_evaluation_mode():
@@ -110,7 +110,7 @@ def test_a_buffer_that_each_step_resets_is_not_read_and_costs_no_rescue():
     with patch.object(torch.Tensor, "cpu", side_effect=AssertionError("waits for the device")):
         snapshot(changes)
     model[7].counts.add_(1)
-    assert changes.find_obstacle() == ""
+    assert changes.find_obstacle() is None
 
 
 def test_a_step_does_not_sample_a_buffer_whose_memory_was_freed():

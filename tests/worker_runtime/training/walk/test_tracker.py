@@ -52,7 +52,7 @@ def test_a_step_only_samples_a_constant_that_ddp_writes():
     with patch.object(contents, "_sum_of", side_effect=AssertionError("reads all of it")):
         model.mask.fill_(1)
         assert snapshot(changes)["tensors"] == {}
-    assert changes.find_obstacle() == ""
+    assert changes.find_obstacle() is None
 
 
 @pytest.mark.parametrize("size", [8, 50_000])
@@ -64,7 +64,7 @@ def test_an_aborted_broadcast_into_a_constant_prevents_no_rescue(size):
         model.frequencies.data.fill_(1)
         snapshot(changes)
     model.frequencies.data.fill_(float("nan"))
-    assert changes.find_obstacle() == ""
+    assert changes.find_obstacle() is None
 
 
 @pytest.mark.parametrize(
@@ -82,10 +82,10 @@ def test_a_rescue_falls_back_once_after_a_change_that_no_step_has_seen(change):
     changes = settled(model=model)
     change(model)
     snapshot(changes)
-    assert changes.find_obstacle() == changes.find_obstacle() != ""
+    assert changes.find_obstacle() == changes.find_obstacle() is not None
     changes.state_dict()
     snapshot(changes)
-    assert changes.find_obstacle() == ""
+    assert changes.find_obstacle() is None
 
 
 def test_a_rescue_falls_back_to_the_checkpoint_before_a_hook():
