@@ -14,7 +14,7 @@ import copy
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import cache, partial
+from functools import partial
 from multiprocessing.sharedctypes import Synchronized
 from types import GeneratorType, MethodType
 from typing import Any, NamedTuple, cast
@@ -144,8 +144,10 @@ class LoaderParts:
 
     def generators(self) -> Streams:
         """Return the states of the parts' own generators."""
-        state_of = cache(get_state)  # all transforms of a pipeline may share one generator
-        states = {name: state_of(each) for name, each in self._existing().items()}
+        existing = self._existing()
+        # All transforms of a pipeline may share one generator.
+        state_of = {generator: get_state(generator) for generator in set(existing.values())}
+        states = {name: state_of[generator] for name, generator in existing.items()}
         return states | {name: number.value for name, number in self._shared_streams.items()}
 
     def streams(self) -> Streams:
@@ -153,6 +155,8 @@ class LoaderParts:
         return basic_streams() | self.generators()
 
     def set_streams(self, streams: Mapping[str, Any]) -> None:
+        if not streams:  # as for most batches
+            return
         for name, (where, key) in self._slots.items():
             if name in streams:
                 where[key] = where.get(key) or generator_like(streams[name])

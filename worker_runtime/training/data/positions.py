@@ -98,7 +98,7 @@ def encoded(position: Position) -> dict[str, Any]:
     """Return a position as plain data, which any user may restore."""
     values = vars(position) | {name: getattr(position, name) and tuple(getattr(position, name)) for name in _RECORDS}
     values["seeding"] = position.seeding or None  # by default, `torch.load` refuses empty bytes
-    return {"format": FORMAT} | values | {name: without_arrays(values[name]) for name in _GENERATORS}
+    return {"format": FORMAT} | values | {name: without_arrays(values[name]) for name in _GENERATORS if values[name]}
 
 
 def decoded(saved: dict[str, Any]) -> Position:
