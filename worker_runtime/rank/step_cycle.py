@@ -18,6 +18,8 @@ Rules:
    optimizer may call its closure twice, and a cleanup cannot know whether an update has begun.
 3. The cycle calls its parts directly, and tells each of a step's end once. The parts do not tell each other.
 4. The cycle knows no framework. What differs between frameworks is behind `DeclaredLoop`.
+5. The interrupt's signal waits while an update begins or ends, as it does in a block's `__enter__` and `__exit__`.
+   Otherwise it could strike between a failed barrier and the question whether to run the update anyway.
 
 All methods are for the main thread. A rank imports this module before it has torch.
 """
@@ -32,6 +34,7 @@ from ...protocol.settings import Settings
 from ..resume_check.check import RoundCheck
 from ..shared.threads import is_main_thread
 from .checkpoints import Checkpoints
+from .interrupts.safe_points import runs_whole
 from .rescue.rescuing import Rescuing
 from .rescue.step_state import StepState
 
@@ -194,6 +197,7 @@ class StepCycle:
 
     # ---- a step with a declared boundary --------------------------------------------------------------------------
 
+    @runs_whole
     def begin_update(self, step: int, state: StepState, next_work: int = 0) -> None:
         """Wait for all ranks, and defer the interrupt. Call this with complete gradients, before the optimizer runs.
 
@@ -276,6 +280,7 @@ class StepCycle:
         loop.round.ping(step)
         self._advance(Event.END_STEP)
 
+    @runs_whole
     def end_update(self, step: int) -> None:
         """Make `step` the one that a rescue saves. A loop that saves before `end_step` must call this first."""
         if not self._allows(Event.END_UPDATE):
@@ -292,6 +297,7 @@ class StepCycle:
         self._prepare_check_of_rescue(step)
         updates.leave_boundary()
 
+    @runs_whole
     def abandon_update(self) -> None:
         """Note that an update will not reach its boundary. The state stays torn, so its step is not rescued."""
         self._abandon(Event.ABANDON_UPDATE)

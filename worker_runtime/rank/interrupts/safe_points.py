@@ -18,6 +18,7 @@ would hang them all. So an interrupt is deferred at these places:
 - In standard library code that manages locks or child processes (`logging`, `queue`, `subprocess`), and in torch's
   DataLoader, whose bookkeeping must match its workers. User code that these call is safe again.
 - In `__enter__`, because `__exit__` would not be called, and in `__exit__`, which would not complete.
+- In a function that is marked with `runs_whole`, because it has the role of one of these two.
 - In `__del__`, garbage collector callbacks and the wait before a fork, where Python discards exceptions.
 - In another signal's handler, which may itself have interrupted any of these places.
 - In a trace or profile function, which Python uninstalls if it raises.
@@ -43,12 +44,15 @@ import sysconfig
 import threading
 from collections.abc import Callable
 from types import CodeType, FrameType
+from typing import TypeVar
 
 from ....protocol.host.forking import wait_for_blocks
 from ...collectives.backends import C10D
 from ...cpython.frames import callers
 from ...cpython.handlers import handler_of, waits_for_try
 from ..failure import is_user_code
+
+Function = TypeVar("Function", bound=Callable[..., object])
 
 
 class HoldReason(enum.Enum):
@@ -76,6 +80,7 @@ _IMPORT = "<frozen importlib._bootstrap>"
 _CUDA = os.path.join("torch", "cuda", "__init__.py")
 _ENTERS = frozenset({"__enter__", "__aenter__"})
 _WHOLE = _ENTERS | {"__exit__", "__aexit__", "__del__"}
+_MARKED_WHOLE: set[CodeType] = set()
 
 _LIBRARY = os.path.join(sysconfig.get_path("stdlib"), "")
 _WITH_LOCKS = tuple(
@@ -100,6 +105,12 @@ _DECORATED = "inner"
 for the whole call."""
 
 
+def runs_whole(function: Function) -> Function:
+    """Mark a function in which the signal handler defers an interrupt. The function itself may still raise one."""
+    _MARKED_WHOLE.add(function.__code__)
+    return function
+
+
 def hold(frame: FrameType | None, edge: CodeType, handlers: frozenset[CodeType] = frozenset()) -> HoldReason | None:
     """Return why an interrupt must be deferred, or None if `frame` is a safe point.
 
@@ -122,7 +133,8 @@ def hold(frame: FrameType | None, edge: CodeType, handlers: frozenset[CodeType] 
         if code is wait_for_blocks.__code__:
             return HoldReason.FORK
         library = library and not is_user_code(code)
-        lock = lock or code.co_name in _WHOLE or code in handlers or code in tracers or (library and _has_locks(code))
+        is_whole = code.co_name in _WHOLE or code in _MARKED_WHOLE
+        lock = lock or is_whole or code in handlers or code in tracers or (library and _has_locks(code))
     if _coalesces():
         return HoldReason.COALESCING
     if takes:

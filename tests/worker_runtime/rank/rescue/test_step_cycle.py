@@ -1,5 +1,6 @@
 """The transitions of a step, with real snapshots. tests/faults/steps has the order of its effects in real jobs."""
 
+from inspect import currentframe
 from unittest.mock import MagicMock, Mock
 
 import pytest
@@ -7,6 +8,7 @@ import torch
 
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.settings import Settings
+from perdure.worker_runtime.rank.interrupts.safe_points import HoldReason, hold
 from perdure.worker_runtime.rank.rescue.step_state import StateInParts, StepState
 from perdure.worker_runtime.rank.step_cycle import TRANSITIONS, Event, Phase
 
@@ -106,3 +108,15 @@ def test_each_part_learns_of_a_steps_end_once():
     assert rank.records == records + 1
     for method in (check.end_step, loop.round.ping, loop.round.must_save, loop.round.should_stop):
         method.assert_called_once_with(2)
+
+
+def test_no_signal_raises_the_interrupt_while_an_update_begins_or_ends():
+    rank = Rank()
+    reasons = []
+
+    def ask(*args, **kwargs):
+        reasons.append(hold(currentframe(), Rank.train.__code__))
+
+    rank.rescuing.note_shield = ask
+    rank.train(1, after=ask)
+    assert reasons == [HoldReason.LOCK, None, HoldReason.LOCK, HoldReason.LOCK]
