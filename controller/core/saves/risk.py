@@ -34,7 +34,7 @@ class Source(StrEnum):
     START = "start"
 
 
-class Loss(NamedTuple):
+class WorkAtRisk(NamedTuple):
     """What one kind of fault loses. steps: the interval of `source`, or None if it has no known one."""
 
     source: Source
@@ -61,8 +61,8 @@ class Loss(NamedTuple):
 class Risk(NamedTuple):
     """What a failed process or GPU and a lost node would lose, why, and what helps."""
 
-    process: Loss
-    node: Loss
+    process: WorkAtRisk
+    node: WorkAtRisk
     cause: str | None
     advice: str | None
     is_warning: bool
@@ -110,7 +110,7 @@ def assess(job: JobState) -> Risk | None:
     protection = facts.protection
     if protection is None:
         return None
-    process, node = _losses(job, facts, protection)
+    process, node = _work_at_risk(job, facts, protection)
     if process.source is Source.START:
         return Risk(process, node, "the job has no checkpoint directory", "add --save DIRECTORY", is_warning=True)
 
@@ -138,26 +138,26 @@ def why_no_copy(job: JobState, rank: int, *, has_any_replicas: bool) -> str | No
     return facts.cause_of(Gap.DIFFERING_ENTRY) or facts.cause_of(Gap.NO_REPLICA)
 
 
-def _losses(job: JobState, facts: RoundRisk, protection: Protection) -> tuple[Loss, Loss]:
-    """Return the losses at a failed process or GPU, and at a lost node."""
+def _work_at_risk(job: JobState, facts: RoundRisk, protection: Protection) -> tuple[WorkAtRisk, WorkAtRisk]:
+    """Return the work that a failed process or GPU would lose, and that a lost node would."""
     settings = job.settings
-    off_node: list[Loss] = []
-    on_node: list[Loss] = []
+    off_node: list[WorkAtRisk] = []
+    on_node: list[WorkAtRisk] = []
     if settings.save is not None or facts.first_gap is Gap.OWN_CHECKPOINTS:
         steps = _interval(job, Tier.DURABLE, settings.save_interval, protection.durable_steps)
-        off_node.append(Loss(Source.DURABLE, steps))
+        off_node.append(WorkAtRisk(Source.DURABLE, steps))
     if settings.non_persistent_local_ckpt_dir is not None and protection.has_local_tier:
         steps = _interval(job, Tier.LOCAL, settings.non_persistent_save_interval, protection.local_steps)
         if settings.replication and _has_other_node(job):
-            off_node.append(Loss(Source.LOCAL, steps))
+            off_node.append(WorkAtRisk(Source.LOCAL, steps))
         else:
-            on_node.append(Loss(Source.LOCAL, steps))
+            on_node.append(WorkAtRisk(Source.LOCAL, steps))
     if protection.standby_steps and not facts.standby_obstacles:
-        on_node.append(Loss(Source.STANDBY, protection.standby_steps))
+        on_node.append(WorkAtRisk(Source.STANDBY, protection.standby_steps))
     if facts.first_gap is None and protection.replicas is ReplicaReach.OTHER_NODE:
-        off_node.append(Loss(Source.RESCUE, 0))
+        off_node.append(WorkAtRisk(Source.RESCUE, 0))
     elif facts.first_gap is None and protection.replicas is ReplicaReach.SAME_NODE:
-        on_node.append(Loss(Source.RESCUE, 0))
+        on_node.append(WorkAtRisk(Source.RESCUE, 0))
     return _least([*on_node, *off_node]), _least(off_node)
 
 
@@ -169,8 +169,8 @@ def _interval(job: JobState, tier: Tier, setting: int | str | None, reported: in
     return reported
 
 
-def _least(losses: list[Loss]) -> Loss:
-    return min(losses, key=lambda loss: (loss.steps is None, loss.steps or 0), default=Loss(Source.START))
+def _least(options: list[WorkAtRisk]) -> WorkAtRisk:
+    return min(options, key=lambda work: (work.steps is None, work.steps or 0), default=WorkAtRisk(Source.START))
 
 
 def _has_other_node(job: JobState) -> bool:
@@ -195,7 +195,9 @@ def _cause(job: JobState, facts: RoundRisk, protection: Protection) -> str | Non
     return "a rank has replicas only on its own node"
 
 
-def _advice(job: JobState, facts: RoundRisk, protection: Protection, process: Loss, node: Loss) -> str | None:
+def _advice(
+    job: JobState, facts: RoundRisk, protection: Protection, process: WorkAtRisk, node: WorkAtRisk
+) -> str | None:
     """Return the setting that helps most, if a fault loses a whole interval of the durable tier or more."""
     settings = job.settings
     if node.source in (Source.RESCUE, Source.LOCAL) and node.steps is not None:
