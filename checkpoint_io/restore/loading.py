@@ -202,7 +202,10 @@ class Loader:
             is_cast = _is_dense(now) and same_bits(tensors[name], cast("Tensor", now), cast("Tensor", now).dtype)
             is_lost = not has_adapted and collections.isdisjoint(_collections(name, loading))
             is_resharded = not (self._same_world or is_cast or is_lost)
-            if is_resharded or (not self._same_job and (is_migrated or self._is_built_so(loading, name, now))):
+            is_converted = is_resharded
+            if not is_resharded and not self._same_job:
+                is_converted = is_migrated or self._is_built_so(loading, name, now)
+            if is_converted:
                 self._converted.append(name)
             elif not self._repair(loading, name, now) and not _is_deferred(loading, name):
                 doubts[name] = sample_of(cast("Tensor", now)) if _is_dense(now) else None

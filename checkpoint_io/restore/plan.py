@@ -208,8 +208,13 @@ class Plan:
         if piece is None and name not in self._pieces:
             return [need] if need is not None or name in self._values else []
         key = piece[0] if piece else name
-        needs = (*self._pieces.get(key, ()), self._needs.get(key))
-        return [each for each in needs if each and (each is need or not (self._same_world and each.fqn in self._own))]
+        candidates = list(self._pieces.get(key, ()))
+        if key in self._needs:
+            candidates.append(self._needs[key])
+        if not self._same_world:
+            return candidates
+        # A tensor that this rank has saved itself is filled only from an item with exactly its name.
+        return [candidate for candidate in candidates if candidate is need or candidate.fqn not in self._own]
 
     @property
     def complete(self) -> bool:

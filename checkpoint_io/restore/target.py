@@ -225,7 +225,8 @@ class Target:
             place = place._replace(flexible=False)
         if isinstance(given, Tensor) and isinstance(node, TensorNode):
             self.loader.note_fresh(place.name, given, node)
-        if isinstance(given, Tensor) and (is_wrapper(given) or (isinstance(node, TensorNode) and node.parts)):
+        is_saved_in_parts = isinstance(node, TensorNode) and bool(node.parts)
+        if isinstance(given, Tensor) and (is_wrapper(given) or is_saved_in_parts):
             if self._subclass(given, node, place):
                 return True
             given = None
@@ -312,7 +313,10 @@ class Target:
         is_data = place.owner is None and len(place.path) == 1 and _is_data(given)
         unknown = [name for name in keys if name not in saved.entries]
         kept = [name for name in unknown if self._keeps(given[keys[name]], node, place.child(name))]
-        moved = bool(given) and (not self._saved.same_world or bool(kept and self._any_is_saved(kept, place)))
+        if self._saved.same_world:
+            moved = bool(kept) and self._any_is_saved(kept, place)
+        else:
+            moved = bool(given)
         self._reshapes += len(unknown) > len(kept)
         for name in (
             [*saved.entries, *kept] if rebuilt else [*keys, *(each for each in saved.entries if each not in keys)]

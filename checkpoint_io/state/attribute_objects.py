@@ -124,7 +124,9 @@ class References(Bookkeeping):
 
     def key_of(self, key: Any) -> Any:
         names = self._names
-        return _ID + names[key] if type(key) is int and key in names else self.name_of(key) or key
+        if type(key) is int and key in names:
+            return _ID + names[key]
+        return self.name_of(key) or key
 
     def resolve(self, text: str, default: Any) -> Any:
         """Return what a result of `name_of` or `key_of` stands for, or `default` if this state does not have it."""
@@ -313,9 +315,12 @@ class _Update:
             given = given if is_attribute_object(given) and not self._updated else kind.__new__(kind)
         self._claim(given)
         own = attributes_of(given)
-        for key, each in saved.items():
-            if key != CLASS and (key in own or not (_is_reference(each) and each == _UNSAVED)):
-                object.__setattr__(given, key, self.merged(own.get(key), each, f"{name}.{key}"))
+        for key, value in saved.items():
+            if key == CLASS:
+                continue
+            if key not in own and _is_reference(value) and value == _UNSAVED:
+                continue  # neither the object nor the checkpoint has a value
+            object.__setattr__(given, key, self.merged(own.get(key), value, f"{name}.{key}"))
         return given
 
     def _tensor(self, given: Tensor, saved: Tensor) -> Tensor:

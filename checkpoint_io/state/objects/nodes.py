@@ -196,7 +196,9 @@ def is_same(built: Any, value: Any) -> bool:
         return True
     if type(built) is not type(value):
         return False
-    return (type(value) is MethodType or (is_leaf(value) and is_leaf(built))) and bool(built == value)
+    if type(value) is MethodType:  # each access creates a new bound method
+        return bool(built == value)
+    return is_leaf(value) and is_leaf(built) and bool(built == value)
 
 
 def mark_of(value: Any) -> Any:

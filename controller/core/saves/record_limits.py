@@ -65,15 +65,16 @@ def _old(job: JobState, records: list[CheckpointRecord]) -> list[CheckpointRecor
         needed.add(last_good.save)
     requested_steps = {pending.request.step for pending in job.operator.pending}
     needed |= {record.save for record in good if record.step in requested_steps}
-    return [
-        record
-        for record in records
-        if record.age < recent[0].age
-        and record.save not in needed
-        and not record.local.is_present
+
+    def may_forget(record: CheckpointRecord) -> bool:
+        if record.age >= recent[0].age or record.save in needed or record.local.is_present:
+            return False
+        if record.durable_is_good:
+            return True
         # A later scan would report a forgotten quarantined checkpoint as good, so its step must be unable to win.
-        and (record.durable_is_good or (record.step < lowest_step and _is_settled(record)))
-    ]
+        return record.step < lowest_step and _is_settled(record)
+
+    return [record for record in records if may_forget(record)]
 
 
 def _is_settled(record: CheckpointRecord) -> bool:

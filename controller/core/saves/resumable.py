@@ -22,12 +22,18 @@ def usable_step(job: JobState, *, durable: bool = False) -> int:
     """Return the highest step that the round has saved or has resumed from. durable: ignore the local tier."""
     round = job.round
     reachable = job.daemons.reachable()
-    steps = (
-        record.step
-        for record in job.saves.records.values()
-        if record.save == round.resumed_save or (record.ours and record.save.round == round.index)
-        if _is_durable(record) or (not durable and (record.local.is_expected or record.local_is_good(reachable)))
-    )
+
+    def is_usable(record: CheckpointRecord) -> bool:
+        is_saved_by_round = record.ours and record.save.round == round.index
+        if not is_saved_by_round and record.save != round.resumed_save:
+            return False
+        if _is_durable(record):
+            return True
+        if durable:
+            return False
+        return record.local.is_expected or record.local_is_good(reachable)
+
+    steps = (record.step for record in job.saves.records.values() if is_usable(record))
     return max(steps, default=-1)
 
 

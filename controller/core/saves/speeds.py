@@ -59,7 +59,8 @@ def rest_s(job: JobState, key: WriteKey, *, alone: bool = False) -> float | None
     by_rank: dict[int, float] = {}
     for (other, on), write in job.round.transfers.writes.items():
         # A rank writes its shards in order, so the times of its older ones add up.
-        if on is tier and (other == save or (other < save and not alone)):
+        is_ahead = other < save and not alone
+        if on is tier and (other == save or is_ahead):
             for rank, shard in write.shards.items():
                 by_rank[rank] = by_rank.get(rank, 0.0) + max((shard.projected_s or whole_s) - shard.write_s, 0.0)
     return max(by_rank.values(), default=0.0)
