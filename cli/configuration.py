@@ -371,11 +371,11 @@ def try_directories(chosen: Configuration, names: Iterable[str], *, allows_outag
         raise ConfigurationError(wrong)
 
 
-def _check_directory(name: str, directory: str) -> str:
+def _check_directory(name: str, directory: str) -> str | None:
     """Return why a directory is unusable. A full or read-only one is an `Outage` if a requeued job must survive it."""
     location = location_of(directory)
     why = storage(location).check(commits=name != "ft_state_dir")
-    if not is_unwritable(why):
+    if why is None or not is_unwritable(why):
         return why
     if name == "ft_state_dir":  # the job can do without storing what it learns
         return Outage(why) if Path(directory).is_dir() else why

@@ -39,8 +39,8 @@ class TorchReads:
         zero = torch.Size((0,))
         self.items.append(planner.ReadItem(planner.LoadItemType.BYTE_IO, index, zero, index, zero, zero))
 
-    def add_piece(self, key: str, need: RequiredTensor, *, padded: bool) -> str:
-        """Add the reads of a piece. Return why the piece does not fit, or an empty string."""
+    def add_piece(self, key: str, need: RequiredTensor, *, padded: bool) -> str | None:
+        """Add the reads of a piece. Return why the piece does not fit, or None."""
         saved = self._saved[key]
         if not hasattr(saved, "size"):
             return f"{key!r} is a tensor in the state, but was not saved as a tensor"
@@ -56,7 +56,7 @@ class TorchReads:
             return f"the checkpoint lacks some elements of {key!r}"
         self.items += items
         self._needs.update(dict.fromkeys(map(id, items), need))
-        return ""
+        return None
 
     def load_bytes(self, item: planner.ReadItem, data: io.BytesIO) -> None:
         self.values[item.dest_index.fqn] = torch.load(data, weights_only=False)

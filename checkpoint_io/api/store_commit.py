@@ -66,7 +66,7 @@ class Committer:
         self._world_size = world_size
         self._connect = connect
         self._store: Any = None
-        self._lost = ""
+        self._lost: str | None = None
         """The error with which the store was lost. It never recovers, and each retry would print a long trace."""
         self._commit_order = commit
         self._limit_s = limit_s

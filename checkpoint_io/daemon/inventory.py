@@ -38,7 +38,7 @@ class Inventory(NamedTuple):
     """
 
     reports: tuple[SaveReport, ...] = ()
-    remark: str = ""
+    remark: str | None = None
     training: TrainingScan | None = None
 
 
@@ -75,7 +75,7 @@ def durable_inventory(begin: Begin, *, has_begun: bool = False) -> Inventory:
         return Inventory(training=training)
     founds = scan_candidates(checkpoint_store(location_of(begin.save)), begin, training.stored, has_begun=has_begun)
     uncommitted = _report_uncommitted(founds)
-    remark = ""
+    remark = None
     if begin.trainer_save_dir != begin.save:  # otherwise they are the trainer's own checkpoints
         remark = _ignored_warning(begin.save, founds)
     unreadable = [found for found in founds if found.is_unreadable]
@@ -124,7 +124,7 @@ def _never_to_commit(save: SaveId, why: str) -> SaveReport:
     return SaveReport(save, SaveEvent.COMMIT_FAILED, Tier.DURABLE, why=why)
 
 
-def _ignored_warning(directory: str, founds: list[FoundSave]) -> str:
+def _ignored_warning(directory: str, founds: list[FoundSave]) -> str | None:
     """Return a warning about `iter_N` directories that are not perdure's and are newer than its best checkpoint."""
     newest = max((found.step for found in _usable_commits(founds)), default=-1)
     ignored = [
@@ -133,5 +133,5 @@ def _ignored_warning(directory: str, founds: list[FoundSave]) -> str:
         if found.kind in (FoundKind.FOREIGN, FoundKind.OTHER) and found.save is None and found.step > newest
     ]
     if not ignored:
-        return ""
+        return None
     return f"checkpoint daemon: ignoring in {directory}: {first_few(ignored, IGNORED_SHOWN)}"

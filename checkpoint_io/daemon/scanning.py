@@ -93,7 +93,7 @@ class Scanner:
         self._log = log
         self._current_scan = trio.CancelScope()
         self._threads = trio.CapacityLimiter(SCAN_THREADS)
-        self._last_warning = ""
+        self._last_warning: str | None = None
         self._checked = trio.Event()
         """Is set unless the directories are being tested for writing."""
         self._checked.set()
@@ -148,7 +148,7 @@ class Scanner:
             self._send(DirectoryProblems(tuple(problems)))
         return {problem.tier for problem in problems}
 
-    async def _check_directory(self, tier: Tier, directory: str, *, stores_work: bool) -> str:
+    async def _check_directory(self, tier: Tier, directory: str, *, stores_work: bool) -> str | None:
         location = location_of(directory)
         check = storage(location).check
         if tier is Tier.DURABLE:
@@ -211,7 +211,7 @@ class Scanner:
         for message in inventory_messages(self._address, reports):
             self._send(replace(message, training=training))
 
-    def _warn_once(self, remark: str) -> None:
+    def _warn_once(self, remark: str | None) -> None:
         """Log a scan's warning once, rather than for every controller session."""
         if remark and remark != self._last_warning:
             self._log("warning", remark)

@@ -182,7 +182,7 @@ class DirectoryClaim:
         agent_digest = hashlib.blake2b(msgspec.json.encode(agent), digest_size=6).hexdigest()
         self._path = directory / (self._prefix + agent_digest)
         self._file = storage(self._path).claim_file()
-        self._conflict = ""
+        self._conflict: str | None = None
         """The message that names the job that owns the directory instead, once there is one."""
         self._released = False
         self._mutex = threading.Lock()
@@ -204,10 +204,12 @@ class DirectoryClaim:
         """
         self.is_wanted = True
         with self._mutex:
-            if not self._conflict and not self._refresh():
+            if self._conflict is None and not self._refresh():
                 self._file.close()
-                self._conflict = self._eviction() or self._acquire()
-            if self._conflict:
+                self._conflict = self._eviction()
+                if self._conflict is None:
+                    self._conflict = self._acquire()
+            if self._conflict is not None:
                 raise DirectoryInUse(self._conflict)
             if self._released:
                 raise OSError(errno.ECANCELED, f"the job has released {self.directory}")
@@ -221,17 +223,17 @@ class DirectoryClaim:
 
     def _refresh(self) -> bool:
         """Update the modification time of this daemon's claim file. Return False if it holds none."""
-        return self._file.refresh(_encode(self._record), REFRESH_S / 2, is_evicted=lambda: bool(self._eviction()))
+        return self._file.refresh(_encode(self._record), REFRESH_S / 2, is_evicted=lambda: self._eviction() is not None)
 
-    def _eviction(self) -> str:
-        """Return a message that names the job that has evicted this daemon's claim, or else an empty string."""
+    def _eviction(self) -> str | None:
+        """Return a message that names the job that has evicted this daemon's claim, or else None."""
         notice = _read_claim(_notice_of(self._path))
         if notice is None:
-            return ""
+            return None
         return f"{notice} took over {self.directory} while this job was suspended or could not reach it"
 
-    def _acquire(self) -> str:
-        """Claim the checkpoint directory. Return a message that names the job that owns it instead, or else ""."""
+    def _acquire(self) -> str | None:
+        """Claim the checkpoint directory. Return a message that names the job that owns it instead, or else None."""
         watch = ClaimWatch()
         while not self._released and storage(self.directory).can_list():
             rivals = self._rivals()
@@ -247,7 +249,7 @@ class DirectoryClaim:
                 if self._try_to_claim():
                     break
             time.sleep(random.uniform(0.05, 0.25))
-        return ""
+        return None
 
     def _try_to_claim(self) -> bool:
         """Create this daemon's claim. Withdraw it and return False if another job has created one too."""
@@ -319,8 +321,8 @@ class DirectoryClaim:
         return found.liveness is Liveness.DEAD or found.age_s >= EXPIRY_S
 
 
-def live_owner(directory: Location) -> str:
-    """Describe the running job that owns `directory`, or return an empty string if there is none.
+def live_owner(directory: Location) -> str | None:
+    """Describe the running job that owns `directory`, or return None if there is none.
 
     Changes nothing. Takes up to EXPIRY_S if a job on another host has left a claim.
     """
@@ -334,7 +336,7 @@ def live_owner(directory: Location) -> str:
         if all(map(watch.is_over, claims)):
             break
         time.sleep(REFRESH_S / 10)
-    return ""
+    return None
 
 
 # ---- the files ------------------------------------------------------------------------------------------------

@@ -57,18 +57,22 @@ def read_training(path: Location) -> TrainingFile | None:
     return found
 
 
-def check_home(directory: Location) -> str:
+def check_home(directory: Location) -> str | None:
     """Test a job's `save` as `Storage.check` does. A full or read-only home of a training has an `Outage`."""
     why = storage(directory).check()
+    if why is None:
+        return None
     with suppress(OSError):
         if is_unwritable(why) and (directory / IN_HOME).exists() and not read_moved(directory):
             return Outage(why)
     return why
 
 
-def check_local(directory: Location) -> str:
+def check_local(directory: Location) -> str | None:
     """Test a local tier, or a node's part of it. A full or read-only one that a training has used has an `Outage`."""
     why = storage(directory).check()
+    if why is None:
+        return None
     with suppress(OSError):
         if is_unwritable(why) and any(_ON_NODE.fullmatch(path.name) for path in _two_levels(Path(str(directory)))):
             return Outage(why)
@@ -142,16 +146,14 @@ def is_copy(home: Location, record: TrainingRecord) -> bool:
     An original that cannot be read counts as existing, because a copy takes nothing from it.
     """
 
-    def find_original() -> str:
+    def has_original() -> bool:
         try:
             original = location_of(record.directory)
             there = read_training(original / IN_HOME)
             if there is None or there.training.id != record.id:
-                return ""
-            if storage(home).is_same(storage(original)):
-                return ""
-        except (OSError, ValueError) as error:
-            return str(error)
-        return record.directory
+                return False
+            return not storage(home).is_same(storage(original))
+        except (OSError, ValueError):
+            return True
 
-    return record.directory != real_path(home) and bool(within(TRIAL_S, find_original, late=record.directory))
+    return record.directory != real_path(home) and within(TRIAL_S, has_original, late=True)

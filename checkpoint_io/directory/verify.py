@@ -38,7 +38,7 @@ class ReadProgress(msgspec.Struct, frozen=True):
 
     done: int
     total: int
-    problem: str = ""
+    problem: str | None = None
 
 
 def verify_shard(directory: Location, rank: int, is_wanted: Callable[[], bool] = lambda: True) -> list[str]:
@@ -174,7 +174,7 @@ def _verify_data(directory: Location, sidecars: list[Sidecar]) -> Iterator[ReadP
 
 def _start_checks(
     directory: Location, sidecars: list[Sidecar], threads: ThreadPoolExecutor
-) -> Iterator[tuple[Location, int, Future[str]]]:
+) -> Iterator[tuple[Location, int, Future[str | None]]]:
     """Start one check at each iteration. Yield its file, the number of bytes that it reads, and its outcome."""
     for sidecar in sidecars:
         for number, file in enumerate(sidecar.files):
@@ -186,20 +186,20 @@ def _start_checks(
                 yield path, size, threads.submit(_verify_chunk, path, at, size, digest)
 
 
-def _verify_chunk(path: Location, at: int, size: int, digest: int) -> str:
+def _verify_chunk(path: Location, at: int, size: int, digest: int) -> str | None:
     with closing(storage(path).open()) as file:
         data = file.read_at(size, at)
     if len(data) < size:
-        return ""  # the length check reports this
+        return None  # the length check reports this
     if xxhash.xxh3_64_intdigest(data) != digest:
         return f"{path.name}: bytes {at} to {at + size} are corrupt: their digest differs"
-    return ""
+    return None
 
 
-def _verify_length(path: Location, size: int, digests: int) -> str:
+def _verify_length(path: Location, size: int, digests: int) -> str | None:
     there = storage(path).stat().size
     if there != size:
         return f"{path.name} has {there} bytes, its sidecar says {size}"
     if digests != -(-size // CHUNK):
         return f"{path.name} has {size} bytes and {digests} digests: parts of it cannot be verified"
-    return ""
+    return None

@@ -104,7 +104,7 @@ class BackgroundCopy:
         self._kept: list[object] = [tensors[name].untyped_storage() for name in self._sources]
         self._events: list[Any] = []
         self._flags: list[CopyFlag] = []
-        self._device_error = ""
+        self._device_error: str | None = None
         self._wakeups = SimpleQueue[None]()  # not an Event, whose lock an interrupt could leak
         on_gpus = {item.fqn: tensors[item.fqn] for item in items if item.fqn not in self._sources}
         with as_raw_tensors():
@@ -116,8 +116,8 @@ class BackgroundCopy:
                     self._flags.append(CopyFlag(stream.device))
                 self._events.append(stream.record_event())
 
-    def start(self, then: Callable[[str], None]) -> None:
-        """Call `then` in a background thread, with the reason why the buffer is unusable or an empty string."""
+    def start(self, then: Callable[[str | None], None]) -> None:
+        """Call `then` in a background thread, with the reason why the buffer is unusable or None."""
         try:
             start_thread("perdure-overlap", self._run, then)
         except RuntimeError:  # no thread is available
@@ -138,13 +138,14 @@ class BackgroundCopy:
 
     # ---- in the thread ----------------------------------------------------------------------------------------
 
-    def _run(self, then: Callable[[str], None]) -> None:
+    def _run(self, then: Callable[[str | None], None]) -> None:
         try:
             try:
                 why = self._read()
                 self.is_read = True
                 self._wakeups.put(None)
-                why = why or self._verify()
+                if why is None:
+                    why = self._verify()
             except Exception as error:
                 why = described(error)
             then(why)
@@ -152,8 +153,8 @@ class BackgroundCopy:
             self.is_read = self.is_done = True
             self._wakeups.put(None)
 
-    def _read(self) -> str:
-        why = next(filter(None, (self._read_host(item) for item in self._items if item.fqn in self._sources)), "")
+    def _read(self) -> str | None:
+        why = next(filter(None, (self._read_host(item) for item in self._items if item.fqn in self._sources)), None)
         # Wait for the GPUs even after a failure on the host, because they are still writing to the buffer.
         until = monotonic() + self._limit_s
         while not all(flag.is_set for flag in self._flags):
@@ -162,7 +163,7 @@ class BackgroundCopy:
             sleep(POLL_S)
         return why
 
-    def _read_host(self, item: Item) -> str:
+    def _read_host(self, item: Item) -> str | None:
         source = self._sources[item.fqn]
         done = 0
         try:
@@ -172,15 +173,15 @@ class BackgroundCopy:
             if error.errno == errno.EFAULT:
                 return f"the trainer has freed {item.fqn!r} before the update"
             return str(error)
-        return ""
+        return None
 
-    def _verify(self) -> str:
+    def _verify(self) -> str | None:
         with ThreadPoolExecutor(HASH_THREADS, "perdure-verify") as pool:
             found = list(pool.map(self._checksum, self._items))
         for item, checksum in zip(self._items, found, strict=True):
             if checksum != self._checksums[item.fqn]:
                 return f"the trainer has changed {item.fqn!r} before the update"
-        return ""
+        return None
 
     def _checksum(self, item: Item) -> bytes:
         data = self._staged[item.data_at : item.data_at + item.nbytes]

@@ -57,7 +57,8 @@ class Cadence:
         self.standby_steps = 1
         """Their current interval in steps."""
         self._note = note
-        self._logged_steps, self._why = self.steps, ""
+        self._logged_steps = self.steps
+        self._why: str | None = None
         """The interval that was last logged, and the reason for the current one."""
         self._quiet_until = 0.0
         self._continuous = continuous
@@ -155,7 +156,7 @@ class Cadence:
         cost = self._cost(step_s, max(self._durable))
         return self._adopt(due, *next_interval(self.steps, cost, rate, ranks, continuous=self._continuous))
 
-    def _adopt(self, due: DueStep, steps: int, why: str) -> DueStep:
+    def _adopt(self, due: DueStep, steps: int, why: str | None) -> DueStep:
         now = self._since
         if why:
             self.steps = steps
@@ -181,7 +182,7 @@ class LocalCadence(Cadence):
         if len(self._held) < SAVES_REMEMBERED or due.step == self._first_step:
             if self.can_stand_by:
                 return DueStep(due.step + 1, saved=False)
-            return self._adopt(due, self.steps, "")
+            return self._adopt(due, self.steps, why=None)
         assumed_s = min(WRITE_COPIES * self._stall_s, MOST_ASSUMED_S)
         cost = self._cost(step_s, median(self._durable or [assumed_s]), assumed_s)
         copy_s = self._stall_s if self.can_stand_by else None

@@ -81,7 +81,7 @@ class Saving:
         """Wait until `tier` has a result. For perdure's internal use, where no interrupt can be raised."""
         return tier not in self._settled or self._settled[tier].wait(timeout_s)
 
-    def settle(self, tier: Tier, why: str = "") -> None:
+    def settle(self, tier: Tier, why: str | None = None) -> None:
         """Record the result for `tier`: written, or failed for the reason `why`. For perdure's internal use."""
         with self._settling:
             # The first result stands. A new round fails the handle, but the writer may still report on it.

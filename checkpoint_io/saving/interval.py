@@ -81,8 +81,8 @@ def best_interval_s(cost: Cost, between_s: float, recovery_s: float) -> float:
     return max(held_s + math.sqrt(2 * (between_s + recovery_s) * held_s + held_s**2), cost.durable_s)
 
 
-def next_interval(steps: int, cost: Cost, rate: FaultRate, ranks: int, *, continuous: bool) -> tuple[int, str]:
-    """Return the new interval in steps and the reason for it, or `steps` and an empty string if it is unchanged."""
+def next_interval(steps: int, cost: Cost, rate: FaultRate, ranks: int, *, continuous: bool) -> tuple[int, str | None]:
+    """Return the new interval in steps and the reason for it, or `steps` and None if it is unchanged."""
     between_s = between_faults_s(rate, ranks)
     wanted_s = cost.durable_s if continuous else best_interval_s(cost, between_s, rate.recovery_s)
     wanted = math.ceil(wanted_s / cost.step_s)
@@ -97,19 +97,19 @@ def _risk(cost: Cost, rate: FaultRate, between_s: float) -> str:
     return f"{why} is assumed every {_time(between_s)} (none so far)"
 
 
-def _approach(steps: int, wanted: int, cost: Cost, risk: str) -> tuple[int, str]:
+def _approach(steps: int, wanted: int, cost: Cost, risk: str) -> tuple[int, str | None]:
     least = cost.least_steps
     most = max(steps * GROWTH, FIRST_STEPS)
     new = max(min(wanted, most), least)
     # An interval at which the writes do not keep up is changed however small the difference is.
     if least <= steps and abs(new - steps) <= TOLERANCE * steps:
-        return steps, ""
+        return steps, None
     return new, f"a checkpoint is written in {_time(cost.durable_s)}, a step takes {_time(cost.step_s)}{risk}"
 
 
 def next_local_intervals(
     steps: int, cost: Cost, copy_s: float | None, rate: FaultRate, ranks: int
-) -> tuple[LocalIntervals, str]:
+) -> tuple[LocalIntervals, str | None]:
     """Like `next_interval`, for the local tier. See `best_local_intervals` for `copy_s`."""
     rate = rate.without_rescued()
     between_s = between_faults_s(rate, ranks)

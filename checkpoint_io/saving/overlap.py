@@ -127,10 +127,10 @@ class Overlap:
                 candidates.append(item)
         return candidates
 
-    def start(self, copy: BackgroundCopy, then: Callable[[str], None]) -> None:
+    def start(self, copy: BackgroundCopy, then: Callable[[str | None], None]) -> None:
         """See `BackgroundCopy.start`."""
 
-        def conclude(why: str) -> None:
+        def conclude(why: str | None) -> None:
             self._has_failed = bool(why)
             then(why)
 

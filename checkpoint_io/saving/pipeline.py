@@ -132,7 +132,7 @@ class Pipeline:
 
     # ---- requests to the writer -------------------------------------------------------------------------------
 
-    def hand_over(self, order: WriteSave, context: RoundContext, failure: str = "") -> None:
+    def hand_over(self, order: WriteSave, context: RoundContext, failure: str | None = None) -> None:
         """Pass a filled staging buffer to the writer, or skip its checkpoint if its copy has failed. Thread-safe."""
         if failure:
             self._on_outcome(BufferReleased(order.save, order.buffer_id))

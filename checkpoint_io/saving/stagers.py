@@ -110,7 +110,7 @@ class Stager:
             self._pipeline.writer.use_buffer(buffer.index, buffer.fd, buffer.size)
             buffer.known_size = buffer.size
 
-    def _warn_about_memory(self, buffer: StagingBuffer, shortage: str) -> None:
+    def _warn_about_memory(self, buffer: StagingBuffer, shortage: str | None) -> None:
         if buffer.pinning.failure:
             self._pipeline.warn_once(
                 "pinning",

@@ -77,7 +77,7 @@ class Staging:
         self._thread: threading.Thread | None = None
         self._error: StagingError | None = None
         self._closing = False
-        self.shortage = ""
+        self.shortage: str | None = None
         """Why there is only one buffer; empty if there are two."""
         self.defers_second = False
         """A write of an earlier round occupies the second buffer's memory. That buffer is then allocated only when a
@@ -124,7 +124,7 @@ class Staging:
             self._states[buffer.index] = _State.FREE
             self._error = None
             if all(other.layout is self.layout for other in self.buffers):
-                self.shortage = ""
+                self.shortage = None
         elif any(other.layout is self.layout for other in self.buffers):
             # One buffer is enough to save, so the failure is only a shortage.
             self._states[buffer.index] = _State.UNAVAILABLE

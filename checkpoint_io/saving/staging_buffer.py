@@ -54,7 +54,7 @@ class Pinning:
 
     def __init__(self) -> None:
         self.memory: Tensor | None = None
-        self.failure = ""
+        self.failure: str | None = None
         self._device: torch.device | None = None
         """The device in whose context the memory is registered; None if it is not."""
 
@@ -76,8 +76,8 @@ class Pinning:
         self.memory = self._device = None
 
 
-def _call(device: torch.device, function: Callable[[Any], Any]) -> str:
-    """Call `function` with the CUDA runtime, and return the text of its error, or an empty string."""
+def _call(device: torch.device, function: Callable[[Any], Any]) -> str | None:
+    """Call `function` with the CUDA runtime, and return the text of its error, or None."""
     errors: list[str] = []
 
     def run() -> None:
@@ -94,7 +94,7 @@ def _call(device: torch.device, function: Callable[[Any], Any]) -> str:
     except RuntimeError as error:  # Python 3.12 starts no thread while the interpreter exits
         return str(error)
     thread.join()  # the timeout of the checkpointing section bounds this wait
-    return "".join(errors)
+    return next(iter(errors), None)
 
 
 class StagingError(RuntimeError):

@@ -275,12 +275,12 @@ class Child:
             return self.ends
         return min((flight.due for flight in self.flights.values() if flight.awaited), default=inf)
 
-    def stuck(self, now: float) -> str:
-        """Describe an overdue checkpoint, or return an empty string if there is none."""
+    def stuck(self, now: float) -> str | None:
+        """Describe an overdue checkpoint, or return None if there is none."""
         for save, flight in self.flights.items():
             if flight.awaited and now >= flight.due:
                 return f"no answer from {flight.where()} for {now - flight.order.began:.1f} s about {save}"
-        return ""
+        return None
 
     def close(self) -> None:
         self.socket.close()

@@ -111,16 +111,16 @@ class References(Bookkeeping):
         """Return what is saved in place of the stateful object `value`; see `engines.py`."""
         return stand_in(value, name, lambda: self._objects)
 
-    def name_of(self, value: Any) -> str:
-        """Return the text that is saved in place of `value`, or an empty string if it is not a reference."""
+    def name_of(self, value: Any) -> str | None:
+        """Return the text that is saved in place of `value`, or None if it is not a reference."""
         names = self._names
         if id(value) in names:
             return _SAME + names[id(value)]
         if _has_memory(value) and (name := names.get(memory_of(value))):
             return _DATA + name
         if isinstance(value, nn.Module) and type(value).__name__ in ("DistributedDataParallel", "OptimizedModule"):
-            return _UNSAVED if all(map(self.name_of, value.children())) else ""
-        return ""
+            return _UNSAVED if all(map(self.name_of, value.children())) else None
+        return None
 
     def key_of(self, key: Any) -> Any:
         names = self._names

@@ -195,7 +195,7 @@ def partitions_of(engine: Any) -> Iterator[Tensor]:
         yield from getattr(engine.optimizer, name, ())
 
 
-def _unsupported(engine: Any) -> str:
+def _unsupported(engine: Any) -> str | None:
     """Name a feature of `engine` whose state `EngineState` would miss, if there is one."""
     kinds = [each.__name__ for each in type(engine).__mro__ if each.__module__.startswith("deepspeed.")]
     optimizer = type(engine.optimizer).__name__
@@ -213,7 +213,7 @@ def _unsupported(engine: Any) -> str:
             for name in ("elastic_checkpoint", "zero_quantized_nontrainable_weights", "zeropp_loco_param")
         },
     }
-    return next((name for name, is_used in features.items() if is_used), "")
+    return next((name for name, is_used in features.items() if is_used), None)
 
 
 def _is_accumulating(engine: Any) -> bool:

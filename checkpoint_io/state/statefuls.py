@@ -187,7 +187,7 @@ def _is_filled_in_place(value: object) -> bool:
 class _Finder(pickle.Pickler):
     """Traverses an object as pickling does, without the data of its tensors and arrays."""
 
-    found = ""
+    found: str | None = None
     is_wanted: Callable[[object], bool]
 
     def reducer_override(self, obj: Any, /) -> Any:
@@ -199,8 +199,8 @@ class _Finder(pickle.Pickler):
         return NotImplemented
 
 
-def find_in_pickle(value: object, is_wanted: Callable[[object], bool]) -> str:
-    """Return the class name of the first wanted object that a pickle of `value` would hold, or an empty string."""
+def find_in_pickle(value: object, is_wanted: Callable[[object], bool]) -> str | None:
+    """Return the class name of the first wanted object that a pickle of `value` would hold, or None."""
     finder = _Finder(cast("Any", SimpleNamespace(write=len)))
     finder.is_wanted = is_wanted
     with suppress(Exception):  # the save reports what cannot be pickled

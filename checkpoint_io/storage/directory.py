@@ -193,13 +193,13 @@ class DirectoryStorage:
     def delete(self) -> list[str]:
         return delete_tree(self._path)
 
-    def check(self, *, commits: bool = True) -> str:
-        return check_writable(self._path, commits=commits)
+    def check(self, *, commits: bool = True) -> str | None:
+        return check_writable(self._path, commits=commits) or None
 
     def free_space(self) -> int | None:
         return free_space(self._path)
 
-    def check_space(self, needed_bytes: int) -> str:
+    def check_space(self, needed_bytes: int) -> str | None:
         try:
             self.make()
             with tempfile.TemporaryFile(dir=self._path, prefix=TRASH, buffering=0) as file:
@@ -212,7 +212,7 @@ class DirectoryStorage:
         free_bytes = free_blocks * space.f_frsize
         if 0 < free_bytes < needed_bytes:  # some file systems always report 0
             return f"{self._path} has {size(free_bytes)} free, and the last checkpoint took {size(needed_bytes)}"
-        return ""
+        return None
 
 
 def write_new_file(path: Path, contents: Iterable[bytes]) -> None:

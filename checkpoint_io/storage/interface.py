@@ -243,8 +243,8 @@ class Storage(Protocol):
         """Delete the directory with its contents, and return the error messages."""
         ...
 
-    def check(self, *, commits: bool = True) -> str:
-        """Test the operations that a checkpoint needs in the directory. Return an error message, or an empty string.
+    def check(self, *, commits: bool = True) -> str | None:
+        """Test the operations that a checkpoint needs in the directory. Return an error message, or None.
 
         commits: if False, the operation that commits a checkpoint need not work.
         """
@@ -254,6 +254,6 @@ class Storage(Protocol):
         """Return the bytes that the directory can still take, or None if that is unknown."""
         ...
 
-    def check_space(self, needed_bytes: int) -> str:
-        """Return why the directory cannot take a checkpoint of `needed_bytes` now, or an empty string."""
+    def check_space(self, needed_bytes: int) -> str | None:
+        """Return why the directory cannot take a checkpoint of `needed_bytes` now, or None."""
         ...

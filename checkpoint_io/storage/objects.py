@@ -345,7 +345,7 @@ class ObjectPath:
 
     # ---- the test at the start ----------------------------------------------------------------------------------
 
-    def check(self, *, commits: bool = True) -> str:
+    def check(self, *, commits: bool = True) -> str | None:
         trial = self / f"{TRIAL}{secrets.token_hex(8)}"
         action = "list"
         try:
@@ -359,19 +359,19 @@ class ObjectPath:
             if error.errno not in TRANSIENT and action != "list":
                 trial.remove()
             return problem_of(f"cannot {action} {self}: {error.strerror}", error)
-        if not problem:
-            return ""
+        if problem is None:
+            return None
         rule = "perdure commits checkpoints with them, so upgrade the store or use a directory"
         return f"the store of {self} ignores conditional writes ({problem}); {rule}"
 
     def free_space(self) -> int | None:
         return None
 
-    def check_space(self, needed_bytes: int) -> str:
+    def check_space(self, needed_bytes: int) -> str | None:
         return self.check()  # a bucket does not show its quota
 
-    def _check_conditions(self) -> str:
-        """Return which condition the store does not enforce on this existing object, or an empty string."""
+    def _check_conditions(self) -> str | None:
+        """Return which condition the store does not enforce on this existing object, or None."""
         first = self.read_versioned()[1]
         with suppress(FileExistsError):
             self.swap(b"second", None)
@@ -380,7 +380,7 @@ class ObjectPath:
         with suppress(FileExistsError):
             self.swap(b"fourth", first)
             return "it has replaced an object whose version had changed"
-        return ""
+        return None
 
 
 @dataclass(frozen=True)

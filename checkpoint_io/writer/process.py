@@ -495,8 +495,8 @@ class ShardWriter:
             pause_s = min(pause_s * 2, LONGEST_PAUSE_S)
         self._finish(task)
 
-    def _wait_to_retry(self, task: SaveTask, pause_s: float, due: float) -> str:
-        """Wait to retry a failed shard write and return an empty string, or return the reason for giving up."""
+    def _wait_to_retry(self, task: SaveTask, pause_s: float, due: float) -> str | None:
+        """Wait to retry a failed shard write and return None, or return the reason for giving up."""
         until = monotonic() + pause_s
         if until >= due:
             return f"the timeout of {task.order.deadline_s:g} s expires before the next try"
@@ -505,7 +505,7 @@ class ShardWriter:
             successor = self._successor()
             if successor is not None and not task.dropped:
                 return f"superseded by {successor.order.save}"
-        return ""
+        return None
 
     def _successor(self) -> SaveTask | None:
         """Return a waiting shard that makes up for the loss of the one that is being written to the durable tier."""

@@ -86,7 +86,7 @@ def give_up_all(job: JobState, why: str) -> None:
         give_up(job, key, why)
 
 
-def give_up(job: JobState, key: WriteKey, why: str = "") -> None:
+def give_up(job: JobState, key: WriteKey, why: str | None = None) -> None:
     """Delete a carried write. With `why`, that is logged, and counts as a failed checkpoint if the step is lost."""
     save, tier = key
     if why:

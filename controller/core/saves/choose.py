@@ -96,8 +96,8 @@ def _describe_missing_step(job: JobState, wanted: int) -> str:
     return f"no complete checkpoint of step {wanted} (ckpt_step); {available}"
 
 
-def _refusal_to_start_over(job: JobState, allowed: list[CheckpointRecord]) -> str:
-    """Return why a job that can use none of `allowed` must not start from step 0, or an empty string."""
+def _refusal_to_start_over(job: JobState, allowed: list[CheckpointRecord]) -> str | None:
+    """Return why a job that can use none of `allowed` must not start from step 0, or None."""
     regular = [record for record in allowed if not record.is_extra]  # without the others, the job would start over too
     spent = [record for record in regular if record.spent]
     if not spent:
@@ -117,10 +117,10 @@ def _refusal_to_start_over(job: JobState, allowed: list[CheckpointRecord]) -> st
     return text
 
 
-def _lost_branch(job: JobState) -> str:
-    """Explain why a training that was rolled back must not start from step 0, or return an empty string."""
+def _lost_branch(job: JobState) -> str | None:
+    """Explain why a training that was rolled back must not start from step 0, or return None."""
     if not job.training.rollbacks or job.completed or job.settings.on_partial_checkpoint == "start_over":
-        return ""
+        return None
     text = f"the training was rolled back to step {job.training.rollbacks[-1].step}"
     fix = "select an abandoned step with ckpt_step, or start over with another directory"
     return f"{text}, and no checkpoint of the remaining branch is reachable; bring back the nodes that have one, {fix}"

@@ -59,10 +59,10 @@ def _in_use(job: JobState, agent: AgentRecord, directory: UnusableDirectory) -> 
         job.override_end(ExitCode.DIRECTORY_IN_USE, text)  # its last checkpoints cannot be committed
 
 
-def storage_outage(job: JobState) -> str:
-    """Return the error of an agent that still waits for the tier that stores the work, or an empty string."""
+def storage_outage(job: JobState) -> str | None:
+    """Return the error of an agent that still waits for the tier that stores the work, or None."""
     waiting = [agent.storage_outage for agent in job.roster.without_inventory if agent.storage_outage]
-    return min(waiting, default="")
+    return min(waiting, default=None)
 
 
 def refuse_unwritable_tiers(job: JobState) -> bool:

@@ -73,7 +73,7 @@ def take_drop_ins(job: JobState, reports: tuple[SaveReport, ...]) -> list[SaveRe
     for report in (report for report in reports if report.drop_in):
         errors = current(job).drop_in_errors
         if report.event is not SaveEvent.FAILED:
-            if errors.pop(report.rank, "") and not errors:
+            if errors.pop(report.rank, None) and not errors:
                 job.log(DropInSavedEvent("the script's checkpoints are being saved again"))
         elif not job.round.faults.findings and errors.get(report.rank) != report.why:
             errors[report.rank] = report.why
@@ -99,19 +99,19 @@ def note_returned(job: JobState) -> None:
         _require_stop(job, step)
 
 
-def error_of(job: JobState, step: int) -> str:
-    """Return why the current round's checkpoint of `step` cannot be stored any more, or an empty string."""
+def error_of(job: JobState, step: int) -> str | None:
+    """Return why the current round's checkpoint of `step` cannot be stored any more, or None."""
     return _error(current(job), (job.round.index, step))
 
 
-def _error(outcomes: SaveOutcomes, key: RoundAndStep) -> str:
+def _error(outcomes: SaveOutcomes, key: RoundAndStep) -> str | None:
     if outcomes.stored >= key:
-        return ""
+        return None
     if outcomes.failed == key:
         return outcomes.why
     if outcomes.skipped == key:
         return "it was skipped, because the staging buffers were in use (pass last=True)"
-    return ""
+    return None
 
 
 def is_stored(job: JobState, step: int) -> bool:
@@ -195,8 +195,8 @@ def _conclude(job: JobState) -> None:
         note_failed(job, job.save_id(begun_step), "it was unfinished when the job ended")
 
 
-def unstored(job: JobState) -> str:
-    """Return why the job's work is not stored, or an empty string."""
+def unstored(job: JobState) -> str | None:
+    """Return why the job's work is not stored, or None."""
     for outcomes in job.outcomes.values():
         if outcomes.required > outcomes.stored:
             text = f"the checkpoint of the last step, {outcomes.required[1]}, is missing"
@@ -204,7 +204,7 @@ def unstored(job: JobState) -> str:
             return f"{text}: {why}" if why else text
         if outcomes.failure:  # another function's checkpoints do not contain this one's work
             return outcomes.failure
-    return ""
+    return None
 
 
 def checked_end(job: JobState, reason: str) -> tuple[int, str]:

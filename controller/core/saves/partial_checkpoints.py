@@ -38,14 +38,14 @@ def _has_all_disks(job: JobState, record: CheckpointRecord) -> bool:
     return any(other.save.attempt_id == record.save.attempt_id and other.local_is_good(reachable) for other in earlier)
 
 
-def refusal(job: JobState, allowed: list[CheckpointRecord]) -> str:
-    """Explain why the job must not start from step 0, or return an empty string if it may.
+def refusal(job: JobState, allowed: list[CheckpointRecord]) -> str | None:
+    """Explain why the job must not start from step 0, or return None if it may.
 
     Args:
         allowed: The checkpoints that the next round could resume from. None of them is usable.
     """
     if job.settings.on_partial_checkpoint == "start_over":
-        return ""
+        return None
     reachable = job.daemons.reachable()
     for record in sorted(allowed, key=lambda record: (record.step, record.age), reverse=True):
         if may_have_been_complete(job, record) and (missing := missing_ranks(record, reachable)):
@@ -55,7 +55,7 @@ def refusal(job: JobState, allowed: list[CheckpointRecord]) -> str:
                 f"there is no other checkpoint; nothing was deleted from {job.settings.non_persistent_local_ckpt_dir}"
                 f"; {_FIX}"
             )
-    return ""
+    return None
 
 
 def _nodes(job: JobState, record: CheckpointRecord, reachable: frozenset[str]) -> str:

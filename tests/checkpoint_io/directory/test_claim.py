@@ -95,7 +95,7 @@ def test_a_job_of_the_same_name_is_refused_through_a_symlink_until_the_owner_rel
     owner.hold()
     assert "/runs/first" in live_owner(directory)
     owner.release()
-    assert (os.listdir(directory), live_owner(directory)) == ([], "")
+    assert (os.listdir(directory), live_owner(directory)) == ([], None)
     claim(directory, "third").hold()
 
 

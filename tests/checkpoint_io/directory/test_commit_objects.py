@@ -260,7 +260,7 @@ def test_a_flipped_bit_is_found_by_restores_and_marked(s3, root, upload):
     data = bytearray(s3.get(key := "run/iter_0000010/10-a-0/__1_0.distcp"))
     data[-1] ^= 1
     s3.put(key, bytes(data))
-    assert any("corrupt" in each.problem for each in verify_save(saving_directory(root, FIRST)))
+    assert any("corrupt" in each.problem for each in verify_save(saving_directory(root, FIRST)) if each.problem)
     with pytest.raises(RestoreError, match="corrupt"):
         restored(root, FIRST)
     assert newest_usable(root) is None

@@ -101,7 +101,7 @@ def test_changes_that_follow_the_commit_reach_the_checkpoint(original):
 
 def test_a_damaged_archive_is_reported_and_ends_only_a_resume_that_needs_it(original, tmp_path):
     flip_bit(original / NAME / ARCHIVE, 8 * 1000)
-    assert any(f"{ARCHIVE} is corrupt" in step.problem for step in verify_save(original / NAME))
+    assert any(f"{ARCHIVE} is corrupt" in step.problem for step in verify_save(original / NAME) if step.problem)
     with pytest.raises(CopyError, match=f"{ARCHIVE} is corrupt"):
         copy(open_source(original / NAME), tmp_path / "to", lambda _: None)
     assert_whole(original)

@@ -53,7 +53,7 @@ def test_the_interval_grows_gradually_and_shrinks_at_once() -> None:
 def test_small_changes_are_ignored() -> None:
     rate = FaultRate(1, DAY_S)
     for held_s in (0.4, 0.5, 0.6):
-        assert next_interval(295, Cost(1.0, held_s, 3.0), rate, 8, continuous=False) == (295, "")
+        assert next_interval(295, Cost(1.0, held_s, 3.0), rate, 8, continuous=False) == (295, None)
 
 
 @pytest.mark.parametrize("continuous", [False, True])

@@ -101,7 +101,7 @@ def test_a_write_is_retried_although_a_precaution_is_waiting(tmp_path):
     writer = ShardWriter(None, None, None)
     failing = task(10, SaveReason.INTERVAL)
     writer._queues[Tier.DURABLE].append(task(14, SaveReason.PRECAUTION))
-    assert writer._wait_to_retry(failing, 0.0, math.inf) == ""
+    assert writer._wait_to_retry(failing, 0.0, math.inf) is None
     writer._queues[Tier.DURABLE].append(task(20, SaveReason.INTERVAL))
     assert "superseded by step 20" in writer._wait_to_retry(failing, 0.0, math.inf)
 

@@ -64,7 +64,7 @@ def test_a_denied_deletion_inside_a_successful_reply_is_named(s3, root):
 
 def test_a_store_that_wants_unquoted_etags_is_used_and_still_enforces_conditions(s3, root):
     s3.proxy.refuse_quoted_etags()
-    assert root.check() == ""
+    assert root.check() is None
     s3.proxy.requests.clear()
     s3.put("run/record", b"first")
     version = (root / "record").read_versioned()[1]
@@ -118,7 +118,7 @@ def config_of(root):
 def test_the_profile_gives_the_endpoint_and_region_beside_keys_in_the_environment(s3, root, profile, text):
     profile(f"[default]\nregion = us-east-1\n{text}\n")
     assert (config_of(root).get("endpoint"), config_of(root).get("region")) == (s3.proxy.endpoint, "us-east-1")
-    assert root.check() == ""
+    assert root.check() is None
 
 
 def test_a_variable_overrides_the_profile(s3, root, profile, monkeypatch):
@@ -126,7 +126,7 @@ def test_a_variable_overrides_the_profile(s3, root, profile, monkeypatch):
     monkeypatch.setenv("AWS_PROFILE", "own")
     assert config_of(root)["endpoint"] == f"https://{s3.name}.localhost:1"
     monkeypatch.setenv("AWS_ENDPOINT_URL", s3.proxy.endpoint)
-    assert root.check() == ""
+    assert root.check() is None
 
 
 def test_a_profile_that_cannot_be_used_is_no_outage(root, profile, tmp_path):

@@ -30,7 +30,7 @@ def chunks():
 @pytest.mark.parametrize("kind", ["directory", "bucket"])
 def test_both_kinds_of_storage_behave_alike(root, tmp_path, kind):
     folder = (root if kind == "bucket" else tmp_path) / "a b%20ü#"
-    assert storage(folder).check() == ""
+    assert storage(folder).check() is None
     storage(folder / "one").write(b"0123456789", replace=False)
     with pytest.raises(FileExistsError):
         storage(folder / "one").write(b"other", replace=False)
@@ -45,7 +45,7 @@ def test_both_kinds_of_storage_behave_alike(root, tmp_path, kind):
     storage(folder / "two").remove()
     with pytest.raises(FileNotFoundError):
         storage(folder / "two").stat()
-    assert storage(folder).check_space(1) == ""
+    assert storage(folder).check_space(1) is None
     storage(folder / "note").write_note("/new home")
     assert storage(folder / "note").read_note() == "/new home"
     assert storage(folder).changed_at(witness="one") >= storage(folder / "one").stat().modified
@@ -128,7 +128,7 @@ def test_the_start_detects_a_store_that_ignores_conditions(s3, root):
         rule = s3.proxy.drop_conditions(skip=skip)
         assert what in root.check()
         rule.release()
-    assert (root.check(), s3.keys()) == ("", [])
+    assert (root.check(), s3.keys()) == (None, [])
 
 
 @pytest.mark.parametrize(

@@ -47,7 +47,7 @@ def check_restart(directory: str | None, needed_bytes: int, limit_s: float) -> t
 
 def unwritable(directory: str, needed_bytes: int) -> str:
     """Return why `directory` cannot take a checkpoint of `needed_bytes`, or an empty string."""
-    return storage(location_of(directory)).check_space(needed_bytes)
+    return storage(location_of(directory)).check_space(needed_bytes) or ""
 
 
 def uncompilable(since: float) -> str:

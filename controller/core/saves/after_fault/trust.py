@@ -39,8 +39,8 @@ def ranks_with_failed_device(round: RoundState) -> set[int]:
     return ranks
 
 
-def objection_to_rescue(job: JobState, step: int) -> str:
-    """Return why the survivors' state after `step` must not be saved, or an empty string."""
+def objection_to_rescue(job: JobState, step: int) -> str | None:
+    """Return why the survivors' state after `step` must not be saved, or None."""
     round = job.round
     if why := _wrong_results(job) or failed_health_check(job):
         return why
@@ -52,7 +52,7 @@ def objection_to_rescue(job: JobState, step: int) -> str:
         cause = round.faults.attribute().cause.fault
         if _may_come_from_state(cause):
             return _repetition(job, step, cause)
-    return ""
+    return None
 
 
 def objection_to_standbys(job: JobState) -> str | None:
@@ -84,11 +84,11 @@ def depends_on_signal(job: JobState, step: int) -> bool:
         return False
     cause = round.faults.attribute().cause
     is_dying = is_bare_death(cause.fault) and round.assignments[cause.rank].standing is SlotStatus.DYING
-    return is_dying and bool(_repetition(job, step, cause.fault))
+    return is_dying and _repetition(job, step, cause.fault) is not None
 
 
-def failed_health_check(job: JobState) -> str:
-    """Return why a rank whose state the rescue has read turns out to be unhealthy, or an empty string."""
+def failed_health_check(job: JobState) -> str | None:
+    """Return why a rank whose state the rescue has read turns out to be unhealthy, or None."""
     round = job.round
     failed = ranks_with_failed_device(round)
     faults = {finding.rank: finding.fault for finding in round.faults.findings.values()}
@@ -97,7 +97,7 @@ def failed_health_check(job: JobState) -> str:
             return f"the device of rank {rank} has failed"
         if _is_unhealthy(faults.get(rank)) or _is_unhealthy(round.assignments[rank].state.fault):
             return f"rank {rank} has failed its health check"
-    return ""
+    return None
 
 
 def _ranks_read(job: JobState) -> set[int]:
@@ -138,10 +138,10 @@ def _may_come_from_state(cause: Fault) -> bool:
     return cause.error != DEVICE_FAULT and quarantine.may_come_from_state(cause)
 
 
-def _repetition(job: JobState, step: int, cause: Fault) -> str:
-    """Return how a failure after `step` repeats an earlier one, or an empty string."""
+def _repetition(job: JobState, step: int, cause: Fault) -> str | None:
+    """Return how a failure after `step` repeats an earlier one, or None."""
     if (job.completed, step) <= job.saves.furthest_offer:
         return "the job has reached that step before, and its state may be the cause of the failure"
     if (job.completed, step - 1) == job.saves.furthest_offer and job.budget.streak.is_continued_by(cause):
         return "the step before ended with the same failure, so the state may be its cause"
-    return ""
+    return None

@@ -266,8 +266,8 @@ def _wait_for_best_write(job: JobState) -> bool:
     return True
 
 
-def _reason_to_go_on(job: JobState, tradeoff: costs.Tradeoff) -> str:
-    """Return why the failed round does not wait for the awaited write any longer, or an empty string."""
+def _reason_to_go_on(job: JobState, tradeoff: costs.Tradeoff) -> str | None:
+    """Return why the failed round does not wait for the awaited write any longer, or None."""
     transfers = job.round.transfers
     if not tradeoff.pays:
         return _too_costly(tradeoff)
@@ -276,7 +276,7 @@ def _reason_to_go_on(job: JobState, tradeoff: costs.Tradeoff) -> str:
     stall_s = max(job.settings.barrier_timeout, 2 * progress.interval_s(job))
     if job.now >= transfers.advanced_at + stall_s:
         return _stalled(stall_s)
-    return ""
+    return None
 
 
 def _too_costly(tradeoff: costs.Tradeoff) -> str:

@@ -101,7 +101,7 @@ def test_the_lone_shard_of_a_dead_rank_is_no_failed_checkpoint(event):
     job.fault("n1/0")
     report(job, 110, event, [1])
     job.settle()
-    assert (job.state.saves.tallies[DURABLE].tried_count, outcomes.unstored(job.state)) == (1, "")
+    assert (job.state.saves.tallies[DURABLE].tried_count, outcomes.unstored(job.state)) == (1, None)
 
 
 @pytest.mark.parametrize("reason", ["no spare", "a stop"])
