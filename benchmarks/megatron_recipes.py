@@ -52,7 +52,7 @@ def build(module: str, name: str) -> Any:
         return getattr(import_module(module), name)()
 
 
-def objections(config: Any) -> tuple[str, str]:
+def objections(config: Any) -> tuple[str | None, str | None]:
     """Return why the recipe keeps Bridge's writer by default, and why it does with `megatron_untested`."""
     with mock.patch.dict("os.environ", PERDURE_MEGATRON_UNTESTED="true"):
         always = _objection_to_default(config, None)
@@ -69,7 +69,7 @@ def objections(config: Any) -> tuple[str, str]:
 
 def main() -> None:
     logging.disable(logging.WARNING)
-    built: list[tuple[str, str]] = []
+    built: list[tuple[str | None, str | None]] = []
     for module, name in large_recipes():
         try:
             config = build(module, name)

@@ -73,21 +73,21 @@ def stage_of(config: Any, callbacks: Any) -> StageCheckpoints:
     else:
         choice = WriterChoice.OTHER
 
-    def find_objection() -> str:
+    def find_objection() -> str | None:
         if choice is WriterChoice.DEFAULT and (why := _objection_to_default(config, callbacks)):
             return why
         if missing := WRITER_INTERNALS.missing():
             return WRITER_INTERNALS.describe(missing[:1])
-        return ""
+        return None
 
     return StageCheckpoints(config.checkpoint, choice, find_objection)
 
 
-def _objection_to_default(config: Any, callbacks: Any) -> str:
-    new_option = ""
+def _objection_to_default(config: Any, callbacks: Any) -> str | None:
+    new_option = None
     if not is_tested_version():
         new_option = unknown_option(bridge_release(), config.checkpoint)
-    callback = ""
+    callback = None
     if callbacks is not None and callbacks.has_callbacks("on_checkpoint_save"):
         callback = "on_checkpoint_save"
     return unknown_interface() or objection_to_default(

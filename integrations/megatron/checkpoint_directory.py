@@ -104,14 +104,14 @@ def has_trackers(root: Path) -> bool:
     return (root / TRACKER).exists() or (root / TRAIN_STATE_TRACKER).exists()
 
 
-def initial_weights(root: Path) -> str:
-    """Return what `TRACKER` contains to name converted weights in `root`, or an empty string if there are none."""
+def initial_weights(root: Path) -> str | None:
+    """Return what `TRACKER` contains to name converted weights in `root`, or None if there are none."""
     if (root / RELEASE).is_dir():
         return RELEASE
     first = root / committed_name(0)
     if first.is_dir() and not is_perdures(first):
         return "0"
-    return ""
+    return None
 
 
 def has_unlisted_files(checkpoint: Path) -> bool:
@@ -139,8 +139,8 @@ def size_of(checkpoint: Path) -> int:
 # ---- damage -----------------------------------------------------------------------------------------------------
 
 
-def visible_damage(checkpoint: Path) -> str:
-    """Describe a file of a checkpoint that is missing or truncated, or return an empty string. Reads no shard."""
+def visible_damage(checkpoint: Path) -> str | None:
+    """Describe a file of a checkpoint that is missing or truncated, or return None. Reads no shard."""
     try:
         read_origin(checkpoint)
         return _damaged_small_file(checkpoint) or _damaged_shard(checkpoint)
@@ -150,26 +150,26 @@ def visible_damage(checkpoint: Path) -> str:
         return f"its metadata is corrupt: {error}"
 
 
-def _damaged_small_file(checkpoint: Path) -> str:
+def _damaged_small_file(checkpoint: Path) -> str | None:
     for name in _required_files(checkpoint):
         content = (checkpoint / name).read_bytes()
         if not content or (name.endswith(".pt") and not _is_intact_archive(content)):
             return f"{name} is truncated or corrupt"
-    return ""
+    return None
 
 
-def _damaged_shard(checkpoint: Path) -> str:
+def _damaged_shard(checkpoint: Path) -> str | None:
     found = inspect_committed(checkpoint) if is_perdures(checkpoint) else None
     if found is not None:
         if found.unsure and not found.bad:
             raise OSError(f"{checkpoint} cannot be read now: {found.why}")
-        return "" if found.usable else found.why
+        return None if found.usable else found.why
     for name, records in _records_by_file(checkpoint).items():
         size = (checkpoint / name).stat().st_size
         needed = max(offset + length for offset, length in records)
         if size < needed:
             return f"{name} has {size} of {needed} bytes"
-    return ""
+    return None
 
 
 def _has_common_entry(checkpoint: Path) -> bool:
@@ -195,18 +195,18 @@ def _required_files(checkpoint: Path) -> list[str]:
     return required
 
 
-def content_damage(checkpoint: Path, rank: int, world_size: int) -> str:
-    """Read one rank's share of the shards. Describe one that fails its checksum, or return an empty string."""
+def content_damage(checkpoint: Path, rank: int, world_size: int) -> str | None:
+    """Read one rank's share of the shards. Describe one that fails its checksum, or return None."""
     if is_perdures(checkpoint):
         shards = range(rank, read_manifest(checkpoint).world_size, world_size)
-        return next((problem for shard in shards for problem in verify_shard(checkpoint, shard)), "")
+        return next((problem for shard in shards for problem in verify_shard(checkpoint, shard)), None)
     for name, records in sorted(_records_by_file(checkpoint).items())[rank::world_size]:
         with open(checkpoint / name, "rb") as file:
             for offset, length in sorted(records):
                 file.seek(offset)
                 if not _is_intact_archive(file.read(length)):
                     return f"{name} is corrupt in bytes {offset} to {offset + length}"
-    return ""
+    return None
 
 
 def _records_by_file(checkpoint: Path) -> dict[str, list[tuple[int, int]]]:

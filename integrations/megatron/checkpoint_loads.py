@@ -238,10 +238,12 @@ class CheckpointLoad:
         if len(steps) > 1:
             load = self._framework.option("load")
             raise refuse_resume(f"the ranks have loaded the steps {sorted(steps)}; give all ranks the same {load}")
+        if not has_foreign_manager(checkpoint):
+            return
         repeated: list[str] = []
         if "load" not in self._origin.options:
             repeated = sorted(self._origin.options.keys() & FULL_LOAD.keys())
-        if has_foreign_manager(checkpoint) and from_rank_zero(lambda: repeated):
+        if from_rank_zero(lambda: repeated):
             why = (
                 f"custom_manager_class = {checkpoint.custom_manager_class} would apply {', '.join(repeated)} "
                 "to the job's own checkpoint; start the job again without these options"

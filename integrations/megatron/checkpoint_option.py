@@ -126,7 +126,9 @@ def has_foreign_manager(checkpoint: Any) -> bool:
     return getattr(checkpoint, "custom_manager_class", None) not in (None, MANAGER, BRIDGES_MANAGER)
 
 
-def objection_to_default(config: Any, checkpoint: Any, *, new_option: str, callback: str, consent: str = "") -> str:
+def objection_to_default(
+    config: Any, checkpoint: Any, *, new_option: str | None, callback: str | None, consent: str = ""
+) -> str | None:
     """Return why perdure's writer needs the user's consent or cannot be used, before `config` is finalized.
 
     checkpoint: the framework's `CheckpointConfig`.
@@ -145,21 +147,21 @@ def objection_to_default(config: Any, checkpoint: Any, *, new_option: str, callb
         return f"{new_option}{consent}"
     if callback:
         return f"perdure's writer saves at a fault without the script's {callback}{consent}"
-    return ""
+    return None
 
 
-def uncovered_field(config: Any) -> str:
-    """Return why an option of `config` rules out perdure's writer, or an empty string."""
+def uncovered_field(config: Any) -> str | None:
+    """Return why an option of `config` rules out perdure's writer, or None."""
     if field := _other_value(config, REQUIRED):
         return f"perdure's writer does not support {field}"
     if MEGATRON_UNTESTED not in os.environ and (field := _other_value(config, TESTED)):
         return f"perdure's writer has never run with {field}; to use it anyway, pass --megatron-untested to perdure run"
-    return ""
+    return None
 
 
-def _other_value(config: Any, expected: Mapping[str, tuple[object, ...]]) -> str:
+def _other_value(config: Any, expected: Mapping[str, tuple[object, ...]]) -> str | None:
     for path, values in expected.items():
         block, name = path.split(".")
         if (value := getattr(getattr(config, block, None), name, values[0])) not in values:
             return f"{path} = {value}"
-    return ""
+    return None

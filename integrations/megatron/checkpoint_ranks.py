@@ -37,9 +37,9 @@ def gathered(value: _T, group: object = None) -> list[_T]:
     return values
 
 
-def first_of_any_rank(text: str | None) -> str | None:
-    """Return the `text` of the lowest rank that has one, or None."""
-    for reported in gathered(text):
+def first_of_any_rank(reason: str | None) -> str | None:
+    """Return the lowest rank's `reason`, or None if no rank has one. This is a collective call."""
+    for reported in gathered(reason):
         if reported:
             return reported
     return None

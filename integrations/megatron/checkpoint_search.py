@@ -101,8 +101,10 @@ class ResumeSearch:
         resume = round.resume
         if resume is None:
             return None
-        if resume.durable and from_rank_zero(partial(self._is_overtaken, resume.step)):
-            return None
+        if resume.durable:
+            is_overtaken = from_rank_zero(partial(self._is_overtaken, resume.step))
+            if is_overtaken:
+                return None
         origin = from_rank_zero(partial(read_resumed_origin, round))
         if origin is not None and origin.layout:
             fits = origin.layout == layout_of(self._config)
@@ -142,13 +144,13 @@ class ResumeSearch:
             raise refuse_resume(f"no tracker file in {load} names its initial weights, so none would be loaded: {fix}")
         return is_rejected
 
-    def _untracked_weights(self, *, is_rejected: bool) -> str:
+    def _untracked_weights(self, *, is_rejected: bool) -> str | None:
         """On rank 0, return the `initial_weights` in `save` whose tracker files perdure has replaced or removed."""
         load = self._config.checkpoint.load
         if not is_same_directory(load, self._round.settings.save):
-            return ""
+            return None
         if has_trackers(Path(load)) and not is_rejected:
-            return ""
+            return None
         return initial_weights(Path(load))
 
     def _examine_tracked(self) -> tuple[_Tracked, int]:

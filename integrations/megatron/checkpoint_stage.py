@@ -84,7 +84,7 @@ class StageCheckpoints:
     _job_save: ClassVar[str | None] = None
     """The directory that the first stage has given to `CheckpointManager`. A running job cannot change it."""
 
-    def __init__(self, checkpoint: Any, choice: WriterChoice, find_objection: Callable[[], str]) -> None:
+    def __init__(self, checkpoint: Any, choice: WriterChoice, find_objection: Callable[[], str | None]) -> None:
         self._checkpoint = checkpoint
         self._choice = choice
         self._save = checkpoint.save
@@ -93,7 +93,7 @@ class StageCheckpoints:
         StageCheckpoints._job_save = jobs_path(self._job_save)
         self._stages.append(self._save)
         if choice is WriterChoice.OTHER:
-            self._objection = ""
+            self._objection = None
         elif self._earlier:
             self._objection = "perdure's writer serves only the script's first call of pretrain()"
         else:

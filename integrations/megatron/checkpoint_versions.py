@@ -74,13 +74,13 @@ def is_tested_version() -> bool:
     return _bridge_version() == TESTED_VERSION
 
 
-def _reason(release: str, what: str, names: Collection[str]) -> str:
+def _reason(release: str, what: str, names: Collection[str]) -> str | None:
     if not names:
-        return ""
+        return None
     return f"{release} {what} that perdure's writer does not know: {', '.join(sorted(names))}"
 
 
-def unknown_interface() -> str:
+def unknown_interface() -> str | None:
     """Describe what Bridge expects of a checkpoint manager beyond what perdure's writer does, if anything."""
     bridge: Any = sys.modules.get(CHECKPOINTING)
     manager = getattr(bridge, "DefaultCheckpointManager", object)
@@ -91,10 +91,10 @@ def unknown_interface() -> str:
     return unknown_methods or _reason(release, "passes values to a save", set(fields) - SAVE_CONTEXT)
 
 
-def unknown_option(release: str, checkpoint: Any) -> str:
-    """Describe the new fields of a `CheckpointConfig` that differ from their defaults, or return an empty string."""
+def unknown_option(release: str, checkpoint: Any) -> str | None:
+    """Describe the new fields of a `CheckpointConfig` that differ from their defaults, or return None."""
     if not dataclasses.is_dataclass(checkpoint):
-        return ""
+        return None
     changed: list[str] = []
     for field in dataclasses.fields(checkpoint):
         default = field.default
@@ -133,8 +133,8 @@ class TrialSave:
         """The weights that the framework has added or replaced in between."""
         self._weights: dict[str, dict[str, object]] = {}
 
-    def run(self, save: Callable[[Patches], None], step: int, constant_files: Collection[str]) -> str:
-        """Describe what the framework's save has beyond the writer's, or return an empty string. All ranks call this.
+    def run(self, save: Callable[[Patches], None], step: int, constant_files: Collection[str]) -> str | None:
+        """Describe what the framework's save has beyond the writer's, or return None. All ranks call this.
 
         save: calls the unpatched `save_checkpoint`, after it has switched off that function's reports.
         constant_files: the files that this rank adds to each checkpoint, besides the `TrainState`.

@@ -93,7 +93,7 @@ def stage_of(config: Any, container: Any, given: Mapping[str, Any], callbacks: A
     callbacks: the script's `CallbackManager`, if this version has that class.
     """
 
-    def find_objection() -> str:
+    def find_objection() -> str | None:
         if missing := WRITER_INTERNALS.missing():
             return WRITER_INTERNALS.describe(missing[:1])
         for name in UNCOVERED_ARGUMENTS:
@@ -104,7 +104,7 @@ def stage_of(config: Any, container: Any, given: Mapping[str, Any], callbacks: A
                 return f"perdure's writer is not tested with {name}"
         if name := _wrapped_save():
             return f"perdure's writer would save without the script's own {name}"
-        callback = ""
+        callback = None
         if callbacks.has_callbacks("on_checkpoint_saved"):
             callback = "on_checkpoint_saved"
         new_option = unknown_option(lm_release(), container.checkpoint)
