@@ -5,7 +5,6 @@ from math import ceil
 
 import msgspec
 
-from ...protocol.config.knobs import limits_of
 from ...protocol.settings import LEAVE_SHARE, Settings
 from .judging import CaseResult
 
@@ -46,7 +45,7 @@ def advise(results: Sequence[CaseResult], *, is_sized: bool) -> Iterator[Timeout
     for measured in (each.measurements for each in passed if is_sized and "write_s" in each.measurements):
         stall_s = measured["stall_s"]
         write_s = measured["write_s"]
-        section_s = dict(limits_of(defaults.rank_section_timeouts)).get("checkpointing")
+        section_s = defaults.section_timeouts.get("checkpointing")
         reason = f"a save blocked for {stall_s:g} s"
         yield TimeoutAdvice("rank_section_timeouts checkpointing", ceil(TIMEOUT_MARGIN * stall_s), section_s, reason)
         reason = f"a checkpoint took {write_s:g} s; add twice the time of your step"

@@ -16,7 +16,6 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Literal, SupportsIndex, TypeVar
 
 from ...protocol.checkpoints import Resume
-from ...protocol.config.knobs import limits_of
 from ...protocol.host.notes import Note
 from ...protocol.settings import Settings
 from ..resume_check.check import RoundCheck
@@ -62,7 +61,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-DEFAULT_SECTIONS = tuple(limits_of(Settings().rank_section_timeouts))
+DEFAULT_SECTIONS = tuple(Settings().section_timeouts)
 
 _OBSERVED_STOP_CALLS = 3
 """After this many calls of `should_stop`, perdure no longer watches the code that follows it."""

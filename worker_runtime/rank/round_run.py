@@ -26,7 +26,6 @@ from ...checkpoint_io.deepspeed_engines import ENGINE_MODULE
 from ...checkpoint_io.drop_in_reports import await_drop_ins
 from ...checkpoint_io.restore.read_watch import RESUME_WATCH
 from ...protocol.checkpoints import SaveReport, SaveReports
-from ...protocol.config.knobs import limits_of
 from ...protocol.control.chaos import PlannedFault
 from ...protocol.control.rank_orders import NcclTimeout, RankOrders
 from ...protocol.faults import ErrorOrigin, Fault
@@ -271,7 +270,7 @@ class RoundRun:
         self.exit: SystemExit | None = None
         self.fault: Fault | None = None
         self._runtime = runtime
-        self._sections = tuple(limits_of(enter.settings.rank_section_timeouts))
+        self._sections = tuple(enter.settings.section_timeouts)
         """The names of the sections that have a timeout."""
         self._connections = GlooConnections(enter.master_port, enter.world_size)
         self._deadlines = StepDeadlines(link.send, enter.settings.recovery_timeout)

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from ....protocol.config.changeable import OF_CHECKPOINTS, refusal_of
 from ....protocol.config.given_sections import SECTIONS, as_fields, as_given
-from ....protocol.config.knobs import MAX_SECTIONS, OFF, Value, limits_of, show
+from ....protocol.config.knobs import MAX_SECTIONS, OFF, Value, show
 from ....protocol.config.rules import derived_timeouts, order_violations, violations
 from ....protocol.config.section_limits import configured_limits
 from ....protocol.control.rank_orders import NcclTimeout
@@ -99,7 +99,7 @@ def _completed(job: JobState, asked: Mapping[str, Value]) -> dict[str, Any]:
     """Return `asked` with the other sections' timeouts, and with the timeouts that have to rise."""
     values = as_fields(asked, job.settings)
     checked = msgspec.convert(msgspec.structs.asdict(job.settings) | values, Settings)
-    count = len(limits_of(checked.rank_section_timeouts))
+    count = len(checked.section_timeouts)
     if count > MAX_SECTIONS:
         raise ValueError(f"{SECTIONS} would have {count} names, and allows at most {MAX_SECTIONS}")
     return values | derived_timeouts(checked, {*job.sources, *values})

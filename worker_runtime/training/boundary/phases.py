@@ -18,7 +18,6 @@ from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 
 from ....protocol.config.given_sections import DEFAULT_LIMITS, has_total_limit
-from ....protocol.config.knobs import limits_of
 from ....protocol.patching.patches import ignored
 from ...rank.round import Round
 
@@ -147,5 +146,5 @@ class TrainingPhases:
 
     def _timeout_s(self, *names: str) -> float:
         """Return the timeout of the first of the sections `names` that has one. An operator may change it any time."""
-        timeouts = limits_of(self._round.settings.rank_section_timeouts)
+        timeouts = self._round.settings.section_timeouts
         return next(min(timeouts[name], LONGEST_S) for name in names if name in timeouts)
