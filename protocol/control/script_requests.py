@@ -13,7 +13,11 @@ In each round, a rank has the job's value in a variable of this name.
 """
 MEGATRON_BLOCKS = "_megatron_blocks"
 """An entry of `ScriptSettings.values` for Megatron: the names of the enabled blocks, separated by spaces."""
-MARKS = (OPTIONAL_SAVE, TRAINING_FIELDS, MEGATRON_BLOCKS)
+LOADS_PREVIOUS = "_loads_previous"
+"""An entry of `ScriptSettings.values` for Megatron: the next function starts from a checkpoint of the previous one."""
+CONTINUES_PREVIOUS = "_continues_previous"
+"""Like `LOADS_PREVIOUS`, for a function that also continues the previous one's steps."""
+MARKS = (OPTIONAL_SAVE, TRAINING_FIELDS, MEGATRON_BLOCKS, LOADS_PREVIOUS, CONTINUES_PREVIOUS)
 """The entries of `ScriptSettings.values` that are not settings."""
 MEGATRON_UNTESTED = "PERDURE_MEGATRON_UNTESTED"
 """A rank has this variable only if `megatron_untested` is on. The adapter needs that before its first round."""

@@ -182,7 +182,7 @@ class RankReceiver:
             return
         has_trained = self._returned.get(process.slot) == (process.generation, self._machine.job.directive.round)
         if not (has_trained or local.stage is Stage.RUNNING or local.is_unmodified):
-            message = replace(message, function=local.state.functions)
+            message = replace(message, function=local.next_function)
         if self._script_settings is not None:
             sent, sender = self._script_settings
             if message == sent and not sender.finished:

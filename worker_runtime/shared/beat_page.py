@@ -135,6 +135,10 @@ W_RUNTIME_RAN = 122
 """When the runtime thread last ran. It cannot run while another thread holds the GIL."""
 W_HANDLES_SIGTERM = 124
 """1 while the rank handles SIGTERM as a request to stop the whole job, instead of dying."""
+W_TRAINER_PID = 125
+"""The pid of the process with perdure's runtime, or 0. The agent may have started a wrapper such as `uv run`."""
+W_EXPECTS_FUNCTION = 126
+"""1 while a script that has created its own process group is expected to call a resilient function."""
 W_NAMES = 128
 """The start of the section names, NAME_WORDS words each. With them a reader of the page needs no settings."""
 NAME_WORDS = LIMIT_NAME_BYTES // 8

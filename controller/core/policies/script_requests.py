@@ -22,7 +22,7 @@ from ....protocol.checkpoints import Tier
 from ....protocol.config.given_sections import GIVEN_SECTIONS, SECTIONS, as_fields, as_given
 from ....protocol.config.knobs import Settable, Value, show
 from ....protocol.config.rules import Violation, cite, derived_timeouts, order_violations, world_violations
-from ....protocol.control.script_requests import TRAINING_FIELDS
+from ....protocol.control.script_requests import MEGATRON_BLOCKS, TRAINING_FIELDS
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import PlannedEvent, SettingsEvent
 from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
@@ -226,8 +226,12 @@ def _too_late(job: JobState, settings: Settings, changed: list[str]) -> Iterator
         if name == "heartbeat_timeout" and settings.heartbeat_timeout > Settings().heartbeat_timeout:
             why = "the connections to the controller exist before the script starts"
         elif job.round.is_unmodified_script and job.preview is not None:
-            why = "the script calls init_process_group before its resilient function or pretrain()"
-            yield Violation((name,), f"this cannot take effect, because {why}", "create the process group inside of it")
+            why = "the script calls init_process_group before its resilient function"
+            fix = "create the process group inside of it"
+            if MEGATRON_BLOCKS in job.script.asked:
+                why = "the script has run unmodified between its init_process_group and pretrain()"
+                fix = "import perdure.megatron first, and raise startup_timeout and forming_timeout for a long set-up"
+            yield Violation((name,), f"this cannot take effect, because {why}", fix)
             return
         elif job.round.is_unmodified_script and (name in directories or not can_restart):
             why = "the first round began before the script set it (see --no-plain)"

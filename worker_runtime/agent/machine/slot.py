@@ -48,6 +48,8 @@ class LocalSlot:
     """How many rounds the process has entered."""
     began_single_use: bool = False
     """The script's first function has asked for new processes. A later one is reused nevertheless."""
+    functions_to_skip: int = 0
+    """How many of `state.functions` the process has yet to skip, if it was started with its round."""
     entering: int | None = None
     """The round that the process was ordered to enter; None once it has entered."""
     after_function: PendingExit | None = None
@@ -125,6 +127,11 @@ class LocalSlot:
     def is_unmodified(self) -> bool:
         """Whether the slot runs an unmodified script; see `unmodified.py`."""
         return self.state.plain
+
+    @property
+    def next_function(self) -> int:
+        """The index of the resilient function that the process calls next."""
+        return self.state.functions - self.functions_to_skip
 
     @property
     def alive(self) -> bool:
