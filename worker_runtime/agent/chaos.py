@@ -78,9 +78,9 @@ async def inject_into_rank(fault: PlannedFault, process: RankProcess) -> None:
         return
     match fault.kind:
         case ChaosKind.SIGKILL:
-            send(process.key, signal.SIGKILL)
+            send(process.trainer_key, signal.SIGKILL)
         case ChaosKind.SIGSTOP:
-            send(process.key, signal.SIGSTOP)
+            send(process.trainer_key, signal.SIGSTOP)
         case ChaosKind.SLOW_RANK:
             await _slow_down(process, fault.lasts_s)
         case ChaosKind.DISK_FULL:
@@ -93,7 +93,7 @@ async def _slow_down(process: RankProcess, lasts_s: float) -> None:
     still_s, runs_s = SLOW_S
     with trio.move_on_after(lasts_s):
         while process.code is None:
-            await _freeze(process.key, still_s)
+            await _freeze(process.trainer_key, still_s)
             await trio.sleep(runs_s)
 
 

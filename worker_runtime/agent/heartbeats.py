@@ -50,12 +50,12 @@ class HeartbeatReader:
             beat = process.beats.read()
             page = progress_of(beat, compile_s=limits.activity_s)
             if not beat.ping_ns or page.may_wait_for_gpu(time.monotonic()):
-                page = replace(page, stopped=is_stopped(process.pid))
-            advanced_at = self._own_saves.advanced_at.get(process.pid)
+                page = replace(page, stopped=is_stopped(process.trainer_pid))
+            advanced_at = self._own_saves.advanced_at.get(process.trainer_pid)
             if advanced_at and not limits.save_is_total:
                 page = replace(page, pause_until=max(page.pause_until, advanced_at))
             if not limits.setup_is_total:
-                page = self._own_loads.with_reads(process.pid, page)
+                page = self._own_loads.with_reads(process.trainer_pid, page)
             pages[slot] = page
         return pages
 
@@ -64,7 +64,7 @@ class HeartbeatReader:
             await trio.sleep(sample_interval_s(self._machine.job.limits))
             pages = self.progress(self._processes)
             now = time.monotonic()
-            by_pid = {self._processes[slot].pid: page for slot, page in pages.items()}
+            by_pid = {self._processes[slot].trainer_pid: page for slot, page in pages.items()}
             self._own_loads.sample(by_pid, now)
             step = self._own_saves.sample(by_pid, now)
             if step is not None:

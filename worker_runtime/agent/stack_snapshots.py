@@ -99,7 +99,7 @@ class StackSnapshots:
             return None, ENDED
         state = self._context.machine.slots[process.slot].state
         listens = bool(process.beats.words[W_OBSERVED_ROUND]) or (not state.plain and state.stage in _LISTENING)
-        if listens and not _is_stopped(process.pid) and (threads := await _ask(process)):
+        if listens and not _is_stopped(process.trainer_pid) and (threads := await _ask(process)):
             return stack_of(threads, all_threads=all_threads), ""
         if process.is_exiting():
             return None, ENDED
@@ -143,6 +143,8 @@ def _why_silent(pid: int) -> str:
 
 def _python_of(process: RankProcess) -> int:
     """Return the pid of the interpreter that runs the script of `process`, which may be a shell or another wrapper."""
+    if process.trainer_pid != process.pid:
+        return process.trainer_pid
     observed = process.beats.words[W_OBSERVED_PID]
     if observed in (0, process.pid) and _is_python(process.pid):
         return process.pid

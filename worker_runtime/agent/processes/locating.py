@@ -78,7 +78,7 @@ def _is_any_stopped(process: RankProcess) -> bool:
 
 async def _position(process: RankProcess, reply: Located | None, stacks: str, trouble: str) -> tuple[Position, str]:
     if trouble:
-        stacks = as_printed(await spy_threads(process.pid))
+        stacks = as_printed(await spy_threads(process.trainer_pid))
     place, function = main_thread_of(stacks)
     position = Position(
         place=clean(place)[-PLACE_LIMIT:],
@@ -117,7 +117,7 @@ def _stacks_file(process: RankProcess) -> str:
     """Return the path of the file to which `process` dumps its stacks, or an empty string if it has none."""
     if process.finished:
         return ""
-    path = f"/proc/{process.pid}/fd/{process.beats.words[W_STACKS_FILE]}"
+    path = f"/proc/{process.trainer_pid}/fd/{process.beats.words[W_STACKS_FILE]}"
     return path if is_for_stacks(path) else ""
 
 
@@ -135,13 +135,13 @@ async def _signal(process: RankProcess) -> str:
     if not signal.SIGRTMIN < number < signal.SIGRTMAX or not _stacks_file(process):
         # This is an unmodified script, perhaps below a shell, or a script that closed the file.
         return STOPPED if _is_any_stopped(process) else "cannot print its stacks"
-    send(process.key, number)
+    send(process.trainer_key, number)
     pause_s = FIRST_POLL_S
     until = time.monotonic() + PRINT_S
     while time.monotonic() < until:
         await trio.sleep(pause_s)
         pause_s = min(pause_s * 2, MAX_POLL_S)
-        state = read_table(process.pid, "status")
+        state = read_table(process.trainer_pid, "status")
         if state["State"][:1] in ("T", "t"):
             return STOPPED
         # The signal is pending until just before the handler starts, and blocked until the handler returns.

@@ -3,6 +3,9 @@
 A rank leads its own session and inherits only its socket, its heartbeat page and the standard streams. It is started
 from the agent's main thread, because a child inherits per-thread attributes such as the signal mask. A dead rank stays
 a zombie until `finish`, so that its pid and session id, which identify its orphans, are not reused.
+
+The command may be a *wrapper* such as `uv run` or a shell, which stays the parent of the *trainer*, the process with
+perdure's runtime. The agent waits for the wrapper's exit, but signals and examines the trainer.
 """
 
 import errno
@@ -30,7 +33,7 @@ from ....protocol.patching.startup import WRAPPED_STARTUP, needs_unset_pythonpat
 from ....protocol.reports.observation import OBSERVED
 from ....protocol.reports.stacks import DumpedStacks, Thread
 from ....protocol.settings import Settings
-from ...shared.beat_page import W_HANDLES_SIGTERM, BeatPage
+from ...shared.beat_page import W_AUTO, W_HANDLES_SIGTERM, W_TRAINER_PID, BeatPage
 from ...shared.death_watch import DeathWatch
 from ...shared.environment_rules import Environ
 from .fork_child import target_of
@@ -45,6 +48,7 @@ from .tree import (
     ProcessKey,
     command_of,
     family,
+    has_marks,
     is_exiting,
     is_living,
     kill_all,
@@ -68,6 +72,9 @@ CHILDREN_SHOWN = 3
 """The maximum number of child processes that a log message names."""
 SOCKET_BUFFER = 1 << 20
 """The buffer size in bytes for each direction of a rank's socket."""
+
+FATAL_SIGNALS = (signal.SIGKILL, signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGILL, signal.SIGFPE)
+"""A wrapper exits with 128 plus one of these numbers only if its command has died of that signal."""
 
 TERMINATED = "terminated"
 KILLED = "killed"
@@ -148,6 +155,31 @@ class RankProcess:
     def key(self) -> ProcessKey:
         return self.identity.pid, self.identity.start
 
+    @property
+    def is_wrapper(self) -> bool:
+        """Whether perdure's runtime has started in a descendant of the process."""
+        return not self.finished and self.beats.words[W_TRAINER_PID] not in (0, self.pid)
+
+    @property
+    def trainer_key(self) -> ProcessKey:
+        """The trainer below a wrapper, and otherwise the process itself."""
+        if not self.is_wrapper:
+            return self.key
+        entry = read_entry(self.beats.words[W_TRAINER_PID])
+        # The pid may have been reused, or may be that of a container's namespace.
+        if entry is not None and (entry.session == self.pid or has_marks(entry.pid, self.marks)):
+            return entry.key
+        return self.key
+
+    @property
+    def trainer_pid(self) -> int:
+        return self.trainer_key[0]
+
+    def kill_orphaned_trainer(self) -> None:
+        """Kill a trainer whose wrapper has exited. It would take its closed socket for the loss of the agent."""
+        if self.is_wrapper and self.beats.words[W_AUTO]:
+            send(self.trainer_key, signal.SIGKILL)
+
     def set_stacks(self, reply: DumpedStacks) -> None:
         request = self.stacks_request
         self.stacks_request = StacksRequest()
@@ -169,7 +201,7 @@ class RankProcess:
         if not self.staged.writer:
             return
         entry = read_entry(self.staged.writer)
-        if entry is not None and entry.parent == self.pid:
+        if entry is not None and entry.parent == self.trainer_pid:
             send(entry.key, RANK_IS_DYING)
 
     def kill_at_once(self) -> list[ProcessKey]:
@@ -372,7 +404,10 @@ async def wait_exit(process: RankProcess) -> int:
         drained = trio.Event()
         nursery.start_soon(_pump, process, drained)
         await trio.lowlevel.wait_readable(process.pidfd)
-        code = process.code = zombie_exit_code(process.pid, process.pidfd) or await _confirm_success(process.pidfd)
+        code = zombie_exit_code(process.pid, process.pidfd) or await _confirm_success(process.pidfd)
+        if process.is_wrapper and code - 128 in FATAL_SIGNALS:
+            code = 128 - code
+        process.code = code
         await wait_for(drained, DRAIN_S)
         nursery.cancel_scope.cancel()
     return code
@@ -414,13 +449,15 @@ async def kill(process: RankProcess, grace_s: float, first: int = signal.SIGTERM
     """
     try:
         # Signal the rank first, so that it dies of this signal and not of its children's deaths.
-        members = sorted((entry.key for entry in process.to_kill()), key=lambda key: key != process.key)
+        trainer = process.trainer_key
+        members = [entry.key for entry in process.to_kill()]
+        members.sort(key=lambda key: (key != trainer, key != process.key))
         if not members:
             return TERMINATED
         for key in members:
             # Send SIGTERM before SIGCONT, so that a stopped process runs its handler before any other code.
             number = _signal_for(key[0], first)
-            send(key, signal.SIGKILL if key == process.key and process.beats.words[W_HANDLES_SIGTERM] else number)
+            send(key, signal.SIGKILL if key == trainer and process.beats.words[W_HANDLES_SIGTERM] else number)
             send(key, signal.SIGCONT)
         await _wait_gone(members, grace_s)
         if not process.to_kill():

@@ -14,7 +14,7 @@ from ....protocol.errors import PerdureError
 from ....protocol.names import Slot
 from ...collectives.compilations import report_compilations
 from ...shared import death_watch, stacks
-from ...shared.beat_page import W_DEBUGGED, W_STACKS, W_STACKS_FILE, BeatPage
+from ...shared.beat_page import W_DEBUGGED, W_STACKS, W_STACKS_FILE, W_TRAINER_PID, BeatPage
 from ...shared.sockets import is_agent_socket
 from ...shared.threads import is_main_thread
 from .debugger import report_debuggers
@@ -56,6 +56,7 @@ class Supervision:
             self.page = BeatPage.attach(page_fd)
         except (OSError, ValueError) as error:
             raise NotSupervised(f"this is not the process that the agent started ({error}); {FIX}") from None
+        self.page.words[W_TRAINER_PID] = os.getpid()
         if is_main_thread():
             death_watch.hold(page_fd)
             self.page.words[W_STACKS], self.page.words[W_STACKS_FILE] = stacks.register()
