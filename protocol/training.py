@@ -77,12 +77,16 @@ class Rollback(msgspec.Struct, frozen=True, omit_defaults=True):
         )
 
 
-class StageHome(msgspec.Struct, frozen=True):
-    """Since the attempt `attempt_id`, a later resilient function saves to `directory`, relative to the home."""
+class StageHome(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Since the attempt `attempt_id`, a later resilient function saves to `directory`, relative to the home.
+
+    continues: The function continues the steps of the previous one.
+    """
 
     function: int
     directory: str
     attempt_id: int = msgspec.field(name="epoch")
+    continues: bool = False
 
 
 class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):

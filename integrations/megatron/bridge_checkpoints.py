@@ -80,7 +80,7 @@ def stage_of(config: Any, callbacks: Any) -> StageCheckpoints:
             return WRITER_INTERNALS.describe(missing[:1])
         return None
 
-    return StageCheckpoints(config.checkpoint, choice, find_objection)
+    return StageCheckpoints(config.checkpoint, choice, find_objection, has_peft=config.peft is not None)
 
 
 def _objection_to_default(config: Any, callbacks: Any) -> str | None:

@@ -9,6 +9,7 @@ import os
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch.distributed.checkpoint
@@ -18,11 +19,11 @@ from ...protocol.host.slurm import runs_in_turn
 from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
 from ...worker_runtime.training.job_requests import report_checkpoint
-from .checkpoint_directory import LOAD_FAILED
+from .checkpoint_directory import LOAD_FAILED, tracked_step
 from .checkpoint_option import has_foreign_manager
 from .checkpoint_origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_evaluation
 from .checkpoint_ranks import CannotResume, from_rank_zero, gathered, refuse_resume
-from .checkpoint_rules import Verdict, judge
+from .checkpoint_rules import Verdict, is_of_other_call, judge
 from .checkpoint_search import ResumeSearch
 from .checkpoint_state import WrittenState
 from .framework import Framework
@@ -42,7 +43,11 @@ class CheckpointLoad:
         is_pending: Whether Megatron has yet to load `chosen`.
     """
 
-    def __init__(self, round: Round, framework: Framework, origin: Origin, *, is_restart: bool) -> None:
+    def __init__(
+        self, round: Round, framework: Framework, origin: Origin, *, is_restart: bool, continues: bool = False
+    ) -> None:
+        """continues: this call of `pretrain()` resumes in full from the previous call's local checkpoints."""
+        self._continues = continues
         self._round = round
         self._framework = framework
         self._config = framework.config
@@ -71,6 +76,13 @@ class CheckpointLoad:
             return {}
         return {LOCAL_MANAGER: self._local}
 
+    @property
+    def own_checkpoint(self) -> ResumeCandidate | None:
+        """`chosen`, unless another call of `pretrain()` has saved it, whose next steps this call does not repeat."""
+        if self.chosen is None or is_of_other_call(self.chosen, self._origin):
+            return None
+        return self.chosen
+
     def finished_step(self) -> int:
         """Return the step of the resumed checkpoint if it leaves nothing to train, and otherwise -1."""
         last_step = self._config.train.train_iters
@@ -88,6 +100,8 @@ class CheckpointLoad:
         found = search.run()
         if found is not None and self._accepts(found):
             self.chosen = found
+        if search.shared is not None and from_rank_zero(partial(self._prefers, search.shared)):
+            self.chosen = search.shared
         has_local = checkpoint.non_persistent_ckpt_type == "local"
         if has_local or (self.chosen is not None and not self.chosen.root):
             self._local = _LocalCheckpoints(round, self._origin, self.chosen)
@@ -101,6 +115,27 @@ class CheckpointLoad:
             self._log_choice(self.chosen)
             if search.durable_step >= 0:
                 report_checkpoint(search.durable_step)
+
+    def _prefers(self, shared: ResumeCandidate) -> bool:
+        """On rank 0, whether the round resumes from the checkpoint of another call of `pretrain()`."""
+        chosen = self.chosen
+        if self._is_of_later_call(shared):
+            return chosen is None or (self.finished_step() < 0 and shared.step > chosen.step)
+        if not self._continues:
+            return False
+        if chosen is not None:
+            return shared.step > chosen.step
+        load = self._config.checkpoint.load
+        return not load or shared.step >= tracked_step(Path(load))  # Megatron's own rule
+
+    def _is_of_later_call(self, checkpoint: ResumeCandidate) -> bool:
+        saved = checkpoint.origin or Origin()
+        return (saved.call or 0) > (self._origin.call or 0)
+
+    @property
+    def resumes_later_call(self) -> bool:
+        """Whether a later call of `pretrain()` has saved `chosen`, in an earlier job."""
+        return self.chosen is not None and self._is_of_later_call(self.chosen)
 
     def _accepts(self, found: ResumeCandidate) -> bool:
         """Return whether the round resumes from `found`, rather than doing the first load. Raises ScriptRefused."""
@@ -134,7 +169,12 @@ class CheckpointLoad:
         framework = self._framework
         if search.tracks_rejected():
             self._config.checkpoint.load = None
-        if round.resume is not None and round.rank == 0:
+        shared = search.shared
+        # perdure's writer has also left a durable checkpoint, which Megatron finds by itself.
+        if shared is not None and shared.origin is not None and not shared.origin.layout:
+            self._local = _LocalCheckpoints(round, self._origin, shared)
+            self._config.checkpoint.non_persistent_ckpt_type = "local"
+        elif round.resume is not None and round.rank == 0:
             load = framework.option("load")
             round.log(f"{framework.name} starts as {load} and its options say, not from step {round.resume.step}")
 
@@ -153,6 +193,9 @@ class CheckpointLoad:
 
     def _log_choice(self, chosen: ResumeCandidate) -> None:
         options = self._origin.options
+        if not chosen.root and is_of_other_call(chosen, self._origin):
+            self._round.log(f"{self._framework.name} resumes from step {chosen.step} of another call of pretrain()")
+            return
         if not options and not chosen.root:
             return
         text = f"{self._framework.name} resumes from step {chosen.step}"

@@ -61,6 +61,12 @@ class Origin(msgspec.Struct):
     split: BatchSplit | None = None
     format: int = 1
 
+    @property
+    def call(self) -> int | None:
+        """The number of the call of `pretrain()`, or None if an early release has saved the checkpoint."""
+        _, _, number = self.attempt.partition("/")
+        return int(number) if number else None
+
     def saved_now(self, **fields: Any) -> "Origin":
         """Return the origin of a checkpoint that is saved now, with other values for `fields`."""
         return replace(self, created=time.time(), **fields)

@@ -40,6 +40,11 @@ def is_own(checkpoint: ResumeCandidate, current: Origin) -> bool:
     return saved is not None and saved.options == current.options
 
 
+def is_of_other_call(checkpoint: ResumeCandidate, current: Origin) -> bool:
+    """Return whether another call of `pretrain()` in the script has saved `checkpoint`."""
+    return checkpoint.origin is not None and checkpoint.origin.call not in (None, current.call)
+
+
 def as_candidate(
     checkpoint: ResumeCandidate, current: Origin, *, rollback_step: int | None = None
 ) -> Candidate[ResumeCandidate]:

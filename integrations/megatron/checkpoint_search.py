@@ -29,7 +29,7 @@ from .checkpoint_directory import (
 from .checkpoint_formats import MegatronFormat
 from .checkpoint_origin import Origin, ResumeCandidate, is_same_directory, read_resumed_origin
 from .checkpoint_ranks import from_rank_zero, refuse_resume
-from .checkpoint_rules import as_candidate, is_own
+from .checkpoint_rules import as_candidate, is_of_other_call, is_own
 from .checkpoint_state import layout_of
 from .framework import Framework
 
@@ -47,6 +47,9 @@ class ResumeSearch:
 
     Args:
         current: The origin of the checkpoints that the round will save.
+
+    Attributes:
+        shared: After `run`, the controller's choice if another call of `pretrain()` has saved it. It is no candidate.
     """
 
     def __init__(self, round: Round, framework: Framework, current: Origin) -> None:
@@ -54,6 +57,7 @@ class ResumeSearch:
         self._framework = framework
         self._config = framework.config
         self._current = current
+        self.shared: ResumeCandidate | None = None
         self._durable: list[ResumeCandidate] = []
         """On rank 0 after `run`, the newest intact checkpoint in each of Megatron's directories."""
 
@@ -68,6 +72,9 @@ class ResumeSearch:
         round = self._round
         from_rank_zero(self._remove_stale_files)
         restorable = self._controllers_choice()
+        if restorable is not None and is_of_other_call(restorable, self._current):
+            self.shared = restorable
+            restorable = None
         remote = self._framework.checkpoints_at_urls(self._current)
         others = [as_candidate(checkpoint, self._current) for checkpoint in remote]
         if restorable is not None:

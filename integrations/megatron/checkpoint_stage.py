@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+from ...protocol.control.script_requests import CONTINUES_PREVIOUS, LOADS_PREVIOUS
 from ...protocol.patching.patches import imported_value
 from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.files import is_url
@@ -49,14 +50,14 @@ class RoundCheckpoints:
         chosen = self.load.chosen
         if self._round.rank == 0:
             report_training_stage(has_ended=True, step=self.load.finished_step())
-        note_load(self._round, self._framework.step, chosen, self._framework.config)
+        note_load(self._round, self._framework.step, self.load.own_checkpoint, self._framework.config)
         if chosen is None:
             return
         if chosen.root:
             is_in_save = chosen.root == str(self.saves.root)
         else:
             is_in_save = self._round.resume is not None and self._round.resume.durable
-        if is_in_save:
+        if is_in_save or self.load.resumes_later_call:  # a save would displace the later call's checkpoints
             self.saves.saved_step = chosen.step
 
     def begin_training(self, context: Any) -> None:
@@ -77,14 +78,19 @@ class StageCheckpoints:
         checkpoint: The checkpoint options as the script has built them.
         choice: The writer that the script asks for.
         find_objection: Returns why perdure's writer cannot be used, as far as that is known before the first round.
+        has_peft: The stage trains adapters, whose base weights are in no local checkpoint.
     """
 
     _stages: ClassVar[list[object]] = []
     """The `save` of each stage so far."""
+    _local_directories: ClassVar[list[object]] = []
+    """The directory for local checkpoints of each stage so far, or None."""
     _job_save: ClassVar[str | None] = None
     """The directory that the first stage has given to `CheckpointManager`. A running job cannot change it."""
 
-    def __init__(self, checkpoint: Any, choice: WriterChoice, find_objection: Callable[[], str | None]) -> None:
+    def __init__(
+        self, checkpoint: Any, choice: WriterChoice, find_objection: Callable[[], str | None], *, has_peft: bool = False
+    ) -> None:
         self._checkpoint = checkpoint
         self._choice = choice
         self._save = checkpoint.save
@@ -92,6 +98,11 @@ class StageCheckpoints:
         self._earlier = [jobs_path(save) for save in self._stages]
         StageCheckpoints._job_save = jobs_path(self._job_save)
         self._stages.append(self._save)
+        self._local = None
+        if checkpoint.non_persistent_ckpt_type == "local":
+            self._local = checkpoint.non_persistent_local_ckpt_dir
+        self._use_of_previous = None if has_peft else self._find_use_of_previous()
+        self._local_directories.append(self._local)
         if choice is WriterChoice.OTHER:
             self._objection = None
         elif self._earlier:
@@ -101,6 +112,21 @@ class StageCheckpoints:
         if choice is WriterChoice.ASKED_FOR and self._save and not is_url(self._save) and not self._objection:
             StageCheckpoints._job_save = os.path.abspath(self._save)
 
+    def _find_use_of_previous(self) -> str | None:
+        """Return the mark for how Megatron would use the previous stage's local checkpoints, or None if not at all."""
+        checkpoint = self._checkpoint
+        if not self._earlier or not is_same_directory(self._local, self._local_directories[-1]):
+            return None
+        # Megatron would even resume an unrelated experiment that has used the same local directory.
+        source = self._load or self._save
+        if not is_same_directory(source, self._earlier[-1]) or checkpoint.ckpt_step is not None:
+            return None
+        if checkpoint.pretrained_checkpoint and not self._load:
+            return None
+        if checkpoint.finetune or not checkpoint.load_optim or not checkpoint.load_rng:
+            return LOADS_PREVIOUS
+        return CONTINUES_PREVIOUS
+
     def settings(self) -> dict[str, Any]:
         """Return this stage's additions to the argument of `perdure.configure`."""
         checkpoint = self._checkpoint
@@ -108,6 +134,10 @@ class StageCheckpoints:
         local_interval = checkpoint.non_persistent_ckpt_type == "local" and checkpoint.non_persistent_save_interval
         if self._save and local_interval:  # the controller cannot fall back to what Megatron has written
             settings["on_partial_checkpoint"] = "start_over"
+        if self._use_of_previous is not None:
+            settings[self._use_of_previous] = True
+        if self._local and self._local_directories[0]:  # a running job cannot change that directory
+            settings["non_persistent_local_ckpt_dir"] = self._local_directories[0]
         if self._job_save is not None:
             settings["save"] = self._job_save.replace("$", "$$")
         is_offered = self._choice is WriterChoice.DEFAULT and not self._objection
@@ -141,7 +171,10 @@ class StageCheckpoints:
         is_restart = round.index > len(self._earlier)
         stage = sum(is_same_directory(save, self._save) for save in self._earlier)
         origin = framework.origin(round, stage=stage, call=len(self._earlier))
-        load = CheckpointLoad(round, framework, origin, is_restart=is_restart)
+        if self._local and not is_same_directory(self._local, self._local_directories[0] or self._local):
+            warn_once(round, f"local checkpoints stay in the job's first directory, and do not go to {self._local}")
+        continues = self._use_of_previous == CONTINUES_PREVIOUS
+        load = CheckpointLoad(round, framework, origin, is_restart=is_restart, continues=continues)
         saves = MegatronSaves(round, framework, origin)
         writer = self._writer(round, framework, origin, saves)
         _declare_limits(round, framework, has_writer=writer is not None, is_restart=is_restart)

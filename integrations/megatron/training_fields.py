@@ -84,11 +84,13 @@ class TrainingFields:
         save: The script's checkpoint directory.
     """
 
-    _calls: ClassVar[int] = 0
+    _saves: ClassVar[list[object]] = []
+    """The `save` of each call so far."""
 
     def __init__(self, blocks: Mapping[str, Any], save: object) -> None:
-        self._is_first_call = TrainingFields._calls == 0
-        TrainingFields._calls += 1
+        self._is_first_call = not self._saves
+        self._has_first_save = all(earlier == save for earlier in self._saves)
+        self._saves.append(save)
         self._values: dict[str, str] = {}
         """The text of each field that is set."""
         for block, names in FIELDS.items():
@@ -116,8 +118,8 @@ class TrainingFields:
             names = own.keys() & jobs.keys()
         if round.settings.save is not None and not is_scripts_save():
             names.discard(SAVE)
-        elif self._is_first_call and SAVE in own and jobs.get(SAVE, own[SAVE]) != own[SAVE]:
-            # Only in the first call, because a later one may load from a directory whose true name is unknown here.
+        elif self._has_first_save and SAVE in own and jobs.get(SAVE, own[SAVE]) != own[SAVE]:
+            # A call with a second directory may load from the first, whose true name is unknown here.
             _jobs_directories[own[SAVE]] = jobs[SAVE]
             names.discard(SAVE)
             report_warning(f"the script builds another {SAVE} in each process, so all of them use {jobs[SAVE]}")

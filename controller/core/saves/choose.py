@@ -7,6 +7,7 @@ abandoned (`rollback.py`). If a job saved lower steps without a recorded rollbac
 
 Each resilient function counts its own steps, so it resumes only from its own checkpoints, of this job or an earlier
 one. It ignores those that are older than the results of the preceding functions, which have been retrained since.
+`stages.py` has the exception: functions that continue one another.
 """
 
 from collections.abc import Mapping
@@ -27,7 +28,7 @@ from ..state import wording
 from ..state.job_state import JobState
 from ..state.resume_plan import ResumePlan
 from ..state.roster import SlotRecord
-from ..state.saves import CheckpointRecord, age_of
+from ..state.saves import Age, CheckpointRecord, age_of
 from . import carried_writes, locations, partial_checkpoints, rollback, stages
 
 
@@ -127,11 +128,15 @@ def _lost_branch(job: JobState) -> str | None:
 
 
 def _best_first(job: JobState, allowed: list[CheckpointRecord]) -> list[CheckpointRecord]:
-    """Sort checkpoints by preference: those not abandoned by a rollback, then the greatest step, then the newest."""
+    """Sort checkpoints by preference: those not abandoned by a rollback, then by function, by step and by age."""
     were_good = (record.save for record in allowed if record.was_saved)
     abandoned = abandoned_by_rollback(were_good, youngest=job.attempt_id)
     abandoned.update(record.save for record in allowed if job.training.abandons(record))
-    return sorted(allowed, key=lambda record: (record.save not in abandoned, record.step, record.age), reverse=True)
+
+    def preference(record: CheckpointRecord) -> tuple[bool, int, int, Age]:
+        return record.save not in abandoned, record.function, record.step, record.age
+
+    return sorted(allowed, key=preference, reverse=True)
 
 
 def better_if_committed(job: JobState) -> CheckpointRecord | None:
@@ -206,12 +211,12 @@ def _allowed(job: JobState, *, first: bool) -> list[CheckpointRecord]:
     """Return the checkpoints that the next round may resume from, without checking that they are usable."""
     wanted_step = rollback.wanted_step(job)
     base_age = job.saves.base_age
-    first_attempt_id = stages.first_attempt_id(job)
+    own = [record for record in job.saves.records.values() if record.function == job.completed]
+    if base_age is not None:
+        own = [record for record in own if record.age > base_age]
 
     def is_allowed(record: CheckpointRecord) -> bool:
-        if record.function != job.completed or record.save.attempt_id < first_attempt_id:
-            return False
-        if base_age is not None and record.age <= base_age:
+        if not stages.is_current(job, record):
             return False
         if wanted_step is not None and first:
             return record.step == wanted_step
@@ -219,7 +224,7 @@ def _allowed(job: JobState, *, first: bool) -> list[CheckpointRecord]:
             return False
         return wanted_step is None or record.step == wanted_step or record.save.attempt_id == job.attempt_id
 
-    return [record for record in job.saves.records.values() if is_allowed(record)]
+    return [record for record in (*own, *stages.shared_checkpoints(job)) if is_allowed(record)]
 
 
 def _note_result(job: JobState) -> None:
@@ -232,6 +237,9 @@ def _note_result(job: JobState) -> None:
     plan = round.resumes_from
     if plan is not None and saved_step <= plan.resume.save.step:
         result = plan.resume.save
+        resumed = job.saves.records.get(result)
+        if resumed is not None and resumed.function >= job.completed:
+            return  # a later function has saved it, and will resume from it too
     elif saved_step >= 0:
         result = job.save_id(saved_step)
     else:

@@ -16,7 +16,7 @@ def compare(monkeypatch):
     monkeypatch.setattr(training_fields, "_jobs_directories", {})
 
     def fields_of(calls, save="run", **train):
-        monkeypatch.setattr(TrainingFields, "_calls", calls)
+        monkeypatch.setattr(TrainingFields, "_saves", ["earlier"] * calls)
         return TrainingFields(dict.fromkeys(FIELDS) | {"train": SimpleNamespace(**train)}, save)
 
     def check(first, own, *, calls=0, **settings):
