@@ -26,7 +26,7 @@ from .bridge_checkpoints import Bridge, stage_of
 from .checkpoint_origin import current_split, is_evaluation
 from .commands import SAVE_NOW, LoopCommands
 from .data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
-from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting, refuse_own_group
+from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting
 from .reruns import install_reruns
 from .save_workers import kill_workers, tracking_workers
 from .settings import adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings, warn_once
@@ -114,7 +114,6 @@ def _run_resiliently(
 ) -> None:
     _hidden.close()
     refuse_nesting()
-    refuse_own_group()
     given = signature(original).bind(*args, **kwargs).arguments
     state = latest = given["state"]
     config = state.cfg

@@ -34,7 +34,7 @@ from .commands import LIVE_SETTINGS, SAVE_NOW, LoopCommands, declare_limits
 from .data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
 from .lm_checkpoints import MegatronLM, is_frozen, stage_of
 from .lm_options import TRAINING, as_bridge_config, global_variable
-from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting, refuse_own_group
+from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting
 from .reruns import install_reruns
 from .save_workers import kill_workers, schedule_async_save, tracking_workers
 from .settings import Blocks, adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings, warn_once
@@ -90,7 +90,6 @@ def _remove_wrapper(module: object) -> None:
 
 def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
     refuse_nesting()
-    refuse_own_group()
     MEGATRON_LM.require()
     if (handler := global_variable("_GLOBAL_SIGNAL_HANDLER")) is not None:
         handler.release()  # some versions install it while the script parses its arguments

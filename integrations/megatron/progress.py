@@ -14,14 +14,11 @@ import logging
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from functools import cache
-from importlib import import_module
 from typing import Any
 
 from ...protocol.patching.patches import Patches, ignored
 from ...worker_runtime import Round, RoundInterrupted
 from ...worker_runtime.rank.process_hooks import current_round
-from ...worker_runtime.training.job_requests import refuse_script
 from ...worker_runtime.training.runtime_notes import cycle_of, declare_boundaries
 from .checkpoint_records import follow_passes
 
@@ -188,20 +185,6 @@ class LoopProgress:
         for name in names:
             if context := self._open.pop(name, None):
                 context.__exit__(None, None, None)
-
-
-@cache
-def refuse_own_group() -> None:
-    """End the job if the script has created a process group before its first call of `pretrain()`.
-
-    Call this before `configure`. Whether the controller refuses such a script's settings depends on their arrival time.
-    """
-    if import_module("torch.distributed").is_initialized():
-        why = (
-            "the script calls init_process_group before pretrain(), where a replaced process would wait forever: "
-            "remove that call, because Megatron creates the process group in each round"
-        )
-        raise refuse_script(why)
 
 
 def refuse_nesting() -> None:

@@ -15,7 +15,9 @@ from ...protocol.control.script_requests import MEGATRON_BLOCKS
 from ...protocol.patching.patches import fields_of
 from ...worker_runtime import Round, resilient
 from ...worker_runtime.training.boundary.files import is_url
+from ...worker_runtime.training.job_requests import refuse_script
 from ...worker_runtime.training.runtime_notes import current_run, report_warning, restartable
+from ...worker_runtime.training.script_group import ScriptGroup
 from .checkpoint_option import is_scripts_save
 from .rehearsal import redirect_in_rehearsal
 from .training_fields import use_jobs_paths
@@ -39,7 +41,18 @@ def is_enabled(blocks: Blocks, name: str) -> bool:
 
 def in_rounds(function: Callable[[Round], None], blocks: Blocks, finalize: Sequence[Callable[[], None]]) -> None:
     """Run the rounds of `pretrain()`, in the same processes only if Megatron's own configuration asks for that."""
-    if is_enabled(blocks, "inprocess_restart"):
+    is_in_process = is_enabled(blocks, "inprocess_restart")
+    if is_in_process and ScriptGroup.precedes_first_function():
+        raise refuse_script(
+            "the script calls init_process_group before pretrain(), but an in-process restart has to create the "
+            "process group anew: remove that call, or turn inprocess_restart off"
+        )
+    has_own_group = ScriptGroup.adopt()
+    if is_in_process and has_own_group:
+        report_warning(
+            "restarts use new processes despite inprocess_restart, because the script calls init_process_group"
+        )
+    if is_in_process and not has_own_group:
         resilient(finalize=finalize)(function)()
     else:
         restartable(function, finalize=finalize)()

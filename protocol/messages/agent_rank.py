@@ -52,6 +52,7 @@ class Ready(msgspec.Struct, frozen=True, tag="ready", omit_defaults=True):
     in_collective: Whether the main thread was in a collective at that time.
     swallowed: Each `file:line` that caught the interrupt and continued.
     timings: Seconds spent in abort, unwind, finalize and the health check.
+    has_own_group: The script has created its process group outside of the function. `port` is that of its store.
     """
 
     round: int = NO_ROUND
@@ -62,6 +63,7 @@ class Ready(msgspec.Struct, frozen=True, tag="ready", omit_defaults=True):
     swallowed: tuple[str, ...] = ()
     timings: dict[str, float] = {}
     reuse: Reuse = Reuse.REUSABLE
+    has_own_group: bool = False
 
 
 class Entered(msgspec.Struct, frozen=True, tag="entered"):

@@ -156,6 +156,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     reuse: As of the process's latest arrival at the restart barrier.
     resume_check: The rank's latest comparison of a repeated step in `round`.
     debugger: What the process has last reported about a debugger.
+    has_own_group: See `Ready`.
     """
 
     slot: Slot
@@ -194,6 +195,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     exit_step: int = 0
     resume_check: ResumeCheck | None = None
     debugger: DebuggerState = DebuggerState.NONE
+    has_own_group: bool = False
 
 
 # ---- agent -> controller --------------------------------------------------------------------------------------
@@ -511,6 +513,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The job's value of `TRAINING_FIELDS`; empty if the script has sent none."""
     has_failed: bool = False
     """A fault has ended `round`, so each node must check its health."""
+    has_own_group: bool = False
+    """The script creates its own process group, so new processes start only with their round."""
 
 
 class InjectFault(msgspec.Struct, frozen=True, tag="harm"):

@@ -21,14 +21,17 @@ class FirstStore:
         self._held = [HeldPort(), HeldPort()]
         return EarlyPorts(*(port.number for port in self._held))
 
-    async def is_opened_while(self, is_starting: Callable[[], bool]) -> bool:
-        """Return True once the script listens on the torch store's port, or False when `is_starting` turns false."""
+    async def is_opened_while(self, is_starting: Callable[[], bool], *, unless: Callable[[], bool]) -> bool:
+        """Return True once the script listens on the torch store's port, or False when `is_starting` turns false.
+
+        unless: a listener does not count while this is true.
+        """
         listened = False
         while is_starting():
             # Twice in a row, because the runtime also listens there just before it reports `Ready`.
             before = listened
             listened = self._held[0].has_listener()
-            if before and listened:
+            if before and listened and not unless():
                 return True
             await trio.sleep(POLL_S)
         return False

@@ -24,7 +24,7 @@ from ...protocol.reports.position import Position
 from ...protocol.run_files.keys import store_secret
 from ...protocol.settings import OFF, Settings
 from ...protocol.transport.wire import listen_address
-from ..shared.beat_page import W_AUTO
+from ..shared.beat_page import W_AUTO, W_EXPECTS_FUNCTION
 from ..shared.environment_rules import Environ
 from .context import AgentContext
 from .first_store import FirstStore
@@ -58,6 +58,8 @@ from .script_watch import training_span
 
 GIVE_WAY_S = 0.05
 """The delay before a new hot spare is started while a round is running."""
+PROLOGUE_SHARE = 0.8
+"""After this share of the start's timeouts, a script that has not called the expected function runs unmodified."""
 CRASH_CODES = (1, -signal.SIGSEGV, -signal.SIGABRT, -signal.SIGBUS)
 """The exit codes of an uncaught exception and of a crash in native code."""
 
@@ -166,7 +168,7 @@ class RankSupervisor:
             return
         process.log = log
         self._supervise(process)
-        await self._watch_first_store(action.slot)
+        await self._watch_first_store(process)
 
     async def _start_process(self, action: Spawn, log: RankLog) -> RankProcess:
         """Wait until the slot is ready, and start its process. Raises SpawnError or OSError."""
@@ -174,12 +176,13 @@ class RankSupervisor:
         job = self._job
         index = self._machine.slots[action.slot].state.index
         await self._may_start.wait()
-        if action.environ:  # an unmodified script
+        if action.environ and self._machine.slots[action.slot].is_unmodified:
             while action.slot in self.processes:
                 await context.changed.wait()  # children of the previous process may still hold a device or a port
         elif action.spare:
             await self._await_free_gpu(action.slot)
-            await self._give_way()
+            if not action.environ:
+                await self._give_way()
 
         variables = self._round_variables(action)
         round = int(variables.get("PERDURE_ROUND", max(job.directive.round, 0)))
@@ -215,15 +218,21 @@ class RankSupervisor:
         preview = self._machine.table.early.for_process(local, job.terms, self._context.options.slots)
         if not action.environ:
             return preview
-        if not job.settings.observe_script:
+        if not job.settings.observe_script or not local.is_unmodified:
             return action.environ
         return {**action.environ, OBSERVED: msgspec.json.encode(job.directive.spans).decode()}
 
-    async def _watch_first_store(self, slot: Slot) -> None:
+    async def _watch_first_store(self, process: RankProcess) -> None:
         """Report to the state machine if a new process opens the first round's store without a resilient function."""
         early = self._machine.table.early
-        local = self._machine.slots[slot]
-        if await self._first_store.is_opened_while(lambda: early.may_open_store(local)):
+        local = self._machine.slots[process.slot]
+        settings = self._job.settings
+        until = time.monotonic() + PROLOGUE_SHARE * min(settings.startup_timeout, settings.forming_timeout)
+
+        def expects_function() -> bool:
+            return bool(process.beats.words[W_EXPECTS_FUNCTION]) and time.monotonic() < until
+
+        if await self._first_store.is_opened_while(lambda: early.may_open_store(local), unless=expects_function):
             self._context.do(early.opened_store(local))
 
     def _store_variables(self) -> dict[str, str]:
@@ -381,6 +390,7 @@ class RankSupervisor:
             watching.start_soon(self._watch_dying, process)
             code = await wait_exit(process)
             watching.cancel_scope.cancel()
+        process.kill_orphaned_trainer()
         await self._report_exit(process, code)
         try:
             if process.staged.writer:

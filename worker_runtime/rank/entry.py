@@ -37,6 +37,7 @@ from .preloading.preparation import Preparation
 from .process_hooks import set_current_round
 from .results import Results
 from .reuse.initial_random import InitialRandom
+from .reuse.leftover_groups import LeftoverGroups
 from .round import Round, RoundFunction, end_round, scope_of
 from .round_run import Hooks, RankRuntime, RoundRun
 from .training_function import TrainingFunction
@@ -217,6 +218,8 @@ class _SupervisedCall:
         observer.stop()
         self._exit_watch = supervised.exit_watch
         self._runtime = RankRuntime(supervised, hooks, inputs)
+        if LeftoverGroups.belong_to_script:
+            self._runtime.is_single_use = True
         supervised.calls += 1
         self._page = self._runtime.page
         self._link = self._runtime.link
@@ -335,8 +338,12 @@ class _SupervisedCall:
     def _wait_at_barrier(self, ready: Ready) -> RoundRun | Finish:
         """Report that this process is at the restart barrier, and wait for a rank assignment or the end of the job."""
         self._close_port()
-        self._port = Port(int(os.environ.pop(FIRST_PORT, 0)), os.environ.get(LISTEN_ADDRESS, ""))
-        self._link.send(replace(ready, port=self._port.number))
+        first_port = int(os.environ.pop(FIRST_PORT, 0))
+        if LeftoverGroups.belong_to_script:
+            self._link.send(replace(ready, port=int(os.environ["MASTER_PORT"]), has_own_group=True))
+        else:
+            self._port = Port(first_port, os.environ.get(LISTEN_ADDRESS, ""))
+            self._link.send(replace(ready, port=self._port.number))
         while True:
             order = self._preparation.await_order(self._link.orders)
             if isinstance(order, RoundRun | Finish):

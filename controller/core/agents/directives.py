@@ -91,6 +91,7 @@ def _shared(job: JobState) -> Directive:
         attempt_id=job.attempt_id,
         daemon_orders=_shared_daemon_orders(job),
         from_script=job.script.changed,
+        has_own_group=job.script.has_own_group,
         is_debugged=job.debuggers.suspends_timeouts,
     )
     round = job.round

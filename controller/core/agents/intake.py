@@ -12,6 +12,7 @@ from ....protocol.exit_codes import POLICY_CODES
 from ....protocol.faults import DYING, Fault, FaultKind
 from ....protocol.host.text import counted
 from ....protocol.log_events.faults import AgentLostEvent, FaultEvent, KilledEvent, NodeLostEvent, SlotGoneEvent
+from ....protocol.log_events.job import ProgramEvent
 from ....protocol.log_events.processes import AgentStatusEvent
 from ....protocol.messages.controller_agent import Activity, ExitRecord, SlotState, Stage
 from ....protocol.names import NO_ROUND
@@ -112,6 +113,10 @@ def _record_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
         budget.sound = True
     if record.ready_since is None and state.stage is _GATE:
         record.ready_since = job.now
+    if state.has_own_group and not job.script.has_own_group:
+        job.script.has_own_group = True
+        job.touch_all()
+        job.log(ProgramEvent("the script creates its own process group, so all processes of a round start together"))
     if record.is_spent:
         job.roster.spent.append(record)
     if job.phase is JobPhase.RELEASED and record.waits_for(job.completed):

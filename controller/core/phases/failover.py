@@ -135,7 +135,8 @@ def _restart_timers(job: JobState) -> None:
     if job.phase not in ENDING and job.roster.away:
         links.await_agents(job)
     if job.phase is JobPhase.RUNNING and job.round.times.entered is None:
-        job.arm(Timer.ENTRY, settings.barrier_timeout)
+        entry_s, _ = job.script.entry_timeout(settings)
+        job.arm(Timer.ENTRY, entry_s)
     per_phase = {
         JobPhase.FORMING: (Timer.FORMING, settings.forming_timeout),
         JobPhase.ABORTING: (Timer.BARRIER, settings.barrier_timeout),

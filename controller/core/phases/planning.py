@@ -12,7 +12,7 @@ from ....protocol.log_events.processes import RelaysEvent, WarmUpEvent
 from ....protocol.reports.reuse import Reuse
 from ..agents import sizing
 from ..agents.intake import exit_status
-from ..policies import learned_limits, node_replacement, process_replacement, resizing
+from ..policies import learned_limits, node_replacement, own_group, process_replacement, resizing
 from ..policies.placement import CannotPlace, world_size
 from ..policies.round_summary import NO_CHECKPOINT, framework_resumes
 from ..policies.segments import avoid, by_domain, count_usable, place_in_segments
@@ -97,6 +97,8 @@ def _plan(job: JobState, ready: list[SlotRecord], target: int) -> bool:
     if len(ready) > size and job.budget.recovery.restarts_processes(job.settings):
         ready = avoid(job, ready, size, _slots_of_dead_ranks(job))
     assignments = place_in_segments(ready, job.round.assignments, size, job.settings.segment_size)
+    if own_group.replace_unfit_group(job, assignments):
+        return True
     if write_policy.begin_wait_for_write(job, assignments):
         return False
     try:
@@ -287,7 +289,8 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
         retention.drop_unfinished(job)
     if index == 0:
         _reset_highest_step(job, plan)
-    job.arm(Timer.ENTRY, job.settings.barrier_timeout)
+    entry_s, _ = job.script.entry_timeout(job.settings)
+    job.arm(Timer.ENTRY, entry_s)
     job.move(JobPhase.RUNNING)
     spills.continue_after(job, job.round.resumed_step or 0)
     sizing.expect_growth(job)

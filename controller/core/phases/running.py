@@ -103,9 +103,9 @@ def note_all_entered(job: JobState) -> bool:
 
 
 def on_entry_timeout(job: JobState) -> bool:
-    """Kill the ranks that have not entered the training function within `barrier_timeout`."""
-    limit = job.settings.barrier_timeout
-    intake.give_up(job, job.round.to_enter, f"did not enter the round within {limit:g} s (barrier_timeout)")
+    """Kill the ranks that have not entered the training function in time."""
+    limit, name = job.script.entry_timeout(job.settings)
+    intake.give_up(job, job.round.to_enter, f"did not enter the round within {limit:g} s ({name})")
     return True
 
 

@@ -37,7 +37,7 @@ def replace_failing_process(job: JobState) -> bool:
     text = f"rank {blame.cause.rank} keeps failing in a reused process: replacing that process"
     job.log(RestartModeEvent(text, level="warning"))
     recovery.note_single_replacement(job.round.index)
-    _replace(job, record)
+    replace_process(job, record)
     job.arm(Timer.RESPAWN, job.settings.startup_timeout)
     return True
 
@@ -84,11 +84,14 @@ def replace_processes(job: JobState) -> bool:
     job.stop.renews = False
     if is_reload:  # the operator may have edited the script's settings
         job.script.open_function = 0
+        if job.script.has_own_group:
+            job.script.awaits_settings = True
+            job.script.training_fields = ""
         edited_code.note_reload(job)
     recovery.renewed_after = job.round.index
     for record in job.roster.slots():
         if record.standing in ALIVE and not record.dismissed and (is_reload or record.has_run_function):
-            _replace(job, record)
+            replace_process(job, record)
     await_new_processes(job)
     return True
 
@@ -101,7 +104,7 @@ def replace_spent(job: JobState) -> bool:
     spent = [record for record in job.roster.spent if record.is_spent and not record.dismissed]
     job.roster.spent = []
     for record in spent:
-        _replace(job, record)
+        replace_process(job, record)
     if spent and job.phase is JobPhase.PLANNING:
         await_new_processes(job)
     return bool(spent)
@@ -113,7 +116,8 @@ def await_new_processes(job: JobState) -> None:
     job.arm(Timer.RENEWAL, job.settings.recovery_timeout)
 
 
-def _replace(job: JobState, record: SlotRecord) -> None:
+def replace_process(job: JobState, record: SlotRecord) -> None:
+    """Order a new process in place of the slot's healthy one."""
     # Without a rank, the death of the process is no fault of the round.
     record.rank = None
     record.condemn("replaced by a new process", makes_room=True)

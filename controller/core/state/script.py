@@ -70,6 +70,16 @@ class ScriptState(msgspec.Struct):
     """The index of the resilient function that `required_size` belongs to."""
     spans: tuple[TrainingSpan, ...] = ()
     """When an unmodified script trained in each of its rounds; see `policies/overwrite_guard.py`."""
+    has_own_group: bool = False
+    """Whether the script creates its process group before its resilient function; see `policies/own_group.py`."""
+    awaits_settings: bool = False
+    """Whether such a script was reloaded, so that its settings arrive only after the next round has begun."""
+
+    def entry_timeout(self, settings: Settings) -> tuple[float, str]:
+        """Return the seconds within which a rank must enter its round, and the name of that setting."""
+        if self.has_own_group:  # the process starts only with the round
+            return settings.startup_timeout, "startup_timeout"
+        return settings.barrier_timeout, "barrier_timeout"
 
     def begin_round(self, function: int, world: tuple[int, int]) -> None:
         """Fix what all later processes share with those of a round of `function`. world: see `first_world`"""

@@ -5,7 +5,6 @@ import textwrap
 
 import pytest
 
-from ...suites import in_release
 from .jobs import BRIDGES, DEADLINE_S, IN_PROCESS, SHORT, logged, options, processes, reports, resumed_from, weights
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
@@ -63,14 +62,6 @@ def test_the_job_shrinks_to_a_size_that_divides_the_batch(pretrain):
     assert job.wait_end(DEADLINE_S) == 0
     assert {(each["step"], each["world"]) for each in reports(job, "begin")} == {(0, 3), (5, 1)}
     assert len(job.log("recovered")) == 1
-
-
-@pytest.mark.parametrize("is_plain", [False, in_release(True)])
-def test_a_process_group_of_the_script_is_refused_at_the_start(pretrain, script, is_plain):
-    source = "torch.distributed.init_process_group('nccl'); tiny_bridge.main(options)"
-    job = pretrain(options(), script=script(source), plain=is_plain)
-    assert job.wait_end(DEADLINE_S) == 1
-    assert "init_process_group before" in job.reason()
 
 
 def test_the_settings_of_an_unrecognized_script_take_effect(pretrain, undisturbed, script):

@@ -28,7 +28,7 @@ class Spawn(SlotAction):
     spare: bool
     """The process replaces a dead one, so it may be forked from the fork server."""
     environ: Mapping[str, str] = field(default_factory=dict[str, str])
-    """Additional environment variables: the rank assignment of an unmodified script."""
+    """Additional environment variables: the rank assignment of a process that starts with its round."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,7 @@ from ....protocol.reports.debugger import Debugging
 from ....protocol.reports.position import Position
 from ....protocol.reports.reuse import Reuse
 from ....protocol.settings import Settings
-from . import held_gil, long_work, unmodified
+from . import held_gil, late_start, long_work, unmodified
 from .actions import Action, StartFailover
 from .desired_state import DesiredState
 from .failover import ControllerWatch
@@ -42,7 +42,7 @@ from .rank_messages import LiveMessage, apply_message
 from .reconcile import JobTerms
 from .recovery import end_steps, record_step
 from .shutdown import Shutdown
-from .slot import LocalSlot
+from .slot import LateStart, LocalSlot
 from .slot_table import SlotTable
 from .watchdog import SlotWatchdog
 
@@ -155,11 +155,14 @@ class AgentMachine:
         if isinstance(message, Ready):
             if local.killing:
                 return []  # the process reached the restart barrier too late, and must not get a rank
-            local.change(reuse=message.reuse)
+            local.change(reuse=message.reuse, has_own_group=message.has_own_group)
             if message.reuse is Reuse.SINGLE_USE:
                 local.began_single_use = True
             if local.is_unmodified:
                 self.table.mark_resilient(local, now)
+                return self._outbox.flush()
+            if local.late_start is LateStart.PROLOGUE:
+                self._outbox.add(*late_start.reach_function(local, self.job.directive, self.job.terms))
                 return self._outbox.flush()
         self._outbox.add(*apply_message(local, message, step, self._first_check_at(now)))
         self.table.reconcile(local, now)
@@ -189,7 +192,7 @@ class AgentMachine:
         if local is None or not local.alive:
             return self._outbox.flush()
         local.check_at = None
-        if local.is_unmodified:
+        if local.is_unmodified or local.late_start is LateStart.VACATING:
             return self._outbox.flush()
         # An exit after the resilient function is normal, and a kill by this agent is no new fault.
         is_expected = local.stage is Stage.OUTSIDE or bool(local.killing)
@@ -205,6 +208,9 @@ class AgentMachine:
         if local is None or local.stage is Stage.GONE:
             return self._outbox.flush()
         local.check_at = None
+        if local.late_start is LateStart.VACATING:
+            self.table.finish_vacating(local, now)
+            return self._outbox.flush()
         if local.is_unmodified:
             self._outbox.add(*unmodified.exited(local, record, self.job.directive))
         else:

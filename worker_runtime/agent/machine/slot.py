@@ -1,6 +1,7 @@
 """The agent's state for one slot, including the parts that are not reported to the controller."""
 
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import Any
 
 from msgspec.structs import replace
@@ -34,6 +35,17 @@ class PendingExit:
         return self.code is not None
 
 
+class LateStart(Enum):
+    """The state of a slot whose process starts only with its round; see `late_start.py`."""
+
+    VACANT = auto()
+    """The slot has no process."""
+    PROLOGUE = auto()
+    """The process has a rank, and is on its way to the round's resilient function."""
+    VACATING = auto()
+    """The process is being killed because no round can use it."""
+
+
 @dataclass(slots=True)
 class LocalSlot:
     """A slot and its process. All times are on the agent's clock."""
@@ -48,6 +60,8 @@ class LocalSlot:
     """How many rounds the process has entered."""
     began_single_use: bool = False
     """The script's first function has asked for new processes. A later one is reused nevertheless."""
+    late_start: LateStart | None = None
+    """None if the process was started ahead of its round, or has reached that round's function."""
     functions_to_skip: int = 0
     """How many of `state.functions` the process has yet to skip, if it was started with its round."""
     entering: int | None = None

@@ -8,14 +8,15 @@ from ....protocol.log_events.job import ProgramEvent
 from ....protocol.messages.controller_agent import ExitRecord, Phase, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND, AgentName, Slot, slot_name
-from . import unmodified
+from ....protocol.reports.reuse import Reuse
+from . import late_start, unmodified
 from .actions import HoldPort, KillProcess, Spawn
 from .desired_state import DesiredState
 from .early_variables import EarlyVariables
 from .gathering import Outbox
 from .pending_exits import track_lingering
 from .reconcile import position_actions, reconcile_slot
-from .slot import LocalSlot
+from .slot import LateStart, LocalSlot
 
 
 class SlotTable:
@@ -99,12 +100,18 @@ class SlotTable:
         if local.stage is Stage.GONE and generation > local.generation and not over:
             # Only once the old process is gone, because until then it may hold the slot's GPU.
             self._replace(local, generation, now)
+        elif late_start.is_needed_again(local, directive):
+            self._replace(local, local.generation + 1, now)
         elif local.stuck and local.stage is not Stage.GONE and is_awaited:
             self._leave_behind(local)
         elif not self.is_unmodified and unmodified.is_idle(local) and not over:
             # The script has turned out to call a resilient function, so an idle slot can hold a hot spare.
             self._outbox.add(*unmodified.make_room(local))
             self._replace(local, local.generation + 1, now)
+        elif self.begun and not over and late_start.is_stranded(local, directive):
+            self._outbox.add(*late_start.vacate(local))
+        elif local.alive and local.late_start is not None:
+            self._outbox.add(*late_start.reconcile_slot(local, directive, job.terms))
         elif local.alive:
             interrupted = local.interrupted
             self._outbox.add(*position_actions(local, directive))
@@ -115,6 +122,11 @@ class SlotTable:
             track_lingering(local, now)
             if over and self.kill_at is None:
                 self.kill_at = now + job.settings.termination_grace_time
+
+    def finish_vacating(self, local: LocalSlot, now: float) -> None:
+        """Handle the exit of a process that `late_start.vacate` has killed."""
+        local.change(stage=Stage.GONE)
+        self._replace(local, local.generation + 1, now)
 
     def kill_remaining(self, now: float) -> None:
         """Kill all live processes if the grace period after the end of the job has expired."""
@@ -149,6 +161,10 @@ class SlotTable:
     def _fill(self, local: LocalSlot, *, spare: bool) -> None:
         """Prepare an empty slot for a rank assignment."""
         if local.is_unmodified:
+            self._outbox.add(HoldPort(local.slot, local.generation))
+        elif self._job.directive.has_own_group:
+            local.late_start = LateStart.VACANT
+            local.change(reuse=Reuse.SINGLE_USE)
             self._outbox.add(HoldPort(local.slot, local.generation))
         else:
             self._outbox.add(Spawn(local.slot, local.generation, spare))

@@ -15,6 +15,8 @@ from ..process_hooks import registered_resets
 class LeftoverGroups:
     """What the last completed resilient function of this process has left behind."""
 
+    belong_to_script = False
+    """Whether the script has created the groups by itself. They then stay; see `training/script_group.py`."""
     _has_groups = False
     _store: Any = None
     _needs_reset = False
@@ -31,7 +33,7 @@ class LeftoverGroups:
 
     @classmethod
     def clear(cls) -> None:
-        if cls._has_groups:
+        if cls._has_groups and not cls.belong_to_script:
             destroy_groups()
         cls._has_groups = False
         cls._store = None

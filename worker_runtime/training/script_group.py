@@ -1,0 +1,89 @@
+"""The process group that a script creates outside of the function that a framework's adapter runs in rounds.
+
+The rounds use that group and its store, and leave both to the script. A process with such a group survives no restart,
+because only the script can create the group again. `agent/machine/late_start.py` starts its successors.
+"""
+
+import os
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+from importlib import import_module
+from typing import Any
+
+from ...protocol.patching.patches import PERMANENT, Call
+from ..collectives.gloo import GlooConnections
+from ..collectives.hooks import HELPER, STORE
+from ..rank.link.supervision import NotSupervised, supervision
+from ..rank.process_hooks import current_round
+from ..rank.reuse.leftover_groups import LeftoverGroups
+from ..shared.beat_page import W_EXPECTS_FUNCTION
+
+
+class ScriptGroup:
+    """What this process knows about the script's own group."""
+
+    _has_joined = False
+    """Whether the script has joined the job's rendezvous outside of a round. It may have destroyed that group since."""
+    _step_hook: Any = None
+
+    @classmethod
+    def adopt(cls) -> bool:
+        """Return whether the script has created a group, and let the next resilient functions run with it if so."""
+        cls._remove_step_hook()
+        # Before a later function, a group may also be one that an earlier function has left behind.
+        if cls._has_joined or cls.precedes_first_function():
+            LeftoverGroups.belong_to_script = True
+        return LeftoverGroups.belong_to_script
+
+    @staticmethod
+    def precedes_first_function() -> bool:
+        """Whether a group exists although the process has not called any resilient function."""
+        return supervision().calls == 0 and sys.modules["torch.distributed"].is_initialized()
+
+    @classmethod
+    def note_rendezvous(cls, call: Call) -> None:
+        """Keep the agent from taking the script for an unmodified one, until it trains outside of a round."""
+        is_jobs_store = str(call.get(1, "port")) == os.environ.get("MASTER_PORT")
+        if cls._has_joined or current_round() is not None or not is_jobs_store:
+            return
+        with suppress(NotSupervised):
+            supervision().page.words[W_EXPECTS_FUNCTION] = 1
+            cls._has_joined = True
+            cls._step_hook = import_module("torch.optim.optimizer").register_optimizer_step_pre_hook(_note_training)
+
+    @classmethod
+    def _remove_step_hook(cls) -> None:
+        if cls._step_hook is not None:
+            cls._step_hook.remove()
+            cls._step_hook = None
+
+
+@cache
+def watch_script_group() -> None:
+    """Notice the groups that the script creates from now on. This does not import torch."""
+
+    def watch_stores(module: object) -> None:
+        if hasattr(module, STORE[1]):
+            PERMANENT.intercept(module, STORE[1], ScriptGroup.note_rendezvous)
+
+    def watch_groups(module: object) -> None:
+        if hasattr(module, HELPER[1]):
+            PERMANENT.wrap(module, HELPER[1], _record_sockets)
+
+    PERMANENT.when_imported(STORE[0], watch_stores)
+    PERMANENT.when_imported(HELPER[0], watch_groups)
+
+
+def _note_training(*arguments: object) -> None:
+    with suppress(NotSupervised):
+        supervision().page.words[W_EXPECTS_FUNCTION] = 0
+
+
+def _record_sockets(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Create a group so that the abort of a later round finds its gloo connections."""
+    if current_round() is not None:
+        return original(*args, **kwargs)
+    with GlooConnections(store_port=0, world_size=0).opening():
+        return original(*args, **kwargs)
