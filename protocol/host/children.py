@@ -13,7 +13,7 @@ from math import inf
 
 from .procfs import read_stat
 from .sockets import is_ready
-from .syscalls import P_PIDFD, pidfd_send_signal
+from .syscalls import pidfd_send_signal, pidfd_wait
 from .text import signal_name
 
 STAT_EXIT_CODE = 49
@@ -77,7 +77,7 @@ def exit_code(pidfd: int, options: int = 0) -> int | None:
 
     Pass `os.WNOWAIT` in `options` to leave the child a zombie. Raises ChildProcessError if it was already reaped.
     """
-    result = os.waitid(P_PIDFD, pidfd, os.WEXITED | os.WNOHANG | options)
+    result = pidfd_wait(pidfd, os.WEXITED | os.WNOHANG | options)
     if result is None:
         return None
     return result.si_status if result.si_code == os.CLD_EXITED else -result.si_status

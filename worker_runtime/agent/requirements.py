@@ -1,7 +1,7 @@
 """Checks at startup that the system calls that the agent needs are available.
 
 An old kernel may lack one, and a container's seccomp profile may forbid one. Robust mutexes are optional: without them,
-the death of a rank that uses much memory is detected later.
+the death of a rank that uses much memory is detected later. So are pidfds, which `protocol/host/syscalls.py` emulates.
 """
 
 import errno
@@ -16,11 +16,8 @@ from types import MappingProxyType
 from ...protocol.host.syscalls import (
     MFD_ALLOW_SEALING,
     MFD_CLOEXEC,
-    P_PIDFD,
     MissingFromPythonError,
     memfd_create,
-    pidfd_open,
-    pidfd_send_signal,
 )
 from .processes.reaper import become_subreaper
 
@@ -28,33 +25,8 @@ FILES = 64
 FILES_OF_A_RANK = 8
 """An agent needs `FILES` open files, plus this many per rank: socket, heartbeat page, output streams, pidfd."""
 
-LEAST_KERNEL = "5.4"
-"""The oldest Linux version with all required calls. `waitid(P_PIDFD)` is the newest of them."""
-
-
-def _try_pidfd_send_signal() -> None:
-    handle = pidfd_open(os.getpid())
-    try:
-        pidfd_send_signal(handle, 0)
-    finally:
-        os.close(handle)
-
-
-def _try_pidfd_wait() -> None:
-    handle = pidfd_open(os.getpid())
-    try:
-        os.waitid(P_PIDFD, handle, os.WEXITED | os.WNOHANG)
-    except ChildProcessError:
-        pass  # expected, because a process is not its own child; the kernel supports the call
-    finally:
-        os.close(handle)
-
-
 NEEDED: Mapping[str, Callable[[], object]] = MappingProxyType(
     {
-        "pidfd_open": lambda: os.close(pidfd_open(os.getpid())),
-        "pidfd_send_signal": _try_pidfd_send_signal,
-        "waitid(P_PIDFD)": _try_pidfd_wait,
         "memfd_create": lambda: os.close(memfd_create("perdure-try", MFD_CLOEXEC | MFD_ALLOW_SEALING)),
         "socketpair(SOCK_SEQPACKET)": lambda: [end.close() for end in socket.socketpair(type=socket.SOCK_SEQPACKET)],
         "eventfd": lambda: os.close(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)),
@@ -98,5 +70,5 @@ def missing() -> str:
     if not lacking:
         return ""
     names = ", ".join(f"{name} ({why})" for name, why in lacking.items())
-    fix = f"Linux {LEAST_KERNEL} or newer, and a container whose seccomp profile allows these calls"
+    fix = "a kernel that has these calls, and a container whose seccomp profile allows them"
     return f"cannot supervise ranks here: Linux {os.uname().release} lacks {names}; perdure requires {fix}"

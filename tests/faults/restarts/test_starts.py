@@ -153,10 +153,21 @@ def test_the_death_of_a_ranks_child_is_not_a_fault(launch: Callable[..., Job]) -
 WITHOUT = KITS / "injected" / "without_call.py"
 
 
+@pytest.mark.parametrize("name", ["pidfd_open", in_release("pidfd_send_signal"), in_release("waitid(P_PIDFD)")])
+def test_a_job_recovers_on_a_kernel_without_pidfds(launch, name):
+    """RHEL 8 lacks `pidfd_open`."""
+    job = launch(nproc=2, prefix=[sys.executable, str(WITHOUT), name, str(errno.ENOSYS)])
+    before = job.wait_round(0)
+    job.kill(before[1])
+    assert job.survivors(before, job.wait_round(1), dead=[1]) == 1
+    assert job.finish() == 0
+    job.assert_rounds(2)
+
+
 CALLS = [name for name in requirements.NEEDED if not name.startswith("/proc")]
 
 
-@pytest.mark.parametrize("name", [*CALLS[:2], *map(in_release, CALLS[2:])])
+@pytest.mark.parametrize("name", [CALLS[0], *map(in_release, CALLS[1:])])
 def test_a_missing_system_call_is_reported_in_one_line_before_anything_runs(tmp_path: Path, name: str) -> None:
     """A seccomp filter blocks the call, as an old kernel or a strict container would."""
     ran = tmp_path / "ran"
@@ -166,7 +177,7 @@ def test_a_missing_system_call_is_reported_in_one_line_before_anything_runs(tmp_
     done = subprocess.run(blocked, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == ExitCode.USAGE, done.stderr
     assert f"{name} ({errno.errorcode[number]})" in done.stderr
-    assert f"Linux {requirements.LEAST_KERNEL} or newer" in done.stderr
+    assert "seccomp profile" in done.stderr
     assert len(done.stderr.splitlines()) == 1
     assert not ran.exists()
     assert not (tmp_path / "run").exists()

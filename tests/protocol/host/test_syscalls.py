@@ -3,6 +3,7 @@
 import fcntl
 import os
 import signal
+import subprocess
 
 import pytest
 
@@ -16,22 +17,28 @@ def remove_functions(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delattr(module, name, raising=False)
 
 
-@pytest.fixture(params=["python", "ctypes"])
+@pytest.fixture(params=["python", "ctypes", "emulated"])
 def either_way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     if request.param == "ctypes":
         remove_functions(monkeypatch)
+    if request.param == "emulated":
+        monkeypatch.setattr(syscalls, "has_pidfds", lambda: False)
 
 
 @pytest.mark.usefixtures("either_way")
 def test_a_process_is_signalled_and_reaped_through_its_pidfd() -> None:
     pidfd = syscalls.pidfd_open(start(["sleep", "60"]))
     try:
+        assert not has_ended(pidfd)
+        assert exit_code(pidfd) is None
         syscalls.pidfd_send_signal(pidfd, signal.SIGKILL)
         assert has_ended(pidfd, 30)
         assert exit_code(pidfd) == -signal.SIGKILL
         assert not os.get_inheritable(pidfd)
         with pytest.raises(ProcessLookupError):
             syscalls.pidfd_send_signal(pidfd, 0)
+        with pytest.raises(ChildProcessError):
+            exit_code(pidfd)
     finally:
         os.close(pidfd)
     with pytest.raises(ProcessLookupError):
@@ -58,5 +65,17 @@ def test_the_constants_equal_those_of_python() -> None:
 def test_an_unknown_architecture_is_blamed_on_python_not_the_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
     remove_functions(monkeypatch)
     monkeypatch.setattr(syscalls, "_NUMBERS", {})
-    monkeypatch.setattr(requirements, "NEEDED", {"pidfd_open": requirements.NEEDED["pidfd_open"]})
-    assert "was built without pidfd_open; use a Python that" in requirements.missing()
+    monkeypatch.setattr(requirements, "NEEDED", {"memfd_create": requirements.NEEDED["memfd_create"]})
+    assert "was built without memfd_create; use a Python that" in requirements.missing()
+
+
+@pytest.mark.usefixtures("either_way")
+def test_a_pidfd_shows_the_exit_of_a_process_that_is_no_child() -> None:
+    with subprocess.Popen(["sh", "-c", "sleep 60 & echo $!; wait"], stdout=subprocess.PIPE) as parent:
+        pidfd = syscalls.pidfd_open(int(parent.stdout.readline()))
+        try:
+            assert not has_ended(pidfd, 0.1)
+            syscalls.pidfd_send_signal(pidfd, signal.SIGKILL)
+            assert has_ended(pidfd, 30)
+        finally:
+            os.close(pidfd)

@@ -179,11 +179,11 @@ def is_living(key: ProcessKey) -> bool:
     return entry is not None and entry.start == key[1] and not entry.dead
 
 
-def open_process(key: ProcessKey) -> int | None:
+def open_process(key: ProcessKey, *, is_polled: bool = True) -> int | None:
     """Return a pidfd for the process `key` (pid, start time), or None if it is gone or its pid was reused."""
     pid, start = key
     try:
-        handle = pidfd_open(pid)
+        handle = pidfd_open(pid, is_polled=is_polled)
     except OSError:
         return None
     # A pidfd always refers to the same process, so one check of the start time after opening is enough.
@@ -196,7 +196,7 @@ def open_process(key: ProcessKey) -> int | None:
 
 def send(key: ProcessKey, number: int) -> bool:
     """Signal the process `key` (pid, start time). Return False if it is gone or may not be signalled."""
-    handle = open_process(key)
+    handle = open_process(key, is_polled=False)
     if handle is None:
         return False
     try:
