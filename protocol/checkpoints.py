@@ -289,7 +289,8 @@ class UnusableDirectory(msgspec.Struct, frozen=True, array_like=True):
     in_use: another job owns the directory.
     fenced: the controller whose orders are refused, because a newer controller of this job has taken over.
     is_outage: the error may pass. Before the first round, the daemon repeats its test of the tier that stores the work.
-    is_unreadable: the checkpoint that the job would resume from cannot be read, and waiting does not help.
+    is_unreadable: the checkpoint that the job would resume from cannot be read.
+    has_older: the daemon retries that checkpoint for `forming_timeout`, and then reports the older ones.
     """
 
     tier: Tier
@@ -298,6 +299,7 @@ class UnusableDirectory(msgspec.Struct, frozen=True, array_like=True):
     fenced: ControllerTerm | None = None
     is_outage: bool = False
     is_unreadable: bool = False
+    has_older: bool = False
 
     @property
     def is_unwritable(self) -> bool:

@@ -8,6 +8,9 @@ Rules:
 4. A checkpoint that turns out to be unusable gives its place to the next one.
 5. A checkpoint that cannot be read is left out if a newer one is usable. Otherwise the scan fails, because the job
    would discard its steps. A job that has begun already knows its checkpoints, and waits only for `ckpt_step`.
+6. If an older checkpoint is usable, the storage works, and the error may never pass. The caller then waits for some
+   time, after which the scan leaves the unreadable checkpoint out. That does not apply to `ckpt_step`, or to a denied
+   access, which the user can correct.
 """
 
 from collections import defaultdict
@@ -29,8 +32,12 @@ class UnreadableCheckpoint(OSError):
     """A checkpoint that the job needs cannot be read, and waiting does not help."""
 
 
+class OnlyOlderReadable(OSError):
+    """The newest checkpoint cannot be read, but the job could resume from an older one."""
+
+
 def scan_candidates(
-    store: CheckpointStore, begin: Begin, training: TrainingRecord | None, *, has_begun: bool
+    store: CheckpointStore, begin: Begin, training: TrainingRecord | None, *, has_begun: bool, has_waited: bool
 ) -> list[FoundSave]:
     """Clean up the store, and return all but its old committed checkpoints. Raises OSError."""
     founds = store.outline()
@@ -50,7 +57,10 @@ def scan_candidates(
         inspected |= steps
         founds = [found for found in founds if found.step not in steps]
         founds += [_identified(found, outlined) for found in store.scan(steps, reads_shards=reads_shards)]
-    _check_unreadable(founds, begin, training, has_begun=has_begun)
+    for found in _skippable(founds, begin, training, has_begun=has_begun):
+        if not has_waited:
+            raise OnlyOlderReadable(_describe_unreadable(found))
+        store.skip_unreadable(found.step)
     return newest_first(found for found in founds if found.step in inspected)
 
 
@@ -92,19 +102,35 @@ def _is_abandoned(found: FoundSave, training: TrainingRecord | None) -> bool:
     return training.abandons(found.step, found.save.attempt_id, found.function)
 
 
-def _check_unreadable(
+def _skippable(
     founds: list[FoundSave], begin: Begin, training: TrainingRecord | None, *, has_begun: bool
-) -> None:
-    """Raise OSError if the job may need a checkpoint that cannot be read."""
+) -> list[FoundSave]:
+    """Return the unreadable checkpoints that the job may need. Raise OSError if no older one can replace them."""
+    skippable: list[FoundSave] = []
     usable = [found for found in founds if found.usable and not _is_abandoned(found, training)]
     for found in newest_first(found for found in founds if found.is_unreadable):
         is_awaited = found.may_pass and found.step == begin.ckpt_step
         if not is_awaited and (has_begun or _is_abandoned(found, training) or _is_superseded(found, usable)):
             continue
-        problem = f"step {found.step} cannot be read ({found.why}); to do without it, move {found.path} away"
-        if found.may_pass:
-            raise OSError(problem)
-        raise UnreadableCheckpoint(problem)
+        if _can_do_without(found, usable, begin):
+            skippable.append(found)
+        elif found.may_pass:
+            raise OSError(_describe_unreadable(found))
+        else:
+            raise UnreadableCheckpoint(_describe_unreadable(found))
+    return skippable
+
+
+def _can_do_without(found: FoundSave, usable: list[FoundSave], begin: Begin) -> bool:
+    if found.is_denied or found.step == begin.ckpt_step:
+        return False
+    if begin.trainer_save_dir is not None:
+        return False  # the framework searches the directory itself, and would meet the same error
+    return any(other.step < found.step for other in usable)
+
+
+def _describe_unreadable(found: FoundSave) -> str:
+    return f"step {found.step} cannot be read ({found.why}); to do without it, move {found.path} away"
 
 
 def _is_superseded(found: FoundSave, usable: list[FoundSave]) -> bool:

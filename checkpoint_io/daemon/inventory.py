@@ -65,21 +65,30 @@ def local_inventory(begin: Begin) -> Inventory:
     return Inventory(tuple(reports), training=scan_node(begin, directory))
 
 
-def durable_inventory(begin: Begin, *, has_begun: bool = False) -> Inventory:
+def durable_inventory(begin: Begin, *, has_begun: bool = False, has_waited: bool = False) -> Inventory:
     """Remove half-deleted directories from the durable tier, and scan it. Raises OSError.
 
     Uncommitted checkpoints are reported too, because only the controller knows whether they are still being written.
+
+    has_waited: the wait for an unreadable newest checkpoint is over.
     """
     training = replace(scan_home(begin), included_step=begin.ckpt_step)
     if begin.save is None:
         return Inventory(training=training)
-    founds = scan_candidates(checkpoint_store(location_of(begin.save)), begin, training.stored, has_begun=has_begun)
+    store = checkpoint_store(location_of(begin.save))
+    founds = scan_candidates(store, begin, training.stored, has_begun=has_begun, has_waited=has_waited)
     uncommitted = _report_uncommitted(founds)
     remark = None
     if begin.trainer_save_dir != begin.save:  # otherwise they are the trainer's own checkpoints
         remark = _ignored_warning(begin.save, founds)
     unreadable = [found for found in founds if found.is_unreadable]
-    if unreadable and not remark:
+    if unreadable and has_waited:
+        newest = unreadable[0]
+        remark = (
+            f"checkpoint daemon: step {newest.step} still cannot be read ({newest.why}); "
+            f"continuing with the older checkpoints, and keeping {newest.path}"
+        )
+    elif unreadable and not remark:
         remark = f"checkpoint daemon: ignoring checkpoints that cannot be read, such as: {unreadable[0].why}"
     return Inventory((*reports_of(founds), *uncommitted), remark, training)
 

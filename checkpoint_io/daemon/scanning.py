@@ -19,7 +19,7 @@ from ...protocol.training import TrainingScan
 from ..directory.training_file import check_home, check_local
 from ..directory.unconfirmed import UnconfirmedMarker
 from ..storage.location import location_of, storage
-from .candidates import UnreadableCheckpoint
+from .candidates import OnlyOlderReadable, UnreadableCheckpoint
 from .inventory import Inventory, durable_inventory, local_inventory
 from .ownership import RELEASE_S, Ownership
 from .training import TrainingKeeper, combined
@@ -70,6 +70,8 @@ class _TierScan:
         self.take_inventory = take_inventory
         self.inventory = Inventory()
         self.done = trio.Event()
+        self.skips_at: float | None = None
+        """When the wait for an unreadable newest checkpoint ends."""
 
 
 class Scanner:
@@ -199,8 +201,19 @@ class Scanner:
                 if isinstance(error, UnreadableCheckpoint) and not is_reported:
                     is_reported = True
                     self._send(DirectoryProblems((UnusableDirectory(Tier.DURABLE, str(error), is_unreadable=True),)))
-                self._log("error", f"checkpoint daemon: cannot scan {scan.directory}: {error}; retrying")
+                if isinstance(error, OnlyOlderReadable):
+                    self._limit_wait(scan, begin, str(error))
+                else:
+                    self._log("error", f"checkpoint daemon: cannot scan {scan.directory}: {error}; retrying")
                 await trio.sleep(SCAN_RETRY_S)
+
+    def _limit_wait(self, scan: _TierScan, begin: Begin, why: str) -> None:
+        """Begin the wait for an unreadable newest checkpoint, or let the next scan skip it if the wait is over."""
+        if scan.skips_at is None:
+            scan.skips_at = trio.current_time() + begin.unreadable_wait_s
+            self._send(DirectoryProblems((UnusableDirectory(Tier.DURABLE, why, is_unreadable=True, has_older=True),)))
+        if trio.current_time() >= scan.skips_at:
+            scan.take_inventory = partial(durable_inventory, has_waited=True)
 
     async def _log_if_slow(self, scan: _TierScan) -> None:
         await trio.sleep(SCAN_S)

@@ -5,6 +5,8 @@
         iter_0000200.saving-<attempt>-<round>/          being written by all ranks of that round
         iter_0000100.bad-<attempt>-<round>/             replaced, because it was bad or from an earlier job
         iter_0000100.kept-<attempt>-<round>/            committed, and set aside for that of another resilient function
+        iter_0000100.unreadable-<attempt>-<round>/      could not be read, and was replaced by that round; never deleted
+        .skipped-iter_0000100                         a job has started without that checkpoint, which it could not read
         latest_checkpointed_iteration.txt
         MOVED                                         see `directory/training_file.py`
         .perdure-*                                    see `side_files.py`
@@ -60,6 +62,15 @@ def bad_name(save: SaveId) -> str:
 
 def kept_name(save: SaveId) -> str:
     return _name(save, "kept-")
+
+
+def unreadable_name(successor: SaveId) -> str:
+    """Return the name that an unreadable checkpoint, whose own ID may be unknown, gets when `successor` replaces it."""
+    return _name(successor, "unreadable-")
+
+
+def skipped_name(step: int) -> str:
+    return f".skipped-{committed_name(step)}"
 
 
 def save_key(save: SaveId) -> str:

@@ -8,6 +8,7 @@ All input is length-checked and then decoded into typed structs.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from math import inf
 from typing import Any, cast
 
 import msgspec
@@ -78,6 +79,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
         `resume_candidates`, which include `ckpt_step`.
     trainer_save_dir: That setting, unless the job has a different `save`.
     port: The port of the agent's previous daemon, or 0. Ranks that are restoring know no other.
+    unreadable_wait_s: How long a scan waits for an unreadable newest checkpoint if an older one is usable.
     """
 
     node: str
@@ -95,6 +97,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     trainer_save_dir: str | None = None
     is_total: bool = False
     port: int = 0
+    unreadable_wait_s: float = inf
 
     @property
     def home(self) -> str | None:

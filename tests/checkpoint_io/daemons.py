@@ -46,6 +46,7 @@ class DaemonProcess:
         limit_s: float = 20.0,
         durable: bool = True,
         job: JobIdentity | None = None,
+        **options,
     ) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         self.sock = ours
@@ -60,7 +61,7 @@ class DaemonProcess:
         self._address = ""
         self._waiting: list[FromDaemon] = []
         folders = (None if save is None else str(save), None if local is None else str(local))
-        self.send(Begin(node, "127.0.0.1", *folders, limit_s, keys, durable, job, this_process()))
+        self.send(Begin(node, "127.0.0.1", *folders, limit_s, keys, durable, job, this_process(), **options))
 
     def __enter__(self) -> "DaemonProcess":
         return self

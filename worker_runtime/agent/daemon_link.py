@@ -362,4 +362,5 @@ def daemon_begin_message(
         is_total=settings.save_is_total,
         listen=listen_address(host, settings.network_interface),
         trainer_save_dir=trainer_save_dir,
+        unreadable_wait_s=settings.forming_timeout,
     )

@@ -31,6 +31,9 @@ OVERWRITTEN = "not written by perdure: another writer has saved it over a checkp
 NO_CHECKPOINT = "it has neither a manifest nor DCP's .metadata"
 REPLACED_AS_BAD = "found bad, and replaced"
 
+_DENIED = (errno.EACCES, errno.EPERM, errno.ENOMEDIUM, errno.EKEYREJECTED)
+"""The errors of a missing permission, an archived object and rejected credentials."""
+
 
 class FoundKind(str, Enum):
     COMMITTED = "committed"
@@ -62,6 +65,7 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
     is_uploaded: another tool has copied it into an object store as a plain directory.
     unsure: it counts as incomplete only because something could not be read.
     may_pass: that error is in `TRANSIENT`.
+    is_denied: that error is one that the user can correct, such as a missing permission.
     why: why it is incomplete or marked as bad.
     age: wall-clock seconds since its last change, for display.
     """
@@ -84,6 +88,7 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
     is_uploaded: bool = False
     unsure: bool = False
     may_pass: bool = False
+    is_denied: bool = False
     why: str = ""
     age: float = 0.0
 
@@ -103,7 +108,13 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
 
     def after_error(self, error: Exception, subject: str = "") -> "FoundSave":
         """Return this entry with the error that has ended its inspection. `subject` precedes the error's text."""
-        return replace(self, why=f"{subject}{error}", unsure=is_unsure(error), may_pass=may_pass(error))
+        return replace(
+            self,
+            why=f"{subject}{error}",
+            unsure=is_unsure(error),
+            may_pass=may_pass(error),
+            is_denied=isinstance(error, OSError) and error.errno in _DENIED,
+        )
 
     def outlasts(self, new: Manifest) -> bool:
         """Whether the checkpoint is set aside, and so stays usable, when `new` takes its name."""

@@ -131,6 +131,10 @@ class CheckpointStore(Protocol):
         """Give a checkpoint its name, and return the manifest of the one that has the name. Raises CommitFailed."""
         ...
 
+    def skip_unreadable(self, step: int) -> None:
+        """Record that the job starts without an unreadable checkpoint, so that it can save that step again."""
+        ...
+
     def add_copy(self, source: CopySource, progress: Progress) -> Location:
         """Copy a checkpoint here atomically, and return its name. Nothing is replaced. Raises CopyError."""
         ...

@@ -18,9 +18,13 @@ from ....protocol.log_events.checkpoints import UnwritableEvent
 from ....protocol.settings import LOCAL, SAVE
 from ..state.events import DirectoriesUnwritable
 from ..state.job_state import JobState
+from ..state.phase import Timer
 from ..state.roster import AgentRecord
 
 SETTING_OF_TIER = {Tier.DURABLE: SAVE, Tier.LOCAL: LOCAL}
+
+LAST_SCAN_S = 120.0
+"""The time for the scan that follows a daemon's wait for an unreadable checkpoint."""
 
 
 def unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
@@ -32,6 +36,9 @@ def unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
             _in_use(job, agent, directory)
             continue
         text = f"{SETTING_OF_TIER[directory.tier]} on node {agent.node}: {directory.why}"
+        if directory.has_older:
+            _await_older_checkpoints(job, agent, text)
+            continue
         if directory.tier is Tier.LOCAL and directory.is_unwritable:
             agent.directory_error = text
         # Without `save`, the local tier is the one that stores the job's work.
@@ -45,6 +52,16 @@ def unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
         elif directory.is_unwritable or directory.is_outage:
             text += "; while this node runs ranks, no checkpoint can complete there"
         job.log(UnwritableEvent(text, level="warning", host=agent.host))
+
+
+def _await_older_checkpoints(job: JobState, agent: AgentRecord, problem: str) -> None:
+    """Let the start outlast a daemon's wait for an unreadable checkpoint, which has begun later than the job's."""
+    if job.roster.durable_scanned or Timer.FORMING not in job.timers:
+        return
+    wait_s = job.settings.forming_timeout
+    job.arm(Timer.FORMING, wait_s + LAST_SCAN_S)
+    text = f"{problem}; retrying for {wait_s:g} s (forming_timeout) before resuming from an older checkpoint"
+    job.log(UnwritableEvent(text, level="warning", host=agent.host))
 
 
 def _in_use(job: JobState, agent: AgentRecord, directory: UnusableDirectory) -> None:

@@ -19,6 +19,7 @@ from perdure.checkpoint_io.format.names import MANIFEST, committed_name
 from perdure.checkpoint_io.format.sidecar import checkpoint_digest, decode_sidecar, digest_of, encode_sidecar
 from perdure.checkpoint_io.storage.commits import found
 from perdure.checkpoint_io.storage.commits.marker.layout import DELETED, data_directory
+from perdure.checkpoint_io.storage.commits.stores import checkpoint_store
 from perdure.checkpoint_io.storage.location import location_of
 from perdure.protocol import checkpoints
 from perdure.protocol.checkpoints import CommitOrder, SaveEvent, SaveId
@@ -211,3 +212,43 @@ def test_a_local_scan_is_repeated_after_an_error_that_may_pass(tmp_path, monkeyp
     monkeypatch.setattr(inventory, "time", type("Clock", (), {"sleep": lambda seconds: faults.clear()}))
     (report,) = local_inventory(Begin("n0", "", None, str(tmp_path), 20.0, None, False)).reports
     assert report.event is SaveEvent.WRITTEN
+
+
+@pytest.mark.parametrize(
+    ("steps", "number", "changes"),
+    [
+        ([3], errno.EIO, {}),
+        ([2, 3], errno.EIO, {"ckpt_step": 3}),
+        ([2, 3], errno.EACCES, {}),
+        ([2, 3], errno.ENOMEDIUM, {}),
+    ],
+    ids=["the only one", "chosen", "denied", "archived"],
+)
+def test_some_unreadable_checkpoints_are_never_skipped(tmp_path, add, monkeypatch, steps, number, changes):
+    add(tmp_path, steps)
+    fail_reads(monkeypatch, committed_name(3), number)
+    with pytest.raises(OSError, match="step 3 cannot be read"):
+        durable_inventory(Begin("n0", "", str(tmp_path), None, 20.0, None, True, **changes), has_waited=True)
+
+
+@pytest.mark.parametrize("target", ["/proc/self/mem", MANIFEST], ids=["EIO", "ELOOP"])
+def test_a_skipped_checkpoint_outlives_a_new_save_of_its_step_and_retention(tmp_path, add, target):
+    add(tmp_path, [1, 2, 3])
+    manifest = tmp_path / committed_name(3) / MANIFEST
+    manifest.unlink()
+    manifest.symlink_to(target)
+    names = sorted(os.listdir(manifest.parent))
+    with pytest.raises(candidates.OnlyOlderReadable):
+        scanned(tmp_path)
+
+    result = durable_inventory(Begin("n0", "", str(tmp_path), None, 20.0, None, True), has_waited=True)
+    assert {report.save.step for report in result.reports} == {1, 2}
+    assert "step 3 still cannot be read" in result.remark
+
+    add(tmp_path, [3], attempt_id=8)
+    assert usable(tmp_path) == [1, 2, 3]
+    for attempt_id in (7, 8):
+        checkpoint_store(tmp_path).delete(SaveId(3, attempt_id, 0), lambda: None)
+    assert usable(tmp_path) == [1, 2]
+    (kept,) = tmp_path.glob(f"*{committed_name(3)}*")
+    assert sorted(os.listdir(kept)) == names

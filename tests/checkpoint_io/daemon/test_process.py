@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from perdure.checkpoint_io.daemon.scanning import inventory_messages
+from perdure.checkpoint_io.directory.commit import commit
 from perdure.checkpoint_io.directory.local_scan import scan_local
 from perdure.checkpoint_io.directory.verify import verify_save
 from perdure.checkpoint_io.fetch.process import TEMPORARY
@@ -40,7 +41,7 @@ from perdure.protocol.checkpoints import (
 )
 from perdure.protocol.host.directory_trial import TRIAL
 from perdure.protocol.host.files import TRASH
-from perdure.protocol.messages.agent_daemon import REPORTS_AT_ONCE, FoundSaves, in_parts
+from perdure.protocol.messages.agent_daemon import REPORTS_AT_ONCE, DirectoryProblems, FoundSaves, in_parts
 from perdure.protocol.messages.log_line import LogLine
 from perdure.protocol.run_files.keys import new_keys
 
@@ -142,6 +143,17 @@ def unreadable(folder: Path) -> Path:
     manifest.unlink(missing_ok=True)
     manifest.mkdir(parents=True)
     return folder
+
+
+def test_older_checkpoints_are_reported_after_the_wait_for_an_unreadable_one(tmp_path: Path) -> None:
+    for save in (OLD, SAVE):
+        commit(tmp_path, written_save(tmp_path, save), created=0.0)
+    unreadable(tmp_path / committed_name(SAVE.step))
+    with DaemonProcess("n0", KEYS, save=tmp_path, unreadable_wait_s=0.0) as daemon:
+        daemon.order(DaemonOrders())
+        (problem,) = daemon.wait_for_message(DirectoryProblems).bad
+        assert problem.has_older
+        assert [report.save.step for report in daemon.wait_for_message(FoundSaves).reports] == [OLD.step]
 
 
 def test_a_transient_error_is_retried_without_blocking_other_checkpoints(tmp_path: Path) -> None:

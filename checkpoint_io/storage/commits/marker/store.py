@@ -33,6 +33,9 @@ class MarkerStore:
     def commit(self, request: CommitRequest) -> Manifest:
         return commit.commit(self._name(request.order.save.step), request)
 
+    def skip_unreadable(self, step: int) -> None:
+        """Nothing is recorded: an unreadable commit record cannot be moved, so the checkpoint keeps its name."""
+
     def add_copy(self, source: CopySource, progress: Progress) -> ObjectPath:
         return copy.add_copy(self, self.root, source, progress)
 

@@ -4,6 +4,7 @@ The commit is idempotent, and may run in several processes at once: files appear
 manifest's timestamp follow from the sidecars, and a process that finds the final name is done.
 
 A checkpoint that loses the name is first renamed to `iter_N.kept-*` if it is set aside, and else to `iter_N.bad-*`.
+One that cannot be read keeps the name, because the error may pass, unless a job has already waited for it in vain.
 """
 
 import errno
@@ -15,7 +16,7 @@ from .....protocol.checkpoints import SaveId
 from .....protocol.host.files import NEW, delete_tree, remove_file, sync_directory, write_atomic
 from ....format.commit_files import write_commit_files
 from ....format.marks import mark_bad
-from ....format.names import bad_name, bad_save, committed_name, kept_name, saving_name
+from ....format.names import bad_name, bad_save, committed_name, kept_name, saving_name, skipped_name, unreadable_name
 from ....format.save_index import BadSave
 from ....format.shards import read_manifest, save_id_in
 from ....format.sidecar import BadFormat, Manifest
@@ -54,6 +55,7 @@ def _try_commit(ours: Path, final: Path, request: CommitRequest) -> Manifest | N
     """Try once to rename `ours` to `final`, and return the manifest. Return None if a concurrent commit interfered."""
     order = request.order
     is_written = ours.exists()  # checked before `final`, so that a concurrent rename cannot hide both
+    _move_skipped_away(ours, final, request)
     there = _inspect_replaceable(final, order.save)
     if there is not None and there.usable and there.save != order.over:
         if request.discards or there.save == order.save:
@@ -74,6 +76,20 @@ def _try_commit(ours: Path, final: Path, request: CommitRequest) -> Manifest | N
     if there is not None and (order.quarantined or not there.usable):
         _limit_quarantined(final.with_name(bad_name(there.save or order.save)), request.guard)
     return manifest
+
+
+def _move_skipped_away(ours: Path, final: Path, request: CommitRequest) -> None:
+    """Rename `final` if a job has started without it, and it still cannot be read."""
+    save = request.order.save
+    mark = final.with_name(skipped_name(save.step))
+    if not mark.exists():
+        return
+    there = inspect(final)
+    request.guard()
+    # While `ours` exists, `there` is not the result of a concurrent commit. After one, the new name is taken.
+    if there is not None and there.is_unreadable and ours.exists():
+        _rename(final, final.with_name(unreadable_name(save)))
+    remove_file(mark)
 
 
 def _inspect_replaceable(final: Path, save: SaveId) -> FoundSave | None:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .....protocol.checkpoints import SaveId
-from ....format.names import committed_name, kept_name, saving_name, saving_save
+from ....format.names import committed_name, kept_name, saving_name, saving_save, skipped_name
 from ....format.sidecar import Manifest
 from ...interface import Guard
 from ..copy_source import CopySource, Progress
@@ -35,6 +35,9 @@ class RenameStore:
 
     def commit(self, request: CommitRequest) -> Manifest:
         return commit.commit(self.root, request)
+
+    def skip_unreadable(self, step: int) -> None:
+        (self.root / skipped_name(step)).touch()
 
     def add_copy(self, source: CopySource, progress: Progress) -> Path:
         return copy.add_copy(self.root, source, progress)

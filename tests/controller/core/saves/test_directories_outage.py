@@ -1,7 +1,7 @@
 """An error of the storage that may pass delays the start, or requeues the job."""
 
 from perdure.controller.core.state.events import DirectoriesUnwritable
-from perdure.controller.core.state.phase import JobPhase
+from perdure.controller.core.state.phase import JobPhase, Timer
 from perdure.protocol.checkpoints import UnusableDirectory
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.names import AgentName
@@ -45,3 +45,15 @@ def test_an_outage_of_all_local_disks_does_not_end_a_job_with_a_durable_tier():
 
 def test_an_archived_newest_checkpoint_is_refused_at_once():
     assert started_with(UnusableDirectory(DURABLE, "archived", is_unreadable=True)).ending[0] == ExitCode.USAGE
+
+
+def test_the_start_outlasts_the_wait_for_an_unreadable_checkpoint():
+    core = SavingHarness()
+    core.attach()
+    problem = UnusableDirectory(DURABLE, "step 3 cannot be read", is_unreadable=True, has_older=True)
+    core.do(DirectoriesUnwritable(AgentName("n0"), (problem,)))
+    core.gate(*core.states)
+    assert core.state.timers[Timer.FORMING] > core.now + core.state.settings.forming_timeout
+    core.take_stock("n0")
+    core.take_stock("n1")
+    assert core.state.round.assignments
