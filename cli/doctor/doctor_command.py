@@ -17,7 +17,7 @@ from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.files import remove_file
 from ...protocol.host.text import counted
-from ...protocol.settings import LOCAL, SAVE, Settings
+from ...protocol.settings import LOCAL, SAVE
 from .. import configuration
 from ..launch import torchrun_options
 from ..launch.launcher import find_place, find_run_dir, in_slurm_step
@@ -58,15 +58,13 @@ def main(args: argparse.Namespace) -> int:
 
 
 def check_node(args: argparse.Namespace) -> Iterator[Diagnosis]:
-    settings = Settings()
     try:
         chosen = configuration.load(args, os.environ, Path.cwd())
-        settings = chosen.settings
         yield from (Diagnosis(line, is_error=False) for line in chosen.warnings)
         configuration.try_directories(chosen, (SAVE, LOCAL, "ft_state_dir"), allows_outage=False)
     except ConfigurationError as error:
         yield from diagnoses_of(error.violations)
-    yield from check(os.environ, settings, args.nproc)
+    yield from check(os.environ, args.nproc)
 
 
 def collect_reports(directory: Path, report: NodeReport, count: int) -> list[NodeReport]:

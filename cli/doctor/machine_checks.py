@@ -18,7 +18,6 @@ from perdure import __version__
 
 from ...protocol.host.directory_trial import within
 from ...protocol.host.text import size
-from ...protocol.settings import Settings
 from ...protocol.transport.wire import host_address
 from ...worker_runtime.agent import requirements
 from ...worker_runtime.shared.environment_rules import check_environment, observe, too_few_gpus
@@ -59,10 +58,10 @@ def facts(environ: Mapping[str, str]) -> dict[str, str]:
     return found
 
 
-def check(environ: Mapping[str, str], settings: Settings, nproc: int) -> Iterator[Diagnosis]:
+def check(environ: Mapping[str, str], nproc: int) -> Iterator[Diagnosis]:
     yield from (Diagnosis(text) for text in (requirements.missing(), requirements.too_few_files(nproc)) if text)
     stack = observe(environ)
-    yield from diagnoses_of(check_environment(environ, stack, settings))
+    yield from diagnoses_of(check_environment(environ, stack))
     warnings = [*torch_problems(environ), too_few_gpus(nproc, visible_gpus(environ, os.listdir("/dev")))]
     yield from (Diagnosis(text, is_error=False) for text in warnings if text)
     yield from check_memory(os.statvfs("/dev/shm"), resource.getrlimit(resource.RLIMIT_MEMLOCK)[0])

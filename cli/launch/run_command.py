@@ -79,8 +79,6 @@ def main(args: argparse.Namespace) -> int:
         torchrun_options.check_node_rank(args, alone=place.alone)
         stack = observe(os.environ)
         run_dir = find_run_dir(os.environ, args.run_dir, place.job)
-        # A controller on another host has its own settings; the agent checks these rules once it receives them.
-        effective = settings if place.alone else None
         gpus = torchrun_options.visible_gpus(os.environ, os.listdir("/dev"))
         launch = nested_launchers.Launch(args.own_words, args.nproc, place.agents, gpus, args.framework)
         nested_launchers.check(command, launch, os.environ)
@@ -92,7 +90,7 @@ def main(args: argparse.Namespace) -> int:
         local_addr = "" if place.alone else torchrun_options.local_address(args)
         if place.alone and args.local_addr:
             notes.append(ignoring("--local-addr", "the ranks of a single-node job connect over loopback"))
-        wrong = check_environment(os.environ, stack, effective, is_unmodified=is_unmodified)
+        wrong = check_environment(os.environ, stack, is_unmodified=is_unmodified)
         wrong += _argument_violations(args.nproc, place, command) + _run_dir_violations(run_dir)
         wrong += _mount_violations(args.require_dir)
         if place.alone and args.nproc > 0:

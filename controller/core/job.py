@@ -15,7 +15,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from ...protocol.control.chaos import StepFaultReport
-from ...protocol.control.rank_orders import NcclTimeout
 from ...protocol.divergence import LossReport
 from ...protocol.messages.controller_agent import InjectionFailed, SectionTimes
 from ...protocol.reports.loaded_code import LoadedCode
@@ -51,7 +50,6 @@ from .policies import (
     learned_limits,
     node_health,
     node_replacement,
-    operator_settings,
     output_timeout,
     overwrite_guard,
     preview,
@@ -134,7 +132,6 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     StallPositions: stalls.on_positions,
     TrainingSpan: overwrite_guard.on_span,
     ResumeEvidence: overwrite_guard.on_evidence,
-    NcclTimeout: operator_settings.on_nccl_timeout,
     NodeHealth: node_health.on_report,
     Tick: links.tick,
 }

@@ -75,9 +75,3 @@ class RankOrders(msgspec.Struct, frozen=True, tag="rank_orders", omit_defaults=T
     values: dict[str, Value] = {}
     question: StepQuestion | None = None
     order: StepOrder | None = None
-
-
-class NcclTimeout(msgspec.Struct, frozen=True, tag="nccl_timeout"):
-    """torch kills a rank that hangs for this long in an NCCL group, so `hard_timeout` must stay below it."""
-
-    seconds: float

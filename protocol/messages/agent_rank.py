@@ -8,7 +8,7 @@ import msgspec
 
 from ..checkpoints import NO_FAULTS, FaultRate, Resume, SaveId, SaveReports
 from ..control.chaos import PlannedFault, StepFaultReport
-from ..control.rank_orders import NcclTimeout, RankOrders, StepAnswer
+from ..control.rank_orders import RankOrders, StepAnswer
 from ..control.script_requests import (
     CommandLimits,
     FrameworkCheckpoint,
@@ -376,7 +376,6 @@ FromRank = (
     | Parked
     | AwaitsSave
     | StepAnswer
-    | NcclTimeout
     | UsesGpu
     | CheckedStep
     | ModelHash

@@ -32,7 +32,7 @@ from ..config.knobs import Value
 from ..config.section_limits import LearnedLimits, SeenTime
 from ..control.chaos import ChaosPlan, PlannedFault, StepFaultReport
 from ..control.operator_request import OperatorRequest
-from ..control.rank_orders import NcclTimeout, RankOrders, StepAnswer
+from ..control.rank_orders import RankOrders, StepAnswer
 from ..control.script_requests import (
     CommandLimits,
     FrameworkCheckpoint,
@@ -582,7 +582,6 @@ Notice = (
     | RiskReport
     | StandbyCost
     | TrainingStage
-    | NcclTimeout
     | NodeHealth
     | Observation
 )

@@ -244,7 +244,7 @@ OPTIONAL_INTERNALS = (
     # Only some versions or builds have these, and the code that uses them has a fallback.
     *("_allgather_base", "_reduce_scatter_base", "_dump_fr_trace_json", "_dump_nccl_trace_json", "_functorch"),
     *("_get_allowed_globals", "_is_current_rank_part_of_mesh", "_pg_registry", "_sym_get_coordinate"),
-    *("_release_process_group_references", "_unregister_all_process_groups"),
+    *("_release_process_group_references", "_set_default_timeout", "_unregister_all_process_groups"),
     *("_MOE_LAYER_WISE_LOGGING_TRACKER", "_results_queue", "_fsdp_flattened", "_is_in_bad_fork"),
     # Without it, the checkpoints of `torch.save` in a restarted unmodified script are not guarded.
     "_open_zipfile_writer",

@@ -5,8 +5,6 @@ import textwrap
 
 import pytest
 
-from perdure.worker_runtime.shared.environment_rules import NCCL2_SINCE
-
 from ..warm import run_warm
 from .machines import KITS, NEWEST_PYTHON, CudaPopen, machine_for, torch_version, uses_newest
 
@@ -30,7 +28,7 @@ def gpus(request, tmp_path, monkeypatch):
 @pytest.fixture
 def older_torch(gpus):
     """Skip a test of what only torch 2.14 and older do, such as `ProcessGroupNCCL`."""
-    if torch_version(CudaPopen.python) >= NCCL2_SINCE:
+    if torch_version(CudaPopen.python) >= (2, 15):
         pytest.skip("examines what only torch 2.14 and older do")
 
 

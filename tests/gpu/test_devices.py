@@ -109,11 +109,11 @@ def test_backends_of_torch_are_aborted_unless_their_abort_is_empty_or_fatal(run_
         """
         from types import SimpleNamespace
         from perdure.worker_runtime.collectives.backends import BackendAborts, backends, can_abort
-        from perdure.worker_runtime.collectives.hooks import check_nccl_group
+        from perdure.worker_runtime.collectives.nccl_watchdog import NcclWatchdog
         assert can_abort(dist.ProcessGroupGloo(dist.HashStore(), 0, 1)), "a class of torch may override it in C++"
         assert not can_abort(SimpleNamespace(abort=print, name=lambda: "MPI"))
         assert can_abort(SimpleNamespace(abort=print))
-        assert check_nccl_group((dist.GroupMember.NON_GROUP_MEMBER, None), 90.0) == 0
+        assert NcclWatchdog().correct_timeout(dist.GroupMember.NON_GROUP_MEMBER) is None
 
         class Foreign:
             pass

@@ -3,7 +3,6 @@
 import pytest
 
 from perdure.protocol.host.versions import numbers
-from perdure.worker_runtime.shared.environment_rules import NCCL2_OFFERED
 
 from ..faults.harness import SCRIPT
 from ..suites import in_release
@@ -16,7 +15,7 @@ NCCL2 = {"TORCH_DIST_USE_NCCL2": "1"}
 
 @pytest.fixture(autouse=True)
 def _needs_nccl2(gpus):
-    if gpus.is_real and numbers(describe_real_machine()["torch"]) < NCCL2_OFFERED:
+    if gpus.is_real and numbers(describe_real_machine()["torch"]) < (2, 14):
         pytest.skip("this torch has no ProcessGroupNCCL2")
 
 

@@ -39,10 +39,11 @@ class RankEnvironment:
     def settle(self, settings: Settings) -> list[LogLine]:
         """Compute the ranks' common environment, `base`, before the first process starts. Return the lines to log."""
         options = self._options
-        defaults = TORCHRUN_DEFAULTS
-        if not options.is_unmodified:
-            defaults = nccl_defaults(options.environ, options.stack, settings)
-        self.base = {**defaults, **self._common, MEGATRON_UNTESTED: "true"}
+        if options.is_unmodified:
+            self.base = TORCHRUN_DEFAULTS | self._common
+        else:
+            self.base = self._common | nccl_defaults(options.environ, options.stack, settings)
+        self.base[MEGATRON_UNTESTED] = "true"
         if not settings.megatron_untested:
             del self.base[MEGATRON_UNTESTED]
         lines: list[LogLine] = []

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.control.chaos import StepFaultReport
-from ...protocol.control.rank_orders import NcclTimeout
 from ...protocol.control.script_requests import (
     CommandLimits,
     FrameworkCheckpoint,
@@ -128,7 +127,6 @@ class RankReceiver:
                 | StandbyCost()
                 | TrainingStage()
                 | ResumeEvidence()
-                | NcclTimeout()
             ):
                 self._deliver(process, message)
             case Unwinding():

@@ -25,7 +25,6 @@ from msgspec.structs import replace
 
 from ...protocol.arguments import arguments_of
 from ...protocol.checkpoints import SaveReport, SaveReports
-from ...protocol.config.rules import ConfigurationError
 from ...protocol.control.signal_task import receive_signals
 from ...protocol.exit_codes import ExitCode
 from ...protocol.frameworks import framework_of
@@ -49,7 +48,6 @@ from ...protocol.names import Slot
 from ...protocol.reports.model_hash import RequestParameterHashes
 from ...protocol.run_files.keys import keys_from_environment
 from ...protocol.settings import Settings
-from ..shared.environment_rules import check_environment
 from .chaos import inject
 from .context import AgentContext
 from .controller_host import ControllerHost
@@ -362,9 +360,6 @@ class Agent:
         problem = interface_problem(settings.network_interface, self._link.address)
         if problem:
             return f"agent {options.agent}: {problem}"
-        violations = check_environment(options.environ, options.stack, settings, is_unmodified=options.is_unmodified)
-        if violations:
-            return f"agent {options.agent}: {ConfigurationError(violations)}"
         return ""
 
     def _directed(self, incarnation: int, directive: Directive) -> None:

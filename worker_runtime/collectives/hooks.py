@@ -1,7 +1,7 @@
 """Monkey-patches torch while a resilient function runs: these functions, and those in `waits.py` and `graphs.py`.
 
-- `_new_process_group_helper`: records the sockets that an abort must shut down (see `gloo.py`). The group keeps the
-  trainer's timeout. Before NCCL connects, the ranks wait for each other where an abort can end the wait.
+- `_new_process_group_helper`: records the sockets that an abort must shut down (see `gloo.py`). It also applies
+  `nccl_watchdog.py`. Before NCCL connects, the ranks wait for each other where an abort can end the wait.
 - `ProcessGroup.split_group`: the same wait, for the groups that a `DeviceMesh` splits off without that helper.
 - `_register_process_group`: records each finished group, however it was created.
 - `_create_c10d_store`: torch's client tries to connect for 5 to 30 minutes in C++, where no signal handler runs. The
@@ -18,7 +18,6 @@ package's function, so no patch relies on the signature of what it wraps. This m
 
 import codecs
 import functools
-import math
 import os
 import re
 import socket
@@ -30,14 +29,12 @@ from datetime import timedelta
 from types import ModuleType
 from typing import Any, cast
 
-from ...protocol.config.rules import ConfigurationError
 from ...protocol.patching.patches import Call, Decorator, Makers, Patches
-from ...protocol.settings import Settings
-from ..shared.environment_rules import LEGACY_BACKENDS, NCCL2_BACKENDS, check_process_group
 from .compatibility import Compatibility
 from .devices import devices_with_context
 from .gloo import GlooConnections
 from .method_hooks import after_method, before_method
+from .nccl_watchdog import NcclWatchdog
 from .store import await_ranks
 from .teardown import note_group
 
@@ -101,8 +98,7 @@ class TorchHooks:
         """The connections of the current round, or None between rounds."""
         self._note_nccl = note_nccl
         self._note_stage = note_stage
-        self.hard_s = math.inf
-        """The job's `hard_timeout`, against which NCCL timeouts are checked."""
+        self.watchdog = NcclWatchdog()
         self._compatibility = compatibility
         self.store_port = 0
         """The port of the round's store."""
@@ -169,10 +165,13 @@ class TorchHooks:
             if connections is None:
                 return original(*args, **kwargs)
             self.before_new_group()
-            self._await_ranks(Call(original, list(args), kwargs))
+            call = Call(original, list(args), kwargs)
+            if _may_use_nccl(call):
+                self.watchdog.correct_variables()
+            self._await_ranks(call)
             with connections.opening():
                 made = original(*args, **kwargs)
-            if timeout_s := check_nccl_group(made, self.hard_s):
+            if timeout_s := self.watchdog.correct_timeout(_group_in(made)):
                 self._note_nccl(timeout_s)
                 self.nccl_backend = _cuda_backend_of(_group_in(made))
             return made
@@ -182,8 +181,7 @@ class TorchHooks:
     def _await_ranks(self, helper: Call) -> None:
         """Wait for the other ranks if `_new_process_group_helper` may connect NCCL, and needs all ranks for that."""
         distributed: Any = sys.modules["torch.distributed"]
-        backend = str(helper.get(3, "backend"))
-        may_use_nccl = distributed.is_nccl_available() and ("nccl" in backend or backend == "undefined")
+        may_use_nccl = _may_use_nccl(helper)
         is_subgroup = bool(helper.get(2, "global_ranks_in_group"))
         if not is_subgroup:
             self._guards_splits = self._has_connected and may_use_nccl
@@ -213,6 +211,7 @@ class TorchHooks:
     def _note_group(self, group: Any) -> None:
         if self.connections is not None:
             note_group(group)
+            self.watchdog.correct_timeout(group)  # a group that is split off bypasses the helper
         with suppress(AttributeError, RuntimeError):  # a group that is implemented in Python may have no description
             if PIPELINE.search(group.group_desc):
                 self._note_stage(group.rank())
@@ -307,33 +306,10 @@ def _owner(module: ModuleType, path: str) -> tuple[Any, str]:
     return functools.reduce(lambda owner, name: getattr(owner, name, NOWHERE), classes, module), last
 
 
-def check_nccl_group(made: Any, hard_s: float) -> float:
-    """Refuse an NCCL group whose watchdog would kill healthy processes before perdure can react.
-
-    Args:
-        made: The result of `_new_process_group_helper`.
-        hard_s: The setting `hard_timeout`.
-
-    Returns:
-        The group's timeout in seconds, or 0 if it is not an NCCL group.
-
-    Raises:
-        ConfigurationError: If the group is refused.
-    """
-    group = _group_in(made)
-    torch: Any = sys.modules["torch"]
-    try:
-        backend: Any = group._get_backend(torch.device("cuda"))
-        name = str(backend.name())
-    except (AttributeError, RuntimeError):
-        return 0.0  # this rank is no member, or the group has no CUDA backend with a name
-    # Compare names, because `nccl` has a different class since torch 2.15.
-    if name not in LEGACY_BACKENDS | NCCL2_BACKENDS:
-        return 0.0
-    timeout_s: float = backend.options._timeout.total_seconds()
-    if wrong := check_process_group(name, timeout_s, os.environ, Settings(hard_timeout=hard_s)):
-        raise ConfigurationError(wrong)
-    return timeout_s
+def _may_use_nccl(helper: Call) -> bool:
+    """Whether this call of `_new_process_group_helper` may create an NCCL backend."""
+    backend = str(helper.get(3, "backend"))
+    return sys.modules["torch.distributed"].is_nccl_available() and ("nccl" in backend or backend == "undefined")
 
 
 def _wait_until_served(host: str, port: int, deadline: float) -> None:

@@ -27,7 +27,7 @@ from ...checkpoint_io.drop_in_reports import await_drop_ins
 from ...checkpoint_io.restore.read_watch import RESUME_WATCH
 from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.control.chaos import PlannedFault
-from ...protocol.control.rank_orders import NcclTimeout, RankOrders
+from ...protocol.control.rank_orders import RankOrders
 from ...protocol.faults import ErrorOrigin, Fault
 from ...protocol.log_events.faults import RestartModeEvent
 from ...protocol.messages.agent_rank import (
@@ -62,6 +62,7 @@ from ..collectives.graphs import CapturedGraphs
 from ..collectives.health import check_cuda_contexts, run_user_checks
 from ..collectives.hooks import TorchHooks
 from ..collectives.method_hooks import after_method
+from ..collectives.nccl_watchdog import NcclWatchdog
 from ..collectives.shutdowns import Shutdowns
 from ..collectives.store import Port, host_store
 from ..collectives.teardown import collect_garbage, destroy_groups, run_finalize
@@ -73,7 +74,6 @@ from ..rehearsal import PLAN_VARIABLE
 from ..resume_check.check import Doubt, RoundCheck
 from ..shared import beat_page as beats
 from ..shared.beat_page import W_STEP, note_save
-from ..shared.environment_rules import nccl_monitor_timeout_s
 from ..shared.torchrun_variables import SPARE, round_variables
 from .checkpoints import Checkpoints
 from .commands.rollback_check import verify_share
@@ -139,7 +139,6 @@ class RankRuntime:
         self.faults = FaultFactory(supervised.slot, supervised.generation)
         self.link: AgentLink[RoundRun] = AgentLink(supervised, self)
         self.tracebacks = Tracebacks()
-        self._local_rank = int(supervised.slot.rpartition("/")[2])
 
         # What follows the trainer's use of torch.
         self.loader_workers = LoaderWorkers()
@@ -150,7 +149,6 @@ class RankRuntime:
         self.shutdowns = Shutdowns(lambda: self.link.interrupter.call)
         self.graphs = CapturedGraphs()
         self._compatibility = Compatibility(self.link.warn_once)
-        self._nccl_limit_s = inf
         self._gpu_reporter = GpuReporter(self.link.send)
         self.torch = self._make_torch_hooks()
         self.setup = SetupWatch(inputs, self.link.warn_once)
@@ -194,6 +192,7 @@ class RankRuntime:
         }
         hooks = TorchHooks(watchers, self._note_nccl_group, makers, self.page.note_stage, self._compatibility)
         hooks.before_new_group = self.shutdowns.catch_up
+        hooks.watchdog = NcclWatchdog(self.link.send)
         return hooks
 
     def pinged_step(self) -> int:
@@ -213,10 +212,6 @@ class RankRuntime:
     def _note_nccl_group(self, timeout_s: float) -> None:
         self.page.note_group(timeout_s)
         self._gpu_reporter.poll()
-        limit_s = min(timeout_s, nccl_monitor_timeout_s(os.environ))
-        if self._local_rank == 0 and limit_s < self._nccl_limit_s:
-            self._nccl_limit_s = limit_s
-            self.link.send(NcclTimeout(limit_s))
 
     # ---- in the runtime thread ------------------------------------------------------------------------------
 
@@ -321,6 +316,7 @@ class RoundRun:
         match order:
             case RankOrders():
                 self.orders.obey(order)
+                self._runtime.torch.watchdog.set_hard_timeout(self.orders.settings.hard_timeout)
             case AskRescuable() | RescueOrder():
                 self.rescuing.obey(order)
             case _:
@@ -401,7 +397,7 @@ class RoundRun:
         os.environ.pop(SPARE, None)
         runtime.stop_signal.take(enter.settings)
         runtime.loader_workers.protects = enter.settings.exit_signal_handler_for_dataloader
-        runtime.torch.hard_s = enter.settings.hard_timeout
+        runtime.torch.watchdog.set_hard_timeout(enter.settings.hard_timeout)
         runtime.torch.connections = self._connections
         runtime.torch.store_port = enter.master_port
         runtime.torch.nccl_backend = ""

@@ -1,18 +1,18 @@
-"""The environment variables and versions that a job needs: defaults that perdure sets, and conflicts it refuses. Pure.
+"""The environment variables and versions that a job needs: values that perdure sets, and conflicts it refuses. Pure.
 
 - An unmodified script gets what torchrun would give it, and no NCCL rule applies to it.
-- A resilient job on a machine with a GPU gets `nccl_defaults` for the variables that the user has not set. A value that
-  the user has set is never changed. It is refused if torch would then end healthy ranks or compute on incomplete data.
+- A resilient job on a machine with a GPU gets `nccl_defaults`. A value that the user has set is replaced only if torch
+  would otherwise end healthy ranks or compute on incomplete data, and the log names it. A timeout is only ever raised.
 - The Slurm rules apply to both, inside a step.
 """
 
+import math
 import os
 import re
 from collections.abc import Callable, Mapping, MutableMapping
 
 import msgspec
 
-from ...protocol.config.knobs import show
 from ...protocol.config.rules import Violation
 from ...protocol.host.text import counted
 from ...protocol.host.versions import numbers
@@ -28,10 +28,8 @@ MIN_NCCL = (2, 26, 2)
 NCCL_MONITOR_TIMEOUT = 480.0
 """torch's default of TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC."""
 
-NCCL2_SINCE = (2, 15)
-"""From this torch version on, `nccl` means ProcessGroupNCCL2. In NCCL2_OFFERED it is opt-in."""
-NCCL2_OFFERED = (2, 14)
-ONLY_NCCL2_SINCE = (2, 16)
+DUMP_WAIT_RENAMED_IN = (2, 16)
+"""See `_dump_wait_variable`."""
 
 LEGACY_BACKENDS = frozenset({"nccl"})
 NCCL2_BACKENDS = frozenset({"nccl2", "nccl-lazy"})
@@ -83,15 +81,13 @@ def installed(distribution: str) -> str | None:
 
 
 def nccl_defaults(environ: Environ, stack: Stack, settings: Settings, *, is_reusable: bool = False) -> dict[str, str]:
-    """Return the environment variables that a resilient job needs on this machine and that `environ` does not set.
+    """Return the environment variables that a resilient job needs on this machine and that `environ` lacks.
 
     is_reusable: the script has asked for restarts in process.
     """
     if not stack.cuda:
         return {}
     wanted = {
-        ERROR_HANDLING: "0",
-        RETHROW: "0",
         # After an NCCL error the watchdog sleeps four times this long, and destroy_process_group waits for it.
         _dump_wait_variable(environ, stack): "100",
         # After a dump the monitor thread sleeps for MONITOR_TIMEOUT, and the group's destructor waits for it.
@@ -99,15 +95,37 @@ def nccl_defaults(environ: Environ, stack: Stack, settings: Settings, *, is_reus
     }
     if is_reusable and settings.restart_mode != "process":
         wanted[NVLS] = "0"  # NVIDIA's in-process restart requires this, because an abort may leak NVLS memory
-    if NCCL_MONITOR_TIMEOUT <= settings.hard_timeout < OFF:
-        wanted[MONITOR_TIMEOUT] = str(int(settings.hard_timeout * 2))
-    return {name: value for name, value in wanted.items() if name not in environ}
+    unset = {name: value for name, value in wanted.items() if name not in environ}
+    return watchdog_corrections(environ, settings.hard_timeout) | unset
+
+
+def watchdog_corrections(environ: Environ, hard_s: float) -> dict[str, str]:
+    """Return the variables that must change, so that torch's NCCL watchdog leaves every fault to perdure."""
+    corrections: dict[str, str] = {}
+    # Modes 1 and 3 end the process. Modes 1 and 2 abort a collective, whose incomplete result could then be saved.
+    if environ.get(ERROR_HANDLING) != "0":
+        corrections[ERROR_HANDLING] = "0"
+    if environ.get(OLD_ERROR_HANDLING, "0") != "0":
+        corrections[OLD_ERROR_HANDLING] = "0"
+    if environ.get(RETHROW, "1").lower() not in FALSE_WORDS:
+        corrections[RETHROW] = "0"
+    monitor_s = raised_timeout_s(_monitor_timeout_s(environ), hard_s)
+    if monitor_s is not None:
+        corrections[MONITOR_TIMEOUT] = str(monitor_s)
+    return corrections
+
+
+def raised_timeout_s(timeout_s: float, hard_s: float) -> int | None:
+    """Return the new value for a timeout of torch that would expire before `hard_timeout`, or else None."""
+    if timeout_s <= hard_s < OFF:
+        return math.ceil(hard_s * 2)
+    return None
 
 
 def _dump_wait_variable(environ: Environ, stack: Stack) -> str:
     """torch 2.16 warns of the former name, and would prefer the new one to a value that the user has given there."""
     former = "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC"
-    if former in environ or numbers(stack.torch or "") < ONLY_NCCL2_SINCE:
+    if former in environ or numbers(stack.torch or "") < DUMP_WAIT_RENAMED_IN:
         return former
     return "TORCH_FR_WAIT_TIMEOUT_DUMP_MILSEC"
 
@@ -122,110 +140,27 @@ def add_missing(environ: MutableMapping[str, str], defaults: Environ) -> None:
 def describe_defaults(defaults: Environ, environ: Environ) -> EnvironmentEvent:
     """Return the log line that lists the environment variables that perdure sets by default."""
     text = "set for recovery on GPUs: " + " ".join(f"{name}={value}" for name, value in defaults.items())
-    if ERROR_HANDLING in defaults and environ.get(OLD_ERROR_HANDLING, "0") != "0":
-        text += f"; torch therefore ignores the deprecated {given(environ, OLD_ERROR_HANDLING)}"
+    replaced = [given(environ, name) for name in defaults if name in environ]
+    if replaced:
+        text += f"; this replaces {' '.join(replaced)}, with which torch would end healthy ranks"
         return EnvironmentEvent(text, level="warning")
     return EnvironmentEvent(text)
 
 
-def check_environment(
-    environ: Environ, stack: Stack, settings: Settings | None, *, is_unmodified: bool = False
-) -> list[Violation]:
-    """Return every rule that the user's environment breaks.
-
-    Args:
-        environ: The environment before perdure adds its defaults.
-        settings: The job's settings, or None before the controller has sent them.
-        is_unmodified: Whether the program is an unmodified script.
-    """
+def check_environment(environ: Environ, stack: Stack, *, is_unmodified: bool = False) -> list[Violation]:
+    """Return the conflicts in the user's environment that perdure cannot correct."""
     found = check_slurm(environ)
     if is_unmodified or not stack.cuda:
         return found
-    effective = {**nccl_defaults(environ, stack, settings or Settings()), **environ}
-    found += check_error_handling(effective)
-    if not nccl2(environ, stack.torch):
-        found += check_legacy(effective, settings)
-    elif settings is not None and numbers(stack.torch or "") >= NCCL2_SINCE:
-        found += check_nccl_monitor(effective, settings)  # ProcessGroupNCCL2 gets the same monitor after torch 2.14
     return found + check_versions(stack)
 
 
-def nccl2(environ: Environ, torch: str | None) -> bool:
-    """Whether `nccl` means ProcessGroupNCCL2, whose watchdog reads different variables than the legacy class."""
-    version = numbers(torch or "")[:2]
-    chosen = environ.get("TORCH_DIST_USE_NCCL2")
-    if version >= ONLY_NCCL2_SINCE:
-        return True
-    if version >= NCCL2_SINCE:
-        return chosen != "0"
-    return version >= NCCL2_OFFERED and chosen == "1"
-
-
-def check_error_handling(environ: Environ) -> list[Violation]:
-    """Check the mode of the NCCL watchdog. Modes 1 and 2 abort communicators, and modes 1 and 3 end the process."""
-    if environ.get(ERROR_HANDLING) == "0":
-        return []
-    rule = (
-        f"{ERROR_HANDLING} must be 0 in a resilient job: in other modes torch's watchdog ends healthy processes, or "
-        "aborts a collective without stopping the training, which could then save its incomplete result"
-    )
-    fix = f"export {ERROR_HANDLING}=0, and do not set it in the script"
-    return [Violation((), rule, fix, given(environ, ERROR_HANDLING))]
-
-
-def check_legacy(environ: Environ, settings: Settings | None) -> list[Violation]:
-    """Check the variables of ProcessGroupNCCL's watchdog and of its heartbeat monitor."""
-    is_right = environ.get(RETHROW, "1").lower() in FALSE_WORDS
-    rule = f"{RETHROW} must be 0: otherwise torch's watchdog rethrows CUDA errors and ends the process"
-    found = [] if is_right else [Violation((), rule, f"export {RETHROW}=0", given(environ, RETHROW))]
-    return found if settings is None else [*found, *check_nccl_monitor(environ, settings)]
-
-
-def nccl_monitor_timeout_s(environ: Environ) -> float:
+def _monitor_timeout_s(environ: Environ) -> float:
     """Return the seconds after which torch's heartbeat monitor kills a hung process; OFF if it is disabled."""
     if environ.get("TORCH_NCCL_ENABLE_MONITORING", "1").lower() in FALSE_WORDS:
         return OFF
     text = environ.get(MONITOR_TIMEOUT, "")
     return float(text) if re.fullmatch(r"[0-9]{1,9}", text) else NCCL_MONITOR_TIMEOUT
-
-
-def check_nccl_monitor(environ: Environ, settings: Settings) -> list[Violation]:
-    """Check that `hard_timeout` expires before torch's heartbeat monitor kills the process."""
-    name = MONITOR_TIMEOUT
-    if settings.hard_timeout == OFF or nccl_monitor_timeout_s(environ) > settings.hard_timeout:
-        return []
-    return [
-        Violation(
-            ("hard_timeout",),
-            f"hard_timeout < {name}: otherwise torch kills a hung process before perdure can recover it",
-            f"lower hard_timeout, or export {name}={int(settings.hard_timeout * 2)}",
-            f"hard_timeout = {show(settings.hard_timeout)}, {given(environ, name)} (torch's default: 480)",
-        )
-    ]
-
-
-def check_process_group(backend: str, timeout_s: float, environ: Environ, settings: Settings) -> list[Violation]:
-    """Check a new process group, given its backend's `name()` and the timeout of its collectives."""
-    if backend in NCCL2_BACKENDS:
-        return check_error_handling(environ)
-    if backend not in LEGACY_BACKENDS:
-        return []
-    return [*check_error_handling(environ), *check_legacy(environ, settings), *check_timeout(timeout_s, settings)]
-
-
-def check_timeout(timeout_s: float, settings: Settings) -> list[Violation]:
-    """Check that `hard_timeout` expires before the group's timeout, at which torch's watchdog kills the process."""
-    if settings.hard_timeout == OFF or timeout_s > settings.hard_timeout:
-        return []
-    return [
-        Violation(
-            ("hard_timeout",),
-            "hard_timeout < the timeout of each NCCL process group: when that expires, torch kills the group's ranks",
-            f"pass timeout=timedelta(seconds={int(settings.hard_timeout * 2)}) to init_process_group and new_group, "
-            "or lower hard_timeout",
-            f"hard_timeout = {show(settings.hard_timeout)}, process group timeout = {show(float(timeout_s))}",
-        )
-    ]
 
 
 def check_versions(stack: Stack) -> list[Violation]:

@@ -19,7 +19,6 @@ from ....protocol.config.given_sections import SECTIONS, as_fields, as_given
 from ....protocol.config.knobs import MAX_SECTIONS, OFF, Value, show
 from ....protocol.config.rules import derived_timeouts, order_violations, violations
 from ....protocol.config.section_limits import configured_limits
-from ....protocol.control.rank_orders import NcclTimeout
 from ....protocol.log_events.job import SettingsEvent
 from ....protocol.run_files.changed_settings import NAME, ChangedSetting
 from ....protocol.settings import KNOBS, SAVE, Settings
@@ -36,10 +35,6 @@ WAITS = {
     "completion_timeout": (Timer.COMPLETION,),
 }
 """The waits that end a job or kill ranks, and that an operator may therefore want to extend while they last."""
-
-
-def on_nccl_timeout(job: JobState, event: NcclTimeout) -> None:
-    job.operator.nccl_timeout_s = min(job.operator.nccl_timeout_s, event.seconds)
 
 
 def refusal(job: JobState, asked: Mapping[str, Value]) -> str:
@@ -85,11 +80,6 @@ def _checkpoint_refusal(job: JobState, asked: Mapping[str, Value]) -> str:
 
 
 def _timeout_refusal(job: JobState, settings: Settings) -> str:
-    limit_s = job.operator.nccl_timeout_s
-    # A value that this request leaves unchanged is no reason to refuse it.
-    if limit_s <= settings.hard_timeout < OFF and settings.hard_timeout != job.settings.hard_timeout:
-        why = f"torch kills a rank that hangs for {show(limit_s)}, by the timeout of an NCCL group or of its monitor"
-        return f"hard_timeout would be {show(settings.hard_timeout)}, but {why}: keep hard_timeout below that"
     if job.settings.output_timeout == OFF != settings.output_timeout:
         return "output_timeout was off when the ranks started, so their output is not monitored: start the job with it"
     return ""

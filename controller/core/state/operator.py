@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass
 from enum import Enum
-from math import inf
 
 import msgspec
 
@@ -111,8 +110,6 @@ class OperatorState(msgspec.Struct):
     this dict, so it is replaced rather than modified."""
     stored: dict[str, ChangedSetting] = {}
     """The changes that later attempts inherit."""
-    nccl_timeout_s: float = inf
-    """See `NcclTimeout`."""
 
     @property
     def tentative_rollback(self) -> PendingRequest | None:

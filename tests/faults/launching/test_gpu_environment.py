@@ -30,15 +30,22 @@ RESILIENT = f"run(enter=lambda round: emit('has', round, nccl={NCCL}))"
 @pytest.mark.parametrize("guess", [None, ["--plain"]], ids=["recognised", "taken for an unmodified script"])
 def test_a_resilient_job_gets_the_defaults_in_every_process(launch, guess):
     source = f"import perdure; perdure.resilient\n{RESILIENT}"
-    job = launch(source, nproc=2, prefix=WITH_GPUS, agent_options=guess and [*guess, "--granularity=rank"])
+    job = launch(
+        source,
+        nproc=2,
+        prefix=WITH_GPUS,
+        agent_options=guess and [*guess, "--granularity=rank"],
+        env={"USER_SETS": f"{MODE}=1"},
+    )
     first = job.wait_round(0, "has")
     job.kill(first[1])
     second = job.wait_round(1, "has")
     assert job.finish() == 0
     (line,) = job.log("environment")
+    assert f"replaces {MODE}=1" in line["text"]
     for each in (*first.values(), *second.values()):
         assert (each.more["nccl"][MODE], each.more["nccl"][NVLS]) == ("0", "0")
-        assert {f"{name}={value}" for name, value in each.more["nccl"].items()} <= set(line["text"].split())
+        assert {f"{name}={value}" for name, value in each.more["nccl"].items()} <= set(line["text"].partition(";")[0].split())
     assert job.log("gpus") == []
 
 
@@ -61,13 +68,6 @@ def test_an_unmodified_script_gets_what_torchrun_gives(launch, sets, has):
     assert job.wait_end() == 0
     assert [each.more["nccl"] for each in job.events("has")] == [has, has]
     assert job.log("environment") == []
-
-
-def test_an_explicit_conflict_is_refused(launch):
-    job = launch(f"perdure.resilient\n{RESILIENT}", nproc=2, prefix=WITH_GPUS, env={"USER_SETS": f"{MODE}=1"})
-    assert job.wait_end() == 78
-    assert f"{MODE}=1" in job.output()
-    assert job.events() == []
 
 
 def test_a_cpu_job_with_more_ranks_than_gpus_runs_with_a_warning(launch):

@@ -1,7 +1,6 @@
-"""Tests the patches of torch. NCCL needs a GPU, so its groups are fakes."""
+"""Tests the patches of torch."""
 
 import importlib
-import math
 import socket
 import sys
 import time
@@ -15,9 +14,8 @@ from typing import Any
 
 import pytest
 
-from perdure.protocol.config.rules import ConfigurationError
 from perdure.worker_runtime.collectives.gloo import GlooConnections
-from perdure.worker_runtime.collectives.hooks import HELPER, STORE, TorchHooks, check_nccl_group
+from perdure.worker_runtime.collectives.hooks import HELPER, STORE, TorchHooks
 from perdure.worker_runtime.collectives.store import Port, host_store
 
 from ...checkpoint_io.ranks import run_ranks
@@ -26,55 +24,6 @@ with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # torch warns about other packages on import
     import torch
     import torch.distributed
-
-
-class Backend:
-    def __init__(self, name: str, timeout_s: float) -> None:
-        self.name = lambda: name
-        self.options = SimpleNamespace(_timeout=timedelta(seconds=timeout_s))
-
-
-class Group:
-    def __init__(self, name: str, timeout_s: float) -> None:
-        self._backend = Backend(name, timeout_s)
-
-    def _get_backend(self, device: torch.device) -> Backend:
-        assert device.type == "cuda"
-        return self._backend
-
-
-@pytest.fixture(autouse=True)
-def _good_environment(monkeypatch: pytest.MonkeyPatch) -> None:  # pyright: ignore[reportUnusedFunction]
-    monkeypatch.setenv("TORCH_NCCL_RETHROW_CUDA_ERRORS", "0")
-    monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0")
-
-
-@pytest.mark.parametrize("timeout_s", [30, 90])
-def test_an_nccl_group_with_a_short_timeout_is_refused(timeout_s: float) -> None:
-    with pytest.raises(ConfigurationError, match="hard_timeout"):
-        check_nccl_group((Group("nccl", timeout_s), None), 90.0)
-
-
-def test_an_nccl_group_that_waits_longer_is_fine() -> None:
-    check_nccl_group((Group("nccl", 91), None), 90.0)
-    check_nccl_group(Group("nccl", 5), math.inf)
-
-
-def test_an_nccl2_group_is_checked_by_its_own_rule(monkeypatch: pytest.MonkeyPatch) -> None:
-    check_nccl_group(Group("nccl2", 5), 90.0)
-    monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3")
-    with pytest.raises(ConfigurationError, match="TORCH_NCCL_ASYNC_ERROR_HANDLING=3"):
-        check_nccl_group(Group("nccl2", 5), 90.0)
-
-
-def test_a_group_without_nccl_is_not_checked() -> None:
-    """A real one: its backend is gloo for every device."""
-    store = torch.distributed.HashStore()  # pyright: ignore[reportPrivateImportUsage]
-    torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
-    try:
-        check_nccl_group(torch.distributed.group.WORLD, 90.0)
-    finally:
-        torch.distributed.destroy_process_group()
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,6 @@ from perdure.controller.core.state.commands import KeepSettings
 from perdure.controller.core.state.events import Opened, ScriptConfigured
 from perdure.controller.core.state.phase import Timer
 from perdure.protocol.checkpoints import Tier
-from perdure.protocol.control.rank_orders import NcclTimeout
 from perdure.protocol.run_files.changed_settings import ChangedSetting
 from perdure.protocol.settings import Settings
 
@@ -45,13 +44,11 @@ def test_other_sections_keep_their_timeouts():
         ({"rank_section_timeouts": 5}, "invalid settings"),
         ({"rank_section_timeouts": ",".join(f"part{n}=5" for n in range(14))}, "at most 16"),
         ({"soft_timout": 5.0}, "did you mean soft_timeout?"),
-        ({"soft_timeout": 470.0}, "hard_timeout would be 500 s, but torch kills a rank that hangs for 480 s"),
         ({"output_timeout": 5.0}, "output_timeout was off"),
     ],
 )
 def test_a_refused_request_changes_nothing(values, reason):
     core = OperatedHarness().open()
-    core.do(NcclTimeout(480.0))
     core.set(exit_timeout=7.0, **values)
     assert reason in core.outcome()
     assert (core.state.settings, core.inherited) == (core.settings, {})
