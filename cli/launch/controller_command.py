@@ -446,7 +446,7 @@ def advertised_address(args: argparse.Namespace, host: str, environ: Mapping[str
     """
     if args.advertise or host != "*":
         return args.advertise
-    return own_address(args.master_host) or own_address(environ.get("SLURMD_NODENAME", ""))
+    return own_address(args.master_host, keeps_alias=True) or own_address(environ.get("SLURMD_NODENAME", ""))
 
 
 def _former_address(directory: RunDirectory, attempt: int, host: str) -> str:

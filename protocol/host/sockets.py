@@ -3,6 +3,7 @@
 import select
 import socket
 from contextlib import suppress
+from ipaddress import ip_address
 
 
 def is_ready(descriptor: int | socket.socket, events: int, within_s: float = 0.0) -> bool:
@@ -20,3 +21,14 @@ def create_server(host: str, port: int, backlog: int) -> socket.socket:
     with suppress(OSError, ValueError):  # IPv6 may be disabled
         return socket.create_server(("", port), family=socket.AF_INET6, backlog=backlog, dualstack_ipv6=True)
     return socket.create_server(("", port), backlog=backlog)
+
+
+def is_loopback_alias(name: str, resolved: str) -> bool:
+    """Whether `name`, which has the address `resolved` here, means loopback only on this host.
+
+    Debian and Ubuntu map a host's own name to 127.0.1.1. Other hosts then need the name, and not that address.
+    """
+    with suppress(ValueError):
+        ip_address(name)
+        return False
+    return name != "localhost" and ip_address(resolved).is_loopback

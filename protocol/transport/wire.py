@@ -21,6 +21,7 @@ import zmq
 from ..blocking import run_abandonable
 from ..host.directory_trial import within
 from ..host.interfaces import NoSuchInterface, address_of_interface, interface_addresses
+from ..host.sockets import is_loopback_alias
 from ..messages.codec import MESSAGE_LIMIT
 from ..run_files.keys import JobKeys
 
@@ -174,7 +175,7 @@ def listen_address(advertised: str, interface: str | None) -> str:
 
 
 def local_address(address: str, resolved: str, interface: str | None = None) -> str:
-    """Return an address of this host for use by any host that can reach `address`. Sends no packets.
+    """Return an address or name of this host for any host that can reach `address`. Sends no packets.
 
     `resolved` is `address` (`tcp://host:port`) with its host resolved locally. Raises WireError if there is no route.
     `interface` is the setting network_interface. It is ignored if this host lacks it, which the agent reports later.
@@ -184,9 +185,10 @@ def local_address(address: str, resolved: str, interface: str | None = None) -> 
             return address_of_interface(interface)
     host, port = split_address(resolved)
     source = _source_address(host, port, address)
-    # Many hosts map their own name to 127.0.1.1 in /etc/hosts. Other hosts resolve that name differently.
-    is_loopback_alias = is_loopback(source) and split_address(address)[0] not in (host, "localhost")
-    return host_address() if is_loopback_alias else source
+    name, _ = split_address(address)
+    if is_loopback_alias(name, source):
+        return name
+    return source
 
 
 def host_address() -> str:
@@ -203,11 +205,13 @@ def host_address() -> str:
     return min(addresses, key=lambda address: ipaddress.ip_address(address).is_link_local, default="127.0.0.1")
 
 
-def own_address(name: str) -> str:
+def own_address(name: str, *, keeps_alias: bool = False) -> str:
     """Return the address of this host at which others reach `name`; empty if there is none. Blocks for a lookup.
 
     A name that resolves to loopback, as a host's own often does, does not show how other hosts resolve it. Neither
     does one that resolves to all of the host's addresses, as with nss-myhostname, so `host_address` wins among several.
+
+    keeps_alias: other hosts are known to resolve `name`, so return the name itself if it resolves to loopback here.
     """
 
     def look_up() -> str:
@@ -215,6 +219,8 @@ def own_address(name: str) -> str:
             found = socket.getaddrinfo(name, 0, type=socket.SOCK_DGRAM)
             found.sort(key=lambda entry: entry[0])  # IPv4 first
             own = [str(entry[4][0]) for entry in found if _is_own(entry[0], str(entry[4][0]))]
+            if keeps_alias and not own and is_loopback_alias(name, str(found[0][4][0])):
+                return name
             usual = host_address()
             return min(own, key=lambda address: address != usual, default="")
         return ""

@@ -59,7 +59,7 @@ def test_the_only_node_of_a_slurm_job_listens_on_loopback(words, environ, addres
 )
 def test_the_name_of_the_host_chooses_its_network(words, host, address, monkeypatch):
     addresses = {"master": "10.0.0.1", "n0": "10.0.0.2"}
-    monkeypatch.setattr(controller_command, "own_address", lambda name: addresses.get(name, ""))
+    monkeypatch.setattr(controller_command, "own_address", lambda name, **_: addresses.get(name, ""))
     add_arguments(parser := argparse.ArgumentParser())
     assert advertised_address(parser.parse_args(words.split()), host, {"SLURMD_NODENAME": "n0"}) == address
 

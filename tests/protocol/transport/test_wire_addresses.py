@@ -90,12 +90,13 @@ def test_local_address_is_the_source_address_of_the_route() -> None:
     assert wire.is_numeric(wire.host_address())
 
 
-def test_a_host_name_that_resolves_to_loopback_is_replaced_by_a_routable_address(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_given_name_that_resolves_to_loopback_is_passed_on(monkeypatch: pytest.MonkeyPatch) -> None:
     """Debian's /etc/hosts maps the host's own name to 127.0.1.1, but MASTER_ADDR must work on all hosts."""
-    monkeypatch.setattr(wire, "host_address", lambda: "10.0.0.5")
-    assert wire.local_address("tcp://head-node:4242", "tcp://127.0.1.1:4242") == "10.0.0.5"
+    assert wire.local_address("tcp://head-node:4242", "tcp://127.0.1.1:4242") == "head-node"
+    found = [(socket.AF_INET, socket.SOCK_DGRAM, 0, "", ("127.0.1.1", 0))]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+    assert wire.own_address("head-node", keeps_alias=True) == "head-node"
+    assert wire.own_address("localhost", keeps_alias=True) == ""
 
 
 @pytest.mark.parametrize("name", ["", "127.0.1.1", "::1", "0.0.0.0", "198.51.100.7", "x" * 64])

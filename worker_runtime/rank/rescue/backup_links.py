@@ -21,13 +21,15 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
+from ....protocol.host.sockets import create_server, is_loopback_alias
+
 BACKUP_LIMIT = 4 << 20
 """The size in bytes above which a backup is too expensive to send in every step."""
 TIMEOUT_S = 3.0
 """For connecting, and for sending one backup. It allows for one lost SYN."""
 
 _ADDRESS = struct.Struct("<16s46sH")
-"""The token, the host and the port."""
+"""The token, the host and the port. An empty host means that of rank 0."""
 _WORDS = struct.Struct(f"<{_ADDRESS.size // 8}q")
 _GREETING = struct.Struct("<32sq")
 """The signature and the sender's rank."""
@@ -54,6 +56,7 @@ class BackupLinks:
         self._rank = rank
         self._secret = secret
         self._token = secrets.token_bytes(16)
+        self._master_addr = ""
         self._sockets = ExitStack()
         self._listener: socket.socket | None = None
         self._outgoing: list[socket.socket] = []
@@ -63,15 +66,18 @@ class BackupLinks:
 
     def listen(self, master_addr: str) -> Sequence[int]:
         """Listen on the interface that leads to rank 0. Return the address as integers, with port 0 after an error."""
+        self._master_addr = master_addr
         host = ""
         port = 0
         with suppress(OSError):
             family, kind, _, _, master = socket.getaddrinfo(master_addr, 1, type=socket.SOCK_DGRAM)[0]
             with socket.socket(family, kind) as probe:
                 probe.connect(master)  # only selects a route
-                listener = socket.create_server((probe.getsockname()[0], 0), family=family)
-            self._listener = self._sockets.enter_context(listener)
-            host, port = listener.getsockname()[:2]
+                host = probe.getsockname()[0]
+            if is_loopback_alias(master_addr, host):
+                host = ""  # only the other nodes know which interface the name means
+            self._listener = self._sockets.enter_context(create_server(host, 0, socket.SOMAXCONN))
+            port = self._listener.getsockname()[1]
         return _WORDS.unpack(_ADDRESS.pack(self._token, host.encode(), port))
 
     def connect(self, address: Sequence[int]) -> None:
@@ -79,7 +85,8 @@ class BackupLinks:
         token, host, port = _ADDRESS.unpack(_WORDS.pack(*address))
         if not port:
             raise OSError("it could not open a port")
-        link = self._sockets.enter_context(socket.create_connection((host.rstrip(b"\0").decode(), port), TIMEOUT_S))
+        host = host.rstrip(b"\0").decode() or self._master_addr
+        link = self._sockets.enter_context(socket.create_connection((host, port), TIMEOUT_S))
         link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         link.sendall(_GREETING.pack(self._sign(token, self._rank), self._rank), socket.MSG_NOSIGNAL)
         self._outgoing.append(link)

@@ -1,5 +1,6 @@
 """The connections that carry capsules."""
 
+import socket
 from contextlib import closing
 
 import pytest
@@ -32,3 +33,16 @@ def test_a_holder_that_is_gone_raises_no_error_in_the_sender():
         assert sender.is_broken
         with pytest.raises(OSError, match="could not open a port"):
             sender.connect([0] * 8)
+
+
+def test_a_rank_is_reached_by_a_name_that_its_own_node_resolves_to_loopback(monkeypatch):
+    hosts = {"head": "127.0.1.1"}
+    getaddrinfo = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda name, *args, **kwargs: getaddrinfo(hosts[name], *args, **kwargs))
+    with closing(BackupLinks(0, "job")) as holder, closing(BackupLinks(1, "job")) as sender:
+        address = holder.listen("head")
+        hosts["head"] = "127.0.0.9"  # stands for the address that other nodes know
+        sender.listen("head")
+        sender.connect(address)
+        holder.accept([1])
+        assert 1 in holder.received
