@@ -21,6 +21,7 @@ from ..protocol.host.text import printable, shell_word
 from ..protocol.run_files.endpoint import Endpoint, EndpointError
 from .launch.launch_registry import resolve_element, sibling_directories
 from .launch.launcher import find_run_dir, named_job
+from .launch.private_runs import locate, moved_parents
 from .printing import UsageError, print_note
 
 RUNS = Path("perdure-runs")
@@ -124,7 +125,7 @@ def _candidates(args: argparse.Namespace) -> list[Path]:
     if name := args.run_dir or args.job:
         return _named(name, is_id=not args.run_dir)
     if name := os.environ.get("PERDURE_RUN_DIR"):
-        return [Path(name)]
+        return [locate(Path(name))]
     if name := os.environ.get("PERDURE_JOB"):
         return _with_id(name)
     if name := os.environ.get("SLURM_JOB_ID"):  # an allocation, whose steps may be several jobs
@@ -143,7 +144,8 @@ def _named(name: str, *, is_id: bool) -> list[Path]:
 
 
 def _at_path(name: str) -> list[Path]:
-    return [Path(name)] if is_run_dir(Path(name)) else []
+    path = locate(Path(name))
+    return [path] if is_run_dir(path) else []
 
 
 def _with_id(job: str) -> list[Path]:
@@ -151,16 +153,20 @@ def _with_id(job: str) -> list[Path]:
     if job.partition("/")[0] in ("", ".", ".."):
         return []
     named = os.environ.get("PERDURE_RUN_DIR")
-    if named and (found := [each for each in sibling_directories(Path(named)) if _id_of(each) == job]):
+    if named and (found := [each for each in sibling_directories(locate(Path(named))) if _id_of(each) == job]):
         return found
-    if os.path.isdir(default := resolve_element(RUNS / job)):
+    if os.path.isdir(default := locate(resolve_element(RUNS / job))):
         return [default]
     return _unfinished_first(each for each in _nearby() if _id_of(each) == job)
 
 
+def _parents() -> list[Path]:
+    return [RUNS, Path(), *moved_parents(RUNS, Path())]
+
+
 def _nearby() -> list[Path]:
     """Return the run directories in ./perdure-runs and in the working directory."""
-    found = (path for parent in (RUNS, Path()) for path in glob.glob(str(parent / "*" / "endpoint.json")))
+    found = (path for parent in _parents() for path in glob.glob(str(parent / "*" / "endpoint.json")))
     return _distinct(Path(path).parent for path in sorted(found))  # unlike `Path.glob`, this skips what is unreadable
 
 
@@ -172,7 +178,7 @@ def _id_of(run_dir: Path) -> str:
 
 
 def _newest() -> Path:
-    newest = Path() if os.path.exists("endpoint.json") else newest_run_dir(RUNS, Path())
+    newest = Path() if os.path.exists("endpoint.json") else newest_run_dir(*_parents())
     if newest is None:
         raise HistoryError(f"found no job in {RUNS.absolute()} or {Path.cwd()}; give the path of a run directory")
     return newest

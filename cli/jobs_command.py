@@ -19,6 +19,7 @@ from ..protocol.host.host_lists import compress, is_plain_name
 from ..protocol.host.text import counted, excerpt, shortened
 from .job_list import FailedNode, ListedJob, failed_nodes, list_jobs
 from .job_selection import RUNS, is_run_dir
+from .launch.private_runs import moved_parents
 from .options import positive_integer
 from .printing import print_lines, print_note
 
@@ -75,6 +76,7 @@ def main(args: argparse.Namespace) -> int:
 def _default_places() -> list[Path]:
     """Return the places where the other commands find a job. An unreadable directory here need not be a job."""
     named = [Path(name) for name in (RUNS, os.environ.get("PERDURE_RUN_DIR")) if name and os.path.isdir(name)]
+    named += moved_parents(RUNS, Path())
     try:
         return [*named, *filter(is_run_dir, (Path(), *sorted(Path().iterdir())))]
     except OSError:

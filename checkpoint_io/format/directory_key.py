@@ -13,9 +13,9 @@ Rules:
 4. A container may map the user to another uid, such as 0. A key file under any uid's name therefore verifies seals too,
    if it passes rule 2.
 5. An object store has no private files, so it never holds a key. It uses that of the user's state directory,
-   `~/.local/state/perdure`.
-6. PERDURE_SIGNING_KEY takes the place of all these files for new seals, and its key is never written to one. It is the
-   only protection on a volume whose owners or modes the cluster changes, because rule 2 rejects every file there.
+   `~/.local/state/perdure`. So does a volume whose fixed owner or modes expose every new file.
+6. PERDURE_SIGNING_KEY takes the place of all these files for new seals, and its key is never written to one. It is
+   needed if the state directory is not shared or does not last, or if the cluster changes a volume's modes later.
 """
 
 import hashlib
@@ -31,6 +31,7 @@ import msgspec
 
 from ...protocol.checkpoints import SaveId
 from ...protocol.host.files import sync_directory, write_atomic
+from ...protocol.host.ownership import is_private, private_file_status, state_directory
 from ..storage.location import Location, storage
 from .sidecar import Item, Sidecar
 
@@ -50,10 +51,22 @@ def path_of(directory: Path) -> Path:
     return directory / f".perdure-key-{os.geteuid()}"
 
 
-def state_directory() -> Path:
-    """Return the directory with this user's key for object stores."""
-    given = os.environ.get("XDG_STATE_HOME", "")
-    return Path(given if given.startswith("/") else os.path.expanduser("~/.local/state"), "perdure").absolute()
+def is_on_open_volume(directory: Location) -> bool:
+    """Whether a checkpoint directory's key file is exposed because its volume cannot keep any file private."""
+    mounted = storage(directory).mounted_path()
+    if mounted is None:
+        return False
+    try:
+        return not is_private(path_of(mounted).lstat()) and not is_private(private_file_status(mounted))
+    except OSError:
+        return False
+
+
+def _private_mount(directory: Location) -> Path | None:
+    """Return the path of a checkpoint directory, or None if its key belongs in the state directory."""
+    if is_on_open_volume(directory):
+        return None
+    return storage(directory).mounted_path()
 
 
 def _given_keys() -> tuple[bytes, ...]:
@@ -68,7 +81,7 @@ def _given_keys() -> tuple[bytes, ...]:
 
 def _key_directory(directory: Location) -> Path:
     """Return the directory for the key file of `directory`, which exists if that is an object store. Raises NoKey."""
-    key_dir = storage(directory).mounted_path()
+    key_dir = _private_mount(directory)
     if key_dir is not None:
         return key_dir
     try:
@@ -83,7 +96,7 @@ def read_keys(directory: Location) -> tuple[bytes, ...]:
     """Return the keys that authenticate a checkpoint directory's pickles, first the one that seals. Raises NoKey."""
     given = _given_keys()
     try:
-        return (*given, *_stored_keys(storage(directory).mounted_path() or state_directory()))
+        return (*given, *_stored_keys(_private_mount(directory) or state_directory()))
     except NoKey as error:
         if given:
             return given
@@ -143,6 +156,8 @@ def make_key(directory: Location) -> bytes:
     with suppress(NoKey):
         return read_keys(directory)[0]
     _create_key(_key_directory(directory))
+    if is_on_open_volume(directory):  # the new file has shown that, and its key is never used
+        _create_key(_key_directory(directory))
     return read_keys(directory)[0]
 
 

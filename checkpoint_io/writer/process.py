@@ -57,11 +57,12 @@ from ...protocol.checkpoints import (
 )
 from ...protocol.host.background import start_thread
 from ...protocol.host.files import TRANSIENT
+from ...protocol.host.ownership import state_directory
 from ...protocol.host.sockets import is_ready
 from ...protocol.host.text import clip
 from ...protocol.log_events.checkpoints import CheckpointsEvent
 from ...protocol.messages.log_line import LogLine
-from ..format.directory_key import NoKey, make_key
+from ..format.directory_key import SIGNING_KEY, NoKey, is_on_open_volume, make_key
 from ..storage.commits.interface import SaveFilter
 from ..storage.location import location_of, storage
 from .messages import (
@@ -557,10 +558,19 @@ class ShardWriter:
             storage(location_of(home)).make()
             task.key = make_key(location_of(home))
         except (NoKey, OSError) as error:
-            if str(error) not in self._logged_key_errors:
-                self._logged_key_errors.add(str(error))
-                risk = "a later job will not trust the pickled objects in these checkpoints"
-                self._warn(f"checkpoints: {risk}, because they cannot be signed: {error}")
+            risk = "a later job will not trust the pickled objects in these checkpoints"
+            self._warn_of_key(f"checkpoints: {risk}, because they cannot be signed: {error}")
+            return
+        if task.order.rank == 0 and SIGNING_KEY not in os.environ and is_on_open_volume(location_of(home)):
+            self._warn_of_key(
+                f"checkpoints: {home} cannot keep a file private, so the key that signs pickled objects is in "
+                f"{state_directory()}; if other nodes or later jobs lack that directory, set {SIGNING_KEY}"
+            )
+
+    def _warn_of_key(self, text: str) -> None:
+        if text not in self._logged_key_errors:
+            self._logged_key_errors.add(text)
+            self._warn(text)
 
     def _finish(self, task: SaveTask, why: str = GIVEN_UP, failure: ShardFailure = ShardFailure.GIVEN_UP) -> None:
         """Report a shard as failed on the tiers that are not written yet, and release its resources."""

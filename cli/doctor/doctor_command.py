@@ -21,6 +21,7 @@ from ...protocol.settings import LOCAL, SAVE
 from .. import configuration
 from ..launch import torchrun_options
 from ..launch.launcher import find_place, find_run_dir, in_slurm_step
+from ..launch.private_runs import describe_move, move_if_exposed
 from .directory_checks import check_directory, lock_name
 from .machine_checks import check, facts
 from .rendezvous import WITHIN_S, RendezvousError, gather, join
@@ -42,6 +43,9 @@ def main(args: argparse.Namespace) -> int:
     directory = find_run_dir(os.environ, args.run_dir, place.job)
     count = place.agents if in_slurm_step(os.environ) else 1
     report = NodeReport(place.agent, tuple(check_node(args)), facts(os.environ))
+    if count == 1 and (moved := move_if_exposed(directory)):
+        report = report.with_diagnoses(Diagnosis(describe_move(directory, moved), is_error=False))
+        directory = moved
     try:
         RunDirectory.open(directory)
         report = report.with_diagnoses(*check_directory(directory))

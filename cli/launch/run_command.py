@@ -26,6 +26,7 @@ from . import cluster_defaults, framework_option, front_ends, joining, nested_la
 from .launch_registry import sibling_name
 from .launcher import AgentIdentity, add_job_arguments, find_place, find_run_dir
 from .peer_options import ignoring
+from .private_runs import describe_move, move_if_exposed
 from .slurm_step import Membership, export_job_name, join_allocation
 
 PERDURE = (sys.executable, "-P", "-c", "import sys; from perdure.cli.main import main; sys.exit(main())")
@@ -104,6 +105,11 @@ def main(args: argparse.Namespace) -> int:
     if lacking := requirements.missing() or requirements.too_few_files(args.nproc):
         print_note("run", lacking)
         return ExitCode.USAGE
+    is_one_node = place.agents == 1 or (place.agents == place.tasks_on_node and not way.address)
+    # A controller that the user or the batch script starts would not follow the move.
+    if is_one_node and not is_external and not args.require_dir and (moved := move_if_exposed(run_dir)):
+        notes.append(describe_move(run_dir, moved))
+        run_dir = moved
     order = place.order if args.node_rank is None else args.node_rank
     member = join_allocation(args, os.environ, place, settings, run_dir, way)
     if os.environ.get("SLURM_STEP_NUM_NODES", "1") != "1" and not args.require_dir and not shutil.which("scancel"):

@@ -237,7 +237,7 @@ def _check_ownership(path: Path) -> None:
         mode = stat.S_IMODE(status.st_mode)
         raise RunDirectoryError(
             f"other users can write to the run directory {path} (mode {mode:04o}) and could replace the job's keys; "
-            f"run: chmod go-w {path}"
+            f"run: chmod go-w {path} (if its volume ignores modes, choose another with --run-dir)"
         )
 
 

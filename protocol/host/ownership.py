@@ -37,7 +37,26 @@ def others_access(status: os.stat_result) -> int:
     return status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
 
 
+def private_file_status(directory: Path) -> os.stat_result:
+    """Create a file with mode 0600 in `directory`, and return the owner and mode that it gets. Raises OSError.
+
+    SMB shares, bucket mounts and the volumes of some rented machines show the same ones for every file.
+    """
+    with tempfile.TemporaryFile(prefix=TRIAL, dir=directory) as file:
+        return os.fstat(file.fileno())
+
+
+def is_private(status: os.stat_result) -> bool:
+    """Whether only this user has access to a file or directory. This makes no exception for a pod."""
+    return status.st_uid == os.geteuid() and not status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+
+
+def state_directory() -> Path:
+    """Return this user's directory for private files that cannot be kept with their job or its checkpoints."""
+    given = os.environ.get("XDG_STATE_HOME", "")
+    return Path(given if given.startswith("/") else os.path.expanduser("~/.local/state"), "perdure").absolute()
+
+
 @functools.cache
 def _owner_of_new_files(directory: Path) -> int:
-    with tempfile.TemporaryFile(prefix=TRIAL, dir=directory) as file:
-        return os.fstat(file.fileno()).st_uid
+    return private_file_status(directory).st_uid
