@@ -228,7 +228,9 @@ class ConfigurationBuilder:
         """Return the configuration, or raise ConfigurationError with every violation."""
         for unmet in list(need_violations(Settings(**as_fields(self.values)), self.sources)):
             name, *needed = unmet.knobs
-            if name in self.optional and name in self.values:
+            # A user who switches a feature off need not remove its other settings, which may be in a shared file.
+            is_switched_off = all(self.values.get(other) is False for other in needed)
+            if (name in self.optional or is_switched_off) and name in self.values:
                 del self.values[name], self.sources[name]
                 self.ignored.setdefault(f"{' and '.join(needed)} {'are' if needed[1:] else 'is'} off", []).append(name)
         settings = Settings(**as_fields(self.values))

@@ -329,3 +329,8 @@ def test_the_step_timeout_that_an_old_batch_script_has_added_stays_without_effec
     found = read(tmp_path, environ={"PERDURE_RANK_SECTION_TIMEOUTS": text})
     assert found.settings.is_section_given("step") == is_given
     assert read(tmp_path, environ=found.variables()).settings == found.settings
+
+
+def test_the_settings_of_a_feature_that_is_switched_off_are_ignored(tmp_path: Path) -> None:
+    found = read(tmp_path, 'save = "/c"\non_busy = "wait"', words="--no-async-save")
+    assert found.warnings == ("ignoring on_busy: async_save is off",)
