@@ -106,7 +106,9 @@ def _warn_of_overruled_variables(config: Any, round: Round) -> None:
     for name, value in _variables(config).items():
         if (name == NVLS or name.startswith("TORCH_NCCL_")) and (used := os.environ.get(name, value)) != value:
             text = f"the script's env_vars has {name}={value}, but the job's environment has {used}, which wins"
-            warn_once(round, f"{text}; to use the script's value, export {name}={value}")
+            if name == NVLS:  # perdure may replace an exported value of the watchdog's variables too
+                text += f"; to use the script's value, export {name}={value}"
+            warn_once(round, text)
 
 
 def _run_resiliently(
