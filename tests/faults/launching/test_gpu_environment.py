@@ -45,7 +45,9 @@ def test_a_resilient_job_gets_the_defaults_in_every_process(launch, guess):
     assert f"replaces {MODE}=1" in line["text"]
     for each in (*first.values(), *second.values()):
         assert (each.more["nccl"][MODE], each.more["nccl"][NVLS]) == ("0", "0")
-        assert {f"{name}={value}" for name, value in each.more["nccl"].items()} <= set(line["text"].partition(";")[0].split())
+        assert {f"{name}={value}" for name, value in each.more["nccl"].items()} <= set(
+            line["text"].partition(";")[0].split()
+        )
     assert job.log("gpus") == []
 
 

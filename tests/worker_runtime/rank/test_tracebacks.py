@@ -22,5 +22,5 @@ def test_a_traceback_is_left_out_only_if_the_user_has_seen_it(
         try:
             raise MemoryError(f"GPU {rank}")
         except MemoryError as error:
-            Tracebacks().print_if_new(error, SimpleNamespace(attempt_id=attempt, rank=rank, round=0))
+            Tracebacks().print_if_new(error, SimpleNamespace(original_attempt_id=attempt, rank=rank, round=0))
     assert capfd.readouterr().err.count("Traceback") == count
