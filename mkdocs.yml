@@ -5,7 +5,7 @@ site_dir: build/site
 use_directory_urls: false
 strict: true
 hooks: [docs/site/hooks.py]
-watch: [README.md, CHANGELOG.md, CONTRIBUTING.md]
+watch: [README.md, CHANGELOG.md, CONTRIBUTING.md, ARCHITECTURE.md]
 exclude_docs: |
   /site/*.py
   __pycache__/

@@ -353,7 +353,7 @@ def test_every_module_has_a_docstring() -> None:
 
 
 def test_the_source_map_lists_every_directory() -> None:
-    _, drawn, _ = (ROOT / "CONTRIBUTING.md").read_text().partition("### Source map")[2].split("```", 2)
+    _, drawn, _ = (ROOT / "ARCHITECTURE.md").read_text().partition("### Source map")[2].split("```", 2)
     directories = {"api", "bin", *(path.parent.name for path in files_of(*PACKAGE_FOLDERS))}
     assert directories == set(re.findall(r"(\w+)/", drawn))
 

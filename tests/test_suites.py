@@ -105,7 +105,7 @@ def test_missing_kernel_feature():
 
 def test_only_users_of_the_fixture_count_as_gpu_tests():
     for parameters, markers in [({}, ["cuda", "slow"]), ({"gpus": 8}, [])]:
-        item = Mock(fixturenames=["tmp_path", "gpus"], callspec=Mock(params=parameters))
+        item = Mock(path=Path(__file__), fixturenames=["tmp_path", "gpus"], callspec=Mock(params=parameters))
         add_implied_markers(item)
         assert [call.args[0] for call in item.add_marker.call_args_list] == markers
 

@@ -10,7 +10,12 @@ from pathlib import Path
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files, InclusionLevel
 
-ROOT_PAGES = {"README.md": "index.md", "CHANGELOG.md": "changelog.md", "CONTRIBUTING.md": "contributing.md"}
+ROOT_PAGES = {
+    "README.md": "index.md",
+    "CHANGELOG.md": "changelog.md",
+    "CONTRIBUTING.md": "contributing.md",
+    "ARCHITECTURE.md": "architecture.md",
+}
 LINK_PATH = re.compile(r"(?<=\]\()[^):#\s]+(?=[)#])")
 MARKER = re.compile(r"^<!--.*-->$", re.MULTILINE)
 """Python-Markdown would make such a line a row of an adjacent table."""
