@@ -197,9 +197,21 @@ def _start_template(
         process = TemplateProcess(
             command, env=env, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL, start_new_session=True
         )
+    if python == sys.executable and imports != LIGHT:
+        _keep_gloo_from_spinning(process.pid)
     _ending.callback(_start_template.cache_clear)
     _ending.callback(process.wait, DEADLINE_S)
     return _ending.enter_context(ours)  # the template exits when this socket closes
+
+
+def _keep_gloo_from_spinning(pid: int) -> None:
+    """Let no thread of this process or of its descendants preempt another one when it wakes up.
+
+    gloo's event loop spins while a sender holds the lock of a connection. With more ranks than cores, it often preempts
+    that very sender, and then spins for a whole time slice.
+    """
+    with suppress(OSError):  # some sandboxes have no such policy
+        os.sched_setscheduler(pid, os.SCHED_BATCH, os.sched_param(0))
 
 
 def _ask(template: socket.socket, request: dict[str, Any], descriptors: list[int]) -> int:
