@@ -138,6 +138,9 @@ OF_FIXTURE = {"s3": ("netns",), "gpus": ("cuda", "slow")}
 ONE_AT_A_TIME = ("netns", "slurm")
 """Markers of tests that run serially because they share network addresses or Slurm nodes."""
 
+WAITING = Path(__file__).with_name("faults") / "detection"
+"""Its tests mostly wait for a timeout. They run serially beside other tests, because together they leave cores idle."""
+
 
 def add_implied_markers(item: pytest.Item) -> None:
     for folder, marker in OF_FOLDER.items():
@@ -156,9 +159,13 @@ def assign_worker_group(item: pytest.Item) -> None:
     for marker in ONE_AT_A_TIME:
         if item.get_closest_marker(marker):
             item.add_marker(pytest.mark.xdist_group(marker))
-    # Each worker builds its own templates, and those of the CUDA build are the most expensive.
-    if item.get_closest_marker("cuda") and not item.get_closest_marker("xdist_group"):
+    if item.get_closest_marker("xdist_group"):
+        return
+    if item.get_closest_marker("cuda"):
+        # Each worker builds its own templates, and those of the CUDA build are the most expensive.
         item.add_marker(pytest.mark.xdist_group("cuda-newest" if uses_newest(item) else "cuda"))
+    elif item.path.is_relative_to(WAITING):
+        item.add_marker(pytest.mark.xdist_group("waiting"))
 
 
 def select_suite(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -4,6 +4,9 @@ There are more workers than cores, because many tests mostly wait. Tests start o
 `may_start`. A running test holds a lock on its worker's file, so the test of a crashed worker no longer counts. The
 time limit of the running tests bounds every wait.
 
+Most tests take less time than a waiting worker needs to notice their end. So a worker keeps its turn for further
+tests until `TURN_S` has passed.
+
 The tests of short timeouts have the marker `alone`. One worker runs them in a row. The other workers finish their
 tests first, and then wait before their next ones, so that the wait does not count against a test's time limit.
 """
@@ -18,6 +21,7 @@ from pathlib import Path
 import pytest
 
 POLL_S = 0.03
+TURN_S = 1.0
 SAMPLES = 3
 """A core counts as idle if that many samples in a row show it idle."""
 ALONE = "alone"
@@ -50,7 +54,7 @@ class CpuSharing:
 
     active: "CpuSharing | None" = None
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, clock: Callable[[], float] = time.monotonic) -> None:
         directory.mkdir(exist_ok=True)
         self._directory = directory
         self._own = os.open(directory / f"worker-{os.getpid()}", os.O_RDWR | os.O_CREAT)
@@ -61,7 +65,9 @@ class CpuSharing:
         """Is locked while a worker waits for `_machine`, so that new tests cannot starve one that runs alone."""
         self._cores = len(os.sched_getaffinity(0))
         self._timed = False
-        self._keeps_machine = False
+        self._clock = clock
+        self._turn_ends_at = 0.0
+        self._keeps_turn = False
 
     def pytest_sessionstart(self) -> None:
         CpuSharing.active = self
@@ -79,17 +85,14 @@ class CpuSharing:
         self, item: pytest.Item, nextitem: pytest.Item | None
     ) -> Generator[None, object, object]:
         self._item = item
-        if runs_alone(item):
-            self._lock_machine(fcntl.LOCK_EX)
-        else:
-            self._lock_machine(fcntl.LOCK_SH)
-            self._start(timed=item.get_closest_marker(TIMED) is not None)
+        if not self._keeps_turn:
+            self._wait_for_turn(item)
         try:
             return (yield)
         finally:
-            fcntl.flock(self._own, fcntl.LOCK_UN)
-            self._keeps_machine = runs_alone(item) and runs_alone(nextitem)
-            if not self._keeps_machine:
+            self._keeps_turn = self._shares_turn(item, nextitem)
+            if not self._keeps_turn:
+                fcntl.flock(self._own, fcntl.LOCK_UN)
                 fcntl.flock(self._machine, fcntl.LOCK_UN)
 
     def reserve(self, timeout_s: float) -> None:
@@ -102,9 +105,25 @@ class CpuSharing:
             fcntl.flock(self._own, fcntl.LOCK_UN)
             self._start(timed=True)
 
-    def _lock_machine(self, mode: int) -> None:
-        if self._keeps_machine:
+    def _wait_for_turn(self, item: pytest.Item) -> None:
+        if runs_alone(item):
+            self._lock_machine(fcntl.LOCK_EX)
             return
+        self._lock_machine(fcntl.LOCK_SH)
+        self._start(timed=item.get_closest_marker(TIMED) is not None)
+        self._turn_ends_at = self._clock() + TURN_S
+
+    def _shares_turn(self, item: pytest.Item, nextitem: pytest.Item | None) -> bool:
+        """Return whether `nextitem` may start with the locks of `item`, which has just ended."""
+        if nextitem is None:
+            return False
+        if runs_alone(item) or runs_alone(nextitem):
+            return runs_alone(item) and runs_alone(nextitem)
+        if self._timed or nextitem.get_closest_marker(TIMED):
+            return False
+        return self._clock() < self._turn_ends_at
+
+    def _lock_machine(self, mode: int) -> None:
         fcntl.flock(self._gate, fcntl.LOCK_EX)
         try:
             fcntl.flock(self._machine, mode)

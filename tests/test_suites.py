@@ -13,7 +13,7 @@ import pytest
 
 from . import steady
 from .conftest import add_implied_markers
-from .cpu_sharing import CpuSharing, may_start
+from .cpu_sharing import TURN_S, CpuSharing, may_start
 from .gpu.machines import machine_for
 from .leftovers import orphaned_files, remove_new_orphans
 from .mentions import Mentions
@@ -73,6 +73,28 @@ def test_other_workers_wait_until_the_last_test_that_runs_alone_has_ended(tmp_pa
     with pytest.raises(pytest.fail.Exception, match="a timeout of 2 s: mark the test `alone`"):
         sharing.reserve(2)
     next(protocol, None)
+    sharing.pytest_unconfigure()
+
+
+@pytest.mark.parametrize(
+    ("first", "duration_s", "second", "keeps_turn"),
+    [
+        (item_with(), 0, item_with(), True),
+        (item_with(), TURN_S, item_with(), False),
+        (item_with(), 0, item_with("timed"), False),
+        (item_with(), 0, item_with("alone"), False),
+        (item_with("timed"), 0, item_with(), False),
+        (item_with(), 0, None, False),
+    ],
+)
+def test_a_worker_keeps_its_turn_only_after_a_brief_ordinary_test(tmp_path, first, duration_s, second, keeps_turn):
+    clock = Mock(return_value=0)
+    sharing = CpuSharing(tmp_path, clock)
+    protocol = sharing.pytest_runtest_protocol(first, second)
+    next(protocol)
+    clock.return_value = duration_s
+    next(protocol, None)
+    assert bool(sharing._running()) == keeps_turn
     sharing.pytest_unconfigure()
 
 
