@@ -14,6 +14,7 @@ import fcntl
 import functools
 import gc
 import importlib
+import inspect
 import io
 import itertools
 import json
@@ -56,6 +57,8 @@ WITH_TORCH = (
     "perdure.cli.rehearse.rehearse_command",
     "perdure.worker_runtime.training.loop.epochs",
 )
+IMPORTED_BY_TORCH_LATER = ("torch.profiler._cupti_monitor", "torch.utils.serialization.config")
+"""What the first update and the first save import. Not every version has these."""
 READ_AT_IMPORT = ("TORCH_", "PYTORCH_")
 """Prefixes of variables that torch reads at import. If they differ from the template's, exec is used."""
 READ_BY_LOADER = ("LD_PRELOAD", "LD_LIBRARY_PATH")
@@ -96,11 +99,12 @@ class WarmPopen(Popen):
         command, env = [*map(str, command)], dict(os.environ if given is None else given)
         if os.path.basename(command[0]) == "perdure":
             command.insert(0, self.python)
-        if COLD in os.environ or before_exec or not _is_understood(command, self.python) or not self.suits(env):
+        cwd = str(cwd or os.getcwd())
+        if COLD in os.environ or before_exec or not _is_understood(command, self.python, cwd) or not self.suits(env):
             return super()._execute_child(command, *more)
         streams = enumerate((pipes[0], pipes[3], pipes[5]))
         descriptors = {number: number if fd == -1 else fd for number, fd in streams} | {fd: fd for fd in kept}
-        request = {"command": command, "env": env, "cwd": str(cwd or os.getcwd()), "own_session": own_session}
+        request = {"command": command, "env": env, "cwd": cwd, "own_session": own_session}
         request |= {"numbers": [*descriptors], "is_parent": _is_parent(command), "own_group": group == 0}
         with _asking, open("/proc/thread-self/ns/net") as network:
             self.pid = _ask(self.template(env), request, [*descriptors.values(), network.fileno()])
@@ -172,11 +176,11 @@ def _program_of(command: list[str]) -> list[str]:
     return [*itertools.dropwhile(OPTIONS.__contains__, command[1:])]
 
 
-def _is_understood(command: list[str], python: str) -> bool:
+def _is_understood(command: list[str], python: str, cwd: str) -> bool:
     if command[0] != python:
         return False
     first = _program_of(command)[0]
-    return first in ("-c", "-m") or os.path.isfile(first)
+    return first in ("-c", "-m") or os.path.isfile(os.path.join(cwd, first))
 
 
 def _is_parent(command: list[str]) -> bool:
@@ -347,6 +351,16 @@ def _run(command: list[str]) -> None:
         runpy._run_module_as_main(rest[0])
 
 
+def _prepare_first_uses() -> None:
+    """Do once what most ranks would otherwise do for themselves."""
+    inspect.signature(os.execv)  # the first signature of a C function compiles the tokenizer's patterns
+    if "torch" not in sys.modules:
+        return
+    for name in IMPORTED_BY_TORCH_LATER:
+        with suppress(ImportError):
+            importlib.import_module(name)
+
+
 def _keep_at_exit() -> None:
     """Keep the imported modules alive at interpreter exit, because tearing down torch costs 0.3 s."""
     kept = [dict(vars(module)) for module in [*sys.modules.values()] if type(module) is types.ModuleType]
@@ -362,6 +376,7 @@ if __name__ == "__main__":
     for name in sys.argv[2:-1]:
         sys.path.insert(0, name) if os.path.isabs(name) else importlib.import_module(name)
     runpy.run_path(str(Path(__file__).with_name("steady.py")), run_name="__main__")
+    _prepare_first_uses()
     _keep_at_exit()
     gc.freeze()
     gc.enable()

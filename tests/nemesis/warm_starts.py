@@ -25,8 +25,6 @@ LATE_IMPORTS = (
     "perdure.checkpoint_io.writer.process",
     "obstore.store",
     "tabulate",
-    "torch.profiler._cupti_monitor",
-    "torch.utils.serialization.config",
 )
 """Not every environment has all of these."""
 DURABLE = "durable"

@@ -7,7 +7,9 @@ import textwrap
 import pytest
 
 from ...integrations.extra_packages import python_path
+from ...warm import WITH_TORCH, WarmPopen
 from ...worker_runtime.training.data.manual import manual_example
+from ..decorated_trainers import PRELOADED
 from ..loop_scripts import Script
 
 pytestmark = pytest.mark.fault
@@ -109,9 +111,16 @@ def test_the_manuals_generator_seeks_and_a_wrapped_iterator_keeps_its_next(launc
     assert (script.work / "rows").read_text().split().count("1") == 1
 
 
-def test_litdata_seeks_inside_fabrics_wrapper_that_is_also_in_the_state(launch, tmp_path):
-    head = f"import sys\nsys.path.append({python_path('loaders')!r})\n"
-    script = Script(launch, tmp_path, head + textwrap.dedent(IN_FABRIC))
+@pytest.fixture
+def in_fabric(monkeypatch):
+    """Return the source of the script with litdata. Its processes start with Lightning imported."""
+    monkeypatch.setattr(WarmPopen, "imports", (*WITH_TORCH, *PRELOADED))
+    return f"import sys\nsys.path.append({python_path('loaders')!r})\n" + textwrap.dedent(IN_FABRIC)
+
+
+@pytest.mark.xdist_group("integrations")
+def test_litdata_seeks_inside_fabrics_wrapper_that_is_also_in_the_state(launch, tmp_path, in_fabric):
+    script = Script(launch, tmp_path, in_fabric)
     expected = script.run_original(1)
     (script.work / "rows").unlink()
     faults = {f"step {step}": "raise" for step in (7, 11, 14)}
@@ -122,9 +131,9 @@ def test_litdata_seeks_inside_fabrics_wrapper_that_is_also_in_the_state(launch, 
     assert first not in later
 
 
-def test_a_loader_in_the_state_is_not_advanced_twice_by_the_iterator_around_it(launch, tmp_path):
-    head = f"import sys\nsys.path.append({python_path('loaders')!r})\n"
-    script = Script(launch, tmp_path, head + textwrap.dedent(IN_FABRIC).replace("=loader,", "=Cycle(loader),"))
+@pytest.mark.xdist_group("integrations")
+def test_a_loader_in_the_state_is_not_advanced_twice_by_the_iterator_around_it(launch, tmp_path, in_fabric):
+    script = Script(launch, tmp_path, in_fabric.replace("=loader,", "=Cycle(loader),"))
     expected = script.run_original(1)
     faults = {"step 7": "raise", "step 14": "raise"}
     assert script.run_job(faults) == expected

@@ -5,6 +5,8 @@ import pytest
 from perdure.protocol.exit_codes import ExitCode
 
 from ...suites import in_release
+from ...warm import WITH_TORCH, WarmPopen
+from ..decorated_trainers import PRELOADED
 from ..harness import SCRIPT
 
 pytestmark = pytest.mark.slow
@@ -93,7 +95,9 @@ main()
         in_release("self.parameters()", "[self.layer.bias]", "optimizer 0"),
     ],
 )
-def test_lightning_with_a_changed_model_is_refused_in_the_first_round(launch, tmp_path, old, new, named):
+@pytest.mark.xdist_group("integrations")
+def test_lightning_with_a_changed_model_is_refused_in_the_first_round(launch, tmp_path, monkeypatch, old, new, named):
+    monkeypatch.setattr(WarmPopen, "imports", (*WITH_TORCH, *PRELOADED))
     settings = PATIENT | {"nproc": 1, "save": tmp_path / "saved", "save_interval": 2}
     assert launch(LIGHTNING, **settings).wait_end(300) == 0
     job = launch(LIGHTNING.replace(old, new), **settings)
