@@ -192,7 +192,8 @@ def test_a_lasting_nan_ends_the_job_with_megatrons_exit_codes(pretrain, spares, 
 
 
 def test_the_launcher_wins_and_its_values_reach_bridge_through_the_module(pretrain, tmp_path):
-    given = options("dp", ("nan:0:2", "raise:0:5"), inprocess_restart={"enabled": True, "soft_timeout": 50.0})
+    restart = {"enabled": True, "soft_timeout": 50.0, "heartbeat_timeout": 100.0}
+    given = options("dp", ("nan:0:2", "raise:0:5"), inprocess_restart=restart)
     settings = {"save": tmp_path / "other", "save_interval": 3, "exit_interval": 4, "rerun_mode": "validate_results"}
     settings["soft_timeout"] = 70
     for last in (4, 8):
@@ -203,12 +204,7 @@ def test_the_launcher_wins_and_its_values_reach_bridge_through_the_module(pretra
     lines = [line["text"] for line in job.log() if "the script has" in line["text"] and " wins" in line["text"]]
     assert sorted(text.split()[3] for text in lines) == ["rerun_mode", "save", "save_interval", "soft_timeout"]
     assert not (job.home / "checkpoints").exists()
-
-
-def test_a_field_that_cannot_take_effect_names_the_launcher_option(pretrain):
-    job = pretrain(options(inprocess_restart={"enabled": True, "heartbeat_timeout": 100.0}, train=SHORT), nproc=1)
-    assert job.wait_end(DEADLINE_S) == 0
-    assert "pass --heartbeat-timeout 100 to the launcher" in job.output()
+    assert "pass --heartbeat-timeout 100 to the launcher" in job.output(), "the script's field cannot take effect"
 
 
 @pytest.mark.release

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import signal
 import sys
 
@@ -14,6 +15,7 @@ from .jobs import BRIDGES, IN_PROCESS, SHORT, logged, options, resumed_from, tra
 from .writer_jobs import LOCAL, SCRIPT, largest_shard, lines, release, run, steps
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
+_base_models = {}
 
 
 def variants(*usual):
@@ -30,7 +32,10 @@ def nproc(request):
 
 
 def base_model(plain, old):
-    return str(plain(options(train={"exit_interval": 2}), nproc=1, home="base", old=old).home / "checkpoints")
+    """Return a directory with a checkpoint of step 2 that Bridge has written without perdure. Tests share it."""
+    if old not in _base_models:
+        _base_models[old] = plain(options(train={"exit_interval": 2}), nproc=1, home="base", old=old).home
+    return str(_base_models[old] / "checkpoints")
 
 
 @variants("writer")
@@ -104,11 +109,11 @@ def test_damaged_checkpoints_of_bridge_fall_back(pretrain, plain, undisturbed, o
     assert "every checkpoint of this training is damaged" in job.reason()
 
 
-def test_a_load_that_ends_at_another_step_is_refused(pretrain, plain):
-    path = plain(options(train={"exit_interval": 4}), nproc=1, home="home").home / "checkpoints/iter_0000004"
-    torch.save(torch.load(path / "train_state.pt") | {"step": torch.tensor(3)}, path / "train_state.pt")
+def test_a_load_that_ends_at_another_step_is_refused(pretrain, plain, tmp_path):
+    path = shutil.copytree(base_model(plain, old=False), tmp_path / "home/checkpoints") / "iter_0000002"
+    torch.save(torch.load(path / "train_state.pt") | {"step": torch.tensor(1)}, path / "train_state.pt")
     job = run(pretrain, options(), None, nproc=1, max_iterations=1)
-    assert lines(job, "rank 0 is at step 3 after Bridge's load")
+    assert lines(job, "rank 0 is at step 1 after Bridge's load")
 
 
 @release
