@@ -5,6 +5,7 @@ import os
 import shutil
 import signal
 import tempfile
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -51,6 +52,7 @@ def _freeze_imports() -> Iterator[None]:
 def pytest_configure(config: pytest.Config) -> None:
     """Register the plugins. Child processes get a private temporary directory, because killed ones leave files."""
     config.addinivalue_line("markers", "newest: on the stub drivers, its jobs use the newest release of torch")
+    config.option.loadscopereorder = False  # xdist keeps the order of `order_for_workers`
     config.pluginmanager.register(Strays())
     if config.getoption("--strict-skips"):
         config.pluginmanager.register(StrictSkips())
@@ -168,6 +170,24 @@ def assign_worker_group(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.xdist_group("waiting"))
 
 
+def worker_group(item: pytest.Item) -> frozenset[str]:
+    return frozenset(marker.args[0] for marker in item.iter_markers("xdist_group"))
+
+
+def order_for_workers(items: list[pytest.Item]) -> None:
+    """Begin with Slurm's tests, which are the longest series, and with the other large groups.
+
+    The tests that run alone come last, when they need not wait for a long test of another worker.
+    """
+    sizes = Counter(group for group in map(worker_group, items) if group)
+
+    def position(item: pytest.Item) -> tuple[bool, bool, int]:
+        group = worker_group(item)
+        return ALONE in group, "slurm" not in group, -sizes[group]
+
+    items.sort(key=position)
+
+
 def select_suite(config: pytest.Config, items: list[pytest.Item]) -> None:
     suite, selected, others = config.getoption("--suite"), [], []
     for item in items:
@@ -188,3 +208,5 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
                 item.add_marker(pytest.mark.skip(reason=reason))
     for item in items:
         assign_worker_group(item)
+    if hasattr(config, "workerinput"):
+        order_for_workers(items)

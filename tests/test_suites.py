@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from . import steady
-from .conftest import add_implied_markers
+from .conftest import add_implied_markers, order_for_workers
 from .cpu_sharing import TURN_S, CpuSharing, may_start
 from .gpu.machines import machine_for
 from .leftovers import orphaned_files, remove_new_orphans
@@ -96,6 +96,16 @@ def test_a_worker_keeps_its_turn_only_after_a_brief_ordinary_test(tmp_path, firs
     next(protocol, None)
     assert bool(sharing._running()) == keeps_turn
     sharing.pytest_unconfigure()
+
+
+def test_workers_begin_with_the_long_groups_and_end_with_the_tests_that_run_alone():
+    def item_in(group):
+        markers = [pytest.mark.xdist_group(group)] if group else []
+        return Mock(group=group, iter_markers=lambda name: markers)
+
+    items = [item_in(group) for group in ("alone", "alone", None, None, "small", "large", "large", "slurm")]
+    order_for_workers(items)
+    assert [item.group for item in items] == ["slurm", "large", "large", "small", None, None, "alone", "alone"]
 
 
 def test_a_semaphore_is_an_orphan_only_after_its_process_has_died():

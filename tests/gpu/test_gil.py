@@ -47,7 +47,7 @@ def train_with(plan):
 
 HANGS = """
 def pings_late_and_sleeps(round):
-    time.sleep(1)  # so that the timeout of the healthy rank expires first
+    time.sleep(2)  # so that the timeout of the healthy rank expires first
     round.ping(round.index + 1)
     time.sleep(1000)
 
@@ -89,7 +89,7 @@ def waits(round):
 
 def works(round):
     set_flag_with_gil(round)
-    hold_gil(4)
+    hold_gil(10)
 
 def works_in_atomic(round):
     with round.atomic():
@@ -134,7 +134,7 @@ for step in range(8):
     optimizer.step()
 """
 
-NO_HARD_TIMEOUT = {"hard_timeout": 300, "barrier_timeout": 400, "recovery_timeout": 2}
+NO_HARD_TIMEOUT = {"hard_timeout": 300, "barrier_timeout": 400, "recovery_timeout": 5}
 """A job that waited for `hard_timeout` would miss the test's deadline."""
 
 
@@ -142,11 +142,10 @@ def causes(job):
     return [(line["rank"], line["kind"]) for line in job.log("recovered")]
 
 
-@pytest.mark.alone
 def test_a_rank_that_waits_for_a_failed_peer_is_replaced_but_one_that_works_is_kept(launch_on_gpus, tmp_path):
     settings = {"soft_timeout": 200, "max_rank_faults": 5, "save": tmp_path / "saved"}
     job = launch_on_gpus(FAILURES, head=HEAD, **settings, **NO_HARD_TIMEOUT)
-    assert job.wait_end() == 0
+    assert job.wait_end(240) == 0
     job.assert_rounds(6)
     assert causes(job) == [(1, "exception"), (1, "signal"), *[(1, "exception")] * 3]
     first, second, *kept = (job.rounds()[index][0].key for index in range(6))
@@ -158,9 +157,8 @@ def test_a_rank_that_waits_for_a_failed_peer_is_replaced_but_one_that_works_is_k
     assert job.log("restart_mode") == []
 
 
-@pytest.mark.alone
 def test_a_hang_names_the_rank_that_hangs_or_none(launch_on_gpus):
-    job = launch_on_gpus(HANGS, head=HEAD, soft_timeout=4, **NO_HARD_TIMEOUT)
+    job = launch_on_gpus(HANGS, head=HEAD, soft_timeout=8, **NO_HARD_TIMEOUT)
     assert job.wait_end(240) == 0
     job.assert_rounds(5)
     hangs = job.log("hang")
@@ -175,6 +173,6 @@ def test_a_hang_names_the_rank_that_hangs_or_none(launch_on_gpus):
 
 
 def test_a_hang_of_an_unmodified_script_names_the_rank_that_hangs(launch_on_gpus):
-    job = launch_on_gpus(UNMODIFIED, head=SCRIPT, soft_timeout=8, **NO_HARD_TIMEOUT | {"recovery_timeout": 5})
+    job = launch_on_gpus(UNMODIFIED, head=SCRIPT, soft_timeout=8, **NO_HARD_TIMEOUT)
     assert job.wait_end() == 0
     assert job.log("hang")[0].get("rank") == 1

@@ -250,7 +250,6 @@ def train_step(loss_of):
 """
 
 
-@pytest.mark.alone
 def test_a_compilation_is_a_pause_that_the_setup_timeout_limits(launch: Callable[..., Job]) -> None:
     """The rank on the other node waits for a forward pass, and for a backward pass in a section after a reset."""
     source = """
@@ -261,7 +260,7 @@ def train(round):
     train_step(torch.sum)
     round.ping(1)
     if round.index == 0:
-        SECONDS = 6
+        SECONDS = 10
         train_step(slow_forward)
         torch.compiler.reset()
         with round.section("step"):
@@ -272,12 +271,12 @@ def train(round):
         train_step(slow_forward)
 train()
 """
-    limits = {"rank_section_timeouts": "setup=12,step=3", "rank_out_of_section_timeout": 3}
-    limits |= {"soft_timeout": 3, "hard_timeout": 5}
+    limits = {"rank_section_timeouts": "setup=24,step=7", "rank_out_of_section_timeout": 7}
+    limits |= {"soft_timeout": 7, "hard_timeout": 9}
     job = launch(PRELUDE + COMPILES + source, **TWO_NODES | limits)
-    assert job.wait_end() == 0
+    assert job.wait_end(240) == 0
     assert len(job.events("compiled")) == 2
-    assert "after a pause of 12 s expired" in job.wait_log("hang")["text"]
+    assert "after a pause of 24 s expired" in job.wait_log("hang")["text"]
 
 
 def test_a_compilation_is_no_stall_of_an_unmodified_script(launch: Callable[..., Job]) -> None:
