@@ -90,6 +90,9 @@ def with_interpreter(command: Sequence[str], environ: Mapping[str, str]) -> list
             return list(command)
         if word.endswith(".sh") or re.fullmatch(r"(?:.*/)?(?:ba|da|k|z)?sh", word):
             break
+        is_after_uv = "run" in command[:at] and "uv" in map(os.path.basename, command[:at])
+        if is_after_uv and (word == "-m" or word.endswith(".py")):  # `uv run` adds the interpreter by itself
+            return [*command[:at], "python", *command[at:]]
         path = shutil.which(word, path=environ.get("PATH"))
         if path and (interpreter := _interpreter_of(path)):
             return [*command[:at], *interpreter, path, *command[at + 1 :]]

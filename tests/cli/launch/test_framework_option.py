@@ -87,7 +87,7 @@ LOOPS = "import perdure\nfor step, batch in perdure.steps(3): pass\n"
         (f"{LOOPS}if protect: main = perdure.resilient(main)", "unmodified"),
     ],
 )
-@pytest.mark.parametrize("command", ["python engine.py", "env A=1 python -m engine", "tool"])
+@pytest.mark.parametrize("command", ["python engine.py", "env A=1 python -m engine", "tool", "uv run engine.py"])
 def test_perdures_loop_gets_the_runner_unless_the_script_has_a_decorator(
     command, source, expected, tmp_path, monkeypatch
 ):
