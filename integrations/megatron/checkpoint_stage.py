@@ -136,7 +136,7 @@ class StageCheckpoints:
             settings["on_partial_checkpoint"] = "start_over"
         if self._use_of_previous is not None:
             settings[self._use_of_previous] = True
-        if self._local and self._local_directories[0]:  # a running job cannot change that directory
+        if self._local != self._local_directories[0]:  # a running job cannot change that directory
             settings["non_persistent_local_ckpt_dir"] = self._local_directories[0]
         if self._job_save is not None:
             settings["save"] = self._job_save.replace("$", "$$")
@@ -171,8 +171,9 @@ class StageCheckpoints:
         is_restart = round.index > len(self._earlier)
         stage = sum(is_same_directory(save, self._save) for save in self._earlier)
         origin = framework.origin(round, stage=stage, call=len(self._earlier))
-        if self._local and not is_same_directory(self._local, self._local_directories[0] or self._local):
-            warn_once(round, f"local checkpoints stay in the job's first directory, and do not go to {self._local}")
+        if self._local and not is_same_directory(self._local, self._local_directories[0]):
+            fix = "a job has one local directory, so set it in the first call of pretrain()"
+            warn_once(round, f"no local checkpoints go to {self._local}: {fix}")
         continues = self._use_of_previous == CONTINUES_PREVIOUS
         load = CheckpointLoad(round, framework, origin, is_restart=is_restart, continues=continues)
         saves = MegatronSaves(round, framework, origin)

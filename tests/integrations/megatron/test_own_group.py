@@ -69,6 +69,24 @@ def test_a_second_call_starts_where_plain_bridge_does(pretrain, plain, second):
     assert (resumed_from(job), weights(job)) == (resumed_from(reference), weights(reference))
 
 
+@pytest.mark.release
+@pytest.mark.parametrize("without", [0, 1])
+def test_only_one_of_two_calls_has_local_checkpoints(pretrain, without):
+    given = stages(both={"save_interval": 100}, steps=7)
+    given["stages"][without]["blocks"]["checkpoint"] = {"save_interval": 100}
+    job = pretrain(given, script=SCRIPT, nproc=1)
+    assert job.wait_end(DEADLINE_S) == 0
+    assert resumed_from(job) == [0, 3]
+
+
+@pytest.mark.release
+def test_a_fine_tuning_call_prefers_its_own_lower_step(pretrain):
+    given = stages("raise:0:3", second={"finetune": True, "non_persistent_save_interval": 2}, steps=3)
+    job = pretrain(given, script=SCRIPT, nproc=1)
+    assert job.wait_end(DEADLINE_S) == 0
+    assert resumed_from(job) == [0, 0, 2]
+
+
 def test_an_own_group_is_refused_with_in_process_restarts(pretrain):
     job = pretrain({"stages": [options(inprocess_restart=IN_PROCESS)]}, script=SCRIPT, nproc=1)
     assert job.wait_end(DEADLINE_S) == 1
