@@ -57,9 +57,15 @@ def is_on_open_volume(directory: Location) -> bool:
     if mounted is None:
         return False
     try:
-        return not is_private(path_of(mounted).lstat()) and not is_private(private_file_status(mounted))
+        if is_private(path_of(mounted).lstat()):
+            return False
     except OSError:
         return False
+    try:
+        return not is_private(private_file_status(mounted))
+    except OSError:
+        # A full or read-only volume allows no trial. Its key is unusable either way, so try the other one.
+        return os.path.lexists(path_of(state_directory()))
 
 
 def _private_mount(directory: Location) -> Path | None:
@@ -173,7 +179,7 @@ def _create_key(key_dir: Path) -> None:
 
 def holds_keys(directory: Location) -> bool:
     """Whether the key that seals a checkpoint directory's pickles is a file in it, which every host can read."""
-    return storage(directory).mounted_path() is not None and not os.environ.get(SIGNING_KEY, "").strip()
+    return _private_mount(directory) is not None and not os.environ.get(SIGNING_KEY, "").strip()
 
 
 def add_keys(directory: Location, keys: Iterable[bytes]) -> None:

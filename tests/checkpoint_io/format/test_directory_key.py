@@ -1,12 +1,15 @@
 """A user's key for a directory is created once, even concurrently, and is used only by its owner."""
 
+import errno
 import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from perdure.checkpoint_io.format import directory_key
 from perdure.checkpoint_io.format.directory_key import (
     NoKey,
     add_keys,
@@ -180,3 +183,14 @@ def test_a_pod_trusts_no_key_file_that_others_may_have_written(folder, how, monk
         read_keys(folder)
     monkeypatch.setenv("PERDURE_SIGNING_KEY", "the key of all pods")
     assert planted not in read_keys(folder)
+
+
+def test_a_volume_without_modes_keeps_its_key_when_it_is_full(tmp_path, monkeypatch):
+    monkeypatch.setattr(directory_key, "state_directory", lambda: tmp_path / "state")
+    exposed = make_key(tmp_path)
+    path_of(tmp_path).chmod(0o777)
+    monkeypatch.setattr(directory_key, "private_file_status", lambda _: path_of(tmp_path).stat())
+    private = make_key(tmp_path)
+    assert private != exposed
+    monkeypatch.setattr(directory_key, "private_file_status", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    assert read_keys(tmp_path) == (private,)

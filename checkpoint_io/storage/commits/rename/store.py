@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -37,7 +38,8 @@ class RenameStore:
         return commit.commit(self.root, request)
 
     def skip_unreadable(self, step: int) -> None:
-        (self.root / skipped_name(step)).touch()
+        with suppress(OSError):  # a full disk must not prevent the start; only a new save of that step then fails
+            (self.root / skipped_name(step)).touch()
 
     def add_copy(self, source: CopySource, progress: Progress) -> Path:
         return copy.add_copy(self.root, source, progress)
