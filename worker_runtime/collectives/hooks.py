@@ -166,7 +166,7 @@ class TorchHooks:
                 return original(*args, **kwargs)
             self.before_new_group()
             call = Call(original, list(args), kwargs)
-            if _may_use_nccl(call):
+            if may_create_nccl(call):
                 self.watchdog.correct_variables()
             self._await_ranks(call)
             with connections.opening():
@@ -181,7 +181,7 @@ class TorchHooks:
     def _await_ranks(self, helper: Call) -> None:
         """Wait for the other ranks if `_new_process_group_helper` may connect NCCL, and needs all ranks for that."""
         distributed: Any = sys.modules["torch.distributed"]
-        may_use_nccl = _may_use_nccl(helper)
+        may_use_nccl = may_create_nccl(helper)
         is_subgroup = bool(helper.get(2, "global_ranks_in_group"))
         if not is_subgroup:
             self._guards_splits = self._has_connected and may_use_nccl
@@ -306,7 +306,7 @@ def _owner(module: ModuleType, path: str) -> tuple[Any, str]:
     return functools.reduce(lambda owner, name: getattr(owner, name, NOWHERE), classes, module), last
 
 
-def _may_use_nccl(helper: Call) -> bool:
+def may_create_nccl(helper: Call) -> bool:
     """Whether this call of `_new_process_group_helper` may create an NCCL backend."""
     backend = str(helper.get(3, "backend"))
     return sys.modules["torch.distributed"].is_nccl_available() and ("nccl" in backend or backend == "undefined")

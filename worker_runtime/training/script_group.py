@@ -12,9 +12,11 @@ from functools import cache
 from importlib import import_module
 from typing import Any
 
+from ...protocol.messages.log_line import LogLine
 from ...protocol.patching.patches import PERMANENT, Call
 from ..collectives.gloo import GlooConnections
-from ..collectives.hooks import HELPER, STORE
+from ..collectives.hooks import HELPER, STORE, may_create_nccl
+from ..collectives.nccl_watchdog import NcclWatchdog
 from ..rank.link.supervision import NotSupervised, supervision
 from ..rank.process_hooks import current_round
 from ..rank.reuse.leftover_groups import LeftoverGroups
@@ -24,7 +26,7 @@ from ..shared.beat_page import W_EXPECTS_FUNCTION
 class ScriptGroup:
     """What this process knows about the script's own group."""
 
-    _has_joined = False
+    has_joined = False
     """Whether the script has joined the job's rendezvous outside of a round. It may have destroyed that group since."""
     _step_hook: Any = None
 
@@ -33,7 +35,7 @@ class ScriptGroup:
         """Return whether the script has created a group, and let the next resilient functions run with it if so."""
         cls._remove_step_hook()
         # Before a later function, a group may also be one that an earlier function has left behind.
-        if cls._has_joined or cls.precedes_first_function():
+        if cls.has_joined or cls.precedes_first_function():
             LeftoverGroups.belong_to_script = True
         return LeftoverGroups.belong_to_script
 
@@ -46,11 +48,11 @@ class ScriptGroup:
     def note_rendezvous(cls, call: Call) -> None:
         """Keep the agent from taking the script for an unmodified one, until it trains outside of a round."""
         is_jobs_store = str(call.get(1, "port")) == os.environ.get("MASTER_PORT")
-        if cls._has_joined or current_round() is not None or not is_jobs_store:
+        if cls.has_joined or current_round() is not None or not is_jobs_store:
             return
         with suppress(NotSupervised):
             supervision().page.words[W_EXPECTS_FUNCTION] = 1
-            cls._has_joined = True
+            cls.has_joined = True
             cls._step_hook = import_module("torch.optim.optimizer").register_optimizer_step_pre_hook(_note_training)
 
     @classmethod
@@ -70,7 +72,7 @@ def watch_script_group() -> None:
 
     def watch_groups(module: object) -> None:
         if hasattr(module, HELPER[1]):
-            PERMANENT.wrap(module, HELPER[1], _record_sockets)
+            PERMANENT.wrap(module, HELPER[1], _create_group)
 
     PERMANENT.when_imported(STORE[0], watch_stores)
     PERMANENT.when_imported(HELPER[0], watch_groups)
@@ -81,9 +83,17 @@ def _note_training(*arguments: object) -> None:
         supervision().page.words[W_EXPECTS_FUNCTION] = 0
 
 
-def _record_sockets(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Create a group so that the abort of a later round finds its gloo connections."""
+def _create_group(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Create a group so that the abort of a later round finds its gloo connections, and precedes NCCL's watchdog."""
     if current_round() is not None:
         return original(*args, **kwargs)
+    if ScriptGroup.has_joined and may_create_nccl(Call(original, list(args), kwargs)):
+        NcclWatchdog(_print_on_rank_zero).correct_variables()
     with GlooConnections(store_port=0, world_size=0).opening():
         return original(*args, **kwargs)
+
+
+def _print_on_rank_zero(line: LogLine) -> None:
+    """The job's log cannot be reached before the first resilient function."""
+    if os.environ.get("RANK") == "0":
+        print(f"perdure: {line.text}", file=sys.stderr)

@@ -17,7 +17,10 @@ if __name__ == "__main__":
         perdure.megatron.enable()
     rank = int(os.environ["RANK"])
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "1"
     dist.init_process_group("nccl", rank=rank, world_size=int(os.environ["WORLD_SIZE"]))
+    if given.get("enable", True):
+        assert os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "0"
     on_cpu = dist.new_group(backend="gloo")
     agreed = [given.pop("stages") if rank == 0 else None]
     given.pop("stages", None)
