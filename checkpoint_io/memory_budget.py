@@ -54,8 +54,8 @@ class NodeDemand:
         return (self.ranks - 1) * growth + tier
 
 
-def tmpfs_shortage(file: int, size: int, missing: int, *, is_optional: bool) -> str:
-    """Return why a file of `size` bytes on tmpfs may not allocate its `missing` bytes, or an empty string.
+def tmpfs_shortage(file: int, size: int, missing: int, *, is_optional: bool) -> str | None:
+    """Return why a file of `size` bytes on tmpfs may not allocate its `missing` bytes, or None.
 
     is_optional: the job also has a durable tier. Otherwise the file may use the headroom, or no work would be stored.
     """
@@ -71,4 +71,4 @@ def tmpfs_shortage(file: int, size: int, missing: int, *, is_optional: bool) -> 
         kept = min(space.f_blocks * space.f_frsize // 2, LOADER_BYTES)
         if space.f_blocks and space.f_bavail * space.f_frsize < missing + kept:
             return f"{kept:,} bytes of {SHARED_MEMORY} are kept for data loaders; enlarge it, or use another directory"
-    return ""
+    return None

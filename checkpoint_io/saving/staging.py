@@ -78,7 +78,7 @@ class Staging:
         self._error: StagingError | None = None
         self._closing = False
         self.shortage: str | None = None
-        """Why there is only one buffer; empty if there are two."""
+        """Why there is only one buffer; None if there are two."""
         self.defers_second = False
         """A write of an earlier round occupies the second buffer's memory. That buffer is then allocated only when a
         save needs it, or when the first one has been written."""

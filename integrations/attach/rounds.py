@@ -112,21 +112,21 @@ class _Script(UneditedScript):
                 training.patches.when_imported(name, self._attach_module)
         training.watch_only_training()
 
-    def _check_loop(self) -> str:
+    def _check_loop(self) -> str | None:
         """A script that has begun a second loop may skip its first one in a later job, as in a loop over folds."""
         if self.training.has_trained:
             self._first.note_second_loop()
-            return ""
+            return None
         with suppress(OSError):  # the script must be able to start during an outage of the storage
             if self._is_first(LOOP_CALL):
-                return ""
+                return None
             if self.training.resumes:
                 return (
                     "the checkpoints belong to the first of several loops of this script, and this loop may be a later "
                     f"one: give each loop its own --save, or delete {FIRST_TRAINING} there if this is the first"
                 )
             self._first.forget()
-        return ""
+        return None
 
     def _explain(self, error: Exception) -> None:
         """Name the fix for an error that a script with perdure's loop would raise again in every round."""

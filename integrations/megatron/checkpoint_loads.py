@@ -100,8 +100,10 @@ class CheckpointLoad:
         found = search.run()
         if found is not None and self._accepts(found):
             self.chosen = found
-        if search.shared is not None and from_rank_zero(partial(self._prefers, search.shared)):
-            self.chosen = search.shared
+        if search.shared is not None:
+            prefers_shared = from_rank_zero(partial(self._prefers, search.shared))
+            if prefers_shared:
+                self.chosen = search.shared
         has_local = checkpoint.non_persistent_ckpt_type == "local"
         if has_local or (self.chosen is not None and not self.chosen.root):
             self._local = _LocalCheckpoints(round, self._origin, self.chosen)

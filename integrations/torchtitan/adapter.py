@@ -103,9 +103,9 @@ def _init_process_group(
 def _fallback_reason(trainer: Any, engine: Any) -> str:
     """Return why perdure's own checkpoints are not known to be safe for this trainer, or an empty string."""
     version = str(getattr(import_module("torchtitan"), "__version__", "unknown"))
-    without_engine, with_engine = FRAMEWORKS["torchtitan"].exact_versions
-    expected = without_engine if engine is trainer else with_engine
-    if not version.startswith(f"{expected}."):
+    without_engine, *with_engine = FRAMEWORKS["torchtitan"].exact_versions
+    expected = [without_engine] if engine is trainer else with_engine
+    if ".".join(version.split(".")[:2]) not in expected:
         return inexact_version("torchtitan", version)
     if _config_of(trainer).parallelism.pipeline_parallel_degree > 1:
         return "pipeline parallelism is not tested with perdure's checkpoints"
