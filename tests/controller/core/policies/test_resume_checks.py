@@ -1,11 +1,14 @@
 """The ranks' comparisons give one result for each resume, and the training remembers the bad ones."""
 
+from unittest.mock import sentinel
+
 import msgspec
 import pytest
 
+from perdure.controller.core.policies.resume_checks import note_corruption
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import ReplicasCompared
-from perdure.controller.core.state.phase import JobPhase
+from perdure.controller.core.state.phase import JobPhase, Timer
 from perdure.controller.core.state.replicas import ReplicaMismatch
 from perdure.protocol.control.script_requests import FrameworkCheckpoint
 from perdure.protocol.exactness import Exactness
@@ -14,6 +17,7 @@ from perdure.protocol.reports.rescue import RescueOffer
 from perdure.protocol.reports.resume_check import Comparison, ResumeCheck
 from perdure.protocol.training import TrainingRecord
 
+from ....mentions import Mentions
 from ..harness import last_line
 from ..harness_with_operator import OperatedHarness
 from ..harness_with_saves import DURABLE
@@ -243,3 +247,94 @@ def test_an_inexact_resume_outlasts_verified_ones_a_failover_and_a_killed_job():
 
     later = OperatedHarness(msgspec.json.decode(stored, type=TrainingRecord)).open()
     assert "not exact" in last_line(later)
+
+
+@pytest.mark.parametrize(("step", "result"), [(10, "retried"), (11, "not_exact")])
+def test_no_retry_once_a_framework_has_saved_a_later_step(step, result):
+    core = Resumed()
+    core.do(FrameworkCheckpoint(round=core.index, step=step, seconds=0.1))
+    core.all_compare("other_loss")
+    assert core.results == [result]
+
+
+def test_no_retry_during_a_stop():
+    core = Resumed()
+    core.stop()
+    core.all_compare("other_loss")
+    assert core.results == ["not_exact"]
+
+
+def test_a_difference_in_a_failed_round_counts_without_a_retry():
+    core = Resumed()
+    core.fault(core.seats[0])
+    core.all_compare("other_loss")
+    assert core.results == ["not_exact"]
+
+
+def test_a_refusal_after_a_saved_step_makes_the_training_inexact():
+    core = Resumed()
+    core.published(11)
+    core.compare(0, "other_loss", 2)
+    core.compare(1, "same_loss", 2, **LOST_HOOK)
+    training = core.orders("n0").training
+    assert (core.results, training.exactness.inexact_step) == (["refused"], 10)
+
+
+def test_the_deadline_begins_with_the_first_compared_step():
+    core = Resumed()
+    assert Timer.COMPARISON not in core.state.timers
+    core.compare(0, "other_batch")
+    core.wait()
+    core.compare(1, "other_batch")
+    assert core.results == ["not_exact"]
+    assert "no report from rank 1" in core.logged("resume_check")[0]
+
+
+def test_the_earliest_difference_is_logged_with_its_losses():
+    core = Resumed(restart_mode="process")
+    core.compare(0, "other_batch", 2)
+    core.compare(1, "other_loss", loss=3.5)
+    assert core.logged("resume_check") == [Mentions("step 11", "rank 1", "3.5 instead of 2.5", "perdure rehearse")]
+
+
+def test_only_the_first_doubt_of_any_rank_reopens_a_result():
+    core = Resumed()
+    core.all_compare("no_record")
+    core.compare(0, "same_inputs")
+    assert len(core.results) == 1
+    core.compare(1, "no_record", **LOST_HOOK)
+    assert len(core.results) == 2
+    core.compare(0, "no_record", **LOST_HOOK)
+    assert core.logged("resume_check")[1:] == [Mentions(LOST_HOOK["doubt"])]
+
+
+@pytest.mark.parametrize(
+    ("comparison", "count", "result"),
+    [("other_loss", 1, "unverified"), ("other_loss", 2, "retried"), ("other_batch", 1, "not_exact")],
+)
+def test_an_unaccepted_result_discredits_only_the_losses_up_to_its_step(comparison, count, result):
+    core = Resumed()
+    validation = core.state.round.validation
+    validation.agreed_step = 10
+    validation.unaccepted[sentinel.result] = "GPU-0"
+    note_corruption(core.state)
+    validation.unaccepted.clear()
+    core.all_compare(comparison, count)
+    assert core.results == [result]
+
+
+def test_a_saved_step_of_another_function_or_the_resumed_one_allows_a_retry():
+    core = Resumed()
+    core.state.round.checkpoints.saved_step = 10
+    core.state.script.framework_function = 1
+    core.state.script.framework_step = 50
+    core.all_compare("other_loss")
+    assert core.results == ["retried"]
+
+
+def test_only_a_changed_exactness_is_a_new_revision_of_the_trainings_record():
+    core = Resumed()
+    revision = core.state.training.record.revision
+    core.all_compare("same_loss")
+    core.compare(1, "other_batch", 2)
+    assert core.state.training.record.revision == revision + 1
