@@ -321,7 +321,8 @@ class _Temporaries:
             with contextlib.suppress(FileNotFoundError):
                 descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
                 self._files.append((descriptor, path, name))
-                fcntl.flock(descriptor, fcntl.LOCK_EX)  # only a sweep can hold it, for a moment
+                with contextlib.suppress(OSError):  # on a file system without locks, no sweep removes the file
+                    fcntl.flock(descriptor, fcntl.LOCK_EX)  # only a sweep can hold it, for a moment
                 if os.fstat(descriptor).st_nlink:
                     return descriptor
                 # A sweep removed the file as abandoned before it was locked.

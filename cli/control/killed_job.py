@@ -3,7 +3,7 @@
 A dead controller is not enough, because an agent restarts it or starts a failover controller, and a request should
 wait for that. A job counts as killed only on evidence that its controller and all its agents are gone:
 
-- The controller is gone if its process has exited on this host, or if its lock is free and locks reach other nodes.
+- The controller is gone if its process does not run on this host, its lock is free, and it has no heartbeat.
 - The agents are gone if the journal lists only agents of this host, and all those processes have exited.
 - Under Slurm, they are also gone if their launch has no lock and no heartbeat (`launch_liveness.py`).
 
@@ -15,7 +15,7 @@ from pathlib import Path
 
 from ...controller.core.job import Job
 from ...controller.journal.format import JournalError
-from ...controller.journal.lease import local_locks
+from ...controller.journal.leadership import live_leader
 from ...controller.journal.replay import replay
 from ...protocol.host.process_id import boot_id, is_alive
 from ...protocol.run_files.endpoint import Endpoint
@@ -28,12 +28,17 @@ def is_killed(run_dir: Path, endpoint: Endpoint) -> bool:
     """Whether no process is left of the job in `run_dir`, whose latest controller has published `endpoint`."""
     if is_alive(endpoint.process) or is_locked(run_dir / "lock"):
         return False
-    if endpoint.process.boot != boot_id() and local_locks(run_dir):
+    try:
+        return _agents_are_gone(run_dir, endpoint) and live_leader(run_dir, endpoint.attempt) is None
+    except OSError:
         return False
+
+
+def _agents_are_gone(run_dir: Path, endpoint: Endpoint) -> bool:
     job = Job()
     try:
         replay(run_dir / "journal", job)
-    except (JournalError, OSError):  # for example the journal of another version
+    except JournalError:  # for example the journal of another version
         return False
     agents = list(job.state.roster.agents.values())
     if any(is_alive(agent.process) for agent in agents):

@@ -11,18 +11,16 @@ from pathlib import Path
 
 import trio
 
-from ...controller.journal.lease import Lease, LeaseError, LeaseHeld
 from ...controller.journal.run_directory import RunDirectory, RunDirectoryError
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
-from ...protocol.host.files import remove_file
 from ...protocol.host.text import counted
 from ...protocol.settings import LOCAL, SAVE
 from .. import configuration
 from ..launch import torchrun_options
 from ..launch.launcher import find_place, find_run_dir, in_slurm_step
 from ..launch.private_runs import describe_move, move_if_exposed
-from .directory_checks import check_directory, lock_name
+from .directory_checks import check_directory
 from .machine_checks import check, facts
 from .rendezvous import WITHIN_S, RendezvousError, gather, join
 from .report import Diagnosis, NodeReport, diagnose_nodes, diagnoses_of, names
@@ -52,8 +50,10 @@ def main(args: argparse.Namespace) -> int:
         if count > 1 and place.order > 0:
             trio.run(join, directory, report)
             return ExitCode.COMPLETED
-        reports = collect_reports(directory, report, count)
-    except (RunDirectoryError, LeaseError, LeaseHeld, RendezvousError) as error:
+        reports = [report]
+        if count > 1:
+            reports += trio.run(gather, directory, count - 1)
+    except (RunDirectoryError, RendezvousError) as error:
         reports = [report.with_diagnoses(Diagnosis(str(error)))]
     finally:
         if not (args.run_dir or "PERDURE_RUN_DIR" in os.environ):
@@ -69,14 +69,6 @@ def check_node(args: argparse.Namespace) -> Iterator[Diagnosis]:
     except ConfigurationError as error:
         yield from diagnoses_of(error.violations)
     yield from check(os.environ, args.nproc)
-
-
-def collect_reports(directory: Path, report: NodeReport, count: int) -> list[NodeReport]:
-    """On the first node, hold a test lock in `directory` and collect the results of nodes that connect in time."""
-    with Lease.acquire(lock_name(directory), "perdure doctor"):
-        others = trio.run(gather, directory, count - 1) if count > 1 else []
-        remove_file(lock_name(directory))
-        return [report, *others]
 
 
 def remove_empty(directory: Path) -> None:

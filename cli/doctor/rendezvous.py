@@ -20,7 +20,6 @@ from ...protocol.host.files import remove_file, write_atomic
 from ...protocol.host.lookup import refresh_lookup
 from ...protocol.host.mounts import mount_of
 from ...protocol.transport.wire import host_address, own_address
-from .directory_checks import check_lock
 from .report import Diagnosis, NodeReport
 
 WITHIN_S = 60.0
@@ -82,8 +81,6 @@ async def gather(directory: Path, count: int) -> list[NodeReport]:
 async def join(directory: Path, report: NodeReport) -> None:
     """Send this node's check results to the first node of `perdure doctor`. Raises RendezvousError."""
     point = await find_point(directory)
-    if lock := await trio.to_thread.run_sync(check_lock, directory):
-        report = report.with_diagnoses(lock)
     try:
         with trio.fail_after(WITHIN_S):
             async with await trio.open_tcp_stream(point.address, point.port) as stream:

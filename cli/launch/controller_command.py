@@ -24,7 +24,7 @@ from ...controller.journal.format import JournalDamaged, JournalError
 from ...controller.journal.identity import job_identity
 from ...controller.journal.journal import OtherJob
 from ...controller.journal.leadership import STALE_S, Superseded, live_leader
-from ...controller.journal.lease import Lease, LeaseError, LeaseHeld, local_locks
+from ...controller.journal.lease import Lease, LeaseError, LeaseHeld
 from ...controller.journal.limits_file import LimitsFile
 from ...controller.journal.outages import despite_outages
 from ...controller.journal.replay import SYNC_TIMEOUT_S, OtherRules, ReplayedJob, require_own_journal
@@ -150,9 +150,11 @@ def main(args: argparse.Namespace) -> int:
 
 
 @contextmanager
-def _report_if_frozen(run_dir: Path) -> Generator[None]:
+def _report_if_frozen(run_dir: Path, *, takes_lease: bool = False) -> Generator[None]:
     """Print a warning if the block takes long. There is no log yet, and it would be on the same file system."""
     text = f"the run directory {run_dir} has not responded for {SYNC_TIMEOUT_S:g} s; waiting for it"
+    if takes_lease:
+        text += ", or for the lock of a lost node to expire"
     timer = threading.Timer(SYNC_TIMEOUT_S, print_note, ("controller", text))
     timer.daemon = True
     timer.start()
@@ -214,7 +216,7 @@ def _await_turn(
     if replaced_in and directory.unfinished_attempt() > replaced_in:
         return ExitCode.CONTROLLER_LOST
     try:
-        with _report_if_frozen(directory.path):
+        with _report_if_frozen(directory.path, takes_lease=True):
             acquire = functools.partial(Lease.acquire, directory.lock, who)
             lease = despite_outages(acquire, directory.path, settings.forming_timeout)
     except LeaseHeld as held:
@@ -361,8 +363,8 @@ def _run_controller(
             _log_settings(chosen, logbook)
             listen_address(args, chosen.settings, os.environ)  # so that a wrong interface leaves no unfinished attempt
         changed = {} if chosen is None or is_running else read_changed(directory.path)
-        if args.agents != 1 and (unsafe := local_locks(directory.path)):
-            logbook.line(LeaseEvent(unsafe, level="warning"))
+        if lease.taken_from is not None:
+            logbook.line(LeaseEvent(f"disregarding the lock of {lease.taken_from}, because its heartbeat has stopped"))
         keys = None if args.plain_text else keys_from_environment(os.environ) or create_keys(directory.keys)
         memory = ReplayedJob(directory, job, attempt, logbook, is_successor=is_running)
         if chosen is None:

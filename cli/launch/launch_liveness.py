@@ -1,9 +1,10 @@
 """Shows whether a launch that has no exit status is still running, or was killed. All methods block.
 
-Each agent holds a shared lock on its launch's byte of `launches/alive`, so a lock proves at once that the launch runs.
-A free lock proves nothing. Some file systems keep locks on each node, and their mount options need not show it: BeeGFS
-does so by default. The agents therefore also keep changing a heartbeat file of their launch. A launch counts as killed
-only if its lock is free and that file stays the same for WATCH_S.
+The agents keep changing a heartbeat file of their launch. Each also holds a shared lock on a byte of `launches/alive`,
+which proves at once that the launch runs, even while it is suspended. That byte depends on the launch and on the
+machine, because the lock of another machine proves nothing: a file server may keep it after that machine has died.
+
+A launch counts as killed only if it has no lock of this machine and its heartbeat file stays the same for WATCH_S.
 """
 
 import errno
@@ -18,9 +19,10 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from ...controller.journal.lease import FLOCK
+from ...controller.journal.lease import FLOCK, NO_LOCKS
 from ...protocol.host.background import start_thread
 from ...protocol.host.files import remove_file
+from ...protocol.host.process_id import boot_id
 
 BEAT_S = 1.0
 """The mean interval of an agent's heartbeats in a small launch."""
@@ -37,6 +39,7 @@ class LaunchLiveness:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._lock_fd = -1
+        self._own_keys: set[str] = set()
         self._closed = threading.Event()
         self._threads: list[threading.Thread] = []
         self._last_beats: dict[str, bytes] = {}
@@ -46,7 +49,8 @@ class LaunchLiveness:
         """Hold the lock of the launch `key` until this process exits. Raises OSError."""
         if self._lock_fd < 0:
             self._lock_fd = os.open(self._directory / "alive", os.O_RDWR | os.O_CREAT, 0o600)
-        with suppress(OSError):  # the controller reports a file system without locks
+        self._own_keys.add(key)
+        with suppress(OSError):  # without locks, other processes watch the heartbeat
             fcntl.fcntl(self._lock_fd, fcntl.F_OFD_SETLK, FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, _offset_of(key), 1, 0))
 
     def begin(self, key: str) -> None:
@@ -71,6 +75,7 @@ class LaunchLiveness:
     def close(self) -> None:
         """Release this process's locks and stop its heartbeats, as its exit does."""
         self._closed.set()
+        self._own_keys.clear()
         for thread in self._threads:
             thread.join(WATCH_S)
         if self._lock_fd >= 0:
@@ -82,7 +87,7 @@ class LaunchLiveness:
         alive: set[str] = set()
         watched: dict[str, bytes] = {}
         for key in keys:
-            if is_locked(self._directory / "alive", _offset_of(key), length=1):
+            if key in self._own_keys or is_locked(self._directory / "alive", _offset_of(key), length=1):
                 alive.add(key)
             elif (beat := self._read_beat(key)) not in (None, self._last_beats.get(key)):
                 watched[key] = beat
@@ -116,12 +121,14 @@ def _digest(key: str) -> bytes:
 
 
 def _offset_of(key: str) -> int:
-    return int.from_bytes(_digest(key)[:4]) >> 1  # some NFS servers allow 31 bits
+    return int.from_bytes(_digest(boot_id() + key)[:4]) >> 1  # some NFS servers allow 31 bits
 
 
 def is_locked(path: Path, offset: int = 0, *, length: int = 0) -> bool:
     """Whether a process may hold a lock on these bytes, by default on any. The test itself takes no lock."""
-    with suppress(OSError), open(path, "r+b") as file:
-        found = fcntl.fcntl(file, fcntl.F_OFD_GETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, length, 0))
-        return FLOCK.unpack(found)[0] != fcntl.F_UNLCK
-    return True
+    try:
+        with open(path, "r+b") as file:
+            found = fcntl.fcntl(file, fcntl.F_OFD_GETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, length, 0))
+    except OSError as error:
+        return error.errno not in NO_LOCKS
+    return FLOCK.unpack(found)[0] != fcntl.F_UNLCK

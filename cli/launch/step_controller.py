@@ -74,7 +74,7 @@ class StepController:
             try:
                 if time.monotonic() >= began + wait_s:
                     return Lease.acquire(directory.lock, f"{HOLDER} of job {job}")
-            except LeaseHeld:  # the previous launch's controller is exiting, or NFS keeps a dead node's lock
+            except LeaseHeld:  # the previous launch's controller is exiting
                 if time.monotonic() >= began + timeout_s:
                     raise
             time.sleep(POLL_S)

@@ -1,6 +1,6 @@
 """Keeps an older controller from writing into the run directory, without relying on file locks.
 
-A file server drops the locks of a node that is cut off, and some mounts have locks of their own. So each controller
+A file server drops the locks of a node that is cut off, and a mount may have local locks or none. So each controller
 also creates a *claim*, the directory `leaders/ATTEMPT.INCARNATION`. This needs only an atomic mkdir and rename:
 
 1. A new controller creates its claim, deletes all older claims, and only then reads the journal.
@@ -78,6 +78,12 @@ def _list_claims(directory: Path) -> dict[str, Term]:
         refresh_lookup(directory)
         return {}
     return {name: (int(m[1]), int(m[2])) if (m := re.fullmatch(r"(\d+)\.(\d+)", name)) else (0, 0) for name in names}
+
+
+def read_heartbeats(run_dir: Path) -> dict[str, ClaimHolder | None]:
+    """Return the holder of each claim by the claim's name. The result changes with every heartbeat of a leader."""
+    directory = run_dir / NAME
+    return {name: _read_holder(directory / name) for name in _list_claims(directory)}
 
 
 def live_leader(run_dir: Path, attempt: int, watch_s: float = STALE_S, now: float = 0.0) -> Term | None:

@@ -48,10 +48,7 @@ class StaleEvent(LogEvent, tag="stale", frozen=True):
 
 
 class LeaseEvent(LogEvent, tag="lease", frozen=True):
-    """The run directory's file locks do not work between machines.
-
-    Action: Put the run directory on a file system with working locks.
-    """
+    """A controller has replaced the run directory's lock file, whose holder on another machine has no heartbeat."""
 
     shown_as = "locks"
 

@@ -1,5 +1,6 @@
 """A shard is fetched from another node completely and verified, or not at all, and every wait has a timeout."""
 
+import errno
 import fcntl
 import os
 import random
@@ -393,4 +394,12 @@ def test_a_replica_on_tmpfs_leaves_the_headroom_that_a_restore_may_use(depot, tm
     with pytest.raises(FetchError, match="tmpfs uses memory"):
         fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0, is_optional=True)
     assert names_in(home(tmp_path)) == []
+    assert fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
+
+
+def test_a_transfer_needs_no_file_locks(depot, tmp_path, monkeypatch):
+    def flock(*_):
+        raise OSError(errno.ENOSYS, "Function not implemented")
+
+    monkeypatch.setattr(fetch, "fcntl", SimpleNamespace(**{**vars(fcntl), "flock": flock}))
     assert fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096

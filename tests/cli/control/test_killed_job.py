@@ -83,7 +83,7 @@ def test_under_slurm_the_launch_decides_on_any_host(tmp_path, monkeypatch, name)
     (earlier / "endpoint.json").touch()
     os.utime(earlier / "endpoint.json", (time.time() + 5,) * 2)
     assert not killed_job.is_killed(run_dir, replace(endpoint, attempt=2)), "the launch was that of attempt 1"
-    monkeypatch.setattr(killed_job, "local_locks", lambda _: "mounted with nolock")
+    monkeypatch.setattr(killed_job, "live_leader", lambda *_: (1, 1))
     assert not killed_job.is_killed(run_dir, endpoint)
 
 

@@ -9,10 +9,8 @@ import pytest
 import trio
 
 from perdure.cli.doctor import rendezvous
-from perdure.cli.doctor.directory_checks import lock_name
 from perdure.cli.doctor.rendezvous import RendezvousError, find_point, gather, join, meeting_file
 from perdure.cli.doctor.report import NodeReport
-from perdure.controller.journal.lease import Lease
 
 
 def node(number: int) -> NodeReport:
@@ -28,8 +26,7 @@ def test_all_nodes_report_to_the_first(tmp_path: Path) -> None:
                 nursery.start_soon(join, tmp_path, node(number))
             reports.extend(await gather(tmp_path, 3))
 
-    with Lease.acquire(lock_name(tmp_path), "the first node"):
-        trio.run(meet)
+    trio.run(meet)
     assert sorted(report.node for report in reports) == ["n1", "n2", "n3"]
     assert {report.diagnoses for report in reports} == {()}
     assert {report.ahead_s for report in reports} == {0.0}

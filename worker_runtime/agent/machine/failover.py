@@ -2,7 +2,7 @@
 
 All agents lose the controller at the same time. They take turns in order of their index, so that few controllers are
 started before one of them takes over. If several start, only the one that gets the journal's lease continues. An agent
-whose attempt failed retries later, because a file server may keep a dead machine's lock for minutes.
+whose attempt failed retries later, because the old controller may still have had a heartbeat.
 """
 
 from math import inf
