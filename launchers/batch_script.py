@@ -16,6 +16,7 @@ from ..protocol.config.bridge import FIELDS
 from ..protocol.settings import KNOBS
 
 EXAMPLE = Path(__file__).with_name("job.sbatch")
+REQUEUE_FUNCTIONS = Path(__file__).with_name("requeue.sh")
 
 CPUS_OF_A_RANK = 4
 """CPUs per rank, for the trainer, NCCL's proxy thread, the checkpoint writer and one data loader worker.
@@ -33,7 +34,7 @@ fi
 {prepare}srun "${{layout[@]}}" {options} --no-kill --kill-on-bad-exit=0 --wait=0 \\
     perdure run --nproc "$ranks_per_task" --require-dir "$PERDURE_RUN_DIR"{required} -- "$@" &
 workers=$! controller=$! # srun forwards SIGUSR1 to the tasks
-trap 'ending=yes' TERM # Slurm sends SIGTERM to the tasks too
+trap : TERM # Slurm sends SIGTERM to the tasks too
 
 # If this node is lost, an agent without Slurm's commands leaves the job's exit code in a file for these shells.
 release() {{
@@ -103,6 +104,7 @@ def batch_script(request: JobRequest, example: str) -> str:
     if request.srun_options:
         head = head.replace("this script runs the controller", "the first one runs the controller", 1)
         tail = _replace(r"/started$", "/submitted", tail)  # agents take `started` to mean that the script has one
+        tail = _with_requeue_functions(tail)
         step = step_section(request.srun_options, request.directories)
         tail = _replace(r"^srun (?:.*\n)+?for _ in \{1\.\.20\}; do\n", step, tail)
     if request.framework:
@@ -110,10 +112,22 @@ def batch_script(request: JobRequest, example: str) -> str:
     return head + middle + shlex.join(request.program) + tail
 
 
-def requeue_command(lists: Sequence[Path]) -> tuple[str, ...]:
-    """Return a command that requeues the calling Slurm job as the example does. `lists` are files of bad nodes."""
-    (functions,) = re.findall(r"^job=(?:.*\n)+?\)\n", EXAMPLE.read_text(), re.MULTILINE)
-    return "bash", "-c", f"trap '' TERM\n{functions}requeue \"$@\"", "perdure requeue", *map(str, lists)
+def requeue_command(lists: Sequence[Path], exit_code: int | None = None) -> tuple[str, ...]:
+    """Return a command that requeues the calling Slurm job.
+
+    Args:
+        lists: Files that list bad nodes.
+        exit_code: If given, the command requeues only a job that should continue after this code, and exits with it.
+    """
+    call = "requeue" if exit_code is None else f"requeue_after {exit_code}"
+    script = f"trap '' TERM\n{REQUEUE_FUNCTIONS.read_text()}{call} \"$@\""
+    return "bash", "-c", script, "perdure requeue", *map(str, lists)
+
+
+def _with_requeue_functions(script: str) -> str:
+    """Replace the example's `perdure requeue` with its shell functions, for a host on which perdure may not exist."""
+    script = _replace(r"perdure requeue --exit-code .*$", 'requeue_after "$code" "$PERDURE_RUN_DIR/bad-nodes"', script)
+    return _replace(r"^(?=# Forward Slurm's signals)", REQUEUE_FUNCTIONS.read_text() + "\n", script)
 
 
 def _directive_value(value: str) -> str:
@@ -185,6 +199,7 @@ def srun_function() -> str:
     """
     _, begin, body = EXAMPLE.read_text().partition("export SLURM_OOM_KILL_STEP")
     body = _replace(r"^\[ \$# -gt 0 \] .*\n\n", "", begin + body)
+    body = _with_requeue_functions(body)
     body = _replace(r"^if \[ (?:.*\n)+?srun .* &$", '"$srun" "$@" &', body)
     body = _replace(r"perdure controller &$", '"$srun" "${same[@]}" perdure controller &', body)
     # Slurm signals the controller's step directly; forwarding SIGTERM to its srun would only kill it.

@@ -42,53 +42,6 @@ decided() { [ "$PERDURE_RUN_DIR/verdict.json" -nt "$mark" ]; }
 log() { echo "job.sbatch: $*" >&2; }
 alive() { kill -0 "$1" 2>/dev/null; }
 
-job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID} # the job ID alone may mean the whole array
-query() (unset SLURM_TIME_FORMAT "${!SQUEUE_@}"; squeue --noheader --jobs="$job" "$@") # these may hide the job or reformat times
-job_field() { query --format="%$1" | head -n 1 | sed 's/^(null)$//'; }
-
-# Print those of the given nodes that the job can do without. A substitute must be in service, in the job's partition
-# and reservation, and have the CPUs and GPUs of one of the job's nodes, and also its features if the job asks for any.
-nodes_to_exclude() {
-    local kind='%c/%G' among=() reservation
-    [ -z "$(job_field f)" ] || kind+='/%f'
-    reservation=$(job_field v)
-    [ -z "$reservation" ] || among=(--nodes="$(scontrol show reservation "$reservation" | sed -n 's/^ *Nodes=\([^ ]*\).*/\1/p')")
-    hosts() { [ -z "$2" ] || scontrol show hostnames "$2" | sed "s/^/$1 /"; }
-    {
-        hosts own "$SLURM_JOB_NODELIST"
-        hosts excluded "$(job_field x)"
-        hosts required "$(job_field n)"
-        sinfo --noheader --Node --partition="$(job_field P)" ${among[@]+"${among[@]}"} --format="node %N %t $kind"
-    } | awk -v bad="$*" -v reserved="$reservation" '
-        { is[$1, $2] = 1 }
-        $1 == "own" { spare-- }
-        $1 == "node" && is["own", $2] { wanted[$4] = 1 }
-        $1 == "node" && !is["excluded", $2] && $3 !~ /[*$]/ {
-            if ($3 ~ /^(idle|alloc|mix|comp|plnd)/ || (reserved != "" && $3 ~ /^resv/)) usable[$2] = $4
-        }
-        END {
-            for (node in usable) if (usable[node] in wanted) spare++
-            for (i = 1; i <= split(bad, names); i++) {
-                node = names[i]
-                if (!is["node", node] || is["required", node] || seen[node]++ || spare < (node in usable)) continue
-                spare -= (node in usable)
-                print node
-            }
-        }' | paste -sd,
-}
-
-# Requeue the job, avoiding the nodes that the given files list. Slurm changes the excluded nodes only of a pending job.
-requeue() (
-    trap '' TERM # the requeue signals all processes of the job
-    bad=$(cat "$@" 2>/dev/null | paste -sd' ') avoid='' before=''
-    if [ -n "$bad" ]; then
-        avoid=$(nodes_to_exclude "$bad") before=$(job_field x)
-        echo "perdure: bad nodes: $bad; excluding those that Slurm can replace: ${avoid:-none}" >&2
-    fi
-    scontrol requeue "$job" || exit
-    [ -z "$avoid" ] || scontrol update JobId="$job" ExcNodeList="${before:+$before,}$avoid" || true
-)
-
 # Forward Slurm's signals to the controller. Do not signal srun: on SIGTERM it kills every task immediately.
 ending='' controller=''
 pass_on() { log "forwarding SIG$1 to the controller"; [ -z "$controller" ] || kill "-$1" "$controller" 2>/dev/null; }
@@ -140,11 +93,7 @@ if alive "$workers"; then
     kill -TERM "$workers"
 fi
 
-# Only exit code 75 requests another attempt. Slurm never requeues a job that exits by itself, so this script does.
-# It also requeues after a preemption with a GraceTime, where Slurm signals only the tasks and not this script.
-preempted() { [ -z "$ending" ] && [[ $(query --Format=PreemptTime) == 2* ]]; }
-if [ "$code" = 75 ] || { [ "$code" = 143 ] && preempted; }; then
-    log "requeueing the job"
-    requeue "$PERDURE_RUN_DIR/bad-nodes" && for _ in {1..120}; do [ -n "$ending" ] || sleep 0.5; done
-fi
+# Slurm never requeues a job that exits by itself. perdure does, after code 75 or a preemption.
+trap '' TERM USR1 # the controller is gone, and a requeue signals this script too
+[ "$code" = 0 ] || perdure requeue --exit-code "$code"
 exit "$code"

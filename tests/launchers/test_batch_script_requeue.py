@@ -1,7 +1,10 @@
-"""A requeue excludes a bad node only if the job can still be scheduled. Slurm's commands are stand-ins."""
+"""When a job is requeued, and which bad nodes it then avoids. Slurm's commands are stand-ins."""
 
 import os
+import re
 import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -12,6 +15,12 @@ COMMANDS = {
     "sinfo": 'tr , "\\n" <<<"$NODES" | sed "s/^/node /"',
     "scontrol": 'if [ "$1" = show ]; then tr , "\\n" <<<"$3"; else echo "$*"; fi',
 }
+
+
+def install(commands, folder):
+    for name, text in commands.items():
+        (folder / name).write_text(f"#!/bin/bash\n{text}\n")
+        (folder / name).chmod(0o755)
 
 
 @pytest.mark.parametrize(
@@ -30,12 +39,42 @@ COMMANDS = {
     ],
 )
 def test_bad_nodes_are_excluded_while_substitutes_remain(bad, others, fields, excluded, tmp_path):
-    for name, text in COMMANDS.items():
-        (tmp_path / name).write_text(f"#!/bin/bash\n{text}\n")
-        (tmp_path / name).chmod(0o755)
+    install(COMMANDS, tmp_path)
     (tmp_path / "bad").write_text(bad.replace(" ", "\n"))
     environ = {"PATH": f"{tmp_path}:{os.defpath}", "NODES": f"a alloc gpu,b alloc gpu,{others}", **fields}
     environ |= {"SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "2", "SLURM_JOB_NODELIST": "a,b"}
     environ |= {"SQUEUE_PARTITION": "another", "SLURM_TIME_FORMAT": "relative"}
     output = subprocess.check_output(requeue_command([tmp_path / "none", tmp_path / "bad"]), env=environ, text=True)
     assert output == "requeue 7_2\n" + (excluded and f"update JobId=7_2 ExcNodeList={excluded}\n")
+
+
+PREEMPTED = "2027-01-01T00:00:00"
+
+
+def run_in_job(command, folder, preempt_time, state="RUNNING"):
+    squeue = f"[[ $* == *--states=* && $* != *--states={state}* ]] || echo {preempt_time}"
+    install(COMMANDS | {"squeue": squeue, "srun": "exit 143"}, folder)
+    environ = {"PATH": f"{folder}:{Path(sys.executable).parent}:{os.defpath}", "SLURM_JOB_ID": "7"}
+    done = subprocess.run(command, env=environ, cwd=folder, stdout=subprocess.PIPE, text=True, check=False)
+    return done.returncode, done.stdout
+
+
+@pytest.mark.parametrize(
+    ("code", "preempt_time", "state", "calls"),
+    [
+        (75, "N/A", "RUNNING", "requeue 7\n"),
+        (143, PREEMPTED, "RUNNING", "requeue 7\n"),
+        (143, PREEMPTED, "COMPLETING", ""),
+        (143, "N/A", "RUNNING", ""),
+        (0, PREEMPTED, "RUNNING", ""),
+        (93, PREEMPTED, "RUNNING", ""),
+    ],
+)
+def test_the_exit_code_decides_and_is_kept(code, preempt_time, state, calls, tmp_path):
+    assert run_in_job(requeue_command([tmp_path / "none"], code), tmp_path, preempt_time, state) == (code, calls)
+
+
+def test_the_manuals_line_requeues_a_preempted_job(tmp_path):
+    manual = (Path(__file__).parents[2] / "docs/slurm.md").read_text()
+    line = re.search(r"# Requeueing.*?```bash\n(.*?)```", manual, re.DOTALL)[1]
+    assert run_in_job(["bash", "-ec", line], tmp_path, PREEMPTED) == (143, "requeue 7\n")

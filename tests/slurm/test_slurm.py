@@ -242,19 +242,25 @@ train()
 """
 
 
-def test_preempted_jobs_are_requeued_and_resume(submit: Callable[..., SlurmJob]) -> None:
+def test_preempted_jobs_are_requeued_and_resume(submit: Callable[..., SlurmJob], tmp_path: Path) -> None:
     """With a GraceTime, Slurm signals only the tasks, and does not requeue a job that ends within that time."""
     if not {"gr", "hi"} <= set(slurm("sinfo", "-h", "-o", "%R").split()):
         pytest.skip("this cluster has no partitions gr (with a GraceTime) and hi (that preempts)")
-    at_once = submit(options=("--nodes=3", "--partition=lo"), ranks=1, respawn="false")
+    at_once = submit(options=("--nodes=2", "--partition=lo"), ranks=1, respawn="false")
+    script = tmp_path / "own.sh"
+    script.write_text('#!/bin/bash -e\nsrun perdure run -- "$@" || perdure requeue --exit-code $?\n')
+    own = submit(script=script, options=("--exclusive", "--partition=gr", "--open-mode=append"), respawn="false")
     trainer = ("python", "-c", SAVES)
     tasks = ("--nodes=1", "--partition=gr", "--ntasks-per-node=2", "--cpus-per-task=4")
     with_grace = submit(*trainer, options=tasks, ranks=1, save="ckpt", save_interval=10, preempt_time=8, **IN_PLACE)
-    at_once.wait_round(0, size=3)
+    at_once.wait_round(0, size=2)
+    own.wait_round(0, size=1)
     until(lambda: with_grace.log("checkpoint"), with_grace.story)
     slurm("srun", "--partition=hi", "--nodes=4", "--exclusive", "true")
 
-    at_once.wait_round(0, size=3, attempt=2)
+    own.wait_round(0, size=1, attempt=2)
+    assert own.finish() == ("COMPLETED", "0:0")
+    at_once.wait_round(0, size=2, attempt=2)
     assert at_once.finish() == ("COMPLETED", "0:0")
     until(lambda: with_grace.slurm_state()["Restarts"] == "1", with_grace.story)
     # Until the next controller starts, the log is still that of the first attempt.
@@ -417,6 +423,7 @@ def test_a_failing_job_is_requeued_until_its_retries_are_used_up(submit: Callabl
     job = submit(*trainer, options=("--nodes=1",), ranks=1, num_in_job_restarts=0, num_job_retries_on_failure=1)
     assert job.wait_end() == ("FAILED", "90:0"), job.story()
     assert job.slurm_state()["Restarts"] == "1"
+    assert "forwarding SIGTERM" not in job.output.read_text()
     assert "not requeuing: retried 1 time without progress" in job.verdict()["cause"]
     assert '"code": 75' in (job.run_dir / "attempt-1" / "verdict.json").read_text()
 

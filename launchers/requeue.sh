@@ -1,0 +1,60 @@
+# The shell functions behind `perdure requeue`. A batch script contains them if perdure exists only in its container.
+
+job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID} # the job ID alone may mean the whole array
+query() (unset SLURM_TIME_FORMAT "${!SQUEUE_@}"; squeue --noheader --jobs="$job" "$@") # these may hide the job or reformat times
+job_field() { query --format="%$1" | head -n 1 | sed 's/^(null)$//'; }
+
+# Print those of the given nodes that the job can do without. A substitute must be in service, in the job's partition
+# and reservation, and have the CPUs and GPUs of one of the job's nodes, and also its features if the job asks for any.
+nodes_to_exclude() {
+    local kind='%c/%G' among=() reservation
+    [ -z "$(job_field f)" ] || kind+='/%f'
+    reservation=$(job_field v)
+    [ -z "$reservation" ] || among=(--nodes="$(scontrol show reservation "$reservation" | sed -n 's/^ *Nodes=\([^ ]*\).*/\1/p')")
+    hosts() { [ -z "$2" ] || scontrol show hostnames "$2" | sed "s/^/$1 /"; }
+    {
+        hosts own "$SLURM_JOB_NODELIST"
+        hosts excluded "$(job_field x)"
+        hosts required "$(job_field n)"
+        sinfo --noheader --Node --partition="$(job_field P)" ${among[@]+"${among[@]}"} --format="node %N %t $kind"
+    } | awk -v bad="$*" -v reserved="$reservation" '
+        { is[$1, $2] = 1 }
+        $1 == "own" { spare-- }
+        $1 == "node" && is["own", $2] { wanted[$4] = 1 }
+        $1 == "node" && !is["excluded", $2] && $3 !~ /[*$]/ {
+            if ($3 ~ /^(idle|alloc|mix|comp|plnd)/ || (reserved != "" && $3 ~ /^resv/)) usable[$2] = $4
+        }
+        END {
+            for (node in usable) if (usable[node] in wanted) spare++
+            for (i = 1; i <= split(bad, names); i++) {
+                node = names[i]
+                if (!is["node", node] || is["required", node] || seen[node]++ || spare < (node in usable)) continue
+                spare -= (node in usable)
+                print node
+            }
+        }' | paste -sd,
+}
+
+# Requeue the job, avoiding the nodes that the given files list. Slurm changes the excluded nodes only of a pending job.
+requeue() (
+    trap '' TERM # the requeue signals all processes of the job
+    bad=$(cat "$@" 2>/dev/null | paste -sd' ') avoid='' before=''
+    if [ -n "$bad" ]; then
+        avoid=$(nodes_to_exclude "$bad") before=$(job_field x)
+        echo "perdure: bad nodes: $bad; excluding those that Slurm can replace: ${avoid:-none}" >&2
+    fi
+    scontrol requeue "$job" || exit
+    [ -z "$avoid" ] || scontrol update JobId="$job" ExcNodeList="${before:+$before,}$avoid" || true
+)
+
+# Given a job's exit code and the files for `requeue`, requeue the job if it should continue. Return that code.
+# With a GraceTime, Slurm preempts a job by signaling its tasks, and does not requeue it if it then exits by itself.
+# A job that was also cancelled is no longer RUNNING.
+is_preempted() { [[ $(query --states=RUNNING --Format=PreemptTime) == 2* ]]; } # a time starts with the year
+requeue_after() {
+    if [ "$1" = 75 ] || { [ "$1" = 143 ] && is_preempted; }; then
+        echo "perdure: requeueing the job after exit code $1" >&2
+        requeue "${@:2}"
+    fi
+    return "$1"
+}
