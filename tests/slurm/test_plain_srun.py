@@ -11,6 +11,7 @@ import pytest
 from .harness import TRAINER, SlurmJob, heal, kill_node, node_daemon, slurm, until
 
 SRUN = "srun --no-kill --kill-on-bad-exit=0"
+NO_LOCKS = f"PYTHONPATH={Path(__file__).with_name('no_locks')}"
 
 
 @pytest.fixture
@@ -31,7 +32,7 @@ def batch(submit, tmp_path):
 def test_a_step_with_a_task_per_rank_survives_losing_the_controllers_node(batch):
     if node_daemon("n1") is None:
         pytest.skip("the nodes of this cluster are not daemons on this machine")
-    line = f'{SRUN} --nodelist=n1,n2 --nodes=2 --ntasks=4 --ntasks-per-node=2 perdure run -- "$@"'
+    line = f'{NO_LOCKS} {SRUN} --nodelist=n1,n2 --nodes=2 --ntasks=4 --ntasks-per-node=2 perdure run -- "$@"'
     options = "--nodelist=n[0-2]", "--nodes=3", "--ntasks-per-node=2", "--no-kill"
     job = batch(line, *options, active_world_size=2, takeover_timeout=3, respawn="false")
     assert [seat["PERDURE_SLOT"] for _, seat in sorted(job.wait_round(0, size=2).items())] == ["n1.0/0", "n1.1/1"]
@@ -51,7 +52,7 @@ def test_concurrent_steps_are_two_jobs_that_keep_their_directories_after_a_reque
     text = f"""
         for name in $([ -z "$SLURM_RESTART_COUNT" ] && echo a b || echo b a); do
             mkdir -p $name
-            {SRUN} --nodes=2 --ntasks=2 perdure run -- python {TRAINER} $name &
+            {NO_LOCKS} {SRUN} --nodes=2 --ntasks=2 perdure run -- python {TRAINER} $name &
             until [ -e go$SLURM_RESTART_COUNT ]; do sleep 0.1; done
         done
         trap 'perdure requeue' USR2
