@@ -49,6 +49,7 @@ trap 'pass_on USR1' USR1
 trap 'ending=yes; pass_on TERM' TERM
 
 if [ "${SLURM_HET_SIZE:-1}" -gt 1 ]; then # a heterogeneous job: one step in all of its components
+    unset SLURM_NTASKS SLURM_NPROCS # Slurm 24.11 would apply the first component's number to all
     layout=(--het-group="0-$((SLURM_HET_SIZE - 1))")
 else
     layout=(--nodes="$SLURM_JOB_NUM_NODES" --ntasks-per-node="$SLURM_NTASKS_PER_NODE" --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}")
