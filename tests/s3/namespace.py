@@ -32,11 +32,18 @@ def inside(path):
             _call("setns", before.fileno(), CLONE_NEWNET)
 
 
-@functools.cache
-def _private():
+@contextlib.contextmanager
+def new_namespace():
+    """Move this thread into a new namespace, and back afterwards."""
     with inside(CURRENT):
         _call("unshare", CLONE_NEWNET)
         subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+        yield
+
+
+@functools.cache
+def _private():
+    with new_namespace():
         return f"/proc/self/fd/{os.open(CURRENT, os.O_RDONLY)}"
 
 

@@ -41,7 +41,8 @@ def test_a_step_with_a_task_per_rank_survives_losing_the_controllers_node(batch)
         kill_node("n1")
         slurm("scontrol", "update", "nodename=n1", "state=down", "reason=lost")
         assert {seat["SLURMD_NODENAME"] for seat in job.wait_round(1, size=2).values()} == {"n2"}
-        assert job.finish() == ("COMPLETED", "0:0"), job.story()
+        # For the tasks of a failed node, srun returns 0 in Slurm 22.05, and 1 in 24.11.
+        assert job.finish() in (("COMPLETED", "0:0"), ("FAILED", "1:0")), job.story()
         assert job.verdict()["code"] == 0
     finally:
         heal(["n1"])
