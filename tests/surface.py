@@ -72,6 +72,7 @@ RUNTIME_ONLY = {
     "drop_standbys",
     "end_round",
     "expect_standby",
+    "is_scheduled",
     "rescue",
     "stand_by",
     "with_staging",
