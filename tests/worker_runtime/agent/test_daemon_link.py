@@ -268,11 +268,13 @@ def test_the_first_message_to_the_daemon(tmp_path: Path) -> None:
     assert daemon_begin_message(options, Settings(), "10.0.0.1", keys) is None
     settings = msgspec.structs.replace(Settings(), non_persistent_local_ckpt_dir="/l", save_timeout=7.0)
     assert daemon_begin_message(options, settings, "10.0.0.1", keys) == Begin(
-        "n0", "10.0.0.1", None, "/l", 7.0, keys, True, is_total=True
+        "n0", "10.0.0.1", None, "/l", 7.0, keys, True, is_total=True, unreadable_wait_s=settings.forming_timeout
     )
     late = AgentOptions("j", AgentName("n9"), "n9", "h", 9, 10, "", tmp_path, ("true",), 1, Settings())
     begin = daemon_begin_message(late, msgspec.structs.replace(settings, save="/s"), "10.0.0.1", None)
-    assert begin == Begin("n9", "10.0.0.1", "/s", "/l", 7.0, None, False, is_total=True)
+    assert begin == Begin(
+        "n9", "10.0.0.1", "/s", "/l", 7.0, None, False, is_total=True, unreadable_wait_s=settings.forming_timeout
+    )
 
 
 def test_orders_of_a_replaced_controller_are_not_sent_under_the_new_term() -> None:

@@ -23,7 +23,7 @@ def test_the_default_timeout_limits_the_time_without_writes(monkeypatch, tmp_pat
     monkeypatch.setattr(heartbeats, "progress_of", lambda beat, compile_s: page)
 
     async def main(rank):
-        reader = heartbeats.HeartbeatReader(context, {"n0/0": mock.Mock(pid=rank.pid, finished=False)})
+        reader = heartbeats.HeartbeatReader(context, {"n0/0": mock.Mock(trainer_pid=rank.pid, finished=False)})
         await trio.sleep(380)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(reader.sample_pages)

@@ -27,7 +27,7 @@ def silent():
         child.stdout.readline()
         beats = SimpleNamespace(words=[0] * 256)
         fields = {"sock": ours, "beats": beats, "stacks_request": StacksRequest(), "is_exiting": lambda: False}
-        yield SimpleNamespace(slot="n0/0", pid=child.pid, **fields), theirs
+        yield SimpleNamespace(slot="n0/0", pid=child.pid, trainer_pid=child.pid, **fields), theirs
         child.communicate(b"\n", 60)
 
 
