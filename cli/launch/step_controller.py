@@ -73,7 +73,7 @@ class StepController:
         while not live_leader(directory.path, scheduled_attempt(os.environ.get)) and self._is_needed():
             try:
                 if time.monotonic() >= began + wait_s:
-                    return Lease.acquire(directory.lock, f"{HOLDER} of job {job}")
+                    return _acquire_unless_led(directory, job)
             except LeaseHeld:  # the previous launch's controller is exiting
                 if time.monotonic() >= began + timeout_s:
                     raise
@@ -88,6 +88,15 @@ class StepController:
         with suppress(IndexError, *REGISTRY_ERRORS):
             return self._registry.table().siblings[self._index]
         return None
+
+
+def _acquire_unless_led(directory: RunDirectory, job: str) -> Lease | int:
+    """Return the lease, or YIELDED if a leader has appeared that no lock excludes. Raises LeaseHeld."""
+    lease = Lease.acquire(directory.lock, f"{HOLDER} of job {job}")
+    if live_leader(directory.path, scheduled_attempt(os.environ.get), now=lease.file_time):
+        lease.release()
+        return YIELDED
+    return lease
 
 
 class UserController:
