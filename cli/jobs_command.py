@@ -19,7 +19,7 @@ from ..protocol.host.host_lists import compress, is_plain_name
 from ..protocol.host.text import counted, excerpt, shortened
 from .job_list import FailedNode, ListedJob, failed_nodes, list_jobs
 from .job_selection import RUNS, is_run_dir
-from .launch.private_runs import moved_parents
+from .launch.private_runs import locate, moved_parents
 from .options import positive_integer
 from .printing import print_lines, print_note
 
@@ -52,7 +52,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def main(args: argparse.Namespace) -> int:
     """Print the jobs or their bad nodes. Returns 0, or 1 if the answer may be incomplete."""
-    places: list[Path] = args.directories or _default_places()
+    places = _with_moved(args.directories) or _default_places()
     jobs = list_jobs(places)
     nodes = failed_nodes(jobs, args.min_jobs)
     problems = [f"{job.run_dir}: {job.error}" for job in jobs if job.error]
@@ -71,6 +71,17 @@ def main(args: argparse.Namespace) -> int:
     for problem in problems:
         print_note("jobs", one_line(problem))
     return ExitCode.FAILED if problems else ExitCode.COMPLETED
+
+
+def _with_moved(directories: list[Path]) -> list[Path]:
+    """Add the places to which run directories were moved from a volume that cannot keep files private."""
+    places: list[Path] = []
+    for directory in directories:
+        moved = list(moved_parents(directory))
+        places += moved
+        if os.path.exists(directory) or not moved:
+            places.append(locate(directory))
+    return places
 
 
 def _default_places() -> list[Path]:

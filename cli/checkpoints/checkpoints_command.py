@@ -34,6 +34,7 @@ from ...protocol.host.urls import local_path
 from ...protocol.run_files.changed_settings import read_changed
 from ...protocol.settings import LOCAL, SAVE
 from .. import configuration, job_selection, printing
+from ..launch.private_runs import locate
 from ..options import Parser
 from ..printing import CommandError, UsageError, print_note
 from . import exporting
@@ -195,7 +196,7 @@ def find_directories(args: argparse.Namespace) -> TierDirectories:
 def is_checkpoint_directory(name: str) -> bool:
     """Whether the argument `name` is no job. A run directory that holds checkpoints itself stands for those."""
     path = Path(os.path.expanduser(name))
-    if job_selection.is_run_dir(path):
+    if job_selection.is_run_dir(locate(path)):
         return any(path.glob("iter_*"))
     return os.path.exists(path) or not job_selection.is_job(name)
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from perdure.checkpoint_io.format.directory_key import NoKey, add_keys, make_key, path_of, read_keys
+from perdure.cli.checkpoints.checkpoints_command import is_checkpoint_directory
 from perdure.cli.launch import private_runs
 
 from ...faults.harness import PERDURE
@@ -54,6 +55,8 @@ def test_commands_and_a_relaunch_find_the_moved_job(volume, tmp_path):
     assert perdure("run", "--job=llama", "--", "true").count("cannot keep files private") == 1
     assert (keys.parent / "attempt-1").exists()
     assert "llama" in perdure("inspect", "perdure-runs/llama")
+    assert "llama" in perdure("jobs", "perdure-runs", "perdure-runs/llama")
+    assert not is_checkpoint_directory(str(volume / "perdure-runs/llama"))
     assert os.listdir(volume) == ["began"]
 
 
