@@ -50,6 +50,8 @@ from . import joining
 from .bad_nodes import write_bad_nodes
 from .cluster_defaults import is_only_slurm_node, with_replacement_timeout
 from .launcher import add_job_arguments, array_element, find_job, find_node, find_run_dir
+from .private_runs import move_if_exposed
+from .slurm_step import is_in_generated_script
 from .step_controller import HOLDER, StepController, UserController
 
 USER_ERRORS = (
@@ -120,7 +122,8 @@ def main(args: argparse.Namespace) -> int:
         job = find_job(os.environ, args.job)
         replaced_in = int(os.environ.pop(REPLACED_IN, "0"))
         is_running = bool(replaced_in or os.environ.get(RESTARTED))
-        path = find_run_dir(os.environ, args.run_dir, job)
+        requested = find_run_dir(os.environ, args.run_dir, job)
+        path = _follow_agents(args, requested)
         outage_s = chosen.settings.forming_timeout
         if is_running:
             outage_s = chosen.settings.controller_timeout
@@ -135,7 +138,11 @@ def main(args: argparse.Namespace) -> int:
         if isinstance(lease, int):
             return lease
         with lease:
-            return _lead(args, chosen, job, directory, lease, is_running=is_running)
+            code = _lead(args, chosen, job, directory, lease, is_running=is_running)
+        if path != requested:
+            with suppress(OSError):  # the batch script would otherwise take code 143 for a killed controller
+                (requested / directory.verdict.name).write_bytes(directory.verdict.read_bytes())
+        return code
     except USER_ERRORS as error:
         refusals: list[BaseException] = [error]
     except BaseExceptionGroup as group:
@@ -147,6 +154,13 @@ def main(args: argparse.Namespace) -> int:
         print_note("controller", error)
     _write_startup_failure(args, str(refusals[0]))
     return ExitCode.USAGE
+
+
+def _follow_agents(args: argparse.Namespace, run_dir: Path) -> Path:
+    """Return the run directory that the agents use. Those of a one-node Slurm job may move it (`private_runs.py`)."""
+    if args.of_agent or not is_only_slurm_node(os.environ) or not is_in_generated_script(os.environ):
+        return run_dir
+    return move_if_exposed(run_dir) or run_dir
 
 
 @contextmanager
@@ -292,7 +306,7 @@ def _write_startup_failure(args: argparse.Namespace, why: str) -> None:
         return
     with suppress(*USER_ERRORS):
         job = find_job(os.environ, args.job)
-        directory = RunDirectory.open(find_run_dir(os.environ, args.run_dir, job))
+        directory = RunDirectory.open(_follow_agents(args, find_run_dir(os.environ, args.run_dir, job)))
         with Lease.acquire(directory.lock, f"controller of job {job}"):
             directory.rotate_finished()
             if not directory.journal.exists():

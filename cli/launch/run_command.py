@@ -106,7 +106,7 @@ def main(args: argparse.Namespace) -> int:
         print_note("run", lacking)
         return ExitCode.USAGE
     is_one_node = place.agents == 1 or (place.agents == place.tasks_on_node and not way.address)
-    # A controller that the user or the batch script starts would not follow the move.
+    # A controller that the user starts would not follow the move.
     if is_one_node and not is_external and not args.require_dir and (moved := move_if_exposed(run_dir)):
         notes.append(describe_move(run_dir, moved))
         run_dir = moved

@@ -115,12 +115,20 @@ def _address(args: argparse.Namespace) -> str:
     return address.name if address else ""
 
 
+def is_in_generated_script(environ: Mapping[str, str]) -> bool:
+    """Whether this process was started by `job.sbatch`, which runs the controller itself."""
+    if not {"SLURM_OOM_KILL_STEP", "PERDURE_RUN_DIR"} <= environ.keys():
+        return False
+    return os.path.exists(Path(environ["PERDURE_RUN_DIR"], "started"))
+
+
 def _expects_controller(args: argparse.Namespace, environ: Mapping[str, str], run_dir: Path) -> bool:
     """Whether the user's script is known to start the controller, as job.sbatch is by these traces.
 
     Its oldest releases do not export SLURM_OOM_KILL_STEP, and are treated like any script; see `step_controller.py`.
     """
-    is_ours = {"SLURM_OOM_KILL_STEP", "PERDURE_RUN_DIR"} <= environ.keys() and os.path.exists(run_dir / "started")
+    # With its own --run-dir, a step belongs to the script only if that names the script's directory.
+    is_ours = is_in_generated_script(environ) and (not args.run_dir or os.path.exists(run_dir / "started"))
     return args.external_controller or is_ours
 
 

@@ -13,6 +13,7 @@ from perdure.cli.launch import private_runs
 
 from ...faults.harness import PERDURE
 from ...nemesis.waiting import wait_until
+from ...slurm.harness import SlurmJob, slurm
 
 
 @pytest.fixture
@@ -90,3 +91,18 @@ def test_only_the_oldest_ended_jobs_are_deleted(volume, monkeypatch):
             os.utime(path.parent, (0, 0))
     private_runs.move_if_exposed(volume / "relaunched")
     assert sorted(os.listdir(parent)) == ["live", "new", "relaunched"]
+
+
+@pytest.mark.slurm
+def test_the_controller_of_the_batch_script_follows_the_move(volume, tmp_path):
+    job = SlurmJob(tmp_path)
+    job.run_dir = volume / "run"
+    try:
+        job.submit(options=("--nodes=1",), ranks=1, respawn="false")
+        job.wait_round(0, size=1)
+        slurm("scancel", "--signal=TERM", f"{job.id}.0")  # only the tasks, as in a preemption
+        assert job.wait_end() == ("FAILED", "143:0"), job.story()
+    finally:
+        job.clean_up()
+    assert "restarting it" not in job.output.read_text()
+    assert sorted(os.listdir(job.run_dir)) == ["started", "verdict.json"]
