@@ -276,6 +276,7 @@ class RoundCheck:
     @_guarded
     def follow_checkpoint(self, checkpoint: SaveId, kind: Kind) -> None:
         """Keep the next steps' records for a checkpoint of the step that has just ended."""
+        self._losses.poll()  # the copy has waited for the GPU, and retention must learn of a NaN before the commit
         if self._recorder is not None:
             # A trainer without backward passes never completes a record.
             waiting = [followed for followed in self._followed if followed.drafts[0].has_begun]
@@ -284,6 +285,7 @@ class RoundCheck:
     @_guarded
     def follow_boundary(self, step: int) -> None:
         """Keep the next step's record for a rescue of `step`, which has just ended."""
+        self._losses.poll()  # the step's loss may have arrived during the snapshot
         if self._recorder is not None:
             self._after_boundary = {step: self._recorder.draft}
 

@@ -1,5 +1,6 @@
 """What a rank reports about losses that are not finite."""
 
+import sys
 from math import inf, nan
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from perdure.protocol.settings import Settings
 from perdure.worker_runtime.resume_check.check import RoundCheck
 from perdure.worker_runtime.resume_check.divergence_file import DivergenceFile
 from perdure.worker_runtime.resume_check.losses import SKIPPED_STEPS
+from perdure.worker_runtime.resume_check.records import native_id
 
 STORED = DivergenceFile(Path(__file__).parents[2] / "stored" / "diverged-1")
 
@@ -87,3 +89,20 @@ def test_a_stored_divergence_lasts_until_a_loss_is_finite(rank, tmp_path):
     rank.train(1)
     assert file.update([rank.check.latest_loss()]) is None
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    "follow", [lambda check: check.follow_checkpoint(native_id(2), "durable"), lambda check: check.follow_boundary(2)]
+)
+def test_a_loss_that_arrives_during_a_copy_or_a_snapshot_is_reported_at_once(rank, follow):
+    before = rank.train(1.0)
+    draft = rank.check._recorder.draft
+    pinned = [-sys.float_info.max]  # the GPU has not written the loss yet
+    draft.copies.append(pinned)
+    draft.passes = 1
+    draft.has_updated = True
+    rank.check.end_step(2)
+    assert rank.train() == before
+    pinned[0] = float("nan")
+    follow(rank.check)
+    assert [step for _, step in rank.train()[len(before) :]] == [2]
