@@ -811,10 +811,10 @@ def cycle_of(round: Round) -> StepCycle:
 def declare_boundaries(round: Round) -> None:
     """For perdure's loops and the adapters, which call `StepCycle.end_step`, so that nothing is inferred."""
     calls = round._calls  # pyright: ignore[reportPrivateUsage]
-    calls.cycle.declare()
-    if calls.boundary is not None:  # the script has called `restore` itself, or has trained by itself first
-        calls.boundary.copy_deferred()
-        calls.close_boundary()
+    if calls.boundary is None:
+        calls.cycle.declare()
+    else:  # the script has called `restore` itself, and that resume is checked at the first update
+        calls.cycle.declare(on_update=calls.boundary.note_update)
 
 
 def risk_of(round: Round) -> RiskReporter:

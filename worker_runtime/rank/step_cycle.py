@@ -181,6 +181,8 @@ class StepCycle:
         """The step of the latest `begin_update`."""
         self._end_search: Callable[[], None] | None = None
         """See `leave_block`."""
+        self._on_update: Callable[[StepState], None] | None = None
+        """See `declare`."""
 
     def _allows(self, event: Event) -> bool:
         return event in TRANSITIONS[self.phase]
@@ -208,6 +210,8 @@ class StepCycle:
         require_main_thread()
         updates = self.expect_update(step, state)
         if updates is not None:
+            if self._on_update is not None:
+                self._on_update(state)
             self._leave_previous_step()
             # The barrier is a step's only collective, so the votes on its checkpoints travel with it.
             saver = self._checkpoints.current.saver
@@ -216,8 +220,14 @@ class StepCycle:
         self._updated_step = step
         self._advance(Event.BEGIN_UPDATE)  # last, because no update has begun if the barrier raises
 
-    def end_step(self, step: int, loop: DeclaredLoop[Source], source: Source) -> bool:
+    def end_step(self, step: int, loop: DeclaredLoop[Source], source: Source, *, is_last: bool = False) -> bool:
         """Do all that follows a step, at its boundary. Return whether all ranks stop here.
+
+        Megatron keeps its own schedule, so perdure's writer saves around this call (`checkpoint_writer.py`). Before it,
+        the writer calls `end_update` and saves for a stop, a request or a precaution. Its other checkpoints follow.
+
+        Args:
+            is_last: The training ends with `step`, which may already have passed here without this flag.
 
         Raises:
             RoundInterrupted: If the round has failed. A step that has been recorded by then can be rescued.
@@ -237,6 +247,10 @@ class StepCycle:
 
         # New work after each step goes here: the state is whole and can be rescued, and all ranks pass this point.
         # Such work must not change the state, because the snapshot would lack the change.
+
+        if is_last:  # the caller saves the finished training, and nothing is left to stop
+            self._advance(Event.END_STEP)
+            return False
 
         # 4. Find out who saves. After the first step, a loop checks its state, and may leave it to its framework.
         savable = loop.savable(source)
@@ -271,14 +285,6 @@ class StepCycle:
             elif is_due:
                 checkpointer.save(step, savable.state())
         checkpointer.stand_by(step, savable.standby_state)  # stages only a step that has no other checkpoint
-
-    def end_last_step(self, step: int, loop: DeclaredLoop[Any]) -> None:
-        """Do the first three parts of `end_step`. The caller saves the finished training, and nothing stops it."""
-        self.compare(step)
-        self.end_update(step)
-        loop.leave_step(step)
-        loop.round.ping(step)
-        self._advance(Event.END_STEP)
 
     @runs_whole
     def end_update(self, step: int) -> None:
@@ -411,7 +417,9 @@ class StepCycle:
 
     # ---- around the steps -----------------------------------------------------------------------------------------
 
-    def declare(self) -> None:
+    def declare(self, on_update: Callable[[StepState], None] | None = None) -> None:
+        """Infer no further boundary. on_update: follows the updates for the script's hand-written part."""
+        self._on_update = on_update
         self.boundaries = Boundaries.DECLARED
 
     def begin(self, step: int, checkpoint: SaveId | None) -> None:

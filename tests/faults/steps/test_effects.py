@@ -12,9 +12,10 @@ from .effects import HERE, RECORDER, SETTINGS, Transcript
 pytestmark = pytest.mark.fault
 
 USUAL_LOOPS = ["steps", "epochs", "hand_written", "hand_written_with_update"]
+RARE_LOOPS = ["hand_written_with_parts", "steps_with_update", "steps_after_restore"]
 
 
-@pytest.mark.parametrize("loop", [*USUAL_LOOPS, in_release("hand_written_with_parts"), in_release("steps_with_update")])
+@pytest.mark.parametrize("loop", [*USUAL_LOOPS, *map(in_release, RARE_LOOPS)])
 def test_a_loop_that_stops_and_resumes(launch, tmp_path, pytestconfig, loop):
     transcript = Transcript(tmp_path)
     command = [sys.executable, RECORDER, str(HERE / "tiny_loops.py"), loop]

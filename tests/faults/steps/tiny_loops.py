@@ -49,6 +49,12 @@ def steps_with_update(round, model, optimizer):
             optimizer.step()
 
 
+def steps_after_restore(round, model, optimizer):
+    """A converted script has kept its own restore."""
+    round.checkpointer.restore({"model": model, "optimizer": optimizer})
+    steps(round, model, optimizer)
+
+
 def epochs(round, model, optimizer):
     for _, loader in perdure.epochs(2, loader=range(STEPS // 2), model=model, optimizer=optimizer):
         for _ in loader:

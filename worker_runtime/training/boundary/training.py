@@ -16,7 +16,7 @@ import inspect
 import itertools
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -382,7 +382,7 @@ class FrameworkRound:
         is_stop: the trainer has left its loop for a stop, so the next launch continues.
         """
         self.step = step
-        self._cycle.end_last_step(step, self)
+        self._cycle.end_step(step, self, cast("StepSource", source), is_last=True)  # does not use the source
         if source is not None and self.has_directory and step != self._stored_step:
             self._stored_step = step
             if self.saves:
