@@ -23,7 +23,7 @@ class Result:
     """One checked value and its evaluation.
 
     name: The name of the check, without the call number.
-    why: The reason for the rejection; empty if the value is accepted.
+    why: The reason for the rejection; None if the value is accepted.
     harmless: Training continues even if the rerun is rejected too.
     let_pass: Training continues because an earlier round was already restarted for this result.
     same: The value must be equal on all ranks.
@@ -33,7 +33,7 @@ class Result:
 
     name: str
     value: float
-    why: str
+    why: str | None
     harmless: bool
     let_pass: bool = False
     same: bool = False
@@ -140,7 +140,7 @@ def _kept(number: Tensor) -> Tensor | float:
 def _evaluate(named: _Named, value: float, usual: Baseline, scale: float, was_finite: bool) -> Result:
     rule = named.rule
     scale = 1.0 if named.is_forward else scale
-    why = ""
+    why = None
     harmless = False
     let_pass = False
     if rule.finite and not isfinite(value):

@@ -235,7 +235,7 @@ def _any_rank_rejects(step: int, run: Run, device: torch.device) -> bool:
 
 def _without_overflow(run: Run, scaling: LossScaling, modules: Iterable[nn.Module], device: torch.device) -> Run | None:
     """Accept the values of `run` that overflowed through loss scaling; None without an overflow. A collective call."""
-    suspects = {check: replace(result, why="") for check, result in run.results.items() if result.may_be_overflow}
+    suspects = {check: replace(result, why=None) for check, result in run.results.items() if result.may_be_overflow}
     if not scaling.overflowed(bool(suspects), modules, device):
         return None
     return replace(run, results={**run.results, **suspects})
@@ -264,4 +264,6 @@ def _rejections(first: RunResults, second: RunResults) -> Iterator[Rejection]:
             value, repeated = (repr(r.value) if r is not None and r.why else "" for r in (once, again))
             harmless = all(each.harmless for each in bad)
             let_pass = all(each.let_pass for each in bad)
-            yield Rejection(check, bad[0].why, value, repeated, harmless, let_pass)
+            why = bad[0].why
+            assert why is not None
+            yield Rejection(check, why, value, repeated, harmless, let_pass)
