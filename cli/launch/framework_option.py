@@ -78,6 +78,8 @@ def attached(framework: str, command: Sequence[str], environ: Mapping[str, str])
     interpreter, program = split_python_command(words[at:])
     if program[:1] in ([], ["-"]):
         fix = f"name the script itself, or start it in your shell script with `python -m {RUNNER} {framework} SCRIPT`"
+        if "accelerate launch" in " ".join(command):
+            fix = "move `perdure run ... --` into the shell's line, directly before `accelerate launch`"
         rule = "--framework needs a command that is a Python script, a module or a console script"
         raise refusal(shlex.join(command), rule, fix)
     return [*words[:at], *with_runner(framework, interpreter, program)]

@@ -9,6 +9,7 @@ A front end stays a node's only process if its script is unmodified, because per
 
 import argparse
 import copy
+import json
 import os
 import shlex
 import signal
@@ -22,10 +23,11 @@ import msgspec
 
 from ...integrations.attach import dry_run
 from ...integrations.attach.dry_run import Placement, RecordedLaunch
+from ...protocol.frameworks import PYTHON
 from .. import early_signals
 from . import framework_option, torchrun_options
+from .invocations import ACTIVATORS, WRAPPERS, Invocation, find_in_shell_line, find_invocation, shell_line
 from .launcher import AgentIdentity, find_place, in_slurm_step
-from .nested_launchers import Invocation, find_invocation
 from .peer_options import read_variables, refusal
 from .recognition import calls_loop, calls_resilient, uses_accelerate
 
@@ -53,7 +55,10 @@ DRY_RUN_S = 900.0
 
 def find(command: Sequence[str]) -> Invocation | None:
     """Return the front end with which `command` starts one training, if any."""
-    front_end = find_invocation(command, FRONT_ENDS)
+    if shell_line(command) is None:
+        front_end = find_invocation(command, FRONT_ENDS, (*WRAPPERS, *ACTIVATORS))
+    else:
+        front_end = find_in_shell_line(command, FRONT_ENDS)
     if front_end is None:
         return None
     if front_end.name == "axolotl" and any(word.startswith(("--sweep", "--cloud")) for word in front_end.arguments):
@@ -88,6 +93,8 @@ def apply(args: argparse.Namespace, environ: MutableMapping[str, str]) -> tuple[
     notes: list[str] = []
     if not needs_runtime and not args.plain and front_end.name != "accelerate":
         notes.append(framework_option.recommendation("huggingface"))
+    if not needs_runtime and "$" in (shell_line(command) or ""):  # the line may read each rank's own variables
+        return None, notes
     may_stay = not needs_runtime and nproc in (None, 1)
     if may_stay and place.agents == 1:
         return None, notes
@@ -96,7 +103,7 @@ def apply(args: argparse.Namespace, environ: MutableMapping[str, str]) -> tuple[
         return None, notes
     if may_stay and _nodes(launch.placement) > 1:
         return None, notes
-    environ.update(launch.variables)
+    command = take_over(front_end, launch, environ)
     has_own_nodes = agents is not None or place.agents > 1 or in_slurm_step(environ)
     if not has_own_nodes and _nodes(launch.placement) > 1:
         _adopt_nodes(args, launch.placement)
@@ -104,7 +111,23 @@ def apply(args: argparse.Namespace, environ: MutableMapping[str, str]) -> tuple[
     if nproc is None:
         nproc = max(ranks_per_node(launch.placement) // place.tasks_on_node, 1)
         args.nproc = nproc
-    return [*front_end.wrapper, *launch.command], [*notes, _describe(front_end, launch.placement, nproc, place)]
+    return command, [*notes, _describe(front_end, launch.placement, nproc, place)]
+
+
+def take_over(front_end: Invocation, launch: RecordedLaunch, environ: MutableMapping[str, str]) -> list[str]:
+    """Set the recorded variables, and return each rank's command. The variables replace a shell or an activator."""
+    assert launch.command is not None
+    wrapper = front_end.wrapper
+    if wrapper and os.path.basename(wrapper[0]) in ACTIVATORS:
+        wrapper = []
+    if wrapper and front_end.shell is None:  # the wrapper sets its own variables again
+        environ.update(launch.variables.items() - launch.inherited.items())
+    else:
+        environ.update(launch.variables)
+    program, *arguments = launch.command
+    if "uv" in map(os.path.basename, wrapper) and PYTHON.fullmatch(program):
+        program = "python"  # `uv run --with` has deleted the environment of the dry run
+    return [*wrapper, program, *arguments]
 
 
 def _requested_size(args: argparse.Namespace, environ: Mapping[str, str]) -> tuple[int | None, int | None]:
@@ -162,9 +185,14 @@ def record(front_end: Invocation, environ: Mapping[str, str], *, needs_runtime: 
     given = shlex.join(front_end.program)
     with tempfile.TemporaryDirectory(prefix="perdure-") as directory:
         result = Path(directory, "launch.json")
-        python = [*front_end.wrapper, *_interpreter(front_end, environ)]
+        python = _interpreter(front_end, environ)
+        recorder = [*python, "-m", dry_run.__name__, str(result)]
+        if front_end.shell is None:
+            command = [*front_end.wrapper, *recorder, *front_end.program]
+        else:
+            command = [*front_end.shell, *recorder]
         try:
-            code = _run([*python, "-m", dry_run.__name__, str(result), *front_end.program], environ)
+            code = _run(command, environ)
         except OSError as error:
             raise refusal(given, f"the command cannot start: {error}", "correct it, or PATH") from None
         except subprocess.TimeoutExpired:
@@ -176,7 +204,7 @@ def record(front_end: Invocation, environ: Mapping[str, str], *, needs_runtime: 
             rule = f"`{shlex.join(python)}` cannot run perdure"
             raise refusal(given, rule, f"install perdure in the environment of {front_end.name}")
         if content := result.read_bytes():
-            return msgspec.json.decode(content, type=RecordedLaunch)
+            return msgspec.convert(json.loads(content), RecordedLaunch)
     rule = f"{front_end.name} has exited with code {code} before it started any rank"
     raise refusal(given, rule, "correct the error that it has printed above")
 
@@ -185,8 +213,8 @@ def _interpreter(front_end: Invocation, environ: Mapping[str, str]) -> list[str]
     if front_end.interpreter:
         return front_end.interpreter
     script = front_end.program[0]
-    changes_path = any(os.path.basename(word) == "uv" or word.startswith("PATH=") for word in front_end.wrapper)
-    if changes_path and "/" not in script:
+    changes_path = any(word == "run" or word.startswith("PATH=") for word in front_end.wrapper)
+    if (changes_path or front_end.shell) and "/" not in script:
         return ["python"]
     if words := framework_option.with_interpreter([script], environ):
         return words[:-1]

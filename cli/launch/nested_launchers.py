@@ -13,8 +13,8 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from ...protocol.config.rules import ConfigurationError, Violation
-from ...protocol.frameworks import split_python_command
-from .framework_option import PYTHON, has_script_loop
+from .framework_option import has_script_loop
+from .invocations import WRAPPERS, find_invocation, shell_line
 
 TORCHRUN = ("torchrun", "ft_launcher", "torch.distributed.run", "torch.distributed.launch")
 """The launchers whose options `perdure run` accepts. They are always refused."""
@@ -22,8 +22,6 @@ ALIASES = {
     "deepspeed": ("deepspeed", "ds", "deepspeed.launcher.runner"),
     **{name: (name,) for name in TORCHRUN},
 }
-WRAPPERS = ("env", "numactl", "taskset", "nice", "nohup", "time", "stdbuf", "uv")
-"""Programs that run the rest of their command line."""
 
 SWITCHES = re.compile(
     r"m|module|q|quiet|standalone|no_python|run_path|use_env|virtual_local_rank|no_local_rank|no_ssh(_check)?"
@@ -37,22 +35,6 @@ PLACEMENT = re.compile(
     r"|master_(addr|port)|node_rank|rdzv_\w+"
 )
 """The options that only describe how the ranks are started."""
-
-
-class Invocation(NamedTuple):
-    """The parts of a command that runs a known program.
-
-    wrapper: The words before Python or the console script, such as `env A=1`.
-    interpreter: Python and its options, if the command names them.
-    program: The console script, or `-m` and the module, and all words after that.
-    arguments: The words after the program's name and subcommand.
-    """
-
-    name: str
-    wrapper: list[str]
-    interpreter: list[str]
-    program: list[str]
-    arguments: list[str]
 
 
 class Nested(NamedTuple):
@@ -73,43 +55,16 @@ class Nested(NamedTuple):
 
 def find(command: Sequence[str]) -> Nested | None:
     """Return the launcher that `command` runs, if any."""
-    invocation = find_invocation(command, ALIASES)
+    line = shell_line(command)
+    if line is not None and not re.search(r"[$`;&|<>*\n]", line):  # the shell's own syntax cannot be rewritten
+        with suppress(ValueError):
+            command = shlex.split(line)
+    invocation = find_invocation(command, ALIASES, WRAPPERS)
     if invocation is None:
         return None
     python = invocation.interpreter or [_python()]
     nested = _parse(invocation.name, invocation.arguments, python[0])
     return nested._replace(program=[*invocation.wrapper, *nested.program])
-
-
-def find_invocation(command: Sequence[str], programs: Mapping[str, Sequence[str]]) -> Invocation | None:
-    """Split `command` if it runs one of `programs`, which maps each name to the ways in which its command begins."""
-    words = list(command)
-    interpreter = list[str]()
-    wrapper = list[str]()
-    if len(words) == 3 and re.fullmatch(r"(.*/)?(ba|da|k|z)?sh -l?c", " ".join(words[:2])):
-        with suppress(ValueError):  # a line with the shell's own syntax cannot be rewritten
-            words = words if re.search(r"[$`;&|<>*\n]", words[2]) else shlex.split(words[2])
-        if words[:1] == ["exec"]:
-            del words[0]
-        elif words and re.match(r"\w+=", words[0]):
-            words.insert(0, "env")
-    if words and os.path.basename(words[0]) in WRAPPERS:
-        starts = {alias.split()[0] for aliases in programs.values() for alias in aliases}
-        found = (at for at, word in enumerate(words) if PYTHON.fullmatch(word) or os.path.basename(word) in starts)
-        at = next(found, 0)
-        wrapper = words[:at]
-        words = words[at:]
-    if words and PYTHON.fullmatch(words[0]):
-        interpreter, words = split_python_command(words)
-    named = list(words)
-    if named[:1] == ["-m"]:
-        del named[0]
-    named[:1] = map(os.path.basename, named[:1])
-    for name, aliases in programs.items():
-        for start in (alias.split() for alias in aliases):
-            if named[: len(start)] == start:
-                return Invocation(name, wrapper, interpreter, words, named[len(start) :])
-    return None
 
 
 def _python() -> str:

@@ -88,8 +88,7 @@ def _without_front_end(command: list[str], framework: str | None) -> tuple[list[
     launch = front_ends.record(front_end, os.environ, needs_runtime=True)
     if launch.command is None:
         return command, 1
-    os.environ.update(launch.variables)
-    return [*front_end.wrapper, *launch.command], front_ends.ranks_per_node(launch.placement)
+    return front_ends.take_over(front_end, launch, os.environ), front_ends.ranks_per_node(launch.placement)
 
 
 def _violations(args: argparse.Namespace, command: list[str]) -> Iterator[Violation]:

@@ -11,6 +11,7 @@ new program is torchrun or `accelerate launch`, the dry run continues with that 
 
 import argparse
 import inspect
+import json
 import os
 import shutil
 import sys
@@ -57,12 +58,14 @@ class RecordedLaunch(msgspec.Struct, frozen=True):
     """What a front end would start.
 
     command: Each rank's command, or None if the front end trains in its own process.
-    variables: The environment variables that the front end has added or changed.
+    variables: Each rank's environment.
+    inherited: The environment with which the front end has started.
     """
 
     command: list[str] | None = None
     variables: dict[str, str] = {}
     placement: Placement = Placement()
+    inherited: dict[str, str] = {}
 
 
 class _Recorder:
@@ -138,15 +141,14 @@ class _Recorder:
         self._record(rank_command(options), placement)
 
     def _record(self, command: list[str], placement: Placement) -> NoReturn:
-        changed = os.environ.items() - self._inherited.items()
-        variables = {name: value for name, value in changed if name not in RANK_VARIABLES}
-        self._exit_with(RecordedLaunch(command, variables, placement))
+        variables = {name: value for name, value in os.environ.items() if name not in RANK_VARIABLES}
+        self._exit_with(RecordedLaunch(command, variables, placement, self._inherited))
 
     def _record_own_training(self) -> NoReturn:
         self._exit_with(RecordedLaunch())
 
     def _exit_with(self, launch: RecordedLaunch) -> NoReturn:
-        self._result.write_bytes(msgspec.json.encode(launch))
+        self._result.write_bytes(json.dumps(msgspec.to_builtins(launch)).encode())  # a value may not be UTF-8
         sys.stdout.flush()
         os._exit(0)  # the front end could catch an exception, or delete files that the ranks need
 

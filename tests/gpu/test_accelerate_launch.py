@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from ..faults.framework_scripts import DEADLINE_S, SCRIPTS
+from ..faults.framework_scripts import DEADLINE_S
 from .scripts import GpuScript, ScriptPopen
 
 pytestmark = [pytest.mark.fault, pytest.mark.release]
@@ -21,7 +21,6 @@ def test_fsdp2_through_a_kill(launch, tmp_path, gpus):
     config["fsdp_config"] = {"fsdp_version": 2, "fsdp_cpu_ram_efficient_loading": False}
     (tmp_path / "fsdp.yaml").write_text(json.dumps(config))
     run = GpuScript(launch, tmp_path, gpus, "configured_trainer", popen=TrainerPopen)
-    run.env["PYTHONPATH"] = os.pathsep.join([run.env["PYTHONPATH"], str(SCRIPTS), str(SCRIPTS / "trainer_site")])
     run.command[1:1] = ["-m", "accelerate.commands.launch", f"--config_file={tmp_path}/fsdp.yaml"]
     run.run_job({"step 5": "kill 1"}, framework="huggingface")
     assert run.first_steps() == [1, 4]

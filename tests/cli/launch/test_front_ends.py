@@ -51,7 +51,12 @@ def write(path, text):
         ("/opt/bin/accelerate-launch t.py", "", "/opt/bin/accelerate-launch t.py"),
         ("python -X dev -um accelerate.commands.launch t.py", "", "-m accelerate.commands.launch t.py"),
         ("uv run accelerate launch -m t", "uv run", "accelerate launch -m t"),
-        ("bash -c 'NPROC_PER_NODE=2 swift sft c'", "env NPROC_PER_NODE=2", "swift sft c"),
+        ("bash -c 'NPROC_PER_NODE=2 swift sft c'", "", "swift sft c"),
+        ("uv run --with accelerate accelerate launch t", "uv run --with accelerate", "accelerate launch t"),
+        ("uv run --python python3.12 accelerate launch t", "uv run --python python3.12", "accelerate launch t"),
+        ("uv run -m accelerate.commands.launch t", "uv run", "-m accelerate.commands.launch t"),
+        ("conda run -n swift swift sft c", "conda run -n swift", "swift sft c"),
+        ("poetry run trl sft", "poetry run", "trl sft"),
         ("sh -c 'exec lmf train c'", "", "lmf train c"),
     ],
 )
@@ -87,8 +92,12 @@ def test_accelerate_combines_its_default_file_with_its_flags():
 
 
 @pytest.mark.slow
-def test_the_machines_of_accelerate_become_the_nodes():
-    args = start(f"{FRAMEWORK} -- accelerate launch {MACHINES} --main_process_port 1234 t.py").args
+def test_a_shell_expands_the_line_and_the_machines_of_accelerate_become_the_nodes():
+    line = f'A="a b" exec accelerate launch {MACHINES} --main_process_port $PORT ~/t.py {{1,2}} # comment'
+    job = start(f"{FRAMEWORK} -- bash -c '{line}'", PORT="1234")
+    assert job.command[1:] == ["-u", os.path.expanduser("~/t.py"), "1", "2"]
+    assert job.environ["A"] == "a b"
+    args = job.args
     assert (args.nproc, args.agents, args.node_rank, args.endpoint) == (4, 2, 1, "127.0.0.1:1234")
 
 

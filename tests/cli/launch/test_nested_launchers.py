@@ -44,6 +44,8 @@ def test_a_second_launcher_is_refused_with_a_line_that_is_accepted(command, line
         ("python -m pkg.train torchrun", {}),
         ("python t.py -m torchrun", {}),
         ("", {}),
+        ("bash -c 'OMP_NUM_THREADS=8 torchrun t.py'", {"nproc": 1}),
+        ("bash -c 'exec torchrun t.py'", {"nproc": 1}),
         ("deepspeed --no_ssh t.py", {"nproc": 1, "nodes": 2}),
         ("deepspeed t.py", {"nproc": 1}),
     ],

@@ -37,14 +37,14 @@ def test_accelerate_launch_trains_with_its_files_precision_through_a_kill(script
 def test_accelerate_launch_with_deepspeed_on_two_machines(script):
     """Without perdure, this file would make accelerate log in to each machine."""
     run = script("deepspeed")
-    machines = {"num_machines": 2, "main_process_ip": "127.0.0.1"}
+    machines = {"num_machines": 2, "main_process_ip": "127.0.0.1", "mixed_precision": "no"}
     zero = {"zero_stage": 2, "gradient_accumulation_steps": 1}
     run.command = accelerate_launch(run, distributed_type="DEEPSPEED", deepspeed_config=zero, **machines)
     options = {"nproc": 1, "nodes": ("n0", "n1"), "agent_options": ["--framework=huggingface"]}
     job = run.start_job({"step 6": "kill 1"}, forming_timeout=DEADLINE_S, **options)
     assert job.wait_end(DEADLINE_S) == 0, job.output()[-9000:]
     assert run.first_steps() == [1, 4]
-    assert (run.work / "setup").read_text() == "torch.bfloat16 DeepSpeedEngine"
+    assert (run.work / "setup").read_text() == "torch.float32 DeepSpeedEngine"
 
 
 @pytest.mark.release

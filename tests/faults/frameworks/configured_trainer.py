@@ -5,6 +5,7 @@ from pathlib import Path
 
 import accelerate
 import torch
+import trainer_site.sitecustomize  # noqa: F401  # the stub drivers have a sitecustomize of their own
 import transformers
 
 
