@@ -123,7 +123,7 @@ class TorchHooks:
         """Whether the default group may use NCCL, and has the round's store, in which an abort ends a wait."""
         self._patches = Patches()
         self._watchers = {
-            COMPILER_RULES: _exclude_from_compile,
+            COMPILER_RULES: exclude_from_compile,
             "torch.distributed": self._distributed_imported,
             **(watchers or {}),
         }
@@ -293,11 +293,20 @@ def _release_group_last(model: object) -> None:
         attributes["process_group"] = attributes.pop("process_group")
 
 
-def _exclude_from_compile(rules: Any) -> None:
-    if hasattr(rules, "add"):
-        # The hooks in `training/` may run inside a compiled model, where a skipped function would break the graph.
-        for name in _NOT_COMPILED:
-            rules.add(f"perdure.worker_runtime.{name}")
+@functools.cache
+def exclude_from_compile(rules: Any) -> None:
+    """Make `torch.compile` skip perdure's code. rules: the module COMPILER_RULES."""
+    if not hasattr(rules, "add"):
+        return
+    # The hooks in `training/` may run inside a compiled model, where a skipped function would break the graph.
+    names = _NOT_COMPILED
+    if isinstance(getattr(rules, "SKIP_DIRS", None), list):
+        # Each call of `add` takes milliseconds to compile that list into a pattern, so call it only for the last name.
+        runtime = os.path.dirname(os.path.dirname(__file__))
+        rules.SKIP_DIRS.extend(f"{runtime}/{name}/" for name in names[:-1])
+        names = names[-1:]
+    for name in names:
+        rules.add(f"perdure.worker_runtime.{name}")
 
 
 def _owner(module: ModuleType, path: str) -> tuple[Any, str]:

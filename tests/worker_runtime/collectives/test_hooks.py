@@ -17,6 +17,7 @@ import pytest
 from perdure.worker_runtime.collectives.gloo import GlooConnections
 from perdure.worker_runtime.collectives.hooks import HELPER, STORE, TorchHooks
 from perdure.worker_runtime.collectives.store import Port, host_store
+from perdure.worker_runtime.shared.stderr import print_line
 
 from ...checkpoint_io.ranks import run_ranks
 
@@ -103,6 +104,7 @@ def test_the_compiler_leaves_our_functions_alone() -> None:
     rules = importlib.import_module("torch._dynamo.trace_rules")
     hooks.remove()
     assert rules.check(hooks.install)
+    assert rules.check(print_line)
 
 
 def test_rank_0_has_its_store_before_the_others_come() -> None:
