@@ -58,6 +58,8 @@ from .health.checks import NodeChecks
 from .heartbeats import HeartbeatReader
 from .machine.actions import (
     Action,
+    DiscardSuccessor,
+    ForkSuccessor,
     HoldPort,
     KillProcess,
     Leave,
@@ -252,6 +254,10 @@ class Agent:
             match action:
                 case SendToRank() | Spawn() | HoldPort() | KillProcess() | LocateRank() | LogLingering():
                     self._ranks.do(action)
+                case ForkSuccessor():
+                    self._ranks.forks.fork_successor(action.slot)
+                case DiscardSuccessor():
+                    self._ranks.forks.discard_successor(action.slot)
                 case Report():
                     self._progress.slots_changed(action)  # first, so that the log has the steps before their fault
                     self._link.deliver(action)

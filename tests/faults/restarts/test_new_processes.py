@@ -6,6 +6,8 @@ import pytest
 
 from perdure.protocol.exit_codes import ExitCode
 
+from ..processes import command_of, processes_with
+
 pytestmark = pytest.mark.fault
 
 HEAD = """
@@ -39,6 +41,8 @@ def write_when_the_round_is_over():
     while perdure.current_round() is not None and not file.closed:
         time.sleep(0.01)
     time.sleep(0.3)  # a slow save
+    while round.index == 2 and not has_flag("held"):
+        time.sleep(0.01)
     print(round.index, file=open(f"background-{round.rank}", "a"), flush=True)
 
 pool = concurrent.futures.ThreadPoolExecutor()
@@ -66,6 +70,13 @@ file.close()
 """
 
 
+def successor_of(job, slot):
+    for key in processes_with(job.mark):
+        if f"successor of {slot}" in command_of(key[0]):
+            return key
+    return None
+
+
 def test_each_round_begins_like_the_first_and_each_step_is_logged_once(launch, tmp_path):
     """`respawn` concerns only the killed process, whose rank the hot spare takes."""
     installed = tmp_path / "site-packages"
@@ -76,12 +87,17 @@ def test_each_round_begins_like_the_first_and_each_step_is_logged_once(launch, t
     # The new process expects the evaluation of step 6, because the old one has seen that of step 3.
     assert job.wait_log("checkpoint", "a precaution")["step"] == 5
     job.set_flag("evaluated")
+    # The survivor of the kill has its successor while it is still saving.
+    survivor = job.wait_event("entered", round=2, rank=0)
+    held = job.wait_for(lambda: successor_of(job, survivor.slot), "a successor")
+    job.set_flag("held")
     assert job.wait_end() == 0, job.output()
 
     job.assert_rounds(4)
     entered = job.events("entered")
     assert [event.more["values"] for event in entered] == [[2, 2]] * 8
     assert len({event.key for event in entered}) == 8
+    assert job.rounds()[3][0].key == held
     first, *later = ([seats[0].slot, seats[1].slot] for _, seats in sorted(job.rounds().items()))
     assert later[:2] == [first, first]
     assert later[2][0] == first[0]

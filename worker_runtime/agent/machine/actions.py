@@ -32,6 +32,20 @@ class Spawn(SlotAction):
 
 
 @dataclass(frozen=True, slots=True)
+class ForkSuccessor:
+    """Fork a process for the next `Spawn` of `slot`, if the fork server is ready, and hold it until then."""
+
+    slot: Slot
+
+
+@dataclass(frozen=True, slots=True)
+class DiscardSuccessor:
+    """End the process of a `ForkSuccessor`, unless a `Spawn` has used it."""
+
+    slot: Slot
+
+
+@dataclass(frozen=True, slots=True)
 class HoldPort(SlotAction):
     """Reserve a free port for a slot without a process, and release the slot's previous port."""
 
@@ -95,6 +109,8 @@ class Leave:
 
 Action = (
     Spawn
+    | ForkSuccessor
+    | DiscardSuccessor
     | HoldPort
     | SendToRank
     | KillProcess

@@ -17,6 +17,7 @@ from .gathering import Outbox
 from .pending_exits import track_lingering
 from .reconcile import position_actions, reconcile_slot
 from .slot import LateStart, LocalSlot
+from .successors import SuccessorOrders
 
 
 class SlotTable:
@@ -27,6 +28,7 @@ class SlotTable:
         self._outbox = outbox
         self.slots: dict[Slot, LocalSlot] = {}
         self.early = EarlyVariables()
+        self._successors = SuccessorOrders()
         self.is_unmodified = is_unmodified
         """Whether the program is treated as an unmodified script; see `unmodified.py`."""
         self._is_known_resilient = False
@@ -91,6 +93,11 @@ class SlotTable:
 
     def reconcile(self, local: LocalSlot, now: float) -> None:
         """Move one slot toward the desired state."""
+        self._reconcile_process(local, now)
+        current = self.slots[local.slot]  # of the next generation, if the process has just been replaced
+        self._outbox.add(*self._successors.reconcile(current, self._job.directive, self._job.settings))
+
+    def _reconcile_process(self, local: LocalSlot, now: float) -> None:
         job = self._job
         directive = job.directive
         over = job.is_over

@@ -330,6 +330,14 @@ def _serve(sock: socket.socket, imports: Imports) -> Request | None:
         if "module" in fields:
             _reply(sock, {"id": fields["id"], **imports.run(fields)})
             continue
+        if "successor" in fields:
+            pid, error = _fork_twice()
+            if pid == 0 and not error:
+                sock.close()
+                return _hold(descriptors[0], fields["successor"], imports)
+            os.close(descriptors[0])
+            _reply(sock, {"id": fields["id"], "pid": pid, "error": error})
+            continue
         request = Request(**fields, descriptors=descriptors)
         pid = 0
         error = _shadowing(request, imports.paths)
@@ -340,6 +348,22 @@ def _serve(sock: socket.socket, imports: Imports) -> Request | None:
         for descriptor in descriptors:
             os.close(descriptor)
         _reply(sock, {"id": request.id, "pid": pid, "error": error})
+
+
+def _hold(descriptor: int, slot: str, imports: Imports) -> Request:
+    """Wait as the successor of `slot` for a request on the socket `descriptor`; see `successors.py`."""
+    with suppress(Exception), socket.socket(fileno=descriptor) as sock:
+        sock.settimeout(None)  # a library may have set a default timeout
+        _show_title([f"perdure: successor of {slot}"])
+        with importlib.import_module("perdure.worker_runtime.rank.preloading.successor").starting_ahead():
+            data, descriptors, _, _ = socket.recv_fds(sock, LIMIT, 5)
+        if data:
+            request = Request(**json.loads(data), descriptors=descriptors)
+            if not _shadowing(request, imports.paths):
+                _reply(sock, {"id": request.id, "pid": os.getpid(), "error": ""})
+                return request
+    # Skip the libraries' exit handlers, which may delete what the server still uses. The agent turns to the server.
+    os._exit(0)
 
 
 def _shadowing(request: Request, paths: list[str]) -> str:

@@ -39,6 +39,7 @@ from ...shared.late_imports import is_late
 from .fork_child import BOOT, INITIALISES_CUDA, LIMIT, MARK_NAME, MARK_ROOM, TITLE_ROOM, target_of
 from .preload import BASE, Preload, PreloadStep
 from .reaper import claim_child, reap
+from .successors import Successor
 from .tree import read_entry, send
 
 READY_S = 300.0
@@ -47,6 +48,8 @@ BLOCKED_S = 2.0
 """A rank's start stops waiting for preloading if the server sleeps and has used no CPU time for this long."""
 REPLY_S = 5.0
 """The timeout for one fork request."""
+SUCCESSOR_S = 5.0
+"""How long a held fork may take to answer, before the server gets the request instead."""
 RESTARTS = 3
 """How many times a failed server is replaced."""
 REJECTIONS = 4
@@ -96,6 +99,8 @@ class ForkServer:
         """Cancelled when there are further modules to import."""
         self.pid = 0
         self._start = 0
+        self._successors: dict[str, Successor] = {}
+        """The held forks, by slot."""
 
     def extend(self, more: Preload) -> None:
         """Import also the modules of `more`."""
@@ -131,6 +136,8 @@ class ForkServer:
     def _not_ready(self) -> None:
         if self.ready.is_set():
             self.ready = trio.Event()
+        for slot in list(self._successors):  # they would differ from the server's next forks
+            self._discard_successor(slot)
 
     async def serve(self) -> None:
         """Keep a fork server running, replacing it up to RESTARTS times."""
@@ -291,7 +298,7 @@ class ForkServer:
     async def _fork(self, request: dict[str, Any], descriptors: tuple[int, ...], cpus: Sequence[int]) -> int:
         go_read, go_write = os.pipe()
         try:
-            reply = await self._ask(request, (*descriptors, go_read), REPLY_S)
+            reply = await self._ask_for_process(request, (*descriptors, go_read))
             pid = _forked_pid(reply)
             if cpus:
                 os.sched_setaffinity(pid, cpus)
@@ -305,6 +312,40 @@ class ForkServer:
         finally:
             os.close(go_read)
             os.close(go_write)
+
+    async def _ask_for_process(self, request: dict[str, Any], descriptors: Sequence[int]) -> Any:
+        """Send a fork request to the slot's successor, or to the server if there is none or it fails."""
+        successor = self._successors.pop(request["env"].get("PERDURE_SLOT"), None)
+        if successor is not None:
+            if reply := await successor.ask(request, descriptors, SUCCESSOR_S):
+                return reply
+            if not self.ready.is_set():
+                raise ForkRefused("the server is not ready")
+        return await self._ask(request, descriptors, REPLY_S)
+
+    async def hold_successor(self, slot: str, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Fork the process for the slot's next `fork` now, if the server is ready. Hold it until this is cancelled."""
+        try:
+            async with self._lock:
+                if self.ready.is_set():
+                    with suppress(OSError, ForkRefused, trio.ClosedResourceError):  # `fork` logs a lasting problem
+                        await self._fork_successor(slot)
+            task_status.started()
+            await trio.sleep_forever()
+        finally:
+            self._discard_successor(slot)
+
+    async def _fork_successor(self, slot: str) -> None:
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with ours, theirs:
+            ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, LIMIT)
+            reply = await self._ask({"successor": slot}, (theirs.fileno(),), REPLY_S)
+            if self.ready.is_set():  # further imports may have been requested meanwhile
+                self._successors[slot] = Successor(_forked_pid(reply), ours.dup())
+
+    def _discard_successor(self, slot: str) -> None:
+        if slot in self._successors:
+            self._successors.pop(slot).discard()
 
 
 def _forked_pid(reply: Any) -> int:

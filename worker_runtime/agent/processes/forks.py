@@ -53,6 +53,8 @@ class Forks:
         """For each slot, the generation of the last process that has reported a step."""
         self._has_fork_trained = False
         self._distrusted: set[Slot] = set()
+        self._holding: dict[Slot, trio.CancelScope] = {}
+        """Discards the successor, for each slot that may have one."""
 
     def on_step(self, slot: Slot, generation: int, *, is_fork: bool) -> None:
         """Record that a process has reported a step."""
@@ -131,6 +133,15 @@ class Forks:
         self._warn_once(f"{slot} starts without the fork server, which is slower: {why}")
         return None
 
+    def fork_successor(self, slot: Slot) -> None:
+        if self._nursery is not None and self._server is not None:
+            self._holding[slot] = trio.CancelScope()
+            self._nursery.start_soon(_hold, self._server, slot, self._holding[slot])
+
+    def discard_successor(self, slot: Slot) -> None:
+        if slot in self._holding:
+            self._holding.pop(slot).cancel()
+
     def _warn_once(self, text: str) -> None:
         if text not in self._warned:
             self._warned.add(text)
@@ -142,6 +153,11 @@ def _is_outdated(present: Preload, best: Preload, reported: Sequence[ScriptImpor
     # A process that is still on its way to torch suits neither.
     informed = [imports for imports in reported if "torch" in imports.modules] or reported
     return count_suited(present.extended(best), informed) < count_suited(best, informed)
+
+
+async def _hold(server: ForkServer, slot: Slot, scope: trio.CancelScope) -> None:
+    with scope:
+        await server.hold_successor(slot)
 
 
 async def _serve(server: ForkServer, scope: trio.CancelScope) -> None:
