@@ -42,13 +42,13 @@ LEAD_S = 0.05
 
 
 @contextmanager
-def slow_storage() -> Iterator[Path]:
-    """Yield a directory whose readers, and whose writers, share `DURABLE_BYTES_PER_S`."""
+def slow_storage(bytes_per_s: int = DURABLE_BYTES_PER_S) -> Iterator[Path]:
+    """Yield a directory whose readers, and whose writers, share `bytes_per_s`."""
     with Job() as server:
         source, mount = server.folder / "source", server.folder / "slow"
         source.mkdir()
         mount.mkdir()
-        options = [f"--read-rate={DURABLE_BYTES_PER_S}", f"--write-rate={DURABLE_BYTES_PER_S}", "--multithreaded"]
+        options = [f"--read-rate={bytes_per_s}", f"--write-rate={bytes_per_s}", "--multithreaded"]
         version = subprocess.run(["bindfs", "--fuse-version"], capture_output=True, text=True, check=False).stdout
         if "version 2." in version:
             options += ["-o", "big_writes"]  # or each 4 KiB is a request, and bindfs takes the ranks' CPU time

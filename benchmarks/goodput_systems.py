@@ -122,6 +122,16 @@ def perdure(job: Job, setup: Setup, script: str, spares: int, revision: Revision
     return None
 
 
+def perdure_as_in_readme(job: Job, setup: Setup) -> None:
+    """Start a script with the options of the README's first command, which has no local tier."""
+    settings = [f"--save={setup.checkpoints}", "--save-interval=500"]
+    if setup.durable is not None:
+        settings = [f"--save={setup.durable}", f"--save-interval={setup.workload.durable_interval}"]
+    run = [*PERDURE, "run", f"--nproc={RANKS}", f"--run-dir={job.folder / 'run'}", *settings, "--most-recent-k=3"]
+    trainer = setup._replace(durable=None).trainer(job, "script")
+    job.essential.append(job.start([*run, "--", sys.executable, *trainer]))
+
+
 def perdure_on_nodes(
     job: Job, setup: Setup, settings: list[str], trainer: list[str], environment: dict[str, str]
 ) -> Aftermath:
@@ -143,18 +153,31 @@ def perdure_on_nodes(
     return delete_local_tier
 
 
-def elastic(job: Job, launcher: list[str], trainer: list[str], *packages: Package) -> None:
+# With the default of sharing the store between restarts, every second recovery hangs.
+ELASTIC_ENVIRONMENT = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "GROUP_RANK": "0"}
+
+
+def elastic_options() -> list[str]:
+    """Return the options that torchrun and ft_launcher share."""
     options = ["--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{free_port()}", "--local-addr=127.0.0.1"]
-    options += ["--nnodes=1", f"--nproc-per-node={RANKS}", "--max-restarts=1000", "--monitor-interval=0.02"]
-    # With the default of sharing the store between restarts, every second recovery hangs.
-    environment = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "GROUP_RANK": "0"}
+    return [*options, "--nnodes=1", f"--nproc-per-node={RANKS}", "--max-restarts=1000", "--monitor-interval=0.02"]
+
+
+def elastic(job: Job, launcher: list[str], trainer: list[str], *packages: Package) -> None:
     path = python_path(PEERS, *(package.directory for package in packages))
-    command = [sys.executable, "-m", *launcher, *options, *trainer]
-    job.essential.append(job.start(command, PYTHONPATH=path, **environment))
+    command = [sys.executable, "-m", *launcher, *elastic_options(), *trainer]
+    job.essential.append(job.start(command, PYTHONPATH=path, **ELASTIC_ENVIRONMENT))
 
 
 TORCHRUN = ["goodput_torchrun", "--run-path", "--start-method=fork"]
 """Forked trainers have torch imported. ft_launcher cannot fork, because it then signals its own process group."""
+FT_LAUNCHER = [
+    "nvidia_resiliency_ext.fault_tolerance.launcher",
+    "--workers-stop-timeout=1",
+    "--ft-enable-nic-healthcheck=false",
+    "--ft-gpu-memory-reclaim-timeout=0",
+    "--ft-max-no-progress-cycles=0",
+]
 
 
 def torchrun(job: Job, setup: Setup) -> None:
@@ -166,10 +189,7 @@ def lm_resiliency(job: Job, setup: Setup) -> None:
 
 
 def ft_launcher(job: Job, setup: Setup) -> None:
-    launcher = ["nvidia_resiliency_ext.fault_tolerance.launcher", "--ft-ignore-missing-cfg", "--workers-stop-timeout=1"]
-    launcher += ["--ft-enable-nic-healthcheck=false", "--ft-gpu-memory-reclaim-timeout=0"]
-    launcher += ["--ft-max-no-progress-cycles=0"]
-    elastic(job, launcher, setup.trainer(job, "nvrx", "--store-port=0"), NVRX)
+    elastic(job, [*FT_LAUNCHER, "--ft-ignore-missing-cfg"], setup.trainer(job, "nvrx", "--store-port=0"), NVRX)
 
 
 def nvrx_in_process(job: Job, setup: Setup) -> None:
@@ -227,6 +247,7 @@ SYSTEMS = {
     for system in (
         perdure_system(OURS, "perdure, resilient function"),
         perdure_system("perdure-script", "perdure, no decorator", script="script"),
+        System("perdure-readme", "perdure, README's settings", perdure_as_in_readme, fallback_share=0.05),
         perdure_system("perdure-spare", "perdure, hot spare", spares=1),
         System("torchft", "torchft 0.2.0", torchft, None, TORCHFT, ONLY_DEATHS, needs_replicas=True, fallback_share=0),
         System("nvrx", "NVRx 0.7.0, in process", nvrx_in_process, 0.06, NVRX),
