@@ -343,10 +343,15 @@ class ShardHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ShardTable(msgspec.Struct, frozen=True, array_like=True):
-    """The locations of some of a local checkpoint's shards, which a checkpoint daemon serves to restoring ranks."""
+    """What a checkpoint daemon must know to serve the ranks that restore `save`.
+
+    holders: The locations of some of the local shards, if the daemon is a `Locator`.
+    staged: `Resume.staged` of the daemon's node, if other nodes may read its memory.
+    """
 
     save: SaveId
     holders: tuple[ShardHolder, ...]
+    staged: tuple[tuple[int, str], ...] = ()
 
 
 class Locator(msgspec.Struct, frozen=True, array_like=True):
@@ -393,6 +398,7 @@ class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
     locators: The daemons that know the other shards' locations, sorted by rank. Empty if `holders` suffices.
     writing: The tier to which the checkpoint is still being written, if it is restored from memory.
     staged: With `writing`, each rank that saved on the reader's node, and the address of its staged shard, if any.
+    stagers: With `writing`, the nodes that have the shards in memory, if ranks need those of other nodes.
     carried: The checkpoints of earlier rounds whose writes continue.
     directory: The job's `save` when the checkpoint was saved, if an operator has changed that since.
     """
@@ -409,6 +415,7 @@ class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
     staged: tuple[tuple[int, str], ...] = ()
     carried: tuple[SaveId, ...] = ()
     directory: str = ""
+    stagers: tuple[ShardHolder, ...] = ()
 
     @property
     def step(self) -> int:
@@ -506,7 +513,7 @@ class DaemonOrders(msgspec.Struct, frozen=True, omit_defaults=True):
 
     sweep: Run last, after the agent's ranks have exited, and never confirmed.
     confirmed: A local checkpoint has been complete; see `checkpoint_io/directory/unconfirmed.py`.
-    table: The shard locations that the daemon serves as a `Locator`.
+    table: What the daemon serves to the ranks of the current round.
     training: The record that the daemon stores, from the first round on.
     search: The number of a search and its step. A daemon that scans the durable tier scans it again, and includes
         that step however old it is.

@@ -40,7 +40,6 @@ LIGHT = (
     "perdure.cli.launch.controller_command",
     "perdure.cli.launch.run_command",
     "perdure.checkpoint_io.daemon.process",
-    "perdure.checkpoint_io.fetch.process",
     "perdure.controller.service",
     "perdure.worker_runtime.rank.entry",
 )

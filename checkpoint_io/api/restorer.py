@@ -6,13 +6,12 @@ Each rank restores independently, from the checkpoint that the controller chose 
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from ...protocol.checkpoints import Resume
 from ...protocol.host.notes import Note
 from ..format.names import named
 from ..random_streams import own_generators
-from ..restore.fetch_client import Fetching
 from ..restore.plan import StateMismatch
 from ..restore.restore import ShardLocations, fill
 from ..settings import CheckpointSettings
@@ -24,6 +23,9 @@ from ..state.round_context import RoundContext
 from ..state.sharded import ShardedState, Wrappers
 from ..storage.location import location_of
 from ..writer.transfer import OnReport
+
+if TYPE_CHECKING:
+    from ..restore.fetch_client import Fetching
 
 
 class Restorer:
@@ -143,7 +145,9 @@ class Restorer:
         assert resume is not None
         self._has_restored = True
         self._end_fetching()
-        if resume.local:
+        if resume.holders or resume.locators or resume.stagers:
+            from ..restore.fetch_client import Fetching  # most ranks never need its imports
+
             self._fetching = Fetching(self.settings, context, self._send_report)
         where = self._locations(resume, context.rank if rank is None else rank)
         same_job = resume.save.attempt_id == context.attempt_id
@@ -169,6 +173,7 @@ class Restorer:
             patience_s=settings.save_timeout,
             node=settings.node,
             fetch=fetching.fetch if fetching is not None else None,
+            fetch_staged=fetching.fetch_staged if fetching is not None else None,
             locate=fetching.locate if fetching is not None else None,
             on_bad=self._send_report,
             rank=rank,
@@ -177,7 +182,7 @@ class Restorer:
         )
 
     def _end_fetching(self) -> None:
-        """Stop the fetch process. Called after a restore, and again later in case an interrupt prevented that."""
+        """Close the connections. Called after a restore, and again later in case an interrupt prevented that."""
         if self._fetching is not None:
             self._fetching.close()
             self._fetching = None

@@ -17,7 +17,7 @@ from ...protocol.messages.agent_daemon import AnOrder, Begin, failures
 from ..directory.catalog import committed_directory
 from ..directory.commit import commit, mark_certified, mark_to_keep
 from ..directory.prune import prune
-from ..fetch.process import fetch_shard
+from ..fetch.shard_copy import fetch_shard
 from ..format.commit_files import OnDiffering
 from ..format.marks import BAD, KEEP
 from ..format.names import local_name, local_save

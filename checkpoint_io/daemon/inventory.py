@@ -17,7 +17,7 @@ from ..directory.local_scan import scan_local
 from ..directory.prune import sweep
 from ..directory.training_file import trainings_on_node
 from ..directory.unconfirmed import is_unconfirmed
-from ..fetch.process import sweep as sweep_fetches
+from ..fetch.shard_copy import sweep as sweep_fetches
 from ..format.shards import is_unsure, read_uncommitted
 from ..format.sidecar import BadFormat
 from ..storage.commits.found import FoundKind, FoundSave

@@ -9,8 +9,8 @@ Rules:
 3. Transient errors are retried until the timeout, without blocking other orders, except at the end of the job. If the
    error may affect only this node, the commit is soon reported as delayed, so that another node can take it.
 4. Commits run one at a time in the given order, oldest first, and so do deletions. If commits fall behind, the newest
-   takes every other turn, because a restart waits for it. A few replicas are fetched at once. The tiers share no queue
-   and no limit, so slow durable storage cannot make the local tier fill up.
+   takes every other turn, because a restart waits for it. Each rank's replicas have their own queue. The tiers share no
+   queue and no limit, so slow durable storage cannot make the local tier fill up.
 5. Nothing here raises: every failure is reported or logged.
 6. Ownership of the directory is checked before every order, so a job that has lost it commits and deletes nothing.
 7. Each change to the durable tier is fenced by the term of the controller that ordered it (`directory/fence.py`).
@@ -46,14 +46,13 @@ from ...protocol.messages.agent_daemon import AnOrder, Begin, describe, failures
 from ...protocol.progress import LONGEST_S, REPORTS_PER_LIMIT
 from ..directory.claim import DirectoryInUse
 from ..directory.fence import Fenced
-from ..fetch.process import FetchError
+from ..fetch.connection import FetchError
 from ..format.names import named
 from ..format.sidecar import BadFormat
 from ..storage.commits.interface import CommitFailed
 from ..storage.interface import Guard, unguarded
 from .execution import OrderFailed, carry_out, carry_out_sweep
 
-REPLICAS_AT_ONCE = 2
 BACKLOG = 4
 """Commits have fallen behind if this many are waiting."""
 STUCK_LIMIT = 8
@@ -95,11 +94,10 @@ class _OrderAttempt:
 
 
 class _Lane:
-    """A queue of orders of one kind, served by at most `width` tasks."""
+    """A queue of orders of one kind, which run one at a time."""
 
-    def __init__(self, width: int) -> None:
-        self.width = width
-        self.busy = 0
+    def __init__(self) -> None:
+        self.is_busy = False
         self.queue: deque[AnOrder] = deque()
         self._has_skipped = False
         """Whether the previous order was taken out of turn."""
@@ -156,7 +154,7 @@ class Work:
         """Set when the orders change or the job ends."""
 
         # How far each order has come.
-        self._lanes: dict[tuple[type[AnOrder], Tier], _Lane] = {}
+        self._lanes: dict[tuple[type[AnOrder], Tier, int | None], _Lane] = {}
         self._pending: set[AnOrder] = set()
         """The orders that are queued, running, or waiting for a retry."""
         self._deadlines: dict[AnOrder, float] = {}
@@ -211,11 +209,11 @@ class Work:
     # ---- queues -----------------------------------------------------------------------------------------------
 
     def _queue(self, order: AnOrder) -> None:
-        width = REPLICAS_AT_ONCE if isinstance(order, Replicate) else 1
-        lane = self._lanes.setdefault((type(order), _tier_of(order)), _Lane(width))
+        rank = order.place.rank if isinstance(order, Replicate) else None
+        lane = self._lanes.setdefault((type(order), _tier_of(order), rank), _Lane())
         lane.queue.append(order)
-        if lane.busy < lane.width:
-            lane.busy += 1
+        if not lane.is_busy:
+            lane.is_busy = True
             self._nursery.start_soon(self._drain, lane)
 
     async def _drain(self, lane: _Lane) -> None:
@@ -225,7 +223,7 @@ class Work:
                 await self._try_once(order)
             else:
                 self._end(order, ())
-        lane.busy -= 1
+        lane.is_busy = False
 
     # ---- attempts and their outcomes --------------------------------------------------------------------------
 

@@ -2,7 +2,7 @@
 
     main ── run ─┬─ _listen         receives the agent's orders over a socket
                  ├─ _Outbox         sends results and inventories to the agent
-                 ├─ DaemonServer    serves this node's shards, if there is a local tier
+                 ├─ DaemonServer    serves this node's shards, with a thread for each connection
                  ├─ Ownership       refreshes this job's claims on the directories
                  ├─ TrainingKeeper  stores the training's record
                  ├─ Work            runs a thread for each order
@@ -21,7 +21,6 @@ import traceback
 from contextlib import suppress
 from functools import partial
 from math import inf
-from pathlib import Path
 
 import trio
 from msgspec.structs import replace
@@ -117,7 +116,7 @@ class CheckpointDaemon:
         self._work = Work(
             begin, nursery, outbox.send_reports, outbox.log, self._keeper.before_change, ownership.check_term
         )
-        address = "" if server is None else server.wire.address
+        address = "" if server is None else server.address
         self._scanner = Scanner(ownership, marker, address, outbox.send, outbox.log)
         self._session = 0
         self._search: tuple[int, int] | None = None
@@ -146,7 +145,7 @@ class CheckpointDaemon:
         orders = message.orders
         self._ownership.term = message.term
         if self._server is not None:
-            self._server.set_table(orders.table)
+            self._server.shards.set_table(orders.table)
         self._scan_if_due(message)
         if orders.confirmed and not self._marker.is_confirmed:
             self._marker.is_confirmed = True
@@ -206,18 +205,14 @@ async def _receive_begin(frames: Frames) -> Begin | None:
 
 
 async def _start_server(begin: Begin, outbox: _Outbox, nursery: trio.Nursery) -> DaemonServer | None:
-    """Start serving this node's shards. Return None if there is no local tier, or the server cannot listen."""
-    if begin.local is None:
-        return None
-    server = DaemonServer(Path(begin.local) / begin.node, begin.keys, begin.host, outbox.log, begin.listen, begin.port)
+    """Start serving this node's shards. Return None if the server cannot listen."""
     try:
-        await server.wire.bind()
-    except WireError as error:
+        server = await DaemonServer.listen(begin, outbox.log)
+    except (OSError, WireError) as error:
         if begin.port:  # another program has taken it
             return await _start_server(replace(begin, port=0), outbox, nursery)
         outbox.log("error", f"checkpoint daemon: other nodes cannot read this node's checkpoints: {error}")
         return None
-    await nursery.start(server.wire.run)
     nursery.start_soon(server.serve)
     return server
 

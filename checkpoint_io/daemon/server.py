@@ -1,175 +1,135 @@
-"""Serves this node's local shards to the checkpoint daemons and restoring ranks of other nodes.
+"""Accepts the connections over which other nodes read this node's shards. `serving.py` answers their requests.
 
-The transport admits only clients with the job's key. A request names a checkpoint, a rank and a file number, never a
-path. The server opens only regular files in the local directory, and follows no symbolic link. Each client may have at
-most WINDOW pending requests. Reads run in threads with a timeout, so a hung disk affects only its readers.
+All connections arrive at one port. Each gets its own thread, which reads, hashes and encrypts without the GIL, so a
+node's throughput grows with its readers, and a hung disk affects only those that read it.
+
+A connection gets its thread only once it has proved that it has the job's keys. Until then it costs a descriptor for at
+most HANDSHAKE_S. If too many are in that state, the host that has most of them loses its oldest.
 """
 
-import os
-import stat
+import socket
+import ssl
+import threading
 from collections import Counter
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
-import msgspec
 import trio
 
 from ...protocol.blocking import run_abandonable
-from ...protocol.checkpoints import ShardPlace, ShardTable, places_of
+from ...protocol.host.background import start_thread
 from ...protocol.host.notes import Note
-from ...protocol.messages.agent_daemon import (
-    LOCATIONS,
-    SIDECAR,
-    WINDOW,
-    BadFrame,
-    Piece,
-    Read,
-    ReadRefused,
-    decode_read,
-    encode,
-)
-from ...protocol.run_files.keys import JobKeys
-from ...protocol.transport.router import AuthenticatedRouter
-from ...protocol.transport.trio_socket import UnknownPeer
-from ...protocol.transport.wire import Disconnected, Received
-from ..format.names import data_name, local_name, local_save, sidecar_name
+from ...protocol.host.sockets import create_server
+from ...protocol.messages.agent_daemon import Begin
+from ...protocol.transport.listener import ensure_descriptors
+from ...protocol.transport.tls import tls_context
+from ...protocol.transport.wire import host_address, resolve, tcp_address
+from .serving import ServedShards, Session
 
-READERS = 4
-"""The number of reader threads."""
-
-READ_S = 15.0
-"""Timeout for reading one piece, including the wait for a thread."""
-
-CLIENTS = 256
-"""The maximum number of open connections."""
-
-HEARTBEAT_S = 20.0
-
-
-class CannotRead(Exception):
-    """A requested byte range of a shard's file cannot be read. The message says why."""
+CLIENTS = 4096
+"""The maximum number of authenticated connections."""
+HANDSHAKES = 256
+"""The maximum number of connections that are not authenticated yet."""
+HANDSHAKE_S = 20.0
+ACCEPT_PAUSE_S = 0.1
 
 
 class DaemonServer:
-    """Serves local shards to other nodes. Call `serve()` inside `wire.listening()`; clients use `wire.address`."""
+    """Serves this node's shards at `address`, while `serve` runs."""
 
-    def __init__(
-        self,
-        directory: Path,
-        keys: JobKeys | None,
-        host: str,
-        log: Note,
-        listen: str = "",
-        port: int = 0,
-    ) -> None:
-        """directory: this node's directory on the local tier.
-        host: the address at which other nodes reach this one; empty to detect it.
-        listen: the only address to listen on; empty for all.
-        port: 0 for any free one.
-        """
-        self.wire = AuthenticatedRouter(
-            keys,
-            host=listen or "*",
-            port=port,
-            advertise=host,
-            heartbeat_timeout_s=HEARTBEAT_S,
-            expected_agents=CLIENTS,
-            log=lambda level, text: log(level, f"checkpoint daemon: {text}"),
-        )
-        self._directory = directory
+    def __init__(self, listener: socket.socket, begin: Begin, log: Note) -> None:
+        self.address = tcp_address(begin.host or begin.listen or host_address(), listener.getsockname()[1])
+        self.shards = ServedShards(None if begin.local is None else Path(begin.local, begin.node))
+        self._listener = listener
+        self._keys = begin.keys
         self._log = log
-        self._limiter = trio.CapacityLimiter(READERS)
-        self._unanswered: Counter[bytes] = Counter()
-        self._table: ShardTable | None = None
-        self._places: dict[int, list[ShardPlace]] = {}
+        self._handshakes: dict[trio.CancelScope, str] = {}
+        """The host of each connection that is not authenticated yet, oldest first."""
+        self._free_threads = threading.Semaphore(CLIENTS)
+        self._context: ssl.SSLContext | None = None
+        self._context_lock = trio.Lock()
 
-    def set_table(self, table: ShardTable | None) -> None:
-        """Replace the shard locations that this daemon serves as a locator."""
-        if table == self._table:
-            return
-        self._table = table
-        self._places = {}
-        for place in places_of(table.holders) if table is not None else ():
-            self._places.setdefault(place.rank, []).append(place)
+    @classmethod
+    async def listen(cls, begin: Begin, log: Note) -> "DaemonServer":
+        """Open the port. Raises OSError, WireError."""
+        ensure_descriptors(2 * HANDSHAKES)
+        host = await resolve(begin.listen) if begin.listen else ""
+        listener = create_server(host, begin.port, CLIENTS)
+        listener.setblocking(False)
+        return cls(listener, begin, log)
 
     async def serve(self) -> None:
-        """Answer requests until cancelled."""
+        """Accept connections until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
-                for event in await self.wire.events():
-                    if isinstance(event, Disconnected):
-                        continue  # the client's pending reads finish, and their replies are dropped
-                    self._take(event, nursery)
+                await trio.lowlevel.wait_readable(self._listener)
+                try:
+                    end, (host, *_) = self._listener.accept()
+                except OSError:  # the peer has left already, or this process is out of descriptors
+                    await trio.sleep(ACCEPT_PAUSE_S)
+                    continue
+                if len(self._handshakes) >= HANDSHAKES:
+                    self._cancel_a_handshake()
+                scope = trio.move_on_after(HANDSHAKE_S)
+                self._handshakes[scope] = host
+                nursery.start_soon(self._admit, end, scope)
 
-    def _take(self, event: Received, nursery: trio.Nursery) -> None:
-        try:
-            read = decode_read(event.frame)
-        except BadFrame as error:
-            self._log("warning", f"checkpoint daemon: refused {error}")
-            self._send(event.peer, ReadRefused(-1, str(error)))
-            return
-        if self._unanswered[event.peer] >= WINDOW:
-            self._send(event.peer, ReadRefused(read.id, f"more than {WINDOW} requests at once"))
-            return
-        self._unanswered[event.peer] += 1
-        nursery.start_soon(self._answer, event.peer, read)
+    def _cancel_a_handshake(self) -> None:
+        counts = Counter(self._handshakes.values())
+        oldest = max(self._handshakes, key=lambda scope: counts[self._handshakes[scope]])
+        del self._handshakes[oldest]
+        oldest.cancel()
 
-    async def _answer(self, peer: bytes, read: Read) -> None:
+    async def _admit(self, end: socket.socket, scope: trio.CancelScope) -> None:
+        """Authenticate a connection and start its thread, or close it."""
+        with scope, suppress(OSError), ExitStack() as unless_admitted:
+            unless_admitted.enter_context(end)
+            end.setblocking(False)
+            end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await trio.lowlevel.wait_readable(end)
+            context = await self._tls_context()
+            if context is not None:
+                end = context.wrap_socket(end, server_side=True, do_handshake_on_connect=False)
+                unless_admitted.enter_context(end)
+                await _shake_hands(end)
+            if self._start_session(end):
+                unless_admitted.pop_all()
+            else:
+                self._log("warning", "checkpoint daemon: refused a reader, because no further thread can be started")
+        self._handshakes.pop(scope, None)
+
+    async def _tls_context(self) -> ssl.SSLContext | None:
+        """Return None for a job in plain text. The first call imports a library, perhaps from a slow file system."""
+        async with self._context_lock:
+            if self._context is None and self._keys is not None:
+                self._context = await run_abandonable(partial(tls_context, self._keys, is_server=True))
+        return self._context
+
+    def _start_session(self, end: socket.socket) -> bool:
+        if not self._free_threads.acquire(blocking=False):
+            return False
         try:
-            reply = await self._reply(read)
+            start_thread("perdure-serve", self._run_session, end)
+        except RuntimeError:
+            self._free_threads.release()
+            return False
+        return True
+
+    def _run_session(self, end: socket.socket) -> None:
+        try:
+            with end, suppress(OSError):  # the client reports a failed connection
+                Session(end, self.shards).run()
         finally:
-            self._unanswered[peer] -= 1
-            if not self._unanswered[peer]:
-                del self._unanswered[peer]
-        self._send(peer, reply)
+            self._free_threads.release()
 
-    async def _reply(self, read: Read) -> Piece | ReadRefused:
-        if read.number == LOCATIONS:
-            is_known = self._table is not None and self._table.save == read.save
-            data = msgspec.msgpack.encode(self._places.get(read.rank, []) if is_known else [])
-            return Piece(read.id, len(data), data)
+
+async def _shake_hands(end: ssl.SSLSocket) -> None:
+    while True:
         try:
-            with trio.move_on_after(READ_S):
-                size, data = await run_abandonable(read_piece, self._directory, read, limiter=self._limiter)
-                return Piece(read.id, size, data)
-        except CannotRead as error:
-            return ReadRefused(read.id, str(error))
-        return ReadRefused(read.id, f"the disk of {self._directory} did not answer within {READ_S:g} s")
-
-    def _send(self, peer: bytes, reply: Piece | ReadRefused) -> None:
-        try:
-            self.wire.send(peer, encode(reply))
-        except UnknownPeer:
-            pass  # the client has disconnected
-
-
-def read_piece(directory: Path, read: Read) -> tuple[int, bytes]:
-    """Return the size of the file that `read` names, and the requested bytes. Raises CannotRead."""
-    name = local_name(read.save)
-    file = sidecar_name(read.rank) if read.number == SIDECAR else data_name(read.rank, read.number)
-    if local_save(name) != read.save:
-        raise CannotRead(f"invalid checkpoint name {name!r}")
-    try:
-        return _read(str(directory), name, file, read.offset, read.length)
-    except OSError as error:
-        raise CannotRead(f"{file} of {read.save} in {directory}: {error.strerror}") from None
-
-
-def _read(directory: str, save: str, file: str, offset: int, length: int) -> tuple[int, bytes]:
-    kind = os.O_RDONLY
-    root = os.open(directory, kind | os.O_DIRECTORY)
-    try:
-        inner = os.open(save, kind | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=root)
-    finally:
-        os.close(root)
-    try:
-        # Without O_NONBLOCK, opening a FIFO would block forever.
-        descriptor = os.open(file, kind | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=inner)
-    finally:
-        os.close(inner)
-    try:
-        status = os.fstat(descriptor)
-        if not stat.S_ISREG(status.st_mode):
-            raise CannotRead(f"{file} of {save} is not a regular file")
-        return status.st_size, os.pread(descriptor, length, offset)
-    finally:
-        os.close(descriptor)
+            end.do_handshake()
+            return
+        except ssl.SSLWantReadError:
+            await trio.lowlevel.wait_readable(end)
+        except ssl.SSLWantWriteError:
+            await trio.lowlevel.wait_writable(end)

@@ -1,1 +1,1 @@
-"""The process that fetches shards from other nodes. It does not import torch."""
+"""Reads shards from the checkpoint daemons of other nodes. It does not import torch."""

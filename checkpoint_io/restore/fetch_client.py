@@ -1,208 +1,172 @@
-"""The rank's side of the fetch process, which copies shards from other nodes during one restore.
+"""Reads the shards of other nodes during one restore, over the rank's own connections.
 
-Rules:
-- Fetching runs in a separate process, so that ranks do not load ZeroMQ. Starting an interpreter is slow, so one process
-  serves the whole restore: it starts with the first shard and fetches one shard at a time.
-- If the process dies, sends an invalid reply or misses its deadline by GRACE_S, only the current shard fails and the
-  next one gets a new process. The process is also replaced if an exception, such as the round's interrupt, abandoned a
-  request.
-- The process exits when the rank's end of the socket closes, so it never outlives the rank. It is an ordinary child, so
-  killing the rank's process tree also kills it.
-- The interrupt may be raised anywhere in the main thread, except between starting the process and storing its handle.
-  If `close` is interrupted, call it again.
+A rank reads only the byte ranges that it needs, straight into its tensors. It needs all of its own shard, so it copies
+that to its node's local tier if there is room, unless the checkpoint is still being written. The checkpoint then no
+longer depends on the node that the rank has left.
+
+A wait for another node has its own deadline, after which the next copy is tried, so it does not count as a hang.
 """
 
 import errno
 import os
-import socket
-import subprocess
-import sys
 import threading
-from contextlib import nullcontext, suppress
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import cached_property, partial
+from pathlib import Path
+from time import monotonic, sleep
+
+import msgspec
 
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardPlace, Tier
-from ...protocol.host.children import collect, has_ended, kill, start
-from ...protocol.host.syscalls import pidfd_open
-from ...protocol.messages.agent_daemon import FILE_LIMIT
-from ..fetch.task import PACKET_LIMIT, BadFetchPacket, FetchAnswer, FetchTask, decode_answer, encode
+from ...protocol.messages.shard_transfer import ReadLocations, ReadSidecar, ShardName
+from ...protocol.run_files.endpoint import Endpoint, EndpointError
+from ...protocol.run_files.keys import JobKeys, KeysError, keys_from_environment, load_keys
+from ..fetch.connection import POLL_S, Connection, ConnectionFailed, FetchError, NoReply
+from ..fetch.shard_copy import StoreError, copy_shard
+from ..format.sidecar import DataFile
 from ..settings import CheckpointSettings
 from ..state.round_context import RoundContext
-from ..writer.offers import MemoryFile
 from ..writer.transfer import OnReport
-from .locate import CannotStore
-from .read_watch import ReadProgress
+from .locate import Fetched
+from .read_watch import RESUME_WATCH, ReadProgress
 
-FETCH_S = 600.0
-"""How long a fetch may make no progress. This covers the local disk: a silent daemon is given up much sooner."""
 LOCATE_S = 60.0
 """The timeout for a locator's answer."""
-GRACE_S = 5.0
-"""How long after its deadline the process may still reply."""
-END_S = 2.0
-"""How long the process may take to remove partial files and exit, and then again to die of SIGKILL."""
-COMMAND = (sys.executable, "-P", "-m", "perdure.checkpoint_io.fetch.process")
+STORE_S = 600.0
+"""How long a copy may make no progress. This covers the local disk: a silent daemon is given up much sooner."""
+IDLE_CONNECTIONS = 8
 
 
 class Fetching:
-    """Fetches remote shards for one restore. Always call `close`."""
+    """Reads remote shards for one restore. Thread-safe. Its methods raise OSError. Always call `close`."""
 
-    def __init__(
-        self,
-        settings: CheckpointSettings,
-        context: RoundContext,
-        report: OnReport,
-        limit_s: float = FETCH_S,
-    ) -> None:
+    def __init__(self, settings: CheckpointSettings, context: RoundContext, report: OnReport) -> None:
         self._settings = settings
         self._context = context
         self._report = report
-        self._limit_s = limit_s
         self._lock = threading.Lock()
-        """Serialises requests, because a restore looks up shards from several threads."""
-        self._process: _FetchProcess | None = None
-        self._progress = ReadProgress("fetched")
-        self._closed = False
+        self._idle: list[Connection] = []
+        """The open connections that no thread uses, oldest first."""
+        self._is_closed = False
+        self._silence: str | None = None
+        """The error of the latest daemon that did not reply."""
 
-    def fetch(self, save: SaveId, place: ShardPlace) -> tuple[MemoryFile, ...]:
-        """See `ShardLocations.fetch`. Raises OSError on failure."""
-        settings = self._settings
-        context = self._context
-        answer, files = self._ask(
-            FetchTask(place.address, save, place.rank, str(settings.local), self._limit_s, settings.keys)
-        )
-        if files:
-            return files
-        world_size = context.resume.world_size if context.resume is not None else 0
-        # Report the new replica, so that the controller can delete it later.
-        self._report(
-            SaveReport(save, SaveEvent.WRITTEN, Tier.LOCAL, place.rank, settings.node, world_size, nbytes=answer.nbytes)
-        )
-        return ()
+    def fetch(self, save: SaveId, place: ShardPlace) -> Fetched | None:
+        """See `ShardLocations.fetch`."""
+        if self._is_own_and_complete(place) and self.copy(save, place):
+            return None
+        return self._open(place.address, ShardName(save, place.rank))
+
+    def _is_own_and_complete(self, place: ShardPlace) -> bool:
+        resume = self._context.resume
+        if resume is None or resume.writing is not None:
+            return False
+        return (place.rank, resume.world_size) == (self._context.rank, self._context.world_size)
+
+    def fetch_staged(self, save: SaveId, place: ShardPlace) -> Fetched:
+        """Open a shard in another node's memory."""
+        # Behind a firewall, each node would cost a timeout, whereas the files are about to be complete.
+        if self._silence is not None:
+            raise OSError(f"not tried after {self._silence}")
+        return self._open(place.address, ShardName(save, place.rank, is_staged=True))
+
+    def _open(self, address: str, shard: ShardName) -> Fetched:
+        with self.connection(address) as connection:
+            return Fetched(connection.read(ReadSidecar(shard)), _RemoteShard(self, address, shard))
+
+    def copy(self, save: SaveId, place: ShardPlace) -> bool:
+        """Copy a shard to this node's local tier. Return False if that is full or failing."""
+        node = self._settings.node
+        assert self._settings.local is not None
+        into = Path(self._settings.local)
+        with self.connection(place.address) as connection, self._context.pause(STORE_S), suppress(StoreError):
+            sidecar = copy_shard(connection, ShardName(save, place.rank), into, ReadProgress("fetched").add)
+            # Report the new replica, so that the controller can delete it later.
+            self._report(
+                SaveReport(save, SaveEvent.WRITTEN, Tier.LOCAL, place.rank, node, sidecar.world_size, sidecar.nbytes)
+            )
+            return True
+        return False
 
     def locate(self, save: SaveId, rank: int, address: str) -> tuple[ShardPlace, ...]:
-        """Ask the locator at `address` which nodes have the shard of `rank`. Raises OSError on failure."""
-        settings = self._settings
-        limit_s = min(self._limit_s, LOCATE_S)
-        answer, _ = self._ask(FetchTask(address, save, rank, str(settings.local), limit_s, settings.keys, locates=True))
-        return answer.places
-
-    def _ask(self, task: FetchTask) -> tuple[FetchAnswer, tuple[MemoryFile, ...]]:
-        limit_s = task.deadline_s + GRACE_S
-        try:
-            # Pause hang detection, because the fetch has its own deadline, after which another replica is tried.
-            with self._lock:
-                with self._context.pause(limit_s):
-                    process = self._current_process()
-                    answer, files = process.ask(encode(task), limit_s)
-                while answer.continues:
-                    self._progress.add(answer.nbytes)
-                    with self._context.pause(limit_s):
-                        answer, files = process.ask(b"", limit_s)
-        except (BadFetchPacket, _FetchFailed) as error:
-            raise OSError(f"reading from {task.address} into {task.into}: {error}") from None
-        if answer.is_own_error:
-            raise CannotStore(answer.error)
-        if answer.is_disconnected:
-            raise ConnectionError(errno.ECONNREFUSED, answer.error)
-        if answer.error:
-            raise OSError(answer.error)
-        return answer, files
+        """Ask the locator at `address` which nodes have the shard of `rank`."""
+        until = monotonic() + LOCATE_S
+        with self.connection(address) as connection:
+            # The locator may receive its table later than this rank received its assignment.
+            while monotonic() < until:
+                data = connection.read(ReadLocations(ShardName(save, rank)))
+                if places := msgspec.msgpack.decode(data, type=tuple[ShardPlace, ...]):
+                    return places
+                sleep(POLL_S)
+        raise OSError(f"the checkpoint daemon at {address} has not located shard {rank} within {LOCATE_S:g} s")
 
     def close(self) -> None:
-        """Stop the process that fetches shards. A fetch that is running in another thread fails immediately."""
-        self._closed = True
-        process = self._process
-        if process is not None:
-            process.shut_down_socket()
+        """Close the connections. Requests in other threads fail promptly. If this is interrupted, call it again."""
+        with self._lock:
+            self._is_closed = True
+            for connection in self._idle:
+                connection.close()
+            self._idle.clear()
+
+    @contextmanager
+    def connection(self, address: str, ended: threading.Event | None = None) -> Generator[Connection]:
+        """Lend a connection to this thread, and convert its errors to OSError. ended: cancels its requests."""
+        connection = self._take_idle(address) or Connection(address, self._keys)
+        connection.check = partial(self._check, ended)
+        try:
+            yield connection
+        except ConnectionFailed as error:
+            raise ConnectionError(errno.ECONNREFUSED, str(error)) from None
+        except (FetchError, msgspec.DecodeError) as error:
+            if isinstance(error, NoReply):
+                self._silence = str(error)
+            raise OSError(str(error)) from None
+        finally:
             with self._lock:
-                # An idle process has no partial files to remove, so kill it without waiting.
-                process.end(END_S if process.busy else 0)
+                self._idle.append(connection)
+                if self._is_closed or len(self._idle) > IDLE_CONNECTIONS:
+                    self._idle.pop(0).close()
 
-    def _current_process(self) -> "_FetchProcess":
-        """Return the current shard-fetching process if it can take a request, or else start a new one."""
-        self._refuse_if_closed()
-        if self._process is not None:
-            if self._process.is_ready():
-                return self._process
-            self._process.end(END_S)
-        is_main = threading.current_thread() is threading.main_thread()
-        with self._context.atomic() if is_main else nullcontext():
-            self._process = process = _FetchProcess()
+    def _take_idle(self, address: str) -> Connection | None:
+        with self._lock:
+            for connection in reversed(self._idle):
+                if connection.address == address:
+                    self._idle.remove(connection)
+                    return connection
+        return None
+
+    def _check(self, ended: threading.Event | None) -> None:
+        if self._is_closed or (ended is not None and ended.is_set()):
+            raise FetchError("the restore has already ended")
+        RESUME_WATCH.on_progress()
+
+    @cached_property
+    def _keys(self) -> JobKeys | None:
+        """The job's keys, found as agents find them. None if the job is unencrypted."""
+        if not self._settings.keys:
+            return None
+        path = Path(self._settings.keys)
         try:
-            # Check again, because a concurrent `close` may have run before the process was stored.
-            self._refuse_if_closed()
-        except OSError:
-            process.end(END_S)
-            raise
-        return process
-
-    def _refuse_if_closed(self) -> None:
-        if self._closed:
-            raise OSError("the restore has already ended")
+            endpoint = Endpoint.read(path.with_name("endpoint.json"))
+            if endpoint is not None and not endpoint.server_public:
+                return None
+            return keys_from_environment(os.environ) or load_keys(path)
+        except (EndpointError, KeysError) as error:
+            raise OSError(f"cannot load the keys for connecting to checkpoint daemons: {error}") from None
 
 
-class _FetchFailed(Exception):
-    """The fetch process failed and has been stopped. The message gives the reason."""
+@dataclass(frozen=True)
+class _RemoteShard:
+    """Implements `RemoteFiles`."""
 
+    fetching: Fetching
+    address: str
+    shard: ShardName
 
-class _FetchProcess:
-    """A fetch process, which handles one request at a time."""
-
-    def __init__(self) -> None:
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        try:
-            with theirs:
-                self._pidfd = pidfd_open(start(COMMAND, stdin=theirs.fileno(), stdout=subprocess.DEVNULL))
-        except BaseException:
-            ours.close()
-            raise
-        self._socket = ours
-        self.busy = False
-        self._how = ""
-
-    def is_ready(self) -> bool:
-        return not self.busy and self._pidfd >= 0 and not has_ended(self._pidfd)
-
-    def ask(self, task: bytes, limit_s: float) -> tuple[FetchAnswer, tuple[MemoryFile, ...]]:
-        """Send an encoded request, if any, and wait up to `limit_s` seconds for a reply. Raises _FetchFailed."""
-        self.busy = True
-        try:
-            self._socket.settimeout(limit_s)
-            if task:
-                self._socket.send(task)
-            packet, descriptors, flags, _ = socket.recv_fds(self._socket, PACKET_LIMIT, FILE_LIMIT + 1)
-            files = tuple(map(MemoryFile, descriptors))
-            if packet:
-                answer = decode_answer(packet)
-                if flags & socket.MSG_CTRUNC:
-                    answer = FetchAnswer(error="the rank has too many open files", is_own_error=True)
-                self.busy = answer.continues
-                return answer, files
-        except TimeoutError:
-            self.end(0)
-            raise _FetchFailed(f"no answer in {limit_s:g} s; the fetch process was killed") from None
-        except BadFetchPacket as error:
-            self.end(0)
-            raise _FetchFailed(f"the fetch process sent an invalid reply: {error}") from None
-        except OSError:
-            pass  # the process has exited
-        raise _FetchFailed(f"the fetch process {self.end(END_S)}")
-
-    def shut_down_socket(self) -> None:
-        """Shut down the socket, so that the fetch process and any thread waiting for its reply see EOF."""
-        with suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RDWR)
-
-    def end(self, within_s: float) -> str:
-        """Stop the fetch process, killing it after `within_s` seconds, and describe how it ended. Idempotent."""
-        self.shut_down_socket()
-        self._socket.close()
-        if self._pidfd >= 0:
-            if not has_ended(self._pidfd, within_s):
-                kill(self._pidfd)
-                has_ended(self._pidfd, END_S)
-            self._how = collect(self._pidfd) or "was sent SIGKILL but is stuck in the kernel"
-            pidfd = self._pidfd
-            self._pidfd = -1
-            os.close(pidfd)
-        return self._how
+    def read_chunk(
+        self, number: int, file: DataFile, parts: Sequence[tuple[int, memoryview]], ended: threading.Event
+    ) -> None:
+        with self.fetching.connection(self.address, ended) as connection:
+            connection.read_chunk(self.shard, number, file, parts)

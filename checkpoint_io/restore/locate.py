@@ -5,8 +5,8 @@ checkpoint daemons), and the durable tier. A bad shard is reported to the contro
 is tried. A durable shard that is missing or unreadable is not reported, because the mount may have failed on this node
 only. Shards may come from any mix of locations: each is verified against its own sidecar, which names its checkpoint.
 
-If the checkpoint is still being written (`Resume.writing`), the staging buffers of this node come first, and then the
-files that exist so far. Nothing is reported as bad then, because a shard may move from one location to the next.
+If the checkpoint is still being written (`Resume.writing`), the staging buffers of this or another node come first, and
+then the files that exist so far. Nothing is reported as bad then: a shard may move from one location to the next.
 
 A sidecar's own digest proves that it is intact. `Resume.digest`, which covers all sidecars, proves that this job wrote
 them, and only that proof allows unpickling. On the durable tier the bundle gives that proof for a single sidecar;
@@ -14,6 +14,7 @@ otherwise all sidecars must be read.
 """
 
 import os
+import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -22,11 +23,11 @@ from dataclasses import dataclass
 from functools import cache, cached_property, lru_cache, partial
 from math import prod
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import torch
 
-from ...protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, ShardPlace, Tier
+from ...protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, ShardPlace, Tier, places_of
 from ...protocol.errors import PerdureError
 from ...protocol.host.files import OUTAGE
 from ...protocol.host.notes import described
@@ -48,7 +49,24 @@ THREADS = 8
 AHEAD = 64
 """Maximum number of sidecars that are read ahead of their use."""
 
-Fetch = Callable[[SaveId, ShardPlace], tuple[MemoryFile, ...]]
+
+class RemoteFiles(Protocol):
+    """The data files of a shard on another node."""
+
+    def read_chunk(
+        self, number: int, file: DataFile, parts: Sequence[tuple[int, memoryview]], ended: threading.Event
+    ) -> None:
+        """Fill each buffer from its offset in one chunk of a file, and verify it. Raises OSError, also once `ended`."""
+
+
+class Fetched(NamedTuple):
+    """A shard whose data remains on another node."""
+
+    sidecar: bytes
+    files: RemoteFiles
+
+
+Fetch = Callable[[SaveId, ShardPlace], Fetched | None]
 
 
 @dataclass(frozen=True)
@@ -58,8 +76,8 @@ class ShardLocations:
     save: the durable tier's directory.
     local: this node's directory on the local tier.
     node: this node's name.
-    fetch: copies another node's shard into `local`, replacing existing files. If `local` cannot take it, returns its
-        data files and its sidecar in memory instead. Raises on failure.
+    fetch: opens a shard on another node's local tier, or copies it into `local` and returns None. Raises on failure.
+    fetch_staged: opens a shard in another node's memory. Raises on failure.
     on_bad: receives a report for each unusable shard.
     rank, world_size: the reader's. If the world size is unchanged, the reader's own shard is tried first.
     named: the checkpoint's directory, if the user chose it instead of the job. The digest then comes from that
@@ -80,6 +98,7 @@ class ShardLocations:
     locate: Callable[[SaveId, int, str], tuple[ShardPlace, ...]] | None = None
     trainer_save: Path | None = None
     patience_s: float = 0.0
+    fetch_staged: Fetch | None = None
 
 
 class BadShard(Exception):
@@ -90,8 +109,8 @@ class Unreadable(BadShard):
     """A file system error prevented reading the shard. The shard itself may be intact."""
 
 
-class CannotStore(OSError):
-    """The reader has no room for a shard of another node, on its disk or in memory. The shard may be intact."""
+class Unreachable(Unreadable):
+    """The connection to the node that has the shard was refused or lost."""
 
 
 class RestoreError(PerdureError, RuntimeError):
@@ -120,7 +139,9 @@ class FoundShard:
     digest: the digest of its sidecar.
     more: whether it holds items beyond the rank's share; see `Sidecar.extra`.
     seal, about: the seal on its values, and the digest that the seal must cover; see `directory_key`.
-    staged: its data files, if they are in memory: staged by a writer process on this node, or fetched from another.
+    staged: its data files, if a writer process on this node has them in memory.
+    remote: its data files, if they are on another node.
+    is_staged: whether it is read from a staging buffer, on any node.
     patience_s: see `ShardLocations`.
     """
 
@@ -135,6 +156,8 @@ class FoundShard:
     about: bytes
     staged: tuple[MemoryFile, ...] = ()
     patience_s: float = 0.0
+    remote: RemoteFiles | None = None
+    is_staged: bool = False
 
     def __str__(self) -> str:
         return f"shard {self.rank}, {_text(self.tier, self.node)}"
@@ -150,7 +173,7 @@ class _Location(NamedTuple):
     far: the node to fetch it from, if it is remote.
     may_lack: the shard was not reported to be there, so its absence is no error.
     directory: replaces the tier's directory of the checkpoint.
-    writer: the address of the writer process that has it in memory.
+    is_staged: it is in the memory of a writer process.
     """
 
     tier: Tier
@@ -158,7 +181,7 @@ class _Location(NamedTuple):
     far: ShardPlace | None = None
     may_lack: bool = False
     directory: Location | None = None
-    writer: str = ""
+    is_staged: bool = False
 
 
 class Shards:
@@ -198,6 +221,7 @@ class Shards:
             else:
                 self._remote.setdefault(place.rank, []).append(place)
         self._staged = dict(resume.staged)
+        self._stagers = {place.rank: place for place in places_of(resume.stagers) if place.node != where.node}
         self._durable = where.named
         if where.save and resume.durable and where.named is None:
             self._durable = committed_directory(where.save, resume.save)
@@ -208,13 +232,13 @@ class Shards:
     def own(self) -> int | None:
         """The rank whose shard to try first. None if the world size has changed, or if all sidecars must be read to
         check them against the committed digest."""
-        if self._local is None and self._bundle is None and not self._staged:
+        if self._local is None and self._bundle is None and self.resume.writing is None:
             return None
         return self._where.rank if self.same_world else None
 
     def is_near(self, rank: int) -> bool:
         """Whether the shard can be read without a transfer between nodes."""
-        if self._staged:
+        if self.resume.writing is not None:
             return rank in self._staged or rank in self.present
         if self._local is None or not (rank in self._remote or self.resume.locators):
             return True
@@ -269,42 +293,59 @@ class Shards:
         if copies is None:
             copies = self._copies[rank] = self._copies_of(rank)
         while copies or self._ask_locators(rank, copies):
-            tier, node, far, may_lack, directory, writer = copies.pop(0)
-            directory = directory or (self._local if tier is Tier.LOCAL else self._durable)
-            if directory is None or tier in self._refused or (fetched := self._fetch(far, copies)) is None:
+            location = copies.pop(0)
+            tier = location.tier
+            directory = location.directory or (self._local if tier is Tier.LOCAL else self._durable)
+            if directory is None or tier in self._refused or (location.far and self._where.fetch is None):
                 continue
+            patience_s = self._patience_for_node_s(copies) if location.far else self._patience_s(tier)
             try:
-                staged = fetched[:-1]
-                if writer:
-                    data, staged = self._read_staged(writer)
-                elif fetched:
-                    data = fetched[-1].read()
-                else:
-                    data = self._read(directory, rank, tier)
-                sidecar = self._decoded(data, directory, rank)
+                return self._open(rank, location, directory, patience_s)
             except FileNotFoundError:
-                if not may_lack:
-                    self._bad(rank, tier, node, f"{directory / sidecar_name(rank)} is missing")
+                if not location.may_lack:
+                    self._bad(rank, tier, location.node, f"{directory / sidecar_name(rank)} is missing")
             except BadShard as error:
-                self._bad(rank, tier, node, error)
-            else:
-                about = contents_of(sidecar) if sidecar.seal else b""
-                more = sidecar.extra > 0
-                self.present[rank] = FoundShard(
-                    rank,
-                    tier,
-                    node,
-                    directory,
-                    sidecar.files,
-                    digest_of(data),
-                    more,
-                    sidecar.seal,
-                    about,
-                    staged,
-                    self._patience_s(tier),
-                )
-                return sidecar
+                self._bad(rank, tier, location.node, error, has_waited=patience_s > 0)
         return None
+
+    def _open(self, rank: int, location: _Location, directory: Location, patience_s: float) -> Sidecar:
+        """Record the shard at `location` in `present`, and return its sidecar. Raises FileNotFoundError, BadShard."""
+        staged: tuple[MemoryFile, ...] = ()
+        remote = None
+        if fetched := self._fetch(location, patience_s):
+            data, remote = fetched
+        elif location.is_staged:
+            data, staged = self._read_staged(self._staged[rank])
+        else:
+            data = self._read(directory, rank, location.tier)
+            patience_s = self._patience_s(location.tier)
+        sidecar = self._decoded(data, directory, rank)
+        self.present[rank] = FoundShard(
+            rank,
+            location.tier,
+            location.node,
+            directory,
+            sidecar.files,
+            digest_of(data),
+            more=sidecar.extra > 0,
+            seal=sidecar.seal,
+            about=contents_of(sidecar) if sidecar.seal else b"",
+            staged=staged,
+            patience_s=patience_s,
+            remote=remote,
+            is_staged=location.is_staged,
+        )
+        return sidecar
+
+    def _patience_for_node_s(self, untried: list[_Location]) -> float:
+        """Return how long a read waits for a checkpoint daemon that is restarting.
+
+        For the last copy, that is as long as for any storage: an agent pauses before it replaces a daemon that has died
+        often. A checkpoint that is being written has another chance in the next round.
+        """
+        if self._durable is not None or self._stagers or any(location.far for location in untried):
+            return 0.0
+        return self._where.patience_s
 
     def _patience_s(self, tier: Tier) -> float:
         """Return how long a read waits for a tier that fails. A local shard has other copies to try instead."""
@@ -323,8 +364,10 @@ class Shards:
         if tier is Tier.DURABLE and root is not None:
             directories = checkpoint_store(root).directories_around_commit(save)
             copies = [_Location(tier, "", directory=directory) for directory in directories]
-        if tier is not None and (writer := self._staged.get(rank)):
-            copies.insert(0, _Location(tier, self._where.node, directory=Path("memory"), writer=writer))
+        if tier is not None and self._staged.get(rank):
+            copies.insert(0, _Location(tier, self._where.node, directory=Path("memory"), is_staged=True))
+        elif tier is not None and (stager := self._stagers.get(rank)):
+            copies.insert(0, _Location(tier, stager.node, stager, directory=Path("memory"), is_staged=True))
         return copies
 
     def _read_staged(self, writer: str) -> tuple[bytes, tuple[MemoryFile, ...]]:
@@ -349,29 +392,17 @@ class Shards:
             break
         return bool(copies)
 
-    def _fetch(self, far: ShardPlace | None, untried: list[_Location]) -> tuple[MemoryFile, ...] | None:
-        """Fetch a shard's replica if it is on another node. Return its files that are in memory, or None on failure.
-
-        If none of the `untried` locations has the shard, this waits for a checkpoint daemon that is restarting, for as
-        long as for any other storage: an agent pauses before it replaces a daemon that has died often.
-        """
-        if far is None:
-            return ()
-        if self._where.fetch is None:
+    def _fetch(self, location: _Location, patience_s: float) -> Fetched | None:
+        """Open a shard on another node. Return None if it is on this node, or has been copied here. Raises BadShard."""
+        fetch = self._where.fetch_staged if location.is_staged else self._where.fetch
+        if location.far is None or fetch is None:
             return None
-        patience_s = 0.0
-        if self._durable is None and not any(location.far for location in untried):
-            patience_s = self._where.patience_s
         try:
-            return patiently(partial(self._where.fetch, self.resume.save, far), patience_s) or ()
+            return patiently(partial(fetch, self.resume.save, location.far), patience_s)
+        except ConnectionError as error:
+            raise Unreachable(f"could not be fetched: {described(error)}") from error
         except Exception as error:
-            # A holder that cannot be reached says nothing about its copy, unless it has outlasted the whole wait.
-            is_passed_over = isinstance(error, ConnectionError) and not patience_s
-            if is_passed_over or isinstance(error, CannotStore):
-                self._reasons[far.rank].append(f"{_text(Tier.LOCAL, far.node)}: {error}")
-            else:
-                self._bad(far.rank, Tier.LOCAL, far.node, f"could not be fetched: {described(error)}")
-        return None
+            raise Unreadable(f"could not be fetched: {described(error)}") from error
 
     def _read(self, directory: Location, rank: int, tier: Tier) -> bytes:
         """Return a sidecar's bytes, from the bundle file if possible. Raises FileNotFoundError, BadShard."""
@@ -412,7 +443,7 @@ class Shards:
 
     def reject(self, shard: FoundShard, why: BadShard) -> None:
         """Report this replica of a shard as bad, so that `try_next_replica` moves on to the next one."""
-        self._bad(shard.rank, shard.tier, shard.node, why)
+        self._bad(shard.rank, shard.tier, shard.node, why, has_waited=shard.patience_s > 0)
         del self.present[shard.rank]
         self._flush_reports()
 
@@ -443,9 +474,12 @@ class Shards:
         more = any(shard.more for shard in self.present.values())
         return tiers == {Tier.LOCAL} and not (more and self.resume.durable)
 
-    def _bad(self, rank: int, tier: Tier, node: str, why: str | BadShard) -> None:
+    def _bad(self, rank: int, tier: Tier, node: str, why: str | BadShard, *, has_waited: bool = False) -> None:
         self._reasons[rank].append(f"{_text(tier, node)}: {why}")
         if self.resume.writing is not None:
+            return
+        # A holder that cannot be reached says nothing about its copy, unless it has outlasted the whole wait.
+        if isinstance(why, Unreachable) and not has_waited:
             return
         if tier is Tier.DURABLE:
             if not isinstance(why, BadShard) or isinstance(why, Unreadable):
@@ -479,7 +513,7 @@ class Shards:
 
     def is_committed(self, shard: FoundShard) -> bool | None:
         """Whether the job committed this shard. None if all sidecars must be read to decide."""
-        if shard.staged and shard.node == self._where.node:
+        if shard.is_staged:
             return True  # it comes from this user's process, at an address that the controller has sent
         if self._where.named is not None or not self.resume.digest:
             return False

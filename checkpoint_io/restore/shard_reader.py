@@ -10,7 +10,8 @@ in a range's buffer when BadShard is raised.
 Reading and hashing release the GIL, and each piece is hashed while it is still in the CPU cache. Smaller pieces were
 slower, because the threads contend for the GIL more often.
 
-From an object store, each chunk is one request, and more threads hide its latency.
+From an object store, each chunk is one request, and more threads hide its latency. From another node, only the wanted
+bytes of a chunk are transferred, by one thread over one connection.
 """
 
 import os
@@ -35,7 +36,7 @@ from ..storage.directory import OpenDescriptor
 from ..storage.interface import OpenFile, ReadInto
 from ..storage.location import storage
 from ..storage.objects import TRANSFERS
-from .locate import BadShard, FoundShard, Unreadable, dtype_of
+from .locate import BadShard, FoundShard, Unreachable, Unreadable, dtype_of
 from .outages import patiently
 from .plan import ChunkRead, RequiredTensor, convert_into
 from .read_watch import ReadProgress
@@ -121,7 +122,7 @@ class ShardReader:
         for default, callers in streams:
             default.wait_stream(callers)
         passes = [in_order]
-        if shard.staged:  # tied tensors share their bytes in a staging buffer
+        if shard.is_staged:  # tied tensors share their bytes in a staging buffer
             tied = [list(reads) for _, reads in groupby(in_order, attrgetter("item.at"))]
             passes = [[each for each in reads if each is not None] for reads in zip_longest(*tied)]
         for reads in passes:
@@ -137,7 +138,8 @@ class ShardReader:
         taking = threading.Lock()
         ended = threading.Event()
         chunks = _laid_out(shard, ranges, ended)
-        at_work = [threading.Lock() for _ in range(storage(shard.directory).reads_at_once(self._threads))]
+        threads = 1 if shard.remote else storage(shard.directory).reads_at_once(self._threads)
+        at_work = [threading.Lock() for _ in range(threads)]
 
         def work(own: threading.Lock) -> None:
             with own:
@@ -168,19 +170,9 @@ class ShardReader:
             jobs.clear()  # break the cycle job -> error -> this frame, which would keep the tensors alive
 
     def _chunk(self, chunk: "_Chunk", ended: threading.Event) -> None:
-        file = chunk.file
-        digest = xxhash.xxh3_64()
-        read_into = file.prepare_range(chunk.begin, chunk.end, ended)
-        for at, nbytes, buffers in chunk.batches:
-            file.fill(read_into, at, nbytes, buffers)
-            self._progress.add(nbytes)
-            for buffer in buffers:
-                digest.update(buffer)
-        if digest.intdigest() != file.digests[chunk.begin // CHUNK]:
-            what = f"bytes {chunk.begin} to {chunk.end}"
-            raise BadShard(f"{file.path}: {what} are corrupt: their digest differs")
+        nbytes = chunk.file.read(chunk, self._progress, ended)
         with self._lock:
-            self.nbytes += chunk.end - chunk.begin
+            self.nbytes += nbytes
             complete = [(each, data) for each in chunk.buffered if (data := each.chunk_verified()) is not None]
         for each, data in complete:
             if each.finish is not None:
@@ -208,6 +200,19 @@ class _File:
         if size != self.size or len(self.digests) != -(-size // CHUNK):
             raise BadShard(f"{path} has {size} bytes; its sidecar says {self.size}, with {len(self.digests)} digests")
 
+    def read(self, chunk: "_Chunk", progress: ReadProgress, ended: threading.Event) -> int:
+        """Read and verify a chunk, and return the number of bytes read. Raises BadShard, OSError."""
+        digest = xxhash.xxh3_64()
+        read_into = self.prepare_range(chunk.begin, chunk.end, ended)
+        for at, nbytes, buffers in chunk.batches:
+            self.fill(read_into, at, nbytes, buffers)
+            progress.add(nbytes)
+            for buffer in buffers:
+                digest.update(buffer)
+        if digest.intdigest() != self.digests[chunk.begin // CHUNK]:
+            raise BadShard(f"{self.path}: bytes {chunk.begin} to {chunk.end} are corrupt: their digest differs")
+        return chunk.end - chunk.begin
+
     def prepare_range(self, begin: int, end: int, ended: threading.Event) -> ReadInto:
         """Like `OpenFile.prepare_range`, but wait for storage that is unavailable."""
         read_into = patiently(partial(self._file.prepare_range, begin, end), self._patience_s, ended)
@@ -226,10 +231,40 @@ class _File:
             rest[0] = rest[0][got:]
 
 
+class _RemoteFile:
+    """Like `_File`, for a data file on another node."""
+
+    def __init__(self, shard: FoundShard, number: int) -> None:
+        assert shard.remote is not None
+        description = shard.files[number]
+        self.path = f"{data_name(shard.rank, number)} on {shard.node}"
+        self.size = description.size
+        self._patience_s = shard.patience_s
+        self._read_chunk = partial(shard.remote.read_chunk, number, description)
+        if len(description.digests) != -(-self.size // CHUNK):
+            raise BadShard(f"{self.path}: its sidecar has {len(description.digests)} digests for {self.size} bytes")
+
+    def read(self, chunk: "_Chunk", progress: ReadProgress, ended: threading.Event) -> int:
+        parts: list[tuple[int, memoryview]] = []
+        for each in chunk.ranges:
+            at = max(each.at, chunk.begin)
+            if each.data is not None and at < each.end:
+                parts.append((at, view_of(each.data)[at - each.at : chunk.end - each.at]))
+        if not parts:
+            return 0
+        try:
+            patiently(partial(self._read_chunk, parts, ended), self._patience_s, ended)
+        except ConnectionError as error:
+            raise Unreachable(str(error)) from error
+        nbytes = sum(len(buffer) for _, buffer in parts)
+        progress.add(nbytes)
+        return nbytes
+
+
 class _Chunk:
     """One chunk of a shard's file (the unit that a digest covers), with memory to read each of its bytes into."""
 
-    def __init__(self, file: _File, number: int, ranges: list[Range]) -> None:
+    def __init__(self, file: _File | _RemoteFile, number: int, ranges: list[Range]) -> None:
         self.file = file
         self.begin = number * CHUNK
         self.end = min(self.begin + CHUNK, file.size)
@@ -245,7 +280,7 @@ class _Chunk:
 def _laid_out(shard: FoundShard, ranges: Iterable[Range], ended: threading.Event | None = None) -> Iterator[_Chunk]:
     """Yield each wanted chunk in order. Its memory is allocated only then."""
     for number, wanted in groupby(ranges, lambda each: each.file):
-        file = _File(shard, number, ended)
+        file = _RemoteFile(shard, number) if shard.remote else _File(shard, number, ended)
         end = 0
         present = 0
         inside = list[Range]()

@@ -1,4 +1,4 @@
-"""Lets the restoring ranks of a node read a shard that is staged but not yet written.
+"""Lets the restoring ranks of a node, and its checkpoint daemon, read a shard that is staged but not yet written.
 
 A reader connects to the writer process through a Unix socket and names the checkpoint. It receives descriptors of a
 sidecar and of the data files, the first of which is the staging buffer itself. Both ends must belong to the same user.
@@ -98,7 +98,9 @@ def answer(end: socket.socket, shard_of: Callable[[SaveId], Shard | None]) -> No
             socket.send_fds(end, [b"+"], [file.fd for file in files])
 
 
-def request(address: str, save: SaveId) -> tuple[bytes, tuple[MemoryFile, ...]]:
+def request(
+    address: str, save: SaveId, on_progress: Callable[[], None] = lambda: None
+) -> tuple[bytes, tuple[MemoryFile, ...]]:
     """Return the sidecar and the data files of the shard that the writer at `address` has staged. Raises OSError."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as end:
         end.settimeout(POLL_S)  # so that the round can be interrupted
@@ -109,6 +111,7 @@ def request(address: str, save: SaveId) -> tuple[bytes, tuple[MemoryFile, ...]]:
         limit_s = ACCEPT_S
         while not (files := _receive(end, limit_s)):
             limit_s = STALL_S
+            on_progress()
     return files[0].read(), tuple(files[1:])
 
 

@@ -1,9 +1,8 @@
-"""Messages between a checkpoint daemon and its agent, and between the daemon and clients that read shards.
+"""Messages between a checkpoint daemon and its agent.
 
 The agent and the daemon share a private stream socket pair. Orders describe desired state, so only the newest unsent
 one matters.
 
-A client identifies a file by checkpoint ID, rank and file number, never by path, so it cannot request any other file.
 All input is length-checked and then decoded into typed structs.
 """
 
@@ -22,7 +21,6 @@ from ..checkpoints import (
     Prune,
     Replicate,
     SaveEvent,
-    SaveId,
     SaveReport,
     SaveReports,
     Tier,
@@ -42,24 +40,6 @@ REPORTS_AT_ONCE = 2000
 
 REPORT_TEXT_AT_ONCE = 500_000
 """Maximum bytes of node names and error texts per message."""
-
-READ_LIMIT = 1 << 20
-"""Maximum bytes that one read may request."""
-
-REPLY_LIMIT = READ_LIMIT + 1024
-"""Maximum bytes of a reply."""
-
-WINDOW = 8
-"""Maximum outstanding requests per client; further ones are refused."""
-
-SIDECAR = -1
-"""The file number that denotes a shard's sidecar."""
-
-LOCATIONS = -2
-"""The file number that denotes a shard's locations in the daemon's `ShardTable`, as a MessagePack list."""
-
-RANK_LIMIT = 1 << 24
-FILE_LIMIT = 16
 
 # ---- agent -> checkpoint daemon -------------------------------------------------------------------------------
 
@@ -146,33 +126,6 @@ AnOrder = CommitOrder | Prune | Certify | Replicate
 ToDaemon = Begin | Order | FinishDaemon
 FromDaemon = FoundSaves | DirectoryProblems | SaveReports | LogLine
 
-# ---- client <-> checkpoint daemon -----------------------------------------------------------------------------
-
-
-class Read(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Request `length` bytes at `offset` in file `number` of a checkpoint shard. The reply repeats `id`."""
-
-    id: int
-    save: SaveId
-    rank: int
-    number: int
-    offset: int
-    length: int
-
-
-class Piece(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Part of a shard's file, in reply to Read. `size` is the file's size; at its end, `data` is shorter than asked."""
-
-    id: int
-    size: int
-    data: bytes
-
-
-class ReadRefused(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    id: int
-    why: str
-
-
 # ---- describing orders and their failures ---------------------------------------------------------------------
 
 
@@ -211,11 +164,9 @@ class BadFrame(ValueError):
 _encoder = msgspec.msgpack.Encoder()
 _to_daemon: msgspec.msgpack.Decoder[ToDaemon] = msgspec.msgpack.Decoder(cast(Any, ToDaemon))
 _from_daemon: msgspec.msgpack.Decoder[FromDaemon] = msgspec.msgpack.Decoder(cast(Any, FromDaemon))
-_reads = msgspec.msgpack.Decoder(Read)
-_replies: msgspec.msgpack.Decoder[Piece | ReadRefused] = msgspec.msgpack.Decoder(cast(Any, Piece | ReadRefused))
 
 
-def encode(message: ToDaemon | FromDaemon | Read | Piece | ReadRefused) -> bytes:
+def encode(message: ToDaemon | FromDaemon) -> bytes:
     """Encode a checkpoint daemon message, escaping any non-UTF-8 file names in its error texts."""
     try:
         return _encoder.encode(message)
@@ -229,24 +180,6 @@ def decode_to_daemon(data: bytes) -> ToDaemon:
 
 def decode_from_daemon(data: bytes) -> FromDaemon:
     return _decoded(_from_daemon, data)
-
-
-def decode_read(data: bytes) -> Read:
-    """Decode a request to read part of a checkpoint shard. Raises BadFrame if a number is out of range."""
-    read = _decoded(_reads, data)
-    sane = (
-        0 <= read.rank < RANK_LIMIT
-        and LOCATIONS <= read.number < FILE_LIMIT
-        and read.offset >= 0
-        and 0 < read.length <= READ_LIMIT
-    )
-    if not sane:
-        raise BadFrame(f"read request out of range: {read}")
-    return read
-
-
-def decode_reply(data: bytes) -> Piece | ReadRefused:
-    return _decoded(_replies, data)
 
 
 def _decoded(decoder: "msgspec.msgpack.Decoder[Any]", data: bytes) -> Any:

@@ -1,4 +1,4 @@
-"""A fixture that gives warm starts (tests/warm.py) to the writer and fetch processes that a test starts itself.
+"""A fixture that gives warm starts (tests/warm.py) to the writer processes that a test starts itself.
 
 Hundreds of tests start one, and its imports cost more than most of those tests. A forked process inherits neither the
 signal mask nor the resource limits of the test. A test that depends on those, or on the start itself, is marked `cold`.

@@ -60,7 +60,7 @@ def boot_node():
 
 
 def fork_helpers_of_rank():
-    """Let this rank fork its writer and fetch processes. Call this before the rank has threads or uses a GPU.
+    """Let this rank fork its writer processes. Call this before the rank has threads or uses a GPU.
 
     A process can adopt only its own descendants, so each rank needs a template of its own.
     """

@@ -14,7 +14,7 @@ from perdure.checkpoint_io.daemon.scanning import inventory_messages
 from perdure.checkpoint_io.directory.commit import commit
 from perdure.checkpoint_io.directory.local_scan import scan_local
 from perdure.checkpoint_io.directory.verify import verify_save
-from perdure.checkpoint_io.fetch.process import TEMPORARY
+from perdure.checkpoint_io.fetch.shard_copy import TEMPORARY
 from perdure.checkpoint_io.format.marks import mark_bad
 from perdure.checkpoint_io.format.names import (
     MANIFEST,

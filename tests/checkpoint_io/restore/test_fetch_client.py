@@ -1,14 +1,10 @@
-"""One process fetches all remote shards of a restore. A failure affects one shard, and nothing is left behind."""
+"""A rank reads the ranges that it needs from other nodes. A failure affects one copy, and nothing is left behind."""
 
 import gc
 import os
-import random
-import select
-import signal
 import threading
-import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -18,10 +14,12 @@ import pytest
 import torch
 
 from perdure.checkpoint_io.api.checkpointer import Checkpointer
-from perdure.checkpoint_io.format.names import local_name, sidecar_name
-from perdure.checkpoint_io.restore import fetch_client as fetching
+from perdure.checkpoint_io.fetch import connection
+from perdure.checkpoint_io.format.names import data_name, local_name, sidecar_name
+from perdure.checkpoint_io.format.sidecar import CHUNK
 from perdure.checkpoint_io.restore.fetch_client import Fetching
-from perdure.checkpoint_io.restore.locate import CannotStore, ShardLocations, Shards
+from perdure.checkpoint_io.restore.locate import ShardLocations, Shards
+from perdure.checkpoint_io.restore.restore import restore
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import (
@@ -34,48 +32,17 @@ from perdure.protocol.checkpoints import (
     Tier,
     holders_of,
 )
-from perdure.protocol.host.syscalls import pidfd_open
 from perdure.protocol.run_files.keys import new_keys
 from perdure.worker_runtime.rank.interrupt import FunctionCall, RoundInterrupted
 from perdure.worker_runtime.rank.interrupts.interrupter import Interrupter
 
-from ...suites import in_release
 from ..contexts import control_with
 from ..daemons import DaemonProcess
-from ..shards import SAVE, resume_of, split, write_shard
+from ..shards import SAVE, flip, resume_of, split, whole, write_shard
 
-DEADLINE_S = 120.0
 KEYS = new_keys()
 WORLD = 4
 WHOLE = torch.arange(4096, dtype=torch.float32)
-
-
-OTHERS: set[int] = set()  # children of this process that were there before a test
-
-
-@pytest.fixture(autouse=True)
-def others() -> None:
-    OTHERS.clear()
-    OTHERS.update(helpers())
-
-
-@pytest.fixture(autouse=True)
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Processes may take long to end on a busy machine. As in production, cleanup gets more time than they do."""
-    monkeypatch.setattr(fetching, "END_S", 30.0)
-    monkeypatch.setattr("perdure.worker_runtime.rank.interrupt.UNWIND_GRACE_S", 75.0)
-
-
-def helpers(of: int = 0) -> set[int]:
-    """Return the fetch processes, including zombies, among the children of a process (by default this one)."""
-    found: set[int] = set()
-    for entry in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it is gone
-            parent = int((entry / "stat").read_text().rpartition(")")[2].split()[1])
-            command = (entry / "cmdline").read_bytes() if parent == (of or os.getpid()) else b"another's"
-            if not command or b"-m\0perdure.checkpoint_io.fetch.process" in command:  # a dead one has none
-                found.add(int(entry.name))
-    return found - OTHERS
 
 
 @pytest.fixture(autouse=True)
@@ -105,14 +72,13 @@ class Site:
         self.settings = CheckpointSettings("n1", local=str(root / "b" / "n1"), keys=str(root / "keys.json"))
         self.folder = root / "b" / "n1" / local_name(SAVE)
 
-    @contextmanager
-    def fetching(self, limit_s: float = 20.0, context: RoundContext | None = None) -> Iterator[Fetching]:
-        made = Fetching(self.settings, context or self.context, self.reports.append, limit_s)
-        try:
-            yield made
-        finally:
-            made.close()
-            assert helpers() == set()
+    def fetching(self, context=None):
+        return closing(Fetching(self.settings, context or self.context, self.reports.append))
+
+    def restore(self, state, resume):
+        with self.fetching() as client:
+            where = ShardLocations(None, self.folder.parent, "n1", client.fetch, self.reports.append)
+            return restore(state, resume, where, partial=True)
 
     def names(self) -> list[str]:
         return sorted(os.listdir(self.folder)) if self.folder.exists() else []
@@ -137,108 +103,75 @@ def silent(site: Site) -> Iterator[Site]:
     site.depot.go_on()
 
 
-def wait_begun(of: int = 0) -> int:
-    until = time.monotonic() + DEADLINE_S
-    while not (found := helpers(of)):
-        assert time.monotonic() < until
-        time.sleep(0.001)  # busy polling would delay its start on a loaded machine
-    (pid,) = found
-    return pid
-
-
 @contextmanager
-def once_begun(do: Callable[[int], object]) -> Iterator[None]:
-    """Call the action with the pid, from a thread, as soon as a fetch process exists."""
+def once_waiting(action: Callable[[], object]) -> Iterator[None]:
+    """Call the action when a request has first waited in vain."""
+    actions = [action]
+    is_ready = connection.is_ready
 
-    thread = threading.Thread(target=lambda: do(wait_begun()))
-    thread.start()
-    try:
+    def wait(*arguments):
+        if is_ready(*arguments):
+            return True
+        if actions:
+            actions.pop()()
+        return False
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(connection, "is_ready", wait)
         yield
-    finally:
-        thread.join()
 
 
-def kill(pid: int) -> None:
-    os.kill(pid, signal.SIGKILL)
-
-
-@contextmanager
-def dying(pid: int) -> Iterator[None]:
-    """The fetch process exits soon after this block ends."""
-    descriptor = pidfd_open(pid)
-    try:
-        yield
-        assert select.select([descriptor], [], [], DEADLINE_S)[0]
-    finally:
-        os.close(descriptor)
-
-
-# ---- one process ----------------------------------------------------------------------------------------------
-
-
-def test_one_process_fetches_all_shards(site: Site) -> None:
+def test_only_the_needed_ranges_are_read_and_nothing_is_left(site: Site) -> None:
+    saved = {name: torch.rand(CHUNK // 10) for name in "abcd"}  # "c" spans two chunks
+    digest = write_shard(site.root / "a" / "n0" / local_name(SAVE), 0, 1, whole(saved))
+    state = {name: torch.zeros_like(saved[name]) for name in "ac"}
     before = descriptors()
-    seen: list[set[int]] = []
-    with site.fetching() as made:
-        assert helpers() == set(), "before there is something to fetch"
-        for place in site.places:
-            made.fetch(SAVE, place)
-            seen.append(helpers())
-            assert (site.folder / sidecar_name(place.rank)).exists()
-    assert len(seen[0]) == 1
-    assert seen == [seen[0]] * WORLD
-    assert descriptors() == before
-    reported = [(report.event, report.tier, report.rank, report.node, report.world_size) for report in site.reports]
-    assert reported == [(SaveEvent.WRITTEN, Tier.LOCAL, rank, "n1", WORLD) for rank in range(WORLD)]
-    assert all(report.nbytes > 4096 for report in site.reports)
+    done = site.restore(state, resume_of([digest], local=True, holders=holders_of(site.places[:1])))
+    assert all(torch.equal(state[name], saved[name]) for name in state)
+    assert done.nbytes == 2 * saved["a"].nbytes
+    assert (site.names(), site.reports, descriptors()) == ([], [], before)
 
 
-def test_threads_share_one_fetch_process(site: Site) -> None:
-    with site.fetching() as made:
-        threads = [threading.Thread(target=made.fetch, args=(SAVE, place)) for place in site.places]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join(20)
-        assert len(helpers()) == 1
-    assert sorted(report.rank for report in site.reports) == list(range(WORLD))
+@pytest.mark.parametrize("fault", ["death", "flipped bit"])
+def test_a_source_that_fails_in_the_middle_of_a_read_is_replaced(site: Site, monkeypatch, fault: str) -> None:
+    saved = torch.rand(CHUNK // 3)
+    for node in ("n0", "n2"):
+        digest = write_shard(site.root / "a" / node / local_name(SAVE), 0, 1, whole({"w": saved}))
+    read_chunk = connection.Connection.read_chunk
+
+    def read_and_kill(*arguments):
+        read_chunk(*arguments)
+        site.depot.process.kill()
+        site.depot.process.wait()
+
+    if fault == "death":
+        monkeypatch.setattr(connection.Connection, "read_chunk", read_and_kill)
+    else:
+        flip(site.root / "a" / "n0" / local_name(SAVE) / data_name(0, 0), CHUNK + 100)
+    state = {"w": torch.zeros_like(saved)}
+    with DaemonProcess("n2", KEYS, local=site.root / "a") as other:
+        holders = holders_of((site.places[0], ShardPlace(0, "n2", other.address)))
+        done = site.restore(state, resume_of([digest], local=True, holders=holders))
+    assert torch.equal(state["w"], saved)
+    assert done.shards == ((0, Tier.LOCAL, "n2"),)
+    assert [report.node for report in site.reports] == ([] if fault == "death" else ["n0"])
 
 
-def test_a_restore_leaves_nothing_behind(site: Site) -> None:
-    checkpointer = Checkpointer(site.settings, site.reports.append, lambda *_: None)
-    state = {"w": torch.zeros_like(WHOLE)}
-    try:
-        checkpointer.begin(site.context)
-        assert checkpointer.restore(state) == SAVE.step
-        assert torch.equal(state["w"], WHOLE)
-        assert helpers() == set()
-    finally:
-        checkpointer.close()
-
-
-def test_a_reader_whose_disk_fails_fetches_into_memory(site: Site) -> None:
+def test_a_rank_keeps_its_own_shard_if_its_disk_works(site: Site) -> None:
     (site.root / "b").touch()  # no directory can be made there, even by root
-    checkpointer = Checkpointer(site.settings, site.reports.append, lambda *_: None)
-    state = {"w": torch.zeros_like(WHOLE)}
-    try:
-        checkpointer.begin(site.context)
-        assert checkpointer.restore(state) == SAVE.step
-        assert not [name for name in descriptors() if "memfd:perdure-__" in name]
-    finally:
-        checkpointer.close()
-    assert torch.equal(state["w"], WHOLE)
-    assert {(report.event, report.node) for report in site.reports} == {(SaveEvent.BAD, "n1")}, "only its own disk"
+    with site.fetching(replace(site.context, world_size=WORLD)) as client:
+        assert client.fetch(SAVE, site.places[0]) is not None
+        (site.root / "b").unlink()
+        assert client.fetch(SAVE, site.places[0]) is None
+        assert client.fetch(SAVE, site.places[1]) is not None
+    assert [name for name in site.names() if name.endswith(".shard")] == [sidecar_name(0)]
+    assert [(report.event, report.rank, report.node) for report in site.reports] == [(SaveEvent.WRITTEN, 0, "n1")]
 
 
-def test_a_reader_without_any_room_does_not_blame_the_source(site: Site) -> None:
-    def fetch(save: object, place: ShardPlace) -> tuple[()]:
-        raise CannotStore("no room")
-
-    assert site.context.resume is not None
-    where = ShardLocations(local=site.root / "b", node="n1", fetch=fetch, on_bad=site.reports.append)
-    shards = Shards(site.context.resume, where)
-    assert shards.try_next_replica(0) is None
-    assert (shards.lost(), site.reports) == (["shard 0: local tier of n0: no room"], [])
+def test_only_the_writers_that_the_controller_has_named_are_asked(site: Site) -> None:
+    site.depot.order(DaemonOrders(table=ShardTable(SAVE, ())))
+    with site.fetching() as client, pytest.raises(OSError, match="it is not in that node's memory"):
+        client.fetch_staged(SAVE, site.places[0])
 
 
 def test_a_restore_waits_for_the_only_holder_of_a_shard_while_its_daemon_restarts(site: Site) -> None:
@@ -255,7 +188,7 @@ def test_a_restore_waits_for_the_only_holder_of_a_shard_while_its_daemon_restart
         assert Shards(site.context.resume, where).try_next_replica(0) is not None
     finally:
         client.close()
-    assert [report.event for report in site.reports] == [SaveEvent.WRITTEN]
+    assert site.reports == []
 
 
 def test_an_unreachable_holder_is_passed_over_or_awaited_in_full(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -287,138 +220,29 @@ def test_a_restore_asks_locators_for_the_shards_that_it_was_not_sent(site: Site)
     state = {"w": torch.zeros_like(WHOLE)}
     try:
         checkpointer.begin(replace(site.context, resume=resume))
-        with once_begun(lambda _: site.depot.order(table)):
+        with once_waiting(lambda: site.depot.order(table)):
             assert checkpointer.restore(state) == SAVE.step
     finally:
         checkpointer.close()
     assert torch.equal(state["w"], WHOLE)
-    assert {report.event for report in site.reports} == {SaveEvent.WRITTEN}
+    assert site.reports == []
 
 
 # ---- what goes wrong ------------------------------------------------------------------------------------------
 
 
-def test_a_failed_fetch_raises_and_the_process_is_reused(site: Site) -> None:
-    with site.fetching() as made:
-        made.fetch(SAVE, site.places[1])
-        first = helpers()
-        with pytest.raises(
-            OSError, match=f"shard 9 of step 100 .* from the checkpoint daemon at {site.places[0].address}: .*No such"
-        ):
-            made.fetch(SAVE, ShardPlace(9, "n0", site.places[0].address))
-        made.fetch(SAVE, site.places[2])
-        assert helpers() == first
-    assert [report.rank for report in site.reports] == [1, 2]
+def test_an_unresponsive_checkpoint_daemon_times_out_once(silent: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "SILENCE_S", 0.2)
+    with silent.fetching() as client:
+        with pytest.raises(OSError, match=f"^shard 0 .* {silent.depot.address}: no reply for"):
+            client.fetch_staged(SAVE, silent.places[0])
+        with pytest.raises(OSError, match="not tried after shard 0"):
+            client.fetch_staged(SAVE, silent.places[1])
 
 
-def test_an_unresponsive_checkpoint_daemon_times_out(silent: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fetching, "GRACE_S", 60.0)  # for the process to start, on a busy machine
-    with silent.fetching(limit_s=0.5) as made:
-        with pytest.raises(OSError, match="the transfer timed out"):
-            made.fetch(SAVE, silent.places[0])
-        first = helpers()
-        made._limit_s = 20.0
-        silent.depot.go_on()
-        made.fetch(SAVE, silent.places[0])
-        assert helpers() == first
-
-
-@pytest.mark.cold  # a warm process shows its command line before its start has returned
-def test_a_killed_process_fails_only_the_current_shard(silent: Site) -> None:
-    with silent.fetching() as made:
-        with once_begun(kill), pytest.raises(OSError, match=r"reading from tcp://.* the fetch process was killed by"):
-            made.fetch(SAVE, silent.places[0])
-        assert helpers() == set()
-        silent.depot.go_on()
-        made.fetch(SAVE, silent.places[0])
-        assert len(helpers()) == 1
-
-
-def test_a_process_killed_between_two_shards_fails_neither(site: Site) -> None:
-    with site.fetching() as made:
-        made.fetch(SAVE, site.places[0])
-        (first,) = helpers()
-        with dying(first):
-            kill(first)
-        made.fetch(SAVE, site.places[1])
-        (second,) = helpers()
-        assert second != first
-
-
-def test_the_fetch_process_exits_when_its_rank_is_killed(silent: Site) -> None:
-    rank = os.fork()
-    if not rank:
-        try:
-            Fetching(silent.settings, silent.context, silent.reports.append).fetch(SAVE, silent.places[0])
-        finally:
-            os._exit(1)
-    try:
-        helper = wait_begun(rank)
-        assert os.getsid(helper) == os.getsid(0)
-        with dying(helper):
-            kill(rank)
-    finally:
-        kill(rank)
-        os.waitpid(rank, 0)
-
-
-def test_a_hung_process_fails_only_the_current_shard(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fetching, "GRACE_S", 60.0)  # for the process to start, on a busy machine
-    with site.fetching() as made:
-        made.fetch(SAVE, site.places[0])
-        made._limit_s = 0.8
-        monkeypatch.setattr(fetching, "GRACE_S", 0.2)
-        (first,) = helpers()
-        os.kill(first, signal.SIGSTOP)
-        started = time.monotonic()
-        with pytest.raises(OSError, match=r"no answer in 1 s; the fetch process was killed"):
-            made.fetch(SAVE, site.places[1])
-        assert time.monotonic() - started < 15
-    with site.fetching() as made:
-        made.fetch(SAVE, site.places[1])
-
-
-def test_a_process_that_does_not_start(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fetching, "COMMAND", ("/bin/sh", "-c", "exit 3"))
-    before = descriptors()
-    with site.fetching() as made, pytest.raises(OSError, match="the fetch process ended with exit code 3"):
-        made.fetch(SAVE, site.places[0])
-    monkeypatch.setattr(fetching, "COMMAND", (str(site.root / "none"),))
-    with site.fetching() as made, pytest.raises(FileNotFoundError):
-        made.fetch(SAVE, site.places[0])
-    assert descriptors() == before
-
-
-def test_an_invalid_reply_fails_the_fetch(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fetching, "COMMAND", ("/bin/sh", "-c", "echo nonsense >&0; exec cat"))
-    with site.fetching() as made, pytest.raises(OSError, match="sent an invalid reply: 9 bytes are not a valid answer"):
-        made.fetch(SAVE, site.places[0])
-
-
-def test_close_fails_waiting_fetches_and_starts_no_process(silent: Site) -> None:
-    errors: list[str] = []
-
-    def fetch(made: Fetching) -> None:
-        for place in silent.places:
-            try:
-                made.fetch(SAVE, place)
-            except OSError as error:
-                errors.append(str(error))
-
-    with silent.fetching() as made:
-        thread = threading.Thread(target=fetch, args=(made,))
-        thread.start()
-        until = time.monotonic() + 20
-        while not (made._process and made._process.busy):
-            assert time.monotonic() < until
-            time.sleep(0.001)
-        made.close()
-        thread.join(30)
-        assert not thread.is_alive()
-        assert helpers() == set()
-    assert len(errors) == WORLD
-    assert "the fetch process ended with exit code 0" in errors[0]
-    assert errors[1:] == ["the restore has already ended"] * (WORLD - 1)
+def test_close_fails_a_waiting_fetch(silent: Site) -> None:
+    with silent.fetching() as client, once_waiting(client.close), pytest.raises(OSError, match="has already ended"):
+        client.fetch(SAVE, silent.places[0])
 
 
 # ---- the interrupt --------------------------------------------------------------------------------------------
@@ -491,10 +315,9 @@ def test_the_interrupt_ends_a_restore_in_the_middle_of_a_fetch(silent: Site, int
         before = descriptors()
         with InFunction(interrupter) as inside:
             checkpointer.begin(replace(silent.context, control=control_with(atomic=inside.atomic)))
-            with once_begun(inside.interrupt):
+            with once_waiting(inside.interrupt):
                 checkpointer.restore(state)
         assert inside.call.wanted
-        assert helpers() == set()
         assert descriptors() == before
         assert silent.names() == []
         silent.depot.go_on()
@@ -503,28 +326,3 @@ def test_the_interrupt_ends_a_restore_in_the_middle_of_a_fetch(silent: Site, int
         assert torch.equal(state["w"], WHOLE)
     finally:
         checkpointer.close()
-
-
-@pytest.mark.slow
-@pytest.mark.cold
-@pytest.mark.parametrize(("seed", "count"), [(0, 2), in_release(1, 4), in_release(2, 4)])
-def test_an_interrupt_at_any_time_leaves_nothing(site: Site, interrupter: Interrupter, seed: int, count: int) -> None:
-    """`close` may be interrupted, and is called again before the next round."""
-    before, chance = descriptors(), random.Random(seed)
-    for most_s in [0.005, 0.005, 0.25] * count:
-        with InFunction(interrupter) as inside:
-            made = Fetching(
-                site.settings, replace(site.context, control=control_with(atomic=inside.atomic)), site.reports.append
-            )
-            timer = threading.Timer(chance.uniform(0, most_s), inside.interrupt)
-            timer.start()
-            try:
-                for place in site.places:
-                    made.fetch(SAVE, place)
-            finally:
-                made.close()
-        timer.join()
-        made.close()
-        assert helpers() == set()
-        assert descriptors() == before
-    assert [name for name in site.names() if not name.startswith("__")] == []

@@ -5,38 +5,38 @@ import fcntl
 import os
 import random
 import socket
+import ssl
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
-import msgspec
 import pytest
-import zmq
 
 from perdure.checkpoint_io import memory_budget
+from perdure.checkpoint_io.daemon.server import HANDSHAKES
 from perdure.checkpoint_io.directory.local_scan import scan_local
-from perdure.checkpoint_io.fetch import process as fetch
-from perdure.checkpoint_io.fetch.process import TEMPORARY, FetchError, fetch_shard, sweep
-from perdure.checkpoint_io.fetch.task import PACKET_LIMIT, FetchAnswer, FetchTask, decode_answer
-from perdure.checkpoint_io.fetch.task import encode as encode_task
+from perdure.checkpoint_io.fetch import shard_copy as fetch
+from perdure.checkpoint_io.fetch.connection import Connection, FetchError
+from perdure.checkpoint_io.fetch.shard_copy import TEMPORARY, fetch_shard, sweep
 from perdure.checkpoint_io.format.names import data_name, local_name, sidecar_name
+from perdure.checkpoint_io.format.shards import read_sidecar
 from perdure.checkpoint_io.format.sidecar import CHUNK
 from perdure.protocol.checkpoints import SaveId
 from perdure.protocol.host.files import write_all
-from perdure.protocol.messages.agent_daemon import READ_LIMIT, WINDOW, Piece, Read, ReadRefused, decode_reply, encode
+from perdure.protocol.messages.shard_transfer import LENGTH, PIECE_LIMIT, ReadSidecar, ShardName, framed
 from perdure.protocol.run_files.keys import JobKeys, new_keys
+from perdure.protocol.transport.tls import tls_context
+from perdure.protocol.transport.wire import split_address
 
-from ...warm import LightPopen
 from ..daemons import DaemonProcess
 from ..sample_checkpoints import flip_bit, local_save_of, write_shard
 
 SAVE = SaveId(150, 0xAB, 2)
 KEYS = new_keys()
-FETCH = [sys.executable, "-P", "-m", "perdure.checkpoint_io.fetch.process"]
 
 
 @pytest.fixture
@@ -67,13 +67,13 @@ def test_a_shard_is_fetched_completely(depot: DaemonProcess, tmp_path: Path) -> 
     assert [found.usable for found in scan_local(tmp_path / "b", "n1")] == [True]
 
 
-@pytest.mark.parametrize("size", [0, 1, READ_LIMIT, CHUNK, CHUNK + 1, 2 * CHUNK + 3 * READ_LIMIT + 5])
+@pytest.mark.parametrize("size", [0, 1, PIECE_LIMIT, CHUNK, CHUNK + 1, 2 * CHUNK + 3 * PIECE_LIMIT + 5])
 def test_every_size(tmp_path: Path, size: int) -> None:
     data = random.Random(size).randbytes(size)
-    digest = write_shard(tmp_path / "a" / "n0" / local_name(SAVE), SAVE, 0, 1, [], data, b"values")
+    write_shard(tmp_path / "a" / "n0" / local_name(SAVE), SAVE, 0, 1, [], data, b"values")
     into = home(tmp_path) / local_name(SAVE)
     with DaemonProcess("n0", KEYS, local=tmp_path / "a") as depot:
-        assert fetch_shard(depot.address, KEYS, SAVE, 0, home(tmp_path), 20.0, digest) == size + 6
+        assert fetch_shard(depot.address, KEYS, SAVE, 0, home(tmp_path), 20.0) == size + 6
     assert (into / data_name(0, 0)).read_bytes() == data
     assert (into / data_name(0, 1)).read_bytes() == b"values"
 
@@ -87,11 +87,6 @@ def test_one_flipped_bit_is_found_and_nothing_is_left(depot: DaemonProcess, tmp_
     ):
         fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0)
     assert names_in(into) == []
-
-
-def test_an_intact_sidecar_with_the_wrong_digest_is_refused(depot: DaemonProcess, tmp_path: Path) -> None:
-    with pytest.raises(FetchError, match="not the one that was written"):
-        fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0, b"0" * 16)
 
 
 def test_a_shorter_file_is_found(depot: DaemonProcess, tmp_path: Path) -> None:
@@ -150,111 +145,20 @@ def test_a_suspended_daemon_times_out(depot: DaemonProcess, tmp_path: Path) -> N
         depot.go_on()
 
 
-# ---- as a process ---------------------------------------------------------------------------------------------
-
-
-class Rank:
-    """The fetch process, and the rank's end of its standard input."""
-
-    def __init__(self, run_dir: Path, address: str, into: Path) -> None:
-        self.keys = run_dir / "keys.json"
-        self.keys.touch(mode=0o600)
-        self.keys.write_bytes(msgspec.json.encode(KEYS))
-        self.address, self.into = address, into
-        self.socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.socket.settimeout(20)
-        with theirs:
-            self.process = LightPopen(FETCH, stdin=theirs, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-
-    def ask(self, rank: int, digest: bytes = b"") -> None:
-        task = FetchTask(self.address, SAVE, rank, str(self.into), 20.0, str(self.keys), digest)
-        self.socket.send(encode_task(task))
-
-    def wait_for_message(self) -> FetchAnswer:
-        return decode_answer(self.socket.recv(PACKET_LIMIT))
-
-    def wait_begun(self, folder: Path) -> None:
-        """Wait until part of a shard has arrived."""
-        until = time.monotonic() + 20
-        while not names_in(folder):
-            assert time.monotonic() < until
-            time.sleep(0.001)
-
-    def end(self) -> tuple[int, bytes]:
-        """Close the socket, and return the process's exit code and output."""
-        self.socket.close()
-        out, errors = self.process.communicate(timeout=300)
-        return self.process.returncode, out + errors
-
-
-@contextmanager
-def rank_that_asks(run_dir: Path, address: str, into: Path) -> Iterator[Rank]:
-    rank = Rank(run_dir, address, into)
-    try:
-        yield rank
-    finally:
-        rank.process.kill()
-        rank.end()
-
-
-def test_one_process_does_one_task_after_the_other(depot: DaemonProcess, tmp_path: Path) -> None:
-    """The keys come from the run directory. A failed task does not end the process."""
-    with rank_that_asks(tmp_path, depot.address, home(tmp_path)) as rank:
-        for number, digest, why in (
-            (1, b"", ""),
-            (0, b"", "No such file"),
-            (1, b"0" * 16, "not the one"),
-            (1, b"", ""),
-        ):
-            rank.ask(number, digest)
-            answer = rank.wait_for_message()
-            assert answer.nbytes == (0 if why else 4096)
-            assert why in answer.error
-            assert bool(why) == bool(answer.error)
-        assert rank.end() == (0, b"")
-
-
-@contextmanager
-def in_mid_task(depot: DaemonProcess, tmp_path: Path) -> Iterator[tuple[Rank, Path]]:
-    """A rank whose process is in the middle of fetching a large shard, and the target directory."""
-    write_shard(tmp_path / "a" / "n0" / local_name(SAVE), SAVE, 3, 4, [], bytes(64 << 20))
-    into = home(tmp_path) / local_name(SAVE)
-    with rank_that_asks(tmp_path, depot.address, into.parent) as rank:
-        rank.ask(3)
-        rank.wait_begun(into)
-        yield rank, into
-
-
-def test_a_killed_daemon_fails_the_transfer_at_once(depot: DaemonProcess, tmp_path: Path) -> None:
-    with in_mid_task(depot, tmp_path) as (rank, into):
+def test_a_killed_daemon_fails_the_transfer_and_nothing_is_left(depot, tmp_path):
+    def kill(_):
         depot.process.kill()
-        error = rank.wait_for_message().error
-        assert "the connection is lost" in error or "connection was refused" in error
-        assert names_in(into) == []
-        assert rank.end() == (0, b"")
+        depot.process.wait()
+
+    write_shard(tmp_path / "a" / "n0" / local_name(SAVE), SAVE, 3, 4, [], bytes(CHUNK + 1))
+    with pytest.raises(FetchError, match="the connection"):
+        fetch_shard(depot.address, KEYS, SAVE, 3, home(tmp_path), 20.0, on_progress=kill)
+    assert names_in(home(tmp_path)) == []
 
 
-def test_a_process_whose_rank_is_gone_ends_in_the_middle_of_a_task(depot: DaemonProcess, tmp_path: Path) -> None:
-    with in_mid_task(depot, tmp_path) as (rank, into):
-        depot.stop()
-        try:
-            assert rank.end() == (0, b"")
-        finally:
-            depot.go_on()
-    assert names_in(into) == []
-
-
-def test_an_invalid_task_ends_the_process(tmp_path: Path) -> None:
-    with rank_that_asks(tmp_path, "", tmp_path) as rank:
-        rank.socket.send(b"x" * 99)
-        code, said = rank.end()
-    assert code == 1
-    assert b"BadFetchPacket: 99 bytes are not a valid task" in said
-
-
-def test_the_process_loads_no_torch() -> None:
-    modules = "perdure.checkpoint_io.fetch.process, perdure.checkpoint_io.daemon.process"
-    code = f"import sys, {modules}; print({{'torch', 'numpy'}} & set(sys.modules))"
+def test_an_idle_daemon_loads_nothing_heavy() -> None:
+    heavy = {"torch", "numpy", "cryptography"}
+    code = f"import sys, perdure.checkpoint_io.daemon.process; print({heavy} & set(sys.modules))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=300)
     assert done.stdout.strip() == "set()"
 
@@ -315,31 +219,6 @@ def test_a_failed_transfer_does_not_remove_the_directory_of_another(tmp_path: Pa
 # ---- what a client may ask ------------------------------------------------------------------------------------
 
 
-class RawClient:
-    """A client that sends arbitrary requests."""
-
-    def __init__(self, address: str) -> None:
-        self.context = zmq.Context()
-        self.socket = self.context.socket(zmq.DEALER)
-        self.socket.setsockopt(zmq.LINGER, 0)
-        self.socket.setsockopt(zmq.RCVTIMEO, 10_000)
-        self.socket.setsockopt(zmq.CURVE_SERVERKEY, KEYS.server_public.encode())
-        self.socket.setsockopt(zmq.CURVE_PUBLICKEY, KEYS.client_public.encode())
-        self.socket.setsockopt(zmq.CURVE_SECRETKEY, KEYS.client_secret.encode())
-        self.socket.connect(address)
-
-    def __enter__(self) -> "RawClient":
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.socket.close()
-        self.context.term()
-
-    def ask(self, request: bytes) -> Piece | ReadRefused:
-        self.socket.send(request)
-        return decode_reply(self.socket.recv())
-
-
 def test_no_request_reaches_another_file(depot: DaemonProcess, tmp_path: Path) -> None:
     """A request contains no path, and anything that could redirect one is refused."""
     node = tmp_path / "a" / "n0"
@@ -350,40 +229,65 @@ def test_no_request_reaches_another_file(depot: DaemonProcess, tmp_path: Path) -
     os.mkfifo(folder / data_name(8, 0))
     (folder / data_name(9, 0)).mkdir()
     (node / local_name(SaveId(1, 1, 1))).symlink_to(tmp_path)
-    with RawClient(depot.address) as client:
-        good = Read(1, SAVE, 1, 0, 0, 100)
-        assert isinstance(client.ask(encode(good)), Piece)
-        for rank, why in (
-            (7, "Too many levels of symbolic links"),
-            (8, "not a regular file"),
-            (9, "not a regular file"),
+    (file,) = read_sidecar(folder, 1).sidecar.files
+    with closing(Connection(depot.address, KEYS)) as connection:
+
+        def read(save=SAVE, rank=1, number=0, offsets=(0,)):
+            parts = [(at, memoryview(bytearray(100))) for at in offsets]
+            connection.read_chunk(ShardName(save, rank), number, file, parts)
+            return b"".join(part for _, part in parts)
+
+        for request, why in (
+            ({"rank": 7}, "Too many levels of symbolic links"),
+            ({"rank": 8}, "not a regular file"),
+            ({"rank": 9}, "not a regular file"),
+            ({"rank": -1}, ">= 0"),
+            ({"number": 99}, "Expected"),
+            ({"save": SaveId(1, 1, 1)}, "Not a directory"),
+            ({"save": SaveId(-1, 1, 1)}, "invalid checkpoint name"),
+            ({"offsets": (4000,)}, "not in order within bytes 0 to 4096"),
+            ({"offsets": (200, 150)}, "not in order"),
         ):
-            answer = client.ask(encode(Read(1, SAVE, rank, 0, 0, 100)))
-            assert isinstance(answer, ReadRefused)
-            assert why in answer.why
-        for save in (SaveId(1, 1, 1), SaveId(-1, 1, 1), SaveId(1, -1, 1), SaveId(1, 1, -1), SaveId(10**18, 1, 1)):
-            assert isinstance(client.ask(encode(Read(1, save, 1, 0, 0, 100))), ReadRefused)
-        for bad in (
-            Read(1, SAVE, -1, 0, 0, 100), Read(1, SAVE, 1, -3, 0, 100), Read(1, SAVE, 1, 0, -1, 100),
-            Read(1, SAVE, 1, 0, 0, READ_LIMIT + 1), Read(1, SAVE, 1, 0, 0, 0), Read(1, SAVE, 1, 99, 0, 1),
-        ):  # fmt: skip
-            assert isinstance(client.ask(encode(bad)), ReadRefused)
-        for junk in (b"", b"\xff" * 50, encode(good).replace(b"\x96", b"\x95"), b"[" * 900):
-            assert isinstance(client.ask(junk), ReadRefused)
-        assert isinstance(client.ask(encode(good)), Piece), "it serves on"
-        assert b"secret" not in bytes(str(depot.lines), "utf-8")
+            with pytest.raises(FetchError, match=why):
+                read(**request)
+        data = (folder / data_name(1, 0)).read_bytes()
+        assert read(offsets=(5, 3000)) == data[5:105] + data[3000:3100]
 
 
-def test_requests_beyond_the_window_are_refused(depot: DaemonProcess) -> None:
-    with RawClient(depot.address) as client:
-        count = 20 * WINDOW
-        for id in range(count):
-            client.socket.send(encode(Read(id, SAVE, 1, 0, 0, 100)))
-        answers = [decode_reply(client.socket.recv()) for _ in range(count)]
-        refused = [answer for answer in answers if isinstance(answer, ReadRefused)]
-        assert all("requests at once" in answer.why for answer in refused)
-        assert len(answers) - len(refused) >= WINDOW
-        assert isinstance(client.ask(encode(Read(1, SAVE, 1, 0, 0, 100))), Piece)
+@pytest.mark.parametrize("has_certificate", [False, True])
+def test_the_daemon_checks_a_client_that_does_not_check_it(depot, has_certificate):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if has_certificate:
+        context = tls_context(new_keys(), is_server=False)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    reply = b""
+    with context.wrap_socket(socket.create_connection(split_address(depot.address), 60)) as end:
+        assert end.version() == "TLSv1.3"
+        with suppress(ssl.SSLError, ConnectionError):
+            end.sendall(framed(ReadSidecar(ShardName(SAVE, 1))))
+            reply = end.recv(1)
+    assert reply == b""
+
+
+def test_idle_connections_do_not_keep_a_reader_out(depot, tmp_path):
+    with ExitStack() as stack:
+        target = split_address(depot.address)
+        idle = [stack.enter_context(socket.create_connection(target, 60)) for _ in range(HANDSHAKES + 10)]
+        stalled = stack.enter_context(tls_context(KEYS, is_server=False).wrap_socket(idle[-1]))
+        stalled.sendall(LENGTH.pack(100))
+        assert fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
+        assert idle[0].recv(1) == b""
+
+
+def test_a_daemon_on_all_addresses_is_reached_by_name_and_over_ipv6(depot, tmp_path):
+    _, port = split_address(depot.address)
+    assert fetch_shard(f"tcp://localhost:{port}", KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("IPv6 is disabled")
+    assert fetch_shard(f"tcp://[::1]:{port}", KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
 
 
 def test_a_replica_on_tmpfs_leaves_the_headroom_that_a_restore_may_use(depot, tmp_path, monkeypatch):
