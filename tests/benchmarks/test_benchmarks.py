@@ -15,6 +15,7 @@ SCRIPTS = [
     "step_cost.py",
     "step_path.py",
     "standby.py",
+    "transfer.py",
     "scale.py",
     "report_bursts.py",
     "stragglers.py",
