@@ -56,7 +56,7 @@ class DaemonServer:
         ensure_descriptors(2 * HANDSHAKES)
         host = await resolve(begin.listen) if begin.listen else ""
         listener = create_server(host, begin.port, CLIENTS)
-        listener.setblocking(False)
+        listener.settimeout(0)
         return cls(listener, begin, log)
 
     async def serve(self) -> None:
@@ -85,7 +85,7 @@ class DaemonServer:
         """Authenticate a connection and start its thread, or close it."""
         with scope, suppress(OSError), ExitStack() as unless_admitted:
             unless_admitted.enter_context(end)
-            end.setblocking(False)
+            end.settimeout(0)
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             await trio.lowlevel.wait_readable(end)
             context = await self._tls_context()

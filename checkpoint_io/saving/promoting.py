@@ -47,6 +47,7 @@ def promote_resumed(context: RoundContext, settings: CheckpointSettings, send: O
         while resume.writing and not Path(local, local_name(resume.save), sidecar_name(context.rank)).exists():
             transfer.check()
             sleep(POLL_S)
+            _fetch_if_moved(resume, context, settings)
         if _holds(location_of(durable) / committed_name(save.step), resume.save):
             return None
         return transfer.written(own, _copy_shard(resume, own, Path(local), location_of(durable), transfer))
@@ -59,6 +60,18 @@ def promote_resumed(context: RoundContext, settings: CheckpointSettings, send: O
         report = replace(own, why=f"its local shard could not be copied: {error}")
     if report:
         send(report)
+
+
+def _fetch_if_moved(resume: Resume, context: RoundContext, settings: CheckpointSettings) -> None:
+    """Try to copy the rank's shard to this node, if it is written on another."""
+    from ..restore.fetch_client import Fetching  # most ranks never need its imports
+
+    for place in resume.places:
+        if place.rank == context.rank and place.node != settings.node:
+            # A report of this copy could overtake that of the original, which has the shard's digest.
+            with closing(Fetching(settings, context, lambda report: None)) as fetching, suppress(OSError):
+                if fetching.copy(resume.save, place):
+                    return
 
 
 def _holds(directory: Location, resumed: SaveId) -> bool:

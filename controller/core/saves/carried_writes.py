@@ -4,7 +4,8 @@
 round restores from its staging buffers.
 
 Rules:
-1. A round restores from memory only if all ranks stay on their nodes, and each node has all that its ranks read.
+1. A round restores from memory only in a world of the same size. If a rank has moved, or its node lacks something that
+   it reads, the checkpoint daemons serve the staging buffers to the other nodes.
 2. After a failure that the restore may have caused, the next round reads the files. A failed restore is not charged.
 3. A write ends when it completes, fails on any rank, or is given up.
 4. The end of the job and the next resilient function wait for the carried writes.
@@ -13,7 +14,9 @@ Rules:
 import signal
 from collections.abc import Mapping
 
-from ....protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, ShardPlace, Tier
+from msgspec.structs import replace
+
+from ....protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, ShardPlace, ShardTable, Tier, holders_of
 from ....protocol.faults import Fault, FaultKind
 from ....protocol.log_events.checkpoints import WriteWaitEvent
 from ..state import wording
@@ -25,7 +28,10 @@ from ..state.roster import SlotRecord
 from ..state.saves import CheckpointRecord
 from ..state.script_errors import cannot_restore
 from ..state.transfers import CarriedWrite, ShardProgress, Write, WriteKey
-from . import cancellation, outcomes, progress, retention
+from . import cancellation, locations, outcomes, progress, retention
+
+MAX_FAILED_REMOTE_RESTORES = 2
+"""After this many, ranks wait for the files instead, because a firewall may block the checkpoint daemons."""
 
 
 def begin(job: JobState, record: CheckpointRecord, tier: Tier, worth_s: float) -> None:
@@ -40,7 +46,8 @@ def begin(job: JobState, record: CheckpointRecord, tier: Tier, worth_s: float) -
         stood_in = {rank for rank, _ in order.stand_ins}
     # A written local shard releases its staging buffer, so the next round cannot read it from memory.
     is_copied_from_files = tier is Tier.DURABLE and record.step <= round.transfers.released_step
-    carried.is_readable = not is_copied_from_files and _is_within_nodes(carried, stood_in)
+    carried.is_readable = not is_copied_from_files
+    carried.is_within_nodes = _is_within_nodes(carried, stood_in)
     job.saves.carried[key] = carried
     record.on[tier].is_carried = True
     job.touch_all()
@@ -119,13 +126,49 @@ def readable_tier(job: JobState, record: CheckpointRecord, assignments: Mapping[
     if tier is None or record.local.complete or record.on[tier].quarantined:
         return None
     carried = job.saves.carried[record.save, tier]
+    if not carried.is_readable or len(assignments) != len(carried.nodes):
+        return None
+    if _needs_other_nodes(carried, assignments) and not _can_be_served(job, record, tier):
+        return None
+    return tier
+
+
+def _needs_other_nodes(carried: CarriedWrite, assignments: Mapping[int, SlotRecord]) -> bool:
     nodes = {rank: slot.agent.node for rank, slot in assignments.items()}
-    if carried.is_readable and carried.nodes == nodes:
-        return tier
-    return None
+    return nodes != carried.nodes or not carried.is_within_nodes
 
 
-def plan_resume(job: JobState, record: CheckpointRecord, tier: Tier) -> ResumePlan:
+def _can_be_served(job: JobState, record: CheckpointRecord, tier: Tier) -> bool:
+    """Whether every rank can read every shard, from nodes that stay in the job until they have written them."""
+    if job.saves.failed_remote_restores >= MAX_FAILED_REMOTE_RESTORES or job.daemons.drained or job.evictions:
+        return False
+    places = _places_in_memory(job, record, tier) + _places_on_disk(job, record, tier)
+    return all(place.address for place in places) and locations.fits_in_packet(places)
+
+
+def _places_in_memory(job: JobState, record: CheckpointRecord, tier: Tier) -> list[ShardPlace]:
+    carried = job.saves.carried[record.save, tier]
+    return [_place(job, rank, carried.nodes[rank]) for rank, shard in carried.write.staged.items() if shard.address]
+
+
+def _places_on_disk(job: JobState, record: CheckpointRecord, tier: Tier) -> list[ShardPlace]:
+    """Return where the shards of a write to the local tier are, or will be."""
+    if tier is not Tier.LOCAL:
+        return []
+    places: list[ShardPlace] = []
+    for rank, node in job.saves.carried[record.save, tier].nodes.items():
+        holders = list(record.local.usable_holders(rank)) or [node]
+        places += [_place(job, rank, holder) for holder in holders]
+    return places
+
+
+def _place(job: JobState, rank: int, node: str) -> ShardPlace:
+    return ShardPlace(rank, node, job.daemons.address(node))
+
+
+def plan_resume(
+    job: JobState, record: CheckpointRecord, tier: Tier, assignments: Mapping[int, SlotRecord]
+) -> ResumePlan:
     """Return the plan for a round that restores from the staging buffers of a carried write."""
     assert record.on[tier].is_carried, "only a carried write still has its staging buffers"
     carried = job.saves.carried[record.save, tier]
@@ -136,7 +179,11 @@ def plan_resume(job: JobState, record: CheckpointRecord, tier: Tier) -> ResumePl
         address = shard.address if shard else ""
         plan.staged.setdefault(node, []).append((rank, address))
         holders = [holder for holder in record.on[tier].usable_holders(rank) if holder in reachable]
-        plan.places[rank] = tuple(ShardPlace(rank, holder, job.daemons.address(holder)) for holder in holders)
+        plan.places[rank] = tuple(_place(job, rank, holder) for holder in holders)
+    if _needs_other_nodes(carried, assignments):
+        stagers = holders_of(_places_in_memory(job, record, tier))
+        plan.resume = replace(plan.resume, stagers=stagers, holders=holders_of(_places_on_disk(job, record, tier)))
+        plan.tables = {node: ShardTable(record.save, (), tuple(staged)) for node, staged in plan.staged.items()}
     return plan
 
 
@@ -153,7 +200,10 @@ def excuses(job: JobState, cause: Fault) -> bool:
         carried.is_readable = False
     if cause.error != "RestoreError" and not cannot_restore(cause):
         return False
-    job.saves.failed_restores += 1
+    if plan.resume.stagers:
+        job.saves.failed_remote_restores += 1
+    else:
+        job.saves.failed_restores += 1
     text = f"{plan.resume.save} could not be restored from memory; the next round reads a written checkpoint"
     job.log(WriteWaitEvent(text, level="warning", step=plan.resume.step))
     return True

@@ -69,7 +69,7 @@ def _plan_for(job: JobState, record: CheckpointRecord, assignments: Mapping[int,
     """Return how a round with `assignments` reads the checkpoint, or None if it cannot."""
     staged_tier = carried_writes.readable_tier(job, record, assignments)
     if staged_tier is not None and not record.durable_is_good:
-        return carried_writes.plan_resume(job, record, staged_tier)
+        return carried_writes.plan_resume(job, record, staged_tier, assignments)
     reachable = job.daemons.reachable()
     resume = Resume(record.save, record.world_size, b"", durable=record.durable_is_good)
     if record.local_is_good(reachable):

@@ -42,10 +42,10 @@ def plan_local_resume(
         for node in nodes:
             plan.own.setdefault(node, set()).add(rank)
     is_small = record.world_size - max(len(ranks) for ranks in plan.own.values()) <= PLACES_LIMIT
-    if is_small and _fits_in_packet(place for places in plan.places.values() for place in places):
+    if is_small and fits_in_packet(place for places in plan.places.values() for place in places):
         return plan
     plan.wide = True
-    if not resume.durable and _fits_in_packet(places[0] for places in plan.places.values()):
+    if not resume.durable and fits_in_packet(places[0] for places in plan.places.values()):
         plan.places = {rank: places[:1] for rank, places in plan.places.items()}
         return plan
     plan.places = {rank: places[:REPLICAS_LISTED] for rank, places in plan.places.items()}
@@ -56,7 +56,7 @@ def plan_local_resume(
     return plan
 
 
-def _fits_in_packet(places: Iterable[ShardPlace]) -> bool:
+def fits_in_packet(places: Iterable[ShardPlace]) -> bool:
     holders = holders_of(places)
     return sum(_name_bytes(holder) + _SPAN_BYTES * len(holder.spans) for holder in holders) <= PLACES_BYTES
 

@@ -21,7 +21,7 @@ class ResumePlan(msgspec.Struct):
     """The checkpoint that a round resumes from.
 
     Attributes:
-        resume: The message for the ranks, without shard locations.
+        resume: The message for the ranks, without the shard locations that differ between nodes.
         places: The locations of each shard, by rank, best first.
         own: The shards that each node has locally.
     """
@@ -32,7 +32,7 @@ class ResumePlan(msgspec.Struct):
     wide: bool = False
     """Whether there are too many shard locations to send all of them to each node."""
     tables: dict[str, ShardTable] = {}
-    """The shard locations that a node's checkpoint daemon serves as a locator, by node."""
+    """What a node's checkpoint daemon needs to serve the ranks, by node."""
     staged: dict[str, list[tuple[int, str]]] = {}
     """`Resume.staged`, by node."""
     _cache: dict[tuple[str, tuple[int, ...]], Resume] = {}
@@ -57,7 +57,7 @@ class ResumePlan(msgspec.Struct):
             key = ("", ())
         known = self._cache.get(key)
         if known is None:
-            holders = holders_of(self._places(*key))
+            holders = self.resume.holders or holders_of(self._places(*key))
             staged = tuple(self.staged.get(node, ()))
             known = self._cache[key] = replace(self.resume, holders=holders, staged=staged)
         return known

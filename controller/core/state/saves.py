@@ -450,7 +450,9 @@ class Saves(msgspec.Struct):
 
     carried: dict[WriteKey, CarriedWrite] = {}
     failed_restores: int = 0
-    """The number of rounds that could not restore from memory."""
+    """The number of rounds that could not restore from their own nodes' memory."""
+    failed_remote_restores: int = 0
+    """The number of rounds that could not restore from other nodes' memory."""
     awaited_write: WriteKey | None = None
     """The carried write that the next round waits for."""
 

@@ -50,6 +50,8 @@ class CarriedWrite:
     worth_s: float
     """The wait that it justifies if a round cannot restore from memory."""
     is_readable: bool = True
+    is_within_nodes: bool = True
+    """Whether each node has all that its ranks read."""
     is_lost: bool = False
 
     def leave_node(self, node: str) -> None:

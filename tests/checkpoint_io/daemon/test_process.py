@@ -352,7 +352,7 @@ def test_only_some_daemons_scan_the_durable_tier(tmp_path: Path) -> None:
     with DaemonProcess("n7", KEYS, save=tmp_path, durable=False) as depot:
         depot.order(DaemonOrders(commit=(CommitOrder(SAVE, 1, b""),)))
         depot.wait_for_message(SaveReports)
-        assert depot.wait_for_message(FoundSaves) == FoundSaves("", ())
+        assert depot.wait_for_message(FoundSaves).reports == ()
 
 
 def test_a_shard_is_replicated_between_daemons(tmp_path: Path) -> None:

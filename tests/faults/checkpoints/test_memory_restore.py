@@ -45,6 +45,7 @@ def strike(round, step):
         for other in range(round.world_size):
             wait_flag(f"there-{round.index}-{other}" if rank == round.rank else "never", round)
         if how == "kill":
+            open(f"failed-n{rank}", "w").close()
             os.kill(os.getpid(), signal.SIGKILL)
         raise ValueError(f"planned for round {round.index}")
 
@@ -77,7 +78,16 @@ def train(round):
 train()
 """
 
+SPARE_NODE = {
+    "nodes": ("n0", "n1", "n2"),
+    "nproc": 1,
+    "active_world_size": 2,
+    "node_health_command": "test ! -e failed-$PERDURE_NODE",
+    "granularity": "node",
+}
+
 CASES = {
+    "a spare reads a rescue": in_release("ddp", [(4, "kill", 1)], 100, SPARE_NODE, [3]),
     "a dead rank's shard, and a second fault": ("fsdp", [(6, "kill", 1), (0, "kill", 0)], 4, {}, [4]),
     "two rescues": in_release("ddp", [(4, "raise", 0), (6, "kill", 1)], 100, {}, [3, 5]),
     "new processes": in_release("zero", [(6, "kill", 0)], 4, {"restart_mode": "process"}, [4]),
@@ -88,11 +98,14 @@ CASES = {
 @pytest.mark.parametrize(("kind", "faults", "interval", "knobs", "resumed"), CASES.values(), ids=CASES)
 def test_the_next_round_does_not_wait_for_the_disk(launch, tmp_path, kind, faults, interval, knobs, resumed):
     script = f"KIND, FAULTS = {kind!r}, {faults!r}{TRAINER}"
-    job = launch(script, env=HELD_WRITES, save=tmp_path / "save", save_interval=interval, nproc=2, **knobs)
+    knobs = {"nproc": 2} | knobs
+    job = launch(script, env=HELD_WRITES, save=tmp_path / "save", save_interval=interval, **knobs)
     assert job.wait_end(120) == 0, job.output()
     assert [each.more["step"] for each in job.events("resumed", rank=0)] == [0, *resumed]
     assert {each.more["is_exact"] for each in job.events("finished")} == {True}
     assert [each["step"] for each in job.log("checkpoint")] == resumed
+    if "active_world_size" in knobs:
+        assert job.events("finished", rank=1)[0].slot == "n2/0"
     assert job.log("write_wait") == []
 
 

@@ -39,6 +39,7 @@ from perdure.protocol.checkpoints import (
     StagedShard,
     Tier,
     due_tiers,
+    places_of,
 )
 from perdure.protocol.control.rank_orders import RankOrders
 from perdure.protocol.faults import Fault
@@ -300,7 +301,11 @@ class Trainer(SimRank):
         return resume.durable and directory is not None and directory.committed.get(save.step) == save
 
     def _finds_carried_shard(self, save: SaveId, tier: Tier) -> bool:
-        writers = (each for each in self.attempt.trainers if each.agent.node == self.agent.node)
+        nodes = {place.node for place in places_of(self.order.resume.stagers) if place.rank == self.rank}
+        if nodes - {self.agent.node}:
+            self.attempt.covers("restore from another node's memory")
+        nodes.add(self.agent.node)
+        writers = (each for each in self.attempt.trainers if each.agent.node in nodes)
         if any(each.is_writing(save, self.rank, tier) for each in writers):
             return True
         disks = self.training.disks.local.values() if tier is Tier.LOCAL else [self.training.directory]

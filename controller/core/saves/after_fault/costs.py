@@ -12,7 +12,7 @@ Steps are worth the time to compute them again, with these exceptions:
 Without a measurement (`saves/speeds.py`), the estimates favour keeping the steps.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from math import inf
 from typing import NamedTuple
 
@@ -129,6 +129,8 @@ def _of_unfinished_write(job: JobState, key: WriteKey) -> Tradeoff:
         worth_s = max(worth_s, ALWAYS_PAYS_S)
         if may_lose_local_tier(job):
             worth_s = inf
+    if worth_s and save.step == job.round.rescue.step and _excluded_nodes(job):
+        worth_s = inf  # as for a rescue that the ranks write themselves
     if worth_s and job.stop.holds:
         worth_s = inf
     return Tradeoff(cost_s, worth_s)
@@ -165,6 +167,28 @@ def _has_forgone(job: JobState, fallback_step: int) -> bool:
 
 def may_lose_local_tier(job: JobState) -> bool:
     """Whether the job may end after this round, or continue without one of the nodes that would write a shard."""
+    return bool(_excluded_nodes(job)) or _may_end_or_drain(job)
+
+
+def must_finish_writes(job: JobState, tiers: Collection[Tier]) -> bool:
+    """Whether the writes to `tiers` must end with the failed round, instead of continuing during the next one."""
+    if _may_end_or_drain(job):
+        return True
+    excluded = _excluded_nodes(job)
+    if not excluded:
+        return False
+    # The agent of an excluded node stays, so its writers can serve a spare node while they write to `save`.
+    return Tier.DURABLE not in tiers or _count_remaining_slots(job, without=excluded) < job.round.size
+
+
+def _excluded_nodes(job: JobState) -> set[str]:
+    """Return the nodes of this round that a failed health check excludes from the next one."""
+    if job.settings.granularity != "node":
+        return set()
+    return {record.node for record in job.round.assignments.values() if record.defect}
+
+
+def _may_end_or_drain(job: JobState) -> bool:
     settings = job.settings
     if job.stop.request is not None or settings.num_in_job_restarts == 0:
         return True
@@ -172,20 +196,18 @@ def may_lose_local_tier(job: JobState) -> bool:
         return True
     if job.is_last_round:
         return True
-    if settings.granularity == "node" and any(record.defect for record in job.round.assignments.values()):
-        return True
     rank_faults = job.budget.rank_faults + job.round.faults.attribute().culprit_count
     if settings.max_rank_faults is not None and rank_faults > settings.max_rank_faults:
         return True
     return _count_remaining_slots(job) < max(settings.min_world_size, settings.world_size_multiple_of)
 
 
-def _count_remaining_slots(job: JobState) -> int:
-    """Return how many slots can have a rank in the next round."""
+def _count_remaining_slots(job: JobState, *, without: Collection[str] = ()) -> int:
+    """Return how many slots can have a rank in the next round. without: nodes that do not count."""
     settings = job.settings
-    broken_nodes: set[str] = set()
+    broken_nodes = set(without)
     if settings.granularity == "node" and not settings.respawn:
-        broken_nodes = job.roster.broken_nodes()
+        broken_nodes |= job.roster.broken_nodes()
     count = 0
     for record in job.roster.slots():
         if record.suspect or record.node in broken_nodes:

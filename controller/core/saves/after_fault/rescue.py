@@ -195,7 +195,7 @@ def _is_staged(job: JobState, tiers: tuple[Tier, ...], offers: Collection[Rescue
     """Whether the ranks leave their shards with their writer processes, and do not wait for the disk."""
     sizes = [offer.staging_bytes for offer in offers]
     can_be_carried = all(sizes) and all(writes.allows_carrying(job, tier) for tier in tiers)
-    if not can_be_carried or costs.may_lose_local_tier(job):
+    if not can_be_carried or costs.must_finish_writes(job, tiers):
         return False
     if joins or max(sizes) >= STAGED_BYTES:
         return True

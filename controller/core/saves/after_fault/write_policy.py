@@ -229,9 +229,10 @@ def holds_failed_round(job: JobState) -> bool:
 
 def _carry_all(job: JobState) -> bool:
     """Carry the writes that can complete into the next round, either all or none. Return whether they are carried."""
-    if costs.may_lose_local_tier(job):
-        return False
     candidates = costs.of_unfinished_writes(job)
+    newest = max((save for save, _ in candidates), default=None)
+    if costs.must_finish_writes(job, [tier for save, tier in candidates if save == newest]):
+        return False
     if not candidates or not all(writes.can_be_carried(job, key) for key in candidates):
         return False
     for (save, tier), tradeoff in candidates.items():

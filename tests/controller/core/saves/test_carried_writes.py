@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from perdure.controller.core.policies.escalation import OUTAGE_S
 from perdure.controller.core.saves import resumable
+from perdure.controller.core.saves.carried_writes import MAX_FAILED_REMOTE_RESTORES
 from perdure.controller.core.state.events import AllocationEnds, Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, SaveId, ShardFailure, StagedShard
@@ -24,6 +25,13 @@ def staged(shard=SERVED, **settings):
     job = measured(100, **settings)
     job.sleep(500)
     job.shards(150, SaveEvent.PROGRESS, staged=shard)
+    return job
+
+
+def unreadable():
+    """Like `staged`, but the ranks need each other's memory, and have failed to reach it before."""
+    job = staged(StagedShard("writer", (0, 1)))
+    job.state.saves.failed_remote_restores = MAX_FAILED_REMOTE_RESTORES
     return job
 
 
@@ -57,12 +65,12 @@ def test_the_write_outlasts_two_deaths_and_a_failover():
     assert (job.order("n1").carried, source(kill(job))) == ((), (150, "files"))
 
 
-@pytest.mark.parametrize("reason", ["another world", "tensors on another node", "failed restore"])
+@pytest.mark.parametrize("reason", ["another world", "failed restore of remote tensors", "failed restore"])
 def test_a_round_that_cannot_read_the_memory_waits_for_the_files(reason):
     job = staged(StagedShard("writer", (0, 1) if "tensors" in reason else ()), respawn=False)
     job.gone("n1/0") if reason == "another world" else job.fault("n1/0")
     job.settle()
-    if reason == "failed restore":
+    if "failed restore" in reason:
         job.again(error="RestoreError")
     assert (job.phase, job.state.budget.rank_faults) == (JobPhase.PLANNING, 1)
     report(job, SaveEvent.WRITTEN)
@@ -72,7 +80,7 @@ def test_a_round_that_cannot_read_the_memory_waits_for_the_files(reason):
 
 @pytest.mark.parametrize("reason", ["slow", "stalled", "failed", "lost"])
 def test_the_wait_for_the_files_is_bounded(reason):
-    job = staged(StagedShard("writer", (0, 1)))
+    job = unreadable()
     if reason == "slow":
         job.writes(150, 9000, 10)
     job.restart()
@@ -109,7 +117,7 @@ def test_a_staged_rescue_always_pays_unless_a_health_check_fails(is_healthy):
 
 @pytest.mark.parametrize("is_written", [True, False])
 def test_the_agents_end_only_after_the_write_or_the_time_to_stop(is_written):
-    job = staged(StagedShard("writer", (0, 1)))
+    job = unreadable()
     job.restart()
     job.stop()
     job.sleep(30)
@@ -134,7 +142,7 @@ def test_a_job_whose_resumed_step_is_never_written_does_not_succeed():
     [(WARNING, 200.0, False, 194), (WARNING, None, False, 54), (TERM, None, False, 354), (TERM, None, True, 354)],
 )
 def test_a_stop_between_rounds_waits_for_progress_within_its_hard_limit(request_, left_s, fails_over, lasts_s):
-    job = staged(StagedShard("writer", (0, 1)))
+    job = unreadable()
     job.restart()
     job.do(AllocationEnds(left_s))
     job.do(request_)
@@ -153,6 +161,7 @@ def test_a_stop_between_rounds_waits_for_progress_within_its_hard_limit(request_
 
 def test_a_stop_whose_only_checkpoint_is_never_written_does_not_succeed():
     job = SlowJob()
+    job.state.saves.failed_remote_restores = MAX_FAILED_REMOTE_RESTORES
     job.shards(150, SaveEvent.PROGRESS, staged=StagedShard("writer", (0, 1)))
     job.restart()
     job.stop(0, "perdure stop")
@@ -228,12 +237,19 @@ def test_a_rollback_continues_from_memory_instead_of_the_abandoned_branch():
     assert source(job) == (100, "files")
 
 
-def test_a_spare_on_another_node_waits_for_the_files():
+def test_a_spare_on_another_node_reads_the_memory_and_else_waits_for_the_files():
     job = SavingHarness((1, 1, 1), replace(BOTH, active_world_size=2)).open()
     report(job, SaveEvent.PROGRESS, staged=SERVED)
     job.gone("n1/0")
     job.settle()
-    assert (job.phase, job.order("n1").carried) == (JobPhase.PLANNING, (job.save(150),))
+    assert (job.seats, source(job)) == (["n0/0", "n2/0"], (150, "memory"))
+    assert [holder.address for holder in job.resume("n2").stagers] == ["tcp://n0", "tcp://n1"]
+    assert job.orders("n1").table.staged == ((1, "writer"),)
+    job.enter(*job.seats)
+    job.fault("n2/0", error="RestoreError")
+    job.settle()
+    assert (job.state.saves.failed_restores, job.state.saves.failed_remote_restores) == (0, 1)
+    assert (job.phase, job.order("n1").carried) == (JobPhase.PLANNING, (job.save(150, 0),))
     report(job, SaveEvent.WRITTEN)
     assert (job.seats, source(job)) == (["n0/0", "n2/0"], (150, "files"))
 
