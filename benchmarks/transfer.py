@@ -43,7 +43,7 @@ SAVE = SaveId(1, 1, 0)
 KEYS = new_keys()
 LENGTH = struct.Struct("!I")
 TENSOR_BYTES = 1 << 20
-LIMIT_S = 300.0
+LIMIT_S = 60.0
 METRICS = (("CPU time per GB", "s"), ("busiest thread's share", "%"), ("bytes sent per byte needed", ""))
 
 
@@ -186,7 +186,7 @@ def with_nvrx(root: Path, size: int, ranks: int, runs: int) -> list[Cost]:
         tensors = [torch.ones(CHUNK, dtype=torch.uint8) for _ in range(size // CHUNK)]
         while True:
             barrier.wait()
-            groups.GroupWrapper().all_gather_batch(tensors, target_device="cpu")
+            groups.GroupWrapper(torch.distributed.group.WORLD).all_gather_batch(tensors, target_device="cpu")
             barrier.wait()
 
     def transfer() -> None:

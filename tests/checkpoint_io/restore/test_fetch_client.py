@@ -20,6 +20,7 @@ from perdure.checkpoint_io.format.sidecar import CHUNK
 from perdure.checkpoint_io.restore.fetch_client import Fetching
 from perdure.checkpoint_io.restore.locate import ShardLocations, Shards
 from perdure.checkpoint_io.restore.restore import restore
+from perdure.checkpoint_io.saving.promoting import promote_resumed
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import (
@@ -166,6 +167,13 @@ def test_a_rank_keeps_its_own_shard_if_its_disk_works(site: Site) -> None:
         assert client.fetch(SAVE, site.places[1]) is not None
     assert [name for name in site.names() if name.endswith(".shard")] == [sidecar_name(0)]
     assert [(report.event, report.rank, report.node) for report in site.reports] == [(SaveEvent.WRITTEN, 0, "n1")]
+
+
+def test_a_rank_that_has_moved_and_restored_from_memory_can_store_its_last_step(site: Site) -> None:
+    resume = msgspec.structs.replace(site.context.resume, writing=Tier.LOCAL)
+    settings = msgspec.structs.replace(site.settings, save=str(site.root / "save"), save_timeout=60.0)
+    promote_resumed(replace(site.context, world_size=WORLD, resume=resume), settings, site.reports.append)
+    assert (site.reports[-1].event, site.reports[-1].tier) == (SaveEvent.WRITTEN, Tier.DURABLE)
 
 
 def test_only_the_writers_that_the_controller_has_named_are_asked(site: Site) -> None:

@@ -1,5 +1,8 @@
 """Standby checkpoints in real jobs: a dead rank without a replica costs no step, and no wrong step is restored."""
 
+import json
+import os
+
 import pytest
 
 from perdure.protocol.exit_codes import ExitCode
@@ -7,6 +10,7 @@ from perdure.protocol.exit_codes import ExitCode
 from ...suites import in_release
 from ...warm import WITH_TORCH, WarmPopen
 from ..decorated_trainers import ON_GPUS, PRELOADED, script  # noqa: F401  # a fixture
+from ..harness import KITS
 from ..rescue_results import assert_same_bits
 
 pytestmark = pytest.mark.fault
@@ -49,6 +53,7 @@ def inject_fault(round, model, step):
     if rank == round.rank:
         wait_flag(f"there-{step}-{1 - rank}", round)
         set_flag(f"injected-{step}")
+        open("failed", "w").close()
         if how == "flip":
             model.bias.data[0] += 1
         elif how == "raise":
@@ -79,6 +84,8 @@ def train(round):
             round.validate("loss", backward(round, model, step))
         inject_fault(round, model, step)
         optimizer.step()
+        if round.index:
+            set_flag("release")  # of the writes that a test holds back
     reference, optimizer = build(round)
     for step in range(1, STEPS + 1):
         backward(round, reference, step)
@@ -117,6 +124,27 @@ def test_a_training_without_rescues_keeps_every_fourth_step_and_displaces_no_che
     assert_same_bits(job)
     assert resumed(job) == [0, 4, 8, 16]
     assert sorted(each.name for each in tmp_path.glob("save/iter_*")) == ["iter_0000014", "iter_0000024"]
+
+
+@pytest.mark.parametrize("tier", ["durable", in_release("local")])
+def test_a_spare_node_reads_the_memory_of_an_excluded_one_before_anything_is_written(start, tmp_path, tier):
+    knobs = {"granularity": "node"}
+    if tier == "local":
+        knobs = {"non_persistent_local_ckpt_dir": tmp_path / "local", "non_persistent_save_interval": 100}
+    job = start(
+        {6: ("kill", 1)},
+        steps=8,
+        env={"FAULTS_SLOW": json.dumps([[999, 999]] * 2), "PYTHONPATH": f"{KITS / 'injected'}{os.pathsep}{KITS}"},
+        nodes=("n0", "n1"),
+        active_world_size=2,
+        node_health_command="test $PERDURE_NODE = n1 || test ! -e failed",
+        **knobs,
+    )
+    assert_same_bits(job)
+    assert resumed(job) == [0, 5]
+    assert {each.slot for each in job.events("finished")} == {"n1/0", "n1/1"}
+    assert "in memory" in job.log("recovered")[0]["text"]
+    assert job.log("write_wait") == []
 
 
 @pytest.mark.release
