@@ -13,7 +13,9 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import accumulate
+from typing import NamedTuple
 
+from ...protocol.host.source_cache import SourceCache
 from .program import Program, locate, source_of
 
 _CHANGE = re.compile(
@@ -23,18 +25,45 @@ _TEXT = r"'[^'\\]*'"
 _CONSTANT_CHANGE = re.compile(rf"os\.environ(\[{_TEXT}\] = {_TEXT}|\.setdefault\({_TEXT}, {_TEXT}\))")
 
 
+class _Statement(NamedTuple):
+    """What the search needs to know about a top-level statement."""
+
+    imports: tuple[tuple[str, str], ...] = ()
+    """The result of `imported_by`."""
+    constant_change: str | None = None
+    """The statement itself, if it assigns a constant to an environment variable."""
+    may_change: bool = False
+    runs_code: bool = False
+    """Whether it may make a change now, or call a function that does."""
+
+
+def _statements(tree: ast.Module, package: str) -> list[_Statement]:
+    return [_summary(statement, package) for statement in tree.body]
+
+
+def _summary(statement: ast.stmt, package: str) -> _Statement:
+    if isinstance(statement, ast.Import | ast.ImportFrom):
+        return _Statement(imports=tuple(imported_by(statement, package)))
+    text = ast.unparse(statement)
+    if _CONSTANT_CHANGE.fullmatch(text):
+        return _Statement(constant_change=text)
+    is_definition = isinstance(statement, ast.FunctionDef | ast.ClassDef)
+    return _Statement(may_change=_CHANGE.search(text) is not None, runs_code=not is_definition)
+
+
 class EarlyImports:
     """One pass over a program's source."""
 
     def __init__(self, program: Program) -> None:
         self._program = program
+        self._cache = SourceCache("statements", _statements, list[_Statement])
         self._seen = set[str]()
         self._may_change = False
         """Whether any function or statement that has been read changes the environment."""
 
     def run(self, framework: tuple[str, ...]) -> None:
         """Import the program's libraries. framework: the modules to add if the script has imported none of them."""
-        with suppress(Exception):  # the script raises the error again, if it gets that far
+        with self._cache, suppress(Exception):  # the script raises the error again, if it gets that far
             if not self._read(self._program.source(), "") or self._may_change:
                 return
             loaded = [name for name in framework if name.partition(".")[0] in sys.modules]
@@ -43,17 +72,17 @@ class EarlyImports:
 
     def _read(self, source: bytes, package: str) -> bool:
         """Import the libraries of one module. Returns False if the search has to end."""
-        for statement in ast.parse(source).body:
-            text = ast.unparse(statement)
-            if isinstance(statement, ast.Import | ast.ImportFrom):
-                if not all(self._import(name, line) for name, line in imported_by(statement, package)):
-                    return False
-            elif _CONSTANT_CHANGE.fullmatch(text):
-                exec(text, {"os": os})
-            else:
-                self._may_change |= _CHANGE.search(text) is not None
-                if self._may_change and not isinstance(statement, ast.FunctionDef | ast.ClassDef):
-                    return False
+        statements = self._cache.get(source, package)
+        if statements is None:
+            return False
+        for statement in statements:
+            if not all(self._import(name, line) for name, line in statement.imports):
+                return False
+            if statement.constant_change is not None:
+                exec(statement.constant_change, {"os": os})
+            self._may_change |= statement.may_change
+            if self._may_change and statement.runs_code:
+                return False
         return True
 
     def _import(self, name: str, line: str) -> bool:

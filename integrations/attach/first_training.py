@@ -25,9 +25,10 @@ from typing import NamedTuple
 
 from ...protocol.formats import require_format
 from ...protocol.frameworks import FIRST_TRAINING
+from ...protocol.host.source import source_of_frame
+from ...protocol.host.source_cache import SourceCache
 from ...worker_runtime import Round
 from ...worker_runtime.rank.process_hooks import current_round
-from ...worker_runtime.training.runtime_notes import parsed_source
 from ...worker_runtime.training.small_files import read_file, remove_file, write_file
 
 FORMAT = 1
@@ -65,11 +66,14 @@ def call_with(directory: object) -> Call:
 
 
 def _is_in_loop(frame: FrameType, line: int) -> bool:
-    tree = parsed_source(frame)
-    if tree is None:
-        return True
     positions = inspect.getframeinfo(frame, 0).positions
     column = (positions and positions.col_offset) or 0
+    with SourceCache("loops", _has_loop_at, bool) as cache:
+        has_loop = cache.get(source_of_frame(frame), line, column)
+    return has_loop is None or has_loop
+
+
+def _has_loop_at(tree: ast.Module, line: int, column: int) -> bool:
     loops = [node for node in ast.walk(tree) if isinstance(node, _LOOPS)]
     return any(
         (loop.lineno, loop.col_offset) <= (line, column) < (loop.end_lineno, loop.end_col_offset) for loop in loops

@@ -11,11 +11,11 @@ import itertools
 import os
 import re
 import sys
-import warnings
 from contextlib import suppress
 from typing import Any
 
 from ...protocol.frameworks import FRAMEWORKS, split_python_command, with_runner
+from ...protocol.host.source_cache import SourceCache
 from ...protocol.patching.patches import PERMANENT, Call
 from .early_imports import imported_by, with_parents
 from .execs import Exec, ExecCarrier, before_trainer, warn
@@ -24,26 +24,35 @@ from .program import Program, is_main_block, locate, source_of
 _EXECS = {f"exec{kind}{more}" for kind in "lv" for more in ("", "e", "p", "pe")}
 _NAMES_EXEC = re.compile(rb"\bexec[lv]p?e?\b")
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
+_TOP_LEVEL = "<module>"
 
 
 def may_exec(program: Program, framework: str) -> bool:
     """Whether the user's top-level code leads to `os.exec*` before it imports the framework, judging by names."""
-    modules = _modules(program, framework)
-    if not any(_NAMES_EXEC.search(source) for source, _ in modules):
+    sources = _sources(program, framework)
+    if not any(_NAMES_EXEC.search(source) for source in sources):
         return False
-    used: set[str] = set()
-    unused: list[ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef] = []
-    for _, tree in modules:
-        for statement in tree.body:
-            if isinstance(statement, _FUNCTIONS):
-                unused.append(statement)
-            elif tree is modules[0][1] or not is_main_block(statement):
-                used |= _names_in(statement)
-    while reached := [definition for definition in unused if definition.name in used]:
-        for definition in reached:
-            unused.remove(definition)
-            used |= _names_in(definition)
-    return not used.isdisjoint(_EXECS)
+    uses: dict[str, set[str]] = {}
+    with SourceCache("names", _used_names, dict[str, set[str]]) as cache:
+        for index, source in enumerate(sources):
+            found = cache.get(source, framework, is_main=index == 0) or {}
+            for definition, names in found.items():
+                uses.setdefault(definition, set()).update(names)
+    reached = [_TOP_LEVEL]
+    for name in reached:  # this list grows
+        reached += uses.pop(name, ())
+    return not _EXECS.isdisjoint(reached)
+
+
+def _used_names(tree: ast.Module, framework: str, *, is_main: bool) -> dict[str, set[str]]:
+    """Return the names that the top-level code uses, and those that each function or class uses."""
+    uses: dict[str, set[str]] = {_TOP_LEVEL: set()}
+    for statement in _until_framework(tree, framework).body:
+        if isinstance(statement, _FUNCTIONS):
+            uses.setdefault(statement.name, set()).update(_names_in(statement))
+        elif is_main or not is_main_block(statement):
+            uses[_TOP_LEVEL] |= _names_in(statement)
+    return uses
 
 
 def _names_in(statement: ast.stmt) -> set[str]:
@@ -74,30 +83,28 @@ def _until_framework(tree: ast.Module, framework: str) -> ast.Module:
     return ast.Module(list(itertools.takewhile(is_other, tree.body)), [])
 
 
-def _modules(program: Program, framework: str) -> list[tuple[bytes, ast.Module]]:
-    """Return the source and the tree of the program, and then of the user's modules that it imports anywhere.
-
-    Each tree ends where it imports the framework.
-    """
-    waiting = [(program.source(), program.package())]
-    modules: list[tuple[bytes, ast.Module]] = []
+def _sources(program: Program, framework: str) -> list[bytes]:
+    """Return the source of the program, and then of the user's modules that it imports above the framework."""
+    modules = [(program.source(), program.package())]
     seen: set[str] = set()
-    for source, package in waiting:  # this list grows
-        with suppress(SyntaxError, ValueError, ImportError), warnings.catch_warnings(action="ignore"):
-            tree = _until_framework(ast.parse(source), framework)
-            modules.append((source, tree))
-            for name in _imported_modules(tree, package) - seen:
+    with SourceCache("imports", _imported_modules, set[str]) as cache:
+        for source, package in modules:  # this list grows
+            imported = cache.get(source, package, framework) or set()
+            for name in imported - seen:
                 seen.add(name)
                 spec = locate(name)
                 if spec is not None and program.is_users(spec):
-                    waiting.append((source_of(spec), spec.parent or ""))
-    return modules
+                    modules.append((source_of(spec), spec.parent or ""))
+    return [source for source, _ in modules]
 
 
-def _imported_modules(tree: ast.Module, package: str) -> set[str]:
-    """Return the names that `tree` imports, and their parent packages."""
-    statements = (node for node in ast.walk(tree) if isinstance(node, ast.Import | ast.ImportFrom))
-    names = [name for statement in statements for name, _ in imported_by(statement, package)]
+def _imported_modules(tree: ast.Module, package: str, framework: str) -> set[str]:
+    """Return the names that `tree` imports above the framework, and their parent packages."""
+    names: list[str] = []
+    for node in ast.walk(_until_framework(tree, framework)):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            with suppress(ImportError):  # a relative import beyond the top-level package
+                names += [name for name, _ in imported_by(node, package)]
     return {module for name in names for module in with_parents(name)}
 
 

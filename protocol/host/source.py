@@ -1,4 +1,4 @@
-"""Reads the source of a running frame."""
+"""Reads and parses Python source."""
 
 import ast
 import linecache
@@ -6,9 +6,12 @@ import warnings
 from types import FrameType
 
 
-def parsed_source(frame: FrameType) -> ast.Module | None:
-    """Return the syntax tree of the frame's file, or None if an edit has made the file invalid since it was loaded."""
-    source = "".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals))
+def source_of_frame(frame: FrameType) -> str:
+    return "".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals))
+
+
+def parsed(source: str | bytes) -> ast.Module | None:
+    """Return the syntax tree, or None if the source is invalid, as it may be after an edit."""
     try:
         with warnings.catch_warnings(action="ignore"):
             return ast.parse(source)

@@ -21,7 +21,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from ...protocol.host.source import parsed_source
+from ...protocol.host.source import parsed, source_of_frame
+from ...protocol.host.source_cache import SourceCache
 from ..cpython.frames import module_of
 from .record import RunRecord, current, intercept
 
@@ -66,8 +67,9 @@ def _last_checkpoint(record: RunRecord, original: Any, folder: Any) -> Any:
     for frame, line in traceback.walk_stack(inspect.currentframe()):
         if module_of(frame).startswith("perdure."):
             continue
-        if _requires_checkpoint(_source_of(frame), line):
-            return os.path.join(folder, PLACEHOLDER)
+        with SourceCache("checkpoint-searches", _requires_checkpoint, bool) as cache:
+            if cache.get(source_of_frame(frame), line):
+                return os.path.join(folder, PLACEHOLDER)
         break
     return None
 
@@ -135,7 +137,7 @@ def _value_of(node: ast.AST | None, frame: FrameType) -> object:
 
 
 def _source_of(frame: FrameType) -> ast.AST:
-    return parsed_source(frame) or ast.parse("")
+    return parsed(source_of_frame(frame)) or ast.parse("")
 
 
 def _guarded_errors(tree: ast.AST) -> Iterator[tuple[ast.expr, ast.stmt]]:

@@ -2,7 +2,6 @@
 
 from ...checkpoint_io.state.kinds import ResizingState
 from ...checkpoint_io.state.objects.iterators import is_iterator
-from ...protocol.host.source import parsed_source
 from ..identity.output_directory import is_placeholder, note_training, refusal_in
 from ..identity.record import current as current_run
 from ..rank.entry import restartable
@@ -22,7 +21,6 @@ __all__ = [
     "is_iterator",
     "is_placeholder",
     "note_training",
-    "parsed_source",
     "refusal_in",
     "report_added_checkpoint",
     "report_last_step",

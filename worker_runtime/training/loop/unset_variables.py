@@ -10,8 +10,9 @@ import inspect
 from collections.abc import Collection
 from types import FrameType
 
+from ....protocol.host.source import source_of_frame
+from ....protocol.host.source_cache import SourceCache
 from ...cpython.frames import FrameId, locals_of, script_frames
-from ..runtime_notes import parsed_source
 
 
 class UnsetVariables:
@@ -23,11 +24,10 @@ class UnsetVariables:
         self._paths: dict[str, str] = {}
         if not keywords:
             return
-        for argument in _keyword_arguments(frame):
-            path = ast.unparse(argument.value)
+        for keyword, path in _keyword_arguments(frame).items():
             is_variable = all(name.isidentifier() for name in path.split("."))
-            if argument.arg in keywords and is_variable and _is_none(path, frame):
-                self._paths[str(argument.arg)] = path
+            if keyword in keywords and is_variable and _is_none(path, frame):
+                self._paths[keyword] = path
 
     def take_problem(self) -> str | None:
         """Return which further variable training has assigned to, and the fix, or else None."""
@@ -45,18 +45,20 @@ class UnsetVariables:
         return None
 
 
-def _keyword_arguments(frame: FrameType) -> list[ast.keyword]:
-    """Return the keyword arguments of the call that `frame` is making, if its source is available."""
+def _keyword_arguments(frame: FrameType) -> dict[str, str]:
+    """Return the source of each keyword argument of the call that `frame` is making, if that is available."""
     place = inspect.getframeinfo(frame, context=0).positions
-    tree = parsed_source(frame)
-    if tree is None or place is None:
-        return []
+    if place is None:
+        return {}
+    with SourceCache("arguments", _arguments_of_call, dict[str, str]) as cache:
+        return cache.get(source_of_frame(frame), place.end_lineno, place.end_col_offset) or {}
+
+
+def _arguments_of_call(tree: ast.Module, end_line: int | None, end_column: int | None) -> dict[str, str]:
     for node in ast.walk(tree):
-        if not isinstance(node, ast.Call):
-            continue
-        if (node.end_lineno, node.end_col_offset) == (place.end_lineno, place.end_col_offset):
-            return node.keywords
-    return []
+        if isinstance(node, ast.Call) and (node.end_lineno, node.end_col_offset) == (end_line, end_column):
+            return {keyword.arg: ast.unparse(keyword.value) for keyword in node.keywords if keyword.arg}
+    return {}
 
 
 def _is_none(path: str, frame: FrameType) -> bool:
