@@ -200,12 +200,14 @@ class Importing(msgspec.Struct, frozen=True, tag="importing"):
     changes: Environment variables that were set, or deleted (None), since the previous message.
     paths: The entries that the script put in `sys.path` ahead of the libraries.
     cut: The reason why the recording ends early, in the last message.
+    on_other_gpu: Whether the current CUDA device is not the first one.
     """
 
     module: str
     changes: tuple[tuple[bytes, bytes | None], ...] = ()
     paths: tuple[str, ...] = ()
     cut: str = ""
+    on_other_gpu: bool = False
 
 
 # ---- agent -> rank --------------------------------------------------------------------------------------------

@@ -48,6 +48,10 @@ class AgentContext:
     def warn(self, text: str) -> None:
         self.log(LogLine.of(AgentStatusEvent(text, level="warning")))
 
+    def debug(self, text: str) -> None:
+        """Write a line to the log file only."""
+        self.link.log(LogLine.of(AgentStatusEvent(text, level="debug")))
+
     def _log_from_thread(self, level: str, text: str) -> None:
         if self.trio_token is not None:
             with suppress(trio.RunFinishedError):

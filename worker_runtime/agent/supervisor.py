@@ -72,7 +72,7 @@ class RankSupervisor:
         self._machine = context.machine
         self._job = context.machine.job
         self.environment = RankEnvironment(context.options, token)
-        self.forks = Forks(self.environment.base, context.options.command, context.warn)
+        self.forks = Forks(self.environment.base, context.options.command, context.warn, context.debug)
         self.processes: dict[Slot, RankProcess] = {}
         self.stop_signal: int = signal.SIGTERM
         """The signal with which unmodified scripts are asked to stop: the last one that this agent received."""
@@ -109,7 +109,9 @@ class RankSupervisor:
         """Apply the job's settings to the ranks' environment. Call this only before the first process starts."""
         for line in self.environment.settle(settings):
             self._context.log(line)
-        self.forks = Forks(self.environment.base, self._context.options.command, self._context.warn)
+        self.forks = Forks(
+            self.environment.base, self._context.options.command, self._context.warn, self._context.debug
+        )
         self._receiver = RankReceiver(self._context, self.forks)
 
     # ---- actions ----------------------------------------------------------------------------------------------

@@ -27,6 +27,9 @@ else:
 ALWAYS = ("numpy", "torch")
 """Recorded even when a library imports them, because the variables that they read at import affect results."""
 
+CHECKOUTS = ("megatron",)
+"""Libraries even if they are not installed. They take seconds to import, and usually run from a checkout."""
+
 LIMIT = 10_000
 """The maximum number of recorded imports. A script may look up a missing module repeatedly."""
 
@@ -39,7 +42,8 @@ class ImportWatch:
 
     def __init__(self) -> None:
         self.paths: list[str] = []
-        """The entries that the script put ahead of the libraries in `sys.path`."""
+        """The entries that the script put ahead of the libraries in `sys.path`, at the latest import."""
+        self._on_other_gpu = False
         self.is_over = False
         self._count = 0
         self._latest: tuple[str, dict[bytes, bytes]] | None = None
@@ -75,6 +79,7 @@ class ImportWatch:
             self.is_over = True
             return
         self._count += 1
+        self._on_other_gpu = _is_on_other_gpu()
         self._open.append(fullname)
         self._latest = fullname, dict(os.environb)
 
@@ -106,7 +111,7 @@ class ImportWatch:
             return
         try:
             os.set_blocking(self._agent, False)
-            os.write(self._agent, importing(module, changes, self.paths, cut))
+            os.write(self._agent, importing(module, changes, self.paths, cut, on_other_gpu=self._on_other_gpu))
         except OSError:
             self.is_over = True
 
@@ -131,7 +136,9 @@ class ImportWatch:
         return any(self.is_library(name) for name in self._open)
 
     def is_library(self, name: str) -> bool:
-        """Whether the loaded module `name` belongs to the standard library or an installed package."""
+        """Whether the loaded module `name` belongs to the standard library, an installed package or CHECKOUTS."""
+        if _is_checkout(name.partition(".")[0]):
+            return True
         return self.is_from_library(getattr(sys.modules.get(name), "__spec__", None))
 
     def is_from_library(self, spec: "ModuleSpec | None") -> bool:
@@ -157,8 +164,23 @@ class ImportWatch:
         ahead = _added_ahead(sys.path, self._base)
         if ahead is None:
             return "the script removed an entry from sys.path before an import"
-        self.paths += [entry for entry in ahead if entry not in self.paths]
+        self.paths = ahead
         return ""
+
+
+def _is_checkout(package: str) -> bool:
+    return package in CHECKOUTS and hasattr(sys.modules.get(package), "__path__")  # not a script with that name
+
+
+def _is_on_other_gpu() -> bool:
+    """Whether the script has made another GPU than the first its current device."""
+    cuda = sys.modules.get("torch.cuda")
+    if cuda is None or not getattr(cuda, "_initialized", False):
+        return False
+    try:
+        return cuda.current_device() != 0
+    except RuntimeError:
+        return True
 
 
 def _added_ahead(path: list[str], base: list[str]) -> list[str] | None:
@@ -203,11 +225,12 @@ def _top_level_names(info: str) -> set[str]:
     return {os.fsdecode(name) for name in names - {b"", b".", b".."}}
 
 
-def importing(module: str, changes: Changes, paths: list[str], cut: str) -> bytes:
+def importing(module: str, changes: Changes, paths: list[str], cut: str, *, on_other_gpu: bool = False) -> bytes:
     """Encode the `Importing` message as MessagePack by hand, because msgspec must not be imported here."""
     changed = _list([_list([_bytes(name), b"\xc0" if value is None else _bytes(value)]) for name, value in changes])
     values = {"type": _text("importing"), "module": _text(module), "changes": changed}
     values |= {"paths": _list([_text(path) for path in paths]), "cut": _text(cut)}
+    values["on_other_gpu"] = b"\xc3" if on_other_gpu else b"\xc2"
     return b"\xdf" + _length(values) + b"".join(_text(name) + value for name, value in values.items())
 
 

@@ -40,8 +40,10 @@ stretch_limits()
 stretch_wait_for_records()
 precautions.pays = lambda stakes: False  # no measured time decides which steps are saved
 
-if template := sys.modules.get(f"{bridge_imports.__package__}.bridge_template"):
-    template.finish_import()
+if f"{bridge_imports.__package__}.bridge_template" in sys.modules:
+    from perdure.tests.warm_spawn import warm_up_spawn
+
+    warm_up_spawn()  # for Megatron's checkpoint workers
 
 JOB_LOG = Path("run/perdure.log").absolute()
 FUSIONS = "cross_entropy_loss masked_softmax gradient_accumulation apply_rope bias_activation bias_dropout"

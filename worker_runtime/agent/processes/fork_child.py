@@ -13,11 +13,12 @@ A forked rank must behave like a freshly started interpreter, although it never 
   rejects a library whose import starts a thread or process, opens a socket or a writable file, or initialises CUDA. An
   import cannot be undone, so the agent then starts another server without the library.
 - Even `torch.cuda.is_available()` leaves all later forks without CUDA, and only a fork can detect that. With a GPU
-  build of torch, a trial fork therefore follows every import, including those of torch's own modules.
+  build of torch, a trial fork therefore follows every import, including those of torch's own modules. `gpu_queries.py`
+  answers such queries for the other libraries.
 - `_shadowing` refuses a request if one of the user's files has the name of a preloaded module, because a fresh
   interpreter would import the user's file.
 
-The agent imports this module for its constants, so it uses only the standard library.
+The agent imports this module for its constants, so it imports no heavy library.
 """
 
 import builtins
@@ -41,6 +42,9 @@ import warnings
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
+
+from .gpu_queries import INITIALISES_CUDA, GpuQueries
+from .preloaded_files import PreloadedFiles
 
 BOOT = (
     "import sys; sys.path[:1] = [p for p in sys.path[:1] if p]; "
@@ -66,7 +70,6 @@ all its locks across a fork and switch the thread off in the child, whose own th
 THREAD_NAME_S = 0.2
 """How long a new thread may take to set its name."""
 MODULE_SUFFIXES = tuple(importlib.machinery.all_suffixes())
-INITIALISES_CUDA = "initialises CUDA when it is imported"
 RANK_NAMES = ("PERDURE_SLOT", "PERDURE_GENERATION")
 
 
@@ -171,11 +174,13 @@ class Imports:
         self.made: dict[str, str | None] = {}
         """Environment variables that the imports set (None if deleted). Forked ranks get the same changes."""
         self.paths: list[str] = []
-        """Prepended to `sys.path`, except while the base modules (torch, numpy, perdure) are imported."""
+        """All entries that the script has put ahead of the libraries in `sys.path`."""
+        self.files = PreloadedFiles()
+        self._gpus = GpuQueries()
         self._error = ""
         """What the latest import has raised."""
 
-    def run(self, step: dict[str, Any]) -> dict[str, str]:
+    def run(self, step: dict[str, Any]) -> dict[str, str | bool]:
         """Import one module. Return its error, and why this process must not fork ranks any more; both may be empty."""
         # A library may copy the arguments when it is imported, as torchtitan does.
         sys.argv = step["argv"] or sys.argv
@@ -184,11 +189,17 @@ class Imports:
         for name, value in step["environ"].items():
             _set(name, value)
         with _discard_stdout(), _infrequent_gc():
-            rejection = self._import_base(step["module"]) if step["base"] else self._import_checked(step["module"])
+            self._gpus.has_answered = False
+            rejection = self._import_base(step["module"]) if step["base"] else self._import_checked(step)
             # Exclude the new objects from future collections, which would write to their pages and so make every fork
             # copy them. A collection before that would free almost nothing.
             gc.freeze()
-        return {"rejection": rejection, "error": self._error}
+        return {
+            "rejection": rejection,
+            "error": self._error,
+            "has_queried_gpus": self._gpus.has_answered,
+            "is_editable": bool(self.files),
+        }
 
     def _import(self, module: str) -> None:
         before = dict(os.environ)
@@ -204,18 +215,24 @@ class Imports:
         self._import(module)
         return INITIALISES_CUDA if _forks_lose_gpu() else ""
 
-    def _import_checked(self, module: str) -> str:
-        """Import `module`, and return why it cannot be preloaded, or an empty string."""
+    def _import_checked(self, step: dict[str, Any]) -> str:
+        """Import the step's module, and return why it cannot be preloaded, or an empty string."""
+        module = step["module"]
         if module in sys.modules:
             return ""
         threads = _threads()
         held = _unsafe_resources()
-        sys.path[:0] = self.paths
-        self._import(module)
-        for path in self.paths:  # entries that the library has added stay, as in a fresh process
+        ahead = self.paths if step.get("ahead") is None else step["ahead"]
+        sys.path[:0] = ahead
+        with self.files.recording(), self._gpus.answering(is_allowed=not step.get("has_own_gpus")):
+            self._import(module)
+        for path in ahead:  # entries that the library has added stay, as in a fresh process
             with suppress(ValueError):
                 sys.path.remove(path)
         more = [what for what in _unsafe_resources() if what not in held]
+        if self._gpus.refusal is not None:
+            self._error = self._error or self._gpus.refusal  # the library has caught the error
+            return self._gpus.refusal
         if self._error:
             return f"could not be imported ({self._error})"
         if _forks_lose_gpu():
@@ -337,6 +354,9 @@ def _serve(sock: socket.socket, imports: Imports) -> Request | None:
                 return _hold(descriptors[0], fields["successor"], imports)
             os.close(descriptors[0])
             _reply(sock, {"id": fields["id"], "pid": pid, "error": error})
+            continue
+        if "find_edit" in fields:
+            _reply(sock, {"id": fields["id"], "edited": imports.files.first_edited()})
             continue
         request = Request(**fields, descriptors=descriptors)
         pid = 0

@@ -13,6 +13,9 @@ This is the agent's side. The server (`fork_child.py`) is a child of the agent, 
 A forked rank must behave like one started by exec. The server therefore runs only `python script.py` and `python -m
 module` with this interpreter, and only if the environment differs from the server's in no variable that a library may
 read at import. If the server refuses, fails or does not reply, the rank is started by exec.
+
+The server is replaced if a preloaded file has been edited (`preloaded_files.py`), or if it has answered a library's
+queries about other GPUs than those of a rank (`gpu_queries.py`).
 """
 
 import array
@@ -36,8 +39,9 @@ from ....protocol.host.process_id import identify
 from ....protocol.host.syscalls import pidfd_open
 from ...shared.environment_rules import Environ
 from ...shared.late_imports import is_late
-from .fork_child import BOOT, INITIALISES_CUDA, LIMIT, MARK_NAME, MARK_ROOM, TITLE_ROOM, target_of
-from .preload import BASE, Preload, PreloadStep
+from .fork_child import BOOT, LIMIT, MARK_NAME, MARK_ROOM, TITLE_ROOM, target_of
+from .gpu_queries import INITIALISES_CUDA
+from .preload import BASE, VISIBLE_GPUS, Preload, PreloadStep
 from .reaper import claim_child, reap
 from .successors import Successor
 from .tree import read_entry, send
@@ -78,10 +82,20 @@ class ForkServer:
         preload: Preload,
         cwd: str | None = None,
         argv: Sequence[str] = (),
+        *,
+        debug: Warn | None = None,
     ) -> None:
         self._argv = list(argv)
         self._env = dict(env)
         self._log = log
+        self._debug = debug or log
+        """Logs what needs no action from the user."""
+        self._queried: set[str] = set()
+        """The modules whose queries about the GPUs the running server has answered."""
+        self._is_editable = False
+        """Whether the server has imported a file that is not installed."""
+        self._is_outdated = False
+        """Whether the running server is about to be replaced."""
         self.preload = preload
         """The requested imports, including those that turn out to be impossible."""
         self._rejected: list[str] = []
@@ -108,6 +122,18 @@ class ForkServer:
         if len(extended.steps) > len(self.preload.steps):
             self._not_ready()  # at once, or a fork could come before these imports
         self.preload = extended
+        self._check_answers()
+        self._wake.cancel()
+
+    def _check_answers(self) -> None:
+        if any(self.preload.has_own_gpus(module) for module in self._queried):
+            self._replace("the ranks select their own GPUs")
+
+    def _replace(self, why: str) -> None:
+        if not self._is_outdated:
+            self._debug(f"fork server: {why}; importing the libraries again")
+        self._is_outdated = True
+        self._not_ready()
         self._wake.cancel()
 
     def can_fork(self, command: Sequence[str], env: Environ) -> bool:
@@ -177,17 +203,20 @@ class ForkServer:
             yield theirs
 
     async def _watch(self, pid: int) -> None:
-        """Let the child `pid` preload and serve. Return if it rejects a module."""
+        """Let the child `pid` preload and serve. Return if it rejects a module or is outdated."""
         self.pid = pid
         self._start = identify(pid).start
         pidfd = pidfd_open(pid)
         done = 0
+        self._queried.clear()
+        self._is_outdated = False
         try:
-            while True:
-                while done < len(self.preload.steps):
+            while not self._is_outdated:
+                if done < len(self.preload.steps):
                     if not await self._import(done):
                         return
                     done += 1
+                    continue
                 self.ready.set()
                 with trio.CancelScope() as self._wake:
                     await trio.lowlevel.wait_readable(pidfd)
@@ -204,6 +233,7 @@ class ForkServer:
         if self._is_left_out(step, index):
             return True
         request = msgspec.to_builtins(step) | {"paths": self.preload.paths, "argv": self._argv}
+        request["has_own_gpus"] = self.preload.has_own_gpus(step.module)
         async with self._lock:
             self._not_ready()
             try:
@@ -215,6 +245,10 @@ class ForkServer:
         if reply["rejection"]:
             self._leave_out(step, index, reply["rejection"], has_raised=bool(reply["error"]))
             return False
+        self._is_editable = reply["is_editable"]
+        if reply["has_queried_gpus"]:
+            self._queried.add(step.module)
+            self._check_answers()
         if error := reply["error"]:
             self._log(f"fork server: {step.module} could not be imported ({error}); ranks import it themselves")
         return True
@@ -231,7 +265,7 @@ class ForkServer:
 
         An import that succeeds in the script but raises in the server depends on something that the script did before,
         such as a patch. The package's other modules may depend on that too without raising, so they are all left out.
-        So are those of a package that initialises CUDA, as Megatron does, because each would cost another server.
+        So are those of a package that initialises CUDA, because each would cost another server.
         """
         if step.module == "torch":
             raise _TorchRejected(f"torch {why}")
@@ -240,10 +274,10 @@ class ForkServer:
         if not step.base and package not in BASE and (has_raised or why == INITIALISES_CUDA):
             dropped = package
         self._rejected.append(dropped)
-        self._log(f"fork server: {step.module} {why}; {dropped} is not preloaded")
+        self._debug(f"fork server: {step.module} {why}; {dropped} is not preloaded")
         if len(self._rejected) == REJECTIONS:
             self._limit = index
-            self._log(f"fork server: {REJECTIONS} modules were rejected; later libraries are not preloaded")
+            self._debug(f"fork server: {REJECTIONS} modules were rejected; later libraries are not preloaded")
 
     def _launch(self, descriptor: int) -> int:
         return claim_child(
@@ -289,11 +323,33 @@ class ForkServer:
             ForkRefused: No process was started. A server that did not reply within REPLY_S is also replaced.
         """
         request = {"command": list(command), "env": dict(env), "cwd": self._cwd}
+        if env.get(VISIBLE_GPUS) != self._env.get(VISIBLE_GPUS):
+            self.extend(Preload(hides_gpus=True))
+        await self._notice_edits()
         while await self.wait_ready():
             async with self._lock:
                 if self.ready.is_set():  # another import may have begun meanwhile
                     return await self._fork(request, descriptors, cpus)
         raise ForkRefused("the server is not ready")
+
+    async def _notice_edits(self) -> None:
+        """Wait for the imports, and replace the server if a preloaded file has changed. Raises ForkRefused."""
+        while await self.wait_ready():
+            async with self._lock:
+                if not self.ready.is_set():
+                    continue
+                if self._is_editable and (edited := await self._edited_file()):
+                    self._replace(f"{edited} has changed")
+                return
+        raise ForkRefused("the server is not ready")
+
+    async def _edited_file(self) -> str | None:
+        try:
+            reply = await self._ask({"find_edit": True}, (), REPLY_S)
+        except (OSError, ForkRefused, trio.ClosedResourceError) as error:
+            self._log(f"fork server: {error}; starting this rank without the fork server")
+            raise ForkRefused(str(error)) from None
+        return reply["edited"]
 
     async def _fork(self, request: dict[str, Any], descriptors: tuple[int, ...], cpus: Sequence[int]) -> int:
         go_read, go_write = os.pipe()

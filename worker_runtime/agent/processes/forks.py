@@ -28,7 +28,7 @@ SETTLED_S = 2.0
 class Forks:
     """Manages the fork server that all slots share, and replaces it if other imports would suit more slots."""
 
-    def __init__(self, environ: Environ, command: Sequence[str], log: Warn) -> None:
+    def __init__(self, environ: Environ, command: Sequence[str], log: Warn, debug: Warn | None = None) -> None:
         self._environ = dict(environ)
         target = target_of(command, os.getcwd())
         self._forkable = target is not None
@@ -36,6 +36,7 @@ class Forks:
         if target is not None and target.is_module:
             self._argv = script_arguments(target.name, target.arguments)
         self._log = log
+        self._debug = debug
         self._reported: dict[Slot, tuple[int, ScriptImports]] = {}
         """For each slot, the generation and the imports of its latest process that was started by exec."""
         self._has_news = trio.Event()
@@ -114,7 +115,7 @@ class Forks:
             return
         self._scope.cancel()
         self._scope = trio.CancelScope()
-        self._server = ForkServer(self._environ, self._log, best, argv=self._argv)
+        self._server = ForkServer(self._environ, self._log, best, argv=self._argv, debug=self._debug)
         self._nursery.start_soon(_serve, self._server, self._scope)
 
     def server_for(self, slot: Slot) -> ForkServer | None:

@@ -21,6 +21,7 @@ OURS = ("perdure.worker_runtime.rank.entry",)
 WITH_TORCH = ("numpy", "torch.distributed", "torch._dynamo", *LATE_MODULES)
 """Modules preloaded with torch, which ranks import on first use. Every optimizer needs torch._dynamo (800 modules)."""
 AUTO = "auto"
+VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 
 Environment = dict[str, str | None]
 """The variables that a script has set since it started. None stands for a deleted one."""
@@ -35,6 +36,12 @@ class ScriptImports(Struct):
     """The environment at the latest report."""
     paths: tuple[str, ...] = ()
     """The entries that the script put ahead of the libraries in `sys.path`."""
+    ahead: dict[str, tuple[str, ...]] = {}
+    """For each library, those of `paths` that were present at its import, in their order at that time."""
+    hides_gpus: bool = False
+    """Whether the script has changed CUDA_VISIBLE_DEVICES."""
+    on_other_gpu: set[str] = set()
+    """The libraries that were imported while another GPU than the first was the current device."""
     cut: str = ""
     """Why the recording of imports stopped early, or an empty string."""
     is_complete: bool = False
@@ -47,9 +54,13 @@ class ScriptImports(Struct):
             return
         changes = {_text(name): None if value is None else _text(value) for name, value in report.changes}
         self.environ = self.environ | {name: value for name, value in changes.items() if not is_late(name)}
-        self.paths = report.paths
+        self.paths = tuple(dict.fromkeys((*self.paths, *report.paths)))
+        self.hides_gpus |= VISIBLE_GPUS in changes
         if report.module:
             self.modules.setdefault(report.module, self.environ)
+            self.ahead.setdefault(report.module, report.paths)
+        if report.on_other_gpu:
+            self.on_other_gpu.add(report.module)
 
 
 def _text(data: bytes) -> str:
@@ -63,6 +74,8 @@ class PreloadStep(msgspec.Struct, frozen=True):
     environ: Environment = {}
     base: bool = True
     """Whether the module is in the base set, which is rejected only if it leaves forks without a GPU."""
+    ahead: tuple[str, ...] | None = None
+    """What is prepended to `sys.path`, except for a base module. None stands for all `Preload.paths`."""
 
 
 class Preload(msgspec.Struct, frozen=True):
@@ -71,12 +84,25 @@ class Preload(msgspec.Struct, frozen=True):
     steps: tuple[PreloadStep, ...] = ()
     paths: tuple[str, ...] = ()
     """See `ScriptImports`."""
+    hides_gpus: bool = False
+    """Whether any rank has another CUDA_VISIBLE_DEVICES than the server."""
+    on_other_gpu: frozenset[str] = frozenset()
+    """The libraries that any rank imports with another current device than the server's."""
+
+    def has_own_gpus(self, module: str) -> bool:
+        """Whether the queries of `module` about the GPUs may have other answers in a rank than in the server."""
+        return self.hides_gpus or module in self.on_other_gpu
 
     def extended(self, other: "Preload") -> "Preload":
         """Return this list, followed by the modules that only `other` has."""
         known = {step.module for step in self.steps}
         added = [step for step in other.steps if step.module not in known]
-        return Preload((*self.steps, *added), max(self.paths, other.paths, key=len))
+        return Preload(
+            (*self.steps, *added),
+            max(self.paths, other.paths, key=len),
+            hides_gpus=self.hides_gpus or other.hides_gpus,
+            on_other_gpu=self.on_other_gpu | other.on_other_gpu,
+        )
 
 
 def preload_of(reported: ScriptImports, wanted: str | None, *, is_complete: bool) -> Preload:
@@ -95,7 +121,10 @@ def preload_of(reported: ScriptImports, wanted: str | None, *, is_complete: bool
         with_torch = WITH_TORCH if "torch" in modules else ()
         for module in (*with_torch, *OURS, *named):
             modules.setdefault(module, reported.environ)
-    steps = [PreloadStep(module, environ, base=_is_base(module)) for module, environ in modules.items()]
+    steps = [
+        PreloadStep(module, environ, base=_is_base(module), ahead=reported.ahead.get(module))
+        for module, environ in modules.items()
+    ]
     return Preload(tuple(steps), reported.paths)
 
 
@@ -135,7 +164,11 @@ def best_preload(reported: Sequence[ScriptImports], wanted: str | None, *, is_co
         has_torch = any(step.module == "torch" for step in preload.steps)
         return has_torch, count_suited(preload, reported), len(preload.steps)
 
-    return max(candidates, key=merit)
+    return msgspec.structs.replace(
+        max(candidates, key=merit),
+        hides_gpus=any(each.hides_gpus for each in reported),
+        on_other_gpu=frozenset(module for each in reported for module in each.on_other_gpu),
+    )
 
 
 def _undisputed(preload: Preload, reported: Sequence[ScriptImports]) -> Preload:
