@@ -8,6 +8,7 @@ import ast
 import hashlib
 import os
 import sys
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -15,6 +16,7 @@ from typing import Concatenate, Generic, ParamSpec, TypeVar
 
 import msgspec
 
+from .background import start_thread
 from .files import write_atomic
 from .ownership import is_own, others_access
 from .source import parsed
@@ -24,7 +26,11 @@ FORMAT = 1
 DIRECTORY = "source-cache"
 LIMIT_BYTES = 16 << 20
 """The most that one file's entries may take. The least recently used ones are dropped."""
+STORAGE_S = 2.0
+"""How long a process waits for the run directory, which may be frozen. It then does without the cache."""
 _DIGEST_BYTES = 32
+
+_is_frozen = threading.Event()
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -44,7 +50,10 @@ class SourceCache(Generic[P, T]):
         self._path = Path(run_dir, DIRECTORY, name) if run_dir else None
         self._analyze = analyze
         self._result_type = result_type
-        self._entries = _read(self._path) if self._path else {}
+        stored: dict[bytes, bytes] = {}
+        if path := self._path:
+            _with_deadline(lambda: stored.update(_read(path)))
+        self._entries = stored.copy()
         self._added: set[bytes] = set()
 
     def __enter__(self) -> "SourceCache[P, T]":
@@ -53,12 +62,14 @@ class SourceCache(Generic[P, T]):
     def __exit__(self, *error: object) -> None:
         # All ranks find the same, and thousands of writers would burden a shared file system.
         is_first_of_agent = os.environ.get("PERDURE_SLOT", "").endswith("/0")
-        if self._path is None or not self._added or not is_first_of_agent:
-            return
-        stored = _read(self._path)
+        if self._added and is_first_of_agent and (path := self._path):
+            _with_deadline(lambda: self._store(path))
+
+    def _store(self, path: Path) -> None:
+        stored = _read(path)
         if not self._added <= stored.keys():
             of_others = {key: value for key, value in stored.items() if key not in self._entries}
-            _write(self._path, of_others | self._entries)
+            _write(path, of_others | self._entries)
 
     def get(self, source: str | bytes, *args: P.args, **kwargs: P.kwargs) -> T | None:
         """Return the analysis of `source`, or None if that is not valid Python."""
@@ -75,6 +86,18 @@ class SourceCache(Generic[P, T]):
         self._entries[key] = msgspec.msgpack.encode(result)
         self._added.add(key)
         return result
+
+
+def _with_deadline(access: Callable[[], None]) -> None:
+    if _is_frozen.is_set():
+        return
+    try:
+        thread = start_thread("perdure-source-cache", access)
+    except RuntimeError:  # the limit of threads
+        return
+    thread.join(STORAGE_S)
+    if thread.is_alive():
+        _is_frozen.set()
 
 
 def _digest(data: bytes) -> bytes:

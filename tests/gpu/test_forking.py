@@ -1,6 +1,10 @@
 """A replacement process can use its GPU, whatever the script imports."""
 
+import textwrap
+
 import pytest
+
+from .machines import KITS
 
 pytestmark = pytest.mark.fault
 
@@ -16,20 +20,95 @@ train()
 """
 
 
-@pytest.mark.parametrize("base", [True, False])
-def test_an_import_that_only_asks_for_a_gpu_is_rejected(run_on_gpus, tmp_path, base):
-    (tmp_path / "asks.py").write_text("import torch; torch.cuda.is_available()")
-    run_on_gpus(
-        f"""
-        import sys
-        from perdure.worker_runtime.agent.processes.fork_child import Imports
-        sys.path.append(os.getcwd())
-        imports = Imports()
-        steps = [dict(module=name, environ=dict(), base={base}, paths=[], argv=[]) for name in ("colorsys", "asks")]
-        assert [imports.run(step)["rejection"] for step in steps] == ["", "initialises CUDA when it is imported"]
-        assert not torch.cuda.is_initialized()
+SERVER = """
+import signal, sys
+from perdure.worker_runtime.agent.processes import fork_child, gpu_queries
+sys.path.append(os.getcwd())
+def rejection(**fields):
+    step = dict(module="library", environ={}, base=False, paths=[], argv=[])
+    return fork_child.Imports().run(step | fields)["rejection"]
+"""
+
+QUERIES = """
+import torch
+from torch.cuda import current_device, get_device_properties, is_available, _lazy_init
+def facts():
+    cuda = torch.cuda
+    capability = cuda.get_device_capability(current_device())
+    return is_available(), cuda.device_count(), cuda.get_device_name(0), capability, cuda.is_bf16_supported()
+FACTS = facts()
+KEPT = get_device_properties(1)
+assert not hasattr(KEPT, "of_a_later_torch")
+"""
+
+
+def test_a_library_that_queries_the_gpus_is_preloaded_with_the_true_values(run_on_gpus, tmp_path):
+    (tmp_path / "library.py").write_text(QUERIES)
+    source = """
+        before = dict(vars(torch.cuda)), dict(vars(torch._C))
+        assert rejection() == ""
+        assert (vars(torch.cuda), vars(torch._C)) == before
+        assert not fork_child._forks_lose_gpu()
+        import library
+        assert library.get_device_properties is torch.cuda.get_device_properties
+        library._lazy_init()
+        assert torch.cuda.is_initialized()
+        assert library.FACTS == library.facts()
+        torch.cuda.set_device(1)
+        assert library.current_device() == 1
+        assert repr(library.KEPT) == repr(torch.cuda.get_device_properties(1))
+        assert str(library.KEPT.uuid) == str(torch.cuda.get_device_properties(1).uuid)
         """
-    )
+    run_on_gpus(SERVER + textwrap.dedent(source))
+
+
+UNLIKE = "gpu_queries._describe_gpus = lambda: [{'name': 'A100'}, {'name': 'H100'}]"
+HUNG = "gpu_queries.DRIVER_S = 0.1; gpu_queries._describe_gpus = signal.pause"
+
+
+@pytest.mark.parametrize(
+    ("setup", "call", "word"),
+    [
+        ("", "torch.ones(1, device='cuda')", "initialises CUDA"),
+        ("", "torch.cuda.get_device_properties(0).uuid", "uuid"),
+        (UNLIKE, "torch.cuda.get_device_name()", "do not share"),
+        (HUNG, "torch.cuda.is_available()", "driver"),
+        ("os.environ['CUDA_VISIBLE_DEVICES'] = ''", "torch.cuda.is_available()", "driver"),
+    ],
+    ids=["tensor", "identity", "unlike", "hung", "none"],
+)
+def test_a_library_without_a_true_answer_is_rejected_even_if_it_catches_that(run_on_gpus, tmp_path, setup, call, word):
+    (tmp_path / "library.py").write_text(f"import torch\ntry: {call}\nexcept Exception: pass")
+    run_on_gpus(f"{SERVER}{setup}\nassert {word!r} in rejection()\nassert not fork_child._forks_lose_gpu()")
+
+
+def test_a_base_module_that_asks_for_a_gpu_is_rejected(run_on_gpus, tmp_path):
+    (tmp_path / "library.py").write_text("import torch; torch.cuda.is_available()")
+    run_on_gpus(f"{SERVER}assert 'initialises CUDA' in rejection(base=True)")
+
+
+@pytest.mark.parametrize(
+    ("selection", "preloaded"),
+    [("", True), ("torch.cuda.set_device(1)", False), ("os.environ['CUDA_VISIBLE_DEVICES'] = '1'", False)],
+)
+def test_a_restarted_rank_has_the_answers_for_its_own_gpu(launch_on_gpus, gpus, tmp_path, selection, preloaded):
+    libraries = tmp_path / "site-packages"
+    libraries.mkdir()
+    (libraries / "library.py").write_text("from torch import cuda\nSEEN = cuda.current_device(), cuda.device_count()")
+    source = f"""
+import sys, torch
+{selection}
+print("preloaded:", "library" in sys.modules, flush=True)
+import library
+assert library.SEEN == (torch.cuda.current_device(), torch.cuda.device_count())
+def check(): pass
+"""
+    job = launch_on_gpus(source + TRAINER, nproc=1, env=gpus.environment(*KITS, libraries))
+    assert job.wait_end() == 0, job.output()
+    assert "AssertionError" not in job.output()
+    assert ("preloaded: True" in job.output()) == preloaded
+    levels = [line["level"] for line in job.log() if "library is not preloaded" in line["text"]]
+    assert levels == ([] if preloaded else ["debug"])
 
 
 def test_a_slot_whose_fork_fails_before_its_first_step_is_started_by_exec(launch_on_gpus):

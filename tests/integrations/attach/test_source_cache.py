@@ -3,6 +3,7 @@
 import ast
 import os
 import sys
+import threading
 
 import pytest
 
@@ -23,6 +24,8 @@ def parses(tmp_path, monkeypatch):
     (tmp_path / "train.py").write_text("import own_tools")
     for name in ("path", "argv", "orig_argv"):
         monkeypatch.setattr(sys, name, list(getattr(sys, name)))
+    monkeypatch.setattr(source_cache, "STORAGE_S", 300)
+    monkeypatch.setattr(source_cache, "_is_frozen", threading.Event())
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PERDURE_RUN_DIR", str(tmp_path))
     monkeypatch.setenv("PERDURE_SLOT", "n0/0")
@@ -93,6 +96,15 @@ def test_an_unusable_cache_is_replaced(parses, tmp_path, damage):
 def test_a_cache_that_cannot_be_written_is_harmless(parses, tmp_path):
     (tmp_path / source_cache.DIRECTORY).touch()
     assert not start(parses)
+
+
+def test_a_frozen_run_directory_does_not_hold_up_the_start(parses, tmp_path, monkeypatch):
+    monkeypatch.setattr(source_cache, "STORAGE_S", 0.01)
+    path = tmp_path / source_cache.DIRECTORY / "statements"
+    path.parent.mkdir()
+    os.mkfifo(path)  # opening it blocks
+    assert not start(parses)
+    path.write_bytes(b"")
 
 
 def test_a_full_cache_drops_the_old_versions_of_a_file(parses, tmp_path, monkeypatch):

@@ -407,3 +407,33 @@ def test_a_respawned_rank_has_the_settings_of_the_first(run: Run, env: dict[str,
         assert first["logs"]
 
     run(main)
+
+
+def test_a_checkout_of_megatron_is_preloaded_from_the_scripts_path_and_again_after_an_edit(run, env, tmp_path):
+    for checkout in ("other", "used"):
+        (tmp_path / checkout / "megatron").mkdir(parents=True)
+        (tmp_path / checkout / "megatron" / "tool.py").write_text(f"VERSION = {checkout!r}")
+    source = "import sys\nsys.path.insert(0, 'other')\nimport colorsys\nsys.path[0] = 'used'\nimport megatron.tool"
+    imports, _ = noted(tmp_path, source)
+    script = tmp_path / "train.py"
+    script.write_text("import sys; sys.stderr.write(sys.modules['megatron.tool'].VERSION)")
+    server = ForkServer(env, print, preload_of(imports, AUTO, is_complete=False), str(tmp_path))
+
+    async def preloaded_version():
+        process = await spawn([sys.executable, str(script)], SLOT, 2, env, fork_server=server)
+        await wait_exit(process)
+        await finish(process, 0.1)
+        return process.stderr.text()
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(server.serve)
+            await server.ready.wait()
+            first_pid = server.pid
+            assert await preloaded_version() == "used"
+            assert server.pid == first_pid
+            (tmp_path / "used" / "megatron" / "tool.py").write_text("VERSION = 'edited'")
+            assert await preloaded_version() == "edited"
+            nursery.cancel_scope.cancel()
+
+    run(main)
