@@ -139,6 +139,7 @@ def test_integrations_use_only_the_public_api_and_the_training_layer() -> None:
         if not module.startswith("perdure.checkpoint_io.restore.optimizer_casts")  # Lightning loads optimizers itself
         if not module.startswith("perdure.protocol.frameworks")  # the names that `--framework` accepts
         if not module.startswith("perdure.protocol.user_code")  # the modules that a new round imports again
+        if not module.startswith("perdure.protocol.host.source")  # the script is analyzed before the runtime is loaded
         if not module.startswith("perdure.protocol.formats")  # the version check of a stored record
         if module != "perdure.protocol.control.script_requests.MEGATRON_BLOCKS"  # a key for `perdure.configure`
         if not module.startswith("perdure.protocol.rehearsal")  # the interface of a rehearsal's adapters

@@ -222,7 +222,7 @@ class Imports:
             return ""
         threads = _threads()
         held = _unsafe_resources()
-        ahead = self.paths if step.get("ahead") is None else step["ahead"]
+        ahead = step.get("ahead", self.paths)
         sys.path[:0] = ahead
         with self.files.recording(), self._gpus.answering(is_allowed=not step.get("has_own_gpus")):
             self._import(module)

@@ -74,8 +74,8 @@ class PreloadStep(msgspec.Struct, frozen=True):
     environ: Environment = {}
     base: bool = True
     """Whether the module is in the base set, which is rejected only if it leaves forks without a GPU."""
-    ahead: tuple[str, ...] | None = None
-    """What is prepended to `sys.path`, except for a base module. None stands for all `Preload.paths`."""
+    ahead: tuple[str, ...] = ()
+    """What is prepended to `sys.path`, except for a base module."""
 
 
 class Preload(msgspec.Struct, frozen=True):
@@ -122,7 +122,7 @@ def preload_of(reported: ScriptImports, wanted: str | None, *, is_complete: bool
         for module in (*with_torch, *OURS, *named):
             modules.setdefault(module, reported.environ)
     steps = [
-        PreloadStep(module, environ, base=_is_base(module), ahead=reported.ahead.get(module))
+        PreloadStep(module, environ, base=_is_base(module), ahead=reported.ahead.get(module, reported.paths))
         for module, environ in modules.items()
     ]
     return Preload(tuple(steps), reported.paths)
