@@ -35,10 +35,11 @@ class PreloadedFiles:
             if file is None or is_library(file):
                 continue
             changed_ns = _changed_ns(file)
-            # Generated modules, which are outside of packages, are written during every import.
-            if "." in name and changed_ns is not None and began_ns <= changed_ns <= time.time_ns():
-                changed_ns = _EDITED_MEANWHILE
-            self._changed_ns[file] = changed_ns
+            is_new = changed_ns is not None and began_ns <= changed_ns <= time.time_ns()
+            if not is_new:
+                self._changed_ns[file] = changed_ns
+            elif "." in name:  # outside of a package, it is a temporary module that the import has generated
+                self._changed_ns[file] = _EDITED_MEANWHILE
 
     def first_edited(self) -> str | None:
         return next((file for file, known in self._changed_ns.items() if _changed_ns(file) != known), None)

@@ -323,7 +323,7 @@ print(was_loaded, sizes, end="", file=sys.stderr)
 
 def test_a_library_keeps_its_additions_to_the_path(run: Run, env: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "vendoring.py").write_text("import sys; sys.path.append('/vendored')")
-    preload = Preload((PreloadStep("vendoring", base=False),), (str(tmp_path),))
+    preload = Preload((PreloadStep("vendoring", base=False, ahead=(str(tmp_path),)),), (str(tmp_path),))
     program = f"import sys; print(sys.path[-1], sys.path.count({str(tmp_path)!r}), end='', file=sys.stderr)"
     assert run(lambda: serve_once(preload, env, tmp_path, [], program)) == "/vendored 1"
 
