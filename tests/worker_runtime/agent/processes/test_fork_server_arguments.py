@@ -14,7 +14,7 @@ def test_a_preloaded_module_sees_the_arguments(run, env, tmp_path):
     (tmp_path / "library.py").write_text("import os, sys\nARGUMENTS, PID = sys.argv[1:], os.getpid()")
     script = tmp_path / "train.py"
     script.write_text("import library, os, sys\nsys.stderr.write(f'{library.ARGUMENTS} {library.PID != os.getpid()}')")
-    preload = Preload((PreloadStep("library", base=False),), (str(tmp_path),))
+    preload = Preload((PreloadStep("library", base=False, ahead=(str(tmp_path),)),), (str(tmp_path),))
     argv = [str(script), "--steps=5"]
 
     async def main():
