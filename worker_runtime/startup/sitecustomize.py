@@ -73,6 +73,9 @@ class ImportWatch:
         self._report_latest()
         if self._in_library() and fullname not in ALWAYS:
             return
+        package = fullname.partition(".")[0]
+        if _is_checkout(package) and any(name.partition(".")[0] == package for name in self._open):
+            return
         cut = self._why_not_replayable()
         if cut:
             self._send("", self._environ, cut)
@@ -127,18 +130,22 @@ class ImportWatch:
         return (about.st_dev, about.st_ino) if stat.S_ISSOCK(about.st_mode) else None
 
     def _in_library(self) -> bool:
-        """Whether a library is being imported now."""
+        """Whether an installed library is being imported now.
+
+        The libraries that a checkout imports are recorded, so that they are preloaded even if the checkout cannot be.
+        """
         while self._open:
             spec = getattr(sys.modules.get(self._open[-1]), "__spec__", None)
             if getattr(spec, "_initializing", False):
                 break
             self._open.pop()
-        return any(self.is_library(name) for name in self._open)
+        return any(self._is_installed(name) for name in self._open)
 
     def is_library(self, name: str) -> bool:
         """Whether the loaded module `name` belongs to the standard library, an installed package or CHECKOUTS."""
-        if _is_checkout(name.partition(".")[0]):
-            return True
+        return _is_checkout(name.partition(".")[0]) or self._is_installed(name)
+
+    def _is_installed(self, name: str) -> bool:
         return self.is_from_library(getattr(sys.modules.get(name), "__spec__", None))
 
     def is_from_library(self, spec: "ModuleSpec | None") -> bool:

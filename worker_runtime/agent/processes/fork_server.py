@@ -20,6 +20,7 @@ queries about other GPUs than those of a rank (`gpu_queries.py`).
 
 import array
 import json
+import math
 import os
 import signal
 import socket
@@ -54,6 +55,8 @@ REPLY_S = 5.0
 """The timeout for one fork request."""
 SUCCESSOR_S = 5.0
 """How long a held fork may take to answer, before the server gets the request instead."""
+SAME_RESTART_S = 1.0
+"""For how long a check for edited files also serves the other slots."""
 RESTARTS = 3
 """How many times a failed server is replaced."""
 REJECTIONS = 4
@@ -94,6 +97,9 @@ class ForkServer:
         """The modules whose queries about the GPUs the running server has answered."""
         self._is_editable = False
         """Whether the server has imported a file that is not installed."""
+        self._checked_until = -math.inf
+        self._checked_slots: set[str | None] = set()
+        """The slots that have used the latest check for edited files."""
         self._is_outdated = False
         """Whether the running server is about to be replaced."""
         self.preload = preload
@@ -325,30 +331,36 @@ class ForkServer:
         request = {"command": list(command), "env": dict(env), "cwd": self._cwd}
         if env.get(VISIBLE_GPUS) != self._env.get(VISIBLE_GPUS):
             self.extend(Preload(hides_gpus=True))
-        await self._notice_edits()
+        await self._notice_edits(env.get("PERDURE_SLOT"))
         while await self.wait_ready():
             async with self._lock:
                 if self.ready.is_set():  # another import may have begun meanwhile
                     return await self._fork(request, descriptors, cpus)
         raise ForkRefused("the server is not ready")
 
-    async def _notice_edits(self) -> None:
+    async def _notice_edits(self, slot: str | None) -> None:
         """Wait for the imports, and replace the server if a preloaded file has changed. Raises ForkRefused."""
         while await self.wait_ready():
             async with self._lock:
                 if not self.ready.is_set():
                     continue
-                if self._is_editable and (edited := await self._edited_file()):
+                if self._is_editable and (edited := await self._edited_file(slot)):
                     self._replace(f"{edited} has changed")
                 return
         raise ForkRefused("the server is not ready")
 
-    async def _edited_file(self) -> str | None:
+    async def _edited_file(self, slot: str | None) -> str | None:
+        """Return a preloaded file that has changed. This checks once per restart, to spare a shared file system."""
+        if slot not in self._checked_slots and trio.current_time() < self._checked_until:
+            self._checked_slots.add(slot)
+            return None
         try:
-            reply = await self._ask({"find_edit": True}, (), REPLY_S)
+            reply = await self._ask({"find_edit": True}, (), READY_S)  # a fresh process would wait for these files too
         except (OSError, ForkRefused, trio.ClosedResourceError) as error:
             self._log(f"fork server: {error}; starting this rank without the fork server")
             raise ForkRefused(str(error)) from None
+        self._checked_slots = {slot}
+        self._checked_until = trio.current_time() + SAME_RESTART_S
         return reply["edited"]
 
     async def _fork(self, request: dict[str, Any], descriptors: tuple[int, ...], cpus: Sequence[int]) -> int:

@@ -409,6 +409,15 @@ def test_a_respawned_rank_has_the_settings_of_the_first(run: Run, env: dict[str,
     run(main)
 
 
+def test_the_libraries_that_a_checkout_imports_are_recorded_but_not_its_inner_modules(tmp_path):
+    (tmp_path / "megatron").mkdir()
+    (tmp_path / "megatron" / "outer.py").write_text("from . import inner")
+    (tmp_path / "megatron" / "inner.py").write_text("import colorsys")
+    imports, _ = noted(tmp_path, "import megatron.outer")
+    assert [name for name in imports.modules if "megatron" in name] == ["megatron", "megatron.outer"]
+    assert "colorsys" in imports.modules
+
+
 def test_a_checkout_of_megatron_is_preloaded_from_the_scripts_path_and_again_after_an_edit(run, env, tmp_path):
     for checkout in ("other", "used"):
         (tmp_path / checkout / "megatron").mkdir(parents=True)
