@@ -15,8 +15,8 @@ pytestmark = [pytest.mark.fault, pytest.mark.cold, pytest.mark.release, pytest.m
 SCRIPT = """
 import os, runpy, sys
 is_preloaded = "megatron.bridge.training.pretrain" in sys.modules
-import bridge_stand_ins
 import megatron.core
+import bridge_stand_ins
 print("IMPORTED", is_preloaded, megatron.core.__file__, flush=True)
 runpy.run_path(os.environ["RECIPE"], run_name="__main__")
 """
