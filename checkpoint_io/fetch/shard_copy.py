@@ -21,7 +21,7 @@ from ...protocol.host.sockets import is_ready
 from ...protocol.messages.shard_transfer import FILE_LIMIT, ReadSidecar, ShardName
 from ...protocol.run_files.keys import JobKeys
 from ..format.names import data_name, local_name, local_save, sidecar_name
-from ..format.sidecar import CHUNK, BadFormat, Sidecar, decode_sidecar
+from ..format.sidecar import CHUNK, BadFormat, DataFile, Sidecar, decode_sidecar
 from ..memory_budget import MEMORY_KINDS, STRIDE, tmpfs_shortage
 from .connection import Connection, FetchError
 
@@ -83,24 +83,27 @@ def copy_shard(
     on_progress: receives the size of each chunk that is written.
     is_optional: see `tmpfs_shortage`.
     """
+
+    def copy_file(number: int, file: DataFile, descriptor: int) -> None:
+        mount = mount_of(into.resolve())
+        uses_memory = mount is not None and mount.kind in MEMORY_KINDS
+        buffer = memoryview(bytearray(min(CHUNK, file.size)))
+        for at in range(0, file.size, CHUNK):
+            if uses_memory and at % STRIDE == 0:
+                _require_memory(descriptor, file.size, at, is_optional=is_optional)
+            chunk = buffer[: file.size - at]
+            connection.read_chunk(shard, number, file, [(at, chunk)])
+            write_all(descriptor, chunk)
+            start_writing(descriptor)  # so that the final sync, which shows no progress, is short
+            on_progress(len(chunk))
+        os.fsync(descriptor)
+
     data = connection.read(ReadSidecar(shard))
     try:
         sidecar = _checked(data, shard.save, shard.rank)
-        mount = mount_of(into.resolve())
-        uses_memory = mount is not None and mount.kind in MEMORY_KINDS
-        buffer = memoryview(bytearray(min(CHUNK, sidecar.nbytes)))
         with _Temporaries(into / local_name(shard.save)) as files:
             for number, file in enumerate(sidecar.files):
-                descriptor = files.new(data_name(shard.rank, number))
-                for at in range(0, file.size, CHUNK):
-                    if uses_memory and at % STRIDE == 0:
-                        _require_memory(descriptor, file.size, at, is_optional=is_optional)
-                    chunk = buffer[: file.size - at]
-                    connection.read_chunk(shard, number, file, [(at, chunk)])
-                    write_all(descriptor, chunk)
-                    start_writing(descriptor)  # so that the final sync, which shows no progress, is short
-                    on_progress(len(chunk))
-                os.fsync(descriptor)
+                copy_file(number, file, files.new(data_name(shard.rank, number)))
             last = files.new(sidecar_name(shard.rank))
             write_all(last, data)
             os.fsync(last)

@@ -10,22 +10,24 @@ A wait for another node has its own deadline, after which the next copy is tried
 import errno
 import os
 import threading
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
+from queue import Empty, SimpleQueue
 from time import monotonic, sleep
 
 import msgspec
 
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardPlace, Tier
+from ...protocol.host.background import start_thread
 from ...protocol.messages.shard_transfer import ReadLocations, ReadSidecar, ShardName
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import JobKeys, KeysError, keys_from_environment, load_keys
 from ..fetch.connection import POLL_S, Connection, ConnectionFailed, FetchError, NoReply
 from ..fetch.shard_copy import StoreError, copy_shard
-from ..format.sidecar import DataFile
+from ..format.sidecar import DataFile, Sidecar
 from ..settings import CheckpointSettings
 from ..state.round_context import RoundContext
 from ..writer.transfer import OnReport
@@ -34,9 +36,13 @@ from .read_watch import RESUME_WATCH, ReadProgress
 
 LOCATE_S = 60.0
 """The timeout for a locator's answer."""
-STORE_S = 600.0
-"""How long a copy may make no progress. This covers the local disk: a silent daemon is given up much sooner."""
+STORE_S = 60.0
+"""How long a copy may make no progress. This covers the local disk: a silent daemon is given up sooner."""
 IDLE_CONNECTIONS = 8
+
+
+class CannotStore(OSError):
+    """This node's local tier is full, failing or hung. The shard may be intact at its source."""
 
 
 class Fetching:
@@ -55,8 +61,10 @@ class Fetching:
 
     def fetch(self, save: SaveId, place: ShardPlace) -> Fetched | None:
         """See `ShardLocations.fetch`."""
-        if self._is_own_and_complete(place) and self.copy(save, place):
-            return None
+        if self._is_own_and_complete(place):
+            with suppress(CannotStore):
+                self.copy(save, place, ReadProgress("fetched").add)
+                return None
         return self._open(place.address, ShardName(save, place.rank))
 
     def _is_own_and_complete(self, place: ShardPlace) -> bool:
@@ -76,19 +84,39 @@ class Fetching:
         with self.connection(address) as connection:
             return Fetched(connection.read(ReadSidecar(shard)), _RemoteShard(self, address, shard))
 
-    def copy(self, save: SaveId, place: ShardPlace) -> bool:
-        """Copy a shard to this node's local tier. Return False if that is full or failing."""
-        node = self._settings.node
+    def copy(self, save: SaveId, place: ShardPlace, on_progress: Callable[[int], None]) -> None:
+        """Copy a shard to this node's local tier, in a thread that a hung disk may keep. May raise CannotStore."""
         assert self._settings.local is not None
         into = Path(self._settings.local)
-        with self.connection(place.address) as connection, self._context.pause(STORE_S), suppress(StoreError):
-            sidecar = copy_shard(connection, ShardName(save, place.rank), into, ReadProgress("fetched").add)
-            # Report the new replica, so that the controller can delete it later.
-            self._report(
-                SaveReport(save, SaveEvent.WRITTEN, Tier.LOCAL, place.rank, node, sidecar.world_size, sidecar.nbytes)
-            )
-            return True
-        return False
+        events = SimpleQueue[int | Sidecar | Exception]()
+        ended = threading.Event()
+
+        def work() -> None:
+            try:
+                with self.connection(place.address, ended) as connection:
+                    events.put(copy_shard(connection, ShardName(save, place.rank), into, events.put))
+            except Exception as error:
+                events.put(error)
+
+        try:
+            start_thread("perdure-fetch", work)
+            while isinstance(event := self._next_event(events), int):
+                on_progress(event)
+        finally:
+            ended.set()
+        if isinstance(event, Exception):
+            raise event
+        # Report the new replica, so that the controller can delete it later.
+        node = self._settings.node
+        self._report(SaveReport(save, SaveEvent.WRITTEN, Tier.LOCAL, place.rank, node, event.world_size, event.nbytes))
+
+    def _next_event(self, events: SimpleQueue[int | Sidecar | Exception]) -> int | Sidecar | Exception:
+        until = monotonic() + STORE_S
+        while monotonic() < until:
+            with suppress(Empty):
+                return events.get(timeout=POLL_S)
+            RESUME_WATCH.on_progress()
+        raise CannotStore(f"the copy to {self._settings.local} has made no progress for {STORE_S:g} s")
 
     def locate(self, save: SaveId, rank: int, address: str) -> tuple[ShardPlace, ...]:
         """Ask the locator at `address` which nodes have the shard of `rank`."""
@@ -119,9 +147,12 @@ class Fetching:
             yield connection
         except ConnectionFailed as error:
             raise ConnectionError(errno.ECONNREFUSED, str(error)) from None
+        except NoReply as error:
+            self._silence = str(error)
+            raise ConnectionError(errno.ETIMEDOUT, str(error)) from None
+        except StoreError as error:
+            raise CannotStore(str(error)) from None
         except (FetchError, msgspec.DecodeError) as error:
-            if isinstance(error, NoReply):
-                self._silence = str(error)
             raise OSError(str(error)) from None
         finally:
             with self._lock:

@@ -48,6 +48,8 @@ from .outages import patiently
 THREADS = 8
 AHEAD = 64
 """Maximum number of sidecars that are read ahead of their use."""
+STAGER_PATIENCE_S = 10.0
+"""Covers one restart of a daemon. Only the controller knows whether a longer wait, for the write, can succeed."""
 
 
 class RemoteFiles(Protocol):
@@ -343,7 +345,9 @@ class Shards:
         For the last copy, that is as long as for any storage: an agent pauses before it replaces a daemon that has died
         often. A checkpoint that is being written has another chance in the next round.
         """
-        if self._durable is not None or self._stagers or any(location.far for location in untried):
+        if self._stagers:
+            return min(STAGER_PATIENCE_S, self._where.patience_s)
+        if self._durable is not None or any(location.far for location in untried):
             return 0.0
         return self._where.patience_s
 

@@ -47,7 +47,7 @@ def promote_resumed(context: RoundContext, settings: CheckpointSettings, send: O
         while resume.writing and not Path(local, local_name(resume.save), sidecar_name(context.rank)).exists():
             transfer.check()
             sleep(POLL_S)
-            _fetch_if_moved(resume, context, settings)
+            _fetch_if_moved(resume, context, settings, transfer)
         if _holds(location_of(durable) / committed_name(save.step), resume.save):
             return None
         return transfer.written(own, _copy_shard(resume, own, Path(local), location_of(durable), transfer))
@@ -62,16 +62,22 @@ def promote_resumed(context: RoundContext, settings: CheckpointSettings, send: O
         send(report)
 
 
-def _fetch_if_moved(resume: Resume, context: RoundContext, settings: CheckpointSettings) -> None:
+def _fetch_if_moved(resume: Resume, context: RoundContext, settings: CheckpointSettings, transfer: Transfer) -> None:
     """Try to copy the rank's shard to this node, if it is written on another."""
-    from ..restore.fetch_client import Fetching  # most ranks never need its imports
+    from ..restore.fetch_client import CannotStore, Fetching  # most ranks never need its imports
 
     for place in resume.places:
-        if place.rank == context.rank and place.node != settings.node:
+        if place.rank != context.rank or place.node == settings.node:
+            continue
+        try:
             # A report of this copy could overtake that of the original, which has the shard's digest.
-            with closing(Fetching(settings, context, lambda report: None)) as fetching, suppress(OSError):
-                if fetching.copy(resume.save, place):
-                    return
+            with closing(Fetching(settings, context, lambda report: None)) as fetching:
+                fetching.copy(resume.save, place, lambda _: transfer.advance())
+        except CannotStore:
+            raise
+        except OSError:
+            continue  # it may not be written yet
+        return
 
 
 def _holds(directory: Location, resumed: SaveId) -> bool:

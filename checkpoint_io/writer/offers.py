@@ -27,6 +27,8 @@ STALL_S = 120.0
 ACCEPT_S = 10.0
 """How long it waits for the first sign of life."""
 POLL_S = 0.1
+BACKLOG = 4096
+"""The checkpoint daemon connects once for each of its readers, and a full backlog would refuse them."""
 _CREDENTIALS = struct.Struct("iII")
 
 
@@ -63,7 +65,7 @@ def listen(address: str) -> socket.socket:
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         listener.bind(f"\0{address}")
-        listener.listen()
+        listener.listen(BACKLOG)
     except OSError:
         listener.close()
         raise

@@ -142,6 +142,9 @@ def _can_be_served(job: JobState, record: CheckpointRecord, tier: Tier) -> bool:
     """Whether every rank can read every shard, from nodes that stay in the job until they have written them."""
     if job.saves.failed_remote_restores >= MAX_FAILED_REMOTE_RESTORES or job.daemons.drained or job.evictions:
         return False
+    # Without `save`, each node signs pickles with its own key, so others trust only a complete checkpoint's files.
+    if job.settings.save is None:
+        return False
     places = _places_in_memory(job, record, tier) + _places_on_disk(job, record, tier)
     return all(place.address for place in places) and locations.fits_in_packet(places)
 

@@ -51,7 +51,7 @@ def test_a_long_fetch_is_logged_and_is_no_hang(address: str, tmp_path: Path, mon
     read_watch.RESUME_WATCH.follow(0, 1, lambda: stamps.append(1), lambda level, text: lines.append(text))
     fetching = fetch_client.Fetching(CheckpointSettings("n1", str(tmp_path)), RoundContext(0, 1, 0, 0), reports.append)
     try:
-        fetching.copy(SAVE, ShardPlace(0, "n0", address))
+        fetching.copy(SAVE, ShardPlace(0, "n0", address), read_watch.ReadProgress("fetched").add)
     finally:
         fetching.close()
     assert ([report.nbytes for report in reports], len(stamps), len(lines)) == ([NBYTES], 4, 2)

@@ -242,10 +242,20 @@ def test_a_restore_asks_locators_for_the_shards_that_it_was_not_sent(site: Site)
 def test_an_unresponsive_checkpoint_daemon_times_out_once(silent: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "SILENCE_S", 0.2)
     with silent.fetching() as client:
-        with pytest.raises(OSError, match=f"^shard 0 .* {silent.depot.address}: no reply for"):
+        with pytest.raises(ConnectionError, match=f"shard 0 .* {silent.depot.address}: no reply for"):
             client.fetch_staged(SAVE, silent.places[0])
         with pytest.raises(OSError, match="not tried after shard 0"):
             client.fetch_staged(SAVE, silent.places[1])
+
+
+def test_a_rank_whose_disk_hangs_reads_its_shard_from_the_other_node(site: Site, monkeypatch) -> None:
+    released = threading.Event()
+    monkeypatch.setattr("perdure.checkpoint_io.restore.fetch_client.copy_shard", lambda *_: released.wait(120))
+    monkeypatch.setattr("perdure.checkpoint_io.restore.fetch_client.STORE_S", 0.2)
+    with site.fetching(replace(site.context, world_size=WORLD)) as client:
+        assert client.fetch(SAVE, site.places[0]) is not None
+    released.set()
+    assert site.reports == []
 
 
 def test_close_fails_a_waiting_fetch(silent: Site) -> None:

@@ -223,8 +223,7 @@ def test_with_replicas_a_lost_node_loses_no_checkpoint(launch: Callable[..., Job
     second = after(job, first, 1, dead={1})
     assert of_node(second, "n2") == {1}
     assert_resumed(job, 1, FIRST)
-    for node, rank in (("n0", 1), ("n2", 0)):
-        assert (local_folder(tmp_path, node, FIRST) / f"__{rank}.shard").exists(), "the shard must have been fetched"
+    assert (local_folder(tmp_path, "n2", FIRST) / "__1.shard").exists(), "a rank keeps its own shard"
 
     wait_replicated(job, FIRST + 5, 2)
     job.start_agent("n1")
@@ -233,7 +232,7 @@ def test_with_replicas_a_lost_node_loses_no_checkpoint(launch: Callable[..., Job
     third = after(job, second, 2, dead={0})
     assert of_node(third, "n1") == {0}
     assert_resumed(job, 2, FIRST + 5)
-    assert len(list(local_folder(tmp_path, "n1", FIRST + 5).glob("*.shard"))) == 2
+    assert (local_folder(tmp_path, "n1", FIRST + 5) / "__0.shard").exists()
 
     wait_replicated(job, FIRST + 10, 2)
     job.set_flag("go-2")
