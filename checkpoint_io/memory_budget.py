@@ -4,7 +4,7 @@ Both are charged to the job's cgroup, and the kernel cannot reclaim them. Memory
 
 1. Headroom for the trainer and its data loaders.
 2. One staging buffer per rank. Without it, the state is streamed while training waits.
-3. A local tier on tmpfs. Without room, it fails like a full disk.
+3. A local tier on tmpfs, with other nodes' replicas. Without room, it fails like a full disk.
 4. A second staging buffer per rank. Without it, saves cannot overlap.
 
 The ranks keep no common account. Each measures the free memory again while it allocates, and so sees the others' use.
@@ -35,12 +35,18 @@ def headroom(found: AvailableMemory, nbytes: int) -> int:
     return min(found.total // 10, 8 * nbytes)
 
 
+def tier_bytes(node_bytes: int, replication: int) -> int:
+    """Return the space that a node's local tier needs, if each node writes `node_bytes` per checkpoint."""
+    return TIER_COPIES * (1 + replication) * node_bytes
+
+
 @dataclass(frozen=True, slots=True)
 class NodeDemand:
     """What else competes with a rank's second staging buffer: the node's `ranks`, and its `local` tier's directory."""
 
     ranks: int = 1
     local: str | None = None
+    replication: int = 0
 
     def beside(self, nbytes: int, growth: int) -> int:
         """Return the bytes to leave for these if each rank's buffer grows by `growth` to `nbytes`."""
@@ -50,7 +56,8 @@ class NodeDemand:
             if mount is not None and mount.kind in MEMORY_KINDS:
                 space = os.statvfs(mount.at)
                 used = (space.f_blocks - space.f_bfree) * space.f_frsize
-                tier = min(max(TIER_COPIES * self.ranks * nbytes - used, 0), space.f_bavail * space.f_frsize)
+                needed = tier_bytes(self.ranks * nbytes, self.replication)
+                tier = min(max(needed - used, 0), space.f_bavail * space.f_frsize)
         return (self.ranks - 1) * growth + tier
 
 

@@ -8,7 +8,7 @@ until it is durable, and only then schedule the next one. So every checkpoint fi
 """
 
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 
 from ...protocol.checkpoints import FaultRate, SaveId
@@ -56,6 +56,8 @@ class Cadence:
         """Whether this rank can stage standby checkpoints."""
         self.standby_steps = 1
         """Their current interval in steps."""
+        self.replication_s = 0.0
+        """The time to leave for replicating a local checkpoint, according to the controller."""
         self._note = note
         self._logged_steps = self.steps
         self._why: str | None = None
@@ -185,6 +187,7 @@ class LocalCadence(Cadence):
             return self._adopt(due, self.steps, why=None)
         assumed_s = min(WRITE_COPIES * self._stall_s, MOST_ASSUMED_S)
         cost = self._cost(step_s, median(self._durable or [assumed_s]), assumed_s)
+        cost = replace(cost, replication_s=self.replication_s)
         copy_s = self._stall_s if self.can_stand_by else None
         intervals, why = next_local_intervals(self.steps, cost, copy_s, rate, ranks)
         self.standby_steps = intervals.staged

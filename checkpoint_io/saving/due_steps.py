@@ -146,10 +146,11 @@ class DueSteps:
     def _decide(self, ran_s: float) -> DueStep:
         context = self._context
         rate = msgspec.structs.replace(context.faults, worked_s=context.faults.worked_s + ran_s)
+        spills = context.orders.spills()
+        self._cadence.replication_s = spills.replication_s
         due = self._cadence.after(self._reached, monotonic(), rate, context.world_size)
         if self._cadence.can_stand_by:
             due = replace(due, standby_steps=self._cadence.standby_steps)
-        spills = context.orders.spills()
         if spills.is_local_failing:
             return self._on_failing_tier(self._reached.step, due, spills.steps)
         return due

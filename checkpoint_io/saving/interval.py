@@ -9,6 +9,9 @@ interval; it only sets the minimum interval.
 The local tier has two intervals, because a staged step covers the death of a process, and only the rarer faults need a
 written one. Each cost is weighed against the faults that it covers. Writing every staged step is among the choices, so
 the result is never worse than the best fixed interval.
+
+A local checkpoint must also be replicated before the next one begins. The one before the newest is then always on
+another node, so a lost node costs at most two intervals.
 """
 
 import math
@@ -49,16 +52,18 @@ class Cost:
     step_s: the mean step time.
     held_s: the training time that one checkpoint costs.
     durable_s: the time from the call of `save` until the checkpoint is durable.
+    replication_s: the further time until other nodes have its replicas.
     """
 
     step_s: float
     held_s: float
     durable_s: float
+    replication_s: float = 0.0
 
     @property
     def least_steps(self) -> int:
-        """The shortest interval at which the writes keep up."""
-        return max(math.ceil(self.durable_s / self.step_s), 1)
+        """The shortest interval at which the writes and their replication keep up."""
+        return max(math.ceil((self.durable_s + self.replication_s) / self.step_s), 1)
 
 
 class LocalIntervals(NamedTuple):
@@ -104,7 +109,10 @@ def _approach(steps: int, wanted: int, cost: Cost, risk: str) -> tuple[int, str 
     # An interval at which the writes do not keep up is changed however small the difference is.
     if least <= steps and abs(new - steps) <= TOLERANCE * steps:
         return steps, None
-    return new, f"a checkpoint is written in {_time(cost.durable_s)}, a step takes {_time(cost.step_s)}{risk}"
+    why = f"a checkpoint is written in {_time(cost.durable_s)}"
+    if cost.replication_s:
+        why += f" and replicated within another {_time(cost.replication_s)}"
+    return new, f"{why}, a step takes {_time(cost.step_s)}{risk}"
 
 
 def next_local_intervals(

@@ -94,7 +94,7 @@ class Pipeline:
         self.pending.steps.clear()
         carried = context.resume.carried if context.resume is not None else ()
         self.writer.abandon(context.attempt_id, context.round, carried)
-        self.buffers.begin(NodeDemand(context.node_ranks, self.settings.local))
+        self.buffers.begin(NodeDemand(context.node_ranks, self.settings.local, self.settings.replication))
         self.end_store_threads()
         if not self.buffers.is_atomic:  # with that algorithm, each rank's local shard must have all its tensors
             self.buffers.sharing = NodeSharing.of(context, self.settings.node)

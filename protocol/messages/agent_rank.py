@@ -335,14 +335,17 @@ class CancelSaves(msgspec.Struct, frozen=True, tag="drop"):
 
 
 class SpillSaves(msgspec.Struct, frozen=True, tag="spill"):
-    """Write the local checkpoints of these steps of `round` to the durable tier too.
+    """How the ranks of `round` adapt to a local tier that fails, or whose replication is slow.
 
+    steps: Write the local checkpoints of these steps to the durable tier too.
     is_local_failing: The local tier has failed, and has completed no checkpoint since.
+    replication_s: The time that an automatic interval leaves for replicating a checkpoint after it is written.
     """
 
     round: int
     steps: tuple[int, ...]
     is_local_failing: bool = False
+    replication_s: float = 0.0
 
 
 NO_SPILLS = SpillSaves(-1, ())

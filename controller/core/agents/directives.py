@@ -23,7 +23,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Directive, Kill, Phase, Stage
 from ....protocol.names import NO_ROUND
 from ....protocol.training import TrainingRecord
-from ..saves import launches
+from ..saves import launches, shard_replication
 from ..saves.orders import first_rank
 from ..state.commands import SendDirective
 from ..state.job_state import JobState
@@ -172,6 +172,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         cancelled=round.checkpoints.cancelled,
         spills=round.transfers.spills,
         is_local_failing=Tier.LOCAL in job.speeds.failing,
+        replication_s=job.speeds.replication_s,
         watched_step=job.chaos.watched_step,
         limits=round.limits,
         doubted=round.validation.doubted_steps,
@@ -274,7 +275,7 @@ def _with_daemon_orders(directive: Directive, job: JobState, agent: AgentRecord)
     if (node in saves.local_prunes or node in saves.replicas) and job.daemons.speaker(node) is agent:
         newest = list(saves.local_prunes.get(node, ()))[-PRUNES_AT_ONCE:]
         prunes += [Prune(save, Tier.LOCAL) for save in newest]
-        replications = tuple(saves.replicas.get(node, {}).values())
+        replications = shard_replication.current_orders(job, node)
     orders = replace(
         directive.daemon_orders,
         commit=tuple(replace(commit, directory=job.former_directory(commit.save)) for commit in commits),

@@ -47,6 +47,7 @@ from . import (
     progress,
     record_limits,
     repeated_save,
+    replication_time,
     retention,
     shard_replication,
     speeds,
@@ -297,11 +298,14 @@ def _replace_shard(job: JobState, record: CheckpointRecord, report: SaveReport) 
 
 def _end_replication(job: JobState, report: SaveReport) -> bool:
     """End the order to replicate a checkpoint shard that `report` answers. Return False if there was none."""
-    was_ordered = orders.end_replication(job, report.save, report.rank, report.node)
+    if not orders.end_replication(job, report.save, report.rank, report.node):
+        return False
+    replication_time.note_answer(job, report)
     # Retention may have kept an older checkpoint only until this one was replicated.
-    if was_ordered and report.save not in job.saves.copying and job.saves.records[report.save].local.complete:
+    if report.save not in job.saves.copying and job.saves.records[report.save].local.complete:
         retention.drop_superseded(job, Tier.LOCAL)
-    return was_ordered
+        replication_time.start_clock(job)
+    return True
 
 
 def _written_late(job: JobState, report: SaveReport) -> None:
@@ -356,6 +360,7 @@ def _complete_locally(job: JobState, record: CheckpointRecord, *, is_of_round: b
     if is_of_round and ShardFailure.REPLACED in record.durable.failures.values():
         cancellation.consider(job, record)
     retention.drop_superseded(job, tier)
+    replication_time.start_clock(job)
 
 
 def _count_for_round(job: JobState, record: CheckpointRecord, round: RoundState) -> None:

@@ -133,3 +133,4 @@ def on_failover(job: JobState) -> None:
     transfers.advanced_at = transfers.review_at = job.stop.review_at = job.now
     transfers.last_call = transfers.awaited = job.ends_at = None
     transfers.has_failed_over = True
+    transfers.replication = None

@@ -19,6 +19,7 @@ from ....protocol.log_events.checkpoints import AtRiskEvent
 from ....protocol.reports.risk import Gap, Protection, ReplicaReach, RiskReport
 from ..state.job_state import JobState
 from ..state.risk import RoundRisk, Situation
+from . import replication_time
 
 _CHOSEN_GAPS = (Gap.UNMARKED, Gap.NO_REPLICA)
 """These follow from the kind of training that the user has chosen, so they need no warning."""
@@ -35,7 +36,7 @@ class Source(StrEnum):
 
 
 class WorkAtRisk(NamedTuple):
-    """What one kind of fault loses. steps: the interval of `source`, or None if it has no known one."""
+    """What one kind of fault loses. steps: how old `source` gets, or None if it has no known interval."""
 
     source: Source
     steps: int | None = None
@@ -148,10 +149,9 @@ def _work_at_risk(job: JobState, facts: RoundRisk, protection: Protection) -> tu
         off_node.append(WorkAtRisk(Source.DURABLE, steps))
     if settings.non_persistent_local_ckpt_dir is not None and protection.has_local_tier:
         steps = _interval(job, Tier.LOCAL, settings.non_persistent_save_interval, protection.local_steps)
+        on_node.append(WorkAtRisk(Source.LOCAL, steps))
         if settings.replication and _has_other_node(job):
-            off_node.append(WorkAtRisk(Source.LOCAL, steps))
-        else:
-            on_node.append(WorkAtRisk(Source.LOCAL, steps))
+            off_node.append(WorkAtRisk(Source.LOCAL, replication_time.steps_at_risk(job, steps, facts.step_s)))
     if protection.standby_steps and not facts.standby_obstacles:
         on_node.append(WorkAtRisk(Source.STANDBY, protection.standby_steps))
     if facts.first_gap is None and protection.replicas is ReplicaReach.OTHER_NODE:

@@ -10,17 +10,19 @@ Rules:
 4. None of this applies to a checkpoint if an equally new one is on the durable tier.
 5. In a large job, nodes join and leave by the hundred, so orders are batched during a short pause. Any wait for
    replicas includes that pause.
+6. A node fetches the shards of one checkpoint at a time, the oldest first. Newer ones would take bandwidth from it, and
+   may be deleted before they arrive.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
-from ....protocol.checkpoints import Replicate, ShardPlace
+from ....protocol.checkpoints import Replicate, SaveId, ShardPlace
 from ....protocol.host.grouping import grouped
 from ....protocol.log_events.checkpoints import CopiesLagEvent, UncopiedEvent
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
-from ..state.saves import CheckpointRecord
+from ..state.saves import CheckpointRecord, age_of
 from . import orders
 from .rollback import wanted_step
 
@@ -41,6 +43,17 @@ def order_first(job: JobState, record: CheckpointRecord, rank: int) -> None:
     else:
         job.saves.deferred_shards.append((record, rank))
         pause(job)
+
+
+def current_orders(job: JobState, node: str) -> tuple[Replicate, ...]:
+    """Return the replicas that `node` should fetch now. Its other orders wait in the controller."""
+    pending = job.saves.replicas.get(node, {}).values()
+    first = oldest(job, (order.save for order in pending))
+    return tuple(order for order in pending if order.save == first)
+
+
+def oldest(job: JobState, saves: Iterable[SaveId]) -> SaveId | None:
+    return min(saves, key=lambda save: age_of(save, ours=save.attempt_id == job.attempt_id), default=None)
 
 
 def pause(job: JobState) -> None:
@@ -153,12 +166,19 @@ def log_lag(job: JobState, record: CheckpointRecord) -> None:
         return
     if job.awaits_reconnection:
         return  # the checkpoint was written while no controller was running to order replicas
+    if job.settings.non_persistent_save_interval == "auto" and _is_interval_settling(job):
+        return
     job.saves.lag_logged = True
     text = (
         f"replication is falling behind: step {record.step} is deleted before it reaches {_destinations(job, record)}"
     )
     cost = "losing a node may lose more steps than non_persistent_save_interval (logged only once)"
     job.log(CopiesLagEvent(f"{text}; {cost}", level="warning", step=record.step))
+
+
+def _is_interval_settling(job: JobState) -> bool:
+    """Whether an automatic interval may not yet leave time for replication. It is chosen one checkpoint ahead."""
+    return len(job.speeds.replicated_s) < 2
 
 
 # ---- waiting for replicas -------------------------------------------------------------------------------------

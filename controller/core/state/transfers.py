@@ -59,6 +59,16 @@ class CarriedWrite:
         self.is_lost = self.is_lost or any(self.nodes[rank] == node for rank in self.write.shards)
 
 
+@dataclass(slots=True)
+class TimedReplication:
+    """A checkpoint whose replication is being timed; see `saves/replication_time.py`."""
+
+    save: SaveId
+    since: float
+    seconds: float | None = None
+    """The time until the latest replica that has succeeded."""
+
+
 class RoundTransfers(msgspec.Struct):
     """The writes of one round. Times are on the controller's clock."""
 
@@ -80,6 +90,7 @@ class RoundTransfers(msgspec.Struct):
     """The highest step of which a rank has written its local shard, which releases its staging buffer."""
     spills: tuple[int, ...] = ()
     """The latest steps whose local checkpoints also go to the durable tier; see `saves/spills.py`."""
+    replication: TimedReplication | None = None
 
 
 class ForgoneWork(NamedTuple):
@@ -113,3 +124,7 @@ class Speeds(msgspec.Struct):
     standby_cost: dict[int, StandbyCost] = {}
     """The ranks' latest measurements, by resilient function."""
     forgone: ForgoneWork = _NOTHING_FORGONE
+    replicated_s: list[float] = []
+    """How long each of the latest local checkpoints took to replicate."""
+    replication_s: float = 0.0
+    """The time that an automatic local interval leaves for that."""

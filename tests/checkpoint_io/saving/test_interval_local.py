@@ -11,6 +11,9 @@ from perdure.checkpoint_io.saving.schedule import Schedule
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import FaultRate
+from perdure.protocol.messages.agent_rank import SpillSaves
+
+from ..contexts import orders_with
 
 ALLOWED = 0.001
 """What keeping every step may cost, as a share of the time."""
@@ -69,10 +72,21 @@ def test_every_step_is_staged_where_that_pays_and_writes_follow_the_faults_that_
     assert next_local_intervals(100, cost, copy_s, rate, 2)[0] == intervals
 
 
-def test_a_new_process_keeps_every_step_after_a_fault_and_writes_few(monkeypatch):
+@pytest.mark.parametrize("copy_s", [None, 0.06])
+def test_each_checkpoint_is_replicated_before_the_next_begins(copy_s):
+    for steps, step_s, replication_s in product((1, 15, 1000), (0.5, 10.0, 30.0), (5.0, 150.0, 600.0)):
+        cost = Cost(step_s, 0.16, 20.0, replication_s)
+        intervals, why = next_local_intervals(steps, cost, copy_s, FaultRate(8, 86_400.0, 60.0), 1024)
+        assert intervals.written * step_s >= 20.0 + replication_s
+        assert why is None or "replicated within" in why
+
+
+@pytest.mark.parametrize(("replication_s", "expected"), [(0.0, [109, 117, 125, 133]), (4.0, [118, 135])])
+def test_a_new_process_keeps_every_step_after_a_fault_and_writes_few(monkeypatch, replication_s, expected):
     monkeypatch.setattr(LocalCadence, "after", after_steps_of_250_ms)
     schedule = Schedule(CheckpointSettings("n0", local="l", non_persistent_save_interval="auto"), print)
-    schedule.begin(RoundContext(0, 1, 7, 3, faults=FaultRate(3, 30.0, 0.3)))
+    orders = orders_with(spills=lambda: SpillSaves(3, (), replication_s=replication_s))
+    schedule.begin(RoundContext(0, 1, 7, 3, faults=FaultRate(3, 30.0, 0.3), orders=orders))
     written = []
     for step in range(101, 141):
         schedule.expect_standbys(is_possible=True)
@@ -81,7 +95,7 @@ def test_a_new_process_keeps_every_step_after_a_fault_and_writes_few(monkeypatch
         schedule.held(0.007)
         if schedule.tiers(step):
             written.append(step)
-    assert written == [109, 117, 125, 133]
+    assert written == expected
 
 
 def after_steps_of_250_ms(cadence, due, now, rate, ranks, after=LocalCadence.after):

@@ -118,6 +118,12 @@ def test_buffers_leave_room_for_training_other_ranks_and_tmpfs(staged, memory, m
     assert sum(pool.acquire() is not None for _ in range(2)) == buffers
 
 
+@pytest.mark.parametrize(("replication", "tier_mib"), [(0, 12), (1, 24), (2, 36)])
+def test_a_second_buffer_leaves_room_for_the_replicas_on_tmpfs(memory, monkeypatch, replication, tier_mib):
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((MIB, MIB, 99, 99, 99, 0, 0, 0, 0, 0)))
+    assert memory_budget.NodeDemand(4, str(memory), replication).beside(MIB, growth=0) == tier_mib * MIB
+
+
 def write(folder, *, is_optional):
     write_shard(str(folder), 0, [ByteMemory(bytes(3 * MIB))], lambda _: b"s", lambda: None, is_optional=is_optional)
 

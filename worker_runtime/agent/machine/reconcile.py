@@ -179,8 +179,9 @@ def _steer_round(local: LocalSlot, directive: Directive) -> list[Action]:
         actions.append(_send(local, CancelSaves(added)))
     local.cancelled = directive.cancelled
     # A rank starts each round without spills, so an empty order is needed only to withdraw an earlier one.
-    if directive.spills or directive.is_local_failing or SpillSaves in local.sent:
-        actions += _send_if_new(local, SpillSaves(round, directive.spills, directive.is_local_failing))
+    spills = SpillSaves(round, directive.spills, directive.is_local_failing, directive.replication_s)
+    if spills != SpillSaves(round, ()) or SpillSaves in local.sent:
+        actions += _send_if_new(local, spills)
     if directive.save_verdict is not None:
         actions += _send_if_new(local, SaveVerdict(round, *directive.save_verdict))
     return actions

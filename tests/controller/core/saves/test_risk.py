@@ -64,6 +64,13 @@ def test_a_standby_covers_a_process_but_not_a_node(settings, nodes, node, advice
     assert risk.assess(core.job.state).advice == advice
 
 
+@pytest.mark.parametrize(("replicated_s", "steps"), [(30.0, 35), (100.0, 120)])
+def test_a_lost_node_also_costs_the_steps_that_replication_takes(replicated_s, steps):
+    core = measured(SHARDED, settings={**LOCAL, "replication": 1})
+    core.job.state.speeds.replicated_s = [replicated_s]
+    assert losses(core) == (("local", 20), ("local", steps))
+
+
 def test_one_rank_without_standbys_costs_the_whole_interval_until_it_has_them_again():
     core = measured(SHARDED, standby_steps=4)
     assert not risk.assess(core.job.state).is_warning

@@ -5,7 +5,7 @@ from random import Random
 import msgspec
 import pytest
 
-from perdure.controller.core.state.events import Attached, InventoryReceived, Opened, OperatorAsked
+from perdure.controller.core.state.events import Attached, InventoryReceived, Opened, OperatorAsked, SavesReported
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent
 from perdure.protocol.control.operator_request import Action, OperatorRequest
@@ -113,6 +113,68 @@ def test_a_drained_node_neither_receives_nor_counts_as_a_replica() -> None:
     core = job()
     drain(core, 0)
     assert [len(core.orders(agent).replicate) for agent in core.nodes] == [2, 0, 2]
+
+
+def test_a_node_fetches_one_checkpoint_at_a_time_and_then_the_newest() -> None:
+    core = behind()
+    assert [order.save.step for order in core.orders("n0").replicate] == [2]
+    copy(core, "n0")
+    assert [order.save.step for order in core.orders("n0").replicate] == [4]
+
+
+# ---- the time that an automatic interval leaves for replication -----------------------------------------------
+
+
+def copy_after(core: SavingHarness, seconds: float, *agents: str, event: SaveEvent = SaveEvent.WRITTEN) -> None:
+    core.do(SavesReported(AgentName("n0"), ()), after_s=seconds)
+    copy(core, *agents, event=event)
+
+
+@pytest.mark.parametrize(
+    ("times_s", "allowed_s"),
+    [
+        pytest.param([40], 60, id="first"),
+        pytest.param([40, 42, 43], 60, id="jitter"),
+        pytest.param([40, 40, 400], 60, id="one outage"),
+        pytest.param([40, 40, 40, 80, 80], 120, id="slower"),
+        pytest.param([80, 80, 40, 40, 40, 40], 60, id="faster"),
+        pytest.param([5000], 600, id="at most save_timeout"),
+    ],
+)
+def test_ranks_learn_the_time_of_the_slowest_replica(times_s, allowed_s) -> None:
+    core = job(non_persistent_save_interval="auto", save_timeout=600.0)
+    for step, seconds in enumerate(times_s, 1):
+        save(core, step)
+        copy(core, "n0", "n1")
+        copy_after(core, seconds, "n2")
+    assert core.order("n0").replication_s == pytest.approx(allowed_s, abs=1)
+
+
+def test_the_backlog_before_the_first_measurement_is_neither_timed_nor_logged() -> None:
+    core = job(non_persistent_save_interval="auto")
+    save(core, 1, 2, 3, 4)
+    copy_after(core, 40)
+    copy_after(core, 40)
+    assert core.state.speeds.replicated_s == pytest.approx([40, 40], abs=1)
+    assert core.logged("copies_lag") == []
+
+
+def test_a_stalled_replication_does_not_lengthen_the_interval() -> None:
+    core = job(non_persistent_save_interval="auto")
+    for step in (1, 2, 3):
+        save(core, step)
+        copy_after(core, 8, "n0", "n1")
+        copy_after(core, 540, "n2", event=SaveEvent.FAILED)
+    assert core.order("n0").replication_s == pytest.approx(12, abs=1)
+
+
+def test_no_replication_is_timed_across_two_controllers_clocks() -> None:
+    core = job(non_persistent_save_interval="auto")
+    save(core, 1)
+    core.do(Opened("job", 1, 2, 3, core.state.settings), after_s=9000)
+    core.attach(*core.nodes)
+    copy_all(core)
+    assert core.order("n0").replication_s == 0
 
 
 # ---- retention ------------------------------------------------------------------------------------------------
