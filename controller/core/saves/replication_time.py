@@ -4,8 +4,7 @@ Rules:
 1. The clock starts once a checkpoint is complete and no older one is being replicated, so a backlog does not count. It
    stops at the last replica that succeeds, so neither does the timeout of a stalled one.
 2. The longest of the recent times is left out, because one outage says little about the next checkpoint.
-3. Ranks receive a duration of at most `save_timeout`, and never wait for a replica. So local checkpoints continue
-   whatever happens to their replication.
+3. Ranks receive a duration, and never wait for a replica. So local checkpoints continue while replication stalls.
 """
 
 from ....protocol.checkpoints import SaveEvent, SaveReport
@@ -70,7 +69,9 @@ def _usual_s(job: JobState) -> float:
 def _add_measurement(job: JobState, seconds: float) -> None:
     speeds = job.speeds
     speeds.replicated_s = [*speeds.replicated_s, seconds][-REMEMBERED:]
-    allowed_s = min(MARGIN * _usual_s(job), job.settings.save_timeout)
+    allowed_s = MARGIN * _usual_s(job)
+    if len(speeds.replicated_s) == 1:  # it may have been an outage
+        allowed_s = min(allowed_s, job.settings.save_timeout)
     is_changed = abs(allowed_s - speeds.replication_s) > TOLERANCE * speeds.replication_s
     if is_changed and job.settings.non_persistent_save_interval == "auto":
         speeds.replication_s = allowed_s

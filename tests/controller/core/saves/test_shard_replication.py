@@ -138,7 +138,8 @@ def copy_after(core: SavingHarness, seconds: float, *agents: str, event: SaveEve
         pytest.param([40, 40, 400], 60, id="one outage"),
         pytest.param([40, 40, 40, 80, 80], 120, id="slower"),
         pytest.param([80, 80, 40, 40, 40, 40], 60, id="faster"),
-        pytest.param([5000], 600, id="at most save_timeout"),
+        pytest.param([5000], 600, id="an outage at first"),
+        pytest.param([960, 960], 1440, id="longer than save_timeout"),
     ],
 )
 def test_ranks_learn_the_time_of_the_slowest_replica(times_s, allowed_s) -> None:
