@@ -12,7 +12,7 @@ from typing import Protocol
 from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 
 from ...protocol.checkpoints import NO_FAULTS, FaultRate, Resume, SaveId
-from ...protocol.messages.agent_rank import NO_SPILLS, SpillSaves
+from ...protocol.messages.agent_rank import NO_SPILLS, LocalTierCondition
 from ...protocol.reports.standby import StandbyCost
 from ..save_plan import SavePlan, SaveReason
 
@@ -83,7 +83,7 @@ class SaveOrders(Protocol):
     def postpone(self, step: int) -> None:
         """Move an operator's request for a checkpoint from `step` to the next step."""
 
-    def spills(self) -> SpillSaves:
+    def spills(self) -> LocalTierCondition:
         """Return how the durable tier stands in for a failing local one in this round."""
         return NO_SPILLS
 

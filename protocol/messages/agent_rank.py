@@ -334,7 +334,7 @@ class CancelSaves(msgspec.Struct, frozen=True, tag="drop"):
     saves: tuple[SaveId, ...]
 
 
-class SpillSaves(msgspec.Struct, frozen=True, tag="spill"):
+class LocalTierCondition(msgspec.Struct, frozen=True, tag="spill"):
     """How the ranks of `round` adapt to a local tier that fails, or whose replication is slow.
 
     steps: Write the local checkpoints of these steps to the durable tier too.
@@ -348,7 +348,7 @@ class SpillSaves(msgspec.Struct, frozen=True, tag="spill"):
     replication_s: float = 0.0
 
 
-NO_SPILLS = SpillSaves(-1, ())
+NO_SPILLS = LocalTierCondition(-1, ())
 
 
 class InjectInRank(msgspec.Struct, frozen=True, tag="break_down"):
@@ -427,7 +427,7 @@ ToRank = (
     | DumpStacks
     | RequestParameterHashes
     | CancelSaves
-    | SpillSaves
+    | LocalTierCondition
     | InjectInRank
     | AskRescuable
     | RescueOrder

@@ -410,7 +410,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     daemon_orders: The orders for the agent's checkpoint daemon.
     cancelled: Checkpoints of `round` that can no longer complete. Ranks drop their unwritten shards.
     spills: Steps whose local checkpoints also go to the durable tier, because the local tier is full.
-    is_local_failing, replication_s: See `SpillSaves`.
+    is_local_failing, replication_s: See `LocalTierCondition`.
     carried: Checkpoints whose writes continue beyond their round, also in the writer processes of dead ranks.
     watched_step: Send a heartbeat as soon as a rank reaches this step of `round`; -1 for none.
     restarts_processes: The processes of `round` will be replaced, so a slow abort is not worth waiting for.

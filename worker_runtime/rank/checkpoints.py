@@ -19,7 +19,7 @@ from ...checkpoint_io.settings import CheckpointSettings
 from ...checkpoint_io.state.signed_store import sign
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, due_tiers
 from ...protocol.host.notes import Note
-from ...protocol.messages.agent_rank import NO_SPILLS, Enter, SpillSaves
+from ...protocol.messages.agent_rank import NO_SPILLS, Enter, LocalTierCondition
 from ...protocol.reports.rescue import RescueOffer
 from ...protocol.reports.standby import StandbyCost, StandbyOutlook
 from ...protocol.settings import Settings
@@ -203,7 +203,7 @@ class Checkpoints:
             if self._checkpointer is not None:
                 self._checkpointer.saver.drop(saves)
 
-    def spill(self, order: SpillSaves) -> None:
+    def spill(self, order: LocalTierCondition) -> None:
         """Let the durable tier take over from a full local one."""
         self.spills = order
 

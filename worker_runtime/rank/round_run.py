@@ -36,12 +36,12 @@ from ...protocol.messages.agent_rank import (
     Entered,
     HoldSteps,
     Leaving,
+    LocalTierCondition,
     Raised,
     Ready,
     Returned,
     SaveVerdict,
     Signalled,
-    SpillSaves,
     StopAt,
     TrainOn,
 )
@@ -224,7 +224,7 @@ class RankRuntime:
         match order:
             case CancelSaves():
                 self.checkpoints.drop(order.saves)
-            case SpillSaves():
+            case LocalTierCondition():
                 self.checkpoints.spill(order)
             case RequestParameterHashes():
                 self.link.send(self.results.answer(order))

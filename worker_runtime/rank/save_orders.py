@@ -6,7 +6,7 @@ from typing import Protocol
 
 from ...checkpoint_io.save_plan import SavePlan, SaveReason
 from ...protocol.checkpoints import Resume, SaveId
-from ...protocol.messages.agent_rank import NO_SPILLS, SpillSaves
+from ...protocol.messages.agent_rank import NO_SPILLS, LocalTierCondition
 from ...protocol.reports.standby import StandbyCost
 from ..shared.beat_page import STEP_MAX
 from ..shared.threads import is_main_thread
@@ -38,7 +38,7 @@ class CheckpointRound(Protocol):
 class ProcessCheckpoints(Protocol):
     """The part of `Checkpoints` that outlives rounds, and that the orders of a round read."""
 
-    spills: SpillSaves
+    spills: LocalTierCondition
 
     def follow_settings(self) -> None: ...
 
@@ -193,7 +193,7 @@ class RankSaveOrders:
     def cancelled(self) -> Set[SaveId]:
         return self._cancelled
 
-    def spills(self) -> SpillSaves:
+    def spills(self) -> LocalTierCondition:
         order = self._process.spills
         return order if order.round == self._round.index else NO_SPILLS
 

@@ -11,7 +11,7 @@ from perdure.checkpoint_io.saving.schedule import Schedule
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import FaultRate
-from perdure.protocol.messages.agent_rank import SpillSaves
+from perdure.protocol.messages.agent_rank import LocalTierCondition
 
 from ..contexts import orders_with
 
@@ -85,7 +85,7 @@ def test_each_checkpoint_is_replicated_before_the_next_begins(copy_s):
 def test_a_new_process_keeps_every_step_after_a_fault_and_writes_few(monkeypatch, replication_s, expected):
     monkeypatch.setattr(LocalCadence, "after", after_steps_of_250_ms)
     schedule = Schedule(CheckpointSettings("n0", local="l", non_persistent_save_interval="auto"), print)
-    orders = orders_with(spills=lambda: SpillSaves(3, (), replication_s=replication_s))
+    orders = orders_with(spills=lambda: LocalTierCondition(3, (), replication_s=replication_s))
     schedule.begin(RoundContext(0, 1, 7, 3, faults=FaultRate(3, 30.0, 0.3), orders=orders))
     written = []
     for step in range(101, 141):

@@ -10,7 +10,7 @@ from perdure.checkpoint_io.saving.schedule import Schedule
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import Tier
-from perdure.protocol.messages.agent_rank import SpillSaves
+from perdure.protocol.messages.agent_rank import LocalTierCondition
 
 from ..contexts import orders_with
 from .saving_ranks import DEADLINE_S, ranks
@@ -63,7 +63,7 @@ def test_a_failing_local_tier_is_tried_at_predictable_steps_and_costs_no_standby
 ):
     settings = CheckpointSettings("n0", save="d", save_interval=save_interval, non_persistent_save_interval="auto")
     schedule = Schedule(settings, print)
-    orders = orders_with(spills=lambda: SpillSaves(1, spills, is_local_failing=True))
+    orders = orders_with(spills=lambda: LocalTierCondition(1, spills, is_local_failing=True))
     schedule.begin(RoundContext(0, 1, 7, 1, orders=orders))
     found = []
     for step in range(1, 115):

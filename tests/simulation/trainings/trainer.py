@@ -49,10 +49,10 @@ from perdure.protocol.messages.agent_rank import (
     Enter,
     Entered,
     HoldSteps,
+    LocalTierCondition,
     Passed,
     Returned,
     SaveVerdict,
-    SpillSaves,
     StopAt,
     ToRank,
     TrainOn,
@@ -217,7 +217,7 @@ class Trainer(SimRank):
                 self.say(Rescuable(self.round, self.step))
             case SaveVerdict(round=self.round):
                 self._verdict = message
-            case SpillSaves(round=self.round):
+            case LocalTierCondition(round=self.round):
                 self._spills = message.steps
             case StopAt(round=self.round):
                 self._stop_order = message

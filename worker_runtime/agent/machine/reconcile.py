@@ -13,8 +13,8 @@ from ....protocol.messages.agent_rank import (
     Finish,
     HoldSteps,
     Interrupt,
+    LocalTierCondition,
     SaveVerdict,
-    SpillSaves,
     StopAt,
     ToRank,
     TrainOn,
@@ -179,8 +179,8 @@ def _steer_round(local: LocalSlot, directive: Directive) -> list[Action]:
         actions.append(_send(local, CancelSaves(added)))
     local.cancelled = directive.cancelled
     # A rank starts each round without spills, so an empty order is needed only to withdraw an earlier one.
-    spills = SpillSaves(round, directive.spills, directive.is_local_failing, directive.replication_s)
-    if spills != SpillSaves(round, ()) or SpillSaves in local.sent:
+    spills = LocalTierCondition(round, directive.spills, directive.is_local_failing, directive.replication_s)
+    if spills != LocalTierCondition(round, ()) or LocalTierCondition in local.sent:
         actions += _send_if_new(local, spills)
     if directive.save_verdict is not None:
         actions += _send_if_new(local, SaveVerdict(round, *directive.save_verdict))

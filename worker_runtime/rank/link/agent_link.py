@@ -40,10 +40,10 @@ from ....protocol.messages.agent_rank import (
     HoldSteps,
     InjectInRank,
     Interrupt,
+    LocalTierCondition,
     Locate,
     Located,
     SaveVerdict,
-    SpillSaves,
     StopAt,
     ToRank,
     TrainOn,
@@ -84,7 +84,7 @@ RuntimeOrder = (
     | AskRescuable
     | RescueOrder
     | CancelSaves
-    | SpillSaves
+    | LocalTierCondition
     | RequestParameterHashes
 )
 """The messages about a round's steps and checkpoints, which the link only passes on."""
