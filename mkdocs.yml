@@ -28,4 +28,4 @@ nav:
   - Run a job: [slurm.md, nodes.md, gpus.md, operating.md, runbook.md, security.md]
   - Concepts: [faults.md, state.md, results.md, performance.md, design.md]
   - Reference: [configuration.md, timeouts.md, commands.md, api.md, log.md, json.md, exit-codes.md]
-  - Project: [changelog.md, contributing.md]
+  - Project: [changelog.md, contributing.md, architecture.md]
