@@ -62,7 +62,9 @@ def _is_resilient(command: Sequence[str], environ: Mapping[str, str]) -> bool:
 def suggestion(command: Sequence[str], environ: Mapping[str, str]) -> list[str]:
     """Return the line that recommends `--framework` for an unmodified script, if it uses a known framework."""
     words = with_interpreter(command, environ)
-    name = words and framework_in(words, Path.cwd(), environ)
+    if not words:
+        return []
+    name = framework_in(words, Path.cwd(), environ)
     return [recommendation(name)] if name else []
 
 
