@@ -291,9 +291,9 @@ class RoundCheck:
 
     @_guarded
     def note_rescue(self, step: int) -> None:
-        """Keep the interrupted step's record for the rescue of `step`."""
+        """Keep the interrupted step's record for the rescue of `step`, which is -1 if there is none."""
         if self._recorder is not None:  # the script may have failed because of that step's loss
-            self._losses.add(step + 1, self._recorder.draft)
+            self._losses.add(self._recorder.draft.step, self._recorder.draft)
         if step in self._after_boundary:
             checkpoint = SaveId(step, self._enter.attempt_id, self._enter.round)
             self._followed.append(_Followed(checkpoint, "durable", [self._after_boundary.pop(step)]))

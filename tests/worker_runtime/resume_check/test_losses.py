@@ -69,11 +69,12 @@ def test_a_loss_that_a_rerun_has_corrected_does_not_count(rank):
     assert rank.train(1) == [("FINITE", 1)]
 
 
-def test_the_loss_of_an_interrupted_step_is_reported_before_its_rescue(rank):
+@pytest.mark.parametrize("rescued_step", [1, -1], ids=["rescue", "no_rescue"])
+def test_the_loss_of_an_interrupted_step_is_reported_before_its_rescue(rank, rescued_step):
     rank.train(1)
     rank.check.note_backward([torch.tensor(nan)])
     rank.check.freeze()
-    rank.check.note_rescue(1)
+    rank.check.note_rescue(rescued_step)
     assert rank.train()[-1] == ("SKIPPED", 2)
 
 
