@@ -60,3 +60,8 @@ def test_a_loss_of_zero_needs_the_same_largest_tensors(batch, expected):
 )
 def test_the_recorded_learning_rates_may_differ_by_rounding(rates, conditions, expected):
     assert result(StepRecord([2.5], rates=[[0.3]]), StepRecord([2.5], rates=[rates]), conditions) == expected
+
+
+def test_a_warm_up_may_add_a_batch():
+    batch = Batch(1, 2)
+    assert result(StepRecord([1.0], [batch]), StepRecord([9.0, 1.0], [batch, batch])) == "SAME_LOSS"

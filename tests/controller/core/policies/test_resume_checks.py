@@ -338,3 +338,25 @@ def test_only_a_changed_exactness_is_a_new_revision_of_the_trainings_record():
     core.all_compare("same_loss")
     core.compare(1, "other_batch", 2)
     assert core.state.training.record.revision == revision + 1
+
+
+def test_a_retry_blames_no_rank_and_allows_this_jobs_resumed_checkpoint():
+    core = Resumed()
+    round = core.state.round
+    core.all_compare("other_loss")
+    assert [finding.fault.of_job for finding in round.faults.findings.values()] == [True]
+    assert round.validation.fallback_age == (True, core.state.attempt_id, round.index, 10)
+
+
+def test_no_retry_if_processes_cannot_be_replaced(monkeypatch):
+    core = Resumed()
+    monkeypatch.setattr("perdure.controller.core.policies.resume_checks.may_replace_processes", lambda job: False)
+    core.all_compare("other_loss")
+    assert core.results == ["not_exact"]
+
+
+def test_a_job_without_a_trainings_record_remembers_an_inexact_resume():
+    core = Resumed()
+    core.state.training.record = None
+    core.all_compare("other_batch")
+    assert core.state.resumes.exactness.inexact_step == 10

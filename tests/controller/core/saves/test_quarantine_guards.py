@@ -10,7 +10,7 @@ from perdure.controller.core.saves.quarantine import RESTORE_ERROR
 from perdure.controller.core.state.saves import CheckpointKind, Suspicion, TierState
 from perdure.protocol.faults import LINK_FLAP, FaultKind
 
-from ..harness_with_saves import DURABLE, LOCAL, SavingHarness
+from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 from .states import ROUND, checkpoint, deleted_steps, fail, fault_of, resume_from, running
 
 RESCUE = CheckpointKind.RESCUE
@@ -212,3 +212,31 @@ def test_a_new_step_or_a_checkpoint_resets_the_count_of_exclusions(has_progresse
     job.round.checkpoints.saved_step = saved_step
     quarantine.note_progress(job)
     assert job.saves.suspicions.exclusion_count == count
+
+
+def test_a_hot_spare_on_the_node_that_cannot_read_is_no_reason_to_exclude_it():
+    job = SavingHarness((1, 2), replace(BOTH, active_world_size=2, granularity="rank")).open().state
+    assert [spare.node for spare in job.reserves] == [job.round.assignments[1].node]
+    resume_from(job, checkpoint(job, 10))
+    quarantine.skip_unreadable(job, fail(job, error=RESTORE_ERROR))
+    assert job.saves.suspicions.exclusion_count == 0
+
+
+def test_a_failure_without_a_rank_names_no_node():
+    job = running(nodes=3, active_world_size=2, min_world_size=2)
+    resume_from(job, checkpoint(job, 10))
+    job.round.faults.add(fault_of(job, rank=0, error=RESTORE_ERROR), -1, job.now)
+    quarantine.skip_unreadable(job, fail(job, error=RESTORE_ERROR))
+    assert job.saves.suspicions.exclusion_count == 1
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+def test_a_carried_write_is_quarantined_on_the_durable_tier_only_if_it_has_gone_there(is_durable):
+    job = running()
+    record = resume_from(job, checkpoint(job, 10, LOCAL))
+    if is_durable:
+        record.durable.move_to(TierState.COMMITTED)
+    plan = job.round.resumes_from
+    plan.resume = replace(plan.resume, local=True, carried=(record.save,))
+    quarantine.skip_unreadable(job, fail(job, error=RESTORE_ERROR))
+    assert record.durable.quarantined == is_durable

@@ -1,6 +1,6 @@
 """Each reason to keep an old checkpoint is enough by itself."""
 
-from unittest.mock import sentinel
+from unittest.mock import Mock, sentinel
 
 import pytest
 
@@ -8,7 +8,7 @@ from perdure.controller.core.saves import retention
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.saves import CheckpointKind, Suspicion, TierState
 from perdure.protocol.checkpoints import SaveEvent, SaveReport
-from perdure.protocol.divergence import LossReport, LossState
+from perdure.protocol.divergence import Divergence, LossReport, LossState
 from perdure.protocol.training import Rollback
 
 from ..harness_with_operator import OperatedHarness
@@ -183,3 +183,38 @@ def test_the_checkpoints_of_the_round_after_a_rollback_may_still_complete():
     checkpoint(job, 20, state=TierState.WRITING)
     retention.drop_unfinished(job)
     assert deleted_steps(job) == [10]
+
+
+def test_a_rescue_of_step_0_displaces_nothing_until_the_health_checks_have_passed():
+    job = running(most_recent_k=1)
+    resume_from(job, checkpoint(job, 10))
+    job.round.rescue = Mock(step=0, is_checked=False)
+    assert superseded(job, by=[20, 30]) == []
+    job.round.rescue.is_checked = True
+    assert superseded(job) == [10, 20]
+
+
+@pytest.mark.parametrize("tier", [DURABLE, LOCAL])
+def test_a_rescue_supersedes_another_without_any_periodic_checkpoint(tier):
+    job = running()
+    checkpoint(job, 10, tier, kind=RESCUE)
+    checkpoint(job, 20, tier, kind=RESCUE)
+    assert superseded(job, tier) == [10]
+
+
+@pytest.mark.parametrize(("is_applied", "deleted"), [(False, []), (True, [10])])
+def test_the_target_of_a_rollback_stays_until_the_request_is_applied(is_applied, deleted):
+    job = running(most_recent_k=1)
+    job.operator = Mock(tentative_rollback=None, moves=[])
+    job.operator.former_directory.return_value = None
+    job.operator.pending = [Mock(request=Mock(step=10), is_applied=is_applied)]
+    assert superseded(job, by=[10, 20]) == deleted
+
+
+def test_three_needed_local_checkpoints_of_the_latest_function_displace_all_others(monkeypatch):
+    job = running()
+    checkpoint(job, 5, LOCAL, round=1)
+    records = {step: checkpoint(job, step, LOCAL, function=1) for step in (10, 20, 30, 40, 50)}
+    job.training.losses.by_function[1] = Divergence(1, 15, LossState.SKIPPED)
+    monkeypatch.setattr(retention.shard_replication, "kept_for_node_loss", lambda job, good: [records[20]])
+    assert superseded(job, LOCAL) == [5, 30, 40]
