@@ -48,7 +48,7 @@ class Layer{number}:
 
 
 class Recovery(NamedTuple):
-    """The outcome of one kill. `has_moved` tells whether the killed rank continues on another node."""
+    """The outcome of one kill. has_moved: the killed rank continues on another node."""
 
     seconds: float
     killed_after: int

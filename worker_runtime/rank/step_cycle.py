@@ -16,7 +16,7 @@ Rules:
 1. The phase changes only by `TRANSITIONS`.
 2. An event without a transition is ignored, and raises no error. Events come from the hooks of other people's code: an
    optimizer may call its closure twice, and a cleanup cannot know whether an update has begun.
-3. The cycle calls its parts directly, and tells each of a step's end once. The parts do not tell each other.
+3. The cycle calls its parts directly, and notifies each of a step's end once. The parts do not notify each other.
 4. The cycle knows no framework. What differs between frameworks is behind `DeclaredLoop`.
 5. The interrupt's signal waits while an update begins or ends, as it does in a block's `__enter__` and `__exit__`.
    Otherwise it could strike between a failed barrier and the question whether to run the update anyway.

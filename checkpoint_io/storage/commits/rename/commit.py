@@ -4,7 +4,7 @@ The commit is idempotent, and may run in several processes at once: files appear
 manifest's timestamp follow from the sidecars, and a process that finds the final name is done.
 
 A checkpoint that loses the name is first renamed to `iter_N.kept-*` if it is set aside, and else to `iter_N.bad-*`.
-One that cannot be read keeps the name, because the error may pass, unless a job has already waited for it in vain.
+One that cannot be read keeps the name, because the error may pass, unless a job has already started without it.
 """
 
 import errno
