@@ -158,7 +158,8 @@ def test_a_default_file_that_is_not_applied_is_named():
     assert not start("other.py").notes
 
 
-def test_perdure_slurm_leaves_the_dry_run_to_the_nodes_and_needs_their_ranks(capsys):
+def test_perdure_slurm_leaves_the_dry_run_to_the_nodes_and_needs_their_ranks(capsys, monkeypatch):
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent))  # without sbatch, whose cluster has no eight GPUs
     line = f"{FRAMEWORK} -- accelerate launch --config_file on_the_nodes.yaml t.py".split()
     assert main(["slurm", *line]) == 78
     assert "--nproc" in capsys.readouterr().err
