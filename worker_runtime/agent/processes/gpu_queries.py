@@ -23,6 +23,14 @@ from typing import Any, NoReturn
 
 from ....protocol.patching.patches import Patches
 
+OPTIONAL_INTERNALS = (
+    "_CudaDeviceProperties",
+    "_cuda_getDevice",
+    "_cuda_getDeviceCount",
+    "_device_count_nvml",
+    "_get_device_properties",
+)
+
 DRIVER_S = 60.0
 """How long the driver may take to describe the GPUs."""
 INITIALISES_CUDA = "initialises CUDA when it is imported"
