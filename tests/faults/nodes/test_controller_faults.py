@@ -322,8 +322,13 @@ def test_an_agent_starts_a_failover_controller_and_a_late_one_stands_by(launch: 
     assert job.wait_log("listening", "incarnation 2")["text"].endswith(f":{port}")
     job.start_controller()
     job.wait_for(lambda: "this controller waits until it exits" in job.output("controller"), "the late controller")
+    # An agent would restart its controller, and either that or the late one may get the lease.
+    for agent in job.agents.values():
+        os.kill(agent.pid, signal.SIGSTOP)
     os.kill(job.controller_pid(), signal.SIGKILL)
     job.wait_for(lambda: job.endpoint()["incarnation"] == 3, "the third controller")
+    for agent in job.agents.values():
+        os.kill(agent.pid, signal.SIGCONT)
     assert job.controller is not None
     assert job.controller_pid() == job.controller.pid
     same_processes(before, job)
