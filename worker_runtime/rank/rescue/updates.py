@@ -308,7 +308,7 @@ class Updates:
         risk.is_in_doubt = 0 < self._misses < MISSES_REPORTED
 
     def _look_for_habit(self, previous: Step) -> None:
-        change = self._change_since(previous)
+        change = self._change_since(previous, is_after_fault=False)
         if change is None:
             self._changes = 0
             self.hooks.risk.note_gap(Gap.CHANGED_STATE, None)
@@ -317,7 +317,7 @@ class Updates:
         if self._changes > 1:
             self.hooks.risk.note_gap(Gap.CHANGED_STATE, f"the trainer {change}")
 
-    def _change_since(self, step: Step) -> str | None:
+    def _change_since(self, step: Step, *, is_after_fault: bool) -> str | None:
         """Describe what the trainer has changed since the boundary of `step`, or return None."""
         assert step.recorded is not None
         snapshot, watch = step.recorded
@@ -330,9 +330,13 @@ class Updates:
             name, _ = min(changed)
             return f"changes the buffer {name!r}, which is over 64 KiB and so is not copied in every step"
         tensor = watch.changed()
-        if tensor:
-            return f"changes {tensor} before the next update: if possible, do that after the optimizer's step"
-        return None
+        if not tensor:
+            return None
+        change = f"changes {tensor} before the next update"
+        if is_after_fault:
+            # The fault itself may be the cause, as when it breaks off an all-gather into the weights.
+            return change
+        return f"{change}: if possible, do that after the optimizer's step"
 
     def _learn_from(self, previous: Record) -> None:
         if self._is_scan_due and not previous.watch.was_written() and previous.watch.has_other_samples():
@@ -574,7 +578,7 @@ class Updates:
             return "has replaced or added parameters, buffers or state dict hooks of a module"
         if self._modes.may_change(self.surveyed):
             return _MODES
-        change = self._change_since(step)
+        change = self._change_since(step, is_after_fault=True)
         if change is not None:
             return change
         obstacles = [late.find_obstacle() for late in snapshot.late]

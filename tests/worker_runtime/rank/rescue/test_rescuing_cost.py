@@ -113,6 +113,17 @@ def test_a_common_write_prevents_the_rescue_even_if_it_begins_late(habit):
     assert "before the next update" in rank.updates.find_obstacle()
 
 
+def test_only_a_repeated_write_is_blamed_on_the_trainer():
+    advice = "after the optimizer's step"
+    rank = Rank().train(updates.EARLY_STEPS, before=HABITS["averages copied in"])
+    assert rank.causes == [Mentions(advice)]
+
+    rank = Rank().train(updates.EARLY_STEPS)
+    rank.model[0].weight.data.zero_()  # as an aborted all-gather may do
+    assert "'model.0.weight'" in rank.updates.find_obstacle()
+    assert advice not in rank.updates.find_obstacle()
+
+
 @pytest.mark.parametrize("healthy_steps", [1, 10])
 def test_once_a_scan_has_seen_a_write_through_data_all_parameters_are_sampled(monkeypatch, healthy_steps):
     monkeypatch.setattr(updates, "SCAN_EVERY", 10)
