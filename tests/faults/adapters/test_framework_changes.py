@@ -85,6 +85,7 @@ def test_the_workers_of_hugging_face_keep_their_copy_of_the_collator(script):
 
 
 @pytest.mark.release
+@pytest.mark.not_exact
 def test_a_hook_that_cannot_come_back_is_refused_on_request(script):
     job = script("lightning_callbacks", callbacks=["Hooking"]).run_job(
         {"step 6": "raise 0"}, ExitCode.STATE_MISMATCH, inexact_data="refuse"
