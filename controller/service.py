@@ -557,7 +557,7 @@ class Controller:
     async def _write_verdict(self, end: Finished) -> None:
         self._memory.store_counts()
         await self._store_cases()
-        first_line = end.reason.partition("\n")[0]
+        first_line = end.reason.partition("\n")[0].removesuffix(":")  # a colon introduces the traceback
         verdict = JobEnd(
             end.code,
             first_line,

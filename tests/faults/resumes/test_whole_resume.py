@@ -1,5 +1,6 @@
 """Real jobs that resume from a copy of one checkpoint, and with a hand-written reader in a world of another size."""
 
+import json
 import shutil
 
 import pytest
@@ -42,6 +43,8 @@ def test_a_readers_position_follows_the_rules_for_streams(launch, tmp_path, save
     refused = launch(TRAINER, **options)
     assert refused.wait_end() == 97, refused.output()
     assert "reader.position is a position" in refused.output()
+    verdict = json.loads((refused.run_dir / "verdict.json").read_text())
+    assert verdict["reason"].endswith("no checkpoint was changed")
     allowed = launch(TRAINER, inexact_data="resize", **options)
     assert allowed.wait_end() == 0, allowed.output()
     assert "which inexact_data=resize allows" in allowed.output()
