@@ -164,7 +164,11 @@ def test_other_configurations_resume_exactly(script, name):
     options = CONFIGURATIONS[name]
     run = script(name.partition("-")[0], **options)
     run.run_job({"step 5": "raise 1", "step 8": "raise 0", "step 16": "raise 1", "end 0": "raise 1"})
-    assert run.first_steps() == ([1, 4, 7, 16] if options.get("average") else [1, 5, 8, 16])
+    if options.get("average"):
+        # There is no rescue, so a round continues from a checkpoint, or from a standby that happens to be newer.
+        assert run.first_steps() in [[1, second, third, 16] for second in (4, 5) for third in (7, 8)]
+    else:
+        assert run.first_steps() == [1, 5, 8, 16]
     assert run.digests() == run.run_alone()
 
 
@@ -242,7 +246,9 @@ def test_another_world_with_another_global_batch_trains_on_all_samples(script, o
 
 
 @release
+@pytest.mark.not_exact
 def test_a_state_that_one_rank_cannot_save_falls_back_to_the_frameworks_checkpoints(script):
+    """Lightning's own resume starts the epoch's batches over."""
     run = script("lightning", sparse=True, resumes=False)
     job = run.run_job({"step 13": "raise 1"})
     assert "restarts use the checkpoints of Lightning" in job.output()

@@ -166,7 +166,7 @@ def test_a_job_that_fails_after_every_step_does_not_crawl_to_its_end(start):
     job = start("ddp", [], "begin=lambda training, step: 1 / (step < 4), steps=9", num_in_job_restarts=3)
     assert job.wait_end() == 93
     assert [each["step"] for each in job.log("rescue")] == [3]
-    assert [each["step"] for each in job.log("struck")] == [3]
+    assert not job.log("struck"), "an error in the code is no reason to repeat saved steps"
 
 
 @pytest.mark.release

@@ -106,7 +106,11 @@ def hugging_face_model(directory):
 
 
 def configuration(blocks):
-    config = tiny_gpt() if bridge_imports.IS_OLD else recipe()
+    if bridge_imports.IS_OLD:
+        config = tiny_gpt()
+        config.checkpoint.most_recent_k = -1  # keep all checkpoints, as the recipe does
+    else:
+        config = recipe()
     if blocks.get("checkpoint", {}).get("pretrained_checkpoint") == "qwen":
         config.model = hugging_face_model("qwen")
     for name, fields in blocks.items():
