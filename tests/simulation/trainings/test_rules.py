@@ -87,6 +87,7 @@ REGRESSIONS = {
     7_000_292: "a requeue soon after `perdure rollback`, with only the local tier",
     8_000_389: "a second GPU fails without progress, and the standby checkpoint precedes the node's check",
     8_000_337: "a standby checkpoint of a quarantined step is written before the crash's signal is known",
+    8_222_572: "a death and a stop, before the ranks have reported the cost of their first standby checkpoint",
 }
 """Seeds that have found a bug in the core or in the checks."""
 

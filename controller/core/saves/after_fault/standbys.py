@@ -24,6 +24,7 @@ def on_cost(job: JobState, cost: StandbyCost) -> None:
 def note_shard(job: JobState, report: SaveReport) -> None:
     """Record that a rank of the current round writes its shard of a standby checkpoint."""
     save = report.save
+    job.round.standbys.are_kept = True  # a fault may come before the first report of their cost
     ranks = job.round.standbys.ranks.setdefault(save, set())
     if report.rank in ranks:
         return
