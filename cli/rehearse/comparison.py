@@ -68,6 +68,8 @@ class UndisturbedState:
         self.entries: dict[StateEntry, str] = {}
         self.changing: set[StateEntry] = set()
         self.varying: set[StateEntry] = set()
+        self._unequal: set[StateEntry] = set()
+        """The varying entries that both runs have. Another may only have a name that contains an object's `id`."""
         first: dict[int, dict[StateEntry, str]] = {}
         for (rank, _), digests in self._expected.items():
             self.entries |= digests
@@ -79,6 +81,7 @@ class UndisturbedState:
         for record, entries in list(self._differences(run)):
             if record.time < first_fault:
                 self.varying.update(entries)
+                self._unequal.update(entry for entry, digests in entries.items() if ABSENT not in digests)
 
     def compared(self) -> list[StateEntry]:
         """Return the entries of the state that the training changes deterministically."""
@@ -90,7 +93,7 @@ class UndisturbedState:
         if not trained:  # as in k-means, where any array of the state may hold the result
             state = (entry for entry in self.changing if entry.group == "state" and is_array(self.entries[entry]))
             trained = {entry for entry in state if not entry.name.startswith("random.")}
-        return not trained.isdisjoint(self.varying)
+        return not trained.isdisjoint(self._unequal)
 
     def unrestored(self, run: ScriptRun) -> set[StateEntry]:
         """Return the entries outside the state that the training changes, and that differ after a fault."""

@@ -130,6 +130,16 @@ def test_a_clock_in_an_array_is_no_nondeterminism_and_hides_no_wrong_resume():
     assert rehearse(Script(with_clock, ends_early=True), 1).result == "differs"
 
 
+def test_copies_of_weights_that_are_keyed_by_an_id_are_no_nondeterminism():
+    """Lightning's `ModelPruning` keeps such copies."""
+
+    def entries(it):
+        name = f"pruning._original_layers.{len(it.titles)}.weight"
+        return {"outside": {name: f"#{it.step} (float32)"}, "trained": {"model.weight", name}}
+
+    assert rehearse(Script(entries), 1).result == "exact"
+
+
 def test_without_weights_any_array_that_varies_may_be_the_result():
     assert rehearse(Script(lambda it: with_clock(it) | {"trained": set()}), 1).result == "nondeterministic"
 
