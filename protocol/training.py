@@ -53,6 +53,13 @@ def training_id_of(attempt_id: int) -> int:
     return attempt_id % (1 << ID_BITS) if attempt_id >= _HAS_ID else NO_ID
 
 
+def start_time_of(attempt_id: int) -> int:
+    """Return the Unix time in an attempt's ID. In a job without a training record, the ID is only that time."""
+    if attempt_id < _HAS_ID:
+        return attempt_id
+    return (attempt_id - _HAS_ID) >> ID_BITS
+
+
 def home_of(settings: Settings) -> str | None:
     """Return the directory that identifies the job's training, or None if the job has none or saves nothing."""
     return settings.save or (settings.trainer_save_dir if settings.non_persistent_local_ckpt_dir else None)

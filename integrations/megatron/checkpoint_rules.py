@@ -11,6 +11,7 @@ the chosen one. These functions are pure, and serve both Bridge and Megatron-LM.
 
 from enum import Enum, auto
 
+from ...protocol.training import start_time_of
 from ...worker_runtime.training.boundary.checkpoint_choice import Candidate, Relation
 from .checkpoint_origin import Origin, ResumeCandidate
 
@@ -66,7 +67,9 @@ def as_candidate(
 def _order_of(saved: Origin) -> tuple[float, ...]:
     """Return `Candidate.attempt`. The IDs of a training's attempts rise even if a node's clock is wrong."""
     if saved.attempt:
-        return tuple(int(number, 16) for number in saved.attempt.split("/"))
+        attempt_id, *call = (int(number, 16) for number in saved.attempt.split("/"))
+        # A job that keeps Megatron's writer may have no training record, and its plain ID is less than all others.
+        return (start_time_of(attempt_id), *call)
     if saved.created:  # an early release, which stored only the time
         return (0, saved.created)
     return ()

@@ -13,6 +13,7 @@ from perdure.integrations.megatron.checkpoint_origin import (
     first_load_options,
 )
 from perdure.integrations.megatron.checkpoint_rules import Verdict, as_candidate, judge
+from perdure.protocol.training import new_attempt_id
 from perdure.worker_runtime.training.boundary.checkpoint_choice import choose
 
 
@@ -57,6 +58,17 @@ def test_a_wrong_clock_does_not_make_an_older_checkpoint_win():
     newest = saved(12, 1.0, "10/1")
     for older in (saved(8, 9.0, "10/1"), saved(18, 9.0, "10/0"), saved(18, 9.0, "f/1"), saved(18, 9.0, "")):
         assert choose_candidate([older, newest], {}) == newest
+
+
+@pytest.mark.parametrize("has_records", [(True, False), (False, True)])
+def test_the_later_attempt_wins_although_only_one_has_a_training_record(has_records):
+    def saved(step, began, has_record):
+        attempt_id = new_attempt_id(7, began, after=0) if has_record else began
+        return ResumeCandidate(step, Origin(attempt=f"{attempt_id:x}/0"))
+
+    earlier = saved(8, 1_800_000_000, has_records[0])
+    later = saved(4, 1_800_000_060, has_records[1])
+    assert choose_candidate([earlier, later], {}) == later
 
 
 def test_an_attempt_resumes_its_checkpoints_although_a_new_process_has_other_options():

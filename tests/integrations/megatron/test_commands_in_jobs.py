@@ -91,7 +91,7 @@ def test_a_rollback_that_bridge_would_not_follow_is_refused(pretrain, undisturbe
         assert pretrain(given).wait_end(DEADLINE_S) == 0
     job = pretrain(options("dp", holds(10), train=SHORT, checkpoint=often))
     wait_before(job, 10)
-    assert "would load its own checkpoint of step 6, not step 2" in ask(job, "rollback", 2, code=1)
+    assert "would not resume from step 2" in ask(job, "rollback", 2, code=1)
     ask(job, "rollback", 6)
     assert job.wait_end(DEADLINE_S) == 0, job.output()
     assert (resumed_from(job), weights(job)) == ([0, 2, 4, 6, 6], undisturbed(train=SHORT))
