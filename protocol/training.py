@@ -55,9 +55,9 @@ def training_id_of(attempt_id: int) -> int:
 
 def start_time_of(attempt_id: int) -> int:
     """Return the Unix time in an attempt's ID. In a job without a training record, the ID is only that time."""
-    if attempt_id < _HAS_ID:
+    if training_id_of(attempt_id) == NO_ID:
         return attempt_id
-    return (attempt_id - _HAS_ID) >> ID_BITS
+    return (attempt_id >> ID_BITS) % (1 << 32)
 
 
 def home_of(settings: Settings) -> str | None:

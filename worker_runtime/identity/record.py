@@ -24,7 +24,7 @@ from ...checkpoint_io.storage.location import Location, location_of, storage
 from ...protocol.host.notes import Warn
 from ...protocol.messages.agent_rank import Enter
 from ...protocol.patching.patches import PERMANENT
-from ...protocol.training import ID_BITS, NO_ID, training_id_of
+from ...protocol.training import start_time_of, training_id_of
 
 T = TypeVar("T")
 
@@ -51,8 +51,7 @@ class RunRecord:
 
     def began(self) -> datetime:
         """Return the local time at which the run began."""
-        attempt_id = self._enter.attempt_id
-        seconds = attempt_id if training_id_of(attempt_id) == NO_ID else (attempt_id >> ID_BITS) % (1 << 32)
+        seconds = start_time_of(self._enter.attempt_id)
         first = datetime.fromtimestamp(seconds) if seconds else datetime.now()
         return datetime.fromisoformat(self.value("began", first.isoformat))
 

@@ -18,7 +18,7 @@ from zlib import crc32
 
 from ...protocol.messages.agent_rank import Enter
 from ...protocol.reports.loaded_code import REPLACED, LoadedCode
-from ...protocol.training import ID_BITS, NO_ID, training_id_of
+from ...protocol.training import start_time_of
 from ...protocol.user_code import is_library
 
 FILES_PER_REPORT = 30
@@ -87,7 +87,7 @@ class SourceFiles:
         if enter.rank == 0:
             self.report_all(enter.round, send, preloaded)
             return
-        began = _start_of(enter.original_attempt_id)
+        began = start_time_of(enter.original_attempt_id)
         recent = [file for file in self._take(preloaded) if file.status.st_ctime >= began]
         if recent and enter.round:
             send(_report_of(enter.round, recent[:FILES_PER_REPORT]))
@@ -112,13 +112,6 @@ def _was_loaded_before(attributes: dict[str, Any], status: os.stat_result) -> bo
     with suppress(OSError):
         return os.stat(str(attributes.get("__cached__"))).st_mtime < int(status.st_mtime)
     return False
-
-
-def _start_of(attempt_id: int) -> int:
-    """Return the Unix time at which the attempt of `attempt_id` began."""
-    if training_id_of(attempt_id) == NO_ID:
-        return attempt_id
-    return (attempt_id >> ID_BITS) % (1 << 32)
 
 
 def _report_of(round: int, files: list[_Loaded]) -> LoadedCode:
