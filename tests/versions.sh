@@ -10,7 +10,7 @@ if ! cmp -s pyproject.toml "$prefix/perdure.stamp"; then
     [ -x "$prefix/bin/pip" ] || micromamba create -q -y -p "$prefix" -c conda-forge "python=$1" "pytorch-cpu=$2" pip
     grep -vE '^(torch|numpy)==' constraints.txt >"$prefix/constraints.txt"
     "$prefix/bin/pip" install -qq --constraint "$prefix/constraints.txt" --editable . "torch==$2.*" \
-        hypothesis mkdocs obstore playwright py-spy pydantic pytest pytest-timeout pytest-xdist safetensors
+        hypothesis mkdocs obstore playwright py-spy pydantic pytest pytest-timeout pytest-xdist safetensors tensorboard
     "$prefix/bin/python" -P tests/checkout_modules.py
     cp pyproject.toml "$prefix/perdure.stamp"
 fi
