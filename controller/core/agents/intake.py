@@ -519,6 +519,9 @@ def lose_agent(job: JobState, agent: AgentRecord, why: str) -> None:
     else:
         losses.note(job, agent, why)
     lose_slots(job, agent.slots.values(), kind, f"agent {agent.name} is lost: {why}")
+    if kind is FaultKind.NODE_LOST:
+        for sibling in job.roster.on_node(agent.node):
+            job.round.faults.blame_node(sibling.slots.values())
 
 
 def lose_slots(job: JobState, records: Iterable[SlotRecord], kind: FaultKind, why: str) -> None:

@@ -1,6 +1,7 @@
 """The parts of a `RoundState`: one record for each concern. All times are seconds on the controller's clock."""
 
 from collections import OrderedDict
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 import msgspec
@@ -8,7 +9,7 @@ from msgspec.structs import replace
 
 from ....protocol.checkpoints import SaveId
 from ....protocol.control.rank_orders import StepOrder, StepQuestion
-from ....protocol.faults import DEVICE_FAULT, GIL_HELD, LINK_FLAP, RECOVERY_FAILED, Fault
+from ....protocol.faults import DEVICE_FAULT, GIL_HELD, LINK_FLAP, RECOVERY_FAILED, Fault, FaultKind
 from ....protocol.messages.controller_agent import RankBeat
 from ....protocol.names import AgentName, Slot
 from ....protocol.reports.checked_step import CheckedStep
@@ -17,7 +18,7 @@ from ....protocol.reports.position import Position
 from ....protocol.reports.rescue import RescueOffer, RescueOrder
 from .blame import HANGS, Finding, RootCause, find_root_cause, is_bare_death
 from .replicas import ReplicaMismatch
-from .roster import AgentRecord
+from .roster import AgentRecord, SlotRecord
 from .saves import Age, CheckpointRecord
 from .stragglers import Straggler
 from .transfers import WriteKey
@@ -109,6 +110,14 @@ class RoundFaults(msgspec.Struct):
             self.findings[key] = finding
             return True
         return False
+
+    def blame_node(self, records: Iterable[SlotRecord]) -> None:
+        """Correct the faults of slots whose agent was declared lost while its node still seemed to be alive."""
+        for record in records:
+            finding = self.findings.get((record.slot, record.state.generation))
+            if finding is not None and finding.fault.kind is FaultKind.AGENT_LOST:
+                finding.fault = replace(finding.fault, kind=FaultKind.NODE_LOST)
+                self.blame = None
 
     def annotate(self, rank: int, note: str) -> None:
         """Add `note` to the message of the root cause, if that is a fault of `rank`."""
@@ -248,6 +257,8 @@ class RoundRescue(msgspec.Struct):
     """The latest decision; None until the first is made."""
     attempts: list[RescueOrder] = []
     """The orders that had something to write."""
+    logged_obstacle: str | None = None
+    """The reason that the log has given for the lack of a rescue."""
     needs_durable: bool = False
     """Whether the step must reach the durable tier, if that is possible."""
     unsettled: WriteKey | None = None

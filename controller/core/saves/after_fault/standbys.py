@@ -88,4 +88,5 @@ def _drop_all(job: JobState, why: str) -> None:
     if whole := _whole(job):
         step = max(whole).step
         text = f"the standby checkpoint of step {step} is not kept: {why}"
-        job.log(NoRescueEvent(text, level="warning", step=step, reason=why))
+        is_repeat = why == job.round.rescue.logged_obstacle
+        job.log(NoRescueEvent(text, level="warning", brief="" if is_repeat else None, step=step, reason=why))

@@ -206,6 +206,7 @@ def _log_no_rescue(job: JobState, step: int, why: str) -> None:
         text = f"step {step} is not saved at the fault: {why}"
     else:
         text = f"no step is saved at the fault: {why}"
+    job.round.rescue.logged_obstacle = why
     job.log(NoRescueEvent(text, level="warning", step=step, reason=why))
 
 

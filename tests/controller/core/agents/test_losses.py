@@ -4,6 +4,7 @@ import pytest
 
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import LinkLost, Silent
+from perdure.protocol.faults import FaultKind
 
 from ....mentions import Mentions
 from ..harness import CoreHarness
@@ -20,6 +21,11 @@ def console(core):
     return [(line.event, line.text) for line in lines if line.brief != ""]
 
 
+def kinds(core):
+    blame = core.state.round.faults.attribute()
+    return [finding.fault.kind for finding in (blame.cause, *blame.companions)]
+
+
 @pytest.mark.parametrize("how", ["dead", "closed", "silent"])
 def test_a_node_with_an_agent_for_each_gpu_is_one_line(core, how):
     for agent in ("n3", "n4", "n5"):
@@ -31,6 +37,7 @@ def test_a_node_with_an_agent_for_each_gpu_is_one_line(core, how):
         core.wait()
     assert console(core) == [("node_lost", Mentions("node host1", "3 agents", "3 slots", "step 28"))]
     assert core.logged("agent_lost") == [Mentions("n3"), Mentions("n4"), Mentions("n5")]
+    assert kinds(core) == [FaultKind.NODE_LOST] * 3
 
 
 @pytest.mark.parametrize("evidence", ["report", "time", "end"])
@@ -45,6 +52,7 @@ def test_an_agent_whose_node_lives_on_is_logged_by_itself(core, evidence):
     else:
         core.stop()
     assert console(core) == [("agent_lost", Mentions("agent n3"))]
+    assert kinds(core) == [FaultKind.AGENT_LOST]
 
 
 def test_the_step_may_come_from_a_survivor():

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from perdure.controller.core.saves import outcomes
+from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, StagedShard
 from perdure.protocol.faults import FaultKind
@@ -12,6 +13,7 @@ from perdure.protocol.reports.standby import StandbyCost
 
 from ...harness import RANK
 from ...harness_with_saves import DURABLE, SavingHarness
+from .rescues import leave, offer
 
 XID = HealthFinding(Problem.BROKEN_GPU, "GPU 0 had Xid 79", 0)
 
@@ -66,6 +68,19 @@ def test_evidence_of_wrong_results_forbids_it(fault, written):
         assert len(job.logged("checkpoint")) == 1
     job.settle()
     assert (job.resumed, len(job.logged("no_rescue"))) == ((100, "durable"), 1)
+
+
+@pytest.mark.parametrize(("offers_rescue", "logged_steps"), [(True, [115, 110]), (False, [110])])
+def test_the_console_has_a_reason_to_keep_no_step_once(offers_rescue, logged_steps):
+    job = start()
+    job.fault("n1/0", error="ResultRejected")
+    begin(job, 110)
+    if offers_rescue:
+        offer(job, step=115)
+    leave(job)
+    lines = [line for line in job.commands if isinstance(line, Log) and line.event == "no_rescue"]
+    assert [line.fields["step"] for line in lines] == logged_steps
+    assert [line for line in lines if line.brief != ""] == lines[:1]
 
 
 @pytest.mark.parametrize(("failed_at", "resumed"), [(115, 110), (116, 110), (117, 114)])
