@@ -65,7 +65,10 @@ def as_candidate(
 
 
 def _order_of(saved: Origin) -> tuple[float, ...]:
-    """Return `Candidate.attempt`. The IDs of a training's attempts rise even if a node's clock is wrong."""
+    """Return `Candidate.attempt`, which begins with the attempt's start time.
+
+    A training record makes these times rise even if a clock is set back. A job without a record relies on its clock.
+    """
     if saved.attempt:
         attempt_id, *call = (int(number, 16) for number in saved.attempt.split("/"))
         # A job that keeps Megatron's writer may have no training record, and its plain ID is less than all others.
