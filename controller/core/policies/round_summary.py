@@ -3,6 +3,7 @@
 from ....protocol.host.text import counted
 from ....protocol.log_events.faults import RecoveredEvent
 from ....protocol.log_events.job import RunningEvent
+from ....protocol.reports.checked_step import REJECTED
 from ....protocol.reports.risk import Gap
 from ..saves import outcomes
 from ..state import wording
@@ -74,12 +75,16 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
     restarted = _started(new, reserves, f"restarted for round {new.index}")
     if total_ms := phases.get("total_ms"):
         restarted += f" in {total_ms / 1000:.2f} s"
+    if _has_reused_process(old, new):
+        restarted += " (in-process restart)"
     brief = _clauses(restarted, *details)
     # The console gets only what its earlier lines have left open.
     if is_told_later(cause.fault) or cause.rank in old.faults.notes:
         brief += f"; {after}"
     elif verdict.companions:
         brief += f"; the root cause is rank {cause.rank}; {others[0]}"
+    elif cause.fault.error == REJECTED:  # a diagnosis is logged only once, but may end several rounds
+        brief += f"; the root cause is a rejected result of rank {cause.rank}"
     job.log(
         RecoveredEvent(
             _clauses(took, world(old, new, reserves), *details, after, *others),
@@ -94,6 +99,17 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
             resume_step=new.resumed_step,
         )
     )
+
+
+def _has_reused_process(old: RoundState, new: RoundState) -> bool:
+    """Whether any process that has run the round `old` also has a rank in `new`."""
+    for rank, record in new.assignments.items():
+        old_rank = old.rank_of.get(record)
+        if old_rank is None or old_rank in old.to_enter:
+            continue
+        if old.generations[old_rank] == new.generations[rank]:
+            return True
+    return False
 
 
 def _resumes(job: JobState, round: RoundState) -> str:

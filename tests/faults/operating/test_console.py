@@ -128,6 +128,7 @@ def test_three_faults_a_stop_and_a_resume_with_fewer_ranks(launch, tmp_path, way
     console = console_of(job)
     assert re.findall(r" FAULT +(\w+).*, after (\d+) steps", console) == [("ValueError", "3"), ("killed", "6")]
     assert (console.count(" RECOVERED "), console.count(" CONTINUED ")) == (3, 3)
+    assert "(in-process restart)" not in console
     assert (console.count("boom"), console.count("SIGKILL")) == (1, 1)
     assert re.search(rf" HANG .* blocked at {script}:\d+, in reach.* if the job was healthy, raise ", console)
     assert " STOPPED " in console
@@ -199,6 +200,7 @@ def test_an_unmodified_script_with_faults(launch):
     job = launch(source, head=SCRIPT, nproc=2)
     assert job.wait_end() == 0
     assert console_of(job).count(" RECOVERED ") == 2
+    assert "(in-process restart)" not in console_of(job)
 
 
 def test_the_controller_and_the_agent_name_no_call_of_a_hand_written_loop():

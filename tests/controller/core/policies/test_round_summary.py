@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from perdure.controller.core.state.commands import Log
 from perdure.protocol.reports.risk import Gap, Protection, RiskReport
 
+from ..agents import rejections
 from ..harness import RANK, CoreHarness
 
 OWN = {"message": "boom"}
@@ -32,6 +33,24 @@ def test_the_console_has_the_root_cause_once_and_the_files_have_every_fault(faul
     assert len(core.logged("fault")) == len(faults)
 
 
+def test_a_restart_for_a_rejected_result_names_its_cause():
+    core = rejections.job((1, 1))
+    rejections.reject(core, "n1/0")
+    assert console_of(core).endswith("a rejected result of rank 1")
+
+
+@pytest.mark.parametrize(("mode", "is_in_process"), [("auto", True), ("process", False)])
+def test_the_console_says_if_a_survivor_has_kept_its_process(mode, is_in_process):
+    core = CoreHarness((1, 1), replace(RANK, restart_mode=mode)).form()
+    core.gone("n0/0")
+    core.gate("n1/0")
+    core.respawn("n0/0")
+    core.renew()
+    core.enter(*core.seats)
+    assert len(core.logged("recovered")) == 1
+    assert ("in-process restart" in console_of(core)) == is_in_process
+
+
 def test_the_console_has_an_error_that_ends_a_stop():
     core = CoreHarness(settings=RANK).form()
     core.stop()
@@ -46,7 +65,7 @@ def test_the_console_has_an_error_that_ends_a_stop():
         (None, RiskReport(0, 0, protection=Protection()), "starts over"),
         ("/save", RiskReport(0, 0, protection=Protection(is_hand_written=True)), "loads one itself"),
         ("/save", RiskReport(0, 0, {Gap.OWN_CHECKPOINTS: "Megatron"}, protection=Protection()), "loads one itself"),
-        (None, RiskReport(0, 0, protection=Protection(is_hand_written=True)), " s"),
+        (None, RiskReport(0, 0, protection=Protection(is_hand_written=True)), "(in-process restart)"),
     ],
 )
 def test_a_recovery_without_a_checkpoint_starts_over_unless_the_script_may_have_its_own(save, report, outcome):
