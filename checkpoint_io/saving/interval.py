@@ -95,8 +95,8 @@ def next_interval(steps: int, cost: Cost, rate: FaultRate, ranks: int, *, contin
     return _approach(steps, wanted, cost, risk)
 
 
-def _risk(cost: Cost, rate: FaultRate, between_s: float) -> str:
-    why = f", a checkpoint costs {_time(cost.held_s)} of training, a fault"
+def _risk(cost: Cost, rate: FaultRate, between_s: float, *, fault: str = "a fault") -> str:
+    why = f", a checkpoint costs {_time(cost.held_s)} of training, {fault}"
     if rate.faults:
         return f"{why} occurs every {_time(between_s)} ({rate.faults} so far)"
     return f"{why} is assumed every {_time(between_s)} (none so far)"
@@ -124,7 +124,8 @@ def next_local_intervals(
     cycle_s = max(between_s + rate.recovery_s, cost.step_s)
     memory_loss_share = (rate.memory_losses + 1) / (rate.faults + ASSUMED_FAULTS)
     best = best_local_intervals(cost, copy_s, cycle_s, memory_loss_share)
-    written, why = _approach(steps, best.written, cost, _risk(cost, rate, between_s))
+    risk = _risk(cost, rate, between_s, fault="a fault without a rescue")
+    written, why = _approach(steps, best.written, cost, risk)
     if best.staged == best.written:
         return LocalIntervals(written, written), why
     if why:

@@ -13,6 +13,7 @@ from perdure.checkpoint_io.saving.interval import (
     best_interval_s,
     between_faults_s,
     next_interval,
+    next_local_intervals,
 )
 from perdure.protocol.checkpoints import NO_FAULTS, FaultRate
 
@@ -48,6 +49,12 @@ def test_the_interval_grows_gradually_and_shrinks_at_once() -> None:
     fewer, why = next_interval(steps, cost, FaultRate(10, 6000.0), 1000, continuous=False)
     assert fewer == 25
     assert "a fault occurs every 10 min (10 so far)" in why
+
+
+def test_the_reason_for_a_local_interval_says_which_faults_it_counts() -> None:
+    rate = FaultRate(3, DAY_S, rescued=3)
+    _, why = next_local_intervals(1, Cost(1.0, 0.5, 3.0), None, rate, 1000)
+    assert "a fault without a rescue is assumed" in why
 
 
 def test_small_changes_are_ignored() -> None:
