@@ -75,16 +75,18 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
     restarted = _started(new, reserves, f"restarted for round {new.index}")
     if total_ms := phases.get("total_ms"):
         restarted += f" in {total_ms / 1000:.2f} s"
-    if _has_reused_process(old, new):
+    if _is_in_process(job, old, new):
         restarted += " (in-process restart)"
     brief = _clauses(restarted, *details)
     # The console gets only what its earlier lines have left open.
     if is_told_later(cause.fault) or cause.rank in old.faults.notes:
         brief += f"; {after}"
-    elif verdict.companions:
-        brief += f"; the root cause is rank {cause.rank}; {others[0]}"
     elif cause.fault.error == REJECTED:  # a diagnosis is logged only once, but may end several rounds
         brief += f"; the root cause is a rejected result of rank {cause.rank}"
+        if verdict.companions:
+            brief += f"; {others[0]}"
+    elif verdict.companions:
+        brief += f"; the root cause is rank {cause.rank}; {others[0]}"
     job.log(
         RecoveredEvent(
             _clauses(took, world(old, new, reserves), *details, after, *others),
@@ -101,13 +103,13 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
     )
 
 
-def _has_reused_process(old: RoundState, new: RoundState) -> bool:
-    """Whether any process that has run the round `old` also has a rank in `new`."""
+def _is_in_process(job: JobState, old: RoundState, new: RoundState) -> bool:
+    """Whether the job restarts in process, and any process of the round `old` also has a rank in `new`."""
+    if new.is_unmodified_script or job.budget.recovery.restarts_processes(job.settings):
+        return False
     for rank, record in new.assignments.items():
         old_rank = old.rank_of.get(record)
-        if old_rank is None or old_rank in old.to_enter:
-            continue
-        if old.generations[old_rank] == new.generations[rank]:
+        if old_rank is not None and old.generations[old_rank] == new.generations[rank]:
             return True
     return False
 

@@ -39,6 +39,15 @@ def test_a_restart_for_a_rejected_result_names_its_cause():
     assert console_of(core).endswith("a rejected result of rank 1")
 
 
+def test_a_result_that_all_ranks_reject_is_named_too():
+    core = rejections.job((1, 1))
+    for slot in core.seats:
+        rejections.check(core, slot, rejections.NAN)
+        core.fault(slot, error="ResultRejected", step=rejections.STEP)
+    core.settle()
+    assert console_of(core).endswith("a rejected result of rank 0; also failed: rank 1")
+
+
 @pytest.mark.parametrize(("mode", "is_in_process"), [("auto", True), ("process", False)])
 def test_the_console_says_if_a_survivor_has_kept_its_process(mode, is_in_process):
     core = CoreHarness((1, 1), replace(RANK, restart_mode=mode)).form()
