@@ -11,7 +11,7 @@ import it as an empty namespace package.
 import os
 import sys
 from importlib.machinery import ModuleSpec, PathFinder
-from importlib.util import spec_from_file_location
+from importlib.util import module_from_spec, spec_from_file_location
 
 NAME = "_perdure_checkout"
 
@@ -37,6 +37,12 @@ class CheckoutFinder:
 
 def add_finder(root):
     sys.meta_path.insert(0, CheckoutFinder(root))
+    # With `--cold`, no template applies tests/steady.py. An ordinary import of it would import perdure too early.
+    if "TESTS_STEADY" in os.environ:
+        spec = spec_from_file_location("steady", os.path.join(root, "tests", "steady.py"))
+        steady = module_from_spec(spec)
+        spec.loader.exec_module(steady)
+        sys.meta_path.insert(0, steady.SteadyFinder())
 
 
 def install():

@@ -68,7 +68,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if slurm_conf := os.environ.get("SLURM_CONF"):
         config.pluginmanager.register(ClusterCrashes(Path(slurm_conf)))
     if config.getoption("--cold"):
-        os.environ["TESTS_START_COLD"] = "1"
+        os.environ["TESTS_START_COLD"] = "steady"
     if hasattr(config, "workerinput"):  # workers inherit the directory
         config.pluginmanager.register(CpuSharing(Path(os.environ["TMPDIR"], "running-tests")))
     else:

@@ -2,12 +2,14 @@
 
 perdure has short time limits that are not settings, and takes some decisions from measured times. A busy machine
 stalls a healthy process for seconds, so the templates of warm starts (tests/warm.py) replace both for all their
-processes. Unit tests check the real values. A script that may start cold calls `stretch_limits` itself, and the
-harness gives cold jobs `rescue = on`.
+processes. With `--cold`, `SteadyFinder` does the same at each module's import. Unit tests check the real values.
+
+The script of a test that is marked `cold` calls `stretch_limits` itself, and the harness gives its job `rescue = on`.
 """
 
 import importlib
 import sys
+from importlib.machinery import PathFinder, SourceFileLoader
 
 STRETCHED_S = 10.0
 UPDATES = "perdure.worker_runtime.rank.rescue.updates"
@@ -29,15 +31,20 @@ does one of a module that is started with `-m`, which executes the module again.
 
 PRECAUTIONS = "perdure.checkpoint_io.saving.precautions"
 STANDBY_INTERVAL = "perdure.checkpoint_io.saving.standby_interval"
+CHANGED_MODULES = {*LIMITS, PRECAUTIONS, STANDBY_INTERVAL}
 
 
 def stretch_limits():
     """Raise the limits of the modules that this process has imported, or will import as a trainer."""
     if "torch" in sys.modules:
         importlib.import_module(UPDATES)
-    for module in LIMITS.keys() & sys.modules.keys():
-        for name in LIMITS[module]:
-            setattr(sys.modules[module], name, STRETCHED_S)
+    for name in LIMITS.keys() & sys.modules.keys():
+        _stretch_limits_of(sys.modules[name])
+
+
+def _stretch_limits_of(module):
+    for name in LIMITS.get(module.__name__, ()):
+        setattr(module, name, STRETCHED_S)
 
 
 def stretch_wait_for_records():
@@ -48,21 +55,41 @@ def stretch_wait_for_records():
     importlib.import_module("perdure.worker_runtime.resume_check.records").WAIT_S = STRETCHED_S
 
 
-def ignore_measured_times():
+def _ignore_measured_times(module):
     """Decide as an idle machine does about brief evaluations and steps.
 
     Only a round's first evaluation of each kind gets a precaution. `standby_interval = auto` stages only step 1.
     """
-    if standbys := sys.modules.get(STANDBY_INTERVAL):
-        has_elapsed = standbys.Agreement.has_elapsed
-        standbys.STALLS_REMEMBERED = 1
-        standbys.Agreement.has_elapsed = lambda self, step, interval: (
+    if module.__name__ == STANDBY_INTERVAL:
+        has_elapsed = module.Agreement.has_elapsed
+        module.STALLS_REMEMBERED = 1
+        module.Agreement.has_elapsed = lambda self, step, interval: (
             step == 1 if interval == "auto" else has_elapsed(self, step, interval)
         )
-    if precautions := sys.modules.get(PRECAUTIONS):
-        precautions.pays = lambda stakes: stakes.work_s is None and not stakes.is_in_every_step
+    if module.__name__ == PRECAUTIONS:
+        module.pays = lambda stakes: stakes.work_s is None and not stakes.is_in_every_step
+
+
+class SteadyFinder:
+    """A `sys.meta_path` finder that changes each module when it is imported, and imports none itself."""
+
+    def find_spec(self, name, path=None, target=None):
+        if name not in CHANGED_MODULES:
+            return None
+        spec = PathFinder.find_spec(name, path)
+        if spec is not None:
+            spec.loader = _SteadyLoader(name, spec.origin)
+        return spec
+
+
+class _SteadyLoader(SourceFileLoader):
+    def exec_module(self, module):
+        super().exec_module(module)
+        _stretch_limits_of(module)
+        _ignore_measured_times(module)
 
 
 if __name__ == "__main__":
     stretch_limits()
-    ignore_measured_times()
+    for name in CHANGED_MODULES & sys.modules.keys():
+        _ignore_measured_times(sys.modules[name])

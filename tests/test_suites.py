@@ -157,8 +157,11 @@ def test_unexpected_skips_fail_and_costs_include_children(tmp_path):
 
 
 @pytest.mark.slow
-def test_load_decides_nothing_in_a_warm_process(monkeypatch):
+@pytest.mark.parametrize("is_cold", [False, True])
+def test_load_decides_nothing_in_a_test_process(monkeypatch, is_cold):
     monkeypatch.delenv(COLD, raising=False)
+    if is_cold:
+        monkeypatch.setenv(COLD, "steady")
     lines = [f"from {steady.PRECAUTIONS} import Stakes, pays", "assert pays(Stakes(9, 0, None))"]
     lines.append("assert not pays(Stakes(0, 9, 9))")
     for module, names in steady.LIMITS.items():

@@ -67,6 +67,7 @@ OPTIONS = ("-P", "-u", "-W", "ignore")
 """The supported interpreter options."""
 CHECKOUT = Path(__file__).resolve().parents[1]
 COLD = "TESTS_START_COLD"
+"""With this variable, programs start by exec. With the value `steady`, they still apply tests/steady.py."""
 ROOM = 100_000
 """Bytes reserved in the template's arguments and environment, to be overwritten so that /proc shows the program's."""
 DEADLINE_S = 300.0
@@ -99,8 +100,12 @@ class WarmPopen(Popen):
         if os.path.basename(command[0]) == "perdure":
             command.insert(0, self.python)
         cwd = str(cwd or os.getcwd())
-        if COLD in os.environ or before_exec or not _is_understood(command, self.python, cwd) or not self.suits(env):
+        if before_exec or not _is_understood(command, self.python, cwd) or not self.suits(env):
             return super()._execute_child(command, *more)
+        if COLD in os.environ:
+            if os.environ[COLD] == "steady":
+                env["TESTS_STEADY"] = "1"  # see tests/checkout_modules.py
+            return super()._execute_child(command, *more[:5], env, *more[6:])
         streams = enumerate((pipes[0], pipes[3], pipes[5]))
         descriptors = {number: number if fd == -1 else fd for number, fd in streams} | {fd: fd for fd in kept}
         request = {"command": command, "env": env, "cwd": cwd, "own_session": own_session}

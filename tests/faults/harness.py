@@ -221,7 +221,7 @@ class Job:
             "PERDURE_JOB": f"faults-{self.mark}",
             **(env or {}),
         }
-        if cold or "TESTS_START_COLD" in os.environ:  # no template stretches the limit of `auto`; see tests/steady.py
+        if cold:  # no template stretches the limit of `auto`; see tests/steady.py
             self.env.setdefault("PERDURE_RESCUE", "on")
         self._shared_memory = shared_memory()
         self._created = datetime.now(UTC)

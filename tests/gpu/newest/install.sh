@@ -24,6 +24,6 @@ if [ "$(cat "$prefix/packages.stamp" 2>/dev/null)" != "$want" ]; then
 fi
 if ! cmp -s pyproject.toml "$prefix/perdure.stamp"; then
     install --editable .
-    "$prefix/bin/python" -P tests/checkout_modules.py
     cp pyproject.toml "$prefix/perdure.stamp"
 fi
+"$prefix/bin/python" -P tests/checkout_modules.py
