@@ -141,7 +141,10 @@ class Rank:
         return message
 
     def wait_page(self, step: int) -> None:
-        """Poll the heartbeat page until the rank has pinged `step`."""
+        """Poll the heartbeat page until the rank has pinged `step`.
+
+        The rank may still be inside `ping`. So a trainer that the test interrupts must set up its state before it.
+        """
         end = time.monotonic() + DEADLINE_S
         while self.page.read().step < step:
             assert time.monotonic() < end, f"step {step} was not reached; page: {self.page.read()}"

@@ -185,9 +185,9 @@ def test_sockets_of_the_user_are_left_alone() -> None:
         def train(round):
             dist.init_process_group("gloo")
             other = socket.create_connection(("127.0.0.1", ports[0]))
-            round.ping(1)
             if round.index == 0:
                 train.other = other
+                round.ping(1)
                 time.sleep(1000)
             near.sendall(b"x"); assert far.recv(1) == b"x"
             assert train.other.recv(5) == b"hello"; assert other.recv(5) == b"hello"
