@@ -294,8 +294,8 @@ def test_a_stalled_reader_does_not_block_logging(tmp_path: Path) -> None:
     assert book.lost[str(stream.name)] > count // 2
     os.close(frozen)
     os.close(reading)
-    for output in book._readable:
-        output._queue.close(20)
+    # Wait for the writer threads, which could otherwise write to a descriptor that the next test reuses.
+    book.close(20)
     stream.close()
 
 
