@@ -60,6 +60,23 @@ def test_the_console_says_if_a_survivor_has_kept_its_process(mode, is_in_process
     assert ("in-process restart" in console_of(core)) == is_in_process
 
 
+@pytest.mark.parametrize(("mode", "is_in_process"), [("auto", True), ("process", False)])
+def test_the_kind_of_restart_is_right_after_a_fault_before_the_survivor_has_entered(mode, is_in_process):
+    core = CoreHarness((1, 1), replace(RANK, restart_mode=mode, min_world_size=2, respawn=True)).form()
+    core.gone("n0/0")
+    core.gate("n1/0")
+    core.respawn("n0/0")
+    core.renew()
+    core.enter("n0/0")
+    core.gone("n0/0")
+    core.gate("n1/0")
+    core.respawn("n0/0")
+    core.settle()
+    last_line = console_of(core).splitlines()[-1]
+    assert "restarted for round 2" in last_line
+    assert ("in-process restart" in last_line) == is_in_process
+
+
 def test_the_console_has_an_error_that_ends_a_stop():
     core = CoreHarness(settings=RANK).form()
     core.stop()
