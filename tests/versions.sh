@@ -11,8 +11,8 @@ if ! cmp -s pyproject.toml "$prefix/perdure.stamp"; then
     grep -vE '^(torch|numpy)==' constraints.txt >"$prefix/constraints.txt"
     "$prefix/bin/pip" install -qq --constraint "$prefix/constraints.txt" --editable . "torch==$2.*" \
         hypothesis mkdocs obstore playwright py-spy pydantic pytest pytest-timeout pytest-xdist safetensors tensorboard
-    "$prefix/bin/python" -P tests/checkout_modules.py
     cp pyproject.toml "$prefix/perdure.stamp"
 fi
+"$prefix/bin/python" -P tests/checkout_modules.py
 unset PYTHONDONTWRITEBYTECODE
 exec "$prefix/bin/python" -m pytest "${@:3}"
