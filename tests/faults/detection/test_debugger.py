@@ -55,9 +55,19 @@ def test_another_node_waits_for_the_debugger_and_a_job_resumes_after_quitting(la
 
 def test_an_unmodified_script_is_neither_idle_nor_silent_in_a_debugger(launch):
     source = """
+import threading
+
+# In a cold start, the imports can take longer than the output timeout.
+def print_until_set_up():
+    while not is_set_up.wait(0.5):
+        print("setting up", flush=True)
+
+is_set_up = threading.Event()
+threading.Thread(target=print_until_set_up, daemon=True).start()
 import torch
 
 optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
+is_set_up.set()
 for step in range(9):
     print("a step", flush=True)
     optimizer.step()
