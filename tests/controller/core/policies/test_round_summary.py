@@ -60,9 +60,11 @@ def test_the_console_says_if_a_survivor_has_kept_its_process(mode, is_in_process
     assert ("in-process restart" in console_of(core)) == is_in_process
 
 
-@pytest.mark.parametrize(("mode", "is_in_process"), [("auto", True), ("process", False)])
-def test_the_kind_of_restart_is_right_after_a_fault_before_the_survivor_has_entered(mode, is_in_process):
-    core = CoreHarness((1, 1), replace(RANK, restart_mode=mode, min_world_size=2, respawn=True)).form()
+@pytest.mark.parametrize(("is_single_use", "is_in_process"), [(False, True), (True, False)])
+def test_the_kind_of_restart_is_right_after_a_fault_before_the_survivor_has_entered(is_single_use, is_in_process):
+    core = CoreHarness((1, 1), replace(RANK, min_world_size=2, respawn=True))
+    core.is_single_use = is_single_use
+    core.form()
     core.gone("n0/0")
     core.gate("n1/0")
     core.respawn("n0/0")
