@@ -105,7 +105,7 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
 
 def _is_in_process(job: JobState, old: RoundState, new: RoundState) -> bool:
     """Whether the job restarts in process, and any process of the round `old` also has a rank in `new`."""
-    # A job that restarts in new processes also keeps some: those that never entered `old`.
+    # A single-use process that never entered `old` is kept too, but that is no in-process restart.
     if new.is_unmodified_script or job.budget.recovery.restarts_processes(job.settings):
         return False
     for rank, record in new.assignments.items():
