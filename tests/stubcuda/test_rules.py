@@ -34,6 +34,22 @@ def run_two_ranks(run_on_gpus):
 # ---- CUDA -----------------------------------------------------------------------------------------------------
 
 
+def test_results_do_not_depend_on_the_hosts_threads(run_on_gpus, tmp_path):
+    source = """
+        import os
+
+        threads = int(os.environ["THREADS"])
+        torch.set_num_threads(threads)
+        torch.manual_seed(0)
+        rows = torch.randn(8, 1 << 18, device="cuda")
+        with open(f"sums-{threads}", "w") as file:
+            print([row.sum().item() for row in rows], file=file)
+        """
+    run_on_gpus(source, THREADS="1")
+    run_on_gpus(source, THREADS="3")
+    assert (tmp_path / "sums-1").read_text() == (tmp_path / "sums-3").read_text()
+
+
 def test_devices_have_their_own_generators_and_memory(run_on_gpus):
     run_on_gpus(
         """

@@ -2,11 +2,25 @@
 #include "cpu_kernels.h"
 
 #include <ATen/CPUGeneratorImpl.h>
+#include <ATen/Parallel.h>
 #include <ATen/cuda/CUDAGeneratorImpl.h>
 #include <c10/cuda/CUDAStream.h>
 
+// torch loads both functions, but its wheel has no header for them.
+extern "C" void omp_set_num_threads(int count);
+extern "C" int MKL_Set_Num_Threads_Local(int count);
+
 namespace stub {
 namespace {
+
+// A GPU's rounding does not depend on the host's threads, but that of CPU kernels does. torch gives a thread the count
+// that any thread has set last, and a DataLoader's pinning thread sets 1. So the count could differ after a restart.
+// `at::set_num_threads` would also change it for the trainer's threads.
+void use_only_this_thread() {
+  at::get_num_threads();  // runs torch's lazy initialisation, which would otherwise undo the next lines
+  omp_set_num_threads(1);
+  MKL_Set_Num_Threads_Local(1);
+}
 
 // For 16-bit inputs, the mean and deviation of CUDA's layer norm are floats. The CPU's kernels accept those only among
 // floats.
@@ -123,6 +137,7 @@ void queue_cpu_kernel(const OperatorHandle& op, const Stack& arguments, const St
 
   Task kernel = [op, cpu_arguments, outputs, seed] {
     at::AutoDispatchBelowADInplaceOrView below_autograd;
+    use_only_this_thread();
     try {
       fill_outputs(outputs, tensors_in(call_cpu_kernel(op, cpu_arguments, seed)));
     } catch (const std::exception& error) {
