@@ -113,10 +113,11 @@ def test_tensors_that_change_before_the_update_are_copied_at_once(training):
 
 @pytest.mark.parametrize("change", ["element", "swap", "free"])
 def test_a_first_change_during_a_copy_skips_that_checkpoint_only(training, change):
-    tensor = training.state["b"] = torch.rand(9 << 20 if change == "free" else 4096)  # malloc unmaps over 32 MiB
+    tensor = training.state["b"] = torch.rand(9 << 20 if change == "free" else 4096)  # malloc may unmap 36 MiB
     training.run(overlap.TRIALS)
     saving = training.save()
     if change == "free":
+        tensor.data.zero_()  # malloc does not unmap a block of its heap, and a copy of intact bytes is valid
         tensor.untyped_storage().resize_(0)
     else:
         tensor.data[slice(None) if change == "swap" else 1234] *= -1
