@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from perdure.integrations.megatron.bridge_checkpoints import _objection_to_default
-from perdure.integrations.megatron.checkpoint_option import uncovered_field
+from perdure.integrations.megatron.bridge.checkpointing import _objection_to_default
+from perdure.integrations.megatron.checkpoints.option import uncovered_field
 from perdure.tests.integrations.megatron import bridge_imports
 
 RECIPES = "megatron.bridge.recipes"

@@ -11,8 +11,8 @@ from ...protocol.patching.declared import REQUIRED
 from ...protocol.patching.internals import Internals, source_of
 
 MEGATRON_ADAPTERS = {
-    "megatron.bridge": "perdure.integrations.megatron.bridge",
-    "megatron.training": "perdure.integrations.megatron.megatron_lm",
+    "megatron.bridge": "perdure.integrations.megatron.bridge.pretrain",
+    "megatron.training": "perdure.integrations.megatron.lm.pretrain",
 }
 
 LIMIT_S = 120.0

@@ -10,7 +10,7 @@ from ...protocol.patching.internals import UnsupportedVersion
 from ...protocol.patching.patches import PERMANENT
 from ...worker_runtime import NotSupervised, require
 from ...worker_runtime.training.script_group import watch_script_group
-from .checkpoint_option import CheckpointManager, allow_manager
+from .checkpoints.option import CheckpointManager, allow_manager
 
 __all__ = ["CheckpointManager", "UnsupportedVersion", "enable"]
 
@@ -55,12 +55,12 @@ def install_when_imported() -> None:
 
 
 def _install_bridge(module: object) -> None:
-    from .bridge import install
+    from .bridge.pretrain import install
 
     install()
 
 
 def _install_megatron_lm(module: object) -> None:
-    from .megatron_lm import install
+    from .lm.pretrain import install
 
     install()

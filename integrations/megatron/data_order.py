@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
 from ...worker_runtime.training.data.resizing import WorldSizeMismatch, refuse_unless_allowed
-from .checkpoint_directory import read_origin
-from .checkpoint_origin import BatchSplit, Origin, ResumeCandidate, read_resumed_origin
+from .checkpoints.directory import read_origin
+from .checkpoints.origin import BatchSplit, Origin, ResumeCandidate, read_resumed_origin
 
 BUILD_LOADERS = "build_train_valid_test_data_loaders"
 """The function that returns the training loader first, in Bridge and in Megatron-LM."""

@@ -20,7 +20,7 @@ from ...protocol.patching.patches import Patches, ignored
 from ...worker_runtime import Round, RoundInterrupted
 from ...worker_runtime.rank.process_hooks import current_round
 from ...worker_runtime.training.runtime_notes import cycle_of, declare_boundaries
-from .checkpoint_records import follow_passes
+from .checkpoints.records import follow_passes
 
 SCHEDULES = "megatron.core.pipeline_parallel.schedules"
 TIMER_LOGGER = "megatron.core.utils"

@@ -18,7 +18,7 @@ from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.job_requests import LEFT_AT_DEFAULT, refuse_script
 from ...worker_runtime.training.runtime_notes import current_run, report_warning, restartable
 from ...worker_runtime.training.script_group import ScriptGroup
-from .checkpoint_option import is_scripts_save
+from .checkpoints.option import is_scripts_save
 from .rehearsal import redirect_in_rehearsal
 from .training_fields import use_jobs_paths
 

@@ -5,14 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from perdure.integrations.megatron.checkpoint_origin import (
+from perdure.integrations.megatron.checkpoints.origin import (
     FULL_LOAD,
     Origin,
     ResumeCandidate,
     decode_origin,
     first_load_options,
 )
-from perdure.integrations.megatron.checkpoint_rules import Verdict, as_candidate, judge
+from perdure.integrations.megatron.checkpoints.rules import Verdict, as_candidate, judge
 from perdure.protocol.training import new_attempt_id
 from perdure.worker_runtime.training.boundary.checkpoint_choice import choose
 

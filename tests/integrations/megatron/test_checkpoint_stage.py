@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from perdure.integrations.megatron.checkpoint_origin import Origin
-from perdure.integrations.megatron.checkpoint_stage import warn_of_unloadable_state
-from perdure.integrations.megatron.lm_checkpoints import MegatronLM
+from perdure.integrations.megatron.checkpoints.origin import Origin
+from perdure.integrations.megatron.checkpoints.stage import warn_of_unloadable_state
+from perdure.integrations.megatron.lm.checkpointing import MegatronLM
 
 FIRST_ROUND = SimpleNamespace(rank=0, index=0)
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from perdure.integrations.megatron.checkpoint_versions import CHECKPOINTING, unknown_interface, unknown_option
+from perdure.integrations.megatron.checkpoints.versions import CHECKPOINTING, unknown_interface, unknown_option
 
 
 @pytest.fixture(autouse=True)

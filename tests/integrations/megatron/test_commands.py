@@ -8,10 +8,11 @@ import pytest
 from perdure.checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from perdure.checkpoint_io.format.marks import KEEP
 from perdure.checkpoint_io.format.names import MANIFEST, TRACKER, committed_name
-from perdure.integrations.megatron import checkpoint_saves, commands
-from perdure.integrations.megatron.checkpoint_directory import RUN_CONFIG, SUPERSEDED, beyond_most_recent, steps_in
-from perdure.integrations.megatron.checkpoint_origin import ORIGIN_FILE, Origin
-from perdure.integrations.megatron.checkpoint_search import unloadable_steps
+from perdure.integrations.megatron import commands
+from perdure.integrations.megatron.checkpoints import saves as checkpoint_saves
+from perdure.integrations.megatron.checkpoints.directory import RUN_CONFIG, SUPERSEDED, beyond_most_recent, steps_in
+from perdure.integrations.megatron.checkpoints.origin import ORIGIN_FILE, Origin
+from perdure.integrations.megatron.checkpoints.search import unloadable_steps
 from perdure.protocol.settings import Settings
 
 OWN, OTHER = Origin({"finetune": True}, layout="1x1"), Origin({"ckpt_step": 2}, layout="1x1")

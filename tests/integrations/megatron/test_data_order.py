@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from perdure.integrations.megatron import data_order
-from perdure.integrations.megatron.checkpoint_origin import ORIGIN_FILE, BatchSplit
+from perdure.integrations.megatron.checkpoints.origin import ORIGIN_FILE, BatchSplit
 from perdure.integrations.megatron.data_order import CYCLIC_SAMPLER, ORDERED_SAMPLERS, Loaded, disorder
 from perdure.protocol.settings import Settings
 

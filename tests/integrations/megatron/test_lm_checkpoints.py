@@ -9,16 +9,18 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from perdure.checkpoint_io.directory.commit import commit
-from perdure.integrations.megatron import checkpoint_formats, checkpoint_loads, checkpoint_search
-from perdure.integrations.megatron.checkpoint_origin import (
+from perdure.integrations.megatron.checkpoints import formats as checkpoint_formats
+from perdure.integrations.megatron.checkpoints import loads as checkpoint_loads
+from perdure.integrations.megatron.checkpoints import search as checkpoint_search
+from perdure.integrations.megatron.checkpoints.origin import (
     FULL_LOAD,
     ORIGIN_FILE,
     Origin,
     ResumeCandidate,
     omitted_state,
 )
-from perdure.integrations.megatron.checkpoint_ranks import CannotResume
-from perdure.integrations.megatron.lm_checkpoints import MegatronLM
+from perdure.integrations.megatron.checkpoints.ranks import CannotResume
+from perdure.integrations.megatron.lm.checkpointing import MegatronLM
 from perdure.protocol.checkpoints import SaveId
 from perdure.protocol.settings import Settings
 

@@ -9,10 +9,11 @@ from unittest.mock import MagicMock
 import pytest
 
 from perdure.checkpoint_io.format.names import TRACKER
-from perdure.integrations.megatron import checkpoint_saves, megatron_lm
-from perdure.integrations.megatron.checkpoint_origin import Origin
-from perdure.integrations.megatron.lm_checkpoints import is_frozen
-from perdure.integrations.megatron.lm_options import as_bridge_config
+from perdure.integrations.megatron.checkpoints import saves as checkpoint_saves
+from perdure.integrations.megatron.checkpoints.origin import Origin
+from perdure.integrations.megatron.lm import pretrain as megatron_lm
+from perdure.integrations.megatron.lm.checkpointing import is_frozen
+from perdure.integrations.megatron.lm.options import as_bridge_config
 from perdure.protocol.patching.patches import Patches
 
 

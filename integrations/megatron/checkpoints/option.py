@@ -9,9 +9,9 @@ from enum import Enum, auto
 from importlib import import_module
 from typing import Any
 
-from ...protocol.control.script_requests import MEGATRON_UNTESTED, OPTIONAL_SAVE, SCRIPT_SAVE, TRAINING_FIELDS
-from ...protocol.patching.patches import PERMANENT
-from .checkpoint_versions import CHECKPOINTING
+from ....protocol.control.script_requests import MEGATRON_UNTESTED, OPTIONAL_SAVE, SCRIPT_SAVE, TRAINING_FIELDS
+from ....protocol.patching.patches import PERMANENT
+from .versions import CHECKPOINTING
 
 MANAGER = "perdure.megatron.CheckpointManager"
 BRIDGES_MANAGER = f"{CHECKPOINTING}.DefaultCheckpointManager"

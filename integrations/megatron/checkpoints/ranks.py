@@ -5,8 +5,8 @@ from typing import Any, TypeVar
 
 import torch
 
-from ...protocol.errors import PerdureError
-from ...worker_runtime.training.job_requests import ScriptRefused, refuse_script
+from ....protocol.errors import PerdureError
+from ....worker_runtime.training.job_requests import ScriptRefused, refuse_script
 
 _T = TypeVar("_T")
 distributed: Any = torch.distributed

@@ -10,14 +10,14 @@ from functools import partial
 from itertools import groupby
 from pathlib import Path
 
-from ...checkpoint_io.directory.catalog import inspect_committed
-from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
-from ...checkpoint_io.format.names import TRACKER, committed_name
-from ...worker_runtime import Round
-from ...worker_runtime.training.boundary.checkpoint_choice import find_checkpoint
-from ...worker_runtime.training.boundary.files import is_url
-from ...worker_runtime.training.checkpointer import checkpointer_of
-from .checkpoint_directory import (
+from ....checkpoint_io.directory.catalog import inspect_committed
+from ....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
+from ....checkpoint_io.format.names import TRACKER, committed_name
+from ....worker_runtime import Round
+from ....worker_runtime.training.boundary.checkpoint_choice import find_checkpoint
+from ....worker_runtime.training.boundary.files import is_url
+from ....worker_runtime.training.checkpointer import checkpointer_of
+from .directory import (
     has_trackers,
     initial_weights,
     is_perdures,
@@ -26,12 +26,12 @@ from .checkpoint_directory import (
     steps_in,
     tracked_step,
 )
-from .checkpoint_formats import MegatronFormat
-from .checkpoint_origin import Origin, ResumeCandidate, is_same_directory, read_resumed_origin
-from .checkpoint_ranks import from_rank_zero, refuse_resume
-from .checkpoint_rules import as_candidate, is_of_other_call, is_own
-from .checkpoint_state import layout_of
+from .formats import MegatronFormat
 from .framework import Framework
+from .origin import Origin, ResumeCandidate, is_same_directory, read_resumed_origin
+from .ranks import from_rank_zero, refuse_resume
+from .rules import as_candidate, is_of_other_call, is_own
+from .state import layout_of
 
 
 class _Tracked(Enum):

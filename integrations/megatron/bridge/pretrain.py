@@ -17,23 +17,23 @@ from importlib import import_module
 from inspect import signature
 from typing import Any
 
-from ...protocol.patching.internals import Internals, members
-from ...protocol.patching.patches import PERMANENT, Patches, ignored
-from ...worker_runtime import Round
-from ...worker_runtime.training.job_requests import configure
-from .autograd_graphs import RoundGraphs
-from .bridge_checkpoints import Bridge, stage_of
-from .checkpoint_origin import current_split, is_evaluation
-from .commands import SAVE_NOW, LoopCommands
-from .data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
-from .features import log_features
-from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting
-from .reruns import install_reruns
-from .save_workers import kill_workers, tracking_workers
-from .settings import adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings, warn_once
-from .snapshots import ConfigSnapshot
-from .training_fields import FIELDS, TrainingFields, use_jobs_paths
-from .world_sizes import allowed_sizes
+from ....protocol.patching.internals import Internals, members
+from ....protocol.patching.patches import PERMANENT, Patches, ignored
+from ....worker_runtime import Round
+from ....worker_runtime.training.job_requests import configure
+from ..autograd_graphs import RoundGraphs
+from ..checkpoints.origin import current_split, is_evaluation
+from ..checkpoints.save_workers import kill_workers, tracking_workers
+from ..commands import SAVE_NOW, LoopCommands
+from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
+from ..features import log_features
+from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting
+from ..reruns import install_reruns
+from ..settings import adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings, warn_once
+from ..snapshots import ConfigSnapshot
+from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
+from ..world_sizes import allowed_sizes
+from .checkpointing import Bridge, stage_of
 
 TRAINING = "megatron.bridge.training"
 LOADERS = "megatron.bridge.data.loaders"

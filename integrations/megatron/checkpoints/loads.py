@@ -14,20 +14,20 @@ from typing import Any
 
 import torch.distributed.checkpoint
 
-from ...checkpoint_io.format.names import committed_name
-from ...protocol.host.slurm import runs_in_turn
-from ...protocol.patching.patches import Patches
-from ...worker_runtime import Round
-from ...worker_runtime.training.job_requests import report_checkpoint
-from .checkpoint_directory import LOAD_FAILED, tracked_step
-from .checkpoint_option import has_foreign_manager
-from .checkpoint_origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_evaluation
-from .checkpoint_ranks import CannotResume, from_rank_zero, gathered, refuse_resume
-from .checkpoint_rules import Verdict, is_of_other_call, judge
-from .checkpoint_search import ResumeSearch
-from .checkpoint_state import WrittenState
+from ....checkpoint_io.format.names import committed_name
+from ....protocol.host.slurm import runs_in_turn
+from ....protocol.patching.patches import Patches
+from ....worker_runtime import Round
+from ....worker_runtime.training.job_requests import report_checkpoint
+from ..settings import warn_once
+from .directory import LOAD_FAILED, tracked_step
 from .framework import Framework
-from .settings import warn_once
+from .option import has_foreign_manager
+from .origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_evaluation
+from .ranks import CannotResume, from_rank_zero, gathered, refuse_resume
+from .rules import Verdict, is_of_other_call, judge
+from .search import ResumeSearch
+from .state import WrittenState
 
 LOCAL_MANAGER = "local_checkpoint_manager"
 STEERED = ("load", "pretrained_checkpoint", "non_persistent_ckpt_type", "save_optim", "save_rng")
@@ -336,6 +336,6 @@ class _LocalCheckpoints:
         return self._manager().save(state_dict, iteration, is_async)
 
     def _manager(self) -> Any:
-        from ..nvrx.local_checkpoints import LabelledCheckpoints
+        from ...nvrx.local_checkpoints import LabelledCheckpoints
 
         return LabelledCheckpoints(self._round, {ORIGIN: self._origin.stamped()})

@@ -10,21 +10,21 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from ...protocol.control.script_requests import CONTINUES_PREVIOUS, LOADS_PREVIOUS
-from ...protocol.patching.patches import imported_value
-from ...worker_runtime import Round
-from ...worker_runtime.training.boundary.files import is_url
-from ...worker_runtime.training.runtime_notes import report_training_stage
-from .checkpoint_loads import CheckpointLoad
-from .checkpoint_option import AS_DEFAULT, WriterChoice, has_foreign_manager
-from .checkpoint_origin import Origin, is_evaluation, is_same_directory, omitted_state
-from .checkpoint_records import note_load
-from .checkpoint_saves import MegatronSaves
-from .checkpoint_writer import PerdureWriter, log_delegation, report_own_checkpoints
-from .commands import OWN_ROLLBACK, declare_limits
+from ....protocol.control.script_requests import CONTINUES_PREVIOUS, LOADS_PREVIOUS
+from ....protocol.patching.patches import imported_value
+from ....worker_runtime import Round
+from ....worker_runtime.training.boundary.files import is_url
+from ....worker_runtime.training.runtime_notes import report_training_stage
+from ..commands import OWN_ROLLBACK, declare_limits
+from ..settings import has_automatic_local_interval, warn_of_automatic_local_interval, warn_once
+from ..training_fields import jobs_path
 from .framework import Framework
-from .settings import has_automatic_local_interval, warn_of_automatic_local_interval, warn_once
-from .training_fields import jobs_path
+from .loads import CheckpointLoad
+from .option import AS_DEFAULT, WriterChoice, has_foreign_manager
+from .origin import Origin, is_evaluation, is_same_directory, omitted_state
+from .records import note_load
+from .saves import MegatronSaves
+from .writer import PerdureWriter, log_delegation, report_own_checkpoints
 
 OPTIONAL_INTERNALS = ("_extra_state",)
 

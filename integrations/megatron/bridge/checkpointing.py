@@ -1,4 +1,4 @@
-"""Routes Megatron Bridge's loads and saves to the round's checkpoints (`checkpoint_stage.py`)."""
+"""Routes Megatron Bridge's loads and saves to the round's checkpoints (`checkpoints/stage.py`)."""
 
 import inspect
 import os
@@ -9,15 +9,15 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from ...checkpoint_io.format.names import committed_name
-from ...protocol.patching.internals import Internals
-from ...protocol.patching.patches import Patches, argument
-from ...worker_runtime import Round
-from ...worker_runtime.training.boundary.files import is_url
-from .bridge_state import STATE_SEAMS, BridgeState
-from .checkpoint_directory import RUN_CONFIG, save_roots
-from .checkpoint_option import MANAGER, REQUIRED, TESTED, WriterChoice, objection_to_default
-from .checkpoint_origin import (
+from ....checkpoint_io.format.names import committed_name
+from ....protocol.patching.internals import Internals
+from ....protocol.patching.patches import Patches, argument
+from ....worker_runtime import Round
+from ....worker_runtime.training.boundary.files import is_url
+from ..checkpoints.directory import RUN_CONFIG, save_roots
+from ..checkpoints.framework import Framework
+from ..checkpoints.option import MANAGER, REQUIRED, TESTED, WriterChoice, objection_to_default
+from ..checkpoints.origin import (
     FULL_LOAD,
     Origin,
     ResumeCandidate,
@@ -26,12 +26,12 @@ from .checkpoint_origin import (
     omitted_state,
     origin_of,
 )
-from .checkpoint_ranks import from_rank_zero
-from .checkpoint_stage import RoundCheckpoints, StageCheckpoints
-from .checkpoint_state import WrittenState
-from .checkpoint_versions import CHECKPOINTING, bridge_release, is_tested_version, unknown_interface, unknown_option
-from .checkpoint_writer import PerdureWriter
-from .framework import Framework
+from ..checkpoints.ranks import from_rank_zero
+from ..checkpoints.stage import RoundCheckpoints, StageCheckpoints
+from ..checkpoints.state import WrittenState
+from ..checkpoints.versions import CHECKPOINTING, bridge_release, is_tested_version, unknown_interface, unknown_option
+from ..checkpoints.writer import PerdureWriter
+from .state import STATE_SEAMS, BridgeState
 
 TRAIN = "megatron.bridge.training.train"
 SETUP = "megatron.bridge.training.setup"

@@ -10,13 +10,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
-from ...checkpoint_io.format.names import DCP_METADATA, TRACKER
-from ...protocol.host.files import sync_directory
-from ...worker_runtime import Round
-from ...worker_runtime.training.boundary.checkpoint_choice import Candidate, NativeCheckpointFormat, Relation
-from ...worker_runtime.training.boundary.files import is_url, sync
-from .checkpoint_directory import (
+from ....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
+from ....checkpoint_io.format.names import DCP_METADATA, TRACKER
+from ....protocol.host.files import sync_directory
+from ....worker_runtime import Round
+from ....worker_runtime.training.boundary.checkpoint_choice import Candidate, NativeCheckpointFormat, Relation
+from ....worker_runtime.training.boundary.files import is_url, sync
+from .directory import (
     LOAD_FAILED,
     content_damage,
     has_unlisted_files,
@@ -28,10 +28,10 @@ from .checkpoint_directory import (
     tracked_step,
     visible_damage,
 )
-from .checkpoint_option import has_foreign_manager
-from .checkpoint_origin import ORIGIN_FILE, Origin, ResumeCandidate, is_same_directory
-from .checkpoint_ranks import first_of_any_rank, from_rank_zero
-from .checkpoint_rules import as_candidate, is_own
+from .option import has_foreign_manager
+from .origin import ORIGIN_FILE, Origin, ResumeCandidate, is_same_directory
+from .ranks import first_of_any_rank, from_rank_zero
+from .rules import as_candidate, is_own
 
 UNCOMMITTED = ".uncommitted"
 """The suffix of the tracker files that Megatron writes, until the commit renames them."""

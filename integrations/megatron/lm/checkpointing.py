@@ -1,4 +1,4 @@
-"""Routes Megatron-LM's loads and saves to the round's checkpoints (`checkpoint_stage.py`).
+"""Routes Megatron-LM's loads and saves to the round's checkpoints (`checkpoints/stage.py`).
 
 Every version gets the choice of a checkpoint, the fallback from a damaged one and the safe commit. perdure's writer
 needs the configuration container, the `TrainState` and the callbacks of version 0.21.
@@ -11,13 +11,14 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-from ...protocol.patching.internals import Internals
-from ...protocol.patching.patches import Patches, argument, ignored
-from ...worker_runtime import Round
-from ...worker_runtime.training.boundary.files import is_url
-from .checkpoint_loads import LOCAL_MANAGER
-from .checkpoint_option import WriterChoice, objection_to_default
-from .checkpoint_origin import (
+from ....protocol.patching.internals import Internals
+from ....protocol.patching.patches import Patches, argument, ignored
+from ....worker_runtime import Round
+from ....worker_runtime.training.boundary.files import is_url
+from ..checkpoints.framework import Framework
+from ..checkpoints.loads import LOCAL_MANAGER
+from ..checkpoints.option import WriterChoice, objection_to_default
+from ..checkpoints.origin import (
     FULL_LOAD,
     Origin,
     ResumeCandidate,
@@ -27,16 +28,15 @@ from .checkpoint_origin import (
     is_evaluation,
     omitted_state,
 )
-from .checkpoint_ranks import from_rank_zero, refuse_resume
-from .checkpoint_stage import RoundCheckpoints, StageCheckpoints
-from .checkpoint_state import WrittenState
-from .checkpoint_versions import unknown_option
-from .commands import SAVE_NOW
-from .framework import Framework
-from .lm_options import NEGATED, TRAINING, global_variable
-from .lm_state import CHECKPOINTING, GLU, STATE_SEAMS, MegatronLMState, lm_release, saved_configuration
-from .save_workers import tracking_workers
-from .settings import warn_once
+from ..checkpoints.ranks import from_rank_zero, refuse_resume
+from ..checkpoints.save_workers import tracking_workers
+from ..checkpoints.stage import RoundCheckpoints, StageCheckpoints
+from ..checkpoints.state import WrittenState
+from ..checkpoints.versions import unknown_option
+from ..commands import SAVE_NOW
+from ..settings import warn_once
+from .options import NEGATED, TRAINING, global_variable
+from .state import CHECKPOINTING, GLU, STATE_SEAMS, MegatronLMState, lm_release, saved_configuration
 
 LOOP = f"{TRAINING}.training"
 ASYNC_SAVES = f"{TRAINING}.async_utils"

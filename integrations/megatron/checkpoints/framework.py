@@ -1,7 +1,7 @@
-"""What the modules `checkpoint_*.py` need to know about Megatron Bridge or Megatron-LM.
+"""What this package needs to know about Megatron Bridge or Megatron-LM.
 
 Both frameworks have the same training loop, checkpoint options and files. So one implementation chooses, loads, writes
-and commits their checkpoints. `bridge_checkpoints.py` and `lm_checkpoints.py` describe the differences with this
+and commits their checkpoints. `bridge/checkpointing.py` and `lm/checkpointing.py` describe the differences with this
 interface, and route the framework's functions to that implementation.
 """
 
@@ -9,9 +9,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-from ...worker_runtime import Round
-from .checkpoint_origin import Origin, ResumeCandidate
-from .checkpoint_state import MegatronState, WrittenState
+from ....worker_runtime import Round
+from .origin import Origin, ResumeCandidate
+from .state import MegatronState, WrittenState
 
 
 class Framework(ABC):

@@ -2,13 +2,13 @@
 
 from pathlib import Path
 
-from ...checkpoint_io.format.names import committed_name
-from ...protocol.divergence import last_good_step
-from ...worker_runtime.resume_check.check import current_check
-from ...worker_runtime.resume_check.divergence_file import DivergenceFile
-from ...worker_runtime.training.boundary.files import is_url
-from .checkpoint_directory import LAST_FILES, steps_in
-from .checkpoint_ranks import distributed, gathered
+from ....checkpoint_io.format.names import committed_name
+from ....protocol.divergence import last_good_step
+from ....worker_runtime.resume_check.check import current_check
+from ....worker_runtime.resume_check.divergence_file import DivergenceFile
+from ....worker_runtime.training.boundary.files import is_url
+from .directory import LAST_FILES, steps_in
+from .ranks import distributed, gathered
 
 
 def inherit_divergence(save: str | None) -> None:

@@ -1,6 +1,6 @@
 """The *origin* of a checkpoint of Megatron: the options, the recipe and the job with which it was saved.
 
-Each checkpoint stores its `Origin`, and `checkpoint_rules.py` compares that with the origin of the current round.
+Each checkpoint stores its `Origin`, and `rules.py` compares that with the origin of the current round.
 """
 
 import hashlib
@@ -13,11 +13,11 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from ...checkpoint_io.format.names import committed_name
-from ...checkpoint_io.random_state import launched_world_size
-from ...worker_runtime import Round
-from ...worker_runtime.training.boundary.files import is_url
-from ...worker_runtime.training.checkpointer import checkpointer_of
+from ....checkpoint_io.format.names import committed_name
+from ....checkpoint_io.random_state import launched_world_size
+from ....worker_runtime import Round
+from ....worker_runtime.training.boundary.files import is_url
+from ....worker_runtime.training.checkpointer import checkpointer_of
 
 ORIGIN = "perdure_origin"
 """The entry of perdure's checkpoints that holds the `Origin` as JSON. Only rank 0 is sure to have saved it."""

@@ -21,27 +21,27 @@ from inspect import signature
 from types import SimpleNamespace
 from typing import Any
 
-from ...protocol.patching.internals import Internals
-from ...protocol.patching.patches import PERMANENT, Call, Patches, argument, fields_of, ignored
-from ...worker_runtime import Round
-from ...worker_runtime.training.job_requests import configure, report_detail
-from ...worker_runtime.training.runtime_notes import current_run, request_relaunch
-from .autograd_graphs import RoundGraphs
-from .checkpoint_origin import BatchSplit, current_split, split_of
-from .checkpoint_ranks import from_rank_zero
-from .checkpoint_stage import RoundCheckpoints, StageCheckpoints
-from .commands import LIVE_SETTINGS, SAVE_NOW, LoopCommands, declare_limits
-from .data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
-from .features import log_features
-from .lm_checkpoints import MegatronLM, is_frozen, stage_of
-from .lm_options import TRAINING, as_bridge_config, global_variable
-from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting
-from .reruns import install_reruns
-from .save_workers import kill_workers, schedule_async_save, tracking_workers
-from .settings import Blocks, adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings
-from .snapshots import ConfigSnapshot, GlobalsSnapshot
-from .training_fields import FIELDS, TrainingFields, use_jobs_paths
-from .world_sizes import allowed_sizes
+from ....protocol.patching.internals import Internals
+from ....protocol.patching.patches import PERMANENT, Call, Patches, argument, fields_of, ignored
+from ....worker_runtime import Round
+from ....worker_runtime.training.job_requests import configure, report_detail
+from ....worker_runtime.training.runtime_notes import current_run, request_relaunch
+from ..autograd_graphs import RoundGraphs
+from ..checkpoints.origin import BatchSplit, current_split, split_of
+from ..checkpoints.ranks import from_rank_zero
+from ..checkpoints.save_workers import kill_workers, schedule_async_save, tracking_workers
+from ..checkpoints.stage import RoundCheckpoints, StageCheckpoints
+from ..commands import LIVE_SETTINGS, SAVE_NOW, LoopCommands, declare_limits
+from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
+from ..features import log_features
+from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting
+from ..reruns import install_reruns
+from ..settings import Blocks, adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings
+from ..snapshots import ConfigSnapshot, GlobalsSnapshot
+from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
+from ..world_sizes import allowed_sizes
+from .checkpointing import MegatronLM, is_frozen, stage_of
+from .options import TRAINING, as_bridge_config, global_variable
 
 HOOKS = (*STEP_HOOKS, *EVAL_HOOKS, *SAVE_HOOKS)
 MEGATRON_LM = Internals(

@@ -18,13 +18,14 @@ from pathlib import Path
 from time import monotonic
 from typing import Any
 
-from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
-from ...checkpoint_io.format.names import TRACKER, committed_name
-from ...protocol.patching.patches import Patches
-from ...worker_runtime import Round
-from ...worker_runtime.training.boundary.files import is_url
-from ...worker_runtime.training.job_requests import report_checkpoint
-from .checkpoint_directory import (
+from ....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
+from ....checkpoint_io.format.names import TRACKER, committed_name
+from ....protocol.patching.patches import Patches
+from ....worker_runtime import Round
+from ....worker_runtime.training.boundary.files import is_url
+from ....worker_runtime.training.job_requests import report_checkpoint
+from ..settings import warn_once
+from .directory import (
     LAST_FILES,
     beyond_most_recent,
     delete_checkpoints,
@@ -35,15 +36,14 @@ from .checkpoint_directory import (
     size_of,
     tracked_step,
 )
-from .checkpoint_divergence import store_divergence, without_last_good
-from .checkpoint_formats import UNCOMMITTED, MegatronFormat, verify_integrity
-from .checkpoint_origin import Origin, ResumeCandidate, omitted_state
-from .checkpoint_ranks import distributed
-from .checkpoint_records import note_own_save
+from .divergence import store_divergence, without_last_good
+from .formats import UNCOMMITTED, MegatronFormat, verify_integrity
 from .framework import Framework
+from .origin import Origin, ResumeCandidate, omitted_state
+from .ranks import distributed
+from .records import note_own_save
 from .save_lines import SaveLines
 from .save_workers import schedule_async_save, tracking_workers
-from .settings import warn_once
 
 
 @dataclass(slots=True)

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from ...protocol.patching.patches import fields_of
+from ....protocol.patching.patches import fields_of
 from .save_lines import print_scheduling
 from .shared_tensors import record_shared_tensors, release_shared_tensors
 

@@ -6,12 +6,12 @@ from dataclasses import replace
 from importlib import import_module
 from typing import Any
 
-from ...protocol.patching.patches import Patches, ignored
-from .checkpoint_directory import RUN_CONFIG
-from .checkpoint_origin import Origin
-from .checkpoint_ranks import first_of_any_rank
-from .checkpoint_state import GROUP, MegatronState
-from .checkpoint_versions import CHECKPOINTING, TrialSave, bridge_release, is_tested_version, unknown_interface
+from ....protocol.patching.patches import Patches, ignored
+from ..checkpoints.directory import RUN_CONFIG
+from ..checkpoints.origin import Origin
+from ..checkpoints.ranks import first_of_any_rank
+from ..checkpoints.state import GROUP, MegatronState
+from ..checkpoints.versions import CHECKPOINTING, TrialSave, bridge_release, is_tested_version, unknown_interface
 
 STATE_SEAMS = (
     "generate_state_dict(iteration, optim_sd_kwargs, model_sd_kwargs, pg_collection)",

@@ -4,16 +4,16 @@ import inspect
 from importlib import import_module
 from typing import Any
 
-from ...checkpoint_io.format.extra_files import EXTRA_FILES, unpack_files
-from ...protocol.patching.patches import Patches, ignored
-from ...worker_runtime import Round
-from ...worker_runtime.training.checkpointer import checkpointer_of
-from .checkpoint_directory import RUN_CONFIG
-from .checkpoint_origin import Origin
-from .checkpoint_ranks import first_of_any_rank
-from .checkpoint_state import GROUP, MegatronState
-from .checkpoint_versions import TrialSave
-from .lm_options import TRAINING
+from ....checkpoint_io.format.extra_files import EXTRA_FILES, unpack_files
+from ....protocol.patching.patches import Patches, ignored
+from ....worker_runtime import Round
+from ....worker_runtime.training.checkpointer import checkpointer_of
+from ..checkpoints.directory import RUN_CONFIG
+from ..checkpoints.origin import Origin
+from ..checkpoints.ranks import first_of_any_rank
+from ..checkpoints.state import GROUP, MegatronState
+from ..checkpoints.versions import TrialSave
+from .options import TRAINING
 
 CHECKPOINTING = f"{TRAINING}.checkpointing"
 GLU = f"{TRAINING}.ckpt.glu_checkpointing"

@@ -15,11 +15,11 @@ from typing import Any
 
 import torch
 
-from ...checkpoint_io.directory.catalog import inspect_committed
-from ...checkpoint_io.directory.verify import verify_shard
-from ...checkpoint_io.format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
-from ...checkpoint_io.format.marks import KEEP, verdicts_among
-from ...checkpoint_io.format.names import (
+from ....checkpoint_io.directory.catalog import inspect_committed
+from ....checkpoint_io.directory.verify import verify_shard
+from ....checkpoint_io.format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
+from ....checkpoint_io.format.marks import KEEP, verdicts_among
+from ....checkpoint_io.format.names import (
     BUNDLE,
     DCP_METADATA,
     MANIFEST,
@@ -29,13 +29,13 @@ from ...checkpoint_io.format.names import (
     committed_steps,
     sidecar_name,
 )
-from ...checkpoint_io.format.overwritten import is_overwritten
-from ...checkpoint_io.format.pieces import COMMON, COMMON_ENTRY
-from ...checkpoint_io.format.shards import read_manifest, sidecar_ranks
-from ...checkpoint_io.storage.commits.tracker import copy_train_state, read_tracker
-from ...protocol.host.files import sync_directory, write_atomic
-from ...worker_runtime.training.boundary.files import remove
-from .checkpoint_origin import ORIGIN_FILE, Origin, decode_origin
+from ....checkpoint_io.format.overwritten import is_overwritten
+from ....checkpoint_io.format.pieces import COMMON, COMMON_ENTRY
+from ....checkpoint_io.format.shards import read_manifest, sidecar_ranks
+from ....checkpoint_io.storage.commits.tracker import copy_train_state, read_tracker
+from ....protocol.host.files import sync_directory, write_atomic
+from ....worker_runtime.training.boundary.files import remove
+from .origin import ORIGIN_FILE, Origin, decode_origin
 
 RUN_CONFIG = "run_config.yaml"
 """A file that Megatron writes after all shards of a checkpoint."""
