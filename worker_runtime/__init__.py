@@ -20,7 +20,7 @@ __all__ = [
 _HOMES = {
     "NotSupervised": "rank.link.supervision",
     "Round": "rank.round",
-    "RoundInterrupted": "rank.interrupt",
+    "RoundInterrupted": "rank.interrupts.interrupt",
     "SeenSamples": "results.samples",
     "determinism_probe": "results.probe",
     "require": "rank.link.supervision",
@@ -30,7 +30,7 @@ _HOMES = {
 
 if TYPE_CHECKING:
     from .rank.entry import resilient
-    from .rank.interrupt import RoundInterrupted
+    from .rank.interrupts.interrupt import RoundInterrupted
     from .rank.link.supervision import NotSupervised, require
     from .rank.round import Round
     from .results.probe import determinism_probe

@@ -35,9 +35,9 @@ def torch_problems(environ: Mapping[str, str]) -> list[str]:
 def check() -> None:
     """Apply perdure's patches to torch, and print the problems as one line of JSON. Runs in a child process."""
     from ...worker_runtime.collectives.compatibility import Compatibility, watched
-    from ...worker_runtime.collectives.graphs import CapturedGraphs
     from ...worker_runtime.collectives.hooks import DDP, HELPER, STORE, TorchHooks
     from ...worker_runtime.collectives.waits import Waits
+    from ...worker_runtime.rank.reuse.graphs import CapturedGraphs
     from ...worker_runtime.shared.beat_page import BeatPage
 
     problems: list[str] = []

@@ -65,7 +65,7 @@ def test_work_counts_only_if_the_gpu_has_finished_it_before_an_abort(run_on_gpus
         from unittest.mock import Mock, patch
         from perdure.worker_runtime.rank.rescue.transfers import await_backup
         from perdure.worker_runtime.collectives import peer_aborts
-        from perdure.worker_runtime.rank.interrupt import FunctionCall, NoAbort, RoundInterrupted
+        from perdure.worker_runtime.rank.interrupts.interrupt import FunctionCall, NoAbort, RoundInterrupted
         from perdure.worker_runtime.rank.rescue import state_backups, transfers
         from perdure.worker_runtime.rank.rescue.step_state import StepState
         from perdure.worker_runtime.rank.rescue.updates import Updates

@@ -17,9 +17,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from perdure.worker_runtime.collectives.global_caches import MESH_MODULE, GlobalCaches
 from perdure.worker_runtime.collectives.hooks import TorchHooks
 from perdure.worker_runtime.collectives.teardown import await_released, destroy_groups
+from perdure.worker_runtime.rank.reuse.global_caches import MESH_MODULE, GlobalCaches
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # torch tells of other packages when it is imported

@@ -1,1 +1,1 @@
-"""Code that depends on torch.distributed internals: aborting collectives, and cleaning up between rounds."""
+"""Code that depends on torch.distributed internals: watching and aborting collectives, and destroying groups."""

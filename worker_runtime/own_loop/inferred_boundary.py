@@ -23,7 +23,7 @@ from ...protocol.host.notes import Warn
 from ...protocol.messages.agent_rank import Enter
 from ..collectives.deadlines import StepDeadlines
 from ..rank.checkpoints import Checkpoints
-from ..rank.interrupt import FunctionCall
+from ..rank.interrupts.interrupt import FunctionCall
 from ..rank.rescue.step_state import StateInParts, StepState
 from ..rank.step_cycle import StepCycle
 from ..shared.threads import is_main_thread

@@ -26,7 +26,7 @@ from ...protocol.settings import Settings
 from ..collectives.hooks import ATTEMPT_S
 from .commands import restart_checks
 from .commands.step_orders import StepOrders
-from .interrupt import FunctionCall, NoAbort
+from .interrupts.interrupt import FunctionCall, NoAbort
 from .save_orders import CheckpointRound, RankControl, RankSaveOrders, SaveVerdicts
 
 if TYPE_CHECKING:

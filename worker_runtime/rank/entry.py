@@ -23,19 +23,19 @@ from ..collectives.store import Port
 from ..collectives.teardown import await_released
 from ..collectives.timed_calls import Hook
 from ..identity import install_patches, same_run
+from ..results.validation import Results
 from ..resume_check.source_files import SOURCE_FILES
 from ..shared import beat_page as beats
 from ..shared.stderr import print_line
 from ..shared.threads import is_main_thread
 from ..shared.torchrun_variables import FIRST_PORT, size_variables
 from .checkpoints import Checkpoints
-from .interrupt import FunctionCall, NoAbort
+from .interrupts.interrupt import FunctionCall, NoAbort
 from .link.supervision import NotSupervised, Supervision, refuse_thread, report_early_exit, supervision
 from .observer import process as observer
 from .preloading.imports import end_recording
 from .preloading.preparation import Preparation
 from .process_hooks import set_current_round
-from .results import Results
 from .reuse.initial_random import InitialRandom
 from .reuse.leftover_groups import LeftoverGroups
 from .round import Round, RoundFunction, end_round, scope_of

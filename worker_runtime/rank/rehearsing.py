@@ -19,8 +19,9 @@ def rehearsed(function: Function, number: int, is_stopping: Callable[[], bool]) 
     if PLAN_VARIABLE not in os.environ:
         return function
     from ..rehearsal.probe import probe_of_process  # imports torch
+    from .rescue.transfers import await_backup
 
-    probe = probe_of_process(is_user_code)
+    probe = probe_of_process(is_user_code, await_backup)
 
     def run_observed(round: Round) -> Any:
         try:

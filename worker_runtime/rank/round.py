@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, SupportsIndex, TypeVar
 from ...protocol.checkpoints import Resume
 from ...protocol.host.notes import Note
 from ...protocol.settings import Settings
+from ..results.validation import Results
 from ..resume_check.check import RoundCheck
 from ..shared.beat_page import (
     PAGE_BYTES,
@@ -37,7 +38,6 @@ from ..shared.beat_page import (
     W_STRIDE,
     note_early_ping,
 )
-from ..shared.stall_meter import StallMeter
 from ..shared.stderr import print_line
 from ..shared.step_times import SPENT, SPENT_THEN
 from ..shared.threads import is_main_thread
@@ -45,10 +45,10 @@ from .checkpoints import Checkpoints
 from .commands.step_orders import StepOrders
 from .heartbeats.sections import Section, unknown_section
 from .heartbeats.sections import UnknownSection as UnknownSection
-from .interrupt import FunctionCall
+from .heartbeats.stall_meter import StallMeter
+from .interrupts.interrupt import FunctionCall
 from .rescue.rescuing import Rescuing
 from .rescue.risk_reporter import RiskReporter
-from .results import Results
 from .save_orders import round_over_error
 from .script_calls import RehearsalObserver, ScriptCalls, Update
 from .step_cycle import StepCycle

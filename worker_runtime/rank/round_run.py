@@ -49,17 +49,12 @@ from ...protocol.messages.log_line import LogLine
 from ...protocol.reports.model_hash import RequestParameterHashes
 from ...protocol.reports.rescue import AskRescuable, RescueOrder
 from ...protocol.reports.reuse import Reuse
-from ..collectives import deepspeed_state, lasting_state, leaks, peer_aborts
+from ..collectives import peer_aborts
 from ..collectives.abort import RoundAbort
 from ..collectives.compatibility import Compatibility
 from ..collectives.deadlines import StepDeadlines
 from ..collectives.devices import GpuReporter, has_memory_statistics, used_devices
-from ..collectives.fitness import find_damage
-from ..collectives.global_caches import MESH_MODULE, GlobalCaches
 from ..collectives.gloo import GlooConnections
-from ..collectives.gpu_memory import GpuMemory, drop_unwaited_collectives
-from ..collectives.graphs import CapturedGraphs
-from ..collectives.health import check_cuda_contexts, run_user_checks
 from ..collectives.hooks import TorchHooks
 from ..collectives.method_hooks import after_method
 from ..collectives.nccl_watchdog import NcclWatchdog
@@ -71,6 +66,7 @@ from ..collectives.wait_probe import WaitProbe
 from ..collectives.waits import Waits
 from ..identity import trackers
 from ..rehearsal import PLAN_VARIABLE
+from ..results.validation import Results
 from ..resume_check.check import Doubt, RoundCheck
 from ..shared import beat_page as beats
 from ..shared.beat_page import W_STEP, note_save
@@ -79,8 +75,8 @@ from .checkpoints import Checkpoints
 from .commands.rollback_check import verify_share
 from .commands.step_orders import StepOrders
 from .failure import FaultFactory, exit_status, explains_itself, forget, user_place
-from .interrupt import AllLeave, FunctionCall, RoundInterrupted
 from .interrupts.blocked import BlockedWatch
+from .interrupts.interrupt import AllLeave, FunctionCall, RoundInterrupted
 from .interrupts.network_errors import NetworkErrorWatch
 from .link.agent_link import AgentLink, RuntimeOrder
 from .link.supervision import Supervision
@@ -88,9 +84,14 @@ from .preloading.first_uses import FirstUsesReporter
 from .process_hooks import registered_resets, set_current_round
 from .rehearsing import rehearsed
 from .rescue.rescuing import RescueServices, Rescuing
-from .results import Results
+from .reuse import deepspeed_state, lasting_state, leaks
 from .reuse.data_loaders import LOADER_INIT, note_loader, renew_workers
+from .reuse.fitness import find_damage
 from .reuse.flushing import BARRIER_SHARE, await_threads, flush_files
+from .reuse.global_caches import MESH_MODULE, GlobalCaches
+from .reuse.gpu_memory import GpuMemory, drop_unwaited_collectives
+from .reuse.graphs import CapturedGraphs
+from .reuse.health import check_cuda_contexts, run_user_checks
 from .reuse.leftover_groups import LeftoverGroups
 from .reuse.setup_changes.watch import SetupWatch
 from .reuse.temporary_files import remove_temporary_files

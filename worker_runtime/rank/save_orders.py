@@ -11,7 +11,7 @@ from ...protocol.reports.standby import StandbyCost
 from ..shared.beat_page import STEP_MAX
 from ..shared.threads import is_main_thread
 from .commands.step_orders import StepOrders
-from .interrupt import AllLeave
+from .interrupts.interrupt import AllLeave
 from .link.supervision import is_job_debugged
 
 PAUSE_LIMIT_S = 86_400.0

@@ -223,8 +223,8 @@ class StepCycle:
     def end_step(self, step: int, loop: DeclaredLoop[Source], source: Source, *, is_last: bool = False) -> bool:
         """Do all that follows a step, at its boundary. Return whether all ranks stop here.
 
-        Megatron keeps its own schedule, so perdure's writer saves around this call (`checkpoints/writer.py`). Before it,
-        the writer calls `end_update` and saves for a stop, a request or a precaution. Its other checkpoints follow.
+        Megatron keeps its own schedule, so perdure's writer saves around this call (`checkpoints/writer.py`). Before
+        it, the writer calls `end_update` and saves for a stop, a request or a precaution. Other checkpoints follow.
 
         Args:
             is_last: The training ends with `step`, which may already have passed here without this flag.

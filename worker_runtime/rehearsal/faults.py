@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ..rank.rescue.transfers import await_backup
 from .records import FaultRecord, PlannedFault, RehearsalPlan, append_record
 from .tracing import LineTracer
 
@@ -31,6 +30,8 @@ class FaultInjector:
     tracer: LineTracer
     is_stopping: Callable[[], bool]
     """Returns whether the ranks have begun to agree on a stop."""
+    await_backup: Callable[[], None]
+    """Waits until the replicas have this rank's backup of the last step."""
 
     def prepare(self, fault: PlannedFault) -> None:
         """Inject `fault` now or before its line, if it concerns this rank. A stop concerns all ranks."""
@@ -54,7 +55,7 @@ class FaultInjector:
         if fault.kind == "exception":
             raise RehearsalFault(f"injected by perdure rehearse after step {fault.step}")
         if fault.kind == "kill":
-            await_backup()
+            self.await_backup()
             os.kill(os.getpid(), signal.SIGKILL)
         self._await_stop()
 

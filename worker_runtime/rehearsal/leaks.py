@@ -7,7 +7,7 @@ from itertools import islice
 
 import torch
 
-from ..collectives.leaks import LEAKED_COPIES, WatchedMemory, storages_of
+from ..shared.watched_memory import LEAKED_COPIES, WatchedMemory, storages_of
 
 
 class ModelLeaks:

@@ -83,9 +83,10 @@ class _RoundProgress:
 class RankProbe:
     """The rehearsal in one process. It implements the runtime's `RehearsalObserver`."""
 
-    def __init__(self, is_user_code: Callable[[CodeType], bool]) -> None:
+    def __init__(self, is_user_code: Callable[[CodeType], bool], await_backup: Callable[[], None]) -> None:
         self._plan = msgspec.json.decode(Path(os.environ[PLAN_VARIABLE]).read_bytes(), type=RehearsalPlan)
         self._is_user_code = is_user_code
+        self._await_backup = await_backup
         self._is_user_class = cache_by_class(self._is_defined_by_user)
         self._tracer = LineTracer(is_user_code)
         self._leaks = ModelLeaks()
@@ -103,7 +104,8 @@ class RankProbe:
 
     def run(self, function: Callable[[Any], Any], number: int, is_stopping: Callable[[], bool], round: Any) -> Any:
         """Call the script's resilient function number `number` for one round."""
-        self._now = _RoundProgress(round, FaultInjector(self._plan, round, self._tracer, is_stopping))
+        injector = FaultInjector(self._plan, round, self._tracer, is_stopping, self._await_backup)
+        self._now = _RoundProgress(round, injector)
         if self._trained_function not in (None, number):
             self._end(note="Only the first resilient function that trains was rehearsed.")
         if Path(self._plan.records, "ended").exists():  # a rank that reports no steps has failed without the others
@@ -331,5 +333,5 @@ def _lines_of_loops(frames: list[FrameType]) -> list[SourceLine]:
 
 
 @functools.cache
-def probe_of_process(is_user_code: Callable[[CodeType], bool]) -> RankProbe:
-    return RankProbe(is_user_code)
+def probe_of_process(is_user_code: Callable[[CodeType], bool], await_backup: Callable[[], None]) -> RankProbe:
+    return RankProbe(is_user_code, await_backup)

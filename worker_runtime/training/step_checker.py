@@ -6,10 +6,10 @@ from typing import TypeVar
 import torch
 
 from ...protocol.reports.checked_step import CheckedStep
-from ..rank.results import Results
 from ..results.checks import Rule
 from ..results.step_snapshot import Batches, Conditions, check_modules
 from ..results.steps import CPU, Inputs
+from ..results.validation import Results
 from ..shared.stderr import print_line
 
 T = TypeVar("T")

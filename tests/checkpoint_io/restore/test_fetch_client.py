@@ -34,7 +34,7 @@ from perdure.protocol.checkpoints import (
     holders_of,
 )
 from perdure.protocol.run_files.keys import new_keys
-from perdure.worker_runtime.rank.interrupt import FunctionCall, RoundInterrupted
+from perdure.worker_runtime.rank.interrupts.interrupt import FunctionCall, RoundInterrupted
 from perdure.worker_runtime.rank.interrupts.interrupter import Interrupter
 
 from ..contexts import control_with

@@ -16,12 +16,12 @@ from perdure.checkpoint_io.api.checkpointer import Checkpointer
 from perdure.checkpoint_io.saving import precautions
 from perdure.checkpoint_io.saving.saver import Saver
 from perdure.checkpoint_io.saving.standby_shards import StandbyShards
-from perdure.worker_runtime.rank.interrupt import FunctionCall
+from perdure.worker_runtime.rank.interrupts.agreed_stop import AgreedStop
+from perdure.worker_runtime.rank.interrupts.interrupt import FunctionCall
 from perdure.worker_runtime.rank.rescue.snapshot import Snapshots
 from perdure.worker_runtime.rank.rescue.state_backups import BackupExchange
 from perdure.worker_runtime.rank.rescue.transfers import Transfer
 from perdure.worker_runtime.rank.round import Round
-from perdure.worker_runtime.rank.stopping.agreed_stop import AgreedStop
 from perdure.worker_runtime.resume_check.losses import LossWatch
 from perdure.worker_runtime.training.boundary.fallback import NativeCheckpoints
 

@@ -23,7 +23,8 @@ def test_training_cannot_change_a_cpu_tensor_that_is_being_saved():
 def test_only_the_tensors_that_a_dead_worker_still_holds_are_released(run_on_gpus):
     run_on_gpus("""
         import multiprocessing
-        from perdure.integrations.megatron.checkpoints.shared_tensors import record_shared_tensors, release_shared_tensors
+        from perdure.integrations.megatron.checkpoints.shared_tensors import record_shared_tensors
+        from perdure.integrations.megatron.checkpoints.shared_tensors import release_shared_tensors
 
         class Handle:
             '''Is sent like a tensor, but arrives as the bare handle, which this process can receive itself.'''

@@ -25,7 +25,7 @@ from perdure.worker_runtime.collectives.abort import RoundAbort
 from perdure.worker_runtime.collectives.deadlines import StepDeadlines
 from perdure.worker_runtime.collectives.gloo import GlooConnections
 from perdure.worker_runtime.collectives.gloo_waits import LostWaits
-from perdure.worker_runtime.rank.interrupt import FunctionCall, RoundInterrupted
+from perdure.worker_runtime.rank.interrupts.interrupt import FunctionCall, RoundInterrupted
 
 rank, what, port = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
 store = dist.TCPStore("127.0.0.1", port, None, False)

@@ -24,8 +24,8 @@ from perdure.protocol.messages.agent_rank import (
 )
 from perdure.protocol.names import NO_ROUND
 from perdure.protocol.settings import Settings
+from perdure.worker_runtime.rank.interrupts.agreed_stop import AgreedStop, StopPhase
 from perdure.worker_runtime.rank.round_run import last_step_of
-from perdure.worker_runtime.rank.stopping.agreed_stop import AgreedStop, StopPhase
 
 from ..harness import Rank, trainer
 

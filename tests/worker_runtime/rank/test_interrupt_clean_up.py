@@ -5,8 +5,7 @@ import sys
 import pytest
 
 from perdure.protocol.messages.agent_rank import Entered, Raised, Returned
-from perdure.worker_runtime.rank import interrupt
-from perdure.worker_runtime.rank.interrupts import interrupt_delivery, interrupter
+from perdure.worker_runtime.rank.interrupts import interrupt, interrupt_delivery, interrupter
 from perdure.worker_runtime.rank.interrupts.safe_points import INTERRUPT_FILES, HoldReason
 
 from ...mentions import Mentions
@@ -187,7 +186,7 @@ def test_a_finally_block_without_an_exception_completes() -> None:
 def test_slow_cleanup_is_interrupted_and_logged() -> None:
     """The block is interrupted once, and the enclosing blocks then get their own grace period."""
     with trainer("""
-        from perdure.worker_runtime.rank import interrupt
+        from perdure.worker_runtime.rank.interrupts import interrupt
         interrupt.UNWIND_GRACE_S = 3
         @perdure.resilient
         def train(round):

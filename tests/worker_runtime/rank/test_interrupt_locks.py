@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from perdure.worker_runtime.rank.interrupt import FunctionCall, RoundInterrupted
+from perdure.worker_runtime.rank.interrupts.interrupt import FunctionCall, RoundInterrupted
 from perdure.worker_runtime.rank.interrupts.interrupter import Interrupter
 
 SWITCH_S = 0.05

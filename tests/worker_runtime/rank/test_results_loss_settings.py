@@ -7,7 +7,7 @@ from torch import nn
 
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.settings import Settings
-from perdure.worker_runtime.rank.results import Results
+from perdure.worker_runtime.results.validation import Results
 
 
 @pytest.mark.parametrize(

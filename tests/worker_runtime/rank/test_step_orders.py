@@ -12,7 +12,7 @@ from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.control.rank_orders import RankOrders, StepOrder, StepQuestion
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank.commands.step_orders import StepOrders
-from perdure.worker_runtime.rank.interrupt import FunctionCall
+from perdure.worker_runtime.rank.interrupts.interrupt import FunctionCall
 
 DEADLINE_S = 120
 

@@ -15,12 +15,12 @@ from perdure.protocol.control.chaos import ChaosKind, PlannedFault
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.reports.checked_step import CheckedStep
 from perdure.protocol.reports.model_hash import ModelHash
-from perdure.worker_runtime.rank.results import Results
 from perdure.worker_runtime.results.baseline import Baseline
 from perdure.worker_runtime.results.checks import Checks, Rule
 from perdure.worker_runtime.results.injection import Injection
 from perdure.worker_runtime.results.step_faults import StepFaults
 from perdure.worker_runtime.results.steps import CPU, CheckedSteps
+from perdure.worker_runtime.results.validation import Results
 
 
 @pytest.fixture

@@ -14,9 +14,9 @@ from perdure.protocol.host.syscalls import memfd_create
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent.machine.hang import Limits, check_hang, progress_of
 from perdure.worker_runtime.rank.checkpoints import Checkpoints
-from perdure.worker_runtime.rank.interrupt import FunctionCall
-from perdure.worker_runtime.rank.results import Results
+from perdure.worker_runtime.rank.interrupts.interrupt import FunctionCall
 from perdure.worker_runtime.rank.round import Round, end_round
+from perdure.worker_runtime.results.validation import Results
 from perdure.worker_runtime.shared.beat_page import (
     EXITING,
     PAGE_BYTES,

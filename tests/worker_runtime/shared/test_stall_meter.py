@@ -5,8 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from perdure.worker_runtime.rank.heartbeats import sections
-from perdure.worker_runtime.shared import stall_meter
+from perdure.worker_runtime.rank.heartbeats import sections, stall_meter
 from perdure.worker_runtime.shared.beat_page import W_COLLECTING, W_IRREGULAR, W_LOADING, W_STALLED, W_WAITED
 
 from .timed_rank import Rank

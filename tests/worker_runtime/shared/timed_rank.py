@@ -9,7 +9,7 @@ from perdure.protocol.reports.step_times import StepTimes
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank import round as rounds
 from perdure.worker_runtime.rank.heartbeats import sections
-from perdure.worker_runtime.rank.interrupt import FunctionCall
+from perdure.worker_runtime.rank.interrupts.interrupt import FunctionCall
 from perdure.worker_runtime.shared.beat_page import BeatPage
 from perdure.worker_runtime.shared.step_times import step_times
 

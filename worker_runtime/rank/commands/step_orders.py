@@ -23,7 +23,7 @@ from ....protocol.config.knobs import Value
 from ....protocol.control.rank_orders import RankOrders, StepAnswer, StepOrder, StepQuestion
 from ....protocol.host.background import start_thread
 from ....protocol.settings import SAVE, Settings
-from ..interrupt import FunctionCall
+from ..interrupts.interrupt import FunctionCall
 from .new_directory import check_directory
 
 PAUSE_S = 86_400.0

@@ -1,1 +1,1 @@
-"""Delivers the interrupt of `rank/interrupt.py` to the main thread, at a place where that is safe."""
+"""Delivers the interrupt of `rank/interrupts/interrupt.py` to the main thread, at a place where that is safe."""

@@ -22,7 +22,7 @@ from ...collectives.deadlines import StepDeadlines
 from ...collectives.devices import used_devices, uses_cuda
 from ...cpython.frames import callers, main_frame, module_of
 from ...shared.beat_page import BeatPage
-from ..interrupt import FunctionCall
+from .interrupt import FunctionCall
 
 IN_DISTRIBUTED = "its call into torch.distributed"
 ON_GPU = "the GPU work that was queued before the abort"

@@ -22,7 +22,7 @@ from time import monotonic
 from types import CodeType, FrameType
 
 from ..failure import user_place
-from ..interrupt import FunctionCall, RoundInterrupted
+from .interrupt import FunctionCall, RoundInterrupted
 from .safe_points import INTERRUPT_FILES, HoldReason, codes_of_handlers, hold, imported
 
 SLOW_IMPORT_S = 5.0

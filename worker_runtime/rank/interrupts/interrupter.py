@@ -35,7 +35,7 @@ from ....protocol.host.notes import Note
 from ...collectives.backends import backends
 from ...cpython.pending_calls import ADD_PENDING_CALL, SET_INTERRUPT
 from ...resume_check.check import current_check
-from ..interrupt import FunctionCall
+from .interrupt import FunctionCall
 from .interrupt_delivery import InterruptDelivery
 
 FIRST_REPEAT_S = 0.025

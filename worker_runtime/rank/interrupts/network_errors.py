@@ -15,7 +15,7 @@ from ....protocol.messages.agent_rank import Raised
 from ....protocol.names import NO_ROUND
 from ...collectives.devices import has_queued_work, uses_cuda
 from ..failure import FaultFactory
-from ..interrupt import FunctionCall
+from .interrupt import FunctionCall
 
 
 class NetworkErrorWatch:

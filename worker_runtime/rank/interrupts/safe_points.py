@@ -24,7 +24,7 @@ would hang them all. So an interrupt is deferred at these places:
 - In a trace or profile function, which Python uninstalls if it raises.
 - In a `finally` block that was entered without an exception, which would not complete.
 
-No such list is complete, so a process must also prove that it still works (`collectives/fitness.py`).
+No such list is complete, so a process must also prove that it still works (`rank/reuse/fitness.py`).
 
 Most of these places are recognized by the file or function name of a frame. Locks and `finally` need the bytecode
 (`cpython/handlers.py`).
@@ -71,8 +71,8 @@ class HoldReason(enum.Enum):
 OPTIONAL_INTERNALS = ("_lazy_init",)
 
 INTERRUPT_FILES = frozenset(
-    os.path.join(os.path.dirname(os.path.dirname(__file__)), name)
-    for name in ("interrupt.py", "interrupts/interrupt_delivery.py", "interrupts/interrupter.py")
+    os.path.join(os.path.dirname(__file__), name)
+    for name in ("interrupt.py", "interrupt_delivery.py", "interrupter.py")
 )
 """The modules of the interrupt's signal handler, whose frames are not part of the code that it has interrupted."""
 

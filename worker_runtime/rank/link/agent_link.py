@@ -62,8 +62,8 @@ from ...shared.stacks import print_now
 from ...shared.stderr import print_line
 from ..commands.chaos import inject_fault, is_due
 from ..commands.stack_dump import dump_stacks
-from ..interrupt import FunctionCall
 from ..interrupts.blocked import BlockedWatch
+from ..interrupts.interrupt import FunctionCall
 from ..interrupts.interrupter import Interrupter
 from .supervision import Supervision
 

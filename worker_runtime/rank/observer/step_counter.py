@@ -17,8 +17,8 @@ from ...shared.beat_page import (
     W_TRAINS_SINCE,
     note_early_ping,
 )
-from ...shared.stall_meter import StallMeter
 from ...shared.step_times import SPENT, SPENT_THEN
+from ..heartbeats.stall_meter import StallMeter
 
 FILE_CLOCK = 5
 """CLOCK_REALTIME_COARSE, from which Linux takes the modification times of files."""

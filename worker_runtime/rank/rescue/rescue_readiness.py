@@ -10,7 +10,7 @@ from time import monotonic, sleep
 
 from ....protocol.messages.agent_rank import Enter
 from ....protocol.reports.rescue import Rescuable, answer_time_s
-from ..interrupt import FunctionCall
+from ..interrupts.interrupt import FunctionCall
 
 POLL_S = 0.01
 

@@ -31,7 +31,7 @@ from ...resume_check.check import current_check
 from ...shared.beat_page import W_SHIELDED
 from ..checkpoints import Checkpoints
 from ..failure import is_device_failure
-from ..interrupt import FunctionCall, RoundInterrupted
+from ..interrupts.interrupt import FunctionCall, RoundInterrupted
 from ..step_boundary import StepBoundary
 from .rescue_readiness import RescueReadiness
 from .risk_reporter import RiskReporter

@@ -32,7 +32,7 @@ from ...collectives.devices import await_queued_work, devices_with_context
 from ...collectives.stream_marks import after_backward
 from ...results.agreement import StepsDiffer
 from ...results.device import CPU, collective_device, compute_device
-from ..interrupt import FunctionCall
+from ..interrupts.interrupt import FunctionCall
 from .backup_links import StateBackup
 from .boundary_cost import BoundaryCost
 from .replica_search import UpdateInputs

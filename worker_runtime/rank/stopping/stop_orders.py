@@ -1,6 +1,6 @@
 """Carries out an orderly stop in one round: answers the agent, and signals the trainer's own handler.
 
-The rules of the agreement are in `agreed_stop.py`, and the waits of the trainer's thread in `stop_waits.py`.
+The agreement's rules are in `interrupts/agreed_stop.py`, and the waits of the trainer's thread in `stop_waits.py`.
 """
 
 from collections.abc import Callable
@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from ....protocol.host.background import start_thread
 from ....protocol.messages.agent_rank import AwaitsSave, HoldSteps, Passed, SaveVerdict, StopAt, TrainOn
 from ..checkpoints import Checkpoints
-from ..interrupt import FunctionCall
+from ..interrupts.interrupt import FunctionCall
 from .stop_signal import StopSignal
 
 

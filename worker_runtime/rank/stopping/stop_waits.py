@@ -10,7 +10,7 @@ from ....checkpoint_io.drop_in_reports import await_drop_ins
 from ....protocol.messages.agent_rank import AwaitsSave, Parked
 from ...shared.beat_page import BeatPage
 from ..checkpoints import Checkpoints
-from ..interrupt import FunctionCall
+from ..interrupts.interrupt import FunctionCall
 from ..round import WAIT_LIMIT_S, Round
 from ..script_calls import ScriptCalls
 

@@ -9,7 +9,7 @@ from perdure.protocol.config.knobs import parse
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.reports.risk import RiskReport
 from perdure.protocol.settings import KNOBS, Settings
-from perdure.worker_runtime.rank.interrupt import FunctionCall, NoAbort
+from perdure.worker_runtime.rank.interrupts.interrupt import FunctionCall, NoAbort
 from perdure.worker_runtime.rank.rescue.rescuing import RescueServices, Rescuing
 from perdure.worker_runtime.rank.rescue.step_state import StateInParts, StepState
 from perdure.worker_runtime.rank.step_cycle import StepCycle

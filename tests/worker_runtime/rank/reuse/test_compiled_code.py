@@ -6,7 +6,7 @@ import pytest
 
 from perdure.protocol.messages.agent_rank import Entered, Raised, Ready
 
-from ..harness import Rank, trainers
+from ...harness import Rank, trainers
 
 HEAD = """
 import json, warnings

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from perdure.worker_runtime.collectives import graphs
+from perdure.worker_runtime.rank.reuse import graphs
 
 
 class Graph:

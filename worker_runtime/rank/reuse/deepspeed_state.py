@@ -9,9 +9,9 @@ import sys
 from contextlib import suppress
 from typing import Any
 
-from ...checkpoint_io.deepspeed_engines import ROUND_ENGINES
-from ...protocol.patching.patches import Patches
-from .method_hooks import before_method
+from ....checkpoint_io.deepspeed_engines import ROUND_ENGINES
+from ....protocol.patching.patches import Patches
+from ...collectives.method_hooks import before_method
 
 OPTIONAL_INTERNALS = ("_destroyed", "_register_deepspeed_module")
 

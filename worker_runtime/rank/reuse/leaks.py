@@ -15,20 +15,18 @@ import gc
 import sys
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import Any
 
-from ...protocol.host.memory import room
-from ...protocol.host.text import size
-from ...protocol.patching.patches import Patches
+from ....protocol.host.memory import room
+from ....protocol.host.text import size
+from ....protocol.patching.patches import Patches
+from ...shared.watched_memory import LEAKED_COPIES, KeptMemory, WatchedMemory, storages_of
 
 MODULES = "torch.nn.modules.module"
 OPTIMIZER = ("torch.optim.optimizer", "Optimizer.add_param_group")
-OPTIONAL_INTERNALS = ("_local_tensor",)
 
-LEAKED_COPIES = 2
 GARBAGE_COPIES = 4
 """Replaces `LEAKED_COPIES` as the reason for a collection, once a collection has freed the old copies."""
 LEAST_BYTES = 16 << 20
@@ -36,45 +34,6 @@ LEAST_BYTES = 16 << 20
 ADVICE = "remove the global variable, hook or cache that refers to the model, its optimizer or a loss"
 HOST_FACTOR = 8
 """Training on the host is assumed to need this multiple of the size of the parameters."""
-
-
-class KeptMemory(NamedTuple):
-    """A storage that is still alive."""
-
-    round: int
-    name: str
-    nbytes: int
-    is_on_host: bool
-
-
-class WatchedMemory:
-    """Weak references to the storages of parameters. A storage that several rounds use counts for the first."""
-
-    def __init__(self) -> None:
-        self._watched = weakref.WeakKeyDictionary[Any, tuple[int, str]]()
-
-    def add(self, round: int, name: str, storages: Iterable[Any]) -> None:
-        for storage in storages:
-            self._watched.setdefault(storage, (round, name))
-
-    def has(self, storage: Any) -> bool:
-        return storage in self._watched
-
-    def alive(self) -> list[KeptMemory]:
-        return [
-            KeptMemory(round, name, storage.nbytes(), storage.device.type == "cpu")
-            for storage, (round, name) in self._watched.items()
-        ]
-
-
-def storages_of(parameters: Iterable[Any]) -> Iterator[Any]:
-    """Yield the storages that hold this rank's part of the parameters. This runs no operation on any device."""
-    torch: Any = sys.modules["torch"]
-    for each in parameters:
-        local = getattr(each, "_local_tensor", getattr(each, "ds_tensor", each))  # a DTensor, or ZeRO-3
-        if isinstance(local, torch.Tensor) and not torch.nn.parameter.is_lazy(local) and not local.is_meta:
-            with suppress(RuntimeError):  # a sparse tensor has no storage
-                yield local.untyped_storage()
 
 
 class RoundLeaks:

@@ -16,12 +16,12 @@ from unittest import mock
 import pytest
 
 from perdure.protocol.messages.agent_rank import Entered, Finish, Raised, Ready, Returned
-from perdure.worker_runtime.collectives.global_caches import CACHES, ENTRIES, GlobalCache, GlobalCaches
+from perdure.worker_runtime.rank.reuse.global_caches import CACHES, ENTRIES, GlobalCache, GlobalCaches
 from perdure.worker_runtime.shared.environment_rules import numbers
 
-from ...suites import in_release
-from ...warm import run_warm
-from ..harness import Rank, trainer, trainers
+from ....suites import in_release
+from ....warm import run_warm
+from ...harness import Rank, trainer, trainers
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # torch warns about other packages on import
@@ -116,7 +116,7 @@ NEVER_COMPILES = """
     from unittest import mock
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.tensor import Shard, distribute_tensor
-    from perdure.worker_runtime.collectives.global_caches import GlobalCaches
+    from perdure.worker_runtime.rank.reuse.global_caches import GlobalCaches
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     memories = GlobalCaches(print)
     memories.watch(dist.device_mesh)

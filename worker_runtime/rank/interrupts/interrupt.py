@@ -36,15 +36,15 @@ from time import monotonic
 from types import FrameType
 from typing import Protocol, TypeVar
 
-from ...checkpoint_io.collective_errors import check_collectives
-from ..collectives.devices import await_queued_work, devices_with_context
-from ..collectives.peer_aborts import FinishedCollectives
-from ..collectives.stream_marks import after_backward
-from ..cpython.frames import main_frame
-from ..cpython.handlers import finishes
-from .failure import chain, frame_in_collective, user_place
-from .interrupts.swallow import FrameLocation, spots, swallower
-from .stopping.agreed_stop import AgreedStop, StopPhase
+from ....checkpoint_io.collective_errors import check_collectives
+from ...collectives.devices import await_queued_work, devices_with_context
+from ...collectives.peer_aborts import FinishedCollectives
+from ...collectives.stream_marks import after_backward
+from ...cpython.frames import main_frame
+from ...cpython.handlers import finishes
+from ..failure import chain, frame_in_collective, user_place
+from .agreed_stop import AgreedStop, StopPhase
+from .swallow import FrameLocation, spots, swallower
 
 T = TypeVar("T")
 U = TypeVar("U")

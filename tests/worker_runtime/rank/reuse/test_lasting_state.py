@@ -5,7 +5,7 @@ from types import SimpleNamespace as Names
 
 import pytest
 
-from perdure.worker_runtime.collectives.lasting_state import find_lasting_state
+from perdure.worker_runtime.rank.reuse.lasting_state import find_lasting_state
 
 GRAPHS = "megatron.core.full_cuda_graph"
 

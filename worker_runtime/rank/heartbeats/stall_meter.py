@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from time import thread_time_ns
 from typing import NamedTuple
 
-from .beat_page import (
+from ...shared.beat_page import (
     W_COLLECTING,
     W_IRREGULAR,
     W_LOADING,
@@ -28,7 +28,7 @@ from .beat_page import (
     W_STRIDE,
     W_WAITED,
 )
-from .step_times import section_totals
+from ...shared.step_times import section_totals
 
 WINDOW_NS = 100_000_000
 NEIGHBOURS = 5

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from perdure.protocol.patching.patches import Patches
-from perdure.worker_runtime.collectives import leaks
 from perdure.worker_runtime.collectives.method_hooks import after_method
+from perdure.worker_runtime.rank.reuse import leaks
 
 
 @pytest.fixture

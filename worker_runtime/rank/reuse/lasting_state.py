@@ -13,9 +13,9 @@ import os
 import sys
 from collections.abc import Callable
 
-from ...protocol.patching.patches import imported_value
-from ..shared.environment_rules import NVLS
-from .backends import C10D, backends
+from ....protocol.patching.patches import imported_value
+from ...collectives.backends import C10D, backends
+from ...shared.environment_rules import NVLS
 
 OPTIONAL_INTERNALS = (
     *("_symm_mem_pools", "_use_implicit_mempool", "_ub_communicators", "_BOOTSTRAPPED", "_comms_"),

@@ -13,9 +13,9 @@ and thus a new process with the same rank finds what its predecessor has compile
 import sys
 from typing import Any
 
-from ...protocol.host.versions import untested_torch
-from ...protocol.patching.patches import Call, Patches
-from .backends import C10D
+from ....protocol.host.versions import untested_torch
+from ....protocol.patching.patches import Call, Patches
+from ...collectives.backends import C10D
 
 DYNAMO = "torch._dynamo"
 COMPILER_CONFIG = "torch.compiler.config"

@@ -18,8 +18,8 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from .devices import devices_with_context
-from .teardown import ProcessUnusable
+from ...collectives.devices import devices_with_context
+from ...collectives.teardown import ProcessUnusable
 
 VALUES = [1.0, 2.0, 3.0, 4.0]
 SUM_OF_SQUARES = 30.0

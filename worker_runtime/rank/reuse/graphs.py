@@ -10,8 +10,8 @@ import sys
 import weakref
 from typing import Any
 
-from .backends import backends
-from .method_hooks import before_method
+from ...collectives.backends import backends
+from ...collectives.method_hooks import before_method
 
 CAPTURE = ("torch.cuda", "CUDAGraph.capture_begin")
 COMPILED = "torch._inductor.cudagraph_trees"

@@ -10,15 +10,15 @@ from ...protocol.messages.agent_rank import Enter
 from ...protocol.reports.checked_step import CheckedStep
 from ...protocol.reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ...protocol.settings import Settings
-from ..results.step_faults import StepFaults
+from .step_faults import StepFaults
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from ..results.baseline import Baseline
-    from ..results.determinism import Determinism
-    from ..results.parameters import ParameterHashes
-    from ..results.steps import CheckedSteps
+    from .baseline import Baseline
+    from .determinism import Determinism
+    from .parameters import ParameterHashes
+    from .steps import CheckedSteps
 
 T = TypeVar("T")
 
@@ -93,7 +93,7 @@ class Results:
 
     def run(self, step: int, data: Iterator[T], modules: "tuple[nn.Module, ...]") -> Iterator[Iterator[T]]:
         """Yield the batches of `step` once for each run of the step."""
-        from ..results.step_snapshot import check_modules
+        from .step_snapshot import check_modules
 
         check_modules("round.replayable(step, data, model)", modules)
         runs = iter((data,)) if self._settings.rerun_mode == "disabled" else self.steps().replay(step, data, modules)
@@ -105,7 +105,7 @@ class Results:
         if self._every is None or not modules:
             return
         if self._hashes is None:
-            from ..results.parameters import ParameterHashes
+            from .parameters import ParameterHashes
 
             self._hashes = ParameterHashes(self._round, self._every)
         if step < self._hashes.last:
@@ -139,7 +139,7 @@ class Results:
         if rejects is None and not fatal:
             raise ValueError(f"round.validate({check!r}, fatal=False) applies only to `rejects`: pass `rejects` too")
         if self._settings.rerun_mode != "disabled":
-            from ..results.checks import Rule
+            from .checks import Rule
 
             steps = self.steps()
             harmless = not fatal and not self._can_restart
@@ -152,9 +152,9 @@ class Results:
         if twice is None:
             twice = self._settings.rerun_mode == "report_determinism_stats"
         if self._steps is None or twice != (self._determinism is not None):
-            from ..results.baseline import Baseline
-            from ..results.determinism import Determinism
-            from ..results.steps import CheckedSteps
+            from .baseline import Baseline
+            from .determinism import Determinism
+            from .steps import CheckedSteps
 
             if self._baselines is None:
                 self._baselines = defaultdict(Baseline)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from perdure.worker_runtime.collectives.gpu_memory import Usage, judge
+from perdure.worker_runtime.rank.reuse.gpu_memory import Usage, judge
 
 GB = 10**9
 

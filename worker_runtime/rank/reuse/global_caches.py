@@ -28,15 +28,15 @@ from operator import attrgetter
 from types import FunctionType, ModuleType
 from typing import Any, ClassVar, cast
 
-from ...checkpoint_io.deepspeed_engines import ENGINE_MODULE
-from ...protocol.host.background import start_thread
-from ...protocol.host.notes import Note, Warn, described
-from ...protocol.host.versions import numbers
-from ...protocol.patching.patches import Patches, fields_of
+from ....checkpoint_io.deepspeed_engines import ENGINE_MODULE
+from ....protocol.host.background import start_thread
+from ....protocol.host.notes import Note, Warn, described
+from ....protocol.host.versions import numbers
+from ....protocol.patching.patches import Patches, fields_of
+from ...collectives.method_hooks import before_method
+from ...collectives.teardown import collect_garbage, release
 from .compiled_code import DYNAMO, CompiledCode
 from .deepspeed_state import destroy_engines, reset_module_numbers, reset_parameter_numbers
-from .method_hooks import before_method
-from .teardown import collect_garbage, release
 
 OPTIONAL_INTERNALS = ("_forkserver", "_forkserver_alive_fd", "_forkserver_pid", "_lock")
 

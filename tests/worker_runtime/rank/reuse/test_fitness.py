@@ -5,7 +5,7 @@ import torch
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.overrides import TorchFunctionMode
 
-from perdure.worker_runtime.collectives.fitness import WrongResult, find_damage
+from perdure.worker_runtime.rank.reuse.fitness import WrongResult, find_damage
 
 
 def test_a_trainers_global_settings_are_no_damage():

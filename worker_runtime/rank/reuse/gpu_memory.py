@@ -21,9 +21,9 @@ from itertools import compress, repeat
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
-from ...protocol.host.text import size
-from ...protocol.host.versions import numbers
-from .devices import has_memory_statistics, used_devices, uses_cuda
+from ....protocol.host.text import size
+from ....protocol.host.versions import numbers
+from ...collectives.devices import has_memory_statistics, used_devices, uses_cuda
 
 OPTIONAL_INTERNALS = ("_cuda_clearCublasWorkspaces", "_get_work_registry_size", "_c10d_functional")
 

@@ -6,9 +6,9 @@ A failure raises `ProcessUnusable`, and the process is replaced.
 import sys
 from collections.abc import Sequence
 
-from ...protocol.host.notes import described
-from .teardown import ProcessUnusable
-from .timed_calls import Hook, call_with_timeout, name_of
+from ....protocol.host.notes import described
+from ...collectives.teardown import ProcessUnusable
+from ...collectives.timed_calls import Hook, call_with_timeout, name_of
 
 CHECK_LIMIT_S = 60.0
 """How long one health check may take."""
