@@ -452,7 +452,7 @@ class _TrainerAdapter:
         self._data.end_epoch()
 
     def _get_batches(self, original: Any, *args: Any, **kwargs: Any) -> Any:
-        self._native.end_step(self._trainer.state.global_step, self)
+        self._native.pass_boundary(self._trainer.state.global_step, self)
         return self._data.fetch(partial(original, *args, **kwargs))
 
     def _begin_update(self) -> None:

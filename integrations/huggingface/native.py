@@ -73,7 +73,7 @@ class TrainerCheckpoints:
             patches.wrap(handler, event, self._receive_metrics)
         patches.after(handler, "on_train_begin", self._begin)
         patches.before(handler, "on_step_begin", self._reach_boundary)
-        patches.wrap(handler, "on_step_end", self._end_step)
+        patches.wrap(handler, "on_step_end", self._on_step_end)
         patches.wrap(handler, "on_epoch_end", self._end_epoch)
         patches.wrap(handler, "on_save", self._end_save)
         patches.before(handler, "on_train_end", self._end)
@@ -132,7 +132,7 @@ class TrainerCheckpoints:
         self._is_wanted = self._is_deferred = False
         self._full_save.close()
         if self.is_alone:
-            training.phases.end_step()
+            training.phases.leave_step()
             training.native.abandon_after(trainer.state.global_step)
             training.begin_steps(lambda: trainer.state.global_step)
 
@@ -166,7 +166,7 @@ class TrainerCheckpoints:
         self._training.note_batch(samples)
         return samples
 
-    def _end_step(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+    def _on_step_end(self, original: Any, *args: Any, **kwargs: Any) -> Any:
         self._reach_boundary()  # a subclass with its own loop may have no other event
         control = original(*args, **kwargs)
         state = self._trainer.state
@@ -193,9 +193,9 @@ class TrainerCheckpoints:
         step = self._ended_step
         self._ended_step = None
         if step is not None and self.is_alone:
-            self.end_step(step, self)
+            self.pass_boundary(step, self)
 
-    def end_step(self, step: int, source: Any) -> None:
+    def pass_boundary(self, step: int, source: Any) -> None:
         """Pass a step boundary. The trainer's own checkpoints, and so its stops, wait until a generation is used."""
         self._commit_direct_save()
         if step != self._training.step and not self._training.saves and self._is_buffering():

@@ -49,7 +49,7 @@ def test_no_step_waits_for_the_gpu_and_no_loss_from_after_the_abort_is_kept(run_
         hold()
         for step in range(1, 6):
             train(step)
-            check.end_step(step)
+            check.finish_record(step)
             check.follow_boundary(step)
             if step == 1:
                 check.note_checkpoint(SaveId(1, 0, 0), "durable")
@@ -69,7 +69,7 @@ def test_no_step_waits_for_the_gpu_and_no_loss_from_after_the_abort_is_kept(run_
         for step, value in ((2, 2.0001), (3, 4)):
             torch.cuda._sleep(50_000_000)
             train(value)
-            check.end_step(step)
+            check.finish_record(step)
         check.close()
         comparisons = [report.comparison.name for report in reports if hasattr(report, "comparison")]
         assert comparisons == ["CLOSE_LOSS", "OTHER_LOSS"], reports
@@ -78,7 +78,7 @@ def test_no_step_waits_for_the_gpu_and_no_loss_from_after_the_abort_is_kept(run_
         hold()
         for step, value in enumerate((1, "nan", "nan"), 1):
             train(value)
-            check.end_step(step)
+            check.finish_record(step)
         assert check.latest_loss() is None
         release()
         check.close()

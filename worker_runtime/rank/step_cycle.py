@@ -357,7 +357,7 @@ class StepCycle:
         if updates is None or not self._allows(Event.MISS_BOUNDARY):
             return
         self._advance(Event.MISS_BOUNDARY)
-        updates.end_step(obstacle)
+        updates.settle_step(obstacle)
 
     # ---- in either kind of step -----------------------------------------------------------------------------------
 
@@ -390,7 +390,7 @@ class StepCycle:
     def compare(self, step: int) -> None:
         """End `step` in the check of resumes, unless an earlier sign of its end has done that."""
         if not self._check.has_ended(step):
-            self._check.end_step(step)
+            self._check.finish_record(step)
 
     def _prepare_check_of_rescue(self, step: int) -> None:
         """A resume from a rescue repeats the next step, so it needs that step's record."""

@@ -227,7 +227,7 @@ class RoundCheck:
             self._recorder.draft.copies = []
 
     @_guarded
-    def end_step(self, step: int) -> None:
+    def finish_record(self, step: int) -> None:
         """Compare the step if it is repeated, and begin the next record. Further calls for the step do no harm."""
         if not self._has_ended_step:  # the first step may have imported further modules
             self._has_ended_step = True
@@ -252,7 +252,7 @@ class RoundCheck:
         """End the running step if an optimizer has stepped in it."""
         recorder = self._recorder
         if recorder is not None and recorder.draft.record.rates and not self._is_frozen:
-            self.end_step(recorder.draft.step)
+            self.finish_record(recorder.draft.step)
 
     def has_ended(self, step: int) -> bool:
         """Return whether `step` has ended, and nothing has been recorded since."""
@@ -270,7 +270,7 @@ class RoundCheck:
     def note_checkpoint(self, checkpoint: SaveId, kind: Kind) -> None:
         """Like `follow_checkpoint`, for a framework's own checkpoint, which may precede the boundary of its step."""
         if not self.has_ended(checkpoint.step):
-            self.end_step(checkpoint.step)
+            self.finish_record(checkpoint.step)
         self.follow_checkpoint(checkpoint, kind)
 
     @_guarded

@@ -70,7 +70,7 @@ class Trainer:
         if until == "loss":
             return
         self.optimizer.step()
-        self.check.end_step(step)
+        self.check.finish_record(step)
         self.check.follow_boundary(step)
 
     def train(self, *, until="", **options):

@@ -39,7 +39,7 @@ class Rank:
             scaler.step(optimizer)
             scaler.update()
             self.step += 1
-            self.check.end_step(self.step)
+            self.check.finish_record(self.step)
         return [(report.state.name, report.step) for report in self.sent if isinstance(report, LossReport)]
 
 
@@ -102,7 +102,7 @@ def test_a_loss_that_arrives_during_a_copy_or_a_snapshot_is_reported_at_once(ran
     draft.copies.append(pinned)
     draft.passes = 1
     draft.has_updated = True
-    rank.check.end_step(2)
+    rank.check.finish_record(2)
     assert rank.train() == before
     pinned[0] = float("nan")
     follow(rank.check)

@@ -40,7 +40,7 @@ from .hang import ProgressBySlot
 from .pending_exits import record_lingering
 from .rank_messages import LiveMessage, apply_message
 from .reconcile import JobTerms
-from .recovery import end_steps, record_step
+from .recovery import end_recovery_steps, record_step
 from .shutdown import Shutdown
 from .slot import LateStart, LocalSlot
 from .slot_table import SlotTable
@@ -151,7 +151,7 @@ class AgentMachine:
 
     def _handle_live_message(self, local: LocalSlot, message: LiveMessage, step: int, now: float) -> list[Action]:
         if isinstance(message, Ready | Entered):
-            end_steps(local, message, now)
+            end_recovery_steps(local, message, now)
         if isinstance(message, Ready):
             if local.killing:
                 return []  # the process reached the restart barrier too late, and must not get a rank

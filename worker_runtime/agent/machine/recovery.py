@@ -34,7 +34,7 @@ def record_step(local: LocalSlot, message: Recovering, now: float) -> None:
     local.recovering_since = now - message.elapsed_s
 
 
-def end_steps(local: LocalSlot, message: Ready | Entered, now: float) -> None:
+def end_recovery_steps(local: LocalSlot, message: Ready | Entered, now: float) -> None:
     """Mark a rank's in-process recovery as finished. After a failed health check, start timing its exit instead."""
     if isinstance(message, Ready) and is_failed_health_check(message.fault):
         local.recovering = Recovering("its exit after a failed health check")

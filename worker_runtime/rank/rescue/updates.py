@@ -514,14 +514,14 @@ class Updates:
         else:
             step.transfer.start(self._device, send)
         self._fastest_s = min(self._fastest_s, monotonic() - step.began)
-        self.end_step(obstacle)
+        self.settle_step(obstacle)
 
     def _send_backup(self, step: int, record: Record, obstacle: str | None) -> None:
         assert self._exchange is not None
         if obstacle is None and self.hooks.lasting_obstacle is None:
             self._exchange.send(StateBackup(step, record.watch.fingerprint, record.snapshot.data))
 
-    def end_step(self, obstacle: str | None) -> None:
+    def settle_step(self, obstacle: str | None) -> None:
         """Allow the interrupt again, and raise the error of a failed barrier. obstacle: see `Step`."""
         assert self.step is not None
         self.step.obstacle = obstacle

@@ -56,7 +56,7 @@ class TrainingPhases:
         else:
             self._enter(_Phase.DEFAULT)
 
-    def end_step(self) -> None:
+    def leave_step(self) -> None:
         self._enter(_Phase.DEFAULT)
 
     def end_training(self) -> None:
@@ -108,7 +108,7 @@ class TrainingPhases:
 
     def suspend_timeouts(self, limit_s: float = LONGEST_S) -> None:
         """Turn off hang detection until `resume_timeouts`, which the beginning of a training calls."""
-        self.end_step()
+        self.leave_step()
         self._suspension.close()
         self._suspension.enter_context(self._round.pause(max=limit_s))
 

@@ -369,7 +369,7 @@ class FrameworkRound:
 
     def postpone_boundary(self, step: int) -> None:
         """Report a step that ends with pending gradients or batches. A save or a stop moves to the next boundary."""
-        self.phases.end_step()
+        self.phases.leave_step()
         self.round.ping(step)
         if self.saves:  # a checkpoint of the framework stays due until it is written
             self.round.checkpointer.postpone(step)
@@ -408,7 +408,7 @@ class FrameworkRound:
     # ---- for the cycle; see `DeclaredLoop` --------------------------------------------------------------------
 
     def leave_step(self, step: int) -> None:
-        self.phases.end_step()
+        self.phases.leave_step()
 
     def savable(self, source: StepSource) -> Savable | None:
         if self._stage is not _Stage.LATER_STEPS:
@@ -474,7 +474,7 @@ class SavedProgress(SavedValue, ResizingState):
 def running(training: FrameworkRound) -> Generator[None]:
     """Run the script's code of one round. Undo the adapter's patches afterwards."""
     with training.patches:
-        training.patches.callback(training.phases.end_step)
+        training.patches.callback(training.phases.leave_step)
         try:
             yield
         except Exception as error:

@@ -328,7 +328,7 @@ class EpochLoop(TrainingLoop):
             )
         del epoch  # its variables may hold iterators that the script has dropped
         self._end_epoch()
-        self._end_step()
+        self._pass_boundary()
 
     def _refuse_without_batch_loop(self, epoch: _Epoch) -> None:
         """An epoch that trains nothing is accepted, because a script may skip some with `continue`."""
@@ -517,10 +517,10 @@ class EpochLoop(TrainingLoop):
         if epoch.tracking is not None:
             epoch.tracking.variables.forget_earlier_values()
         if batches.obstacle or batches.may_read_ahead:
-            self._end_step_without_boundary()
+            self._skip_boundary()
         else:
             self._note_place(epoch, batches)
-            self._end_step()
+            self._pass_boundary()
         self._begin_step()
 
     def _warn_of_obstacle(self, obstacle: str) -> None:

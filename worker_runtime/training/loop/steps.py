@@ -433,9 +433,9 @@ class TrainingLoop:
             return
         is_last_epoch = self.epoch + 1 == self._epochs
         self._progress.ended_last_epoch = is_last_epoch and self.ends_epoch
-        self._end_step()
+        self._pass_boundary()
 
-    def _end_step(self) -> None:
+    def _pass_boundary(self) -> None:
         """Pass the step boundary."""
         self._stage = _Stage.BETWEEN_STEPS
         self._is_updating_without_boundary = False
@@ -462,7 +462,7 @@ class TrainingLoop:
                 self._refuse(problem)
             self._warn(problem)
 
-    def _end_step_without_boundary(self) -> None:
+    def _skip_boundary(self) -> None:
         """End a step after which the state cannot be saved. No step is rescued until the next boundary."""
         self._stage = _Stage.BETWEEN_STEPS
         self._is_updating_without_boundary |= self._observer.has_updated
@@ -503,7 +503,7 @@ class TrainingLoop:
         self._hooks.close()
         may_differ_between_ranks = self.step not in (self._resumed_step, self._total)
         if self._training.saves and may_differ_between_ranks:
-            self._training.phases.end_step()
+            self._training.phases.leave_step()
             self._round.ping(self.step)  # until a ping, an earlier pause makes this rank count as working, not waiting
             confirm_last_step(self._round, self.step)
         self._read_variables()
@@ -516,7 +516,7 @@ class TrainingLoop:
     def _at_exit(self, kind: object, error: BaseException | None, traceback: object) -> None:
         """Remove the hooks when the training function exits, and fail if it hides that the loop has not ended."""
         with self._training.patches, self._hooks:
-            self._training.phases.end_step()
+            self._training.phases.leave_step()
         if error is not None and not isinstance(error, SystemExit):
             self._variables.put_back()
         has_returned = error is None

@@ -98,7 +98,7 @@ def test_each_part_learns_of_a_steps_end_once():
     try:
         rank.cycle.begin(1, None)
         check.note_backward([torch.ones(())])
-        check.end_step = Mock(wraps=check.end_step)
+        check.finish_record = Mock(wraps=check.finish_record)
         loop = MagicMock()
         loop.round.checkpointer.save = lambda step, state: rank.cycle.after_copy(Mock(step=step), Mock(tiers=()))
         records = rank.records
@@ -106,7 +106,7 @@ def test_each_part_learns_of_a_steps_end_once():
     finally:
         rank.cycle.close()
     assert rank.records == records + 1
-    for method in (check.end_step, loop.round.ping, loop.round.must_save, loop.round.should_stop):
+    for method in (check.finish_record, loop.round.ping, loop.round.must_save, loop.round.should_stop):
         method.assert_called_once_with(2)
 
 
