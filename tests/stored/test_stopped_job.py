@@ -12,6 +12,7 @@ import pytest
 from perdure.cli.main import main
 
 from ..faults.harness import PERDURE
+from ..mentions import Mentions
 from ..warm import run_warm
 from .comparing import differences
 
@@ -19,8 +20,10 @@ UNDISTURBED = {
     "job-3a87bab": ("rank 0 ends with 3590326b02444254", "rank 1 ends with 650333fa19968bcd"),
     "job-056f9a7": ("rank 0 ends with 59813975c8137011", "rank 1 ends with cef6d65b148111c2"),
     "job-c926813d": ("rank 0 ends with ece16da21aa48726", "rank 1 ends with c330bb2338f614f1"),
+    "job-b7e95cd0": ("rank 0 ends with 11cf47f7aa2bcb14", "rank 1 ends with e66d8b80597b0dcd"),
 }
 """What the script of each sample prints in a run without a stop."""
+NEWEST_STEP = dict.fromkeys(UNDISTURBED, 13) | {"job-b7e95cd0": 22}
 ARGUMENTS = {"job-c926813d": ("--fold", "0")}
 SIGNING_KEY = "00112233445566778899aabbccddeeff" * 2
 """The made-up key with which the samples after job-3a87bab have signed objects of their scripts' own classes."""
@@ -60,21 +63,34 @@ def documents(text):
         (["checkpoints", "verify"], "verify.json"),
     ],
 )
-def test_the_commands_print_what_the_release_printed(sample, job, capsys, command, printed):
-    assert main([*command, "--json"]) == 0
+def test_the_commands_print_what_the_release_printed(sample, job, capsys, monkeypatch, command, printed):
+    status = json.loads((sample / "status.json").read_text())
+    varying = VARYING
+    if status["health"] == "unresponsive":  # only its age shows that the controller on another machine is dead
+        monkeypatch.setattr("time.time", lambda: status["time"] + 3600)
+        varying += (".reasons.0",)
+    assert main([*command, "--json"]) == (status["severity"] if "status" in command else 0)
     changed = differences(documents((sample / printed).read_text()), documents(capsys.readouterr().out))
-    assert [path for path, old, new in changed if not path.endswith(VARYING) and new != pytest.approx(old)] == []
+    assert [path for path, old, new in changed if not path.endswith(varying) and new != pytest.approx(old)] == []
 
 
-def continue_job(sample, job, *arguments):
-    """Run the job to its end, check its result, and return its output."""
-    command = [PERDURE, "run", "--job=sample", "--run-dir=run", "--nproc=2", "--", sys.executable, "train.py"]
+def run_job(sample, job, *arguments, flags=()):
+    """Run the job, which must succeed, and return its output."""
+    command = [PERDURE, "run", "--job=sample", "--run-dir=run", "--nproc=2", *flags, "--", sys.executable, "train.py"]
     env = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM"))}
     if sample.name != "job-3a87bab":
         env["PERDURE_SIGNING_KEY"] = SIGNING_KEY
+    if sample.name == "job-b7e95cd0":
+        env["SLURM_RESTART_COUNT"] = "1"  # the killed attempt would continue in its original directories
     done = run_warm([*command, *arguments], cwd=job, env=env | {"PERDURE_NODE": "node0", "GLOO_SOCKET_IFNAME": "lo"})
     output = done.stdout + done.stderr
     assert done.returncode == 0, output
+    return output
+
+
+def continue_job(sample, job, *arguments, flags=()):
+    """Run the job to its end, check its result, and return its output."""
+    output = run_job(sample, job, *arguments, flags=flags)
     assert all(line in output for line in UNDISTURBED[sample.name]), output
     return output
 
@@ -85,8 +101,9 @@ def test_the_job_continues_from_either_tier(sample, job, tier):
     if tier == "durable":
         shutil.rmtree(job / "local")
     output = continue_job(sample, job, *ARGUMENTS.get(sample.name, ()))
-    assert "resumes from step 13" in output
-    assert ("step 13 (local tier)" in output) == (tier == "local")
+    step = NEWEST_STEP[sample.name]
+    assert f"resumes from step {step}" in output
+    assert (f"step {step} (local tier)" in output) == (tier == "local")
 
 
 @pytest.mark.fault
@@ -97,3 +114,12 @@ def test_a_resume_is_compared_with_the_stored_steps_and_arguments(sample, job):
     output = continue_job(sample, job, "--fold", "00")  # another spelling of the same fold
     assert "the resume from step 10 is verified" in output
     assert any("changed" in line and "--fold" in line for line in output.splitlines()), output
+
+
+@pytest.mark.fault
+@pytest.mark.parametrize("sample", ["job-b7e95cd0"], indirect=True)
+def test_a_diverged_training_keeps_its_last_good_checkpoint(sample, job):
+    run_job(sample, job, flags=["--exit-interval=27"])  # the loss is finite again in step 28
+    remarks = json.loads((job / "run/verdict.json").read_text())["remarks"]
+    assert remarks["diverged"] == Mentions("step 7", "step 5")
+    assert "resumes from step 5" in continue_job(sample, job, flags=["--ckpt-step=5"])
