@@ -33,14 +33,10 @@ LOOKS = 4
 
 @dataclass(frozen=True, slots=True)
 class DueStep:
-    """A step at which the ranks save, or only poll if `saved` is False, and rank 0 announces the next such step.
-
-    standby_steps: the interval of standby checkpoints up to this step, or 0 for none.
-    """
+    """A step at which the ranks save, or only poll if `saved` is False, and rank 0 announces the next such step."""
 
     step: int
     saved: bool = True
-    standby_steps: int = 0
 
 
 class Cadence:
@@ -53,9 +49,9 @@ class Cadence:
         self.steps = self.first_steps
         """The current interval in steps."""
         self.can_stand_by = False
-        """Whether this rank can stage standby checkpoints."""
+        """Whether standby checkpoints can take the place of writes. Equal on all ranks."""
         self.standby_steps = 1
-        """Their current interval in steps."""
+        """The interval in steps that this tier wants for them."""
         self.replication_s = 0.0
         """The time to leave for replicating a local checkpoint, according to the controller."""
         self._note = note

@@ -12,7 +12,7 @@ Each rank also increments a counter in the store when its shard is done, so rank
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from queue import Empty, SimpleQueue
 from threading import Event, Thread
@@ -77,12 +77,6 @@ class DueSteps:
         """The last due step."""
         self._next: DueStep | None = None
         """The next due step; None while rank 0's announcement is awaited."""
-        self.kept_step: int | None = None
-        """The latest step that is saved, or else staged as a standby checkpoint."""
-        self.has_standbys = False
-        """Whether the training loop stages standby checkpoints. Equal on all ranks."""
-        self.standby_steps = 0
-        """Their latest announced interval, or 0 for none."""
         self._answer = _Answer(-1)
         self._tasks: SimpleQueue[Task | None] = SimpleQueue()
         self._threads = StoreThreads()
@@ -96,8 +90,8 @@ class DueSteps:
             self._began = now
             self._cadence.begin(step, now)
             self._next = DueStep(step + self._cadence.first_steps - 1)
-            if self.has_standbys:  # the first round finds out early whether the tier works
-                self._next = DueStep(step, saved=self._context.round == 0, standby_steps=1)
+            if self._cadence.can_stand_by:  # the first round finds out early whether the tier works
+                self._next = DueStep(step, saved=self._context.round == 0)
             if self._context.world_size > 1:
                 self._threads.start(Thread(target=self._run, name="perdure-due-steps", daemon=True))
         elif step > self._reached.step:
@@ -105,13 +99,8 @@ class DueSteps:
         if step <= self._reached.step:  # a repeated call
             return self.is_saved(step)
         due = self._next = self._next or self._await_announcement(step)
-        self.standby_steps = due.standby_steps
-        if due.standby_steps and (self.kept_step is None or step >= self.kept_step + due.standby_steps):
-            self.kept_step = step
         if step < due.step:
             return False
-        if due.saved:
-            self.kept_step = step
         self._reached = DueStep(step, due.saved)
         if self._context.rank == 0:
             self._next = self._decide(now - self._began)
@@ -149,8 +138,6 @@ class DueSteps:
         spills = context.orders.spills()
         self._cadence.replication_s = spills.replication_s
         due = self._cadence.after(self._reached, monotonic(), rate, context.world_size)
-        if self._cadence.can_stand_by:
-            due = replace(due, standby_steps=self._cadence.standby_steps)
         if spills.is_local_failing:
             return self._on_failing_tier(self._reached.step, due, spills.steps)
         return due
@@ -200,7 +187,7 @@ class DueSteps:
         return f"{_PREFIX}/{self._cadence.setting}/{self._context.attempt_id:x}-{self._context.round}-{step}"
 
     def _announce(self, step: int, due: DueStep, store: Any) -> bool:
-        store.set(self._key(step), f"{due.step} {int(due.saved)} {due.standby_steps}")
+        store.set(self._key(step), f"{due.step} {int(due.saved)}")
         self._announced.append(step)
         return True
 
@@ -209,10 +196,10 @@ class DueSteps:
         if not store.check([key]):
             return False
         try:
-            step, saved, standby_steps = store.get(key).split()
+            step, saved = store.get(key).split()
         except ForgedValue:
             return False  # rank 0's announcement will overwrite it
-        answer.due = DueStep(int(step), saved == b"1", int(standby_steps))
+        answer.due = DueStep(int(step), saved == b"1")
         answer.known.set()
         return True
 

@@ -119,11 +119,12 @@ class Saver:
         return bool(pipeline.schedule.tiers(number))
 
     def is_scheduled(self, step: int) -> bool:
-        """Like `due`, for a caller that knows that neither a stop nor an operator requires `step`."""
+        """Like `due`, for a loop that stages standby checkpoints, at a step that no stop or operator requires."""
         pipeline = self.pipeline
         context = pipeline.current_context()
         pipeline.buffers.pin(context, pipeline.settings.save_timeout)
         context.orders.reach(step)
+        pipeline.schedule.offer_standbys(is_possible=self.standbys.can_replace_writes)
         pipeline.schedule.reach(step)
         return bool(pipeline.schedule.tiers(step))
 

@@ -1,7 +1,6 @@
 """Knows which tiers are due at a step, by fixed and automatic intervals."""
 
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 from functools import partial
 
 from ...protocol.checkpoints import RETRY_STEPS, SaveId, Tier, due_tiers
@@ -58,14 +57,14 @@ class Schedule:
         no further spill after one that was skipped, so that wait is limited.
         """
         retry = (step // RETRY_STEPS + 1) * RETRY_STEPS
-        if not due.standby_steps or self._settings.save is None:
+        if not self._cadences[Tier.LOCAL].can_stand_by or self._settings.save is None:
             return DueStep(retry)
         waits_for_periodic = self._settings.save_interval is not None and retry % FALLBACK_STEPS != 0
         is_one_coming = waits_for_periodic or max(spills, default=0) > retry
         is_overdue = due.saved and due.step == step + 1
         if retry in spills or (is_overdue and not is_one_coming):
-            return replace(due, step=retry, saved=True)
-        return replace(due, step=step + 1, saved=False)
+            return DueStep(retry)
+        return DueStep(step + 1, saved=False)
 
     def begin(self, context: RoundContext) -> None:
         self.is_turned_off = context.interval_is_off
@@ -124,25 +123,17 @@ class Schedule:
         found = due_tiers(step, self._settings.non_persistent_save_interval, self._settings.save_interval)
         return found + self._postponed.get(step, [])
 
-    def expect_standbys(self, *, is_possible: bool) -> None:
-        """Note that the loop stages standby checkpoints. is_possible: on this rank, which matters if it is rank 0."""
-        due_steps = self._due_steps.get(Tier.LOCAL)
-        if due_steps is not None:
-            due_steps.has_standbys = True
+    def offer_standbys(self, *, is_possible: bool) -> None:
+        """Note whether standby checkpoints can take the place of local writes. All ranks must call this alike."""
+        if Tier.LOCAL in self._cadences:
             self._cadences[Tier.LOCAL].can_stand_by = is_possible
 
-    def wants_standby(self, step: int) -> bool:
-        """Whether all ranks stage `step`, which was reached last, unless they save it."""
-        due_steps = self._due_steps.get(Tier.LOCAL)
-        return due_steps is not None and due_steps.has_standbys and due_steps.kept_step == step
-
     @property
-    def standby_steps(self) -> int | None:
-        """The interval at which `wants_standby` is true, as far as this rank knows. None if it never is."""
-        due_steps = self._due_steps.get(Tier.LOCAL)
-        if due_steps is None or not due_steps.has_standbys:
-            return None
-        return due_steps.standby_steps or None
+    def standby_wish(self) -> int:
+        """The interval of standby checkpoints that the local tier wants, or 0 for none. Only rank 0 chooses it."""
+        if Tier.LOCAL not in self._cadences:
+            return 0
+        return self._cadences[Tier.LOCAL].standby_steps
 
     def is_dispensable(self, step: int) -> bool:
         """Whether `step` is due, but the user has not asked for this very step on the tier that stores the work."""

@@ -10,7 +10,7 @@ Rules:
    only one that a newer checkpoint can get.
 3. It never fails the job. If one rank cannot stage a step, all drop it and keep the older one.
 4. It never waits for a write. With `auto`, it waits only briefly for an allocation.
-5. The local tier's `auto` may ask for further ones, in place of writes (`cadence.py`).
+5. The local tier's `auto` may vote for further ones, in place of writes (`cadence.py`).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -71,6 +71,8 @@ class Standbys:
         self._reported: StandbyCost | None = None
         self._saved_count = 0
         """How many steps have had an ordinary checkpoint."""
+        self._local_wish = 1
+        """The interval that the local tier has wanted at the previous boundary."""
         self._has_barrier = False
         self._has_group = True
         self._script_allows = True
@@ -78,12 +80,26 @@ class Standbys:
     # ---- the settings -----------------------------------------------------------------------------------------
 
     def expect(self, *, script_allows: bool = True) -> None:
-        """Announce that `stage` follows the next `due`. script_allows: False if the script has turned rescues off."""
+        """script_allows: False if the script has turned rescues off."""
         self._script_allows = script_allows
-        settings = self._pipeline.settings
-        is_failing = self._agreement is not None and self._agreement.failures >= FAILURES_REPORTED
-        if settings.standby_interval is not None:
-            self._pipeline.schedule.expect_standbys(is_possible=not is_failing)
+
+    @property
+    def can_replace_writes(self) -> bool:
+        """Whether the local tier may count on standby checkpoints, which is the same on all ranks."""
+        interval = self._pipeline.settings.standby_interval
+        if self._agreement is not None and self._agreement.failures >= FAILURES_REPORTED:
+            return False
+        if interval == "auto":
+            return self._has_group
+        return interval is not None
+
+    @property
+    def _serves_local_tier(self) -> bool:
+        """Whether the local tier's wish counts. A fixed `standby_interval` overrules it."""
+        pipeline = self._pipeline
+        if pipeline.settings.standby_interval != "auto" or not pipeline.schedule.standby_wish:
+            return False
+        return self.can_replace_writes
 
     @property
     def _why_off(self) -> str | None:
@@ -130,11 +146,13 @@ class Standbys:
             return StandbyOutlook(obstacle=f"the copies to host memory keep failing: {why}")
         if isinstance(interval, int):
             return StandbyOutlook(interval)
-        local_steps = self._pipeline.schedule.standby_steps
-        if interval is None and local_steps is None:
+        local_steps = 0
+        if self._serves_local_tier:
+            local_steps = agreement.votes.local_steps
+        if interval is None and not local_steps:
             return StandbyOutlook(obstacle=self._why_off)
         if interval is None:
-            return StandbyOutlook(local_steps or 0)
+            return StandbyOutlook(local_steps)
         steps = min(agreement.votes.steps, local_steps or agreement.votes.steps)
         # A job that saves nearly every step has no standby checkpoints to measure.
         is_measured = agreement.votes.stall_us > 0 or self._saved_count > STALLS_REMEMBERED
@@ -161,6 +179,9 @@ class Standbys:
         is_copying = pipeline.overlap.is_copying  # read first, because the copy's thread may end meanwhile
         lacks_it = agreement.awaits_review and not self._has_copy(agreement.tried_step)
         lacks_memory = interval is not None and self._lacks_memory(may_retry=has_elapsed)
+        local_steps = 0
+        if self._context.rank == 0 and self._serves_local_tier:
+            local_steps = self._local_wish
         return Votes(
             tried_step=agreement.tried_step,
             lacks_it=int(lacks_it),
@@ -169,6 +190,7 @@ class Standbys:
             lacks_memory=int(lacks_memory),
             steps=self._measurements.wanted_steps(),
             stall_us=round(1e6 * self._measurements.stall_s),
+            local_steps=local_steps,
         )
 
     def agree(self, step: int, maxima: Sequence[int]) -> None:
@@ -248,7 +270,7 @@ class Standbys:
     # ---- at the boundary --------------------------------------------------------------------------------------
 
     def stage(self, step: int, state_of: StateOf, *, is_saved: bool = False) -> None:
-        """Stage `step` if that is due. Call this on all ranks, after `due` and `save`.
+        """Stage `step` if that is due. Call this on all ranks, after `is_scheduled` and `save`.
 
         is_saved: the caller is about to save this step.
         """
@@ -262,12 +284,13 @@ class Standbys:
             if not self._stays_on_node(step):
                 agreement.tried_step = step
         else:
-            if not self._has_barrier:
-                self._agree_without_barrier(step, agreement)
+            if not self._has_barrier and self._needs_vote(step, agreement):
+                self._agree_without_barrier(step)
             if self._is_due(step, agreement):
                 agreement.tried_step = step
                 self._try_to_stage(step, state_of)
-        self.expect(script_allows=self._script_allows)
+        agreement.pass_boundary(step, is_written_locally=Tier.LOCAL in pipeline.schedule.tiers(step))
+        self._local_wish = pipeline.schedule.standby_wish
         self._boundary = (step, monotonic())
 
     def _stays_on_node(self, step: int) -> bool:
@@ -279,7 +302,7 @@ class Standbys:
         interval = self._interval
         if step <= agreement.tried_step:
             return False
-        if not isinstance(interval, int) and self._pipeline.schedule.wants_standby(step):
+        if self._serves_local_tier and agreement.is_wished(step):
             return True
         if interval is None or not agreement.is_due(step, interval):
             return False
@@ -287,10 +310,13 @@ class Standbys:
         is_expensive = interval == "auto" and agreement.votes.steps > 1
         return not (is_expensive and Tier.DURABLE in self._pipeline.schedule.tiers(step + 1))
 
-    def _agree_without_barrier(self, step: int, agreement: Agreement) -> None:
+    def _needs_vote(self, step: int, agreement: Agreement) -> bool:
+        if self._serves_local_tier and agreement.needs_wish(step):
+            return True
         interval = self._interval
-        if interval is None or not (agreement.awaits_review or agreement.has_elapsed(step, interval)):
-            return
+        return interval is not None and (agreement.awaits_review or agreement.has_elapsed(step, interval))
+
+    def _agree_without_barrier(self, step: int) -> None:
         self._await_device()
         votes = self.vote(step)
         began = monotonic()

@@ -4,6 +4,8 @@ Each rank derives an interval from its own measurements, and the longest one cou
 a collective, which is normally the barrier before each update. All decisions depend only on the maxima of the votes.
 
 A round's first steps are all staged, until their cost is known. Later rounds inherit that measurement.
+
+A local tier with an automatic interval may want further ones between its writes. That *wish* is one of the votes.
 """
 
 from collections import deque
@@ -31,6 +33,7 @@ class Votes(NamedTuple):
     lacks_memory: 1 if that is because only one buffer fits.
     steps: The wanted interval.
     stall_us: The cost of a standby checkpoint; 0 until it is measured.
+    local_steps: The interval that the local tier wants, or 0 for none. Only rank 0 votes for one.
     """
 
     tried_step: int
@@ -40,6 +43,7 @@ class Votes(NamedTuple):
     lacks_memory: int = 0
     steps: int = 1
     stall_us: int = 0
+    local_steps: int = 0
 
 
 class Measurements:
@@ -94,6 +98,8 @@ class Agreement:
         self.failures = 0
         self._reviewed_step = step
         self._retry_step = step
+        self._local_step: int | None = None
+        """The latest step that the local tier has written or wished for."""
 
     @property
     def awaits_review(self) -> bool:
@@ -113,6 +119,20 @@ class Agreement:
         if interval == "auto" and (self.awaits_review or self.votes.is_unready):
             return False
         return self.has_elapsed(step, interval)
+
+    def is_wished(self, step: int) -> bool:
+        """Whether the local tier's interval of standby checkpoints is over at `step`."""
+        if not self.votes.local_steps:
+            return False
+        return self._local_step is None or step >= self._local_step + self.votes.local_steps
+
+    def needs_wish(self, step: int) -> bool:
+        """Whether the local tier's wish is unknown, is due, or may have changed with the previous step."""
+        return not self.votes.local_steps or self.is_wished(step) or self._local_step == step - 1
+
+    def pass_boundary(self, step: int, *, is_written_locally: bool) -> None:
+        if is_written_locally or self.is_wished(step):
+            self._local_step = step
 
     def adopt(self, step: int, votes: Votes) -> bool:
         """Take the maxima of `step`. Return whether they conclude the review of `tried_step`."""

@@ -232,9 +232,8 @@ class PerdureWriter:
         step = self._framework.step
         is_last = step == self._framework.config.train.train_iters  # Megatron saves it after its loop
         is_saved = is_last or step in (self._saves.saved_step, self._precaution_step)
-        checkpointer.expect_standby()
-        if has_automatic_local_interval(self._round):
-            is_due = checkpointer.due(step)  # this call also times the steps
+        if has_automatic_local_interval(self._round) and not self._round.must_save(step):
+            is_due = checkpointer.is_scheduled(step)  # this call also times the steps
             if is_due and not is_saved:
                 checkpointer.save(step, self._assemble(source))
         checkpointer.stand_by(step, lambda: source.assemble(source.parts()), is_saved=is_last)

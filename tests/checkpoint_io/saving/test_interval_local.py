@@ -89,9 +89,9 @@ def test_a_new_process_keeps_every_step_after_a_fault_and_writes_few(monkeypatch
     schedule.begin(RoundContext(0, 1, 7, 3, faults=FaultRate(3, 30.0, 0.3), orders=orders))
     written = []
     for step in range(101, 141):
-        schedule.expect_standbys(is_possible=True)
+        schedule.offer_standbys(is_possible=True)
         schedule.reach(step)
-        assert schedule.wants_standby(step)
+        assert schedule.standby_wish == 1
         schedule.held(0.007)
         if schedule.tiers(step):
             written.append(step)

@@ -67,11 +67,10 @@ def test_a_failing_local_tier_is_tried_at_predictable_steps_and_costs_no_standby
     schedule.begin(RoundContext(0, 1, 7, 1, orders=orders))
     found = []
     for step in range(1, 115):
-        if has_standbys:
-            schedule.expect_standbys(is_possible=True)
+        schedule.offer_standbys(is_possible=has_standbys)
         schedule.reach(step)
         schedule.held(0.0)
-        assert schedule.wants_standby(step) or not has_standbys
+        assert schedule.standby_wish == 1 or not has_standbys
         if schedule.tiers(step):
             found.append(step)
     assert found == written

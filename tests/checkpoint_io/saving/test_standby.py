@@ -13,7 +13,7 @@ from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 
 from perdure.checkpoint_io.format.names import local_save
 from perdure.checkpoint_io.restore.restore import ShardLocations, restore
-from perdure.checkpoint_io.saving import staging, standby, standby_shards, writer_client
+from perdure.checkpoint_io.saving import cadence, interval, staging, standby, standby_shards, writer_client
 from perdure.checkpoint_io.saving.saver import Saver
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
@@ -287,6 +287,23 @@ def test_a_local_checkpoint_does_not_replace_it_because_a_requeue_may_get_other_
     assert rank.saver.save(4, rank.state).wait(DEADLINE_S)
     rank.train(4, 5)
     assert [save.step for save in rank.shards.kept] == [2, 5]
+
+
+@pytest.mark.parametrize("has_barrier", [True, False])
+def test_the_local_tier_gets_the_steps_that_it_wishes_for_between_its_writes(make_rank, monkeypatch, has_barrier):
+    monkeypatch.setattr(cadence, "next_local_intervals", lambda *_: (interval.LocalIntervals(9, 3), "a test"))
+    rank = make_rank(**DEFAULT, non_persistent_save_interval="auto", rescue="off", context={"round": 1})
+    standbys = rank.saver.standbys
+    written, staged = [], []
+    for step in range(1, 19):
+        if has_barrier:
+            rank.pass_barrier(step)
+        if rank.saver.is_scheduled(step):
+            written.append(step)
+        standbys.stage(step, lambda: rank.state, is_saved=step in written)
+        if standbys.latest.step == step:
+            staged.append(step)
+    assert (written, staged, standbys.outlook.steps) == ([10], [1, 2, 3, 4, 5, 6, 9, 13, 16], 3)
 
 
 def test_it_does_not_make_a_durable_checkpoint_look_cheap(make_rank):

@@ -69,12 +69,12 @@ def test_rank_writes_all_its_tensors_if_the_plan_is_forged():
 
 def test_rank_waits_past_a_forged_due_step_for_the_real_one():
     raw, warnings = HashStore(), SimpleQueue()
-    raw.set(f"perdure/due/save_interval/7-0-{FIRST_STEPS}", "1000000 1 0")
+    raw.set(f"perdure/due/save_interval/7-0-{FIRST_STEPS}", "1000000 1")
     context = RoundContext(1, 2, 7, 0, store=lambda: sign(raw, "secret", 0, warnings.put))
     steps = DueSteps(context, Cadence(lambda level, text: None, continuous=True), patience_s=60.0, save_s=60.0)
     assert [steps.due(step) for step in range(1, FIRST_STEPS + 1)][-1]
     warnings.get(timeout=60)
-    sign(raw, "secret", 0).set(f"perdure/due/save_interval/7-0-{FIRST_STEPS}", f"{FIRST_STEPS + 1} 1 0")
+    sign(raw, "secret", 0).set(f"perdure/due/save_interval/7-0-{FIRST_STEPS}", f"{FIRST_STEPS + 1} 1")
     assert steps.due(FIRST_STEPS + 1)
     assert steps.end()
 

@@ -48,8 +48,8 @@ def checkpointer_after(step, *, saves=False, exits=False):
 @pytest.mark.parametrize(
     ("decision", "calls"),
     [
-        ({}, ["expect_standby", "due", "save", "stand_by"]),
-        ({"saves": True}, ["save", "expect_standby", "due", "stand_by"]),
+        ({}, ["is_scheduled", "save", "stand_by"]),
+        ({"saves": True}, ["save", "is_scheduled", "stand_by"]),
         ({"saves": True, "exits": True}, ["save"]),
     ],
 )
