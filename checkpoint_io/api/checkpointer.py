@@ -13,6 +13,7 @@ from ...protocol.host.notes import Note
 from ...protocol.patching.declared import CHECKPOINTS
 from ..saving.handle import Saving
 from ..saving.saver import Saver, step_number
+from ..saving.standby_interval import HookEffect
 from ..settings import CheckpointSettings
 from ..state.entry_errors import may_need_preparation, refusing_broken_entries
 from ..state.flatten import Flat, Uninitialized
@@ -192,6 +193,14 @@ class Checkpointer:
     def expect_standby(self, *, script_allows: bool = True) -> None:
         """See `Standbys.expect`."""
         self.saver.standbys.expect(script_allows=script_allows)
+
+    def forgo_standbys(self, cause: str) -> None:
+        """See `Standbys.forgo`."""
+        self.saver.standbys.forgo(cause)
+
+    def note_hook_effect(self, effect: HookEffect) -> None:
+        """See `Standbys.hook_effect`."""
+        self.saver.standbys.hook_effect = effect
 
     def stand_by(self, step: int, state_of: Callable[[], Mapping[str, Any]], *, is_saved: bool = False) -> None:
         """See `Standbys.stage`."""

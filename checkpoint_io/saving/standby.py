@@ -11,6 +11,7 @@ Rules:
 3. It never fails the job. If one rank cannot stage a step, all drop it and keep the older one.
 4. It never waits for a write. With `auto`, it waits only briefly for an allocation.
 5. The local tier's `auto` may vote for further ones, in place of writes (`cadence.py`).
+6. Where they could change the result or hold up a healthy job, there are none unless the user has asked for them.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -34,7 +35,7 @@ from .interval import TOLERANCE
 from .pipeline import Pipeline
 from .request import SaveRequest
 from .sharing import LEAST_BYTES
-from .standby_interval import STALLS_REMEMBERED, Agreement, Measurements, Votes
+from .standby_interval import STALLS_REMEMBERED, Agreement, HookEffect, Measurements, Votes
 from .standby_shards import StandbyShards
 
 ALLOCATION_S = 1.0
@@ -54,10 +55,12 @@ class Standbys:
 
     Attributes:
         latest: The latest standby checkpoint that any rank may have staged.
+        hook_effect: What this rank has found out about the user's hooks for saving.
     """
 
     def __init__(self, pipeline: Pipeline, shards: StandbyShards, context: RoundContext) -> None:
         self.latest: SaveId | None = None
+        self.hook_effect = HookEffect.NONE
         self._pipeline = pipeline
         self._shards = shards
         self._context = context
@@ -76,12 +79,30 @@ class Standbys:
         self._has_barrier = False
         self._has_group = True
         self._script_allows = True
+        self._why_forgone: str | None = None
 
     # ---- the settings -----------------------------------------------------------------------------------------
 
     def expect(self, *, script_allows: bool = True) -> None:
         """script_allows: False if the script has turned rescues off."""
         self._script_allows = script_allows
+
+    def forgo(self, cause: str) -> None:
+        """Stage none and run no collective, unless the user has set `standby_interval`. For all ranks alike."""
+        self._why_forgone = cause
+
+    @property
+    def _is_default(self) -> bool:
+        return self._pipeline.settings.standby_interval == "auto" and not self._context.standby_is_given
+
+    @property
+    def _harm(self) -> str | None:
+        """Why the default could harm this training, which is the same on all ranks."""
+        if not self._is_default:
+            return None
+        if self._agreement is not None and self._agreement.votes.hook_effect == HookEffect.CHANGES_PARAMETER:
+            return "a hook for saving has changed a parameter"
+        return self._why_forgone
 
     @property
     def can_replace_writes(self) -> bool:
@@ -90,7 +111,7 @@ class Standbys:
         if self._agreement is not None and self._agreement.failures >= FAILURES_REPORTED:
             return False
         if interval == "auto":
-            return self._has_group
+            return self._has_group and self._harm is None
         return interval is not None
 
     @property
@@ -113,6 +134,8 @@ class Standbys:
             return "the ranks have no common process group; set standby_interval to a number of steps"
         if self._context.standby_is_given:
             return None
+        if self._harm is not None:
+            return f"{self._harm}; to keep them anyway, set standby_interval = auto"
         if settings.rescue == "off" or not self._script_allows:
             return "rescues are turned off; set standby_interval = auto"
         # Megatron's own `save` needs no interval.
@@ -130,9 +153,7 @@ class Standbys:
     @property
     def _needs_two_buffers(self) -> bool:
         """With one buffer, each copy overwrites the previous one, so the user must have asked for them."""
-        settings = self._pipeline.settings
-        is_default = settings.standby_interval == "auto" and not self._context.standby_is_given
-        return is_default and settings.non_persistent_save_interval != "auto"
+        return self._is_default and self._pipeline.settings.non_persistent_save_interval != "auto"
 
     @property
     def outlook(self) -> StandbyOutlook:
@@ -191,6 +212,7 @@ class Standbys:
             steps=self._measurements.wanted_steps(),
             stall_us=round(1e6 * self._measurements.stall_s),
             local_steps=local_steps,
+            hook_effect=int(self.hook_effect),
         )
 
     def agree(self, step: int, maxima: Sequence[int]) -> None:
@@ -301,6 +323,8 @@ class Standbys:
     def _is_due(self, step: int, agreement: Agreement) -> bool:
         interval = self._interval
         if step <= agreement.tried_step:
+            return False
+        if self._is_default and agreement.votes.hook_effect == HookEffect.UNKNOWN:
             return False
         if self._serves_local_tier and agreement.is_wished(step):
             return True

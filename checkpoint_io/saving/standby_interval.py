@@ -9,6 +9,7 @@ A local tier with an automatic interval may want further ones between its writes
 """
 
 from collections import deque
+from enum import IntEnum, auto
 from statistics import median
 from typing import NamedTuple
 
@@ -23,6 +24,15 @@ LONGEST_DELAY_STEPS = 100
 """The most steps between two looks at buffers that are not ready."""
 
 
+class HookEffect(IntEnum):
+    """What the user's hooks for saving do to the training. The highest value of any rank counts."""
+
+    NONE = 0
+    UNKNOWN = auto()
+    """They have not run yet."""
+    CHANGES_PARAMETER = auto()
+
+
 class Votes(NamedTuple):
     """One rank's numbers, or their maxima over all ranks.
 
@@ -34,6 +44,7 @@ class Votes(NamedTuple):
     steps: The wanted interval.
     stall_us: The cost of a standby checkpoint; 0 until it is measured.
     local_steps: The interval that the local tier wants, or 0 for none. Only rank 0 votes for one.
+    hook_effect: A `HookEffect`.
     """
 
     tried_step: int
@@ -44,6 +55,7 @@ class Votes(NamedTuple):
     steps: int = 1
     stall_us: int = 0
     local_steps: int = 0
+    hook_effect: int = 0
 
 
 class Measurements:

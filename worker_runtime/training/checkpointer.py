@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from ...checkpoint_io.api.interface import Checkpointer
 from ...checkpoint_io.saving.handle import Saving
+from ...checkpoint_io.saving.standby_interval import HookEffect
 from ..rank.round import Round
 
 if TYPE_CHECKING:  # these import torch
@@ -26,6 +27,10 @@ class AdapterCheckpointer(Checkpointer, Protocol):
     def save_precaution(self, step: int, state: Mapping[str, Any]) -> Saving | None: ...
 
     def is_scheduled(self, step: int) -> bool: ...
+
+    def forgo_standbys(self, cause: str) -> None: ...
+
+    def note_hook_effect(self, effect: HookEffect) -> None: ...
 
     def stand_by(self, step: int, state_of: Callable[[], Mapping[str, Any]], *, is_saved: bool = False) -> None: ...
 

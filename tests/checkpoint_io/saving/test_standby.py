@@ -15,6 +15,7 @@ from perdure.checkpoint_io.format.names import local_save
 from perdure.checkpoint_io.restore.restore import ShardLocations, restore
 from perdure.checkpoint_io.saving import cadence, interval, staging, standby, standby_shards, writer_client
 from perdure.checkpoint_io.saving.saver import Saver
+from perdure.checkpoint_io.saving.standby_interval import HookEffect
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import Resume, SaveEvent, SaveId, Tier
@@ -132,6 +133,35 @@ def test_the_default_needs_memory_for_two_buffers(make_rank, monkeypatch, option
     rank.train(1, 2, 3)
     assert (rank.kept, rank.saver.standbys.outlook.steps) == (kept, len(kept))
     assert rank.saver.save(4, rank.state).wait(DEADLINE_S)
+
+
+WANTED_BY = [
+    ({}, False),
+    ({"non_persistent_save_interval": "auto"}, False),
+    (GIVEN, True),
+    ({"standby_interval": 1}, True),
+]
+
+
+@pytest.mark.parametrize(("options", "is_kept"), WANTED_BY, ids=str)
+def test_a_loop_that_forgoes_the_default_gets_no_collective(make_rank, options, is_kept):
+    rank = make_rank(**DEFAULT | options)
+    collective = rank.saver.pipeline.context.control.maxima = Mock(side_effect=list)
+    standbys = rank.saver.standbys
+    standbys.forgo("a rank has no optimizer")
+    standbys.stage(1, lambda: rank.state)
+    assert (rank.kept == [1], collective.called, standbys.can_replace_writes) == (is_kept,) * 3
+    assert is_kept or "standby_interval = auto" in standbys.outlook.obstacle
+
+
+@pytest.mark.parametrize(("options", "is_kept"), WANTED_BY, ids=str)
+def test_the_default_runs_no_hook_that_may_change_a_parameter_on_any_rank(make_rank, options, is_kept):
+    rank = make_rank(**DEFAULT | options)
+    state_of = Mock(return_value=rank.state)
+    for step, effect in enumerate([HookEffect.UNKNOWN, HookEffect.CHANGES_PARAMETER], 1):
+        rank.pass_barrier(step, hook_effect=effect)
+        rank.saver.standbys.stage(step, state_of)
+    assert (state_of.call_count, rank.saver.standbys.outlook.obstacle is None) == (2 * is_kept, is_kept)
 
 
 def test_training_goes_on_while_the_buffers_are_allocated(make_rank, monkeypatch):
