@@ -9,11 +9,13 @@ The advice is the same for every user, so it names options and no call of a hand
 
 import re
 
-_DECLARE = "declare the long work as a pause (see HANG in docs/log.md)"
+_DECLARE = "declare the long work as a pause, such as loop.evaluating() (see HANG in docs/log.md)"
 _NO_PROGRESS = (
     "if the job was healthy, raise --soft-timeout and --hard-timeout (both must stay below --barrier-timeout), or "
     + _DECLARE
 )
+
+_LONGER_EVALUATION = "an evaluation or sampling gets more time with --rank-section-timeouts eval=SECONDS"
 
 _ADVICE = {
     "soft_timeout": _NO_PROGRESS,
@@ -43,9 +45,14 @@ _NAMED = re.compile(rf"\((?P<setting>{'|'.join(_ADVICE)})(?:: (?P<section>[\w.-]
 def advice_for(message: str) -> str:
     """Return advice for the user on the first timeout setting that `message` names; empty if it names none."""
     named = _NAMED.search(message)
-    if named is not None and "no optimizer step" in message:  # an unmodified script cannot declare its work
+    if named is None:
+        return ""
+    if "no optimizer step" in message:  # an unmodified script cannot declare its work
         return "if the job was healthy, raise --soft-timeout above the time of its longest save or export"
-    return "" if named is None else _ADVICE[named["setting"]].format(section=named["section"] or "NAME")
+    advice = _ADVICE[named["setting"]].format(section=named["section"] or "NAME")
+    if "after a pause of" in message:
+        return f"{advice}; {_LONGER_EVALUATION}"
+    return advice
 
 
 def with_advice(message: str) -> str:

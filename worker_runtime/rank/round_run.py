@@ -75,6 +75,7 @@ from .checkpoints import Checkpoints
 from .commands.rollback_check import verify_share
 from .commands.step_orders import StepOrders
 from .failure import FaultFactory, exit_status, explains_itself, forget, user_place
+from .heartbeats.sampling import SamplingWatch
 from .interrupts.blocked import BlockedWatch
 from .interrupts.interrupt import AllLeave, FunctionCall, RoundInterrupted
 from .interrupts.network_errors import NetworkErrorWatch
@@ -171,6 +172,7 @@ class RankRuntime:
 
         # What the runtime thread calls.
         self._probe = WaitProbe(self.page)
+        self.sampling = SamplingWatch(self.page.words)
         self._network = NetworkErrorWatch(self.faults, self.link.send)
         self.first_uses = FirstUsesReporter()
         self._latest_run: RoundRun | None = None
@@ -244,6 +246,7 @@ class RankRuntime:
         if self._latest_run is not None:
             self._latest_run.stop_orders.signal_trainer()
             self._latest_run.rescuing.readiness.report()
+            self._latest_run.watch_sampling()
         self.results.poll(self.pinged_step())
         self.first_uses.poll(self.pinged_step(), has_writer=self.checkpoints.has_writer)
 
@@ -323,6 +326,13 @@ class RoundRun:
             case _:
                 self.stop_orders.obey(order)
 
+    def watch_sampling(self) -> None:
+        """Extend the timeout of a step that samples, unless the round has failed. For the runtime thread."""
+        if self.call.wanted is None:
+            self._runtime.sampling.poll(self.orders.settings)
+        else:
+            self._runtime.sampling.end()
+
     # ---- in the function ------------------------------------------------------------------------------------
 
     def run(self, function: RoundFunction, port: Port | None) -> None:
@@ -347,6 +357,7 @@ class RoundRun:
             self._judge(error, entered=entered)
         if self._is_forked_child:
             return
+        self._runtime.sampling.end()
         if call.close() is not None:
             self.returned = False
         self._runtime.setup.end_round(has_own_fault=self._has_own_fault)
@@ -386,6 +397,7 @@ class RoundRun:
         runtime = self._runtime
         runtime.link.interrupter.ensure()
         runtime.page.begin_round(enter.round, enter.settings, enter.world_size)
+        runtime.sampling.begin()
         RESUME_WATCH.begin(enter.resume, runtime.page.note_before_restore)
         RESUME_WATCH.follow(enter.rank, enter.world_size, runtime.page.note_progress, runtime.link.note)
         LeftoverGroups.clear()

@@ -83,6 +83,9 @@ W_COMPILING = 19
 """When the running compilation of `torch.compile` began, or 0 if there is none. See `compilations.py`."""
 W_COMPILED = 20
 """When a compilation last ended."""
+W_SAMPLING = 21
+W_SAMPLING_MAX = 22
+"""When a pause for undeclared sampling began, and its `max` in nanoseconds. A ping ends it. See `sampling.py`."""
 W_PAUSE_UNTIL = 24
 W_RESUMED = 25
 """When a pause last ended, or the rank last shadowed an iteration in torch's `Join`."""
@@ -385,7 +388,7 @@ class BeatPage:
         words[W_DEPTH] = words[W_LEFT] = words[W_USED] = 0
         words[W_HEARTBEAT] = words[W_WATCHED] = 0
         self.write_timeouts(settings, world_size)
-        pauses = W_PAUSE_UNTIL, W_RESUMED, W_PAUSE_MAX
+        pauses = W_PAUSE_UNTIL, W_RESUMED, W_PAUSE_MAX, W_SAMPLING
         deferrals = W_ATOMIC, W_SHIELDED, W_ROUND_OVER
         activities = W_IN_COLLECTIVE, W_ACTIVE, W_HAS_TRAINED, W_IN_LOADER, W_COMPILING, W_COMPILED, W_SAVES
         for at in (*pauses, *deferrals, *activities, *range(W_SPENT, W_SPENT_THEN + SPENT_WORDS)):
@@ -455,6 +458,11 @@ class BeatPage:
         words = self.words
         pause_until = words[W_PAUSE_UNTIL]  # read first: the rank sets W_RESUMED before it clears this word
         compiling_ns = words[W_COMPILING]  # likewise, with W_COMPILED
+        pause_max_ns = words[W_PAUSE_MAX]
+        sampling_ns = words[W_SAMPLING]
+        if sampling_ns > words[W_PING] and not pause_max_ns and not words[W_DEPTH]:
+            pause_max_ns = words[W_SAMPLING_MAX]
+            pause_until = sampling_ns + pause_max_ns
         depth = min(max(words[W_DEPTH], 0), SECTIONS_RECORDED)
         left_ns = words[W_LEFT]
         sections = tuple(
@@ -478,7 +486,7 @@ class BeatPage:
             saves=_saves(words),
             entered_ns=words[W_ENTERED],
             in_collective_ns=words[W_IN_COLLECTIVE],
-            pause_max_ns=words[W_PAUSE_MAX],
+            pause_max_ns=pause_max_ns,
             runtime_ran_ns=words[W_RUNTIME_RAN],
             uses_nccl=bool(words[W_USES_NCCL]),
             defers_interrupt=bool(words[W_ATOMIC] or words[W_SHIELDED] or words[W_ROUND_OVER]),

@@ -94,6 +94,27 @@ train()
     assert_healthy(launch(PRELUDE + source, rank_section_timeouts="eval=600", completion_timeout=6, **TWO_NODES))
 
 
+@pytest.mark.parametrize("compiles", [False, pytest.param(True, marks=pytest.mark.release)])
+def test_undeclared_sampling_covers_the_waiting_rank_on_another_node(launch: Callable[..., Job], compiles) -> None:
+    source = f"""
+@perdure.resilient
+def train(round):
+    connect(round)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+    optimizer = torch.optim.SGD(model.parameters())
+    sample = torch.compile(model.module, backend="eager", fullgraph=True) if {compiles} else model.module
+    for step, _ in round.steps(4, model=model, optimizer=optimizer):
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+        for _ in range(180 if (step, round.rank) == (3, 0) else 0):
+            with torch.inference_mode():
+                sample(torch.ones(2))
+                time.sleep(0.1)
+train()
+"""
+    assert_healthy(launch(PRELUDE + source, **{**TWO_NODES, "soft_timeout": 16, "hard_timeout": 17}))
+
+
 @pytest.mark.release
 def test_a_pause_covers_the_waiting_rank_across_a_controller_restart(launch: Callable[..., Job]) -> None:
     source = """

@@ -19,10 +19,9 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 
 from ....protocol.config.given_sections import DEFAULT_LIMITS, has_total_limit
 from ....protocol.patching.patches import ignored
+from ...rank.heartbeats.sampling import LONGEST_S, evaluation_timeout_s
 from ...rank.round import Round
 
-LONGEST_S = 1e8
-"""The length of a pause whose timeout is off."""
 SETUP_FACTOR = 3
 """The set-up of a resume may take this many times as long as an earlier one, or as the default of `setup`."""
 
@@ -139,12 +138,7 @@ class TrainingPhases:
             case _Phase.SAVING:
                 context = round.section("checkpointing")
             case _Phase.EVALUATION:
-                context = round.pause(max=self._timeout_s("eval", "evaluation", "setup"))
+                context = round.pause(max=evaluation_timeout_s(round.settings))
             case _Phase.AFTER_TRAINING:
-                context = round.pause(max=self._timeout_s("setup"))
+                context = round.pause(max=min(round.settings.section_timeouts["setup"], LONGEST_S))
         self._entered.enter_context(context)
-
-    def _timeout_s(self, *names: str) -> float:
-        """Return the timeout of the first of the sections `names` that has one. An operator may change it any time."""
-        timeouts = self._round.settings.section_timeouts
-        return next(min(timeouts[name], LONGEST_S) for name in names if name in timeouts)
