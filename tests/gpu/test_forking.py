@@ -74,16 +74,43 @@ HUNG = "gpu_queries.DRIVER_S = 0.1; gpu_queries._describe_gpus = signal.pause"
         (UNLIKE, "torch.cuda.get_device_name()", "do not share"),
         (HUNG, "torch.cuda.is_available()", "driver"),
         ("os.environ['CUDA_VISIBLE_DEVICES'] = ''", "torch.cuda.is_available()", "driver"),
+        ("", "import ctypes; ctypes.CDLL('libcuda.so.1').cuDeviceGetCount((ctypes.c_int * 1)())", "cuDeviceGetCount"),
+        ("", "from cuda.bindings import driver; driver.cuDeviceGetCount()", "cuDeviceGetCount"),
     ],
-    ids=["tensor", "identity", "unlike", "hung", "none"],
+    ids=["tensor", "identity", "unlike", "hung", "none", "ctypes", "bindings"],
 )
 def test_a_library_without_a_true_answer_is_rejected_even_if_it_catches_that(run_on_gpus, tmp_path, setup, call, word):
     (tmp_path / "library.py").write_text(f"import torch\ntry: {call}\nexcept Exception: pass")
     run_on_gpus(f"{SERVER}{setup}\nassert {word!r} in rejection()\nassert not fork_child._forks_lose_gpu()")
 
 
-def test_a_base_module_that_asks_for_a_gpu_is_rejected(run_on_gpus, tmp_path):
-    (tmp_path / "library.py").write_text("import torch; torch.cuda.is_available()")
+@pytest.mark.stub
+def test_a_library_that_asks_triton_gets_the_answer_of_an_initialized_driver(run_on_gpus, tmp_path):
+    calls = {"library": "get_device_properties(1)", "absent": "get_device_properties(99)", "loader": "load_binary()"}
+    for name, call in calls.items():
+        (tmp_path / f"{name}.py").write_text(
+            f"from triton.runtime import driver\ntry: SEEN = driver.active.utils.{call}\nexcept Exception: SEEN = None"
+        )
+    source = """
+        from unittest.mock import Mock
+        from triton.backends.nvidia import driver
+        def properties(index):
+            assert torch.cuda.is_initialized()
+            return {"max_shared_mem": 232448}
+        # The stub lacks functions that Triton's native module links to.
+        driver.compile_module_from_file = lambda **_: Mock(get_device_properties=properties)
+        assert rejection() == ""
+        assert sys.modules["library"].SEEN == {"max_shared_mem": 232448}
+        assert "GPU 99" in rejection(module="absent")
+        assert "load_binary" in rejection(module="loader")
+        assert driver.CudaUtils.instance.get_device_properties is properties
+        """
+    run_on_gpus(SERVER + textwrap.dedent(source))
+
+
+@pytest.mark.parametrize("call", ["torch.cuda.is_available()", "ctypes.CDLL('libcuda.so.1').cuInit(0)"])
+def test_a_base_module_that_asks_for_a_gpu_is_rejected(run_on_gpus, tmp_path, call):
+    (tmp_path / "library.py").write_text(f"import ctypes, torch; {call}")
     run_on_gpus(f"{SERVER}assert 'initialises CUDA' in rejection(base=True)")
 
 

@@ -12,9 +12,9 @@ A forked rank must behave like a freshly started interpreter, although it never 
 - Only the calling thread survives a fork, and open descriptors are shared between all forks. `Imports` therefore
   rejects a library whose import starts a thread or process, opens a socket or a writable file, or initialises CUDA. An
   import cannot be undone, so the agent then starts another server without the library.
-- Even `torch.cuda.is_available()` leaves all later forks without CUDA, and only a fork can detect that. With a GPU
-  build of torch, a trial fork therefore follows every import, including those of torch's own modules. `gpu_queries.py`
-  answers such queries for the other libraries.
+- Even `torch.cuda.is_available()` leaves all later forks without CUDA. After every import, including those of
+  torch's own modules, the server therefore asks the driver whether it is initialized. A trial fork then reads torch's
+  own flag, which also covers other accelerators. `gpu_queries.py` answers such queries for the other libraries.
 - `_shadowing` refuses a request if one of the user's files has the name of a preloaded module, because a fresh
   interpreter would import the user's file.
 
@@ -43,6 +43,7 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
+from .driver_calls import is_driver_initialized
 from .gpu_queries import INITIALISES_CUDA, GpuQueries
 from .preloaded_files import PreloadedFiles
 
@@ -245,7 +246,9 @@ class Imports:
 
 
 def _forks_lose_gpu() -> bool:
-    """Return whether torch would refuse to use its accelerator in a fork of this process."""
+    """Return whether the driver or torch would refuse to use the accelerator in a fork of this process."""
+    if is_driver_initialized():
+        return True
     torch: Any = sys.modules.get("torch")
     # This names the accelerator that torch was built for, without calling its driver.
     device = torch.accelerator.current_accelerator() if hasattr(torch, "accelerator") else None

@@ -8,6 +8,8 @@ fork could use CUDA. So a short-lived fork reads the properties of all GPUs once
 - Only the private functions below torch's public ones are patched, and only during an import. A name that a library
   binds with `from torch.cuda import ...` is therefore torch's own. If torch lacks these functions, nothing is patched,
   and the server's other checks reject the library.
+- Triton's query for a GPU's properties is answered in the same way. Any other call of the driver that bypasses torch
+  is refused (`driver_calls.py`).
 """
 
 import json
@@ -22,6 +24,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from ....protocol.patching.patches import Patches
+from . import driver_calls
 
 OPTIONAL_INTERNALS = (
     "_CudaDeviceProperties",
@@ -52,6 +55,8 @@ class GpuQueries:
         """Why the latest import must not be preloaded."""
         self._is_allowed = True
         self._gpus: list[Gpu] | None = None
+        self._triton_gpus: list[Gpu] | None = None
+        self._is_importing = False
         self._patches = Patches()
 
     @contextmanager
@@ -61,7 +66,9 @@ class GpuQueries:
         self.refusal = None
         self._is_allowed = is_allowed
         self._patches = Patches()
+        self._is_importing = True
         try:
+            driver_calls.intercept(self._patches, self._call_driver)
             self._patches.when_imported("torch", self._install)  # the library may be the first to import it
             yield
         finally:
@@ -87,12 +94,31 @@ class GpuQueries:
 
     def _remove(self) -> None:
         self.is_answering = False
+        self._is_importing = False
         self._patches.close()
 
     def _call(self, answer: Callable[[Any], object], original: Any, *args: Any, **kwargs: Any) -> object:
         if self.is_answering:
             return answer(original)
         return original(*args, **kwargs)  # a library has kept the private function
+
+    def _call_driver(self, name: str, original: Any, /, *args: Any, **kwargs: Any) -> object:
+        if not self._is_importing:
+            return original(*args, **kwargs)  # a library has kept the function
+        if name != driver_calls.TRITON_PROPERTIES or len(args) != 1:
+            self.refuse(f"calls the CUDA driver ({name}) when it is imported")
+        return self._triton_properties(original, args[0])
+
+    def _triton_properties(self, original: Callable[[int], Gpu], index: object) -> Gpu:
+        self._described()
+        if self._triton_gpus is None:
+            self._triton_gpus = self._describe_in_fork(partial(_describe_with, original))
+        gpus = self._triton_gpus
+        if index not in range(len(gpus)):
+            self.refuse(f"asks Triton about GPU {index} when it is imported, which the driver has not described")
+        if any(gpu != gpus[0] for gpu in gpus):
+            self.refuse("asks Triton for a GPU's properties when it is imported, which the GPUs do not share")
+        return dict(gpus[0])
 
     def _count(self, original: Any) -> int:
         return len(self._described())
@@ -137,19 +163,23 @@ class GpuQueries:
 
     def _probe(self) -> list[Gpu]:
         if self._gpus is None:
-            self._gpus = []
-            with suppress(OSError, ValueError):  # the fork has failed or died
-                self._gpus = json.loads(self._describe_in_fork())
-        return self._gpus or []
+            self._gpus = self._describe_in_fork(_describe_gpus)
+        return self._gpus
 
-    def _describe_in_fork(self) -> bytes:
+    def _describe_in_fork(self, describe: Callable[[], list[Gpu]]) -> list[Gpu]:
+        try:
+            return json.loads(self._read_from_fork(describe))
+        except (OSError, ValueError):  # the fork has failed or died
+            return []
+
+    def _read_from_fork(self, describe: Callable[[], list[Gpu]]) -> bytes:
         read, write = os.pipe()
         with warnings.catch_warnings(action="ignore"):  # Python warns about threads
             pid = os.fork()
         if pid == 0:
             try:
                 self._remove()
-                os.write(write, json.dumps(_describe_gpus()).encode() + b"\n")
+                os.write(write, json.dumps(describe()).encode() + b"\n")
             finally:
                 os._exit(0)
         os.close(write)
@@ -197,8 +227,13 @@ def _properties_class() -> type:
 
 def _describe_gpus() -> list[Gpu]:
     cuda = sys.modules["torch.cuda"]
+    return _describe_with(lambda index: _plain_values(cuda.get_device_properties(index)))
+
+
+def _describe_with(properties_of: Callable[[int], Gpu]) -> list[Gpu]:
+    cuda = sys.modules["torch.cuda"]
     cuda.init()
-    return [_plain_values(cuda.get_device_properties(index)) for index in range(cuda.device_count())]
+    return [properties_of(index) for index in range(cuda.device_count())]
 
 
 def _plain_values(properties: object) -> Gpu:
