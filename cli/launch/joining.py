@@ -60,6 +60,14 @@ class Joining:
     master_host: str = ""
     """The host of --master-addr or --rdzv-endpoint, if the agent finds the controller through the run directory."""
 
+    @property
+    def given_host(self) -> str:
+        """The first node's host on this command line. Empty if there is none, or if it cannot mean another machine."""
+        address = self.address or HostPort(self.master_host, 0)
+        if address.is_local:
+            return ""
+        return address.host
+
     def dialled(self, *, leads: bool) -> str:
         """Return `AgentOptions.address`. leads: this agent starts the controller"""
         if self.address is None:

@@ -153,6 +153,7 @@ def main(args: argparse.Namespace) -> int:
         other_jobs=member.other_jobs if member is not None else list[str],
         deputy=() if place.alone else _controller_of(place, run_dir, "--deputy", "--owner", str(os.getpid())),
         address=way.dialled(leads=leads),
+        master_host=way.given_host,
         is_unnamed=way.is_unnamed or (member is not None and member.begins_attempt),
         plain_text=way.plain_text,
         evictable=cluster_defaults.is_evictable(os.environ, args.nnodes),

@@ -48,10 +48,10 @@ from ...protocol.transport.wire import (
     HandshakeFailed,
     WireError,
     local_address,
-    resolve_address,
 )
 from .discovery import ANOTHER_ATTEMPT_S, ControllerFinder, FoundController
 from .given_address import GivenAddress
+from .host_names import HostNames
 from .link_handlers import Handlers
 from .report_backlog import ReportBacklog
 
@@ -83,6 +83,7 @@ class ControllerLink:
         starts_controller: bool = False,
         given: GivenAddress | None = None,
         given_local_address: str = "",
+        master_host: str = "",
     ) -> None:
         """
         Args:
@@ -90,10 +91,12 @@ class ControllerLink:
             starts_controller: This agent starts the job's first controller.
             given: The controller's address, if the agent joins by address.
             given_local_address: The value for `address` that the user has chosen, if any.
+            master_host: The first node's host as this node's command line gives it, if it does.
         """
         self._job = job
         self._given = given
         self._given_local_address = given_local_address
+        self._names = HostNames(master_host)
         self._expects_attempt = expects_attempt
         self._starts_controller = starts_controller
         self._finder = ControllerFinder(
@@ -197,9 +200,9 @@ class ControllerLink:
             endpoint, self.keys = await self._find()
             self._endpoint = endpoint
             try:
-                address = await resolve_address(endpoint.address)
+                address = await self._names.resolve_address(endpoint.address)
                 self.address = self._given_local_address or local_address(
-                    endpoint.address, address, endpoint.network_interface
+                    self._names.chosen_address(endpoint.address), address, endpoint.network_interface
                 )
             except WireError as error:
                 self._finder.warn(str(error))
@@ -249,7 +252,7 @@ class ControllerLink:
             with trio.move_on_at(inf if self.up else poll_at):
                 events = await wire.events()
             for event in events:
-                self._handle_event(event)
+                await self._handle_event(event)
             if events:
                 if isinstance(events[-1], HandshakeFailed) and not self.shares_run_dir:
                     self._reconnect_at = trio.current_time() + LONGEST_POLL_S
@@ -284,11 +287,12 @@ class ControllerLink:
         return False
 
     async def _has_moved(self, endpoint: Endpoint, address: str) -> bool:
-        """Whether the name in `endpoint` no longer resolves to `address`, for an agent that joins by address."""
-        if self._given is None or self.awaits_welcome:
+        """Whether the name in `endpoint` no longer resolves to `address`, if that was given or is a substitute."""
+        is_substitute = self._names.chosen_address(endpoint.address) != endpoint.address
+        if self.awaits_welcome or (self._given is None and not is_substitute):
             return False
         try:
-            return await resolve_address(endpoint.address) != address
+            return await self._names.resolve_address(endpoint.address) != address
         except WireError:
             return False  # the name of a node that is being replaced
 
@@ -310,7 +314,7 @@ class ControllerLink:
 
     # ---- a session --------------------------------------------------------------------------------------------
 
-    def _handle_event(self, event: AgentEvent) -> None:
+    async def _handle_event(self, event: AgentEvent) -> None:
         match event:
             case Connected():
                 self._begin_session()
@@ -319,7 +323,7 @@ class ControllerLink:
             case HandshakeFailed():
                 self._handshake_failed(event)
             case _:
-                self._received(event.frame)
+                await self._received(event.frame)
 
     def _handshake_failed(self, event: HandshakeFailed) -> None:
         self._finder.warn(f"no connection to the controller: {event.reason}")
@@ -350,7 +354,7 @@ class ControllerLink:
             self.up = False
             self._on.lost()
 
-    def _received(self, frame: bytes) -> None:
+    async def _received(self, frame: bytes) -> None:
         try:
             envelope = unpack(frame)
             message = decode_from_controller(envelope.body)
@@ -372,6 +376,8 @@ class ControllerLink:
             case Welcome():
                 self._welcome(message)
                 self._accept(envelope, message)
+            case Directive() if self.up:
+                self._accept(envelope, await self._names.adapt(message))
             case _ if self.up:
                 self._accept(envelope, message)
             case _:

@@ -64,6 +64,8 @@ class AgentOptions:
     """The command of the failover controller; empty if this agent never starts one."""
     address: str = ""
     """The controller's `tcp://host:port`, if the agent joins by address instead of through the run directory."""
+    master_host: str = ""
+    """The first node's host as this node's command line gives it; see `host_names.py`."""
     is_unnamed: bool = False
     """The job's ID is derived, so a job that has ended in its run directory was probably another one."""
     plain_text: bool = False

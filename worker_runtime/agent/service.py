@@ -135,6 +135,7 @@ class Agent:
             starts_controller=bool(options.controller) and not options.takeover_delay_s,
             given=self._given,
             given_local_address=options.local_addr,
+            master_host=options.master_host,
         )
         self._context: AgentContext = AgentContext(options, self._machine, self._link, self._do)
         self._ranks = RankSupervisor(self._context, self._token)

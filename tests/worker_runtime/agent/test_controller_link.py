@@ -6,6 +6,7 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -15,7 +16,7 @@ from perdure.controller.journal.run_directory import RunDirectory
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, SaveReports, Tier
 from perdure.protocol.host.process_id import this_process
 from perdure.protocol.messages.codec import decode_from_agent, encode_body, pack, unpack
-from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Hello, SlotState, Welcome
+from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Directive, Hello, Phase, SlotState, Welcome
 from perdure.protocol.names import AgentName
 from perdure.protocol.run_files.endpoint import Endpoint
 from perdure.protocol.run_files.keys import JobKeys, create_keys, new_keys
@@ -39,6 +40,7 @@ class Recorder:
 
     def __init__(self) -> None:
         self.welcomes: list[int] = []
+        self.directives: list[Directive] = []
         self.warnings: list[str] = []
         self.refusals: list[str] = []
         self.ends: list[tuple[int, str]] = []
@@ -46,7 +48,7 @@ class Recorder:
         """Functions that are each called once while the agent builds its Hello."""
         self._bell = trio.Event()
 
-    def link(self, folder: Path, environ: dict[str, str], *, starts_controller: bool = False) -> ControllerLink:
+    def link(self, folder: Path, environ: dict[str, str], **options) -> ControllerLink:
         def note(place: list[Any], value: object) -> None:
             place.append(value)
             self._bell.set()
@@ -60,7 +62,7 @@ class Recorder:
         handlers = Handlers(
             hello=hello,
             welcomed=lambda welcome: note(self.welcomes, welcome.incarnation),
-            directed=lambda incarnation, directive: None,
+            directed=lambda incarnation, directive: note(self.directives, directive),
             inject_fault=lambda order: None,
             forward_request=lambda request: None,
             refused=lambda reason: note(self.refusals, reason),
@@ -68,7 +70,7 @@ class Recorder:
             ended=lambda code, reason: note(self.ends, (code, reason)),
             warn=lambda text: note(self.warnings, text),
         )
-        return ControllerLink(JOB, folder, environ, handlers, starts_controller=starts_controller)
+        return ControllerLink(JOB, folder, environ, handlers, **options)
 
     async def until(self, condition: Callable[[], bool], within_s: float) -> None:
         with trio.fail_after(within_s):
@@ -470,5 +472,25 @@ def test_a_controller_of_another_version_is_not_waited_for(tmp_path: Path) -> No
         nursery.start_soon(recorder.link(tmp_path, {}).run)
         await recorder.until(lambda: len(recorder.refusals) == 1, 5.0)
         assert f"version {PROTOCOL_VERSION + 1}, this side {PROTOCOL_VERSION}" in recorder.refusals[0]
+
+    run(test)
+
+
+def test_a_node_that_cannot_resolve_the_first_one_uses_its_own_master_addr(tmp_path, monkeypatch):
+    keys = create_keys(tmp_path / "keys.json")
+    monkeypatch.setattr(socket, "getaddrinfo", Mock(side_effect=socket.gaierror()))
+
+    async def test(nursery):
+        recorder = Recorder()
+        wire = AuthenticatedRouter(keys, host="127.0.0.1", heartbeat_timeout_s=5.0, expected_agents=1)
+        async with wire.listening():
+            publish(tmp_path, 1, wire.address.replace("127.0.0.1", "first"), keys)
+            nursery.start_soon(recorder.link(tmp_path, {}, master_host="127.0.0.1").run)
+            hello, *_ = await wire.events()
+            welcome(wire, hello, 1)
+            body = encode_body(Directive(0, Phase.RUN, master_addr="first"))
+            wire.send(hello.peer, pack(JOB, 1, unpack(hello.frame).session, 1, 0, body))
+            await recorder.until(lambda: recorder.directives, 15.0)
+        assert recorder.directives[0].master_addr == "127.0.0.1"
 
     run(test)
