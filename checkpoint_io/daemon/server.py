@@ -11,7 +11,8 @@ import socket
 import ssl
 import threading
 from collections import Counter
-from contextlib import ExitStack, suppress
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -23,7 +24,7 @@ from ...protocol.host.notes import Note
 from ...protocol.host.sockets import create_server
 from ...protocol.messages.agent_daemon import Begin
 from ...protocol.transport.listener import ensure_descriptors
-from ...protocol.transport.tls import tls_context
+from ...protocol.transport.tls import WITHOUT_TLS, TlsUnavailable, missing_package, tls_context
 from ...protocol.transport.wire import host_address, resolve, tcp_address
 from .serving import ServedShards, Session
 
@@ -49,6 +50,8 @@ class DaemonServer:
         self._free_threads = threading.Semaphore(CLIENTS)
         self._context: ssl.SSLContext | None = None
         self._context_lock = trio.Lock()
+        self._has_warned_of_tls = False
+        self._has_logged_handshake = False
 
     @classmethod
     async def listen(cls, begin: Begin, log: Note) -> "DaemonServer":
@@ -61,6 +64,10 @@ class DaemonServer:
 
     async def serve(self) -> None:
         """Accept connections until cancelled."""
+        if self._keys is not None:
+            problem = await run_abandonable(missing_package)
+            if problem is not None:
+                self._warn_of_tls(problem)
         async with trio.open_nursery() as nursery:
             while True:
                 await trio.lowlevel.wait_readable(self._listener)
@@ -83,7 +90,7 @@ class DaemonServer:
 
     async def _admit(self, end: socket.socket, scope: trio.CancelScope) -> None:
         """Authenticate a connection and start its thread, or close it."""
-        with scope, suppress(OSError), ExitStack() as unless_admitted:
+        with scope, suppress(OSError, TlsUnavailable), self._logging_tls_errors(), ExitStack() as unless_admitted:
             unless_admitted.enter_context(end)
             end.settimeout(0)
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -98,6 +105,26 @@ class DaemonServer:
             else:
                 self._log("warning", "checkpoint daemon: refused a reader, because no further thread can be started")
         self._handshakes.pop(scope, None)
+
+    @contextmanager
+    def _logging_tls_errors(self) -> Generator[None]:
+        """Log the first error of each kind, because the reader sees only a lost connection."""
+        try:
+            yield
+        except TlsUnavailable as error:
+            self._warn_of_tls(str(error))
+            raise
+        except ssl.SSLError as error:
+            if not self._has_logged_handshake and not isinstance(error, ssl.SSLEOFError):
+                self._has_logged_handshake = True
+                advice = "if transfers of shards fail, check that OpenSSL's policy allows TLS 1.3 with ECDSA on P-256"
+                self._log("info", f"checkpoint daemon: a TLS handshake has failed ({error.reason}); {advice}")
+            raise
+
+    def _warn_of_tls(self, problem: str) -> None:
+        if not self._has_warned_of_tls:
+            self._has_warned_of_tls = True
+            self._log("warning", f"checkpoint daemon: {WITHOUT_TLS}: {problem}")
 
     async def _tls_context(self) -> ssl.SSLContext | None:
         """Return None for a job in plain text. The first call imports a library, perhaps from a slow file system."""

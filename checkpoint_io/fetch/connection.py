@@ -34,7 +34,7 @@ from ...protocol.messages.shard_transfer import (
     framed,
 )
 from ...protocol.run_files.keys import JobKeys
-from ...protocol.transport.tls import tls_context
+from ...protocol.transport.tls import TlsUnavailable, tls_context
 from ...protocol.transport.wire import WireError, split_address
 from ..format.sidecar import CHUNK, DataFile
 
@@ -107,7 +107,7 @@ class Connection:
             raise ConnectionFailed(f"{what}: the connection is lost: {error.strerror or error}") from None
         except NoReply as error:
             raise NoReply(f"{what}: {error}") from None
-        except (FetchError, WireError, msgspec.DecodeError) as error:
+        except (FetchError, TlsUnavailable, WireError, msgspec.DecodeError) as error:
             raise FetchError(f"{what}: {error}") from None
 
     def _exchange(self, request: Request, receive: Callable[[socket.socket], _T]) -> _T:

@@ -18,6 +18,8 @@ from perdure import __version__
 
 from ...protocol.host.directory_trial import within
 from ...protocol.host.text import size
+from ...protocol.run_files.keys import new_keys
+from ...protocol.transport.tls import WITHOUT_TLS, TlsUnavailable, tls_context
 from ...protocol.transport.wire import host_address
 from ...worker_runtime.agent import requirements
 from ...worker_runtime.shared.environment_rules import check_environment, observe, too_few_gpus
@@ -67,6 +69,7 @@ def check(environ: Mapping[str, str], nproc: int) -> Iterator[Diagnosis]:
     yield from check_memory(os.statvfs("/dev/shm"), resource.getrlimit(resource.RLIMIT_MEMLOCK)[0])
     yield from check_interfaces(environ, {name for _, name in socket.if_nameindex()})
     yield from check_names()
+    yield from check_tls()
     yield from check_slurm(environ)
 
 
@@ -96,6 +99,14 @@ def check_interfaces(environ: Mapping[str, str], there: set[str]) -> Iterator[Di
             yield Diagnosis(
                 f"{name}={wanted} matches no interface of this machine: use one of {', '.join(sorted(there))}"
             )
+
+
+def check_tls() -> Iterator[Diagnosis]:
+    """Check that this node can make the certificates with which nodes transfer shards."""
+    try:
+        tls_context(new_keys(), is_server=True)
+    except (TlsUnavailable, OSError) as error:
+        yield Diagnosis(f"{WITHOUT_TLS}: {error}")
 
 
 def check_slurm(environ: Mapping[str, str]) -> Iterator[Diagnosis]:

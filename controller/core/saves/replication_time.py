@@ -47,6 +47,8 @@ def note_answer(job: JobState, report: SaveReport) -> None:
     if report.save in job.saves.copying:
         return
     job.round.transfers.replication = None
+    holders = job.saves.records[report.save].local.holders
+    job.speeds.lacks_replicas = any(len(nodes) < 2 for nodes in holders.values())
     if timed.seconds is not None:
         _add_measurement(job, timed.seconds)
 

@@ -220,9 +220,15 @@ def describe_late(job: JobState, limit: str) -> str:
 
 def log_final_summary(job: JobState) -> None:
     last = job.saves.last_local
-    if last is not None and are_awaited(job):
+    if last is None:
+        return
+    if are_awaited(job):
         text = f"the job is ending before step {last.step} is replicated to {_destinations(job, last)}"
-        job.log(UncopiedEvent(f"{text}: losing a node may lose that checkpoint", level="warning", step=last.step))
+    elif job.speeds.lacks_replicas and _not_yet_durable(job, [last]):
+        text = f"step {last.step} could not be replicated completely"
+    else:
+        return
+    job.log(UncopiedEvent(f"{text}: losing a node may lose that checkpoint", level="warning", step=last.step))
 
 
 def _destinations(job: JobState, record: CheckpointRecord) -> str:

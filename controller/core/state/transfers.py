@@ -128,3 +128,10 @@ class Speeds(msgspec.Struct):
     """How long each of the latest local checkpoints took to replicate."""
     replication_s: float = 0.0
     """The time that an automatic local interval leaves for that."""
+    lacks_replicas: bool = False
+    """Whether the latest replication has ended with a shard that is on only one node."""
+
+    @property
+    def is_replicating(self) -> bool:
+        """Whether local checkpoints are known to reach other nodes."""
+        return bool(self.replicated_s) and not self.lacks_replicas

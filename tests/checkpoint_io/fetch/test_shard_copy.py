@@ -15,9 +15,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import trio
 
 from perdure.checkpoint_io import memory_budget
-from perdure.checkpoint_io.daemon.server import HANDSHAKES
+from perdure.checkpoint_io.daemon.server import HANDSHAKES, DaemonServer
 from perdure.checkpoint_io.directory.local_scan import scan_local
 from perdure.checkpoint_io.fetch import shard_copy as fetch
 from perdure.checkpoint_io.fetch.connection import Connection, FetchError
@@ -27,11 +28,14 @@ from perdure.checkpoint_io.format.shards import read_sidecar
 from perdure.checkpoint_io.format.sidecar import CHUNK
 from perdure.protocol.checkpoints import SaveId
 from perdure.protocol.host.files import write_all
+from perdure.protocol.messages.agent_daemon import Begin
+from perdure.protocol.messages.log_line import LogLine
 from perdure.protocol.messages.shard_transfer import LENGTH, PIECE_LIMIT, ReadSidecar, ShardName, framed
 from perdure.protocol.run_files.keys import JobKeys, new_keys
 from perdure.protocol.transport.tls import tls_context
 from perdure.protocol.transport.wire import split_address
 
+from ...mentions import Mentions
 from ..daemons import DaemonProcess
 from ..sample_checkpoints import flip_bit, local_save_of, write_shard
 
@@ -307,3 +311,34 @@ def test_a_transfer_needs_no_file_locks(depot, tmp_path, monkeypatch):
 
     monkeypatch.setattr(fetch, "fcntl", SimpleNamespace(**{**vars(fcntl), "flock": flock}))
     assert fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
+
+
+def test_without_cryptography_both_ends_name_it_and_the_daemon_survives(tmp_path, monkeypatch):
+    keys = new_keys()
+    monkeypatch.setitem(sys.modules, "cryptography", None)
+    lines = []
+
+    async def serve_two_readers(listener):
+        begin = Begin("n0", "127.0.0.1", None, None, 20.0, keys, durable=False)
+        server = DaemonServer(listener, begin, lambda *line: lines.append(line))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(server.serve)
+            for _ in range(2):
+                with trio.fail_after(60):
+                    async with await trio.open_tcp_stream(*listener.getsockname()) as stream:
+                        await stream.send_eof()
+                        assert await stream.receive_some() == b""
+            nursery.cancel_scope.cancel()
+        return server.address
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = trio.run(serve_two_readers, listener)
+        with pytest.raises(FetchError, match="cryptography, which is not installed"):
+            fetch_shard(address, keys, SAVE, 1, home(tmp_path), 20.0)
+    assert lines == [("warning", Mentions("no replicas", "cryptography"))]
+
+
+def test_the_daemon_logs_a_failed_handshake(depot, tmp_path):
+    with pytest.raises(FetchError):
+        fetch_shard(depot.address, None, SAVE, 1, home(tmp_path), 20.0)
+    assert "TLS handshake" in depot.wait_for_message(LogLine).text

@@ -3,6 +3,7 @@
 import ipaddress
 import os
 import socket
+import sys
 from resource import RLIM_INFINITY
 
 import pytest
@@ -67,3 +68,14 @@ def test_the_version_of_either_kernel_module_is_read(tmp_path, monkeypatch, modu
     driver.write_text(f"NVRM version: NVIDIA UNIX {module}  {version}  Release Build\nGCC version:  gcc 12.3.0\n")
     monkeypatch.setattr(machine_checks, "DRIVER", driver)
     assert machine_checks.facts({})["the NVIDIA driver"] == version
+
+
+@pytest.mark.parametrize(
+    ("module", "state"), [("cryptography", "not installed"), ("cryptography.hazmat.primitives.hashes", "fails with")]
+)
+def test_a_missing_or_broken_cryptography_is_named(monkeypatch, module, state):
+    assert list(machine_checks.check_tls()) == []
+    monkeypatch.setitem(sys.modules, module, None)
+    (diagnosis,) = machine_checks.check_tls()
+    assert state in diagnosis.text
+    assert "pip install 'cryptography" in diagnosis.text

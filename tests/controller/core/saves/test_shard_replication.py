@@ -403,3 +403,14 @@ def test_a_stop_during_failover_names_only_the_lost_node() -> None:
     (logged,) = core.logged("node_lost")
     assert logged == Mentions("n1", "1 slot", "did not reconnect", "had to end")
     assert core.logged("save_passed") == []
+
+
+@pytest.mark.parametrize(("last", "warnings"), [(SaveEvent.FAILED, 1), (SaveEvent.WRITTEN, 0)])
+def test_the_job_ends_with_a_warning_if_its_last_checkpoint_lacks_a_replica(last, warnings) -> None:
+    core = job()
+    save(core, 1)
+    copy(core, event=SaveEvent.FAILED)
+    exit_after(core, 2)
+    copy(core, "n0", event=last)
+    copy(core)
+    assert len(core.logged("uncopied")) == warnings
