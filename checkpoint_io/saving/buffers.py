@@ -176,19 +176,22 @@ class Buffers:
             return request.prepared
 
     def pin(self, context: RoundContext, limit_s: float) -> None:
-        """Pin the next staging buffer if it has become ready, so that a save does not have to."""
+        """Pin the next staging buffer if it has become ready, so that a save does not have to. Unpin freed ones."""
         self._release_held(context)
         staging = self.staging
         device = self._device
         if staging is None or device is None or threading.current_thread() is not threading.main_thread():
             return
         buffer = staging.take_unpinned()
-        if buffer is None:
+        if buffer is None and not staging.freed_but_pinned():
             return
         with context.pause(limit_s), context.atomic(), torch.cuda.device(device):
             if not torch.cuda.is_current_stream_capturing():
-                buffer.pin(device)
-            staging.release(buffer.index)
+                staging.unpin_freed()
+                if buffer is not None:
+                    buffer.pin(device)
+            if buffer is not None:
+                staging.release(buffer.index)
 
     def _release_held(self, context: RoundContext) -> None:
         """Free the buffers that the round has restored from, now that it trains."""

@@ -202,6 +202,7 @@ class Staging:
         if more > self.layout.buffer_bytes // 5 + _SLACK_BYTES:
             with self._changed:
                 self.defers_second |= self._free_idle(_State.PENDING)
+        self.unpin_freed()
         try:
             _check_room(layout, buffer.allocated)
         except StagingError:
@@ -253,6 +254,7 @@ class Staging:
             _check_room(layout, max(buffer.allocated for buffer in self.buffers))
         except StagingError:
             self._free_idle(_State.UNAVAILABLE)  # one large buffer may fit in place of two small ones
+            self.unpin_freed()
             _check_room(layout, max(buffer.allocated for buffer in self.buffers))
         with self._changed:
             self.layout = layout
@@ -272,6 +274,20 @@ class Staging:
                 self._states[buffer.index] = state
                 buffer.free()
             return bool(idle)
+
+    def freed_but_pinned(self) -> list[StagingBuffer]:
+        with self._changed:
+            idle = self._buffers_in(_State.FREE, _State.PENDING, _State.UNAVAILABLE)
+            return [buffer for buffer in idle if buffer.pins_freed_memory]
+
+    def unpin_freed(self) -> None:
+        """Unregister freed memory, whose pages the driver holds until then.
+
+        A background thread must not call CUDA (see `Pinning`), so it leaves this to the next call in the main thread.
+        """
+        if threading.current_thread() is threading.main_thread():
+            for buffer in self.freed_but_pinned():
+                buffer.pinning.release()
 
     def _buffers_in(self, *states: _State) -> list[StagingBuffer]:
         return [buffer for buffer in self.buffers if self._states[buffer.index] in states]

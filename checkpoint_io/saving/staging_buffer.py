@@ -205,10 +205,15 @@ class StagingBuffer:
         self.allocated = 0
 
     def free(self) -> None:
-        """Give the memory back. The buffer can be laid out again."""
+        """Give the memory back. If it is pinned, also call `pinning.release`. The buffer can be laid out again."""
         self.layout = None
         self._unmap()
         os.ftruncate(self.fd, 0)
+
+    @property
+    def pins_freed_memory(self) -> bool:
+        """Whether the driver still holds the pages that the buffer had before it was freed or resized."""
+        return self.pinning.memory is not None and self.pinning.memory is not self._bytes
 
     @property
     def needs_pinning(self) -> bool:

@@ -2,8 +2,14 @@
 
 Staging buffers are anonymous shared memory. Allocating too much raises no error; instead the OOM killer later kills a
 process, possibly the trainer. Callers therefore check before they allocate.
+
+On GH200 and GB200, the driver adds the GPUs' memory to Linux as NUMA nodes without CPUs. The training needs that
+memory, and a standby checkpoint must outlive a GPU, so such nodes do not count.
 """
 
+import re
+from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -17,6 +23,8 @@ _CACHE_KEYS = {
     2: ("inactive_file", "active_file", "file_dirty", "file_writeback"),
 }
 """The keys of memory.stat that describe the page cache. They do not include tmpfs."""
+_AVAILABLE_KEYS = ("MemFree", "Active(file)", "Inactive(file)", "SReclaimable")
+"""The keys of a NUMA node's meminfo that the kernel counts towards MemAvailable."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,11 +83,35 @@ def room(root: Path = Path("/")) -> AvailableMemory:
 
 
 def _free_on_machine(root: Path) -> AvailableMemory:
-    rows = (line.partition(":") for line in (root / "proc/meminfo").read_text().splitlines())
-    sizes = {name: int(rest.split()[0]) << 10 for name, _, rest in rows if name in ("MemAvailable", "MemTotal")}
-    if "MemAvailable" in sizes:
-        return AvailableMemory(sizes["MemAvailable"], "the machine (MemAvailable)", sizes.get("MemTotal", 0))
-    return AvailableMemory(_UNLIMITED, "the machine (MemAvailable not reported)")
+    sizes = _read_meminfo(root / "proc/meminfo")
+    if "MemAvailable" not in sizes:
+        return AvailableMemory(_UNLIMITED, "the machine (MemAvailable not reported)")
+    total = sizes.get("MemTotal", 0)
+    host, devices = _numa_sizes(root)
+    # A container's meminfo may show its own limit, which does not include the devices.
+    if not devices["MemTotal"] or not 0 < host["MemTotal"] < total:
+        return AvailableMemory(sizes["MemAvailable"], "the machine (MemAvailable)", total)
+    available = sizes["MemAvailable"] - sum(devices[key] for key in _AVAILABLE_KEYS)
+    return AvailableMemory(max(available, 0), "the machine (MemAvailable of NUMA nodes with CPUs)", host["MemTotal"])
+
+
+def _numa_sizes(root: Path) -> tuple[Counter[str], Counter[str]]:
+    """Return the summed meminfo of the NUMA nodes that have CPUs, and that of the others."""
+    host = Counter[str]()
+    devices = Counter[str]()
+    with suppress(OSError):  # a sandbox may hide these files
+        for node in (root / "sys/devices/system/node").glob("node[0-9]*"):
+            sizes = _read_meminfo(node / "meminfo")
+            if (node / "cpulist").read_text().strip():
+                host.update(sizes)
+            else:
+                devices.update(sizes)
+    return host, devices
+
+
+def _read_meminfo(path: Path) -> dict[str, int]:
+    """Return the sizes in a meminfo file, in bytes."""
+    return {name: int(kib) << 10 for name, kib in re.findall(r"(\S+): +(\d+) kB", path.read_text())}
 
 
 def _free_in_cgroup(directory: Path, version: int) -> AvailableMemory | None:

@@ -137,3 +137,41 @@ def test_tensors_that_a_fresh_state_lacks_are_created_on_the_gpu(run_on_gpus):
         assert (state["average"]["w"].device.index, state["average"]["w"].tolist()) == (1, [5.0] * 4)
         """
     )
+
+
+@pytest.mark.stub
+def test_a_buffer_that_is_freed_to_make_room_is_unregistered(run_on_gpus):
+    run_on_gpus(
+        """
+        from concurrent.futures import ThreadPoolExecutor
+        from unittest.mock import MagicMock
+        from perdure.checkpoint_io.saving import staging as module
+        from perdure.checkpoint_io.saving.buffers import Buffers, build_layout
+        from perdure.checkpoint_io.state.flatten import flatten
+        device = torch.device("cuda", 0)
+        small, large = (build_layout(flatten({"w": torch.ones(size)}), 0, 1, atomic=False) for size in (10_000, 15_000))
+        module._SLACK_BYTES = 0
+        def count_pinned():
+            return len(machine.calls("pin", code=0)) - len(machine.calls("unpin", code=0))
+        def check_room(layout, *_):
+            if layout is large and count_pinned() == 2:
+                raise module.StagingError("no room")
+        module._check_room = check_room
+        def resize_in_background(staging, layout):
+            with ThreadPoolExecutor() as pool:
+                assert pool.submit(staging.resize, layout).exception()
+            assert count_pinned() == 2
+            buffers = Buffers(MagicMock(), atomic=False)
+            buffers.staging = staging
+            buffers._device = device
+            buffers.pin(MagicMock(), 60)
+        for make_room, left in [(module.Staging.borrow, 1), (module.Staging.resize, 0), (resize_in_background, 0)]:
+            staging = module.Staging(small)
+            assert staging.await_allocation(60)
+            for buffer in staging.buffers:
+                buffer.pin(device)
+            make_room(staging, large)
+            assert count_pinned() == left, make_room
+            staging.close()
+        """
+    )

@@ -70,3 +70,17 @@ def test_active_page_cache_counts_as_free_if_it_is_clean(tmp_path: Path) -> None
     stat = "shmem 50\ninactive_file 10\nactive_file 700\nfile_dirty 30\nfile_writeback 5"
     write_cgroup(root / "sys/fs/cgroup/job", memory__max=900, memory__current=899, memory__stat=stat)
     assert (room(root).nbytes, room(root).total) == (676, 900)
+
+
+def test_numa_nodes_that_are_gpu_memory_do_not_count(tmp_path: Path) -> None:
+    root = write_proc(tmp_path, "")
+    for index, (cpus, total, free, cached) in enumerate(
+        [("0-71", 5000, 4000, 500), ("", 4000, 3000, 600), ("", 0, 0, 0)]
+    ):
+        sizes = {"MemTotal": total, "MemFree": free, "Inactive(file)": cached}
+        meminfo = "".join(f"Node {index} {name}:  {size} kB\n" for name, size in sizes.items())
+        write_cgroup(root / f"sys/devices/system/node/node{index}", cpulist=cpus, meminfo=meminfo)
+    assert (room(root).nbytes, room(root).total) == (4400 << 10, 5000 << 10)
+
+    (root / "proc/meminfo").write_text("MemTotal: 2000 kB\nMemAvailable: 1000 kB\n")  # a container's own
+    assert room(root).nbytes == 1000 << 10
