@@ -27,6 +27,11 @@ from ...protocol.host.text import and_more
 
 TRACKER = "latest_checkpointed_iteration.txt"
 MANIFEST = "manifest.json"
+MANIFEST_LIMIT = 1 << 20
+"""The size of the largest manifest that is read. A manifest has about 400 bytes at any world size.
+
+A larger file raises OSError, so its checkpoint counts as unreadable. Unlike a damaged one, that is never deleted.
+"""
 DCP_METADATA = ".metadata"
 MCORE_METADATA = "metadata.json"
 BUNDLE = "sidecars.bundle"

@@ -16,7 +16,7 @@ from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from ...protocol.host.threads import InlineFallbackExecutor
 from ..storage.interface import SmallFileReader
 from ..storage.location import Location, storage
-from .names import MANIFEST, data_name, sidecar_name
+from .names import MANIFEST, MANIFEST_LIMIT, data_name, sidecar_name
 from .overwritten import is_overwritten
 from .sidecar import BadFormat, Manifest, PackedSidecar, Sidecar, SidecarT, decode_manifest, decode_with_digest
 
@@ -49,7 +49,7 @@ def sidecar_ranks(names: Iterable[str]) -> list[int]:
 
 def read_manifest(directory: Location) -> Manifest:
     """Read the manifest of the committed checkpoint in `directory`. Raises OSError, BadFormat."""
-    return decode_manifest((directory / MANIFEST).read_bytes())
+    return decode_manifest(storage(directory / MANIFEST).read_limited(MANIFEST_LIMIT))
 
 
 def read_sidecar(directory: Location, rank: int) -> ReadSidecar[Sidecar]:

@@ -24,7 +24,17 @@ from ...protocol.host.files import (
 )
 from ...protocol.host.text import clean, size
 from .claim_file import LockedClaimFile
-from .interface import ClaimFile, FileInfo, Guard, ReadInto, SmallFileReader, Storage, Wording, WriteFile
+from .interface import (
+    ClaimFile,
+    FileInfo,
+    Guard,
+    ReadInto,
+    SmallFileReader,
+    Storage,
+    Wording,
+    WriteFile,
+    describe_excess,
+)
 
 THREADS = 8
 """Threads that hide the latency of reading many small files from a shared file system."""
@@ -74,6 +84,12 @@ class DirectoryStorage:
 
     def reads_at_once(self, busy_cores: int) -> int:
         return busy_cores
+
+    def read_limited(self, limit: int) -> bytes:
+        nbytes = self.stat().size
+        if nbytes > limit:
+            raise OSError(errno.EFBIG, describe_excess(nbytes, limit), str(self._path))
+        return self._path.read_bytes()
 
     def read_note(self) -> str:
         if self._path.is_symlink():

@@ -23,6 +23,11 @@ def unguarded() -> None:
     """Allow every change: the default `Guard`, for callers that no controller can replace."""
 
 
+def describe_excess(nbytes: int, limit: int) -> str:
+    """Return the message of `Storage.read_limited` for a file that is too large."""
+    return f"the file has {nbytes:,} bytes, and the limit is {limit:,}; restore it from a copy"
+
+
 class FileInfo(NamedTuple):
     """A size in bytes, and the Unix time of the last change by the storage's clock."""
 
@@ -153,6 +158,10 @@ class Storage(Protocol):
 
     def reads_at_once(self, busy_cores: int) -> int:
         """Return how many large reads to run at once, given the number of cores that the caller may keep busy."""
+        ...
+
+    def read_limited(self, limit: int) -> bytes:
+        """Return the file's contents. If it has more than `limit` bytes, raise OSError (EFBIG) without reading it."""
         ...
 
     def read_note(self) -> str:

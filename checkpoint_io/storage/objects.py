@@ -25,7 +25,18 @@ from ...protocol.host.memory import room
 from ...protocol.host.syscalls import memfd_create
 from ..memory_budget import LEAST_FREE
 from .client import Purpose, StoreError, request
-from .interface import ClaimFile, FileInfo, Guard, OpenClaim, ReadInto, SmallFileReader, Storage, Wording, WriteFile
+from .interface import (
+    ClaimFile,
+    FileInfo,
+    Guard,
+    OpenClaim,
+    ReadInto,
+    SmallFileReader,
+    Storage,
+    Wording,
+    WriteFile,
+    describe_excess,
+)
 
 PART = 16 << 20
 """Bytes per request of an upload, unless the file would then have more than MAX_PARTS."""
@@ -172,9 +183,14 @@ class ObjectPath:
     def read_bytes(self) -> bytes:
         return self.read_versioned()[0]
 
-    def read_versioned(self) -> tuple[bytes, Version]:
+    def read_limited(self, limit: int) -> bytes:
+        return self.read_versioned(limit)[0]
+
+    def read_versioned(self, limit: int | None = None) -> tuple[bytes, Version]:
         def get(client: Any) -> tuple[bytes, Version]:
             reply = client.get(self.key)
+            if limit is not None and reply.meta["size"] > limit:
+                raise StoreError(errno.EFBIG, describe_excess(reply.meta["size"], limit))
             version = {name: reply.meta[name] for name in ("e_tag", "version") if reply.meta[name] is not None}
             return bytes(reply.bytes()), version
 

@@ -1,12 +1,14 @@
 """Finds a job's run directory and reads its history. Takes no lock and writes nothing, so the job may be running.
 
 An unfinished last line is ignored. A damaged line is skipped and reported, and the records after it are still read.
+A line of more than LINE_LIMIT bytes counts as damaged, and is never loaded.
 """
 
 import contextlib
 import os
 import re
 import time
+from collections.abc import Iterator
 from itertools import zip_longest
 from math import inf
 from pathlib import Path
@@ -35,6 +37,8 @@ from .records import (
 from .writer import segment_paths
 
 CHUNK_BYTES = 4 << 20
+LINE_LIMIT = 512 << 20
+"""The longest line is that of a round in which all ranks fail. This allows 5 kB for each of 100,000 ranks."""
 GONE_AFTER_S = 3.0
 
 _decoder = msgspec.json.Decoder(HistoryRecord)
@@ -150,18 +154,32 @@ class _AttemptReader:
         replaced_at = _header(following, _first_line(following)).at if following else inf
         with open(path, "rb") as file:
             until = replaced_at if following and _was_replaced(file) else inf
-            file.seek(self._offset)
-            while data := file.read(CHUNK_BYTES) + file.readline():
-                whole = data[: data.rfind(b"\n") + 1]
-                for record in self._decode(self._history, whole, self._offset):
-                    if record.at <= until:
-                        self._history.add(record)
-                self._offset += len(whole)
-                if len(whole) < len(data):
-                    break
+            for record in self._new_records(self._history, file):
+                if record.at <= until:
+                    self._history.add(record)
         live = _read_live(path.with_suffix(LIVE_SUFFIX)) if following else None
         if live and live.at <= replaced_at:
             self._history.add_last_status(live)
+
+    def _new_records(self, history: AttemptHistory, file: BinaryIO) -> Iterator[HistoryRecord]:
+        """Yield the records of the complete lines from `_offset` on, and advance `_offset`."""
+        while True:
+            length, is_complete = _measure_line(file, self._offset)
+            if length > LINE_LIMIT:
+                why = _describe_long_line(self._segment, self._offset)
+                history.damage = history.damage or why
+                if not is_complete:
+                    return
+                yield RecordsLost(history.last, history.last, why)
+                self._offset += length
+                continue
+            if not is_complete:
+                return
+            file.seek(self._offset)
+            data = file.read(max(length, CHUNK_BYTES))
+            whole = data[: data.rfind(b"\n") + 1]
+            yield from self._decode(history, whole, self._offset)
+            self._offset += len(whole)
 
     def _decode(self, history: AttemptHistory, data: bytes, offset: int) -> list[HistoryRecord]:
         with contextlib.suppress(msgspec.DecodeError, UnicodeError):
@@ -180,6 +198,21 @@ class _AttemptReader:
         return records
 
 
+def _measure_line(file: BinaryIO, offset: int) -> tuple[int, bool]:
+    """Return the length of the line at `offset`, and whether it is complete, without keeping it in memory."""
+    file.seek(offset)
+    length = 0
+    while piece := file.readline(CHUNK_BYTES):
+        length += len(piece)
+        if piece.endswith(b"\n"):
+            return length, True
+    return length, False
+
+
+def _describe_long_line(path: Path, offset: int) -> str:
+    return f"{path} is damaged at offset {offset}: the line is longer than the limit of {LINE_LIMIT:,} bytes"
+
+
 def _was_replaced(file: BinaryIO) -> bool:
     """Whether the last record of the history file is `ControllerReplaced`."""
     file.seek(max(file.seek(0, os.SEEK_END) - 256, 0))
@@ -192,7 +225,11 @@ def _was_replaced(file: BinaryIO) -> bool:
 def _first_line(path: Path) -> bytes:
     """Return the header line of a history file, or nothing if it has not been written completely."""
     with open(path, "rb") as file:
-        line = file.readline()
+        length, _ = _measure_line(file, 0)
+        if length > LINE_LIMIT:
+            raise HistoryError(f"{_describe_long_line(path, 0)}; move the file away to see the other files")
+        file.seek(0)
+        line = file.read(length)
     return line if line.endswith(b"\n") else b""
 
 

@@ -15,7 +15,7 @@ from perdure.checkpoint_io.directory.catalog import saving_directory
 from perdure.checkpoint_io.directory.commit import commit
 from perdure.checkpoint_io.directory.training_file import IN_HOME, write_training
 from perdure.checkpoint_io.format.marks import KEEP, mark_bad
-from perdure.checkpoint_io.format.names import MANIFEST, committed_name
+from perdure.checkpoint_io.format.names import MANIFEST, MANIFEST_LIMIT, committed_name
 from perdure.checkpoint_io.format.sidecar import checkpoint_digest, decode_sidecar, digest_of, encode_sidecar
 from perdure.checkpoint_io.storage.commits import found
 from perdure.checkpoint_io.storage.commits.marker.layout import DELETED, data_directory
@@ -252,3 +252,12 @@ def test_a_skipped_checkpoint_outlives_a_new_save_of_its_step_and_retention(tmp_
     assert usable(tmp_path) == [1, 2]
     (kept,) = tmp_path.glob(f"*{committed_name(3)}*")
     assert sorted(os.listdir(kept)) == names
+
+
+def test_an_oversized_manifest_is_refused_and_its_checkpoint_is_not_reported_as_bad(tmp_path, add):
+    add(tmp_path, [1])
+    os.truncate(tmp_path / committed_name(1) / MANIFEST, MANIFEST_LIMIT + 1)
+    with pytest.raises(UnreadableCheckpoint, match="the limit is 1,048,576"):
+        scanned(tmp_path)
+    add(tmp_path, [2])
+    assert [report.save.step for report in scanned(tmp_path, lists_all=True).reports] == [2]

@@ -21,6 +21,7 @@ from perdure.checkpoint_io.directory.prune import prune, sweep
 from perdure.checkpoint_io.directory.verify import verify_save
 from perdure.checkpoint_io.format.directory_key import NoKey, contents_of, make_key, read_keys, seal
 from perdure.checkpoint_io.format.marks import mark_bad
+from perdure.checkpoint_io.format.names import MANIFEST, MANIFEST_LIMIT, committed_name
 from perdure.checkpoint_io.format.sidecar import checkpoint_digest, decode_sidecar, digest_of, encode_sidecar
 from perdure.checkpoint_io.restore import outages
 from perdure.checkpoint_io.restore.restore import RestoreError, ShardLocations, Untrusted, restore
@@ -306,3 +307,11 @@ def test_the_stored_sample_opens(s3, root):
             s3.put(member.name, archive.extractfile(member).read())
     assert listed(root) == {FIRST: ("committed", True), SECOND: ("committed", True), LATER: ("committed", True)}
     assert torch.equal(restored(root, SECOND)["weight"], WEIGHT + 1)
+
+
+def test_an_oversized_manifest_makes_a_checkpoint_unreadable(root, upload):
+    committed(root, upload(FIRST))
+    (root / committed_name(FIRST.step) / MANIFEST).write(bytes(MANIFEST_LIMIT + 1))
+    (found,) = scan_durable(root)
+    assert found.is_unreadable
+    assert "the limit is 1,048,576" in found.why

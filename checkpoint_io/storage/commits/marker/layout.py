@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from .....protocol.checkpoints import SaveId
 from .....protocol.host.threads import InlineFallbackExecutor
-from ....format.names import MANIFEST, committed_name, committed_steps, save_key
+from ....format.names import MANIFEST, MANIFEST_LIMIT, committed_name, committed_steps, save_key
 from ....format.sidecar import BadFormat, Manifest, decode_manifest
 from ...interface import FileInfo
 from ...objects import REQUESTS, ObjectPath, Version
@@ -57,7 +57,7 @@ class CommitRecord(NamedTuple):
 def read_commit(name: ObjectPath) -> CommitRecord:
     """Read the commit record of the checkpoint called `name`. Raises OSError."""
     try:
-        return CommitRecord(*(name / MANIFEST).read_versioned())
+        return CommitRecord(*(name / MANIFEST).read_versioned(MANIFEST_LIMIT))
     except FileNotFoundError:
         return CommitRecord()
 
