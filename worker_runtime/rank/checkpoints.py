@@ -27,7 +27,7 @@ from ..collectives.hooks import ATTEMPT_S
 from .commands import restart_checks
 from .commands.step_orders import StepOrders
 from .interrupts.interrupt import FunctionCall, NoAbort
-from .save_orders import CheckpointRound, RankControl, RankSaveOrders, SaveVerdicts
+from .save_orders import CheckpointRound, MustRepeat, RankControl, RankSaveOrders
 
 if TYPE_CHECKING:
     from ...checkpoint_io.api.checkpointer import Checkpointer
@@ -85,7 +85,7 @@ class Checkpoints:
         self._enter: Enter | None = None
         self._round: CheckpointRound | None = None
         self._step_orders = StepOrders(FunctionCall(0, NoAbort(), lambda: None), Settings())
-        self._verdicts: SaveVerdicts | None = None
+        self._must_repeat: MustRepeat | None = None
         self._calls: TrainerCalls | None = None
         self._after_copy: Callable[[SaveId, SavePlan], None] = lambda save, plan: None
         self._saved_step = -1
@@ -100,7 +100,7 @@ class Checkpoints:
         round: CheckpointRound,
         step_orders: StepOrders,
         *,
-        verdicts: SaveVerdicts | None = None,
+        must_repeat: MustRepeat | None = None,
         calls: TrainerCalls | None = None,
         after_copy: Callable[[SaveId, SavePlan], None] = lambda save, plan: None,
     ) -> None:
@@ -108,7 +108,7 @@ class Checkpoints:
         self._enter = enter
         self._round = round
         self._step_orders = step_orders
-        self._verdicts = verdicts
+        self._must_repeat = must_repeat
         self._calls = calls
         self._after_copy = after_copy
         self._saved_step = -1
@@ -163,7 +163,7 @@ class Checkpoints:
             round,
             self,
             step_orders=self._step_orders,
-            verdicts=self._verdicts,
+            must_repeat=self._must_repeat,
             cancelled=self._cancelled,
         )
         context = RoundContext(

@@ -50,7 +50,7 @@ from .interrupts.interrupt import FunctionCall
 from .rescue.rescuing import Rescuing
 from .rescue.risk_reporter import RiskReporter
 from .save_orders import round_over_error
-from .script_calls import RehearsalObserver, ScriptCalls, Update
+from .script_calls import ScriptCalls, Update
 from .step_cycle import StepCycle
 from .steps import EPOCHS, STEPS, FunctionScope, Steps
 
@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from ...checkpoint_io.api.interface import Checkpointer
+    from ..rehearsal.probe import RankProbe
 
 T = TypeVar("T")
 
@@ -837,7 +838,7 @@ def scope_of(round: Round) -> FunctionScope:
     return round._scope  # pyright: ignore[reportPrivateUsage]
 
 
-def set_observer(round: Round, observer: RehearsalObserver | None) -> None:
+def set_observer(round: Round, observer: "RankProbe | None") -> None:
     round._calls.observer = observer  # pyright: ignore[reportPrivateUsage]
 
 

@@ -470,7 +470,7 @@ class RoundRun:
             enter,
             round,
             self.orders,
-            verdicts=self.stop_orders,
+            must_repeat=self.stop_orders.must_repeat,
             calls=self._calls,
             after_copy=self._cycle.after_copy,
         )

@@ -43,10 +43,8 @@ class ProcessCheckpoints(Protocol):
     def follow_settings(self) -> None: ...
 
 
-class SaveVerdicts(Protocol):
-    """The part of `StopOrders` that asks the controller about a checkpoint."""
-
-    def must_repeat(self, step: int, limit_s: float) -> bool: ...
+MustRepeat = Callable[[int, float], bool]
+"""`StopOrders.must_repeat`, which asks the controller about a checkpoint."""
 
 
 def round_over_error(index: int, what: str) -> RuntimeError:
@@ -125,15 +123,15 @@ class RankSaveOrders:
         process: ProcessCheckpoints,
         *,
         step_orders: StepOrders,
-        verdicts: SaveVerdicts | None,
+        must_repeat: MustRepeat | None,
         cancelled: set[SaveId],
     ) -> None:
-        """`verdicts` is None in a process without an agent."""
+        """`must_repeat` is None in a process without an agent."""
         self._round = round
         self._process = process
         self._stop = step_orders.stop
         self._step_orders = step_orders
-        self._verdicts = verdicts
+        self._must_repeat = must_repeat
         self._cancelled = cancelled
         self._saved_for_stop = STEP_MAX
         """The step that was found due because the job stops after it."""
@@ -198,7 +196,7 @@ class RankSaveOrders:
         return order if order.round == self._round.index else NO_SPILLS
 
     def must_repeat(self, save: SaveId, limit_s: float) -> bool:
-        if self._verdicts is None or not self._verdicts.must_repeat(save.step, limit_s):
+        if self._must_repeat is None or not self._must_repeat(save.step, limit_s):
             return False
         self._cancelled.discard(save)
         return True

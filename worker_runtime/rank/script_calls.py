@@ -8,7 +8,7 @@ runtime as perdure's own loop does, so it is loaded by name too.
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from ...checkpoint_io.api.trainer_calls import SaveNow
 from ...protocol.checkpoints import Resume
@@ -20,33 +20,9 @@ from .step_cycle import Boundaries, StepCycle, require_main_thread
 
 if TYPE_CHECKING:
     from ...checkpoint_io.saving.handle import Saving
-
-T = TypeVar("T")
+    from ..rehearsal.probe import RankProbe
 
 INFERRED_BOUNDARY = "perdure.worker_runtime.own_loop.inferred_boundary:InferredBoundary"
-
-
-class RehearsalObserver(Protocol):
-    """Follows a script's calls of its `Round` and its checkpointer, for `perdure rehearse`. A job has no observer."""
-
-    def on_loop(self, name: str, state: Mapping[str, Any]) -> None:
-        """Note that the script has called the loop `name`, such as `perdure.steps`. `state` includes the loader."""
-
-    def on_restore(self, state: Mapping[str, Any], differing: Sequence[str]) -> None:
-        """See `TrainerCalls.note_restore`."""
-
-    def on_update(self, state: object) -> None:
-        """Note the state of `Round.update`, or the function that returns it."""
-
-    def on_ping(self, step: int) -> None:
-        """Note that `Round.ping` has reported `step`. An exception from here is raised by `ping`."""
-
-    def on_due(self, step: int) -> None:
-        """Note that the script asks whether `step` is due."""
-
-    def run_save(self, save: Callable[[], T]) -> T:
-        """Call `save`, which saves or defers one checkpoint, and return its result."""
-        ...
 
 
 @dataclass(slots=True)
@@ -72,6 +48,7 @@ class ScriptCalls:
 
     Attributes:
         boundary: None unless the script has a hand-written loop.
+        observer: None unless the process is a rank of `perdure rehearse`.
     """
 
     def __init__(
@@ -85,7 +62,7 @@ class ScriptCalls:
         """`create_boundary` is None in a process without an agent."""
         self.cycle = cycle
         self.boundary: StepBoundary | None = None
-        self.observer: RehearsalObserver | None = None
+        self.observer: RankProbe | None = None
         self._checkpoints = checkpoints
         self._check = check
         self._resume = resume

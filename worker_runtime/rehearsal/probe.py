@@ -81,7 +81,7 @@ class _RoundProgress:
 
 
 class RankProbe:
-    """The rehearsal in one process. It implements the runtime's `RehearsalObserver`."""
+    """The rehearsal in one process. It follows the script's calls of its `Round` and its checkpointer."""
 
     def __init__(self, is_user_code: Callable[[CodeType], bool], await_backup: Callable[[], None]) -> None:
         self._plan = msgspec.json.decode(Path(os.environ[PLAN_VARIABLE]).read_bytes(), type=RehearsalPlan)
@@ -126,6 +126,7 @@ class RankProbe:
     # ---- the script's calls of the checkpointer ---------------------------------------------------------------
 
     def on_restore(self, state: Mapping[str, Any], differing: Sequence[str]) -> None:
+        """See `TrainerCalls.note_restore`."""
         now = self._now
         if differing:
             append_record(self._plan, RestoreRecord(time.monotonic(), now.round.rank, sorted(differing)))
@@ -145,6 +146,7 @@ class RankProbe:
                 self._end(problem=NO_PING)
 
     def run_save(self, save: Callable[[], T]) -> T:
+        """Call `save`, which saves or defers one checkpoint, and return its result."""
         now = self._now
         if now.is_saving:  # a framework's save calls the checkpointer
             return save()
@@ -168,6 +170,7 @@ class RankProbe:
     # ---- the script's calls of the round ----------------------------------------------------------------------
 
     def on_loop(self, name: str, state: Mapping[str, Any]) -> None:
+        """Note that the script has called the loop `name`, such as `perdure.steps`. `state` includes the loader."""
         self._now.given = state
         self._now.is_current = True
         self._now.loop = LoopCall(name, state)
@@ -179,6 +182,7 @@ class RankProbe:
             now.is_current = True
 
     def on_ping(self, step: int) -> None:
+        """Note that `Round.ping` has reported `step`. An exception from here is raised by `ping`."""
         now = self._now
         resume = now.round.resume
         if step == now.step or (resume is not None and step <= resume.step):

@@ -16,7 +16,7 @@ from ....checkpoint_io.format.names import TRACKER, committed_name
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.checkpoint_choice import find_checkpoint
 from ....worker_runtime.training.boundary.files import is_url
-from ....worker_runtime.training.checkpointer import checkpointer_of
+from ....worker_runtime.training.checkpointer import context_of
 from .directory import (
     has_trackers,
     initial_weights,
@@ -175,7 +175,7 @@ class ResumeSearch:
             return _Tracked.REJECTED, step
         if found is None:
             return _Tracked.GONE, step
-        context = checkpointer_of(round).context
+        context = context_of(round)
         if (
             found.save is not None
             and found.save.attempt_id == context.attempt_id

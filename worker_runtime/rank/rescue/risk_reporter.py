@@ -9,15 +9,14 @@ from collections import deque
 from collections.abc import Callable
 from statistics import median
 from time import monotonic
-from typing import Protocol
 
 from msgspec.structs import replace
 
 from ....protocol.checkpoints import Tier
 from ....protocol.host.text import clean, shortened
 from ....protocol.reports.risk import Gap, Protection, ReplicaReach, RiskReport
-from ....protocol.reports.standby import StandbyOutlook
 from ....protocol.settings import Settings
+from ..checkpoints import Checkpoints
 
 FIRST_STEPS = 5
 """By this step of a round, all ranks have reported the findings of their early checks (`updates.py`)."""
@@ -25,17 +24,6 @@ MOST_STEPS = 30
 """After this many steps, the report no longer waits for a measurement."""
 TIMED_STEPS = 9
 CAUSE_LIMIT = 600
-
-
-class CheckpointFacts(Protocol):
-    """What the reports need from the rank's checkpoints; see `rank/checkpoints.py`."""
-
-    @property
-    def keeps(self) -> bool: ...
-    @property
-    def is_in_use(self) -> bool: ...
-    def standby_outlook(self) -> StandbyOutlook: ...
-    def automatic_intervals(self) -> dict[Tier, int]: ...
 
 
 class RiskReporter:
@@ -51,7 +39,7 @@ class RiskReporter:
         round: int,
         rank: int,
         settings: Settings,
-        checkpoints: CheckpointFacts,
+        checkpoints: Checkpoints,
         send: Callable[[RiskReport], None],
     ) -> None:
         self.is_in_doubt = False

@@ -39,7 +39,7 @@ from ....checkpoint_io.state.objects.nodes import Form, Node, is_a, is_leaf
 from ....protocol.formats import require_format
 from ...rank.process_hooks import current_round
 from ...rank.round import Round
-from ..checkpointer import checkpointer_of
+from ..checkpointer import context_of
 from .loader import ResumableLoader
 from .loader_parts import parts_of
 from .resizing import read_entry, refuse_unless_allowed
@@ -227,12 +227,11 @@ class Readers(_SavedRecord):
         if saved_size > 1 and round.rank == 0:
             others = [self._read_record(rank) for rank in {1, saved_size - 1}]
             return Resize(saved_size, round.world_size, self.saved, self._fresh, others)
-        checkpointer = checkpointer_of(round)
         scope = f"{READERS}/{digest_of(repr(self.saved).encode())}"  # a trainer may restore several states
         if saved_size == 1 and round.rank == 0:
-            send_text(checkpointer.context, scope, self._start)
+            send_text(context_of(round), scope, self._start)
         if saved_size == 1 and round.rank == 1:
-            first = Record(*json.loads(receive_text(checkpointer.context, scope, rank=0)))
+            first = Record(*json.loads(receive_text(context_of(round), scope, rank=0)))
             return Resize(saved_size, round.world_size, self.saved, first, [self._fresh])
         return None
 

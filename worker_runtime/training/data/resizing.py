@@ -13,7 +13,7 @@ from ....protocol.formats import require_format
 from ...rank.process_hooks import current_round
 from ...rank.round import scope_of
 from ...resume_check.check import Doubt, current_check
-from ..checkpointer import checkpointer_of
+from ..checkpointer import checkpointer_of, context_of
 from .dealing import division_of
 
 
@@ -125,7 +125,7 @@ def seeds_of_new_rank(scope: str, saved_size: int, fresh: Streams, saved: Stream
     if round is None or round.world_size <= saved_size:
         return {}
     results = _seeds_in(round)[scope]
-    seeds = new_seeds(checkpointer_of(round).context, saved_size, f"{scope}/{len(results)}", fresh, saved)
+    seeds = new_seeds(context_of(round), saved_size, f"{scope}/{len(results)}", fresh, saved)
     results.append(seeds)
     if seeds and round.rank == saved_size:
         round.log(f"the ranks from {saved_size} on are new, and get their own random streams for {', '.join(seeds)}")
