@@ -24,7 +24,7 @@ from ...protocol.host.notes import Note
 from ...protocol.host.sockets import create_server
 from ...protocol.messages.agent_daemon import Begin
 from ...protocol.transport.listener import ensure_descriptors
-from ...protocol.transport.tls import WITHOUT_TLS, TlsUnavailable, missing_package, tls_context
+from ...protocol.transport.tls import WITHOUT_TLS, TlsUnavailable, check_installation, tls_context
 from ...protocol.transport.wire import host_address, resolve, tcp_address
 from .serving import ServedShards, Session
 
@@ -65,7 +65,7 @@ class DaemonServer:
     async def serve(self) -> None:
         """Accept connections until cancelled."""
         if self._keys is not None:
-            problem = await run_abandonable(missing_package)
+            problem = await run_abandonable(partial(check_installation, self._keys))
             if problem is not None:
                 self._warn_of_tls(problem)
         async with trio.open_nursery() as nursery:
@@ -112,7 +112,7 @@ class DaemonServer:
         try:
             yield
         except TlsUnavailable as error:
-            self._warn_of_tls(str(error))
+            self._warn_of_tls(f"{WITHOUT_TLS}: {error}")
             raise
         except ssl.SSLError as error:
             if not self._has_logged_handshake and not isinstance(error, ssl.SSLEOFError):
@@ -124,7 +124,7 @@ class DaemonServer:
     def _warn_of_tls(self, problem: str) -> None:
         if not self._has_warned_of_tls:
             self._has_warned_of_tls = True
-            self._log("warning", f"checkpoint daemon: {WITHOUT_TLS}: {problem}")
+            self._log("warning", f"checkpoint daemon: {problem}")
 
     async def _tls_context(self) -> ssl.SSLContext | None:
         """Return None for a job in plain text. The first call imports a library, perhaps from a slow file system."""

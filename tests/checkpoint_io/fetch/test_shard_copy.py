@@ -313,9 +313,10 @@ def test_a_transfer_needs_no_file_locks(depot, tmp_path, monkeypatch):
     assert fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
 
 
-def test_without_cryptography_both_ends_name_it_and_the_daemon_survives(tmp_path, monkeypatch):
+def test_without_cryptography_and_openssl_both_ends_say_so_and_the_daemon_survives(tmp_path, monkeypatch):
     keys = new_keys()
     monkeypatch.setitem(sys.modules, "cryptography", None)
+    monkeypatch.setenv("PATH", str(tmp_path))
     lines = []
 
     async def serve_two_readers(listener):
@@ -333,7 +334,7 @@ def test_without_cryptography_both_ends_name_it_and_the_daemon_survives(tmp_path
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = trio.run(serve_two_readers, listener)
-        with pytest.raises(FetchError, match="cryptography, which is not installed"):
+        with pytest.raises(FetchError, match="needs the package cryptography"):
             fetch_shard(address, keys, SAVE, 1, home(tmp_path), 20.0)
     assert lines == [("warning", Mentions("no replicas", "cryptography"))]
 

@@ -70,12 +70,12 @@ def test_the_version_of_either_kernel_module_is_read(tmp_path, monkeypatch, modu
     assert machine_checks.facts({})["the NVIDIA driver"] == version
 
 
-@pytest.mark.parametrize(
-    ("module", "state"), [("cryptography", "not installed"), ("cryptography.hazmat.primitives.hashes", "fails with")]
-)
-def test_a_missing_or_broken_cryptography_is_named(monkeypatch, module, state):
+@pytest.mark.parametrize("has_openssl", [True, False])
+def test_a_missing_cryptography_is_named(monkeypatch, tmp_path, has_openssl):
     assert list(machine_checks.check_tls()) == []
-    monkeypatch.setitem(sys.modules, module, None)
+    monkeypatch.setitem(sys.modules, "cryptography", None)
+    if not has_openssl:
+        monkeypatch.setenv("PATH", str(tmp_path))
     (diagnosis,) = machine_checks.check_tls()
-    assert state in diagnosis.text
+    assert diagnosis.is_error != has_openssl
     assert "pip install 'cryptography" in diagnosis.text
