@@ -18,12 +18,14 @@ from .faults.conftest import launch, pytest_runtest_makereport  # noqa: F401
 from .gpu.fixtures import gpus, launch_on_gpus, older_torch, run_on_gpus  # noqa: F401
 from .gpu.machines import uses_newest
 from .gpu.report import GpuReport
+from .launchers.other_tools import run_with_launcher  # noqa: F401
 from .leftovers import orphaned_files, remove_new_orphans
 from .lines.recorder import LineRecorder, start_recording
 from .s3.fixtures import s3, s3_server  # noqa: F401
+from .shares.selection import Selection, cases_of
 from .slurm.crashes import ClusterCrashes
 from .strays import Strays
-from .suites import SUITES, StrictSkips, belongs_to
+from .suites import SUITES, StrictSkips, belongs_to, markers_of, worker_group
 
 # On each connection to a store, torch does a reverse lookup of 127.0.0.1 and waits 5 s if the UDP reply is lost. DNS
 # over TCP loses no replies and fails at once if there is no server.
@@ -51,6 +53,8 @@ def _freeze_imports() -> Iterator[None]:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the plugins. Child processes get a private temporary directory, because killed ones leave files."""
+    if config.getoption("--parts") and config.getoption("file_or_dir"):
+        raise pytest.UsageError("--parts divides the whole suite, so it takes no paths. To run fewer tests, use -k")
     config.addinivalue_line("markers", "newest: on the stub drivers, its jobs use the newest release of torch")
     config.option.loadscopereorder = False  # xdist keeps the order of `order_for_workers`
     config.pluginmanager.register(Strays())
@@ -90,6 +94,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite-docs", action="store_true", help="regenerate the generated parts of docs/")
     parser.addoption("--cold", action="store_true", help="every trainer imports torch itself: see tests/warm.py")
     parser.addoption("--suite", choices=SUITES, default="all", help="the tests to run: see tests/suites.py")
+    parser.addoption("--parts", metavar="LIST", help="run only these parts, such as core,2: see tests/shares")
+    parser.addoption("--write-plan", metavar="FILE", help="write the estimated times of --parts to this file")
     parser.addoption("--strict-skips", action="store_true", help="fail a test that is skipped unexpectedly")
     parser.addoption("--real-gpus", action="store_true", help="run the GPU tests without the stub drivers")
     parser.addoption("--newest-torch", action="store_true", help="run all GPU tests as if they were marked newest")
@@ -170,10 +176,6 @@ def assign_worker_group(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.xdist_group("waiting"))
 
 
-def worker_group(item: pytest.Item) -> frozenset[str]:
-    return frozenset(marker.args[0] for marker in item.iter_markers("xdist_group"))
-
-
 def order_for_workers(items: list[pytest.Item]) -> None:
     """Begin with Slurm's tests, which are the longest series, and with the other large groups.
 
@@ -188,12 +190,21 @@ def order_for_workers(items: list[pytest.Item]) -> None:
     items.sort(key=position)
 
 
+def keep_only(config: pytest.Config, items: list[pytest.Item], names: set[str]) -> None:
+    config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in names])
+    items[:] = [item for item in items if item.nodeid in names]
+
+
 def select_suite(config: pytest.Config, items: list[pytest.Item]) -> None:
-    suite, selected, others = config.getoption("--suite"), [], []
-    for item in items:
-        (selected if belongs_to(suite, {mark.name for mark in item.iter_markers()}) else others).append(item)
-    config.hook.pytest_deselected(items=others)
-    items[:] = selected
+    suite = config.getoption("--suite")
+    keep_only(config, items, {item.nodeid for item in items if belongs_to(suite, markers_of(item))})
+
+
+def select_parts(config: pytest.Config, items: list[pytest.Item]) -> None:
+    selection = Selection(cases_of(items), config.getoption("--parts").split(","), config.rootpath)
+    keep_only(config, items, {case.name for case in selection.cases()})
+    if path := config.getoption("--write-plan"):
+        Path(path).write_text(selection.describe())
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -208,5 +219,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
                 item.add_marker(pytest.mark.skip(reason=reason))
     for item in items:
         assign_worker_group(item)
+    if config.getoption("--parts") is not None:
+        select_parts(config, items)
     if hasattr(config, "workerinput"):
         order_for_workers(items)

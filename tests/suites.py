@@ -16,17 +16,28 @@ EXPECTED_SKIPS = re.compile(
 """Reasons that lie in the machine's architecture, kernel or layout, which no installation changes."""
 
 
+def markers_of(item: pytest.Item) -> set[str]:
+    return {marker.name for marker in item.iter_markers()}
+
+
+def worker_group(item: pytest.Item) -> frozenset[str]:
+    return frozenset(marker.args[0] for marker in item.iter_markers("xdist_group"))
+
+
+def smallest_suite(markers: Collection[str]) -> str:
+    """Return the first suite that has a test with these markers."""
+    if "release" in markers:
+        return "release"
+    if NOT_QUICK.isdisjoint(markers):
+        return "quick"
+    if "smoke" in markers and "cuda" not in markers:  # the CUDA build of torch is a download of 7 GB
+        return "smoke"
+    return "all"
+
+
 def belongs_to(suite: str, markers: Collection[str]) -> bool:
     """Return whether a test with these markers is part of `suite`."""
-    if "release" in markers:
-        smallest = "release"
-    elif NOT_QUICK.isdisjoint(markers):
-        smallest = "quick"
-    elif "smoke" in markers and "cuda" not in markers:  # the CUDA build of torch is a download of 7 GB
-        smallest = "smoke"
-    else:
-        smallest = "all"
-    return SUITES.index(smallest) <= SUITES.index(suite)
+    return SUITES.index(smallest_suite(markers)) <= SUITES.index(suite)
 
 
 def in_release(*values: object, **options: object):

@@ -17,6 +17,8 @@ from .cpu_sharing import TURN_S, CpuSharing, may_start
 from .gpu.machines import machine_for
 from .leftovers import orphaned_files, remove_new_orphans
 from .mentions import Mentions
+from .shares.plan import INSTALLATION_S, Case
+from .shares.selection import Selection
 from .stubcuda import machine as stub
 from .suites import EXPECTED_SKIPS, SUITES, belongs_to
 from .warm import COLD, run_warm
@@ -154,6 +156,7 @@ def test_unexpected_skips_fail_and_costs_include_children(tmp_path):
     assert "1 failed, 1 passed, 1 skipped, 1 error" in done.stdout, done.stdout + done.stderr
     (row,) = [row for row in (tmp_path / "costs").read_text().splitlines() if row.endswith("test_busy_child")]
     assert min(map(float, row.split("\t")[:2])) > 0.4
+    assert "test_missing_kernel_feature" not in (tmp_path / "costs").read_text()
 
 
 @pytest.mark.slow
@@ -237,7 +240,7 @@ ROOT = Path(__file__).resolve().parents[1]
 CUDA_INSTALLERS = ["tests/gpu/install.sh", "tests/stubcuda/install.sh", "tests/integrations/megatron/install.sh"]
 NEWEST_INSTALLER = "tests/gpu/newest/install.sh"
 OTHER_PROGRAMS = ["bin/setup", "tests/integrations/install.sh", "tests/s3/install.sh", "build/cuda/bin/python"]
-OTHER_PROGRAMS += [".venv/bin/python", ".venv/bin/ruff", ".venv/bin/pyright"]
+OTHER_PROGRAMS += ["tests/launchers/install.sh", ".venv/bin/python", ".venv/bin/ruff", ".venv/bin/pyright"]
 
 
 class MockCheckout:
@@ -250,7 +253,7 @@ class MockCheckout:
         self.mock("tools/uname", "echo x86_64")
         self.mock("tools/id", "echo 0")
         self.mock("tools/apt-get", "exit 100")
-        for name in ("bash", "sh", "env", "dirname", "nproc", "ln", "realpath"):
+        for name in ("bash", "sh", "env", "dirname", "nproc", "ln", "realpath", "cat", "grep"):
             (directory / "tools" / name).symlink_to(shutil.which(name))
         for name in ("bin/test", "tests/gpu/run.sh", "tests/gpu/count_gpus.py"):
             shutil.copy(ROOT / name, directory / name)
@@ -318,17 +321,47 @@ def test_the_cuda_build_is_installed_for_selected_tests_that_need_it(checkout):
 
 def test_the_whole_suite_installs_a_missing_compiler(checkout):
     checkout.mock("tools/apt-get", "ln -sf sh tools/g++; ln -sf sh tools/make")
+    checkout.mock("tools/chromium")
     assert checkout.run("--all").returncode == 0
     assert checkout.calls("tools/apt-get")[-1].endswith("g++ make")
     assert checkout.cuda_installations() == CUDA_INSTALLERS
     assert checkout.calls(NEWEST_INSTALLER)
 
 
+INSTALLERS = {"newest": NEWEST_INSTALLER, "launchers": "tests/launchers/install.sh", "chromium": "tools/apt-get"}
+
+
+@pytest.mark.parametrize("environment", INSTALLATION_S)
+def test_only_the_environments_of_the_selected_tests_are_installed(checkout, tmp_path, environment):
+    cases = [Case(f"{name}::test", 1, 1, environments=frozenset({name})) for name in INSTALLATION_S]
+    plan = Selection(cases, [environment], tmp_path).describe()
+    (tmp_path / "build/test-plan.txt").write_text(plan)
+    checkout.add_compiler()
+    assert checkout.run("--plan").stdout == plan
+    assert checkout.calls("tests/") == []
+
+    done = checkout.run("--ci", "--strict-skips")
+    assert done.returncode == 0, done.stderr
+    assert [name for name, installer in INSTALLERS.items() if checkout.calls(installer)] == [environment]
+    assert "--parts=core,changed,share" in checkout.calls(".venv/bin/python -m pytest --suite=all")[0]
+
+    assert checkout.run("--all").returncode == 0
+    assert all(map(checkout.calls, INSTALLERS.values()))
+
+
+def test_a_failed_part_fails_the_run_and_ends_with_the_plan(checkout, tmp_path):
+    (tmp_path / "build/test-plan.txt").write_text("plan\n")
+    checkout.mock(".venv/bin/python", '[ "$3" != --suite=all ] || { echo failed; exit 1; }')
+    done = checkout.run("--parts=2")
+    assert done.returncode == 1
+    assert done.stdout.split() == ["plan", "failed", "plan"]
+
+
 def test_a_failed_installation_leaves_the_verdict_to_the_tests(checkout):
     checkout.add_compiler()
     checkout.mock("tests/gpu/install.sh", "exit 1")
     assert "the CUDA build of torch is not installed" in checkout.run("--all", "--strict-skips").stderr
-    assert checkout.calls(".venv/bin/python -m pytest")[0].endswith("--strict-skips")
+    assert checkout.calls(".venv/bin/python -m pytest")[-1].endswith("--strict-skips")
 
 
 def test_the_command_for_real_gpus_installs_nothing_without_gpus(checkout):

@@ -1,4 +1,4 @@
-"""Runs programs that need NeMo-Run or submitit: as installed, or as .ci/run has put them into build/launchers."""
+"""Runs programs that need NeMo-Run or submitit: as installed, or as install.sh has put them into build/launchers."""
 
 import os
 import subprocess
@@ -12,11 +12,17 @@ ROOT = Path(__file__).resolve().parents[2]
 APART = ROOT / "build" / "launchers"
 
 
-def run_with(package: str, *command: str | Path, folder: Path, home: Path | None = None) -> str:
+@pytest.fixture(scope="session")
+def run_with_launcher():
+    """Return `_run_with`. CI installs the launchers only if a selected test uses this fixture."""
+    return _run_with
+
+
+def _run_with(package: str, *command: str | Path, folder: Path, home: Path | None = None) -> str:
     """Run a Python program in `folder` and return its output. Skips the test if `package` is missing."""
     if find_spec(package) is None and not (APART / package).exists():
         name = package.replace("_", "-")
-        pytest.skip(f"{name} is not installed; .ci/run does it, or: pip install --target build/launchers {name}")
+        pytest.skip(f"{name} is not installed; run tests/launchers/install.sh")
     environ = {name: value for name, value in os.environ.items() if not name.startswith("PERDURE_")}
     environ |= {
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",

@@ -6,8 +6,6 @@ import subprocess
 
 import pytest
 
-from .other_tools import run_with
-
 SUBMIT = """
 import json, sys, warnings
 from pathlib import Path
@@ -63,10 +61,10 @@ print("RESULT" + json.dumps({
 
 
 @pytest.fixture(scope="module")
-def reported(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
+def reported(tmp_path_factory: pytest.TempPathFactory, run_with_launcher) -> dict[str, list[str]]:
     folder = tmp_path_factory.mktemp("nemo")
     (folder / "submit.py").write_text(SUBMIT)
-    output = run_with("nemo_run", "submit.py", folder=folder)
+    output = run_with_launcher("nemo_run", "submit.py", folder=folder)
     return json.loads(output.partition("RESULT")[2])
 
 

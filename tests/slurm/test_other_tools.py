@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from ..launchers.other_tools import run_with
 from .harness import ROOT, SlurmJob
 
 TRAINER = """
@@ -28,12 +27,12 @@ print(f"rank of process {os.getpid()} was in round {train()}\\n", end="", flush=
     [("nemo_run", (), r"Job id: (\d+)"), ("submitit", ("python",), r"job (\d+);")],
 )
 def test_a_job_of_another_tool_recovers_in_place(
-    tmp_path: Path, package: str, command: tuple[str, ...], found: str
+    run_with_launcher, tmp_path: Path, package: str, command: tuple[str, ...], found: str
 ) -> None:
     trainer = tmp_path / "trainer.py"
     trainer.write_text(TRAINER)
     example = ROOT / "examples" / "slurm" / f"submit_with_{package}.py"
-    output = run_with(package, example, "--nodes=2", "--nproc=2", "--", *command, trainer, folder=tmp_path)
+    output = run_with_launcher(package, example, "--nodes=2", "--nproc=2", "--", *command, trainer, folder=tmp_path)
     (number,) = re.findall(found, output)
     job = SlurmJob(tmp_path)
     job.id = number
