@@ -104,6 +104,12 @@ def operations(since_ns: int, *, ask_device: bool = False) -> Operations:
     )
 
 
+def count_operations() -> int:
+    """Return a number that grows with each operation that this rank starts in any process group."""
+    c10d: Any = sys.modules[C10D]
+    return sum(map(_count, c10d._world.pg_names))
+
+
 def _making(c10d: Any) -> tuple[Operation, ...]:
     """Return the process group creation in which the main thread waits for other ranks, if any."""
     for frame in c10d_frames():
@@ -129,7 +135,7 @@ def _of_groups(c10d: Any, since_ns: int, ask_device: bool) -> Operations:
     entries += [entry for group in groups.values() for entry in _recorded_entries(group)]
     called = _called(c10d, groups)
     if not entries:
-        counts = {name: count for name, group in groups.items() if (count := _count(group))}
+        counts = {name: count for name, group in groups.items() if (count := _count(group.handle))}
         if not called and ask_device and on_gpu and has_queued_work():
             called = tuple(groups[name].collective("collective", counts[name]) for name in counts if name in on_gpu)
         return Operations(called, tuple((name[:NAME_LIMIT], count) for name, count in counts.items()))
@@ -208,7 +214,7 @@ def _call(c10d: Any, groups: dict[str, KnownGroup], name: str, given: dict[str, 
     if group is None:
         return ()
     if name not in _PARTNERS:
-        return (group.collective(name, _count(group)),)
+        return (group.collective(name, _count(group.handle)),)
     partner: int | None = given.get(_PARTNERS[name])
     in_group: int | None = given.get(f"group_{_PARTNERS[name]}")
     if partner is None and in_group is not None:
@@ -216,9 +222,9 @@ def _call(c10d: Any, groups: dict[str, KnownGroup], name: str, given: dict[str, 
     return (group.message(name.removeprefix("i"), [] if partner is None else [partner]),)
 
 
-def _count(group: KnownGroup) -> int:
+def _count(group: Any) -> int:
     """Return the number of operations that were started in `group`."""
     try:
-        return int(group.handle._get_sequence_number_for_group())
+        return int(group._get_sequence_number_for_group())
     except RuntimeError:
         return 0  # no operation yet, or the backend does not count them

@@ -40,6 +40,7 @@ from .rescue.step_state import StepState
 
 if TYPE_CHECKING:
     from ...checkpoint_io.api.checkpointer import Checkpointer
+    from .rescue.state_backups import UpdateBarrierResult
     from .rescue.updates import Updates
 
 Source = TypeVar("Source", contravariant=True)
@@ -200,25 +201,66 @@ class StepCycle:
     # ---- a step with a declared boundary --------------------------------------------------------------------------
 
     @runs_whole
-    def begin_update(self, step: int, state: StepState, next_work: int = 0) -> None:
+    def begin_update(
+        self, step: int, state: StepState, next_work: int = 0, *, may_renumber: bool = False
+    ) -> "UpdateBarrierResult | None":
         """Wait for all ranks, and defer the interrupt. Call this with complete gradients, before the optimizer runs.
 
         next_work: the kind of long work that is expected in the next step (`checkpoint_io/saving/precautions.py`).
+        may_renumber, and the result: see `Updates.enter`.
         """
         if not self._allows(Event.BEGIN_UPDATE):
-            return
+            return None
         require_main_thread()
+        barrier = None
         updates = self.expect_update(step, state)
         if updates is not None:
             if self._on_update is not None:
                 self._on_update(state)
             self._leave_previous_step()
             # The barrier is a step's only collective, so the votes on its checkpoints travel with it.
-            saver = self._checkpoints.current.saver
-            maxima = updates.enter(step, state, saver.vote(step, next_work))
-            saver.agree(step, maxima)
-        self._updated_step = step
+            votes = self._checkpoints.current.saver.vote(step, next_work)
+            barrier = updates.enter(step, state, votes, may_renumber=may_renumber)
+            self._agree(step, barrier)
+        self._updated_step = step if barrier is None else barrier.last
         self._advance(Event.BEGIN_UPDATE)  # last, because no update has begun if the barrier raises
+        return barrier
+
+    def skip_update(self, step: int, state: StepState) -> "UpdateBarrierResult | None":
+        """Pass the barrier of a step in which only other ranks may have an update."""
+        updates = self.expect_update(step, state)
+        if updates is None:
+            return None
+        votes = self._checkpoints.current.saver.vote(step, 0)
+        barrier = updates.skip(step, state, votes)
+        self._agree(step, barrier)
+        return barrier
+
+    def _agree(self, step: int, barrier: "UpdateBarrierResult | None") -> None:
+        saver = self._checkpoints.current.saver
+        if barrier is None:
+            saver.agree(step, ())
+        else:
+            saver.agree(barrier.last, barrier.votes)
+
+    def update_alone(self, step: int) -> None:
+        """Prepare an update without the barrier. No rescue is possible until a later update reaches its boundary."""
+        self._checkpoints.before_update()
+        if self.updates is not None:
+            self.updates.note_update_without_barrier(step)
+
+    @property
+    def has_barrier(self) -> bool:
+        """Whether `begin_update` would wait for all ranks."""
+        if self._rescuing is None or self._rescuing.is_turned_off:
+            return False
+        return self.updates is None or not self.updates.is_off
+
+    def end_barriers(self, step: int) -> None:
+        """Note that no rank calls `begin_update` again in this round."""
+        if self.updates is not None:
+            self.updates.turn_off()
+            self._agree(step, None)
 
     def end_step(self, step: int, loop: DeclaredLoop[Source], source: Source, *, is_last: bool = False) -> bool:
         """Do all that follows a step, at its boundary. Return whether all ranks stop here.

@@ -40,6 +40,7 @@ class UpdateBarrierResult(NamedTuple):
     refused: a rank has found that a rescue would not be exact.
     is_asked: a stop has asked a rank which step it could save.
     excessive_ms: see `BoundaryCost`.
+    is_any_updating, is_any_skipping: a rank has come for an update, or after a step without one.
     votes: the maximum of each further number that the ranks have passed.
     """
 
@@ -50,6 +51,8 @@ class UpdateBarrierResult(NamedTuple):
     is_asked: bool = False
     excessive_ms: int = 0
     votes: Sequence[int] = ()
+    is_any_updating: bool = True
+    is_any_skipping: bool = False
 
 
 def holders_of(replicas: Sequence[Replica]) -> dict[int, list[int]]:
@@ -142,15 +145,32 @@ class BackupExchange:
         self.replicas = [self._own]
 
     def pass_barrier(
-        self, step: int, *, outdated: bool, refused: bool, is_asked: bool, excessive_ms: int, votes: Sequence[int]
+        self,
+        step: int,
+        *,
+        outdated: bool,
+        refused: bool,
+        is_asked: bool,
+        excessive_ms: int,
+        votes: Sequence[int],
+        is_skipping: bool = False,
     ) -> UpdateBarrierResult:
         """Wait for all ranks. This is a collective call."""
         outdated = outdated or self.has_diverged or self._links.is_broken
-        maxima = maximum([-step, step, outdated, refused, is_asked, excessive_ms, *votes], self._device)
+        numbers = [-step, step, outdated, refused, is_asked, excessive_ms, not is_skipping, is_skipping, *votes]
+        maxima = maximum(numbers, self._device)
         self._check()
-        first, last, any_outdated, any_refused, any_asked, cost_ms, *highest_votes = maxima
+        first, last, any_outdated, any_refused, any_asked, cost_ms, updating, skipping, *highest_votes = maxima
         return UpdateBarrierResult(
-            -first, last, bool(any_outdated), bool(any_refused), bool(any_asked), cost_ms, highest_votes
+            first=-first,
+            last=last,
+            outdated=bool(any_outdated),
+            refused=bool(any_refused),
+            is_asked=bool(any_asked),
+            excessive_ms=cost_ms,
+            votes=highest_votes,
+            is_any_updating=bool(updating),
+            is_any_skipping=bool(skipping),
         )
 
     def send(self, backup: StateBackup) -> None:

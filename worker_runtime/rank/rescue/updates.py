@@ -211,10 +211,15 @@ class Updates:
 
     # ---- entering the update --------------------------------------------------------------------------------------
 
-    def enter(self, step: int, state: StepState, votes: Sequence[int] = ()) -> Sequence[int]:
-        """Begin the update of `step`. Return the maxima of all ranks' `votes`, or nothing without a passed barrier."""
+    def enter(
+        self, step: int, state: StepState, votes: Sequence[int] = (), *, may_renumber: bool = False
+    ) -> UpdateBarrierResult | None:
+        """Begin the update of `step`. Return the result of the barrier, or None if none was passed.
+
+        may_renumber: if the ranks pass different steps, the update is that of the highest.
+        """
         if self.is_off:
-            return ()
+            return None
         if self._exchange is None:
             self._begin(state)
         if self.step is not None and step <= self.step.number:
@@ -222,9 +227,13 @@ class Updates:
             self.hooks.refuse(f"updates its model for step {step} after step {self.step.number}: {fix}")
         barrier = self._pass_barrier(step, state, votes)
         if barrier is not None:
-            if barrier.refused or barrier.first != barrier.last or self._gives_up(barrier, state):
-                self._turn_off(step, barrier)
-                return ()
+            if barrier.first != barrier.last and not may_renumber:
+                self._end_at_different_steps(step, barrier, state)
+                return None
+            if barrier.refused or self._gives_up(barrier, state):
+                self.turn_off()
+                return barrier._replace(votes=())
+            step = barrier.last
             if self.hooks.readiness.must_wait(is_any_rank_asked=barrier.is_asked):
                 self._unshield()
                 self.hooks.readiness.await_interrupt()
@@ -232,9 +241,25 @@ class Updates:
         self.step = Step(step, state, monotonic(), f"had begun the update of step {step}, but not finished that step")
         self.count += 1
         self._modes.note_update(self.surveyed)
-        if barrier is None:
-            return ()
-        return barrier.votes
+        return barrier
+
+    def skip(self, step: int, state: StepState, votes: Sequence[int]) -> UpdateBarrierResult | None:
+        """Like `enter`, for a rank that has no update in `step`. It keeps its last finished step."""
+        if self.is_off:
+            return None
+        if self._exchange is None:
+            self._begin(state)
+        barrier = self._communicate(step, state, votes, is_skipping=True)
+        if barrier.refused or self._gives_up(barrier, state):
+            self.turn_off()
+            return barrier._replace(votes=())
+        if barrier.is_any_updating:  # the count decides when the ranks search for replicas together
+            self.count += 1
+        return barrier
+
+    def note_update_without_barrier(self, step: int) -> None:
+        if self.step is not None:
+            self.step.obstacle = f"has updated its model in step {step} without the other ranks"
 
     def _gives_up(self, barrier: UpdateBarrierResult, state: StepState) -> bool:
         """Return whether rescues end because of their cost. All ranks log the same text, which gives one line."""
@@ -248,18 +273,22 @@ class Updates:
         self.hooks.warn(f"the trainer {why}, or remove round.update")
         return False
 
-    def _turn_off(self, step: int, barrier: UpdateBarrierResult) -> None:
-        """Give up rescues, as all ranks do after this barrier. Raises StepsDiffer if that is the reason."""
+    def turn_off(self) -> None:
+        """Give up rescues for this round. All ranks must do that before the same barrier."""
         self._unshield()
         self.close()
         self.is_off = True
         self.hooks.risk.is_in_doubt = False
         self.step = None
-        if barrier.first != barrier.last:
-            raise StepsDiffer(
-                f"this rank updates its model for step {step}, and the ranks are at steps from {barrier.first} to "
-                f"{barrier.last}: all ranks must mark the same steps"
-            )
+
+    def _end_at_different_steps(self, step: int, barrier: UpdateBarrierResult, state: StepState) -> None:
+        """Give up rescues. Raises StepsDiffer if the script itself has passed the steps."""
+        self.turn_off()
+        steps = f"the ranks are at steps from {barrier.first} to {barrier.last}"
+        if not state.is_optional:
+            rule = "all ranks must pass the same step to round.update"
+            raise StepsDiffer(f"this rank updates its model for step {step}, and {steps}: {rule}")
+        self.hooks.risk.forgo_rescues(f"{steps} in the same update")
 
     def _survey(self, snapshot: Snapshot) -> None:
         """Call this before an update, because FSDP leaves other parameters in a module after an evaluation."""
@@ -375,7 +404,9 @@ class Updates:
             return None
         return barrier
 
-    def _communicate(self, step: int, state: StepState, votes: Sequence[int]) -> UpdateBarrierResult:
+    def _communicate(
+        self, step: int, state: StepState, votes: Sequence[int], *, is_skipping: bool = False
+    ) -> UpdateBarrierResult:
         exchange = self._exchange
         assert exchange is not None
         outdated = self._are_replicas_unknown(exchange)
@@ -391,7 +422,10 @@ class Updates:
             is_asked=hooks.readiness.is_asked,
             excessive_ms=self._cost.excessive_ms,
             votes=votes,
+            is_skipping=is_skipping,
         )
+        if not barrier.is_any_updating:
+            return barrier
         self._check_previous()
         if barrier.outdated and not barrier.refused and hooks.world_size > 1:
             self._search_replicas(exchange, state)

@@ -27,6 +27,7 @@ from ....protocol.formats import require_format
 from ....protocol.patching.patches import Patches
 from ....protocol.reports.risk import Gap
 from ...rank.entry import resilient
+from ...rank.rescue.state_backups import UpdateBarrierResult
 from ...rank.round import Round, cycle_of, declare_boundaries, risk_of, scope_of
 from ...rank.step_cycle import Savable
 from ...resume_check.check import current_check
@@ -332,13 +333,25 @@ class FrameworkRound:
         """Note a batch of the running step, for the check of a resume. Otherwise it takes a DataLoader's latest one."""
         current_check().note_batch(batch)
 
-    def begin_update(self, step: int, source: ForecastingSource) -> None:
-        """Note that the optimizer is about to run for `step`, with complete and clipped gradients."""
+    def begin_update(
+        self, step: int, source: ForecastingSource, *, may_renumber: bool = False
+    ) -> UpdateBarrierResult | None:
+        """Note that the optimizer is about to run for `step`, with complete and clipped gradients.
+
+        may_renumber, and the result: see `Updates.enter`.
+        """
         if self._rescues:
             if has_group_of_all_ranks(self.round):
-                self._cycle.begin_update(step, SourceState(source), source.work_after(step))
+                work = source.work_after(step)
+                return self._cycle.begin_update(step, SourceState(source), work, may_renumber=may_renumber)
         elif self.saves:
             checkpointer_of(self.round).before_update()
+        return None
+
+    @property
+    def has_barrier(self) -> bool:
+        """Whether `begin_update` would wait for all ranks."""
+        return self._rescues and self._cycle.has_barrier
 
     def abandon_update(self) -> None:
         """Note that an update which has begun will not reach its boundary."""

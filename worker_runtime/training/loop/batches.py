@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
-from ..data.loader import ResumableLoader, recorded_length
+from ..data.loader import IteratorControl, ResumableLoader, recorded_length
 from .look_ahead import LookAhead
 
 
@@ -79,6 +79,12 @@ class StepBatches:
         self._expected_length = recorded_length(self.loader)
         self.index = position - 1
         self.starts_epoch = position == 1
+
+    def exact_length(self) -> int | None:
+        """Return the number of batches in the running epoch, unless only their loading can show it."""
+        if self.loader.running and IteratorControl(self.loader).knows_length:
+            return recorded_length(self.loader)
+        return None
 
     def expected_steps(self, later_epochs: int) -> int | None:
         """Guess the number of steps after the running one, if the length of an epoch is known."""

@@ -16,6 +16,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from operator import index
 from types import CodeType, FrameType, ModuleType
 from typing import Any, NamedTuple, SupportsIndex, cast
@@ -326,9 +327,11 @@ class EpochLoop(TrainingLoop):
                 f"{self._name} saves only during an epoch's first pass over the loader, but a later pass trains too: "
                 "make each pass an epoch"
             )
+        has_boundaries = epoch.batch_loop is None or epoch.batch_loop.obstacle is None
         del epoch  # its variables may hold iterators that the script has dropped
         self._end_epoch()
-        self._pass_boundary()
+        self._introduce()
+        self._pass_boundary(partial(self._ranks.end_epoch, has_boundaries=has_boundaries))
 
     def _refuse_without_batch_loop(self, epoch: _Epoch) -> None:
         """An epoch that trains nothing is accepted, because a script may skip some with `continue`."""
@@ -432,6 +435,8 @@ class EpochLoop(TrainingLoop):
         except StopIteration:
             self._end_batches(batches)
             raise
+        if is_main_thread():
+            self._introduce()
         self._note_batch()
         self._training.note_batch(batch)
         return batch
@@ -508,6 +513,8 @@ class EpochLoop(TrainingLoop):
             return
         is_in_body = not batches.is_at_boundary(running_statements(frame))
         if not is_in_body and not self._look_ahead.has_next():
+            if not batches.obstacle and not batches.may_read_ahead and self._ranks.may_end_apart():
+                self._ranks.compare_ends(is_last=True)
             return
         batches.check_while_loop()
         if batches.obstacle:
@@ -520,7 +527,7 @@ class EpochLoop(TrainingLoop):
             self._skip_boundary()
         else:
             self._note_place(epoch, batches)
-            self._pass_boundary()
+            self._pass_boundary(self._ranks.end_step, compares_ends=self._ranks.may_end_apart())
         self._begin_step()
 
     def _warn_of_obstacle(self, obstacle: str) -> None:
@@ -549,6 +556,7 @@ class EpochLoop(TrainingLoop):
         batches.is_exhausted = True
         self._release_wrappers()
         if is_main_thread():
+            self._introduce()
             self._outside_batches.enter_context(self._training.phases.evaluating())
 
     def _warn_once(self, text: str) -> None:

@@ -8,7 +8,8 @@ one that is not in the state is refused when a second step uses it.
 """
 
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from types import CodeType
 from typing import Any, NoReturn
 
 import torch
@@ -18,10 +19,12 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ....protocol.patching.patches import Patches, ignored
+from ...cpython.frames import locals_of, script_frames
 from ...resume_check.lost_changes import LostChange
 from ...resume_check.recorder import uncompiled
 from ..state.doubts import note_lost_change
 from ..state.kept_gradients import KeptGradients
+from ..state.variables import attributes_in
 from .contents import StateContents
 
 
@@ -49,6 +52,8 @@ class StepObserver:
         self._before_update: Callable[[], None] = ignored
         self._refuse: Callable[[str], None] = ignored
         self._step = 0
+        self._earlier_computations = 0
+        self._variables = _variables_holding(contents.optimizers.values())
         self.has_updated = False
         self._has_gradients = False
         """Whether a backward pass has followed the latest update."""
@@ -77,8 +82,14 @@ class StepObserver:
     def begin_step(self, step: int) -> None:
         self.kept.begin_step(self.applied)
         self._step = step
+        self._earlier_computations = self.computations
         self.has_updated = False
         self.applied = []
+
+    @property
+    def has_computed(self) -> bool:
+        """Whether this step has had a backward pass or an update."""
+        return self.computations != self._earlier_computations
 
     @property
     def is_accumulating(self) -> bool:
@@ -142,14 +153,36 @@ class StepObserver:
             return True
         first_step = self._first_steps.setdefault(value, self._step)
         if first_step != self._step:
+            self._refuse_replaced(value, first_step)
             self._refuse_missing(f"the {name} ({type(value).__name__}) that step {self._step} uses", name)
         return False
+
+    def _refuse_replaced(self, value: object, first_step: int) -> None:
+        for _, variable in self._variables & _variables_holding([value]):
+            self._refuse(
+                f"the script has replaced the optimizer that it passed to {self._loop}: since step {first_step}, the "
+                f"variable {variable} holds a new {type(value).__name__}, which a restart could not restore. Create "
+                "both optimizers before the loop, pass them as in optimizers=[first, second], and select one at the "
+                f"start of the loop's body, as in `{variable} = first if epoch < 1 else second`. An optimizer may "
+                "have parameters that are still frozen"
+            )
 
     def _refuse_missing(self, subject: str, name: str) -> None:
         self._refuse(
             f"{subject} was not passed to {self._loop}, so a restart would lose its state: add it to that call "
             f"under any unused name, as in my_{name}={name}. It must exist before the loop"
         )
+
+
+def _variables_holding(objects: Iterable[object]) -> set[tuple[CodeType, str]]:
+    """Return the variables of the script's running functions, and the attributes of `self`, that hold any object."""
+    wanted = set(map(id, objects))
+    found = set[tuple[CodeType, str]]()
+    for frame in script_frames():
+        variables = dict(locals_of(frame))
+        variables |= {f"self.{name}": value for name, value in attributes_in(variables.get("self")).items()}
+        found.update((frame.f_code, name) for name, value in variables.items() if id(value) in wanted)
+    return found
 
 
 def _check_calls(patches: Patches, base: type, method: str, check: Callable[[Any], None]) -> None:

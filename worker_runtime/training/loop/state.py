@@ -13,7 +13,7 @@ from ..boundary.updates import LongWork, StateParts
 from ..data.resizing import GlobalBatch, is_later_job, log_once
 from ..state.changes import Changes, InitialValues, dict_options
 from ..state.random_state import RandomSnapshot
-from ..state.state import state_with
+from ..state.state import ADDED, state_with
 from ..state.variable_records import VARIABLES, VariablesEntry
 from ..state.variables import LoopVariables, PassedVariables
 from .carryover import Carryover
@@ -34,12 +34,20 @@ class LoopProgress:
     ended_last_epoch: that step has completed the number of epochs that the loop was given.
     was_left: the trainer has ended the training at that step, as by `break`.
     bars: the counts of the progress bars that the script updates.
+    step_offset: the job's number of a step minus the script's own, on this rank (`ranks/alignment.py`).
+    is_uneven: the ranks have read different numbers of batches.
+    has_run_freely: the ranks have given up the update barrier in some round, because they update in different steps.
+    doubt: why a resume from the latest step may not be exact.
     """
 
     epoch: int = 0
     ended_last_epoch: bool = False
     was_left: bool = False
     bars: Counts = ()
+    step_offset: int = 0
+    is_uneven: bool = False
+    has_run_freely: bool = False
+    doubt: str | None = None
 
 
 @dataclass
@@ -114,6 +122,10 @@ class LoopState:
 
     def add(self, name: str, entry: object) -> None:
         self._state[name] = entry
+
+    def ddp_models(self) -> list[Any]:
+        """Return the DDP wrappers of the state's models."""
+        return [layout._model for layout in self._state[ADDED]["buckets"].values()]
 
     def add_look_ahead(self, look_ahead: LookAhead) -> None:
         look_ahead.watch(self.changes.graph)

@@ -3,6 +3,7 @@
 A step is finished when the `for` statement asks for the next one. That is the step boundary of `FrameworkRound`, so no
 checkpoint can fall between two statements of the body. A step that only accumulates gradients has no boundary, because
 DDP and FSDP keep such gradients where no checkpoint can reach them. Its save or stop moves to the next update.
+The same applies to a step that the ranks do not have in common (`ranks/alignment.py`).
 
 `break` and `return` close the generator, which then saves before any later code can change the state. Python discards
 an exception from there, so it is kept, and raised when the training function exits.
@@ -10,7 +11,7 @@ an exception from there, so it is kept, and raised when the training function ex
 
 import enum
 import weakref
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from operator import index
 from time import monotonic
@@ -41,10 +42,10 @@ from .carryover import Carryover
 from .contents import StateContents, checked_entries
 from .first_start import check_start
 from .generators import GeneratorLoader, PassedGenerators, must_catch_up
-from .last_step import confirm_last_step
 from .long_work import Evaluations, LoopForecast
 from .observer import StepObserver
 from .progress_bars import UpdatedBars, continue_wrapping_bars
+from .ranks.alignment import Alignment
 from .side_loaders import SideLoaders
 from .state import ENTRY, LoopProgress, LoopState
 from .unset_variables import UnsetVariables
@@ -169,7 +170,7 @@ class TrainingLoop:
 
     def evaluating(self) -> AbstractContextManager[None]:
         if self._stage is _Stage.IN_STEP and self._observer.has_updated:  # before the update, a rescue is possible
-            self._forecast.note_evaluation(self.step)
+            self._forecast.note_evaluation(self._job_step)
         return self._training.phases.evaluating()
 
     def request_save(self) -> None:
@@ -213,6 +214,7 @@ class TrainingLoop:
         self._refuse_unreachable_variables()
         self._training.begin_loop()
         self._build_state(statements)
+        self._ranks = Alignment(self._training, self._state, self._progress, self._observer, self._hooks)
         self._advance_generators()
         self._bars.find()
         self._restore_and_start()
@@ -230,7 +232,8 @@ class TrainingLoop:
 
     def _restore(self) -> None:
         with self._side_loaders.restoring():
-            self._resumed_step = self._state.restore(self._round)
+            restored_step = self._state.restore(self._round)
+        self._resumed_step = restored_step - self._progress.step_offset
         self._variables.write()
         self._bars.restore(self._progress.bars)
         self.step = self._resumed_step
@@ -243,6 +246,9 @@ class TrainingLoop:
         if self.step == 0:
             self._refuse_trained_state()
         self._training.begin_steps(self._finished_steps)
+        if (doubt := self._progress.doubt) is not None and not self._is_complete():
+            self._doubt_start(doubt)
+        self._progress.doubt = None
         self._observe_body()
 
     def _refuse_trained_state(self) -> None:
@@ -382,11 +388,16 @@ class TrainingLoop:
     def _has_ended(self) -> bool:
         return self._stage is _Stage.ENDED
 
+    @property
+    def _job_step(self) -> int:
+        """The number of the latest step in checkpoints and in the log. `step` is the script's own count."""
+        return self.step + self._progress.step_offset
+
     def _finished_steps(self) -> int:
-        """Return the number of the latest step whose optimizer has run."""
+        """Return the job's number of the latest step whose optimizer has run."""
         if self._stage is _Stage.IN_STEP and not self._observer.has_updated:
-            return self.step - 1
-        return self.step
+            return self._job_step - 1
+        return self._job_step
 
     def _begin_item(self) -> list[tuple[int, Any]]:
         """Return a list with the next item of the `for` statement, or an empty list if there is none."""
@@ -404,6 +415,7 @@ class TrainingLoop:
             self._progress.epoch = self._batches.epoch
             self._progress.ended_last_epoch = False
         self._begin_step()
+        self._introduce()
         if self._accumulate is None:
             return [(self.step, batches[0])]
         return [(self.step, batches)]
@@ -412,13 +424,22 @@ class TrainingLoop:
         self.step += 1
         self._stage = _Stage.IN_STEP
         self._observer.begin_step(self.step)
+        self._ranks.begin_step(self.step)
+
+    def _introduce(self) -> None:
+        """Send this rank's set-up to the other ranks, once. The length of an epoch is known with its first batch."""
+        if self._ranks.is_introduced:
+            return
+        length = None if self._batches is None else self._batches.exact_length()
+        self._ranks.introduce(self._contents, length)
 
     def _before_update(self) -> None:
         is_captured = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
         if self._is_updating_without_boundary:
             return
         if is_main_thread() and not is_captured and self._stage is _Stage.IN_STEP:
-            self._training.begin_update(self.step, self._state)
+            self._introduce()
+            self._ranks.begin_update()
 
     def _report_progress(self) -> None:
         if monotonic() - self._reported_at > PROGRESS_EVERY_S and is_main_thread():
@@ -433,10 +454,17 @@ class TrainingLoop:
             return
         is_last_epoch = self.epoch + 1 == self._epochs
         self._progress.ended_last_epoch = is_last_epoch and self.ends_epoch
-        self._pass_boundary()
+        compares_ends = self._ranks.is_in_join and self._ranks.may_end_apart()
+        if compares_ends and self._is_complete():
+            self._ranks.compare_ends(is_last=True)
+        self._pass_boundary(self._ranks.end_step, compares_ends=compares_ends)
 
-    def _pass_boundary(self) -> None:
-        """Pass the step boundary."""
+    def _pass_boundary(self, is_boundary: Callable[[], bool], *, compares_ends: bool = False) -> None:
+        """Pass the step boundary, or postpone it.
+
+        is_boundary: finds out with the other ranks whether the step has one.
+        compares_ends: this rank has further batches, but the step may be another rank's last one.
+        """
         self._stage = _Stage.BETWEEN_STEPS
         self._is_updating_without_boundary = False
         self._generators.refuse_bypassed(self._refuse)
@@ -448,11 +476,16 @@ class TrainingLoop:
             self._training.plan_steps(self._expected_last_step())
         if self._is_complete():
             self._end()
-        elif self._observer.is_accumulating:
-            self._postpone_boundary()
-        else:
+            return
+        can_save = is_boundary()
+        if can_save:
             self._read_variables()
-            self._training.end_step(self.step, self._state)
+        if can_save and compares_ends:
+            can_save = self._ranks.compare_ends(is_last=False)
+        if can_save:
+            self._training.end_step(self._job_step, self._state)
+        else:
+            self._postpone_boundary()
 
     def _read_variables(self) -> None:
         self._progress.bars = self._bars.counts()
@@ -466,13 +499,12 @@ class TrainingLoop:
         """End a step after which the state cannot be saved. No step is rescued until the next boundary."""
         self._stage = _Stage.BETWEEN_STEPS
         self._is_updating_without_boundary |= self._observer.has_updated
-        self._training.abandon_update()
-        self._training.postpone_boundary(self.step)
+        self._ranks.skip_boundary()
 
     def _postpone_boundary(self) -> None:
-        self._training.postpone_boundary(self.step)
+        self._ranks.postpone_boundary()
         last_boundary = self._training.step
-        if self.step - last_boundary == LONG_ACCUMULATION:
+        if self._job_step - last_boundary == LONG_ACCUMULATION and self._observer.is_accumulating:
             self._warn(
                 f"no optimizer has applied the gradients since step {last_boundary}, so {self._name} can neither "
                 "save nor stop: pass only optimizers that step"
@@ -501,13 +533,10 @@ class TrainingLoop:
         """Save the last step. is_stop: the trainer is following a stop, so the next launch continues."""
         self._stage = _Stage.BETWEEN_STEPS
         self._hooks.close()
-        may_differ_between_ranks = self.step not in (self._resumed_step, self._total)
-        if self._training.saves and may_differ_between_ranks:
-            self._training.phases.leave_step()
-            self._round.ping(self.step)  # until a ping, an earlier pause makes this rank count as working, not waiting
-            confirm_last_step(self._round, self.step)
+        self._introduce()
+        self._ranks.end_loop(self.step, is_planned=self.step in (self._resumed_step, self._total))
         self._read_variables()
-        self._training.end_last_step(self.step, self._state, is_stop=is_stop)
+        self._training.end_last_step(self._job_step, self._state, is_stop=is_stop)
         self._stage = _Stage.ENDED
         if self._batches is not None:
             self._batches.loader.close()

@@ -24,7 +24,13 @@ from ...state.round import RoundState
 from ...state.script_errors import is_unrelated_to_state
 from .. import quarantine
 
-_WRONG_RESULTS = frozenset({REJECTED, PEER_REJECTED, "StepsDiffer", "ValuesDiffer"})
+_FAILED_CHECKS = {
+    "StepsDiffer": "the ranks are at different steps",
+    "ValuesDiffer": "a checked value differs between the ranks",
+    REJECTED: "a result was rejected",
+    PEER_REJECTED: "a rank has failed a check",
+}
+"""The reason for each exception of a check. Of several, the first one counts."""
 
 
 def may_be_corrupted(job: JobState) -> bool:
@@ -126,8 +132,10 @@ def _wrong_results(job: JobState) -> str | None:
             return "the parameters of replicas differ"
         if fault.kind is FaultKind.RESUME_DIFFERS:
             return "the resume is repeated"
-        if fault.error in _WRONG_RESULTS:
-            return "a result was rejected"
+    errors = {finding.fault.error for finding in job.round.faults.findings.values()}
+    for error, reason in _FAILED_CHECKS.items():
+        if error in errors:
+            return reason
     if may_be_corrupted(job) or job.round.validation.unaccepted:
         return "a device may have computed wrong results"
     return None

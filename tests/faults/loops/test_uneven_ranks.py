@@ -1,0 +1,187 @@
+"""Ranks that skip batches or updates, have no optimizer, or have epochs of different lengths.
+
+Each script gets the bits of its original through faults and a stop, and every checkpoint has all ranks.
+"""
+
+# ruff: noqa: E501
+
+import textwrap
+
+import pytest
+
+from ...mentions import Mentions
+from ..loop_scripts import Script
+
+pytestmark = pytest.mark.fault
+
+SETUP = """
+import perdure.worker_runtime.training.loop.ranks.alignment as alignment; alignment.PATIENCE_S = 2  # was: pass
+dist.init_process_group("gloo")
+model = nn.Linear(3, 3)
+optimizer = torch.optim.Adam(model.parameters(), 0.1)
+torch.manual_seed(1 + RANK)
+uneven = DataLoader(torch.randn(8 + 4 * RANK, 3), 2, shuffle=True)
+
+def backward(batch):
+    optimizer.zero_grad()
+    model(batch).square().mean().backward()
+
+def average(tensors):
+    for tensor in tensors:
+        dist.all_reduce(tensor.data.div_(2))
+
+def all_have_a_batch(has_one):
+    flag = torch.tensor(int(has_one))
+    dist.all_reduce(flag, dist.ReduceOp.MIN)
+    return bool(flag)
+"""
+DDP = "model = nn.parallel.DistributedDataParallel(model)\n"
+STEPS = "for step, _ in perdure.steps(16, model=model, optimizer=optimizer):  # was: for step in range(1, 17):"
+EPOCHS = "for epoch, loader in perdure.epochs(3, loader=uneven, model=model, optimizer=optimizer):  # was: for epoch, loader in enumerate([uneven] * 3):"
+
+# In step 8, the script's own collective follows the skipped update.
+LOCAL_SGD = f"""
+{STEPS}
+    fault(step)
+    backward(torch.randn(2, 3))
+    if (step, RANK) not in ((2, 1), (8, 0)):
+        optimizer.step()
+    if step % 4 == 0:
+        average(model.parameters())
+"""
+OTHER_RATES = f"""
+{STEPS}
+    fault(step)
+    loss = model(torch.randn(2, 3)).square().mean()
+    loss.backward()
+    average([loss])
+    if step % 2 == RANK:
+        optimizer.step()
+        optimizer.zero_grad()
+"""
+STAGE_WITHOUT_PARAMETERS = f"""
+if RANK == 0:
+    optimizer = None
+{STEPS}
+    fault(step)
+    batch = torch.randn(2, 3)
+    if RANK == 0:
+        dist.send(batch.tanh(), 1)
+        continue
+    dist.recv(batch, 0)
+    model(batch).square().mean().backward()
+    if step % 3 == 0:
+        optimizer.step()
+        optimizer.zero_grad()
+"""
+ACTOR_WITH_AN_UNUSED_OPTIMIZER = f"""
+{STEPS}
+    fault(step)
+    experience = model(torch.randn(2, 3)).detach()
+    dist.broadcast(experience, 0)
+    if RANK == 1:
+        backward(experience)
+        optimizer.step()
+    if step % 4 == 0:
+        dist.broadcast(model.weight.data, 1)
+"""
+SKIPPED_UPDATE = f"""
+{STEPS}
+    fault(step)
+    backward(torch.randn(2, 3))
+    if (step, RANK) not in ((4, 1), (7, 0), (16, 1)) and step != 12:
+        optimizer.step()
+"""
+SKIPPED_BATCHES = f"""
+{STEPS}
+    fault(step)
+    if step in ((4, 9, 16), (2, 3, 7))[RANK]:
+        continue
+    backward(torch.randn(2, 3) * step)
+    if isinstance(model, nn.Linear):
+        average(weight.grad for weight in model.parameters())
+    optimizer.step()
+"""
+FLAG_IN_A_GENERATOR = f"""
+def common_batches(loader):
+    batches = iter(loader)
+    while True:
+        batch = next(batches, None)
+        if not all_have_a_batch(batch is not None):
+            return
+        yield batch
+
+{EPOCHS}
+    for index, batch in enumerate(common_batches(loader)):
+        fault(6 * epoch + index + 1)
+        backward(batch)
+        optimizer.step()
+"""
+FLAG_IN_THE_BODY = f"""
+{EPOCHS}
+    for index, batch in enumerate(loader):
+        if not all_have_a_batch(True):
+            break
+        fault(6 * epoch + index + 1)
+        backward(batch)
+        optimizer.step()
+    else:
+        all_have_a_batch(False)
+"""
+JOIN = f"""
+{EPOCHS}
+    with model.join():
+        for index, batch in enumerate(loader):
+            fault(6 * epoch + index + 2)
+            backward(batch)
+            optimizer.step()
+"""
+JOIN_AROUND_THE_LOOP = """
+with model.join():
+    for step, _ in perdure.steps(12 + 4 * RANK, model=model, optimizer=optimizer):  # was: for step in range(1, 13 + 4 * RANK):
+        fault(step)
+        backward(torch.randn(2, 3))
+        optimizer.step()
+"""
+AVERAGE_AFTER_EACH_EPOCH = f"""
+{EPOCHS}
+    for index, batch in enumerate(loader):
+        fault(6 * epoch + index + 1)
+        backward(batch)
+        optimizer.step()
+    average(model.parameters())
+"""
+
+
+def script_of(launch, folder, source):
+    return Script(launch, folder, f"{SETUP}{textwrap.dedent(source)}report(model)\n")
+
+
+@pytest.mark.parametrize(
+    ("source", "options"),
+    [
+        pytest.param(LOCAL_SGD, {}, id="local_sgd"),
+        pytest.param(OTHER_RATES, {}, id="other_rates"),
+        pytest.param(STAGE_WITHOUT_PARAMETERS, {}, id="stage_without_parameters"),
+        pytest.param(ACTOR_WITH_AN_UNUSED_OPTIMIZER, {}, id="actor", marks=pytest.mark.release),
+        pytest.param(DDP + SKIPPED_UPDATE, {}, id="skipped_update"),
+        pytest.param(DDP + SKIPPED_BATCHES, {}, id="skipped_batches"),
+        pytest.param(DDP + SKIPPED_BATCHES, {"rescue": "off"}, id="skipped_batches_without_rescues"),
+        pytest.param(SKIPPED_BATCHES, {}, id="skipped_batches_without_ddp", marks=pytest.mark.release),
+        pytest.param(DDP + FLAG_IN_A_GENERATOR, {}, id="flag_in_a_generator"),
+        pytest.param(DDP + FLAG_IN_THE_BODY, {}, id="flag_in_the_body", marks=pytest.mark.release),
+        pytest.param(DDP + JOIN, {}, id="join"),
+        pytest.param(DDP + JOIN_AROUND_THE_LOOP, {}, id="join_around_the_loop"),
+        pytest.param(AVERAGE_AFTER_EACH_EPOCH, {}, id="average_after_each_epoch"),
+    ],
+)
+def test_uneven_ranks_get_their_bits_through_faults_and_a_stop(launch, tmp_path, source, options):
+    script = script_of(launch, tmp_path, source)
+    expected = script.run_original(2)
+    faults = {"7": "raise", "15": "kill"}
+    for exit_interval, results in ((10, {}), (1000, expected)):
+        assert script.run_job(faults, nproc=2, exit_interval=exit_interval, **options) == results
+        assert len(script.job.log("recovered")) == 1, script.job.output()
+        assert script.job.log("checkpoint"), script.job.output()
+        assert not script.job.log("save_passed"), script.job.output()
+    script.assert_struck(faults)
