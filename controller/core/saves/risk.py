@@ -98,7 +98,7 @@ def on_report(job: JobState, report: RiskReport) -> None:
 
 def log_once_replicated(job: JobState) -> bool:
     """Log the cost of a lost node again, as soon as the time to replicate a local checkpoint is known."""
-    if job.speeds.replicated_s:
+    if job.speeds.is_replicating:
         job.risk.awaits_replica = False
         _log_if_new(job)
     return False
@@ -154,7 +154,7 @@ def assess(job: JobState) -> Risk | None:
     if node.steps is None and not protection.is_hand_written:
         is_warning = True
     advice = _advice(job, facts, protection, process, node)
-    awaits_replica = node.source is Source.LOCAL and not job.speeds.replicated_s
+    awaits_replica = node.source is Source.LOCAL and not job.speeds.is_replicating
     if awaits_replica:
         node = _least([work for work in off_node if work.source is not Source.LOCAL])
     return Risk(process, node, _cause(job, facts, protection), advice, is_warning, awaits_replica)
