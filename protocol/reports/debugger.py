@@ -13,7 +13,7 @@ class DebuggerState(IntEnum):
     AT_PROMPT = 1
     """The debugger waits for its user, or carries out a command such as `p`."""
     QUIT = 2
-    """The user has quit the debugger, or its input has ended."""
+    """The user has quit the debugger, or its input has ended at a breakpoint."""
 
 
 class Debugging(msgspec.Struct, frozen=True, tag="debugging"):

@@ -4,7 +4,7 @@ Rules:
 1. Any rank may wait for the one in the debugger, so the timeouts of all ranks are suspended, on all nodes.
 2. A failed round and a stop keep their deadlines, so that a forgotten prompt blocks neither.
 3. Quitting raises an exception in the program. The failure that follows ends the job, after the usual rescue. A script
-   that trains on instead, as it may after a post-mortem, keeps its restarts.
+   that trains on instead, as it may after a post-mortem, keeps its restarts. So does a post-mortem without input.
 """
 
 from ....protocol.exit_codes import ExitCode

@@ -97,3 +97,26 @@ train()
     job = launch(TYPING + source, head="import os\nimport perdure\n", nproc=1)
     assert job.wait_end() == 1
     assert job.reason() == Mentions("debugger")
+
+
+@pytest.mark.parametrize(("commands", "statement"), [(("q", "y"), "raise OSError"), ((), "breakpoint()")])
+def test_a_post_mortem_without_input_keeps_the_restart_but_hides_no_quit(launch, commands, statement):
+    source = f"""
+import pdb, torch
+
+try:
+    if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        type_in()
+        raise OSError
+    print("second run")
+    type_in(*{commands})
+    {statement}
+    print("not reached")
+except Exception:
+    pdb.post_mortem()
+    raise
+"""
+    job = launch(TYPING + source, head=SCRIPT, nproc=1, num_in_job_restarts=3)
+    assert job.wait_end() == 1
+    assert job.reason() == Mentions("debugger")
+    assert job.output().count("second run") == 1
