@@ -70,6 +70,8 @@ class ErrorOrigin(str, Enum):
     LOADER = "loader"
     MEMORY = "memory"
     """A lack of GPU or host memory."""
+    WRITE = "write"
+    """A file cannot be written, as on a full disk."""
     AFTER_TRAINING = "after_training"
     """The part of the script that follows the last step."""
 

@@ -1,4 +1,4 @@
-"""Recognises the exceptions of a data loader and a lack of memory, for which torch has no reliable types."""
+"""Recognises a loader's exception, a failed write and a lack of memory, for which torch has no reliable types."""
 
 import re
 import traceback
@@ -13,6 +13,16 @@ _LOADER_FILE = re.compile("/torch/utils/data/|/torchdata/|/worker_runtime/traini
 _MEMORY_TYPES = frozenset({"MemoryError", "OutOfMemoryError"})
 _MEMORY_TEXT = re.compile("out of memory|(can't|cannot) allocate memory|_STATUS_ALLOC_FAILED", re.IGNORECASE)
 """torch's CPU allocator, cuBLAS, cuDNN and NCCL raise general errors."""
+
+_WRITE_TEXT = re.compile(
+    "No space left on device|quota exceeded|File too large|Read-only file system"
+    # torch's zip writer often loses the error number, and so does NumPy.
+    r"|PytorchStreamWriter failed|unexpected pos \d+ vs \d+|iostream error|\d+ requested and \d+ written"
+    r"|Parent directory .* does not exist|File .* cannot be opened|open file failed with strerror"
+    r"|Error while serializing: (I/O error|IoError)",
+    re.IGNORECASE,
+)
+"""`torch.save` raises RuntimeError, and safetensors has one type for all its errors."""
 
 _FORWARDED = re.compile(r"Caught (?P<name>\w+) in .*\nOriginal Traceback")
 """The start of the message with which `torch._utils.ExceptionWrapper` raises a worker's exception again."""
@@ -50,6 +60,8 @@ def worker_error_in(message: str) -> WorkerError | None:
 
 def origin_of(errors: Sequence[BaseException], message: str) -> ErrorOrigin | None:
     """Return the origin of a failure, if it is known. errors: the exception and its causes."""
+    if _WRITE_TEXT.search(message):
+        return ErrorOrigin.WRITE
     for error in errors:
         files = (frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__))
         if any(map(_LOADER_FILE.search, files)):

@@ -37,7 +37,8 @@ def awaits_other_ranks(job: JobState) -> bool:
     first = next(iter(findings.values())).fault
     if not _depends_on_other_ranks(first) or not streak.is_continued_by(first):
         return False
-    if job.budget.has_progressed or streak.count >= SAME_FAILURE_LIMIT:
+    has_advanced = job.budget.has_progressed and not job.budget.repeats_bug(first)
+    if has_advanced or streak.count >= SAME_FAILURE_LIMIT:
         return False
     return not job.has_waited(Timer.OTHER_RANKS, min(OTHER_RANKS_S, job.settings.barrier_timeout / 2))
 

@@ -6,6 +6,7 @@
    node or a hang cannot come from a checkpoint. Reads by another loader than perdure's are not seen.
    An error in the code, of a file or of a loader, a lack of memory and an error after the training count only if they
    first occurred after that checkpoint was restored. Otherwise, repeated steps would only lead to the same error.
+   A failed write of the script never counts, because a disk can fill up at any time.
 2. A quarantine is an experiment, so it needs another tier or checkpoint to try. It is confirmed when the job gets
    further than before. Until then the checkpoint is not deleted, and the quarantine is lifted if the failure recurs
    without the checkpoint or the job fails for good. A quarantine is not stored, so a later attempt judges for itself.
@@ -21,7 +22,7 @@
 import signal
 
 from ....protocol.checkpoints import Tier
-from ....protocol.faults import LINK_FLAP, Fault, FaultKind
+from ....protocol.faults import LINK_FLAP, ErrorOrigin, Fault, FaultKind
 from ....protocol.log_events.checkpoints import QuarantinedEvent, QuarantineLiftedEvent
 from ..state import wording
 from ..state.job_state import JobState
@@ -87,6 +88,8 @@ def is_suspect(job: JobState, cause: Fault) -> bool:
     """Whether the round's failure counts against the checkpoint that it resumed from."""
     round = job.round
     if not follows_restore(round, cause) or not may_come_from_state(cause) or predates_restore(job, cause):
+        return False
+    if cause.origin is ErrorOrigin.WRITE and cause.error != RESTORE_ERROR:
         return False
     if cause.error == RESTORE_ERROR and (round.faults.lost_agents or round.checkpoints.saved_step >= 0):
         return False  # the shards may have been on the lost nodes, or the script was reading another checkpoint

@@ -28,7 +28,7 @@ from . import wording
 from .blame import Finding, is_bare_death
 from .recovery import RecoveryHistory
 from .round import RoundState
-from .script_errors import is_likely_bug
+from .script_errors import is_bug, is_likely_bug
 
 SAME_FAILURE_LIMIT = 3
 """Consecutive rounds that end with the same fault signature, without progress, before more than a retry is tried."""
@@ -64,7 +64,7 @@ _DEATHS = frozenset({FaultKind.SIGNAL, FaultKind.OOM, FaultKind.EXIT})
 
 @dataclass(slots=True)
 class Streak:
-    """Consecutive rounds that ended with the same failure. Only the first of them may have made progress."""
+    """Consecutive rounds that ended with the same failure. Only the first of them may have reached a new step."""
 
     first_round: int = 0
     last: Fault | None = None
@@ -249,7 +249,8 @@ class Budget:
         if not self._excuse_first_loss(round, finding):
             # After a fallback, a job that saves and fails ever later is not looping, although no step is new.
             is_catching_up = round.checkpoints.saved_step >= 0 and 0 <= self.streak.step < step
-            if has_new_step or is_long or is_catching_up or not self.streak.is_continued_by(cause):
+            has_advanced = (has_new_step or is_long or is_catching_up) and not self.repeats_bug(cause)
+            if has_advanced or not self.streak.is_continued_by(cause):
                 self.streak = Streak(round.index)
             self.streak.add(cause, step, restored, round.times.ran_s)
             self._signatures.append(cause.signature)
@@ -257,6 +258,14 @@ class Budget:
             if not (has_new_step or time_counts):
                 self._count_without_progress(finding)
         return worked_s if time_counts else 0.0
+
+    def repeats_bug(self, cause: Fault) -> bool:
+        """Whether the previous round's error in the code has recurred at the same step, which no round has passed.
+
+        A new checkpoint makes no difference then. A retry often saves one, as a precaution before the failing code.
+        """
+        is_same_step = 0 <= self.reached <= cause.step == self.streak.step
+        return is_same_step and is_bug(cause, repeated=False) and self.streak.is_continued_by(cause)
 
     def _take_progress(self) -> bool:
         """Return `has_progressed`, and measure further progress from now."""

@@ -39,3 +39,24 @@ def test_a_workers_error_is_reported_as_if_the_rank_had_raised_it(read):
 )
 def test_the_origin_of_an_exception(function, origin):
     assert fault_of(function).origin is origin
+
+
+def save_to_open_file(state, path):
+    with open(path, "wb") as file:
+        torch.save(state, file)
+
+
+@pytest.mark.parametrize("size", [1, 100_000])
+@pytest.mark.parametrize("name", ["full", "missing/best", "."])
+def test_a_failed_torch_save_is_a_failed_write(tmp_path, name, size):
+    (tmp_path / "full").symlink_to("/dev/full")
+    state = {"weight": torch.ones(size)}
+    assert fault_of(lambda: torch.save(state, tmp_path / name)).origin is ErrorOrigin.WRITE
+    assert fault_of(lambda: save_to_open_file(state, tmp_path / "full")).origin is ErrorOrigin.WRITE
+
+
+def test_only_the_file_errors_of_safetensors_are_failed_writes(tmp_path):
+    safetensors = pytest.importorskip("safetensors.torch")
+    state = {"weight": torch.ones(1)}
+    assert fault_of(lambda: safetensors.save_file(state, tmp_path / "missing/best")).origin is ErrorOrigin.WRITE
+    assert fault_of(lambda: safetensors.load(b"damaged")).origin is None

@@ -88,7 +88,7 @@ def test_an_error_that_may_pass_is_retried_for_the_length_of_an_outage(error, or
         assert core.phase is JobPhase.RUNNING
 
 
-@pytest.mark.parametrize("origin", ErrorOrigin)
+@pytest.mark.parametrize("origin", [ErrorOrigin.LOADER, ErrorOrigin.MEMORY, ErrorOrigin.AFTER_TRAINING])
 @pytest.mark.parametrize("is_after_restore", [False, True])
 def test_the_job_goes_back_only_for_an_error_that_began_with_the_restore(origin, is_after_restore):
     core = trained(60, 80)
@@ -126,3 +126,21 @@ def test_the_remembered_errors_are_bounded():
 @pytest.mark.parametrize("error", ["KeyError", "ModuleNotFoundError", "FileNotFoundError"])
 def test_a_misspelt_key_module_or_path_repeats_no_step(error):
     assert set(fail_to_the_end(trained(60, 80), 80, error)[1:]) == {(80, "durable")}
+
+
+def test_a_checkpoint_before_the_failing_line_earns_no_further_retry():
+    core = trained(60, 80, restart_mode="process")
+    fail(core, 95, "AttributeError")
+    core.published(94)
+    core.fault("n0/1", error="AttributeError", step=95)
+    assert core.phase is JobPhase.RUNNING, "the abort waits for the other rank"
+    core.fault("n0/0", error="AttributeError", step=95)
+    recover(core)
+    assert core.ending[0] == ExitCode.NO_PROGRESS
+
+
+@pytest.mark.parametrize("error", ["RuntimeError", "OSError"])
+def test_a_disk_that_fills_up_after_a_restore_blames_no_checkpoint(error):
+    core = trained(earlier=(60, 80))
+    assert set(fail_to_the_end(core, 95, error, origin=ErrorOrigin.WRITE)) == {(80, "durable")}
+    assert core.logged("struck") == []
