@@ -3,6 +3,9 @@
 That is when the script has imported torch, or at once in a restarted process, whose checkpoints need the guard. Until
 then the script sees no module of perdure. Both `sitecustomize` modules execute this file, under the name
 `perdure.startup`.
+
+A script that calls `sys.exit(1)` before that also gets the observer. It reports that no exception has ended the script,
+because the agent would otherwise take a traceback that the script has only logged for the cause.
 """
 
 import os
@@ -13,11 +16,26 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from importlib.machinery import ModuleSpec
     from types import ModuleType
+    from typing import NoReturn
 
 OBSERVER = "perdure.worker_runtime.rank.observer.process"
 
+_original_exit = sys.exit
+_PID = os.getpid()
+
+
+def _exit(status: "str | int | None" = None, /) -> "NoReturn":
+    """In a handler, and in a launcher that passes on its child's exit code, the last traceback is the cause."""
+    is_observed = os.getpid() == _PID and "PERDURE_OBSERVED" in os.environ
+    may_pass_on_error = sys.exception() is not None or os.times().children_user > 0
+    if is_observed and status == 1 and not may_pass_on_error:
+        _start()
+    _original_exit(status)
+
 
 def _start() -> None:
+    if sys.exit is _exit:
+        sys.exit = _original_exit
     try:
         __import__(OBSERVER)
     except Exception:
@@ -53,3 +71,4 @@ if __name__ == "perdure.startup" and (_spans := os.environ.get("PERDURE_OBSERVED
         _start()
     else:
         sys.meta_path.insert(0, TorchWatch())
+        sys.exit = _exit

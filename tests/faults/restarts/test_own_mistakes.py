@@ -65,6 +65,13 @@ def test_a_logged_traceback_is_not_the_root_cause(launch):
     assert [line["message"] for line in job.log("fault")] == ["exited with code 1", "ConnectionError: no answer"]
 
 
+@pytest.mark.cold
+def test_a_logged_traceback_is_not_the_root_cause_before_torch_is_imported(launch):
+    job = launch(HANDLED.replace(", torch", ""), head=SCRIPT, nproc=1, num_in_job_restarts=0)
+    assert job.wait_end() != 0
+    assert [line["message"] for line in job.log("fault")] == ["exited with code 1"]
+
+
 LIGHTNING = """
 import lightning, torch, perdure
 
