@@ -6,7 +6,7 @@ Monitoring must never end a job, so a bug here is logged once, recorded as a gap
 import contextlib
 import time
 import traceback
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from heapq import nlargest, nsmallest
 from pathlib import Path
 from statistics import median
@@ -20,6 +20,7 @@ from ..protocol.log_events.base import LogEvent
 from ..protocol.log_events.processes import HistoryEvent
 from ..protocol.names import NO_ROUND, AgentName
 from ..protocol.reports.round_progress import RanksStopped, RoundProgress
+from ..protocol.reports.stacks import AgentStacks, RequestStacks
 from .core.job import Job
 from .core.policies import stop_cause
 from .core.policies.stragglers import is_severe
@@ -42,6 +43,7 @@ from .history.records import (
 from .history.risk import work_at_risk
 from .history.waits import NAMED, waiting_for
 from .history.writer import HistoryWriter
+from .lingering_ranks import LingeringRanks
 from .log.logbook import Logbook
 from .model.build import build_model
 from .model.types import Goodput
@@ -77,6 +79,7 @@ class JobMonitor:
         self._began = self._rank_times_at = self._waiting_since = self.now()
         self._wait: tuple[object, ...] = ()
         self._lines = ProgressLines()
+        self._lingering = LingeringRanks(self._began)
         self._slowest: tuple[SlowRank, ...] = ()
         self._sample = 0
         self._round_seen = (NO_ROUND, 0.0)
@@ -137,6 +140,20 @@ class JobMonitor:
         while True:
             self.refresh()
             await trio.sleep(STATUS_INTERVAL_S)
+
+    async def watch_lingering(self, send: Callable[[AgentName, RequestStacks], object]) -> None:
+        """Sample the ranks' stacks after the training, and warn of ranks that stay at one line."""
+        while True:
+            with self._contained():
+                for agent, request in self._lingering.requests(self._job.state, self.now()):
+                    send(agent, request)
+                if warning := self._lingering.conclude(self._job.state):
+                    self.log(warning)
+            await trio.sleep(STATUS_INTERVAL_S)
+
+    def note_stacks(self, agent: AgentName, reply: AgentStacks) -> None:
+        with self._contained():
+            self._lingering.receive(agent, reply, self.now())
 
     def refresh(self) -> None:
         """Publish the live status, and record what is due by time."""
@@ -238,6 +255,7 @@ class JobMonitor:
             activity_at=self._activity_at,
             stopped=tuple(nsmallest(NAMED + 1, (slot for _, slots in self._stopped.values() for slot in slots))),
             stall=job.round.stall.diagnosis if job.phase in IN_THE_FUNCTION else "",
+            lingering=self._lingering.problem,
             remarks=dict(job.training.remarks),
         )
 

@@ -155,6 +155,7 @@ class MessageReceiver:
                 event = self._on_hash(agent, message)
             case AgentStacks():
                 self.stacks.receive(agent, message)
+                self._monitor.note_stacks(agent, message)
             case RoundProgress() | RanksStopped():
                 self._monitor.progressed(agent, message)
             case LogLine():

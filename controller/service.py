@@ -12,6 +12,7 @@ Other tasks fill the inbox:
          ├─ _read_cases               the rejected results of earlier jobs -> inbox
          ├─ _maintain                 checks the leadership and repairs the run directory, once per second
          ├─ JobMonitor.run            publishes the live status, once per second
+         ├─ watch_lingering           warns of ranks that stay at one line after the training
          ├─ ExporterKeeper.run        the process that serves metrics and sends notifications
          ├─ StackRequests.run         collects the stacks for `perdure stacks`
          └─ _main_loop
@@ -382,6 +383,7 @@ class Controller:
         nursery.start_soon(self._maintain)
         nursery.start_soon(collect_garbage, state)
         nursery.start_soon(self._monitor.run)
+        nursery.start_soon(self._monitor.watch_lingering, self._sender.send_once)
         nursery.start_soon(self._exporter.run)
         nursery.start_soon(self._receiver.stacks.run)
         put = self._inbox.put

@@ -354,6 +354,8 @@ class LiveStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The suspected rank of an unmodified script that makes no progress, and its position."""
     at_risk: WorkAtRisk | None = None
     """None until the round has measured it."""
+    lingering: str = ""
+    """The ranks that have stayed at one line for long after the training, and those lines."""
     stopping: str = ""
     """Why the job stops once its ranks have saved their last step."""
     remarks: dict[str, str] = {}

@@ -86,6 +86,8 @@ def _apart_from_saves(attempt: AttemptHistory, now: float, incidents: Sequence[I
         health = Health(health.state, (*health.reasons, note), health.problems)
     if live.stall:  # before the first step, ranks often wait for one that prepares the data
         return Health(HealthState.STALLED if live.progress else health.state, (live.stall, *health.reasons))
+    if live.lingering and health.state in (*_FINE, HealthState.DEGRADED):  # not stalled, because it may be an upload
+        return Health(HealthState.DEGRADED, (live.lingering, *health.reasons), (*health.problems, "lingering"))
     return health
 
 

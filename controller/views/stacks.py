@@ -14,7 +14,9 @@ NODES_WIDTH = 80
 def summary(report: StackReport) -> str:
     """Describe a report in one line: `8 processes in 3 groups; no stack from rank 3 on n0`."""
     text = f"{report.count} process{'' if report.count == 1 else 'es'} in {counted(report.group_count, 'group')}"
-    return f"{text}; no stack from {_who(report.without_stack)}" if report.without_stack.count else text
+    if report.without_stack.count:
+        return f"{text}; no stack from {describe_members(report.without_stack)}"
+    return text
 
 
 def stack_lines(report: StackReport, *, all_frames: bool) -> Iterator[str]:
@@ -24,7 +26,7 @@ def stack_lines(report: StackReport, *, all_frames: bool) -> Iterator[str]:
 
 def _lines(report: StackReport, all_frames: bool) -> Iterator[str]:
     for group in filter(lambda group: group.threads, report.groups):
-        yield f"{_who(group)}: {group.trouble}" if group.trouble else _who(group)
+        yield f"{describe_members(group)}: {group.trouble}" if group.trouble else describe_members(group)
         for index, thread in enumerate(group.threads):
             yield f"  {'another' if index else 'main'} thread, most recent call first:"
             text = "\n".join(f"    {printable(_frame(frame))}" for frame in thread)
@@ -33,22 +35,22 @@ def _lines(report: StackReport, all_frames: bool) -> Iterator[str]:
     yield summary(report)
     width = len(str(report.count))
     for group in report.groups:
-        yield f"  {group.count:>{width}}  {_who(group)}: {_where(group)}"
+        yield f"  {group.count:>{width}}  {describe_members(group)}: {describe_place(group)}"
     if report.left_out.count:
         groups = counted(report.group_count - len(report.groups), "more group")
-        yield f"  {report.left_out.count:>{width}}  {_who(report.left_out)}: in {groups}, left out"
+        yield f"  {report.left_out.count:>{width}}  {describe_members(report.left_out)}: in {groups}, left out"
 
 
 def _frame(frame: Frame) -> str:
     return f'File "{frame.file}", line {frame.line} in {frame.function}' if frame.file else f"[{frame.function}]"
 
 
-def _where(group: StackGroup) -> str:
+def describe_place(group: StackGroup) -> str:
     place = group.place and f"at {group.place.file}:{group.place.line}, in {group.place.function}"
     return "; ".join(filter(None, (group.trouble, place)))
 
 
-def _who(members: Members) -> str:
+def describe_members(members: Members) -> str:
     """Name some processes: `ranks 0-2, 4-15 on n[0-1]`, or `n0/8 (no rank) on n0`."""
     names: list[str] = []
     if members.rank_count:

@@ -141,9 +141,9 @@ class SwallowedEvent(LogEvent, tag="swallowed", frozen=True):
 
 
 class LingersEvent(LogEvent, tag="lingers", frozen=True):
-    """A process has left the training function but has not exited.
+    """A process has finished its training but has not exited, or stays at one line of the script.
 
-    Action: Stop the threads or child processes that the message names.
+    Action: Check the line, or stop the threads or child processes that the message names.
     """
 
 

@@ -97,7 +97,8 @@ class StackSnapshots:
         deadline = trio.current_time() + SNAPSHOT_S
         if process.is_exiting():
             return None, ENDED
-        state = self._context.machine.slots[process.slot].state
+        local = self._context.machine.slots[process.slot]
+        state = local.state
         listens = bool(process.beats.words[W_OBSERVED_ROUND]) or (not state.plain and state.stage in _LISTENING)
         if listens and not _is_stopped(process.trainer_pid) and (threads := await _ask(process)):
             return stack_of(threads, all_threads=all_threads), ""
@@ -109,6 +110,9 @@ class StackSnapshots:
             for _ in range(SPY_ATTEMPTS):
                 if threads := await _spy(pid):
                     return stack_of(threads, all_threads=all_threads), trouble
+        if not trouble and local.after_function is not None and local.after_function.where:
+            users_line = local.after_function.where.partition(", in ")[0]
+            trouble = f"last seen at {users_line}"
         return (
             None,
             ENDED if process.is_exiting() else f"{trouble or NO_THREAD}; {SPY_FAILED if find_spy() else NO_SPY}",

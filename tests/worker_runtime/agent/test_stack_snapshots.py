@@ -35,7 +35,9 @@ def replies(process, stage, *names):
     found = []
 
     async def ask():
-        machine = SimpleNamespace(slots={"n0/0": SimpleNamespace(state=SlotState("n0/0", 0, 1, stage))})
+        machine = SimpleNamespace(
+            slots={"n0/0": SimpleNamespace(after_function=None, state=SlotState("n0/0", 0, 1, stage))}
+        )
         async with trio.open_nursery() as nursery:
             link = SimpleNamespace(send_unreliable=found.append)
             snapshots = StackSnapshots(SimpleNamespace(machine=machine, link=link, nursery=nursery), {"n0/0": process})

@@ -32,8 +32,8 @@ from ..failure import exit_status, is_user_code
 
 FIRST_LOOK_S = 1.0
 """The delay before the first report of the main thread's location. It doubles after each report."""
-LONGEST_PAUSE_S = 600.0
-"""The longest interval between two reports."""
+LONGEST_PAUSE_S = 5.0
+"""The longest interval between two reports, from which the controller learns whether the script still advances."""
 THREADS_SHOWN = 4
 THREAD = "perdure-exit"
 
