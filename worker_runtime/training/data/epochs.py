@@ -149,8 +149,16 @@ class EpochReader:
         )
         if not self._is_one_pass:
             self._recorder = Recorder(self.parts, Recording())
+        self._choose_adoption()
+        self.parts.take_first_states()  # those of a restore are outdated
         with self._inner.following():
             self._open()
+        self.at = replace(self.at, start=self.at.start | self.parts.take_first_states())
+
+    def _choose_adoption(self) -> None:
+        """A replay must repeat the draws of the inner DataLoaders, whose generators a validation may share."""
+        if self.at.method == "batches" and self._lazy is None:
+            self._inner.wrapper = self.parts
 
     def read(self) -> Any:
         """Return the next batch, or END."""
@@ -278,8 +286,10 @@ class EpochReader:
         if at.own_state is None and not self._is_one_pass:
             skip_to_epoch(self._loader, at.epoch)
         if at.running or at.recording.reads:
-            if not self._take_shortcut(saved_size):
-                self._reopen(saved_size)
+            self._choose_adoption()
+            with self.parts.replaying():
+                if not self._take_shortcut(saved_size):
+                    self._reopen(saved_size)
             self.parts.find_generators()
             self.parts.set_streams(at.generators)
         elif self._lazy is not None:

@@ -44,11 +44,13 @@ class LoaderHistories(OptionalState, Bookkeeping):
 
     Attributes:
         copied: Follows what the workers have copied, if a checkpoint holds the changes to their dataset.
+        wrapper: The parts of the wrapper that reads the loaders, if a resume replays its reads.
     """
 
     def __init__(self, *owners: object) -> None:
         patch_dataloader()
         self.copied: WorkerCopy | None = None
+        self.wrapper: LoaderParts | None = None
         self._counts = Counter[str]()
         self._loaders = WeakValueDictionary[str, Any]()
         self._followed: dict[str, LoaderParts] = {}
@@ -133,6 +135,8 @@ class LoaderHistories(OptionalState, Bookkeeping):
             workers = workers_of(loader)
             if workers is not None and workers.failed_rounds != FailedRounds.count:
                 loader._iterator = None
+        if self.wrapper is not None:
+            self.wrapper.adopt(name, self._followed[name])
         return name
 
     def _name(self, loader: Any) -> str:

@@ -6,6 +6,9 @@ check (`replay.py`).
 
 A *part* is whatever the loader holds, except a model, a trainer, an object of the process and a long container.
 
+A wrapper may also read a DataLoader that it does not hold, such as a global. That loader's generators are *adopted*
+when its first pass begins (`histories.py`), which may be in the middle of a read or of a replay.
+
 Without workers, a `multiprocessing.Value` is saved and rewound like a generator. Workers run ahead, and the rank must
 not write it while they do. So it is then a counter, and each worker reports with a batch what it has last written.
 """
@@ -43,6 +46,8 @@ _NUMBERED = ("sampler", "dataset", "loader", "transform", "augment", "collat")
 """Stored positions call the parts in attributes with these words `Class#n`. Other parts are named by their path."""
 _HAS_PATHS = "/"
 """Marks counters that cover the parts with a path. Those of earlier releases do not."""
+ADOPTED = "inner/"
+"""Begins the names of adopted generators."""
 _DATA = (Dataset, Sampler, DataLoader)
 _SEARCHED = 4096
 _WATCHED = 8
@@ -77,6 +82,10 @@ class LoaderParts:
         """The counters that the trainer may set too, such as those of a stream's collator."""
         self._shared_streams: dict[str, Any] = {}
         self._shared_counters: dict[str, tuple[Any, float]] = {}
+        self._first_states: Streams = {}
+        """The states in which generators were adopted, until `take_first_states`."""
+        self._awaited: Streams | None = None
+        """During a replay, the states for the generators that are yet to be adopted."""
         self._is_worker = torch.utils.data.get_worker_info() is not None
         parts = _walk(roots)
         self._has_stream = any(is_a(part.value, IterableDataset) for part in parts if not _is_path(part.name))
@@ -124,6 +133,38 @@ class LoaderParts:
                 if may_be_generator and (id(attributes), key) not in known:
                     self._slots[f"{name}.{key}"] = attributes, key
 
+    def adopt(self, loader_name: str, inner: "LoaderParts") -> None:
+        """Treat the generators of a DataLoader that the loader reads like those of its parts."""
+        known = self._existing()
+        held = {generator for name, generator in known.items() if not name.startswith(ADOPTED)}
+        watched = set(known.values())
+        for key, generator in inner._existing().items():
+            if generator in held:
+                continue
+            name = f"{ADOPTED}{loader_name}/{key}"
+            self._slots[name] = inner._slots[key]
+            if generator in watched:  # its state is recorded or set already, and this read may have advanced it
+                continue
+            if self._awaited is None:
+                self._first_states[name] = get_state(generator)
+            elif name in self._awaited:
+                set_state(generator, self._awaited[name])
+
+    def take_first_states(self) -> Streams:
+        """Return the states in which generators have been adopted since the previous call."""
+        states = self._first_states
+        self._first_states = {}
+        return states
+
+    @contextmanager
+    def replaying(self) -> Generator[None]:
+        """Within this block, `set_streams` also applies to the generators that are adopted after its call."""
+        try:
+            self._awaited = {}
+            yield
+        finally:
+            self._awaited = None
+
     def for_sampling(self, samplers: Iterable[object]) -> "LoaderParts":
         """Return a view that is cheap to read for each batch: the first generators, and those of `samplers`."""
         view = copy.copy(self)
@@ -157,6 +198,8 @@ class LoaderParts:
     def set_streams(self, streams: Mapping[str, Any]) -> None:
         if not streams:  # as for most batches
             return
+        if self._awaited is not None:
+            self._awaited.update(streams)
         for name, (where, key) in self._slots.items():
             if name in streams:
                 where[key] = where.get(key) or generator_like(streams[name])

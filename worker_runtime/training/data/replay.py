@@ -3,7 +3,8 @@
 A sampler or a stream may draw from the same generators as the model. Reading it again without the model's draws would
 fill a shuffle buffer with other samples. So whenever a read draws from a generator that other code has used since the
 previous read, the generator's state is recorded. After `STATES` such records, the iterator gets a separate stream for
-the rest of its epoch, which bounds the size of the position. That happens with and without a fault.
+the rest of its epoch, which bounds the size of the position. That happens with and without a fault. Adopted
+generators (`loader_parts.py`) are counted apart and keep their stream, so their records simply end there.
 
 A running hash of the items shows whether the second reading has yielded the same ones.
 """
@@ -20,7 +21,7 @@ from ....checkpoint_io.random_state import Streams, digest_of, seeded_like
 from ...rank.process_hooks import current_round
 from ...shared.threads import is_main_thread
 from .fingerprints import fingerprint
-from .loader_parts import LoaderParts
+from .loader_parts import ADOPTED, LoaderParts
 from .resizing import log_once
 
 STATES = 128
@@ -122,6 +123,7 @@ class Recorder:
             after = parts.streams()
         finally:
             parts.set_streams({name: before[name] for name in separate})
+        before |= parts.take_first_states()
         for name, state in before.items():
             if name in separate:
                 self._latest[name] = after[name]
@@ -135,8 +137,12 @@ class Recorder:
         self._latest[name] = after
         if is_continued:
             return
+        is_adopted = name.startswith(ADOPTED)
+        adopted_states = sum(recorded.startswith(ADOPTED) for _, recorded, _ in states)
+        if is_adopted and adopted_states >= STATES:
+            return
         states += ((read, name, before),)
-        if len(states) >= STATES:
+        if not is_adopted and len(states) - adopted_states >= STATES:
             self._latest[name] = seeded_like(after, digest_of(after))
             states = (*states, (read + 1, name, self._latest[name]))
             separate = (*separate, name)

@@ -3,7 +3,7 @@
 import gc
 import multiprocessing
 import pickle
-from itertools import islice
+from itertools import chain, count, islice
 from pathlib import Path
 
 import pytest
@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 
 import perdure
 from perdure.worker_runtime.training.data.histories import LoaderHistories
+from perdure.worker_runtime.training.data.replay import STATES
 
 from .resuming import Augmented, Buckets, check_resumes, noise, seed
 from .wrappers import Doubling, Prefetcher
@@ -65,6 +66,65 @@ WRAPPERS = {
 def test_persistent_workers_continue_behind_a_wrapper(kind):
     WRAPPERS[kind]()  # the import of a framework may draw random numbers
     check_resumes(WRAPPERS[kind], (2, 5, 10))
+
+
+READERS = {
+    "lazy": lambda first, second: (batch for loader in [first] for batch in loader),
+    "eager": lambda first, second: iter(first),
+    "chained": chain,
+    "generator": lambda first, second: (batch for _ in count() for batch in first),
+}
+
+
+@pytest.mark.parametrize("kind", READERS)
+def test_a_hidden_loader_may_share_its_generator_with_a_validation(kind):
+    def build():
+        shared = torch.Generator().manual_seed(0)
+        first, second, validation = (DataLoader(range(size), 3, shuffle=True, generator=shared) for size in (9, 6, 5))
+
+        class Hiding:
+            def __iter__(self):
+                return READERS[kind](first, second)
+
+        if kind == "generator":
+            return (batch for wrapper in [Hiding()] for batch in wrapper), validation
+        return Hiding(), validation
+
+    def train(loader, validation):
+        while True:
+            for batch in loader:
+                yield batch.tolist(), torch.cat(list(validation)).tolist()
+
+    def resume(saved):
+        wrapper, validation = build()
+        loader = perdure.ResumableLoader(wrapper)
+        if saved is not None:
+            position, generator = pickle.loads(saved)
+            loader.load_state_dict(position)
+            validation.generator.set_state(generator)
+        for seen in train(loader, validation):
+            yield seen, pickle.dumps((loader.state_dict(), validation.generator.get_state()))
+
+    expected = list(islice(train(*build()), 12))
+    saved = None
+    for done in range(len(expected)):
+        rest = list(islice(resume(saved), len(expected) - done))
+        assert [seen for seen, _ in rest] == expected[done:]
+        _, saved = rest[0]
+
+
+def test_a_hidden_loader_keeps_its_order_beyond_the_bound_of_the_records():
+    def train(wrap):
+        shared = torch.Generator().manual_seed(0)
+        loader = DataLoader(range(5), 5, shuffle=True, generator=shared)
+
+        class Hiding:
+            def __iter__(self):
+                return (batch for _ in range(2 * STATES) for batch in loader)
+
+        return [(batch.tolist(), torch.rand((), generator=shared)) for batch in wrap(Hiding())]
+
+    assert train(perdure.ResumableLoader) == train(iter)
 
 
 def validate(loader):
