@@ -204,6 +204,18 @@ def _unpacked(change: Change) -> list[Change]:
     return [Change(path, Action.SET, "training", mode) for path, mode in modes.items()]
 
 
+def change_behind(stored: Any, number: int) -> Change | None:
+    """Return the change of a stored record whose value is or contains the new object with this index, for a message."""
+    record = read_record(stored)
+    # An object gets its index before its contents do, and the contents before the next change's value.
+    earlier = [change for change in record.changes if _is_new(change.value) and change.value[1] <= number]
+    return max(earlier, key=lambda change: change.value[1], default=None)
+
+
+def _is_new(encoded: Any) -> bool:
+    return is_tagged(encoded) and len(encoded) == 2 and encoded[0] == Tag.NEW and type(encoded[1]) is int
+
+
 def read_record(stored: Any) -> Record:
     """Invert `Record.stored`. Raises ValueError for a later format."""
     require_format("the record of changes", stored[0], FORMAT, 1)
