@@ -52,7 +52,7 @@ DDP_BUCKETS = Internals(
             "DistributedDataParallel",
             "_build_debug_param_to_name_mapping _build_params_for_reducer _comm_hooks _ddp_init_helper "
             "_get_ddp_logging_data _has_rebuilt_buckets _register_builtin_comm_hook "
-            "_static_graph_delay_allreduce_enqueued",
+            "_set_ddp_runtime_logging_sample_rate _static_graph_delay_allreduce_enqueued",
         ),
         "torch.distributed": (
             *members("Reducer", "_get_zeros_like_grad_buckets _push_all_rebuilt_params _rebuild_buckets"),

@@ -34,6 +34,8 @@ from ...rank.process_hooks import current_round
 from ..data.resizing import log_once
 
 BUILTIN_HOOK = "BuiltinCommHookType."
+_DEFAULT_SAMPLE_RATE = 100
+"""After its first iterations, DDP updates its statistics only in one of this many."""
 
 
 class _NoZeros(TorchDispatchMode):
@@ -88,6 +90,24 @@ def _parameter_names(model: Any) -> dict[int, str]:
     return {id(parameter): name for name, parameter in model.module.named_parameters()}
 
 
+def _in_bucket_order(model: Any) -> list[Any]:
+    """Return the parameters of a model that has rebuilt its buckets."""
+    parameters, sparse = model._build_params_for_reducer()
+    if not any(sparse):
+        with _NoZeros():
+            buckets = model.reducer._get_zeros_like_grad_buckets()
+        return [parameter for bucket in buckets for parameter in bucket.parameters()]
+    # The reducer cannot list the bucket of a sparse gradient, which has no tensor. Its statistics have the order too.
+    model._set_ddp_runtime_logging_sample_rate(1)
+    model.logger.set_runtime_stats_and_log()
+    model._set_ddp_runtime_logging_sample_rate(_DEFAULT_SAMPLE_RATE)
+    listed: str = model._get_ddp_logging_data().get("rebuilt_per_bucket_param_indices", "")
+    places = [int(place) for place in listed.replace(",", " ").split()]
+    if len(places) != len(parameters):
+        return []  # other parameters are trained now, so a restore would not use the order
+    return [parameters[place] for place in places]
+
+
 def _note_ready(ready: list[int], place: int, parameter: object) -> None:
     ready.append(place)
 
@@ -114,9 +134,7 @@ class BucketLayout:
             model._has_rebuilt_buckets = model._has_rebuilt_buckets or model.reducer._rebuild_buckets()
             if model._has_rebuilt_buckets:
                 names = _parameter_names(model)
-                with _NoZeros():
-                    buckets = model.reducer._get_zeros_like_grad_buckets()
-                self._order = tuple(names[id(each)] for bucket in buckets for each in bucket.parameters())
+                self._order = tuple(names[id(each)] for each in _in_bucket_order(model))
         layout: dict[str, Any] = {"order": self._ready.agreed() if self._ready else self._order}
         if model.static_graph and hasattr(model, "reducer"):
             layout["has_run"] = bool(self._ready or self._order or model._static_graph_delay_allreduce_enqueued)

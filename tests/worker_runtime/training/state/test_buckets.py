@@ -20,11 +20,17 @@ for rank in (1, 2, 0):
     children.append(child)
 dist.init_process_group("gloo", f"file://{sys.argv[1]}", rank=rank, world_size=3)
 
+class SparseBias(torch.nn.Embedding):
+    def forward(self, inputs):
+        return inputs + super().forward(torch.tensor([rank]))
+
 def build(hook, options):
     torch.manual_seed(0)
     inner = torch.nn.Sequential(*(torch.nn.Linear(31, 31) for _ in range(4)))
     if "static_graph" in options:
         inner[1].unused = torch.nn.Linear(17, 17)
+    if options is SPARSE:
+        inner.insert(2, SparseBias(3, 31, sparse=True))
     model = DistributedDataParallel(inner, **options)
     hook(model)
     torch.manual_seed(rank)
@@ -33,10 +39,12 @@ def build(hook, options):
 def step(model, number):
     model.zero_grad()
     model(torch.randn(5, 31, generator=torch.Generator().manual_seed(3 * number + rank))).square().sum().backward()
-    return torch.cat([each.grad.flatten() for each in model.parameters() if each.grad is not None]).tolist()
+    return torch.cat([each.grad.to_dense().flatten() for each in model.parameters() if each.grad is not None]).tolist()
 
 none = lambda model: None
+SPARSE = {"bucket_cap_mb": 0.01}
 CASES = {
+    "sparse": (none, SPARSE, 1),
     "default": (none, {}, 1),
     "small buckets": (none, {"bucket_cap_mb": 0.006, "gradient_as_bucket_view": True}, 2),
     "hook": (lambda model: model.register_comm_hook(None, fp16_compress_hook), {}, 1),
@@ -103,5 +111,5 @@ def test_a_restored_layout_gives_the_same_gradients(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     done = run_warm([sys.executable, "-c", SOURCE, tmp_path / "store"])
     assert done.returncode == 0, done.stderr
-    rebuilt = ("default", "small buckets", "hook", "built-in hook", "static", "static, first step")
+    rebuilt = ("sparse", "default", "small buckets", "hook", "built-in hook", "static", "static, first step")
     assert done.stdout.splitlines() == [*(f"{name} True False" for name in rebuilt), "unused True True"]
