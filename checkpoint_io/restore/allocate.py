@@ -207,7 +207,8 @@ def _tensors_of(found: Any) -> Iterable[Tensor]:
     if isinstance(found, torch.nn.Module):
         return *found.parameters(), *found.buffers(), *(partitions_of(found) if is_engine(found) else ())
     if isinstance(found, torch.optim.Optimizer):
-        states = (each for state in found.state.values() for each in entries_of(state).values())
+        by_parameter = getattr(found, "state", {})  # a wrapper may have none
+        states = (each for state in by_parameter.values() for each in entries_of(state).values())
         parameters = (each for group in found.param_groups for each in group["params"])
         return *parameters, *(each for each in states if isinstance(each, Tensor))
     return [found] if isinstance(found, Tensor) else []

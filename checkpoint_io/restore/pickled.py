@@ -41,6 +41,9 @@ def merged(name: str, given: Any, saved: Any, filled: set[int] | None) -> Any:
 
 def _filled(given: Tensor, saved: Tensor, filled: set[int]) -> Tensor:
     """Fill and return `given`, unless its memory is shared and must hold other data, as in a fresh `(zeros, zeros)`."""
+    if given.is_sparse:
+        with torch.no_grad():
+            return given.copy_(saved)
     if given.data_ptr() in filled or overlaps_itself(given):
         saved = saved.to(given.device)
         return given if torch.equal(given, saved) else saved
@@ -50,4 +53,4 @@ def _filled(given: Tensor, saved: Tensor, filled: set[int]) -> Tensor:
 
 
 def _alike(one: Tensor, other: Tensor) -> bool:
-    return one.shape == other.shape and one.dtype == other.dtype
+    return one.shape == other.shape and one.dtype == other.dtype and one.layout == other.layout

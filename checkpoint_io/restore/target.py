@@ -33,6 +33,7 @@ from ..state.attribute_objects import CLASS, AttributeAdapter, References, needs
 from ..state.comparing import is_same_view, overlaps_itself, same_bits
 from ..state.dtensors import local_of
 from ..state.flatten import Path, flatten, is_one_value, part_name
+from ..state.fsdp1 import with_sharded_state_dict
 from ..state.kinds import (
     SCALARS,
     LateState,
@@ -45,7 +46,7 @@ from ..state.kinds import (
 )
 from ..state.options import INITIAL
 from ..state.statefuls import refuse_hidden_state
-from ..state.subclasses import address_of, is_wrapper
+from ..state.subclasses import address_of, is_sparse, is_wrapper
 from ..state.zero import PARTITION, ZeroPartition, is_zero
 from .allocate import CannotCreate, TensorFactory, new_key, new_mapping, with_saved_flags
 from .loading import Loader, Loading
@@ -210,7 +211,7 @@ class Target:
                 fix = "resume with the world size that saved it"
                 raise MismatchReasons([f"{place.name!r} is a DeepSpeed engine, which cannot be resharded; {fix}"])
             stateful = ZeroPartition(given) if is_partition else self._references.stand_in(given, place.name)
-            self._stateful(stateful, node, place)
+            self._stateful(with_sharded_state_dict(stateful), node, place)
             return True
         if place.owner is None and _is_object(given, node):
             adapter = AttributeAdapter(given if is_attribute_object(given) else None, place.name, self._references)
@@ -223,6 +224,11 @@ class Target:
         """Like `_entry`, for a tensor, a container or a value."""
         if isinstance(given, Tensor) and place.flexible and self._has_parameters(given, place):
             place = place._replace(flexible=False)
+        if is_sparse(given) and not isinstance(node, TensorNode):
+            if not place.flexible:
+                self._pickled[place.name] = given
+            self._replacement(given, node, place)
+            return False
         if isinstance(given, Tensor) and isinstance(node, TensorNode):
             self.loader.note_fresh(place.name, given, node)
         is_saved_in_parts = isinstance(node, TensorNode) and bool(node.parts)

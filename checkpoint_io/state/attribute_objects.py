@@ -37,6 +37,7 @@ from .kinds import (
     has_plain_attributes,
     has_state_dict,
     is_attribute_object,
+    is_power_sgd_state,
     is_saved_by_loader,
     is_stateful,
     nested_entries,
@@ -73,7 +74,7 @@ def _is_bound(values: list[Any], seen: dict[int, object]) -> bool:
             inside.extend(value)
         elif kind is dict:
             inside.extend(value.values())
-        elif issubclass(value.__class__, Tensor | torch.Generator | DataLoader | Synchronized) or is_stateful(value):
+        elif issubclass(value.__class__, Tensor | torch.Generator | DataLoader | Synchronized) or is_stateful(value) or is_power_sgd_state(value):
             return True
         elif is_attribute_object(value):
             attributes = attributes_of(value).values()
@@ -325,6 +326,8 @@ class _Update:
 
     def _tensor(self, given: Tensor, saved: Tensor) -> Tensor:
         """Fill `given` if it owns its memory. A view may be a slice of the dataset, and stays only if it is right."""
+        if saved.is_sparse:
+            return saved.to(given.device)
         if not address_of(given) or is_wrapper(given) or is_wrapper(saved):
             return given if address_of(given) and memory_of(given) == memory_of(saved) else saved
         (own,) = plain_parts(given)

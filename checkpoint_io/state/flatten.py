@@ -4,6 +4,7 @@ Names and paths match the flattening of `torch.distributed.checkpoint`, so that 
 - A mapping is traversed. Its keys become strings, which are joined by dots. An empty mapping produces no name.
 - A list is traversed if it contains a tensor or a mapping, directly or in a nested list. Otherwise it is one value.
 - A tensor subclass that wraps other tensors becomes those tensors and one value (`subclasses.py`).
+- A sparse COO tensor is one value, because its size changes in each step, which would need a new layout.
 - Everything else, including a tuple, is one value.
 
 This runs on the training thread at every save, so each tensor is visited once, and values are inspected only as far as
@@ -27,7 +28,7 @@ from ..format.structure import RECIPE
 from .comparing import is_same_view
 from .dtensors import is_dtensor, is_dtensor_class
 from .kinds import SCALARS, UnsavableState
-from .subclasses import Parts, is_wrapper, split
+from .subclasses import Parts, is_sparse, is_wrapper, split
 
 Path = tuple[str | int, ...]
 
@@ -105,7 +106,7 @@ def _add(flat: Flat, fqn: str, path: Path, value: object) -> None:
         _add_parts(flat, fqn, path, value)
     elif isinstance(value, Tensor) and is_wrapper(value):
         _add_parts(flat, fqn, path, split(value))
-    elif isinstance(value, Tensor):
+    elif isinstance(value, Tensor) and not is_sparse(value):
         _add_name(flat, fqn, path)
         _refuse_tensor(fqn, value)
         flat.tensors[fqn] = value
@@ -133,7 +134,8 @@ def _name_of_key(prefix: str, key: object) -> str:
     if isinstance(key, Tensor):
         raise UnsavableState(
             f"{prefix.removesuffix('.') or 'the state'!r} has tensors as keys, which a restore cannot match to the"
-            " tensors of a new model; use names as keys, or save the optimizer instead of optimizer.state"
+            " tensors of a new model; use names as keys, pass a list of the values, or save the optimizer instead of"
+            " optimizer.state"
         )
     return str(key)
 
@@ -169,7 +171,7 @@ def _refuse_tensor(fqn: str, tensor: Tensor) -> None:
         raise Uninitialized(f"{fqn!r} belongs to a lazy module and has no data yet; run a forward pass before saving")
     if tensor.layout is not torch.strided:
         raise UnsavableState(
-            f"{fqn!r} is a tensor of layout {tensor.layout}; only dense ones can be saved: use to_dense()"
+            f"{fqn!r} is a tensor of layout {tensor.layout}; to save it, use to_dense() or to_sparse_coo()"
         )
     if tensor.dtype in UNSAVED:
         raise UnsavableState(

@@ -253,6 +253,12 @@ def is_attribute_object(value: object) -> bool:
     return has_plain_attributes(type(value)) and not is_stateful(value)
 
 
+def is_power_sgd_state(value: object) -> bool:
+    """Whether `value` is PowerSGD's state, which logs a warning and loses its process group whenever it is pickled."""
+    home = sys.modules.get("torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook")
+    return issubclass(type(value), getattr(home, "PowerSGDState", ()))
+
+
 @cache_by_class
 def has_plain_attributes(kind: Any) -> bool:
     """Whether an instance of `kind` is no more than its attributes."""

@@ -19,6 +19,7 @@ from ..host_random import host_streams, set_host_streams
 from .attribute_objects import AttributeAdapter, References, needs_adapter
 from .entry_errors import naming_entry
 from .flatten import is_one_value
+from .fsdp1 import with_sharded_state_dict
 from .in_place import with_entries
 from .kinds import (
     SCALARS,
@@ -59,7 +60,7 @@ def _state_dict_of(name: str, stateful: Any) -> Any:
     if isinstance(stateful, LateState):
         return {}
     with naming_entry(name):
-        return stateful.state_dict()
+        return with_sharded_state_dict(stateful).state_dict()
 
 
 def with_late_entries(state: Any, saved: Any, replace: Callable[[LateState], Any]) -> Any:

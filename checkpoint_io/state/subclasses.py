@@ -45,6 +45,11 @@ def is_wrapper(tensor: Tensor) -> bool:
     return type(tensor) not in PLAIN_TENSOR_TYPES and _wraps(local_of(tensor))
 
 
+def is_sparse(value: Any) -> bool:
+    """Whether `value` is a sparse COO tensor, which is pickled as one value."""
+    return type(value) in PLAIN_TENSOR_TYPES and value.is_sparse
+
+
 def _wraps(tensor: Tensor) -> bool:
     kind = type(tensor)
     if not hasattr(kind, "__tensor_flatten__") or hasattr(kind, "trigger_wait"):  # the result of a pending collective
@@ -139,6 +144,14 @@ def plain_parts(tensor: Tensor) -> list[Tensor]:
     found: dict[str, Tensor] = {}
     _split(tensor, "", found)
     return [part for each in found.values() for part in plain_parts(each)]
+
+
+def is_autograd_leaf(tensor: Tensor) -> bool:
+    """Like `tensor.is_leaf`, which raises for some views whose base has changed, such as the weights of FSDP1."""
+    try:
+        return tensor.is_leaf
+    except RuntimeError:
+        return False
 
 
 def address_of(tensor: Tensor) -> int:

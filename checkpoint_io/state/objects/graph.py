@@ -15,7 +15,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from ..kinds import SCALARS, attributes_of, has_state_dict, is_attribute_object
+from ..kinds import SCALARS, attributes_of, has_state_dict, is_attribute_object, is_power_sgd_state
 from .classifying import classify
 from .nodes import (
     HOOKS,
@@ -320,6 +320,8 @@ def _pickled_attributes(node: Node) -> Mapping[Any, Any]:
     """Return what an entry that chooses its pickled attributes has chosen. The checkpoint holds those."""
     if node.place.keeper is not Keeper.NOBODY or not is_attribute_object(node.value) or len(node.keys) > 2:
         return {}
+    if is_power_sgd_state(node.value):
+        return attributes_of(node.value)
     try:
         chosen = node.value.__getstate__()
     except Exception:  # the save reports what cannot be pickled

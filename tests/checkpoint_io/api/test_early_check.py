@@ -29,7 +29,7 @@ def test_restore_calls_no_custom_state_dict(checkpointer):
 
 
 @pytest.mark.parametrize("wrapped", [False, True])
-@pytest.mark.parametrize("entry", [torch.ones(1).to_sparse(), lambda: None], ids=["sparse", "function"])
+@pytest.mark.parametrize("entry", [torch.ones(1, device="meta"), lambda: None], ids=["meta", "function"])
 def test_lazily_created_state_is_checked(checkpointer, wrapped, entry):
     model, optimizer = build()
     checkpointer.restore({"x": App(model, optimizer) if wrapped else optimizer})

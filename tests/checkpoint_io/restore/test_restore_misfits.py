@@ -166,7 +166,6 @@ def test_tensors_that_are_not_plain_data_are_refused() -> None:
     plain = torch.ones(2, 2)
     kinds: dict[str, torch.Tensor] = {
         "quantized": torch.quantize_per_tensor(plain, 0.1, 0, torch.qint8),
-        "sparse": plain.to_sparse(),
         "csr": plain.to_sparse_csr(),
         "meta": plain.to("meta"),
         "jagged": torch.nested.nested_tensor([plain], layout=torch.jagged),

@@ -42,6 +42,22 @@ def test_a_fresh_optimizer_gets_its_moments(saved, tmp_path, form, writer):
     equal(fresh[1].state_dict()["state"], trained[1].state_dict()["state"])
 
 
+def test_sparse_tensors_keep_their_duplicates_and_are_filled_in_place(saved):
+    def state_with(rows):
+        def sparse():
+            return torch.sparse_coo_tensor([rows], torch.arange(1.0, len(rows) + 1), (4,), check_invariants=True)
+
+        model = nn.Module()
+        model.register_buffer("edges", sparse())
+        return {"model": model, "plain": sparse(), "object": Bundle(sparse()), "held": Holder({"x": sparse()})}
+
+    fresh = state_with([0])
+    own = [fresh["model"].edges, fresh["plain"]]
+    checkpoint_io.load(saved(state_with([3, 1, 3])), fresh, trust=True)
+    for tensor in (*own, fresh["object"].inside, fresh["held"].state["x"]):
+        assert (tensor._indices().tolist(), tensor._values().tolist()) == ([[3, 1, 3]], [1, 2, 3])
+
+
 @pytest.mark.parametrize(
     ("fresh", "later"),
     [

@@ -98,7 +98,7 @@ def test_what_cannot_be_saved_is_refused_by_name() -> None:
     refused(TypeError, "not a Linear", torch.nn.Linear(1, 1))
     refused(TypeError, r"'a\.b' has tensors in a set", {"a": {"b": {TENSOR}}})
     refused(TypeError, "'a' has tensors in a set", {"a": (1, [frozenset({TENSOR})])})
-    refused(TypeError, r"'a\.s' is a tensor of layout torch.sparse_coo", {"a": {"s": TENSOR.to_sparse()}})
+    refused(TypeError, r"'a\.s' is a tensor of layout torch._mkldnn", {"a": {"s": torch.ones(2).to_mkldnn()}})
     refused(TypeError, "'m' is on the meta device", {"m": torch.empty(3, device="meta")})
     refused(TypeError, "'w' is a Wrapped", {"w": TENSOR.as_subclass(Wrapped)})
     refused(ValueError, r"'a\.b'.*rename a key", {"a": {"b": 1}, "a.b": TENSOR})

@@ -77,7 +77,7 @@ class Network(pl.LightningModule):
 
 class Sparse(pl.Callback):
     def state_dict(self):
-        return {"table": torch.eye(2).to_sparse() if rank() else torch.eye(2)}
+        return {"table": torch.eye(2).to_sparse_csr() if rank() else torch.eye(2)}
 
 
 class TimeLimit(pl.Callback):

@@ -57,6 +57,7 @@ def train(round):
         emit("step", round)
         model(torch.tensor([1])).sum().backward()
         optimizer.step()
+        optimizer.state[model.weight]["rows"] = torch.eye(4).to_sparse_csr()
         round.ping(step)
 train()
 """

@@ -288,12 +288,12 @@ def test_a_disk_that_fails_raises_nothing(node: Callable[..., Node], tmp_path: P
 
 def test_a_state_that_cannot_be_saved_comes_back_whole(node: Callable[..., Node]) -> None:
     (seat,) = node().round()
-    for bad in ({"hook": lambda: None}, {"sparse": torch.eye(3).to_sparse()}):
+    for bad in ({"hook": lambda: None}, {"opaque": torch.eye(3).to_mkldnn()}):
         state = OnCpu({**model_of(1), **bad})
         with pytest.raises(TypeError, match=r"nvrx\.0\."):
             LocalCheckpointManager(seat).save(state, 1)
         assert not state.is_hollow
-        assert len(list(state.tensors)) == 4 + ("sparse" in bad)
+        assert len(list(state.tensors)) == 4 + ("opaque" in bad)
 
 
 def test_a_dtensor_is_refused(node: Callable[..., Node]) -> None:

@@ -224,7 +224,8 @@ def _readable(tensors: Iterable[Tensor]) -> list[Tensor]:
         if type(tensor) not in _ORDINARY_TYPES:
             parts += _readable(_inner_tensors(tensor))
         elif tensor.is_sparse:
-            parts += _readable([cast("Any", tensor)._values()])
+            sparse: Any = tensor
+            parts += _readable([sparse._indices(), sparse._values()])
         elif tensor.layout is not torch.strided or not tensor.untyped_storage().data_ptr():
             continue  # FSDP frees the storage of the parameters that it has gathered
         elif tensor.is_quantized:
