@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader
 from xxhash import xxh3_64_hexdigest
 
 from ...checkpoint_io.state.objects.nodes import class_of, is_a
+from ...checkpoint_io.state.subclasses import is_autograd_leaf
 from ...protocol.patching.patches import fields_of
 from ..results.fsdp import optimized_by
 from ..results.signature import local_part, signature
@@ -147,7 +148,7 @@ class Fingerprinter:
         is_tensor = is_a(value, Tensor)
         if is_tensor and torch.nn.parameter.is_lazy(value):
             return
-        if is_a(value, nn.Parameter) or (is_tensor and value.requires_grad and value.is_leaf):
+        if is_a(value, nn.Parameter) or (is_tensor and value.requires_grad and is_autograd_leaf(value)):
             self.result.trained.add(name)
         value = cast("Any", local_part(value)) if is_tensor else value
         elements: int = value.numel() if is_tensor else value.size
@@ -222,7 +223,7 @@ def _optimizer_items(optimizer: Any) -> Items:
     for number, group in enumerate(optimizer.param_groups):
         yield f"param_groups.{number}", {key: each for key, each in group.items() if key != "params"}
     for number, parameter in enumerate(optimized_by(optimizer)):
-        yield f"state.{number}", optimizer.state.get(parameter, {})
+        yield f"state.{number}", getattr(optimizer, "state", {}).get(parameter, {})
         yield f"params.{number}", parameter  # has an entry only if no model has it
 
 

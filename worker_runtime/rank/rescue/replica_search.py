@@ -13,6 +13,7 @@ from torch.nn import Parameter
 from xxhash import xxh3_64_intdigest
 
 from ....checkpoint_io.state.dtensors import is_dtensor
+from ....checkpoint_io.state.fsdp1 import sharded_units
 from ....protocol.reports.risk import Gap, ReplicaReach
 from .naming import name_of
 from .snapshot import Snapshot
@@ -69,9 +70,16 @@ class UpdateInputs:
         # A parameter has a name that the user knows, and explains the tensors that derive from it.
         value = next((value for value in differing if isinstance(value, Parameter)), differing[0])
         name = name_of(value, self._snapshot)
-        if is_dtensor(value) and any(placement.is_shard() for placement in value.placements):
+        if self._is_shard(value):
             return Gap.NO_REPLICA, f"{name} is sharded"
         return comparison.gap, f"{name} differs between {ranks}"
+
+    def _is_shard(self, value: Any) -> bool:
+        if is_dtensor(value):
+            return any(placement.is_shard() for placement in value.placements)
+        # FSDP1's shards are plain tensors. It also marks its parameters if it shards nothing.
+        models = (parts.module for parts in self._snapshot.modules)
+        return hasattr(value, "_fsdp_flattened") and any(map(sharded_units, models))
 
 
 def _combined(hashes: Sequence[int]) -> int:

@@ -30,7 +30,7 @@ class PendingGradients:
 
     def watch(self, snapshot: Snapshot) -> None:
         for each in snapshot.optimizers:
-            has_hooks = "param_groups" in vars(each)  # a wrapper has no hooks
+            has_hooks = "_optimizer_step_post_hooks" in vars(each)  # a wrapper may skip `Optimizer.__init__`
             if has_hooks and all(each is not known.optimizer for known in self._optimizers):
                 watch = _OptimizerWatch(each)
                 self._hooks.enter_context(watch.optimizer.register_step_post_hook(watch.note_step))

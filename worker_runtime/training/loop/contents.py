@@ -11,6 +11,8 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset
 
+from ....checkpoint_io.state.kinds import is_stateful
+from ....checkpoint_io.state.subclasses import is_autograd_leaf
 from ...results.fsdp import optimized_by
 from ..data.loader import ResumableLoader, loader_behind
 from ..state.engines import deepspeed_members
@@ -44,7 +46,30 @@ def checked_entries(entries: Mapping[str, Any], variables: Collection[str], loop
                 checked[name] = loader
         elif entry is not None:  # None may be an optional scheduler
             checked[name] = entry
-    return checked
+    return _with_named_keys(checked)
+
+
+def _with_named_keys(entries: dict[str, Any]) -> dict[str, Any]:
+    """Replace each dict such as `{parameter: optimizer}` by one whose keys are the parameters' names.
+
+    Positions would not do, because a dict that is built from a set has another order in each process.
+    """
+    keyed = {name: entry for name, entry in entries.items() if _maps_tensors_to_statefuls(entry)}
+    if not keyed:
+        return entries
+    others = StateContents({name: entry for name, entry in entries.items() if name not in keyed})
+    paths = {id(parameter): path for path, parameter in others.parameters().items()}
+    named = dict(entries)
+    for name, entry in keyed.items():
+        if all(id(key) in paths for key in entry):  # otherwise the first save refuses the entry
+            named[name] = {paths[id(key)]: value for key, value in entry.items()}
+    return named
+
+
+def _maps_tensors_to_statefuls(entry: Any) -> bool:
+    if not issubclass(entry.__class__, dict) or not entry or is_stateful(entry):
+        return False
+    return all(isinstance(key, Tensor) and is_stateful(value) for key, value in entry.items())
 
 
 class StateContents:
@@ -73,7 +98,7 @@ class StateContents:
         named = {id(each): (path, each) for path, each in self.of_type(Tensor).items() if each.requires_grad}
         for path, module in self.modules.items():
             named |= {id(each): (f"{path}/{name}", each) for name, each in module.named_parameters()}
-        return {name: each for name, each in named.values() if each.is_leaf}
+        return {name: each for name, each in named.values() if is_autograd_leaf(each)}
 
     def unsaved_parameter(self, optimizer: Optimizer) -> Tensor | None:
         """Return a parameter that `optimizer` is about to update, and that is certainly not in the state."""
@@ -115,7 +140,7 @@ def _unregistered_weights(model: Any) -> Iterator[tuple[str, Tensor]]:
             if attribute.__class__ in (list, tuple):
                 items = list(attribute[:_LISTED_WEIGHTS])
             for index, item in enumerate(items):
-                if type(item) in (Tensor, nn.Parameter) and item.requires_grad and item.is_leaf:
+                if type(item) in (Tensor, nn.Parameter) and item.requires_grad and is_autograd_leaf(item):
                     yield f"{prefix}.{name}[{index}]", item
 
 
@@ -127,7 +152,9 @@ def _members(value: object) -> Iterable[tuple[Any, Any]]:
     if isinstance(value, _NOT_SEARCHED):
         return ()
     if isinstance(value, dict):
-        return cast("dict[Any, Any]", value).items()
+        # The text of a tensor would read its values, and change with them.
+        items = enumerate(cast("dict[Any, Any]", value).items())
+        return ((f"#{place}" if isinstance(key, Tensor) else key, member) for place, (key, member) in items)
     if isinstance(value, list | tuple):
         return enumerate(cast("list[Any]", value))
     # A scheduler does not save its optimizer, and an optimizer does not save its parameters.

@@ -50,7 +50,8 @@ def check_start(
     if run is None or run.rank != 0:
         return
     seeds = [generator.initial_seed() for generator in (torch.default_generator, *torch.cuda.default_generators)]
-    start = Start(seeds, checksums, any(optimizer.state for optimizer in optimizers))
+    states = (getattr(optimizer, "state", None) for optimizer in optimizers)  # a wrapper may have none
+    start = Start(seeds, checksums, any(states))
     first = Start(*run.value(f"first start with {world_size} ranks", lambda: start))
     if start.has_optimizer_state and not first.has_optimizer_state:
         refuse(

@@ -19,7 +19,7 @@ from ....checkpoint_io.state.kinds import entries_of
 from ....checkpoint_io.state.objects.graph import Graph
 from ....checkpoint_io.state.objects.nodes import MISSING, Form, class_of, is_a
 from ....checkpoint_io.state.objects.slots import put, refill, slots_of
-from ....checkpoint_io.state.subclasses import PLAIN_TENSOR_TYPES
+from ....checkpoint_io.state.subclasses import PLAIN_TENSOR_TYPES, is_autograd_leaf
 from ....checkpoint_io.state.values import dump
 from .record import Shape, Tag, TensorForm, is_tagged
 
@@ -134,7 +134,7 @@ class Decoder:
         if shape == Shape.TENSOR:
             is_parameter = TensorForm(*entry[3]).is_parameter
             is_plain = type(present) in PLAIN_TENSOR_TYPES
-            return is_plain and present.is_leaf and is_a(present, nn.Parameter) == is_parameter
+            return is_plain and is_autograd_leaf(present) and is_a(present, nn.Parameter) == is_parameter
         if shape == Shape.GENERATOR:
             return is_generator(present) and type(present) is type(generator_like(entry[2]))
         if shape == Shape.ARRAY:

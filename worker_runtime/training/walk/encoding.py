@@ -36,7 +36,7 @@ from ....checkpoint_io.state.objects.nodes import (
     items_of,
 )
 from ....checkpoint_io.state.objects.process import is_importable
-from ....checkpoint_io.state.subclasses import PLAIN_TENSOR_TYPES, address_of, is_wrapper
+from ....checkpoint_io.state.subclasses import PLAIN_TENSOR_TYPES, address_of, is_autograd_leaf, is_wrapper
 from .contents import ITEMS, has_data
 from .record import Shape, Tag, TensorForm
 
@@ -335,7 +335,7 @@ class Encoder:
         is_view = is_a(tensor._base, nn.Parameter) or (not is_parameter and self._is_weight(address_of(tensor)))
         if is_view and not is_built:  # a copy would not follow the parameter
             raise Unencodable(Obstacle.UNKNOWN, tensor)
-        requires_grad = tensor.requires_grad and tensor.is_leaf
+        requires_grad = tensor.requires_grad and is_autograd_leaf(tensor)
         form = tuple(TensorForm(tuple(tensor.shape), tensor.dtype, tensor.device.type, is_parameter, requires_grad))
         if is_weight and (self._purpose.has_saved_weights or self._coverage.holds(tensor)):
             return [Shape.TENSOR, None, None, form]

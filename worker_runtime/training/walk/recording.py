@@ -37,7 +37,7 @@ from ....checkpoint_io.state.objects.nodes import (
     is_leaf,
     is_same,
 )
-from ....checkpoint_io.state.subclasses import PLAIN_TENSOR_TYPES, address_of
+from ....checkpoint_io.state.subclasses import PLAIN_TENSOR_TYPES, address_of, is_autograd_leaf
 from .caches import Followers
 from .contents import ITEMS, BoundarySamples, BulkContents, Contents, are_same, look_at_all, sample_items
 from .encoding import Coverage, Encoder, Obstacle, Purpose, Unencodable, pickled_data
@@ -680,7 +680,7 @@ class _Recording:
             form = tuple(tensor.shape), tensor.dtype
             self._changes.append(Change(node.path, Action.RESHAPE, None, form, is_structure=True))
         has_changed = tensor.requires_grad != built.requires_grad or node in self._tracker.pinned_flags
-        if has_changed and tensor.is_leaf:
+        if has_changed and is_autograd_leaf(tensor):
             self._changes.append(Change(node.path, Action.REQUIRES_GRAD, None, tensor.requires_grad))
 
     def _record_hooks(self, node: Node) -> None:

@@ -35,6 +35,7 @@ from ....checkpoint_io.state.objects.nodes import (
     is_same,
 )
 from ....checkpoint_io.state.objects.slots import put, refill, slots_of
+from ....checkpoint_io.state.subclasses import is_autograd_leaf
 from .contents import look_at_all
 from .decoding import Decoder, Undecodable, copy_into, replace_data
 from .record import Action, Aspect, Change, Record, Severity, Tag, UnsavedChange, is_tagged
@@ -279,7 +280,8 @@ class Restoration:
         original = node.value
         if node.form is Form.TENSOR:
             is_alike = (original.shape, original.dtype, original.device) == (loaded.shape, loaded.dtype, loaded.device)
-            return is_alike and type(original) is Tensor and original.is_leaf and not overlaps_itself(original)
+            is_plain = type(original) is Tensor and not original.is_sparse
+            return is_alike and is_plain and is_autograd_leaf(original) and not overlaps_itself(original)
         if node.form is Form.ARRAY:
             return (original.shape, original.dtype) == (loaded.shape, loaded.dtype) and original.flags.writeable
         if node.form is Form.ATTRIBUTES:

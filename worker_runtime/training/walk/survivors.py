@@ -28,6 +28,7 @@ from ....checkpoint_io.state.objects.nodes import (
     mark_of,
 )
 from ....checkpoint_io.state.objects.slots import put, refill, slots_of
+from ....checkpoint_io.state.subclasses import is_autograd_leaf
 from .contents import are_same
 from .tracker import Difference, Tracker
 
@@ -64,7 +65,7 @@ def undos_of(tracker: Tracker, lazy: Collection[Slot]) -> list[Undo]:
             found += (Undo(*start, *change) for change in _changes(node, difference) if (node, change[0]) not in lazy)
     for node in tracker.changed_tensors(is_thorough=False):
         start = _start(tracker.graph, node)
-        if start is not None and node.value.is_leaf:
+        if start is not None and is_autograd_leaf(node.value):
             found.append(Undo(*start, _FLAG, tracker.tensors[node].requires_grad))
     return found
 
