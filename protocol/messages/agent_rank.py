@@ -26,7 +26,7 @@ from ..reports.debugger import Debugging
 from ..reports.loaded_code import LoadedCode
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..reports.observation import ResumeEvidence
-from ..reports.position import Operation
+from ..reports.position import BatchCount, Operation
 from ..reports.rescue import AskRescuable, CanRescue, Rescuable, RescueOffer, RescueOrder
 from ..reports.resume_check import ResumeCheck
 from ..reports.reuse import Reuse
@@ -141,6 +141,7 @@ class Located(msgspec.Struct, frozen=True, tag="located"):
     begun: tuple[Operation, ...]
     entered: tuple[tuple[str, int], ...]
     stacks: str = ""
+    batches: BatchCount | None = None
 
 
 class Unwinding(msgspec.Struct, frozen=True, tag="unwinding"):

@@ -5,6 +5,7 @@ torch.distributed operations. Only the ranks that the controller selects also se
 """
 
 from collections.abc import Iterable, Sequence
+from enum import StrEnum
 
 import msgspec
 from msgspec.structs import replace
@@ -47,6 +48,26 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ranks: tuple[Run, ...] = ()
 
 
+class DataStage(StrEnum):
+    READING = "reading"
+    EPOCH_ENDED = "epoch_ended"
+    """The rank is in the script's code after its batch loop."""
+    LOOP_ENDED = "loop_ended"
+    """The rank has no further batch, and waits for the other ranks before the last checkpoint."""
+
+
+class BatchCount(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The batches that perdure's loop has read in this round. A skipped one has had no backward pass and no update."""
+
+    read: int
+    skipped: int
+    stage: DataStage
+
+    @property
+    def used(self) -> int:
+        return self.read - self.skipped
+
+
 class Position(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """Where a rank is blocked in a hung round: its line of code and its torch.distributed operations.
 
@@ -58,6 +79,7 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         groups created.
     stacks: The stacks of all threads, if the controller asked for them.
     step: The last step that the rank has reported, or -1.
+    batches: None outside perdure's loop.
     in_collective: The main thread was seen waiting for other ranks, even if `begun` is empty.
     may_wait_for_gpu: The process has NCCL groups and could not report its operations, because the GIL is held. torch
         holds the GIL in some waits for the GPU, so the rank may be in a collective although `begun` is empty.
@@ -70,6 +92,7 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     entered: tuple[tuple[str, int], ...] = ()
     stacks: str = ""
     step: int = -1
+    batches: BatchCount | None = None
     in_collective: bool = False
     may_wait_for_gpu: bool = False
 

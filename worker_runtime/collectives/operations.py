@@ -28,11 +28,14 @@ from ...protocol.reports.position import (
     Operation,
     runs_of,
 )
+from ..cpython.frames import callers, main_frame, module_of
 from ..shared.environment_rules import LEGACY_BACKENDS, NCCL2_BACKENDS
 from .backends import C10D, backends, c10d_frames
 from .devices import has_queued_work
 from .recorder import POINT_TO_POINT, recorders
 
+OWN_COLLECTIVES = "perdure.worker_runtime.results.agreement"
+"""The module that runs the update barrier and perdure's other collectives of a step."""
 _PARTNERS = {"send": "dst", "isend": "dst", "recv": "src", "irecv": "src"}
 """The point-to-point functions, and the argument that names the peer."""
 _PAIR = re.compile(r"(send|recv) \d+(?:->|<-)(\d+)$")
@@ -98,10 +101,24 @@ def operations(since_ns: int, *, ask_device: bool = False) -> Operations:
     making = _making(c10d)
     made = int(c10d._world.group_count)
     of_groups = _of_groups(c10d, since_ns, ask_device)
+    begun = of_groups.begun
+    if _is_in_own_collective():
+        begun = tuple(_named_as_own(operation, of_groups) for operation in begun)
     return Operations(
-        (*making, *of_groups.begun)[:MAX_PENDING_OPERATIONS],
+        (*making, *begun)[:MAX_PENDING_OPERATIONS],
         (*([("", made)] if made else []), *of_groups.entered)[:MAX_REPORTED_GROUPS],
     )
+
+
+def _is_in_own_collective() -> bool:
+    return any(module_of(frame) == OWN_COLLECTIVES for frame in callers(main_frame()))
+
+
+def _named_as_own(operation: Operation, of_groups: Operations) -> Operation:
+    """perdure waits for its collective, so that is the last one that this rank has entered in the default group."""
+    if operation.label != "default" or (operation.group, operation.number) not in of_groups.entered:
+        return operation
+    return msgspec.structs.replace(operation, name=f"perdure's own {operation.name}")
 
 
 def count_operations() -> int:

@@ -5,6 +5,8 @@ hangs, the abort waits up to `LOCATE_S` for the positions. Any other fault abort
 root cause.
 """
 
+from msgspec.structs import replace
+
 from ....protocol.config.timeout_advice import advice_for
 from ....protocol.faults import FaultKind
 from ....protocol.log_events.faults import HangEvent
@@ -17,6 +19,7 @@ from ..state.job_state import JobState
 from ..state.phase import Timer
 from ..state.roster import SlotRecord
 from ..state.silent_ranks import RETURNED, diagnose
+from ..state.uneven_data import explain_uneven_data
 from . import output_timeout
 
 LOCATE_S = 3.0
@@ -57,6 +60,11 @@ def log_diagnosis(job: JobState) -> None:
     positions = _positions(job)
     found = diagnose(positions, hanging, round.assignments)
     timeout = _expired_timeout(timed_out) if found is not None else ""
+    if uneven := explain_uneven_data(positions, len(round.assignments)):
+        for finding in round.faults.findings.values():  # the job's last line must not advise a longer timeout
+            finding.fault = replace(finding.fault, message=uneven.text)
+        _log_undecided(job, uneven, timed_out, timeout="")
+        return
     if found is not None and found.suspects:
         _log_undecided(job, found, timed_out, timeout)
         return

@@ -185,3 +185,34 @@ def test_uneven_ranks_get_their_bits_through_faults_and_a_stop(launch, tmp_path,
         assert script.job.log("checkpoint"), script.job.output()
         assert not script.job.log("save_passed"), script.job.output()
     script.assert_struck(faults)
+
+
+def test_a_hang_from_uneven_data_gives_the_counts_and_a_remedy(launch, tmp_path):
+    source = f"""
+    {DDP}
+    {EPOCHS}
+        for batch in loader:
+            backward(batch)
+            optimizer.step()
+        dist.barrier()
+    """
+    script = script_of(launch, tmp_path, source)
+    script.run_job({}, nproc=2, code=90, max_restarts=0, soft_timeout=6, hard_timeout=30)
+    for event in ("hang", "ended"):
+        assert script.job.log(event)[0]["text"] == Mentions("4 on rank 0, 5 on rank 1", "model.join()")
+    assert "--soft-timeout" not in script.job.output()
+    print(script.job.output())
+
+
+def test_a_hang_before_the_barrier_names_the_collective_as_perdures(launch, tmp_path):
+    source = f"""
+    {DDP}
+    {STEPS}
+        backward(torch.randn(2, 3))
+        if (step, RANK) == (3, 1):
+            time.sleep(600)
+        optimizer.step()
+    """
+    script = script_of(launch, tmp_path, source)
+    script.run_job({}, nproc=2, code=90, max_restarts=0, soft_timeout=6, hard_timeout=30)
+    assert script.job.log("hang")[0]["text"] == Mentions("rank 1", "never entered perdure's own")

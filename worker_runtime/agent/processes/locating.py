@@ -84,6 +84,7 @@ async def _position(process: RankProcess, reply: Located | None, stacks: str, tr
         place=clean(place)[-PLACE_LIMIT:],
         function=clean(function)[:NAME_LIMIT],
         trouble=trouble,
+        batches=reply.batches if reply else None,
         begun=reply.begun if reply else (),
         entered=reply.entered if reply else (),
     )

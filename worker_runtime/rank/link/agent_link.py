@@ -56,6 +56,7 @@ from ....protocol.reports.stacks import DumpStacks
 from ....protocol.settings import Settings
 from ...collectives.operations import Operations, operations
 from ...cpython.pending_calls import has_run_python
+from ...shared.batch_count import count_batches
 from ...shared.beat_page import W_AUTO, W_RUNTIME_RAN, W_STACKS_FILE
 from ...shared.environment_rules import add_missing
 from ...shared.stacks import print_now
@@ -318,7 +319,7 @@ class AgentLink(Generic[RunT]):
         except Exception as error:  # for example on an untested version of torch
             self.note("debug", f"cannot list this rank's pending collectives: {described(error)}")
             found = Operations()
-        self.send(Located(question, found.begun, found.entered))
+        self.send(Located(question, found.begun, found.entered, batches=count_batches()))
 
     def _inject(self, fault: PlannedFault) -> None:
         if fault.kind in STEP_FAULTS:

@@ -25,6 +25,7 @@ from weakref import WeakMethod
 import torch
 
 from ....protocol.patching.patches import Patches
+from ....protocol.reports.position import DataStage
 from ...cpython.control_flow import ForStatement, assignments_in, consumer, is_for_statement, running_statements
 from ...cpython.frames import FrameId
 from ...cpython.self_test import Feature, works
@@ -437,6 +438,7 @@ class EpochLoop(TrainingLoop):
             raise
         if is_main_thread():
             self._introduce()
+        self._counter.note_batches(1)
         self._note_batch()
         self._training.note_batch(batch)
         return batch
@@ -554,6 +556,8 @@ class EpochLoop(TrainingLoop):
         if epoch is None or epoch.batch_loop is not batches:
             return
         batches.is_exhausted = True
+        if not self._ranks.is_in_join:
+            self._counter.stage = DataStage.EPOCH_ENDED
         self._release_wrappers()
         if is_main_thread():
             self._introduce()

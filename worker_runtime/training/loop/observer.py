@@ -162,7 +162,7 @@ class StepObserver:
             self._refuse(
                 f"the script has replaced the optimizer that it passed to {self._loop}: since step {first_step}, the "
                 f"variable {variable} holds a new {type(value).__name__}, which a restart could not restore. Create "
-                "both optimizers before the loop, pass them as in optimizers=[first, second], and select one at the "
+                "both optimizers before the loop, pass them as in first=first, second=second, and select one at the "
                 f"start of the loop's body, as in `{variable} = first if epoch < 1 else second`. An optimizer may "
                 "have parameters that are still frozen"
             )

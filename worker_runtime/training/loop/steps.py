@@ -21,6 +21,7 @@ import torch
 from torch.utils.data import dataloader
 
 from ....protocol.patching.patches import Patches
+from ....protocol.reports.position import DataStage
 from ....protocol.reports.risk import Gap
 from ...cpython.control_flow import ForStatement, consumer, is_breaking, running_statements, skips_no_code, uses_length
 from ...cpython.self_test import Feature, works
@@ -29,6 +30,7 @@ from ...rank.steps import FunctionScope
 from ...resume_check.check import Doubt, current_check
 from ...resume_check.lost_changes import refuses_doubts
 from ...resume_check.recorder import uncompiled
+from ...shared.batch_count import BatchCounter
 from ...shared.threads import is_main_thread
 from ..boundary.reuse import InitialWeights
 from ..boundary.training import SCRIPT_TRAININGS, FrameworkRound
@@ -112,6 +114,7 @@ class TrainingLoop:
         self._hooks = Patches()
         """Removed when the loop ends. The patches of `_training` last until the function exits."""
         self._progress = LoopProgress()
+        self._counter = BatchCounter()
         self._bars = UpdatedBars()
         self._stage = _Stage.NEW
         self._error: BaseException | None = None
@@ -213,6 +216,7 @@ class TrainingLoop:
         self._refuse_used_iterator()
         self._refuse_unreachable_variables()
         self._training.begin_loop()
+        self._training.patches.enter_context(self._counter)
         self._build_state(statements)
         self._ranks = Alignment(self._training, self._state, self._progress, self._observer, self._hooks)
         self._advance_generators()
@@ -410,6 +414,7 @@ class TrainingLoop:
             if not batches:
                 self._training.log(f"the loop ends after step {self.step}, because its loader has no more batches")
                 return []
+            self._counter.note_batches(len(batches))
             for batch in batches:
                 self._training.note_batch(batch)
             self._progress.epoch = self._batches.epoch
@@ -467,6 +472,8 @@ class TrainingLoop:
         """
         self._stage = _Stage.BETWEEN_STEPS
         self._is_updating_without_boundary = False
+        if self._counter.read > self._counter.skipped and not self._observer.has_computed:
+            self._counter.skipped += self._global_batch.accumulation
         self._generators.refuse_bypassed(self._refuse)
         if self._observer.early_optimizer is not None:
             cause = f"each step trains on after the update of {self._observer.early_optimizer!r}"
@@ -534,6 +541,8 @@ class TrainingLoop:
         self._stage = _Stage.BETWEEN_STEPS
         self._hooks.close()
         self._introduce()
+        if not self._progress.was_left and not self._ranks.is_in_join:
+            self._counter.stage = DataStage.LOOP_ENDED
         self._ranks.end_loop(self.step, is_planned=self.step in (self._resumed_step, self._total))
         self._read_variables()
         self._training.end_last_step(self._job_step, self._state, is_stop=is_stop)
