@@ -4,7 +4,7 @@
 `interface.py` documents the public methods.
 """
 
-from collections.abc import Callable, Iterable, Mapping, MutableMapping
+from collections.abc import Iterable, Mapping, MutableMapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, SupportsIndex
@@ -13,6 +13,7 @@ from ...protocol.host.notes import Note
 from ...protocol.patching.declared import CHECKPOINTS
 from ..saving.handle import Saving
 from ..saving.saver import Saver, step_number
+from ..saving.standby import StateOf
 from ..saving.standby_interval import HookEffect
 from ..settings import CheckpointSettings
 from ..state.entry_errors import may_need_preparation, refusing_broken_entries
@@ -190,10 +191,6 @@ class Checkpointer:
         save_now = partial(self.saver.save, step, before_copy=self._calls.note_copy, is_precaution=True)
         return self._calls.run_save(step, state, save_now, last=False, into=None)
 
-    def expect_standby(self, *, script_allows: bool = True) -> None:
-        """See `Standbys.expect`."""
-        self.saver.standbys.expect(script_allows=script_allows)
-
     def forgo_standbys(self, cause: str) -> None:
         """See `Standbys.forgo`."""
         self.saver.standbys.forgo(cause)
@@ -202,9 +199,9 @@ class Checkpointer:
         """See `Standbys.hook_effect`."""
         self.saver.standbys.hook_effect = effect
 
-    def stand_by(self, step: int, state_of: Callable[[], Mapping[str, Any]], *, is_saved: bool = False) -> None:
+    def stand_by(self, step: int, state_of: StateOf, *, is_saved: bool = False, script_allows: bool = True) -> None:
         """See `Standbys.stage`."""
-        self.saver.standbys.stage(step, state_of, is_saved=is_saved)
+        self.saver.standbys.stage(step, state_of, is_saved=is_saved, script_allows=script_allows)
 
     # ---- for the runtime --------------------------------------------------------------------------------------
 

@@ -83,10 +83,6 @@ class Standbys:
 
     # ---- the settings -----------------------------------------------------------------------------------------
 
-    def expect(self, *, script_allows: bool = True) -> None:
-        """script_allows: False if the script has turned rescues off."""
-        self._script_allows = script_allows
-
     def forgo(self, cause: str) -> None:
         """Stage none and run no collective, unless the user has set `standby_interval`. For all ranks alike."""
         self._why_forgone = cause
@@ -291,11 +287,13 @@ class Standbys:
 
     # ---- at the boundary --------------------------------------------------------------------------------------
 
-    def stage(self, step: int, state_of: StateOf, *, is_saved: bool = False) -> None:
+    def stage(self, step: int, state_of: StateOf, *, is_saved: bool = False, script_allows: bool = True) -> None:
         """Stage `step` if that is due. Call this on all ranks, after `is_scheduled` and `save`.
 
         is_saved: the caller is about to save this step.
+        script_allows: False if the script has turned rescues off.
         """
+        self._script_allows = script_allows
         pipeline = self._pipeline
         agreement = self._agreement_at(step)
         if self._boundary is not None and step > self._boundary[0]:

@@ -340,6 +340,8 @@ class _TrainerAdapter:
             start = self._restore(max_steps)
             trainer.state.init_training_references(trainer, max_steps, epochs, trial)
         training.begin_steps(lambda: trainer.state.global_step, trainer.model)
+        if training.saves:
+            training.save_hooks.watch(self._objects().values())
         return start
 
     def _prepare(self, original: Any, *args: Any, **kwargs: Any) -> Any:

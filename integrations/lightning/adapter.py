@@ -514,6 +514,9 @@ class _FitAdapter:
         self._check_updates()
         self._buckets = bucket_layouts("model", trainer.strategy.model)
         training.begin_steps(self._searches.finished_steps, trainer.lightning_module)
+        if training.saves:
+            hooks = [owner.on_save_checkpoint for owner in self._save_hooks()]
+            training.save_hooks.watch([trainer.lightning_module, *trainer.optimizers, *trainer.callbacks], hooks)
         self._find_abandoned()
         self._saves.restore_stop()
         if saved is not None:

@@ -286,6 +286,8 @@ class _TitanAdapter:
             self._restore()
         loaded = training.resumes or self._own.load(original, step)
         training.begin_steps(self._step)
+        if training.saves:
+            training.save_hooks.watch([*self._engine.model_parts, *self._optim.optimizers])
         training.plan_steps(self._last_step)
         return loaded
 

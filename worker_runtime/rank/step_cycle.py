@@ -315,7 +315,6 @@ class StepCycle:
         """Save the checkpoint with the strongest reason: a request, a precaution, an interval, or a standby."""
         checkpointer = cast("Checkpointer", round.checkpointer)
         checkpointer.note_step(step)  # the last checks of a restore, which must pass before a later step is saved
-        checkpointer.expect_standby(script_allows=savable.allows_standbys)
         if is_required or savable.is_requested:
             checkpointer.save(step, savable.state())
         else:
@@ -326,7 +325,8 @@ class StepCycle:
                 checkpointer.save_precaution(step, savable.state())
             elif is_due:
                 checkpointer.save(step, savable.state())
-        checkpointer.stand_by(step, savable.standby_state)  # stages only a step that has no other checkpoint
+        # This stages only a step that has no other checkpoint.
+        checkpointer.stand_by(step, savable.standby_state, script_allows=savable.allows_standbys)
 
     @runs_whole
     def end_update(self, step: int) -> None:

@@ -105,7 +105,7 @@ class SamplingWatch:
 
     def _observe(self) -> None:
         torch: Any = sys.modules.get("torch")
-        if torch is None or not {"nn", "compiler"} <= vars(torch).keys():  # its import may be under way
+        if not hasattr(torch, "nn") or not hasattr(torch, "compiler"):  # its import may be under way
             return
         if self._has_compiled:
             has_gradients = _GRADIENT_MODE.take_answer()

@@ -41,6 +41,7 @@ from .fallback import NativeCheckpoints
 from .files import FrameworkSaves, is_url
 from .phases import TrainingPhases
 from .reuse import InitialWeights
+from .save_hooks import SaveHooks
 from .updates import ForecastingSource, SourceState, has_group_of_all_ranks
 
 SCRIPT_TRAININGS: dict[Round, "FrameworkRound"] = {}
@@ -82,6 +83,7 @@ class FrameworkRound:
         patches: Undone when the round ends.
         phases: The hang timeouts.
         native: The framework's own checkpoints.
+        save_hooks: The user's code for saving. An adapter calls its `watch` before the first step.
         framework_saved: Set by the adapter when the framework has saved, until the next step boundary.
         step: The step of the latest boundary, or at which training began.
     """
@@ -108,6 +110,8 @@ class FrameworkRound:
         self.patches = Patches()
         self.phases = TrainingPhases(round)
         self.native = NativeCheckpoints(round, call)
+        self.save_hooks = SaveHooks(round)
+        self.patches.callback(self.save_hooks.close)
         self.framework_saved = False
         self.step = 0
         self.check_loop: Callable[[], str | None] = lambda: None
@@ -269,13 +273,14 @@ class FrameworkRound:
             return  # perdure does not save the state, or has saved it before
         reason = None
         with preserved_random():
-            state = self._collect(source)
+            state = self._collect(source, is_trial=True)
             try:
                 self.round.checkpointer.check(state)
             except UnsavableState as error:
                 if not self._can_fall_back:
                     raise
                 reason = str(error)
+        self.save_hooks.compare()
         reasons = [reason]
         if self._can_fall_back and dist.is_initialized():
             reasons *= dist.get_world_size()
@@ -374,6 +379,7 @@ class FrameworkRound:
             return
         self.step = step
         stops = self._cycle.end_step(step, self, source)
+        self.save_hooks.compare()
         if stops:
             raise SystemExit(0)
         self.risk.note_boundary(step)
@@ -395,6 +401,7 @@ class FrameworkRound:
         is_stop: the trainer has left its loop for a stop, so the next launch continues.
         """
         self.step = step
+        self.save_hooks.close()
         self._cycle.end_step(step, self, cast("StepSource", source), is_last=True)  # does not use the source
         if source is not None and self.has_directory and step != self._stored_step:
             self._stored_step = step
@@ -431,7 +438,7 @@ class FrameworkRound:
             return None
         return Savable(
             state=functools.partial(self._collect, source),
-            standby_state=source.state,
+            standby_state=functools.partial(self.save_hooks.standby_state, source.state),
             is_requested=self.framework_saved,  # so that a restart never goes back further than without perdure
             allows_standbys=self._script_rescues,
         )
@@ -440,9 +447,10 @@ class FrameworkRound:
         if is_required or self.framework_saved or self.native.is_due(step):
             self._save_natively(step, source)
 
-    def _collect(self, source: StepSource) -> Mapping[str, Any]:
+    def _collect(self, source: StepSource, *, is_trial: bool = False) -> Mapping[str, Any]:
         """Return the state, within the timeout of a save, because that runs the framework's and the user's hooks."""
         with self.phases.saving():
+            self.save_hooks.before_save(is_trial=is_trial)
             return source.state()
 
     def _save_natively(self, step: int, source: StepSource) -> None:

@@ -246,6 +246,7 @@ class TrainingLoop:
         """Begin to train from the restored state."""
         if self._training.saves:
             self._accumulation.log(self._global_batch)
+            self._training.save_hooks.watch(self._contents.of_type(object).values())
         self._resume_after_break()
         if self.step == 0:
             self._refuse_trained_state()

@@ -73,7 +73,7 @@ class Run:
     def ignore(self, *args, **kwargs):
         pass
 
-    note_step = expect_standby = forgo_standbys = stand_by = ignore
+    note_step = forgo_standbys = stand_by = ignore
 
     def postpone(self, step):
         self.postponed.append(step)
