@@ -5,8 +5,6 @@ hangs, the abort waits up to `LOCATE_S` for the positions. Any other fault abort
 root cause.
 """
 
-from msgspec.structs import replace
-
 from ....protocol.config.timeout_advice import advice_for
 from ....protocol.faults import FaultKind
 from ....protocol.log_events.faults import HangEvent
@@ -61,8 +59,7 @@ def log_diagnosis(job: JobState) -> None:
     found = diagnose(positions, hanging, round.assignments)
     timeout = _expired_timeout(timed_out) if found is not None else ""
     if uneven := explain_uneven_data(positions, len(round.assignments)):
-        for finding in round.faults.findings.values():  # the job's last line must not advise a longer timeout
-            finding.fault = replace(finding.fault, message=uneven.text)
+        round.faults.findings[timed_out.fault.slot, timed_out.fault.generation].common_cause = uneven.text
         _log_undecided(job, uneven, timed_out, timeout="")
         return
     if found is not None and found.suspects:

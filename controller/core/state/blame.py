@@ -67,6 +67,8 @@ class Finding:
     """Whether other ranks hang because they wait for this rank."""
     is_undecided: bool = False
     """Whether the diagnosis of this hang has found several suspects; see `silent_ranks.py`."""
+    common_cause: str | None = None
+    """The diagnosis of a hang that is no single rank's fault; see `uneven_data.py`."""
 
     @property
     def strength(self) -> Strength:
@@ -112,7 +114,10 @@ def find_root_cause(findings: Sequence[Finding], notes: Mapping[int, set[str]] |
     companions = tuple(finding for finding in others if finding.strength is Strength.CULPRIT)
     # Culprits sort first, so the companions are a prefix of `others`.
     victims = tuple(others[len(companions) :])
-    if cause.strength is not Strength.CULPRIT and any(finding.is_undecided for finding in findings):
+    common_cause = next((finding.common_cause for finding in findings if finding.common_cause), None)
+    if cause.strength is not Strength.CULPRIT and common_cause is not None:
+        cause = _of_job(cause, common_cause)
+    elif cause.strength is not Strength.CULPRIT and any(finding.is_undecided for finding in findings):
         cause = _of_job(cause, f"a hang of an unknown rank: {cause.fault.message}")
     elif cause.strength is Strength.VICTIM and any(finding.fault.error == GIL_HELD for finding in findings):
         cause = _of_job(cause, cause.fault.message)

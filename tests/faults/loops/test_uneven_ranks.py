@@ -95,7 +95,7 @@ SKIPPED_UPDATE = f"""
 SKIPPED_BATCHES = f"""
 {STEPS}
     fault(step)
-    if step in ((4, 9, 16), (2, 3, 7))[RANK]:
+    if step in ((4, 9, 14), (2, 3, 7))[RANK]:
         continue
     backward(torch.randn(2, 3) * step)
     if isinstance(model, nn.Linear):
@@ -201,7 +201,6 @@ def test_a_hang_from_uneven_data_gives_the_counts_and_a_remedy(launch, tmp_path)
     for event in ("hang", "ended"):
         assert script.job.log(event)[0]["text"] == Mentions("4 on rank 0, 5 on rank 1", "model.join()")
     assert "--soft-timeout" not in script.job.output()
-    print(script.job.output())
 
 
 def test_a_hang_before_the_barrier_names_the_collective_as_perdures(launch, tmp_path):

@@ -35,6 +35,7 @@ from ...results.device import CPU, collective_device, compute_device
 from ..interrupts.interrupt import FunctionCall
 from .backup_links import StateBackup
 from .boundary_cost import BoundaryCost
+from .own_entries import describe_entry
 from .replica_search import UpdateInputs
 from .rescue_readiness import RescueReadiness
 from .risk_reporter import RiskReporter
@@ -438,7 +439,8 @@ class Updates:
             return
         self._backup_obstacle = obstacle
         if exchange.is_oversized and self.step is not None and self.step.recorded is not None:
-            obstacle = f"{obstacle}, of which {largest_entry(self.step.recorded.snapshot)!r} has the most"
+            largest = describe_entry(largest_entry(self.step.recorded.snapshot))
+            obstacle = f"{obstacle}, with the largest share in {largest}"
         self.hooks.risk.note_gap(Gap.NO_BACKUP, obstacle)
 
     def _are_replicas_unknown(self, exchange: BackupExchange) -> bool:

@@ -30,7 +30,7 @@ from ...checkpointer import checkpointer_of
 from ..contents import StateContents
 from ..observer import StepObserver
 from ..state import LoopProgress, LoopState
-from .coupling import MOST_RANKS_CALLED, Coupling, Setup, choose_coupling, setup_of
+from .coupling import MOST_RANKS_CALLED, UNKNOWN_LENGTH, Coupling, Setup, choose_coupling, setup_of
 from .gate import Gate
 from .joins import Joins
 from .roll_call import RollCalls
@@ -293,7 +293,9 @@ class Alignment:
             return False
         if self._joins.is_open or self._progress.is_uneven:
             return True
-        return not self._ranks.has_equal_epochs and self._round.world_size <= MOST_RANKS_CALLED
+        if self._ranks.length == UNKNOWN_LENGTH:
+            return self._round.world_size <= MOST_RANKS_CALLED
+        return self._ranks.length != -self._ranks.negated_length
 
     def compare_ends(self, *, is_last: bool) -> bool:
         """Return whether the running step has the last batch of all ranks, or of none. Otherwise it is no boundary."""

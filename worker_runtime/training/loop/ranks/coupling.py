@@ -38,10 +38,6 @@ class Setup(NamedTuple):
     length: int
     negated_length: int
 
-    @property
-    def has_equal_epochs(self) -> bool:
-        return self.length == -self.negated_length != UNKNOWN_LENGTH
-
 
 def setup_of(contents: StateContents, ddp_models: Sequence[Any], world_size: int, length: int | None) -> Setup:
     sizes = _synchronized_ranks(contents, ddp_models, world_size)

@@ -11,6 +11,7 @@ gradients and one rank has skipped a batch. Otherwise equal steps belong togethe
 """
 
 from collections import deque
+from math import inf
 from typing import NamedTuple
 
 from .roll_call import Outcome, RollCalls
@@ -35,12 +36,12 @@ class Gate:
     """One rank's side of the gate in one round. All ranks see the same outcomes in the same order.
 
     Attributes:
-        closed_from: The step from which the ranks do without the barrier. None while the gate is in use.
+        closed_from: The first boundary of ranks that have given up the barrier. None while the gate is in use.
         has_renumbered: Whether ranks at different steps have been found to belong together.
     """
 
     def __init__(self, calls: RollCalls) -> None:
-        self.closed_from: int | None = None
+        self.closed_from: float | None = None
         self.has_renumbered = False
         self._calls = calls
         self._number = 0
@@ -103,5 +104,7 @@ class Gate:
     def _count_miss(self, ranks: _Answer) -> None:
         self._misses.append(self._number)
         are_frequent = len(self._misses) == MOST_MISSES and self._number - self._misses[0] < MISS_PERIOD
-        if are_frequent or ranks.has_left:
+        if ranks.has_left:
+            self.closed_from = inf  # only the last checkpoint can have that rank's shard
+        elif are_frequent:
             self.closed_from = ranks.step + 1
