@@ -1,6 +1,5 @@
 """Finds the name that a tensor or an array has in the trainer's state, for messages. This reads no tensor's data."""
 
-import re
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import islice
@@ -11,6 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ....checkpoint_io.state.subclasses import address_of
+from .own_entries import as_written
 from .snapshot import Live, Saved, Snapshot
 
 MOST_VALUES = 200_000
@@ -19,11 +19,13 @@ MOST_VALUES = 200_000
 
 def name_of(value: Any, snapshot: Snapshot) -> str:
     """Return a phrase such as `'model.head.weight'`. A value that is not found is described by its shape."""
+    members: dict[str, Any] = {}
     for path, member in islice(_members_of(snapshot), MOST_VALUES):
+        members[path] = member
         if member is value or _is_view_of(member, value):
-            return repr(_as_written(path))
+            return as_written(path, members)
         if isinstance(member, Tensor) and member.is_leaf and member.grad is value:
-            return f"the gradient of {path!r}"
+            return f"the gradient of {as_written(path, members)}"
     if isinstance(value, Tensor):
         return f"a tensor of shape {list(value.shape)}"
     return f"a NumPy array of shape {list(value.shape)}"
@@ -32,11 +34,6 @@ def name_of(value: Any, snapshot: Snapshot) -> str:
 def _is_view_of(member: object, value: object) -> bool:
     """The record of changes outside the state dicts presents an array as a tensor."""
     return isinstance(value, np.ndarray) and isinstance(member, Tensor) and address_of(member) == value.ctypes.data
-
-
-def _as_written(path: str) -> str:
-    """That record keeps the tensor of the attribute `model.bank` under `tensors.model.bank#0`."""
-    return re.sub(r"^.*?\.tensors\.(.+)#\d+.*$", r"\1", path)
 
 
 def _members_of(snapshot: Snapshot) -> Iterator[tuple[str, Any]]:
