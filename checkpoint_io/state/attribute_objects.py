@@ -74,9 +74,11 @@ def _is_bound(values: list[Any], seen: dict[int, object]) -> bool:
             inside.extend(value)
         elif kind is dict:
             inside.extend(value.values())
-        elif issubclass(value.__class__, Tensor | torch.Generator | DataLoader | Synchronized) or is_stateful(value) or is_power_sgd_state(value):
+        elif issubclass(value.__class__, Tensor | torch.Generator | DataLoader | Synchronized) or is_stateful(value):
             return True
         elif is_attribute_object(value):
+            if is_power_sgd_state(value):
+                return True
             attributes = attributes_of(value).values()
             pickles_all = kind.__getstate__ is object.__getstate__
             if "<" in kind.__qualname__ or (pickles_all and any(map(_cannot_be_pickled, attributes))):

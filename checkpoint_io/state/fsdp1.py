@@ -67,7 +67,7 @@ class _ShardedModel:
                 patches.replace(unit, "_state_dict_type", fsdp.StateDictType.FULL_STATE_DICT)
                 patches.replace(unit, "_state_dict_config", fsdp.FullStateDictConfig())
             for layer in self._model.modules():
-                patches.enter_context(nn.Module.register_load_state_dict_pre_hook(layer, _gather_weights))
+                patches.enter_context(layer.register_load_state_dict_pre_hook(_gather_weights))
             self._model.load_state_dict(state)
 
 
