@@ -329,7 +329,7 @@ class _SnapshotWriter(pickle.Pickler):
 
 def _is_view_of_array(tensor: Tensor) -> bool:
     """The search for changes presents an array as a vector of bytes, whose version counter misses NumPy's writes."""
-    is_bytes = type(tensor) is Tensor and tensor.type() == "torch.ByteTensor"
+    is_bytes = type(tensor) is Tensor and tensor.layout is torch.strided and tensor.type() == "torch.ByteTensor"
     return is_bytes and tensor.ndim == 1 and not tensor.untyped_storage().resizable()
 
 
