@@ -38,7 +38,7 @@ _LOADER = "torch.utils.data.dataloader"
 _WAITING_MODULES = frozenset(
     {
         _JOIN,
-        "perdure.worker_runtime.training.loop.last_step",
+        "perdure.worker_runtime.training.loop.ranks.roll_call",
         "torch.distributed.distributed_c10d",
         "torch.distributed.rendezvous",
         "torch.distributed.utils",

@@ -155,7 +155,8 @@ def test_a_break_on_one_rank_is_named_and_a_long_evaluation_is_no_hang(launch, t
 
         train()
         """
-    job = launch(source, nproc=2, save=tmp_path / "saves", save_interval=2, soft_timeout=6, hard_timeout=30)
+    options = {"save": tmp_path / "saves", "save_interval": 2, "standby_interval": "auto"}
+    job = launch(source, nproc=2, soft_timeout=6, hard_timeout=30, **options)
     assert results(job) == {0: 1, 1: 1}, job.output()
     assert resumed(job) == [None, 1], "the standby checkpoint"
     assert job.output() == Mentions("waiting for ranks [1]", "same step")
