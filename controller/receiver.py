@@ -27,6 +27,8 @@ from ..protocol.messages.controller_agent import (
 )
 from ..protocol.messages.log_line import LogLine
 from ..protocol.names import AgentName, Slot
+from ..protocol.optional.parts import OptionalPart, PartFailure
+from ..protocol.optional.switches import STRAGGLER_TIMING, Handler, reset_switches
 from ..protocol.reports.model_hash import HashedParameters, ModelHash
 from ..protocol.reports.round_progress import RanksStopped, RoundProgress
 from ..protocol.reports.stacks import AgentStacks
@@ -84,6 +86,9 @@ class MessageReceiver:
         self._authenticated = authenticated
         self._monitor = monitor
         self._stragglers = monitor.stragglers
+        self._part_failures: list[PartFailure] = []
+        """The errors of this process's optional parts, which become events with the next heartbeat."""
+        reset_switches(Handler("the controller", self._part_failures.append))
         self._replicas = ReplicaComparison()
         self.stacks = StackRequests(memory, sender, clock, monitor.log, self.answer_request)
         self._logged_once: dict[str, tuple[str, int]] = {}
@@ -171,7 +176,13 @@ class MessageReceiver:
 
     def _on_heartbeat(self, agent: AgentName, heartbeat: Heartbeat, now: float) -> list[Event]:
         job = self._memory.job
-        events: list[Event | None] = [self._stragglers.receive(job.state, agent, heartbeat.times, now)]
+        events: list[Event | None] = []
+        # A rank that no longer measures its waits would look slow.
+        if OptionalPart.STRAGGLER_TIMING not in job.state.parts.off:
+            with STRAGGLER_TIMING:
+                events.append(self._stragglers.receive(job.state, agent, heartbeat.times, now))
+        events += self._part_failures
+        self._part_failures.clear()
         if job.wants_beats:
             events.append(event_of(agent, heartbeat))
         return [event for event in events if event is not None]

@@ -1,5 +1,9 @@
 """The base class of the exceptions that perdure raises to its users."""
 
+from typing import TypeVar
+
+E = TypeVar("E", bound=BaseException)
+
 
 class PerdureError(Exception):
     """Base class of perdure's own exceptions.
@@ -7,3 +11,14 @@ class PerdureError(Exception):
     Each subclass also derives from the built-in class that fits it, such as `RuntimeError` or `ValueError`.
     `RoundInterrupted` is not a `PerdureError`: like `KeyboardInterrupt`, it must pass through `except Exception`.
     """
+
+
+def deliberate(error: E) -> E:
+    """Mark an error of a built-in class, so that it does not count as the failure of an optional part."""
+    vars(error)["is_deliberate"] = True
+    return error
+
+
+def is_deliberate(error: BaseException) -> bool:
+    """Whether perdure has raised `error` on purpose. An internal class declares that with `is_deliberate = True`."""
+    return isinstance(error, PerdureError) or getattr(error, "is_deliberate", False)

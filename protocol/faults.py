@@ -62,6 +62,8 @@ class FaultKind(str, Enum):
     """The rank's parameters differ from those of its replicas."""
     RESUME_DIFFERS = "resume_differs"
     """A repeated step has another result in reused processes, so the job tries new ones."""
+    OPTIONAL_PART = "optional_part"
+    """The job restarts without an optional part of perdure that has failed. `Fault.error` names the part."""
 
 
 class ErrorOrigin(str, Enum):

@@ -15,6 +15,7 @@ class Topic(StrEnum):
     REJECTED_RESULTS = "rejected_results"
     EDITED_CODE = "edited_code"
     EARLIER_MODEL = "earlier_model"
+    SWITCHED_OFF = "switched_off"
 
 
 Remarks = dict[str, str]

@@ -26,6 +26,7 @@ from .shares.selection import Selection, cases_of
 from .slurm.crashes import ClusterCrashes
 from .strays import Strays
 from .suites import SUITES, StrictSkips, belongs_to, markers_of, worker_group
+from .switched_off import no_part_is_switched_off  # noqa: F401
 
 # On each connection to a store, torch does a reverse lookup of 127.0.0.1 and waits 5 s if the UDP reply is lost. DNS
 # over TCP loses no replies and fails at once if there is no server.
@@ -56,6 +57,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("--parts") and config.getoption("file_or_dir"):
         raise pytest.UsageError("--parts divides the whole suite, so it takes no paths. To run fewer tests, use -k")
     config.addinivalue_line("markers", "newest: on the stub drivers, its jobs use the newest release of torch")
+    config.addinivalue_line("markers", "switches_off: expects an optional part to fail, which fails any other test")
     config.option.loadscopereorder = False  # xdist keeps the order of `order_for_workers`
     config.pluginmanager.register(Strays())
     if config.getoption("--strict-skips"):

@@ -71,7 +71,6 @@ RUNTIME_ONLY = {
     "drop",
     "drop_standbys",
     "end_round",
-    "expect_standby",
     "is_scheduled",
     "rescue",
     "stand_by",

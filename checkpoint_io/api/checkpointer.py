@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, SupportsIndex
 
 from ...protocol.host.notes import Note
+from ...protocol.optional.switches import PRECAUTIONS
 from ...protocol.patching.declared import CHECKPOINTS
 from ..saving.handle import Saving
 from ..saving.saver import Saver, step_number
@@ -185,6 +186,7 @@ class Checkpointer:
         """See `Saver.needs_precaution`. Call this after `due`, and instead of a `save` that is only due."""
         return self.saver.needs_precaution(step)
 
+    @PRECAUTIONS.shared()
     def save_precaution(self, step: int, state: Mapping[str, Any]) -> Saving | None:
         """Save the checkpoint that `needs_precaution` has asked for."""
         self.restorer.check_rollback(step)

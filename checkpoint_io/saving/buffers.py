@@ -33,6 +33,8 @@ from .writer_client import Writer
 class Unavailable(RuntimeError):
     """The staging buffers are not available, so this checkpoint is skipped. The message says why."""
 
+    is_deliberate = True
+
     failure = ShardFailure.NOT_STAGED
 
 

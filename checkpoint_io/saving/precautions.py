@@ -21,6 +21,8 @@ from functools import partial
 from time import monotonic
 from typing import NamedTuple
 
+from ...protocol.optional.switches import PRECAUTIONS
+
 NO_WORK = 0
 """Other numbers are an integration's kinds of long work. If ranks expect different ones, the highest counts."""
 
@@ -85,6 +87,10 @@ class _Votes(NamedTuple):
     work_ms: int
 
 
+OBJECTION = _Votes(NO_WORK, objects=1, stall_ms=0, unsaved_ms=0, work_ms=0)
+"""The vote of a rank whose precautions have failed."""
+
+
 class Precautions:
     """Decides which steps one process saves as a precaution. All methods are for the training thread.
 
@@ -95,11 +101,13 @@ class Precautions:
         self._clock = clock
         self._stalls: deque[float] = deque(maxlen=STALLS_REMEMBERED)
         """How long the latest checkpoints have blocked training. This outlives rounds."""
-        self.begin_round()
-
-    def begin_round(self) -> None:
         self.due_step: int | None = None
         """The step whose update has begun last, if it is to be saved as a precaution."""
+        self.begin_round()
+
+    @PRECAUTIONS.tolerant()
+    def begin_round(self) -> None:
+        self.due_step = None
         self._work = NO_WORK
         self._next_work = NO_WORK
         """The long work that is expected in that step, and in the next one."""
@@ -110,6 +118,7 @@ class Precautions:
         self._updated_at = 0.0
         self._work_s = 0.0
 
+    @PRECAUTIONS.local()
     def note_save(self, stall_s: float, *, stores_work: bool) -> None:
         """Record any checkpoint. stores_work: it goes to the tier from which another job would resume."""
         self._stalls.append(stall_s)
@@ -126,6 +135,7 @@ class Precautions:
         times_ms = (round(1000 * seconds) for seconds in (stall_s, now - self._saved_at, self._work_s))
         return (next_work, int(objects), *times_ms)
 
+    @PRECAUTIONS.shared()
     def agree(self, step: int, maxima: Sequence[int]) -> None:
         """Decide about `step`, whose update begins now, given the maxima of all ranks' votes."""
         votes = _Votes(*maxima)
@@ -149,5 +159,6 @@ class Precautions:
             self.due_step = step
             self._spent_s += stakes.cost_s
 
+    @PRECAUTIONS.local()
     def note_boundary(self) -> None:
         self._work_s = self._clock() - self._updated_at

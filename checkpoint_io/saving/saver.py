@@ -22,6 +22,7 @@ from typing import Any, SupportsIndex
 
 from ...protocol.checkpoints import BUSY, GIVEN_UP, SKIPPED, SaveId, ShardFailure, Tier
 from ...protocol.host.notes import Note
+from ...protocol.optional.switches import PRECAUTIONS
 from ..save_plan import SaveFacts, SaveReason, WhenBusy, plan_save
 from ..settings import CheckpointSettings
 from ..state.engines import refuse_accumulating
@@ -36,7 +37,7 @@ from .buffers import BuffersBusy, Unavailable
 from .finishing import await_checkpoints
 from .handle import Saving
 from .pipeline import Flatten, Pipeline
-from .precautions import Precautions
+from .precautions import OBJECTION, Precautions
 from .request import SaveRequest, Shard
 from .rescue import Rescues
 from .sharing import PeerSkipped
@@ -152,11 +153,12 @@ class Saver:
         """Apply the maxima of all ranks' numbers. They are empty if the update has no barrier."""
         count = len(Votes._fields)
         self.standbys.agree(step, maxima[:count])
-        if maxima:
+        if maxima and not PRECAUTIONS.has_failed:
             self.precautions.agree(step, maxima[count:])
 
     # ---- precautions ------------------------------------------------------------------------------------------
 
+    @PRECAUTIONS.local(default=OBJECTION)
     def vote_on_precaution(self, next_work: int) -> Sequence[int]:
         """See `Precautions.vote`."""
         pipeline = self.pipeline
@@ -451,11 +453,15 @@ class Saver:
 
     def begin(self, context: RoundContext) -> None:
         """Start a round. Unfinished checkpoints of earlier rounds are dropped, unless the controller carries them."""
-        self.standby_shards.drop_all()
+        self._end_copies()
         self.standbys = Standbys(self.pipeline, self.standby_shards, context)
         self.precautions.begin_round()
         self._precaution = None
         self.pipeline.begin(context)
+
+    def _end_copies(self) -> None:
+        self.pipeline.overlap.finish()
+        self.standby_shards.drop_all()
 
     def drop(self, saves: Iterable[SaveId]) -> None:
         """Cancel the unwritten parts of these checkpoints. Thread-safe and non-blocking; do not call during `close`."""
@@ -468,12 +474,12 @@ class Saver:
 
     def finish(self, timeout_s: float | None = None) -> list[str]:
         """See `perdure.Checkpointer.finish`."""
-        self.standby_shards.drop_all()
+        self._end_copies()
         return await_checkpoints(self.pipeline, timeout_s)
 
     def end_round(self) -> None:
         """Stop this round's store threads. Checkpoints that are being written continue."""
-        self.standby_shards.drop_all()
+        self._end_copies()
         self.pipeline.end_round()
 
     def close(self) -> None:

@@ -51,6 +51,8 @@ _SAMPLE = 64
 class PeerSkipped(Exception):
     """Another rank of the node skips this checkpoint."""
 
+    is_deliberate = True
+
 
 class NodeSharing:
     """Decides which tensors this rank leaves to the node's other ranks, in one round. For the training thread."""

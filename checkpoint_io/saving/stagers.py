@@ -42,6 +42,8 @@ _NAMES_LOGGED = 5
 class NoStagingMemory(Exception):
     """No staging buffer fits in memory. The message says why."""
 
+    is_deliberate = True
+
 
 class Stager:
     """Takes the shards of one process out of the trainer's memory, and starts their writes."""
@@ -74,11 +76,11 @@ class Stager:
                 remaining_copy = self._fill(buffer, prepared.layout, request, shard)
                 # After `_fill`, which has waited for the device, so that a collective that has failed is known.
                 check_collectives()
+                pipeline.staged_step = request.save.step
+                saving = track(order, order.tiers)
             except BaseException:
                 prepared.staging.release(buffer.index)
                 raise
-            pipeline.staged_step = request.save.step
-            saving = track(order, order.tiers)
             if remaining_copy is None:
                 pipeline.hand_over(order, context)
             else:  # the writer receives the buffer only when it is verified

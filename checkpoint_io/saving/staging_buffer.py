@@ -100,6 +100,8 @@ def _call(device: torch.device, function: Callable[[Any], Any]) -> str | None:
 class StagingError(RuntimeError):
     """Staging memory cannot be allocated, or does not match the state."""
 
+    is_deliberate = True
+
 
 class StagingBuffer:
     """A staging buffer. Not thread-safe: `Staging` gives it to one thread at a time.

@@ -8,7 +8,8 @@ Rules:
    update. A training without that barrier runs a collective of its own, but only around the steps that it stages.
 2. A standby checkpoint is dropped once that barrier has shown that all ranks have a newer step, or if its buffer is the
    only one that a newer checkpoint can get.
-3. It never fails the job. If one rank cannot stage a step, all drop it and keep the older one.
+3. It never fails the job. If one rank cannot stage a step, all drop it and keep the older one. After an
+   unforeseen error, the next vote ends them on all ranks (`protocol/optional/switches.py`).
 4. It never waits for a write. With `auto`, it waits only briefly for an allocation.
 5. The local tier's `auto` may vote for further ones, in place of writes (`cadence.py`).
 6. Where they could change the result or hold up a healthy job, there are none unless the user has asked for them.
@@ -21,8 +22,10 @@ from typing import Any
 import torch.distributed as dist
 
 from ...protocol.checkpoints import SaveId, Tier
+from ...protocol.errors import deliberate
 from ...protocol.faults import DeviceError, device_error_of
 from ...protocol.host.notes import described
+from ...protocol.optional.switches import STANDBYS
 from ...protocol.reports.standby import StandbyCost, StandbyOutlook
 from ..save_plan import SaveFacts, plan_save
 from ..state.engines import refuse_accumulating
@@ -44,6 +47,9 @@ COMPARED_S = 10.0
 """Replicas on several nodes compare the checksums of a standby checkpoint that is kept at least this long."""
 FAILURES_REPORTED = 3
 """After this many incomplete standby checkpoints in a row, the training no longer counts as protected."""
+
+_FAILED = Votes(0, has_failed=1)
+_SWITCHED_OFF = StandbyOutlook(obstacle="they are switched off after an error in perdure")
 
 StateOf = Callable[[], Mapping[str, Any]]
 
@@ -83,6 +89,7 @@ class Standbys:
 
     # ---- the settings -----------------------------------------------------------------------------------------
 
+    @STANDBYS.shared()
     def forgo(self, cause: str) -> None:
         """Stage none and run no collective, unless the user has set `standby_interval`. For all ranks alike."""
         self._why_forgone = cause
@@ -101,6 +108,7 @@ class Standbys:
         return self._why_forgone
 
     @property
+    @STANDBYS.shared(default=False)
     def can_replace_writes(self) -> bool:
         """Whether the local tier may count on standby checkpoints, which is the same on all ranks."""
         interval = self._pipeline.settings.standby_interval
@@ -152,6 +160,7 @@ class Standbys:
         return self._is_default and self._pipeline.settings.non_persistent_save_interval != "auto"
 
     @property
+    @STANDBYS.local(default=_SWITCHED_OFF)
     def outlook(self) -> StandbyOutlook:
         """How well the training is protected at present."""
         interval = self._interval
@@ -177,10 +186,12 @@ class Standbys:
 
     # ---- at the barrier ---------------------------------------------------------------------------------------
 
+    @STANDBYS.local()
     def note_blocked(self, seconds: float) -> None:
         """Record that the latest copy has held up the training after its boundary."""
         self._stall_s += seconds
 
+    @STANDBYS.local(default=_FAILED)
     def vote(self, step: int) -> Votes:
         """Return this rank's numbers for the collective of `step`."""
         pipeline = self._pipeline
@@ -211,6 +222,7 @@ class Standbys:
             hook_effect=int(self.hook_effect),
         )
 
+    @STANDBYS.shared()
     def agree(self, step: int, maxima: Sequence[int]) -> None:
         """Apply the maxima of all ranks' votes. They are empty if the update of `step` has no barrier."""
         self._has_barrier = bool(maxima)
@@ -248,12 +260,19 @@ class Standbys:
         return not self._shards.occupy_buffers and staging.is_busy
 
     def _adopt(self, step: int, votes: Votes) -> None:
+        if votes.has_failed:
+            with self._context.pause(self._pipeline.settings.save_timeout):
+                self._shards.drop_all()
+                self._shards.await_dropped()
+            STANDBYS.turn_off()
+            return
         agreement = self._agreement_at(step)
         if agreement.adopt(step, votes):
             self._conclude_review(agreement)
         if self._context.rank == 0 and self.latest is not None:
             self._report_cost(votes.stall_us / 1e6)
 
+    @STANDBYS.local()
     def _conclude_review(self, agreement: Agreement) -> None:
         """Keep the step that was tried last if all ranks have it, and otherwise the older one."""
         shards = self._shards
@@ -279,6 +298,7 @@ class Standbys:
         layout = staging.layout
         return sum(layout.items[number].nbytes for number in layout.shareable) * context.node_ranks >= LEAST_BYTES
 
+    @STANDBYS.local()
     def _report_cost(self, stall_s: float) -> None:
         reported = self._reported
         if reported is None or abs(stall_s - reported.stall_s) > TOLERANCE * reported.stall_s:
@@ -287,6 +307,7 @@ class Standbys:
 
     # ---- at the boundary --------------------------------------------------------------------------------------
 
+    @STANDBYS.shared()
     def stage(self, step: int, state_of: StateOf, *, is_saved: bool = False, script_allows: bool = True) -> None:
         """Stage `step` if that is due. Call this on all ranks, after `is_scheduled` and `save`.
 
@@ -296,9 +317,7 @@ class Standbys:
         self._script_allows = script_allows
         pipeline = self._pipeline
         agreement = self._agreement_at(step)
-        if self._boundary is not None and step > self._boundary[0]:
-            last_step, ended_at = self._boundary
-            self._measurements.note_step(monotonic() - ended_at, step - last_step)
+        self._time_step(step)
         if is_saved or step in pipeline.pending.steps:
             self._saved_count += 1
             if not self._stays_on_node(step):
@@ -313,6 +332,12 @@ class Standbys:
         self._local_wish = pipeline.schedule.standby_wish
         self._boundary = (step, monotonic())
 
+    @STANDBYS.local()
+    def _time_step(self, step: int) -> None:
+        if self._boundary is not None and step > self._boundary[0]:
+            last_step, ended_at = self._boundary
+            self._measurements.note_step(monotonic() - ended_at, step - last_step)
+
     def _stays_on_node(self, step: int) -> bool:
         """Whether the checkpoint of `step` does not reach `save`, so that it cannot replace a standby checkpoint."""
         pipeline = self._pipeline
@@ -320,7 +345,7 @@ class Standbys:
 
     def _is_due(self, step: int, agreement: Agreement) -> bool:
         interval = self._interval
-        if step <= agreement.tried_step:
+        if STANDBYS.is_off or step <= agreement.tried_step:
             return False
         if self._is_default and agreement.votes.hook_effect == HookEffect.UNKNOWN:
             return False
@@ -378,7 +403,8 @@ class Standbys:
         except Exception as error:
             if _ends_round(error):
                 raise
-            self._note_skipped(step, described(error))
+            if _lacks_room(error) or not STANDBYS.absorb(error):
+                self._note_skipped(step, described(error))
         self._stall_s = monotonic() - request.began - update_s
         pipeline.schedule.held(self._stall_s, is_standby=True)
         context.control.note_wait(self._stall_s)
@@ -403,9 +429,13 @@ class Standbys:
     def _flatten(self, state_of: StateOf) -> Flat:
         """Build the state without changing the training, because measured times have chosen this step."""
         with without_side_effects() as stepped:
-            state = state_of()
-            refuse_accumulating(state)
-            flat = self._pipeline.flatten(state, self._context.rank)
+            try:
+                state = state_of()
+                refuse_accumulating(state)
+                flat = self._pipeline.flatten(state, self._context.rank)
+            except Exception as error:
+                deliberate(error)  # the user's hooks and state dicts may refuse any step
+                raise
             # The copy would have that step, which the training does not.
             if any(optimizer.state for optimizer in stepped):
                 raise Unavailable("a state_dict method runs a step of an optimizer that the training has not used yet")
@@ -415,6 +445,12 @@ class Standbys:
         if self._agreement_at(step).failures < FAILURES_REPORTED and why != self._shards.failure:
             self._pipeline.log("debug", f"no standby checkpoint of step {step}: {why}")
         self._shards.failure = why
+
+
+def _lacks_room(error: Exception) -> bool:
+    if isinstance(error, MemoryError):
+        return True
+    return device_error_of(type(error).__name__, str(error)) is DeviceError.OUT_OF_MEMORY
 
 
 def _ends_round(error: Exception) -> bool:

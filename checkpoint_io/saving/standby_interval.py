@@ -45,6 +45,7 @@ class Votes(NamedTuple):
     stall_us: The cost of a standby checkpoint; 0 until it is measured.
     local_steps: The interval that the local tier wants, or 0 for none. Only rank 0 votes for one.
     hook_effect: A `HookEffect`.
+    has_failed: 1 if an unforeseen error ends the standby checkpoints. The other numbers then mean nothing.
     """
 
     tried_step: int
@@ -56,6 +57,7 @@ class Votes(NamedTuple):
     stall_us: int = 0
     local_steps: int = 0
     hook_effect: int = 0
+    has_failed: int = 0
 
 
 class Measurements:

@@ -12,6 +12,7 @@ from time import monotonic
 from msgspec.structs import replace
 
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, Tier
+from ...protocol.optional.switches import STANDBYS
 from ..state.flatten import Flat
 from ..writer.messages import BufferReleased, Failed, WriteSave
 from .buffers import Unavailable
@@ -43,11 +44,13 @@ class StandbyShards:
         pipeline.subscribers.append(self._on_outcome)
 
     @property
+    @STANDBYS.tolerant(default=())
     def kept(self) -> list[SaveId]:
         """The checkpoints that a fault would have written, the oldest first."""
         return list(self._kept)
 
     @property
+    @STANDBYS.tolerant(default=False)
     def occupy_buffers(self) -> bool:
         return bool(self._unreleased)
 
@@ -86,6 +89,7 @@ class StandbyShards:
 
     # ---- dropping ---------------------------------------------------------------------------------------------
 
+    @STANDBYS.shared()
     def give_way(self, save: SaveId) -> None:
         """Drop standby checkpoints if `save` needs the step or the staging buffer of one. Raises Unavailable."""
         pipeline = self._pipeline
@@ -101,11 +105,13 @@ class StandbyShards:
                     self.drop(kept for kept in self.kept if kept.step < below)
                     self.await_dropped()
 
+    @STANDBYS.shared()
     def drop_all(self) -> None:
         """Drop all standby checkpoints, so that no fault makes the writer process store them."""
         self._pipeline.overlap.finish()
-        self.drop(self.kept)
+        self.drop(list(self._kept))
 
+    @STANDBYS.shared()
     def drop_and_wait(self) -> None:
         """Drop all standby checkpoints, and wait up to `save_timeout` until the writer has released their buffers."""
         limit_s = self._pipeline.settings.save_timeout
@@ -131,6 +137,7 @@ class StandbyShards:
             if save not in self._kept:
                 release.wait(self._dropped_at + limit_s - monotonic())
 
+    @STANDBYS.tolerant()
     def _on_outcome(self, outcome: Failed | BufferReleased) -> None:
         """Apply an outcome of any checkpoint, in any thread. A standby shard has one when it is dropped or lost."""
         withdrawals = self._kept.pop(outcome.save, ())
@@ -144,6 +151,7 @@ class StandbyShards:
 
     # ---- after a fault ----------------------------------------------------------------------------------------
 
+    @STANDBYS.shared()
     def write(self, *, from_step: int = 0) -> None:
         """Make the kept checkpoints from that step on ordinary ones, and start their writes."""
         pipeline = self._pipeline

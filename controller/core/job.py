@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from ...protocol.control.chaos import StepFaultReport
 from ...protocol.divergence import LossReport
 from ...protocol.messages.controller_agent import InjectionFailed, SectionTimes
+from ...protocol.optional.parts import OptionalPart, PartFailure
 from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.node_health import NodeHealth
 from ...protocol.reports.observation import ResumeEvidence, StallPositions, StallReport, TrainingSpan
@@ -50,6 +51,7 @@ from .policies import (
     learned_limits,
     node_health,
     node_replacement,
+    optional_parts,
     output_timeout,
     overwrite_guard,
     preview,
@@ -127,7 +129,8 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     framework.OwnCheckpointsDeclared: framework.on_declared,
     framework.CommandLimits: framework.on_limits,
     framework.PlannedSteps: framework.on_planned_steps,
-    risk.RiskReport: risk.on_report,
+    risk.RiskReport: optional_parts.guarded(OptionalPart.RISK_REPORT, risk.on_report),
+    PartFailure: optional_parts.switch_off,
     StandbyCost: standbys.on_cost,
     launches.TrainingStage: launches.on_stage,
     StallReport: stalls.on_report,
@@ -180,7 +183,10 @@ _IN_EVERY_PHASE = (
     Rule(shard_replication.order_missing_replicas, when=lambda job: job.settings.replication),
     Rule(repeated_save.decide, when=lambda job: job.round.checkpoints.repeating),
     Rule(directory_move.confirm, when=lambda job: job.saves.moves.home),
-    Rule(risk.log_once_replicated, when=lambda job: job.risk.awaits_replica),
+    Rule(
+        optional_parts.guarded(OptionalPart.RISK_REPORT, risk.log_once_replicated),
+        when=lambda job: job.risk.awaits_replica,
+    ),
     # 5. Operators' requests.
     Rule(operator_requests.advance, when=lambda job: job.operator.pending),
     # 6. Orderly stops. A deadline is extended, and a restart called off, before either is enforced.

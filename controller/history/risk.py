@@ -1,10 +1,12 @@
 """Converts the core's assessment of what a fault would cost into its stored form, for the live status."""
 
+from ...protocol.optional.switches import RISK_REPORT
 from ..core.saves.risk import assess
 from ..core.state.job_state import JobState
 from .records import FaultLoss, WorkAtRisk
 
 
+@RISK_REPORT.local()
 def work_at_risk(job: JobState, step_s: float | None) -> WorkAtRisk | None:
     """step_s: the recent time per step, if the ranks' pings have given one."""
     risk = assess(job)

@@ -40,6 +40,7 @@ _ACTIONS = {
     FaultKind.HEALTH_CHECK: "drain the node and have its devices checked",
     FaultKind.WRONG_PARAMETERS: "drain the node and have its devices checked",
     FaultKind.RESUME_DIFFERS: "run `perdure rehearse` to find the state that is not restored",
+    FaultKind.OPTIONAL_PART: "report this bug of perdure with the job's perdure.jsonl",
 }
 
 

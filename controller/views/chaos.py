@@ -38,6 +38,7 @@ FOUND_BY = {
     FaultKind.HEALTH_CHECK: "its health check",
     FaultKind.WRONG_PARAMETERS: "its parameters",
     FaultKind.RESUME_DIFFERS: "the check of its resume",
+    FaultKind.OPTIONAL_PART: "its own report",
 }
 
 

@@ -168,6 +168,16 @@ class RestartModeEvent(LogEvent, tag="restart_mode", frozen=True):
     """
 
 
+class SwitchedOffEvent(LogEvent, tag="switched_off", frozen=True, kw_only=True):
+    """An optional part of perdure has failed, and the job continues without it for the rest of the attempt.
+
+    Action: The message says what is at risk. Report the error with its traceback, which is in `perdure.jsonl`.
+    """
+
+    part: str
+    """The part that has failed, such as `rescues` or `risk_report`."""
+
+
 class SuspectEvent(LogEvent, tag="suspect", frozen=True):
     """Processes are excluded from later rounds because they keep failing, or are used again because too few are
     left.

@@ -21,6 +21,7 @@ from ..control.script_requests import (
 from ..divergence import LossReport
 from ..faults import Fault
 from ..names import NO_ROUND
+from ..optional.parts import OptionalPart, PartFailure
 from ..reports.checked_step import CheckedStep
 from ..reports.debugger import Debugging
 from ..reports.loaded_code import LoadedCode
@@ -142,6 +143,7 @@ class Located(msgspec.Struct, frozen=True, tag="located"):
     entered: tuple[tuple[str, int], ...]
     stacks: str = ""
     batches: BatchCount | None = None
+    part: OptionalPart | None = None
 
 
 class Unwinding(msgspec.Struct, frozen=True, tag="unwinding"):
@@ -268,6 +270,8 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     standby_cost: StandbyCost | None = None
     """What earlier rounds have measured about standby checkpoints."""
     interval_is_off: bool = False
+    parts_off: tuple[OptionalPart, ...] = ()
+    """The optional parts that were switched off before this round."""
 
     @property
     def original_attempt_id(self) -> int:
@@ -410,6 +414,7 @@ FromRank = (
     | OwnCheckpointsDeclared
     | CommandLimits
     | PlannedSteps
+    | PartFailure
     | RiskReport
     | StandbyCost
     | TrainingStage

@@ -46,6 +46,7 @@ from ..divergence import LossReport
 from ..faults import Fault
 from ..host.process_id import ProcessId
 from ..names import NO_ROUND, AgentName, Slot
+from ..optional.parts import OptionalPart, PartFailure
 from ..reports.checked_step import CheckedStep
 from ..reports.debugger import DebuggerState
 from ..reports.loaded_code import LoadedCode
@@ -491,6 +492,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     is_debugged: bool = False
     """A process of the job is in a debugger, so no timeout runs."""
     interval_is_off: bool = False
+    parts_off: tuple[OptionalPart, ...] = ()
+    """The optional parts that were switched off before this round."""
     """The user has set the checkpoint interval of the tier that stores the work to `off`."""
     longest_setup_s: float = 0.0
     """See `TrainingRecord`."""
@@ -580,6 +583,7 @@ Notice = (
     | OwnCheckpointsDeclared
     | CommandLimits
     | PlannedSteps
+    | PartFailure
     | RiskReport
     | StandbyCost
     | TrainingStage

@@ -10,6 +10,8 @@ from enum import StrEnum
 import msgspec
 from msgspec.structs import replace
 
+from ..optional.parts import OptionalPart
+
 MAX_PENDING_OPERATIONS = 4
 """Maximum number of pending operations that a rank reports, oldest first."""
 MAX_REPORTED_GROUPS = 16
@@ -83,6 +85,7 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     in_collective: The main thread was seen waiting for other ranks, even if `begun` is empty.
     may_wait_for_gpu: The process has NCCL groups and could not report its operations, because the GIL is held. torch
         holds the GIL in some waits for the GPU, so the rank may be in a collective although `begun` is empty.
+    part: The optional part of perdure in which the main thread waits.
     """
 
     place: str = ""
@@ -95,6 +98,7 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     batches: BatchCount | None = None
     in_collective: bool = False
     may_wait_for_gpu: bool = False
+    part: OptionalPart | None = None
 
     def within(self, rank: int, world_size: int) -> "Position":
         """Return the position of `rank` without operations whose groups number ranks differently from the job.

@@ -43,6 +43,7 @@ class ResumeCheck(msgspec.Struct, frozen=True, tag="resume_check", omit_defaults
     detail: A few words on what differs, or on why there is no record.
     doubt: Names a change of the training state that the checkpoint could not restore.
     refusal: The error, with its fix, that ends the job if the same inputs give another loss. Empty if the job goes on.
+    is_doubt_lasting: Equal steps do not clear the doubt, because it is unknown what the checkpoint lacks.
     """
 
     round: int
@@ -56,3 +57,4 @@ class ResumeCheck(msgspec.Struct, frozen=True, tag="resume_check", omit_defaults
     detail: str = ""
     doubt: str = ""
     refusal: str = ""
+    is_doubt_lasting: bool = False

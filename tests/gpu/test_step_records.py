@@ -35,7 +35,7 @@ def test_no_step_waits_for_the_gpu_and_no_loss_from_after_the_abort_is_kept(run_
         def begin(step, checkpoint):
             check = RoundCheck()
             enter = Enter(0, 0, 1, 0, 1, "", 0, "job", settings=settings)
-            check.open(enter, lambda: settings, reports.append, reports.append)
+            check.open(enter, lambda: settings, reports.append)
             check.begin(step, checkpoint)
             return check
 

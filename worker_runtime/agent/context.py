@@ -8,6 +8,7 @@ import trio
 from ...protocol.blocking import run_abandonable
 from ...protocol.log_events.processes import AgentStatusEvent, OutputEvent
 from ...protocol.messages.log_line import LogLine
+from ...protocol.optional.switches import Handler, reset_switches
 from .controller_link import ControllerLink
 from .machine.actions import Action
 from .machine.machine import AgentMachine
@@ -30,6 +31,7 @@ class AgentContext:
         self.machine = machine
         self.link = link
         self.do = do
+        reset_switches(Handler(f"agent {options.agent}", link.deliver))
         self.output = AgentOutput(options.run_dir, options.agent, self._log_from_thread)
         self.rank_logs = RankLogs(options.logs, options.job, options.role, options.run_dir, self._log_from_thread)
         self.trio_token: trio.lowlevel.TrioToken | None = None

@@ -33,6 +33,7 @@ from ...protocol.messages.agent_rank import (
 from ...protocol.messages.codec import BadMessage, decode_from_rank
 from ...protocol.messages.controller_agent import Delivered, Stage
 from ...protocol.names import Slot
+from ...protocol.optional.parts import PartFailure
 from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.model_hash import HashedParameters, ModelHash
 from ...protocol.reports.observation import ResumeEvidence
@@ -123,6 +124,7 @@ class RankReceiver:
                 | OwnCheckpointsDeclared()
                 | CommandLimits()
                 | PlannedSteps()
+                | PartFailure()
                 | RiskReport()
                 | StandbyCost()
                 | TrainingStage()

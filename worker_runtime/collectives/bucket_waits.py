@@ -14,6 +14,7 @@ parameters. They get it after their pass, because a node's hooks must not change
 import sys
 from typing import Any
 
+from ...protocol.optional.switches import STRAGGLER_TIMING
 from .device_waits import DeviceWaits
 
 _HOOKED_BY = "perdure_bucket_waits"
@@ -34,9 +35,11 @@ class BucketWaits:
         """Whether a measurement is open. It includes the waits of a communication hook, which must not count twice."""
         return self._began is not None
 
+    @STRAGGLER_TIMING.local()
     def start_pass(self) -> None:
         self._new_nodes = []
 
+    @STRAGGLER_TIMING.local()
     def begin(self) -> None:
         """Begin a measurement, if an `AccumulateGrad` node is about to start an asynchronous collective."""
         if self._new_nodes is None or self.is_measuring:
@@ -49,6 +52,7 @@ class BucketWaits:
         else:
             self._new_nodes.append(node)
 
+    @STRAGGLER_TIMING.local()
     def finish_pass(self) -> None:
         """Hook the nodes that have started their first collective. Call this also after a pass that has failed."""
         nodes = self._new_nodes or ()
@@ -59,6 +63,7 @@ class BucketWaits:
                 node.metadata[_HOOKED_BY] = self
                 node.register_hook(self._end)
 
+    @STRAGGLER_TIMING.local()
     def _end(self, inputs: object, outputs: object) -> None:
         began = self._began
         if began is not None:

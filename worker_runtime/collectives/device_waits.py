@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from ...protocol.optional.switches import STRAGGLER_TIMING
 from .devices import devices_with_context, has_memory_statistics
 
 MAX_PENDING_PAIRS = 1000
@@ -41,11 +42,13 @@ class DeviceWaits:
             self._stream = cuda.default_stream(device) if cuda.max_memory_reserved(device) else None
         return self._stream is not None
 
+    @STRAGGLER_TIMING.local()
     def note_compute_stream(self) -> None:
         """Take the calling thread's current stream as the compute stream, unless it is capturing a graph."""
         if self.in_use and not _cuda().is_current_stream_capturing():
             self._stream = _cuda().current_stream(self._stream.device)
 
+    @STRAGGLER_TIMING.local()
     def begin(self, stream: Any = None) -> Any:
         """Record and return a CUDA event before `stream` (default: current) waits. None: the wait is not measured."""
         if (
@@ -58,6 +61,7 @@ class DeviceWaits:
         waiting = _cuda().current_stream(self._stream.device) if stream is None else stream
         return self._record() if waiting == self._stream else None
 
+    @STRAGGLER_TIMING.local()
     def end(self, began: Any) -> None:
         """Record a CUDA event after a stream's wait, and collect finished measurements. `began` comes from `begin`."""
         try:

@@ -29,6 +29,7 @@ from datetime import timedelta
 from types import ModuleType
 from typing import Any, cast
 
+from ...protocol.optional import switches
 from ...protocol.patching.patches import Call, Decorator, Makers, Patches
 from .compatibility import Compatibility
 from .devices import devices_with_context
@@ -304,6 +305,7 @@ def exclude_from_compile(rules: Any) -> None:
         # Each call of `add` takes milliseconds to compile that list into a pattern, so call it only for the last name.
         runtime = os.path.dirname(os.path.dirname(__file__))
         rules.SKIP_DIRS.extend(f"{runtime}/{name}/" for name in names[:-1])
+        rules.SKIP_DIRS.append(switches.__file__)
         names = names[-1:]
     for name in names:
         rules.add(f"perdure.worker_runtime.{name}")

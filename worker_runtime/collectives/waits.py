@@ -28,6 +28,7 @@ from time import monotonic_ns
 from types import MethodType
 from typing import Any, Protocol
 
+from ...protocol.optional.switches import STRAGGLER_TIMING
 from ...protocol.patching.patches import Makers
 from ..shared.beat_page import W_COLLECTING, W_LOADING, W_WAITED, BeatPage
 from . import recorder
@@ -105,6 +106,7 @@ class Waits:
 
         return _untraced(wait, original)
 
+    @STRAGGLER_TIMING.local(default=False)
     def _is_measured(self) -> bool:
         """Whether to measure the calling thread's waits. On a GPU the backward pass runs in autograd's thread."""
         if self._autograd_ends or self._buckets.is_measuring:
@@ -188,6 +190,7 @@ class Waits:
 
         return _untraced(backward, original)
 
+    @STRAGGLER_TIMING.local()
     def _waited(self, event: Any, began: int) -> None:
         """Finish measuring a wait: on the GPU if `event` was recorded before it, or else on the host, from `began`."""
         if event is None:
@@ -198,6 +201,7 @@ class Waits:
     def _device_has_waited(self, nanoseconds: int) -> None:
         self._page.words[W_WAITED] += nanoseconds
 
+    @STRAGGLER_TIMING.local()
     def _add(self, total: int, began: int) -> None:
         if get_ident() == self._main:
             self._page.words[total] += monotonic_ns() - began
@@ -241,6 +245,7 @@ def _collection_timer(page: BeatPage, main: int | None) -> Callable[[str, Any], 
     return partial(getattr, type("Phases", (), {"start": applying(sub), "stop": applying(add)})())
 
 
+@STRAGGLER_TIMING.local(default=False)
 def _backward_may_wait() -> bool:
     """Return whether to measure the end of a backward pass: groups exist, and compiled autograd is off, which must not
     see perdure's callback."""

@@ -16,12 +16,18 @@ from ...checkpoint_io.restore.outages import patiently
 from ...protocol.checkpoints import SaveId
 from ...protocol.host.notes import Warn
 from ...protocol.messages.agent_rank import Enter
+from ...protocol.optional.switches import STATE_SEARCH
 from ..resume_check.lost_changes import LostChange, describe_outcome
 from .own_checkpoints import SAVE_LAST
 from .skipped_changes import WHOLE, Change, ChangesFile, Hashes
 
 CHANGES_OF_A_KIND = 8
 """How many entries of each kind are listed for one checkpoint."""
+_NOT_SEARCHED = LostChange(
+    "the resume may skip changes that follow the trainer's save, because perdure's search for them has failed",
+    "To continue, report that error",
+    is_unknown=True,
+)
 _STOP_LAST = "call should_stop last in the loop, or use round.steps"
 _NEVER_UNDONE = ("random", "schedule")
 """Other entries may change only for a while, as weights do that are swapped in for an evaluation."""
@@ -68,6 +74,7 @@ class EarlyCopies:
         self._usual: dict[bool, set[str]] = {}
         """The entries that have changed each time, by `is_after_loop`."""
         self._resumed: list[Change] = []
+        self._is_resume_checked = False
         self._own_files = {enter.settings.save: self._file(enter.rank, None)}
         """By directory, of which there are several if an operator changes `save`."""
         if (resume := enter.resume) is not None:
@@ -90,11 +97,13 @@ class EarlyCopies:
 
     # ---- in the run that saves ------------------------------------------------------------------------------------
 
+    @STATE_SEARCH.local()
     def begin(self, step: int, *, is_stored: bool, is_running: bool) -> None:
         if self._copy is None or not self._copy.is_stored or step != self._copy.step:
             self._copy = _Copy(step, self._hashes(), is_stored, is_running)
             self._list(self._copy)
 
+    @STATE_SEARCH.local()
     def list_skipped(self, step: int, names: Collection[str]) -> None:
         """Note that a checkpoint lacks the changes to `names`, because the trainer leaves before it makes them."""
         if not names:
@@ -107,6 +116,7 @@ class EarlyCopies:
             problem = f"the trainer changes {change} after should_stop, which this stop skips"
             self._warn(f"{problem}, so its resume {outcome}: {_STOP_LAST}")
 
+    @STATE_SEARCH.local()
     def note_place(self, has_left_loop: bool) -> None:
         """The trainer has reached the head of the loop, or has left the loop."""
         copy = self._copy
@@ -123,6 +133,7 @@ class EarlyCopies:
         if was_running or has_left_loop:
             self._list(copy)
 
+    @STATE_SEARCH.local()
     def end(self) -> None:
         """The trainer stops or has finished, so later changes are not part of a step."""
         self._retry_listing()
@@ -132,6 +143,7 @@ class EarlyCopies:
             copy.changes = _with_changes(copy, self._changed(copy))
             self._list(copy)
 
+    @STATE_SEARCH.local()
     def cut_short(self, *, is_stored: bool) -> None:
         """The round has failed. is_stored: a rescue holds the state of a deferred `save`."""
         self._retry_listing()
@@ -141,6 +153,7 @@ class EarlyCopies:
             copy.is_stored, copy.changes, self._copy = True, _with_changes(copy, changed), None
             self._list(copy)
 
+    @STATE_SEARCH.local()
     def note_update(self) -> None:
         self._retry_listing()
         copy = self._copy
@@ -191,6 +204,16 @@ class EarlyCopies:
 
     def check_resume(self, *, has_loader: bool, has_returned: bool = False) -> None:
         """Note a change that the trainer has skipped, before an update or after the return. Raises StateMismatch."""
+        resume = self._enter.resume
+        if resume is None or self._is_resume_checked:
+            return
+        self._is_resume_checked = True
+        self._find_skipped(has_loader=has_loader, has_returned=has_returned)
+        if STATE_SEARCH.has_failed:
+            _NOT_SEARCHED.note(self._enter.settings, resume.save)
+
+    @STATE_SEARCH.tolerant()
+    def _find_skipped(self, *, has_loader: bool, has_returned: bool) -> None:
         enter = self._enter
         resume = self._enter.resume
         if resume is None or not self._resumed:

@@ -11,6 +11,7 @@ from typing import Any
 from ...checkpoint_io.api.trainer_calls import SaveNow
 from ...checkpoint_io.saving.handle import Saving
 from ...protocol.checkpoints import SaveId
+from ...protocol.optional.switches import RESCUES
 from ..rank.rescue.snapshot import Snapshots, has_fsdp1
 from ..rank.rescue.step_state import State, entries_of_state
 from ..rank.rescue.updates import EARLY_STEPS, Step
@@ -63,6 +64,7 @@ class InferredSteps(StepEnd):
             self.abandon("was not seen to return to the top of its loop, as under a debugger or a coverage tool")
         self._own.forget_step()
 
+    @RESCUES.shared()
     def after_update(self, loops: RunningLoops) -> None:
         """Search for the boundary of the step whose block has ended. loops: the trainer's loops around the block."""
         has_boundary = self._cycle.leave_block(end_search=self._before_update)
@@ -76,12 +78,20 @@ class InferredSteps(StepEnd):
     # ---- the boundary; see `StepEnd` ------------------------------------------------------------------------------
 
     def record(self) -> None:
-        self.updates.reach_boundary()
+        self._reach_boundary()
         self._is_recording = True  # this copy needs no comparison with the boundary
         try:
             self.copy_deferred()
         finally:
             self._is_recording = False
+        self._record_snapshot()
+
+    @RESCUES.shared()
+    def _reach_boundary(self) -> None:
+        self.updates.reach_boundary()
+
+    @RESCUES.shared()
+    def _record_snapshot(self) -> None:
         began = thread_time()
         self.updates.record(self.updates.take_snapshot(self._step.state))
         self.updates.note_cost(thread_time() - began)
@@ -90,10 +100,12 @@ class InferredSteps(StepEnd):
         if self._own.deferred is not None:
             self._own.deferred.copy()
 
+    @RESCUES.shared()
     def small_state(self) -> object:
         snapshot = self.updates.take_snapshot(self._step.state)
         return snapshot.data, hash_samples(snapshot)
 
+    @RESCUES.shared()
     def finish(self) -> None:
         step = self._step
         assert step.recorded is not None
@@ -111,6 +123,7 @@ class InferredSteps(StepEnd):
 
     # ---- the trainer's calls of due and save ----------------------------------------------------------------------
 
+    @RESCUES.shared()
     def note_call(self, number: int, *, copies: bool) -> None:
         """Note a call for the step `number`, whose checkpoint should hold the state of the boundary.
 
@@ -134,6 +147,7 @@ class InferredSteps(StepEnd):
         if copies or updates.count <= EARLY_STEPS:
             self._own.note_call(updates.take_snapshot(step.state), copies=copies)
 
+    @RESCUES.shared()
     def defer(self, save: SaveId, state: Mapping[str, Any], save_now: SaveNow) -> Saving | None:
         """Call `save_now` at the boundary, and return a handle for its result. Return None if it must be called now."""
         updates = self.updates

@@ -25,6 +25,7 @@ from ...checkpoint_io.state.round_context import RoundContext
 from ...checkpoint_io.state.statefuls import map_statefuls
 from ...protocol.host.notes import Warn
 from ...protocol.messages.agent_rank import Enter
+from ...protocol.optional.switches import STATE_SEARCH
 from ..cpython.frames import callers, module_of
 from ..cpython.loops import has_code_after
 from ..rank.rescue.snapshot import Snapshots
@@ -79,13 +80,15 @@ class OwnLoop:
     def close(self) -> None:
         self._hooks.close()
         self._stop_search()
-        self._snapshots.forget_modules()
+        with STATE_SEARCH:
+            self._snapshots.forget_modules()
         self._restored = []
         self._state = None
         self._steps = None
 
     # ---- the state ------------------------------------------------------------------------------------------------
 
+    @STATE_SEARCH.tolerant()
     def note_restore(self, state: Mapping[str, Any]) -> None:
         def watch(name: str, stateful: Any) -> Any:
             objects.append(name)
@@ -170,7 +173,8 @@ class OwnLoop:
             return
         if search.is_in_iteration or (is_copied and len(search.loops) > 1):
             self._follow(search)
-            self._snapshots.forget_modules()  # only here, because FSDP leaves other parameters after an evaluation
+            with STATE_SEARCH:  # only here, because FSDP leaves other parameters after an evaluation
+                self._snapshots.forget_modules()
             self.copies.begin(step, is_stored=is_copied, is_running=search.is_in_iteration)
 
     def has_trailing_code(self, *, at_stop: bool = False) -> bool:
@@ -199,10 +203,12 @@ class OwnLoop:
         self._skipped_at_stop.note_stop()
         self._stop_search()
 
+    @STATE_SEARCH.local()
     def expect_save(self, step: int) -> None:
         """`should_stop` returns True to a trainer that saves only then."""
         self._at_stop = {step: self._hashes()}
 
+    @STATE_SEARCH.local(default=False)
     def has_prepared_save(self, step: int) -> bool:
         """Whether the state has changed since, as by `state["step"] = step`. That save is then an early copy."""
         then = self._at_stop.pop(step, {})

@@ -6,6 +6,7 @@ is what that code has changed in each of the round's first steps.
 
 from collections.abc import Callable
 
+from ...protocol.optional.switches import STATE_SEARCH
 from .skipped_changes import Hashes
 
 
@@ -18,10 +19,12 @@ class SkippedAtStop:
         self._usual: set[str] | None = None
         """The entries that have changed each time; None before the first observation."""
 
+    @STATE_SEARCH.local()
     def note_call(self) -> None:
         if self._usual is None or self._usual:
             self._at_call = self._hashes()
 
+    @STATE_SEARCH.local()
     def note_head(self) -> None:
         """Note that the code after the call has run."""
         if not self._at_call:
@@ -35,11 +38,13 @@ class SkippedAtStop:
     def forget_call(self) -> None:
         self._at_call = {}
 
+    @STATE_SEARCH.local()
     def note_stop(self) -> None:
         """Note that `should_stop` returns True."""
         if self._usual:
             self._at_call = self._hashes()
 
+    @STATE_SEARCH.local(default=())
     def skipped(self) -> list[str]:
         """At a save after `note_stop`, return the usual changes that the trainer has not made meanwhile."""
         if not self._usual or not self._at_call:

@@ -11,6 +11,7 @@ from ...protocol.faults import DETAIL_LIMIT, NO_RESTORE, DeviceError, Fault, Fau
 from ...protocol.host.notes import described
 from ...protocol.host.text import USER_TEXT_LIMIT, clean, clip
 from ...protocol.names import Slot
+from ...protocol.optional.parts import PARTS, OptionalPart
 from ...protocol.user_code import OURS, is_library
 from ..collectives.teardown import ProcessUnusable
 from ..cpython.frames import callers
@@ -184,6 +185,17 @@ class FaultFactory:
             error=type(error).__name__,
             place=_place_of_error(error),
             step=step,
+        )
+
+    def optional_part(self, part: OptionalPart, index: int, step: int) -> Fault:
+        """Return the fault for an optional part whose failure ends the round."""
+        return self._fault(
+            round=index,
+            kind=FaultKind.OPTIONAL_PART,
+            message=f"perdure has switched off {PARTS[part].name}",
+            error=part.value,
+            step=step,
+            of_job=True,
         )
 
     def unhealthy(self, error: Exception, index: int, step: int) -> Fault:

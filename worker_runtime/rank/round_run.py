@@ -4,7 +4,7 @@ An exception from the training function is classified in this order:
 
 1. In a forked child it propagates, because the child is not a rank.
 2. SystemExit and KeyboardInterrupt end the process.
-3. After an interrupt, any other exception counts as a consequence of the interrupt.
+3. After an interrupt, or after an optional part has ended the round, any other exception counts as a consequence.
 4. Otherwise it is a fault, which is reported before the cleanup.
 
 A SystemExit is deferred if its code is 0 or the trainer's handler has received the stop signal. The rank then waits for
@@ -46,6 +46,7 @@ from ...protocol.messages.agent_rank import (
     TrainOn,
 )
 from ...protocol.messages.log_line import LogLine
+from ...protocol.optional.switches import reset_switches
 from ...protocol.reports.model_hash import RequestParameterHashes
 from ...protocol.reports.rescue import AskRescuable, RescueOrder
 from ...protocol.reports.reuse import Reuse
@@ -81,6 +82,7 @@ from .interrupts.interrupt import AllLeave, FunctionCall, RoundInterrupted
 from .interrupts.network_errors import NetworkErrorWatch
 from .link.agent_link import AgentLink, RuntimeOrder
 from .link.supervision import Supervision
+from .part_failures import RoundHandler
 from .preloading.first_uses import FirstUsesReporter
 from .process_hooks import registered_resets, set_current_round
 from .rehearsing import rehearsed
@@ -277,6 +279,7 @@ class RoundRun:
         self.call: FunctionCall = FunctionCall(
             enter.round, self._abort, link.wake, runtime.pinged_step, last_step_of(enter)
         )
+        self._parts = RoundHandler(enter.rank, self.call, runtime.faults, link.send, runtime.pinged_step)
         self.stop_orders = StopOrders(self.call, runtime.stop_signal, runtime.checkpoints, link.send)
         self.orders = StepOrders(
             self.call, enter.settings, enter.rank, link.send, runtime.pinged_step, partial(verify_share, enter)
@@ -358,7 +361,7 @@ class RoundRun:
         if self._is_forked_child:
             return
         self._runtime.sampling.end()
-        if call.close() is not None:
+        if call.close() is not None or self._parts.fault is not None:
             self.returned = False
         self._runtime.setup.end_round(has_own_fault=self._has_own_fault)
 
@@ -395,6 +398,7 @@ class RoundRun:
         """Set the process up for this round's rank."""
         enter = self.enter
         runtime = self._runtime
+        reset_switches(self._parts, enter.parts_off)
         runtime.link.interrupter.ensure()
         runtime.page.begin_round(enter.round, enter.settings, enter.world_size)
         runtime.sampling.begin()
@@ -462,7 +466,7 @@ class RoundRun:
         scope_of(round).longest_setup_s = enter.longest_setup_s
         set_current_round(round)
         runtime.waits.listener = self._calls
-        self._check.open(enter, lambda: round.settings, runtime.link.send, runtime.link.warn_once)
+        self._check.open(enter, lambda: round.settings, runtime.link.send)
         self.call.stop.waits = RoundStopWaits(
             round, self.call, runtime.page, runtime.checkpoints, self._calls, runtime.link.send
         )
@@ -488,7 +492,9 @@ class RoundRun:
                 runtime.checkpoints.write_standbys()
             self._report_exit(error)
             raise error
-        if interrupt is None:
+        if self._parts.fault is not None:
+            self.fault = self._parts.fault
+        elif interrupt is None:
             self.fault = replace(self._fault_of(error), entered=entered)
             runtime.link.send(Raised(self.fault))
             if self.fault.has_failed_device:
@@ -519,12 +525,13 @@ class RoundRun:
         if not isinstance(error, SystemExit):
             return False
         # `except RuntimeError: sys.exit(1)` around an aborted collective is a consequence of the interrupt.
-        is_caused_by_interrupt = self.call.wanted is not None and error.__context__ is not None
+        is_interrupted = self.call.wanted is not None or self._parts.fault is not None
+        is_caused_by_interrupt = is_interrupted and error.__context__ is not None
         return not is_caused_by_interrupt
 
     def _end_in_function(self, error: BaseException) -> None:
         """Report an error and abort the communicators while the training function is still running."""
-        if self.call.wanted is None:
+        if self.call.wanted is None and self._parts.fault is None:
             # The traceback does not reach the user's code yet.
             fault = replace(self._fault_of(error), place=user_place(currentframe()))
             self._runtime.link.send(Raised(fault))
@@ -668,8 +675,8 @@ class RoundRun:
 
     @property
     def _has_own_fault(self) -> bool:
-        """Whether the training function has failed with an error that no other rank has caused."""
-        return self.fault is not None and not self.fault.peer_error
+        """Whether the training function has failed with an error that neither another rank nor perdure has caused."""
+        return self.fault is not None and not self.fault.peer_error and self._parts.fault is None
 
     def _forget_outcome(self) -> None:
         """Drop the function's return value and its deferred exit, which may keep the trainer's state alive."""

@@ -30,13 +30,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast
 
 from ...checkpoint_io.save_plan import SavePlan, SaveReason
 from ...protocol.checkpoints import SaveId, Tier
+from ...protocol.optional.switches import RESCUES
 from ...protocol.settings import Settings
 from ..resume_check.check import RoundCheck
 from ..shared.threads import is_main_thread
 from .checkpoints import Checkpoints
 from .interrupts.safe_points import runs_whole
 from .rescue.rescuing import Rescuing
-from .rescue.step_state import StepState
+from .rescue.step_state import StepState, entries_of_state
 
 if TYPE_CHECKING:
     from ...checkpoint_io.api.checkpointer import Checkpointer
@@ -341,6 +342,12 @@ class StepCycle:
         if updates is None or updates.is_off:
             return
         self._checkpoints.current.saver.precautions.note_boundary()
+        self._record_boundary(updates, step)
+        if RESCUES.has_failed:
+            updates.leave_unrecorded()
+
+    @RESCUES.local()
+    def _record_boundary(self, updates: "Updates", step: int) -> None:
         updates.record_boundary()
         self._prepare_check_of_rescue(step)
         updates.leave_boundary()
@@ -384,6 +391,7 @@ class StepCycle:
         """Like `abandon_update`, for a block that has raised an exception."""
         self._abandon(Event.ABANDON_BLOCK)
 
+    @RESCUES.shared()
     def reach_boundary(self, step: int, obstacle: str | None) -> None:
         """Take the latest snapshot as the state of the finished step. obstacle: why it cannot be rescued, if so."""
         updates = self.updates
@@ -409,10 +417,14 @@ class StepCycle:
         if rescuing is None:
             return None
         rescuing.risk.note_update(step, is_hand_written=not state.is_optional)
-        if rescuing.is_turned_off and state.is_optional:
+        if RESCUES.has_failed:
+            rescuing.risk.forgo_rescues("rescues are switched off after an error in perdure")
+        if RESCUES.is_off or (rescuing.is_turned_off and state.is_optional):
             self._checkpoints.before_update()
         elif rescuing.updates is None and self._checkpoints.keeps:
-            rescuing.begin_updates(state)
+            if not state.is_optional:
+                self._checkpoints.require_restored_entries(entries_of_state(state.given, is_first=True))
+            rescuing.begin_updates()
         return rescuing.updates
 
     def _leave_previous_step(self) -> None:

@@ -24,9 +24,9 @@ from xxhash import xxh3_64_intdigest
 from ...protocol.arguments import arguments_of, digest_of
 from ...protocol.checkpoints import SaveId
 from ...protocol.divergence import LossReport
-from ...protocol.host.notes import Warn
 from ...protocol.host.text import clean, shortened
 from ...protocol.messages.agent_rank import Enter
+from ...protocol.optional.switches import RESUME_CHECK
 from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.resume_check import STEPS_COMPARED, Comparison, ResumeCheck
 from ...protocol.settings import Settings
@@ -45,10 +45,11 @@ TEXT_LIMIT = 1000
 
 
 class Doubt(NamedTuple):
-    """A change of the training state that a resume lacks; see `doubt` and `refusal` of `ResumeCheck`."""
+    """A change of the training state that a resume lacks; see `doubt` and the next fields of `ResumeCheck`."""
 
     text: str
     refusal: str | None = None
+    is_lasting: bool = False
 
 
 class _Followed(NamedTuple):
@@ -60,16 +61,16 @@ class _Followed(NamedTuple):
 
 
 def _guarded(method: "Callable[Concatenate[RoundCheck, P], None]") -> "Callable[Concatenate[RoundCheck, P], None]":
-    """Run a method only in the main thread of a running round. An error ends the recording, and never the job."""
+    """Run a method only in the main thread of a running round. Doubts are reported even once the check is off."""
 
     @wraps(method)
     def guarded(check: "RoundCheck", /, *args: P.args, **kwargs: P.kwargs) -> None:
         if not check.is_open or get_ident() != main_thread().ident:
             return
-        try:
+        with RESUME_CHECK:
+            if RESUME_CHECK.has_failed:
+                check.stop_recording()
             method(check, *args, **kwargs)
-        except Exception as error:
-            check.give_up(error)
 
     return guarded
 
@@ -98,41 +99,42 @@ class RoundCheck:
         self._doubts: list[Callable[[], Doubt | None]] = []
         self._known: Finding | None = None
 
+    @RESUME_CHECK.tolerant()
     def open(
         self,
         enter: Enter,
         settings: Callable[[], Settings],
         send: Callable[[ResumeCheck | LossReport | LoadedCode], None],
-        warn: Warn,
     ) -> None:
         """Become the check of this process. settings: returns the job's present settings."""
         self._enter = enter
         self._send = send
-        self._warn = warn
-        self._program = _hash_program()
         self._losses = LossWatch(enter, send)
         self.is_open = True
         RoundCheck.current = self
         self._report_code()
-        with suppress(RuntimeError):  # the process cannot start a thread
-            self._file = RecordFile(enter, settings)
+        self._open_records(settings)
 
+    @RESUME_CHECK.local()
+    def _open_records(self, settings: Callable[[], Settings]) -> None:
+        _hash_program()  # now, because the script may change its arguments or its directory
+        with suppress(RuntimeError):  # the process cannot start a thread
+            self._file = RecordFile(self._enter, settings)
+
+    @RESUME_CHECK.tolerant()
     def close(self) -> None:
         """Store the remaining records, and drop all references to the trainer."""
         self._store_followed()
         self._poll_losses()
         self.is_open = False
-        self._stop_recording()
+        self.stop_recording()
         self._doubts = []
         if self._file is not None:
             self._file.close()
             self._file = None
 
-    def give_up(self, error: Exception) -> None:
-        self._stop_recording()
-        self._warn(_for_log(f"resumes may be unverified, because a step cannot be recorded: {error!r}"))
-
-    def _stop_recording(self) -> None:
+    @RESUME_CHECK.tolerant()
+    def stop_recording(self) -> None:
         if self._recorder is not None:
             self._recorder.close()
         self._recorder = None
@@ -151,7 +153,7 @@ class RoundCheck:
 
     def latest_loss(self) -> LossReport | None:
         """Return whether this rank's loss is finite, or None if that is unknown."""
-        if not self.is_open:
+        if not self.is_open or RESUME_CHECK.has_failed:
             return None
         self._poll_losses()
         return self._losses.latest
@@ -170,14 +172,15 @@ class RoundCheck:
 
         self.is_after_training = False
         self._report_code()
-        self._stop_recording()
+        self.stop_recording()
         if self._report is None and (step or checkpoint):
             self._report = ResumeCheck(self._enter.round, step, is_final=False)
             if checkpoint is not None and self._file is not None:
                 self._entry = self._file.find(checkpoint)
         elif self._report is not None and self._report.count:  # the trainer goes back by itself
             self._entry = None
-        self._recorder = Recorder(step + 1, self._note_update)
+        if not RESUME_CHECK.has_failed:
+            self._recorder = Recorder(step + 1, self._note_update)
 
     @_guarded
     def note_batch(self, batch: object) -> None:
@@ -185,6 +188,7 @@ class RoundCheck:
         if self._recorder is not None and not self._is_frozen:
             self._recorder.note_batch(batch)
 
+    @RESUME_CHECK.local()
     def note_loaded(self, batch: object) -> None:
         """Note a batch that a DataLoader has yielded in the main thread."""
         if self._recorder is not None:
@@ -254,6 +258,7 @@ class RoundCheck:
         if recorder is not None and recorder.draft.record.rates and not self._is_frozen:
             self.finish_record(recorder.draft.step)
 
+    @RESUME_CHECK.local(default=False)
     def has_ended(self, step: int) -> bool:
         """Return whether `step` has ended, and nothing has been recorded since."""
         recorder = self._recorder
@@ -267,6 +272,7 @@ class RoundCheck:
 
     # ---- keeping records ------------------------------------------------------------------------------------------
 
+    @RESUME_CHECK.tolerant()
     def note_checkpoint(self, checkpoint: SaveId, kind: Kind) -> None:
         """Like `follow_checkpoint`, for a framework's own checkpoint, which may precede the boundary of its step."""
         if not self.has_ended(checkpoint.step):
@@ -307,6 +313,7 @@ class RoundCheck:
         self._followed = []
         self._after_boundary = {}
 
+    @RESUME_CHECK.local()
     def freeze(self, wait_s: float = 0.0) -> None:
         """Take no further loss after `wait_s`, because an aborted collective yields garbage. For any thread."""
         recorder = self._recorder
@@ -346,7 +353,9 @@ class RoundCheck:
         self._followed = unfinished
 
     def _conditions(self, recorder: "Recorder") -> Conditions:
-        return Conditions(self._enter.world_size, self._enter.original_attempt_id, *self._program, *recorder.kernels())
+        return Conditions(
+            self._enter.world_size, self._enter.original_attempt_id, *_hash_program(), *recorder.kernels()
+        )
 
     # ---- reporting ------------------------------------------------------------------------------------------------
 
@@ -359,6 +368,7 @@ class RoundCheck:
         elif self._report is not None and self._report.is_final:
             self._send_report(self._report)
 
+    @RESUME_CHECK.tolerant()
     def note_inexact(self, detail: str, comparison: Comparison = Comparison.OTHER_BATCH) -> None:
         """Note that this round's resume is not exact, whatever its first steps show. For any thread."""
         if not self.is_open or self._known is not None:
@@ -413,7 +423,8 @@ class RoundCheck:
         return doubts
 
     def _send_with_doubt(self, report: ResumeCheck) -> None:
-        doubt = max(self.doubts(), key=lambda doubt: doubt.refusal is not None, default=Doubt(""))
+        doubt = max(self.doubts(), key=lambda doubt: (doubt.refusal is not None, doubt.is_lasting), default=Doubt(""))
+        report = replace(report, is_doubt_lasting=doubt.is_lasting)
         self._send(replace(report, doubt=_for_log(doubt.text), refusal=_for_log(doubt.refusal or "")))
 
 

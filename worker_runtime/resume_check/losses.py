@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from ...protocol.divergence import LossReport, LossState
 from ...protocol.messages.agent_rank import Enter
+from ...protocol.optional.switches import RESUME_CHECK
 
 if TYPE_CHECKING:
     from .recorder import Draft
@@ -49,6 +50,7 @@ class LossWatch:
         for _, draft in self._pending.copy():
             draft.freeze()
 
+    @RESUME_CHECK.local()
     def poll(self) -> None:
         """Examine the steps whose losses have arrived."""
         while self._pending and not self._pending[0][1].is_pending:

@@ -20,6 +20,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from xxhash import xxh3_64_intdigest
 
 from ...checkpoint_io.random_state import Streams, basic_streams, digest_of
+from ..shared.uncompiled import uncompiled
 from .records import ITEMS, Batch, StepRecord
 
 ELEMENTS = 256
@@ -200,13 +201,6 @@ def _pinned_slots() -> Iterator[tuple[torch.Tensor, Any]]:
     """Yield places for a loss, each as a tensor and as an array. A place is used again long after it was read."""
     memory = torch.empty(SLOTS, 1, dtype=torch.float64, device="cpu", pin_memory=True)
     return cycle(zip(memory, memory.numpy(), strict=True))
-
-
-def uncompiled(function: Callable[..., None]) -> Callable[..., None]:
-    """Keep `torch.compile` from tracing a hook, without importing the compiler."""
-    if "torch._dynamo" not in sys.modules:
-        return function
-    return cast("Any", torch.compiler).disable(function)
 
 
 def _finite(loss: float) -> float | None:

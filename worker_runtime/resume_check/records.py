@@ -19,6 +19,7 @@ from ...checkpoint_io.format.side_files import STEP_RECORDS, rank_file
 from ...checkpoint_io.storage.location import location_of, storage
 from ...protocol.checkpoints import RESUME_CANDIDATES, SaveId
 from ...protocol.messages.agent_rank import Enter
+from ...protocol.optional.switches import RESUME_CHECK
 from ...protocol.settings import Settings
 
 FORMAT = 1
@@ -155,6 +156,7 @@ class RecordFile:
         if self._wakeups.empty():
             self._wakeups.put(None)
 
+    @RESUME_CHECK.tolerant()
     def _serve(self) -> None:
         while True:
             self._wakeups.get()

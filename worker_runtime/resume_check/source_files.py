@@ -17,6 +17,7 @@ from weakref import WeakValueDictionary
 from zlib import crc32
 
 from ...protocol.messages.agent_rank import Enter
+from ...protocol.optional.switches import RESUME_CHECK
 from ...protocol.reports.loaded_code import REPLACED, LoadedCode
 from ...protocol.training import start_time_of
 from ...protocol.user_code import is_library
@@ -48,6 +49,7 @@ class SourceFiles:
     def note_fork(self) -> None:
         self._scanned_at = time.time()
 
+    @RESUME_CHECK.local()
     def scan(self) -> None:
         """Note the state of the files that were imported since the last call."""
         since = self._scanned_at
@@ -74,6 +76,7 @@ class SourceFiles:
                 # Not `vars`, which makes a lazy module import its contents.
                 yield name, object.__getattribute__(module, "__dict__")
 
+    @RESUME_CHECK.local()
     def report_all(self, round: int, send: Callable[[LoadedCode], object], preloaded: Collection[str] = ()) -> None:
         """Report all files that are not reported yet, except those of the packages in `preloaded`."""
         files = self._take(preloaded)

@@ -9,6 +9,7 @@ from a name's total when a section starts, and added when it ends. While a secti
 negative, and `_total` corrects that by adding the work clock.
 """
 
+from ...protocol.optional.switches import STRAGGLER_TIMING
 from ...protocol.reports.step_times import StepTimes
 from .beat_page import (
     SECTIONS_RECORDED,
@@ -41,6 +42,7 @@ def note_step_section(words: "memoryview[int]", now: int) -> None:
         words[SPENT_THEN] = words[SPENT]
 
 
+@STRAGGLER_TIMING.local()
 def step_times(words: "memoryview[int]", index: int = 0) -> StepTimes | None:
     """Return how the rank in slot `index` spent its time up to its last step; None before the round's first step.
 

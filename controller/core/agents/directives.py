@@ -182,6 +182,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         waiting=round.activities.waiting,
         work=round.activities.work,
         given=tuple(job.sources),
+        parts_off=job.parts.off_in(round.index),
         interval_is_off=_is_interval_off(job),
         longest_setup_s=launches.longest_setup_s(job),
         is_elastic=_is_elastic(job),

@@ -302,7 +302,10 @@ def _level_of(round: RoundState, fault: Fault) -> str:
     - Only the first victim is a warning. The round's summary counts the others.
     - Hangs and rejected results are debug lines, because `policies/hangs.py` and `results.py` log their diagnosis.
     - A dying process is a warning. The error follows when its signal or exit code is known.
+    - The fault of an optional part is a debug line, because `policies/optional_parts.py` logs a warning.
     """
+    if fault.kind is FaultKind.OPTIONAL_PART:
+        return "debug"
     if (fault.kind in HANGS and not round.faults.has_failure) or fault.error in (REJECTED, PEER_REJECTED):
         return "debug"
     if fault.peer_error:

@@ -9,6 +9,7 @@ from ..policies import (
     escalation,
     learned_limits,
     node_health,
+    optional_parts,
     process_replacement,
     rerun_elsewhere,
     resizing,
@@ -63,6 +64,7 @@ def close_when_all_left(job: JobState) -> bool:
     round.times.quiesced = job.now
     job.disarm(Timer.BARRIER)
     node_health.confirm_suspects(job)
+    optional_parts.confirm_deadlock(job)
     write_policy.check_rescue(job)
     standbys.check(job)
     if job.stop.request is not None:
@@ -136,7 +138,7 @@ def _charge_failure(job: JobState, round: RoundState) -> bool:
         return True
     blame = round.faults.attribute()
     cause = blame.cause.fault
-    is_retry = cause.kind is FaultKind.RESUME_DIFFERS
+    is_retry = cause.kind is FaultKind.RESUME_DIFFERS or optional_parts.grant_free_restart(job, cause)
     is_excused = is_retry or carried_writes.excuses(job, cause) or resizing.return_to_saved_size(job, cause)
     if is_excused or job.budget.excuses(cause) or operator_rollback.undo_if_to_blame(job, blame):
         # Mark all ranks as charged, so that `planning.py` does not charge this round's late reports either.

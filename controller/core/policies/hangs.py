@@ -9,10 +9,11 @@ from ....protocol.config.timeout_advice import advice_for
 from ....protocol.faults import FaultKind
 from ....protocol.log_events.faults import HangEvent
 from ....protocol.messages.controller_agent import Stage
+from ....protocol.optional.parts import PARTS, OptionalPart
 from ....protocol.reports.position import Position
 from ..state import wording
 from ..state.blame import Finding
-from ..state.explanation import Explanation
+from ..state.explanation import Explanation, deadlocked_part
 from ..state.job_state import JobState
 from ..state.phase import Timer
 from ..state.roster import SlotRecord
@@ -56,6 +57,10 @@ def log_diagnosis(job: JobState) -> None:
     else:
         hanging = {finding.rank for finding in round.faults.findings.values()}
     positions = _positions(job)
+    round.hang.part = deadlocked_part(positions, round.size)
+    if round.hang.part is not None:
+        _log_undecided(job, _explain_deadlock(positions, round.hang.part), timed_out, timeout="")
+        return
     found = diagnose(positions, hanging, round.assignments)
     timeout = _expired_timeout(timed_out) if found is not None else ""
     if uneven := explain_uneven_data(positions, len(round.assignments)):
@@ -99,6 +104,18 @@ def log_diagnosis(job: JobState) -> None:
             waiting=wording.ranks(found.waiting) if found.waiting else "",
         )
     )
+
+
+def _explain_deadlock(positions: dict[int, Position], part: OptionalPart) -> Explanation:
+    ours = sorted(rank for rank, position in positions.items() if position.part is part)
+    others = sorted(positions.keys() - ours)
+    text = f"perdure's own collective for {PARTS[part].name} blocks {wording.ranks(ours)}"
+    if others:
+        position = positions[others[0]]
+        text += (
+            f", because rank {others[0]} has entered {position.begun[0].name} instead; it {wording.stands(position)}"
+        )
+    return Explanation((), tuple(ours), text, suspects=(*ours, *others))
 
 
 def _log_undecided(job: JobState, found: Explanation, timed_out: Finding, timeout: str) -> None:

@@ -1,5 +1,6 @@
 """Builds the RUNNING and RECOVERED log lines, which summarise the start of a round."""
 
+from ....protocol.faults import FaultKind
 from ....protocol.host.text import counted
 from ....protocol.log_events.faults import RecoveredEvent
 from ....protocol.log_events.job import RunningEvent
@@ -79,7 +80,7 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
         restarted += " (in-process restart)"
     brief = _clauses(restarted, *details)
     # The console gets only what its earlier lines have left open.
-    if is_told_later(cause.fault) or cause.rank in old.faults.notes:
+    if is_told_later(cause.fault) or cause.fault.kind is FaultKind.OPTIONAL_PART or cause.rank in old.faults.notes:
         brief += f"; {after}"
     elif cause.fault.error == REJECTED:  # a diagnosis is logged only once, but may end several rounds
         brief += f"; the root cause is a rejected result of rank {cause.rank}"

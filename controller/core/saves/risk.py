@@ -17,6 +17,7 @@ from typing import NamedTuple
 from ....protocol.checkpoints import Tier
 from ....protocol.host.text import counted, lasting
 from ....protocol.log_events.checkpoints import AtRiskEvent
+from ....protocol.optional.parts import OptionalPart
 from ....protocol.reports.risk import Gap, Protection, ReplicaReach, RiskReport
 from ..state.job_state import JobState
 from ..state.risk import RoundRisk, Situation
@@ -139,7 +140,7 @@ def assess(job: JobState) -> Risk | None:
     """Return what a fault would cost now, or None until the round has measured that."""
     facts = job.risk.of_round(job.round.index)
     protection = facts.protection
-    if protection is None:
+    if protection is None or OptionalPart.RISK_REPORT in job.parts.off:
         return None
     on_node, off_node = _sources(job, facts, protection)
     process = _least([*on_node, *off_node])

@@ -14,8 +14,12 @@ from dataclasses import dataclass
 import msgspec
 
 from ....protocol.host.grouping import grouped
+from ....protocol.optional.parts import OptionalPart
 from ....protocol.reports.position import Operation, Position, ranks_of
 from . import wording
+
+DEFAULT_GROUP = "default"
+"""The `label` of torch's default process group."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +95,30 @@ def explain(positions: Mapping[int, Position], hanging: Collection[int]) -> Expl
         return Explanation((first,), _others(waits, (first,)), f"{text}: the order of their collectives differs")
     culprits = tuple(sorted(rank for rank in pending.missing if rank not in waits))
     return Explanation(culprits, _others(waits, culprits), pending.lacks)
+
+
+def deadlocked_part(positions: Mapping[int, Position], world_size: int) -> OptionalPart | None:
+    """Return the optional part whose collective some ranks wait in, if all other ranks wait in different ones.
+
+    A hung GPU looks different: its rank is silent or in no operation, or an operation that all have entered is pending.
+    """
+    if len(positions) < world_size or any(position.trouble or not position.begun for position in positions.values()):
+        return None
+    found: set[OptionalPart | None] = set()
+    for pending in _pending_operations(positions):
+        owners = {_owner_of(pending.operation, positions[rank]) for rank in pending.inside}
+        if not pending.missing and len(owners) == 1:
+            return None
+        found |= owners
+    return min(filter(None, found), default=None)
+
+
+def _owner_of(operation: Operation, position: Position) -> OptionalPart | None:
+    """A part waits for its collective, so that is the last one of the default group that the rank has entered."""
+    is_last = (operation.group, operation.number) in position.entered
+    if is_last and operation.label == DEFAULT_GROUP:
+        return position.part
+    return None
 
 
 def _others(ranks: Iterable[int], but: tuple[int, ...]) -> tuple[int, ...]:

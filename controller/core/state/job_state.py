@@ -31,6 +31,7 @@ from .debuggers import Debuggers
 from .events import StopAsked
 from .learning import Learning
 from .operator import OperatorState, PendingRequest
+from .optional_parts import PartsState
 from .phase import ENDING, TRANSITIONS, IllegalTransition, JobPhase, Timer
 from .resume_checks import JobResumes
 from .retries import AttemptCarryover, Retries
@@ -233,6 +234,7 @@ class JobState(msgspec.Struct):
     """For each rank that was moved off a straggling slot, that slot."""
     late_codes: dict[SlotRecord, int] = {}
     """Non-zero exit codes of processes that exited after they had left the training function."""
+    parts: PartsState = field(default_factory=PartsState)
     risk: RiskState = field(default_factory=RiskState)
     debuggers: Debuggers = field(default_factory=Debuggers)
     script: ScriptState = field(default_factory=ScriptState)

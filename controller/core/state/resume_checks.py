@@ -69,7 +69,7 @@ class RoundResume(msgspec.Struct):
         """Return a change that a rank could not restore and that equal steps have not cleared, or an empty string."""
         for _, check in sorted(self.checks.items()):
             is_cleared = min(check.count, self.equal_steps) >= STEPS_COMPARED and not self.has_close_loss
-            if check.doubt and not is_cleared:
+            if check.doubt and (check.is_doubt_lasting or not is_cleared):
                 return check.doubt
         return ""
 

@@ -12,6 +12,7 @@ from ....protocol.control.rank_orders import StepOrder, StepQuestion
 from ....protocol.faults import DEVICE_FAULT, GIL_HELD, LINK_FLAP, RECOVERY_FAILED, Fault, FaultKind
 from ....protocol.messages.controller_agent import RankBeat
 from ....protocol.names import AgentName, Slot
+from ....protocol.optional.parts import OptionalPart
 from ....protocol.reports.checked_step import CheckedStep
 from ....protocol.reports.observation import StallReport
 from ....protocol.reports.position import Position
@@ -142,6 +143,8 @@ class RoundHang(msgspec.Struct):
     """Ranks whose position the abort waits for; None until positions are requested."""
     positions: dict[int, Position] = {}
     """Where each rank was blocked when the round hung."""
+    part: OptionalPart | None = None
+    """The optional part whose collective is in a deadlock with others."""
     diagnosis: str = ""
     """Why the round hung, as logged."""
     shown: tuple[Slot, ...] = ()

@@ -25,6 +25,7 @@ from ....checkpoint_io.format.names import saving_name
 from ....checkpoint_io.saving.handle import Saving
 from ....checkpoint_io.storage.commits.tracker import read_tracker
 from ....protocol.checkpoints import Tier
+from ....protocol.optional.switches import PRECAUTIONS
 from ....protocol.patching.patches import Patches
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.updates import LongWork, SourceState, has_group_of_all_ranks
@@ -207,6 +208,7 @@ class PerdureWriter:
         if has_group_of_all_ranks(self._round):
             self._cycle.begin_update(step, SourceState(source), next_work)
 
+    @PRECAUTIONS.local(default=LongWork.NONE)
     def _work_after(self, step: int) -> LongWork:
         """Megatron's own saves follow the step boundary, so only its evaluations count."""
         validation = self._framework.config.validation

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.messages.agent_rank import Enter
+from perdure.protocol.optional.switches import Handler, reset_switches
 from perdure.protocol.reports.resume_check import Comparison, ResumeCheck
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.collectives.hooks import TorchHooks
@@ -34,7 +35,6 @@ class Trainer:
     def __init__(self, folder):
         self.settings = Settings(save=str(folder))
         self.reports = []
-        self.warnings = []
         self.model = torch.nn.Linear(4, 1)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
 
@@ -47,7 +47,7 @@ class Trainer:
         self.check = RoundCheck()
         self.calls = ScriptCalls(StepCycle(None, self.check), None, self.check)
         enter = replace(Enter(0, 0, 1, 0, 1, "", 0, "job", attempt_id=7, settings=self.settings), **fields)
-        self.check.open(enter, lambda: self.settings, self.receive, self.warnings.append)
+        self.check.open(enter, lambda: self.settings, self.receive)
         try:
             yield self.check
         finally:
@@ -99,7 +99,6 @@ class Trainer:
             for step in (4, 5, 6):
                 self.step(step, **options)
         assert self.reports[-1].is_final
-        assert self.warnings == []
         return [report.comparison.name for report in self.reports]
 
 
@@ -195,7 +194,11 @@ def test_steps_go_on_while_the_storage_hangs(trainer, monkeypatch):
     assert set(waits) == {True}
 
 
+@pytest.mark.switches_off
 def test_an_error_ends_only_the_check(trainer):
+    failures = []
+    reset_switches(Handler("rank 0", failures.append))
+
     class Unreadable(torch.Tensor):
         def item(self):
             raise NotImplementedError
@@ -206,7 +209,7 @@ def test_an_error_ends_only_the_check(trainer):
         check.note_backward([torch.ones(()).as_subclass(Unreadable)])
         trainer.step(4)
     assert [report.comparison for report in trainer.reports] == [Comparison.NO_RECORD]
-    assert len(trainer.warnings) == 1
+    assert [failure.part for failure in failures] == ["resume_check"]
 
 
 @pytest.mark.release
@@ -234,7 +237,7 @@ def test_a_compiled_step_is_recorded_and_compiled_only_once(trainer, tmp_path):
                     counts.append(len(graphs))
     finally:
         hooks.remove()
-    assert (len(set(counts)), trainer.warnings) == (1, []), counts
+    assert len(set(counts)) == 1, counts
     record = records.decode(next(tmp_path.glob("*/*")).read_bytes())[0].steps[0]
     assert (len(record.losses), record.rates) == (1, [[0.1]])
 

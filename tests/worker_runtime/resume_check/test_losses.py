@@ -22,7 +22,7 @@ class Rank:
     def __init__(self):
         self.sent = []
         self.check = RoundCheck()
-        self.check.open(Enter(0, 0, 1, 0, 1, "", 0, "job"), Settings, self.sent.append, pytest.fail)
+        self.check.open(Enter(0, 0, 1, 0, 1, "", 0, "job"), Settings, self.sent.append)
         self.check.begin(0, None)
         self.step = 0
 

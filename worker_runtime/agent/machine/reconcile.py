@@ -237,6 +237,7 @@ def enter_message(local: LocalSlot, assignment: SlotAssignment, directive: Direc
         faults=directive.faults,
         given=directive.given,
         standby_cost=directive.standby_cost,
+        parts_off=directive.parts_off,
         interval_is_off=directive.interval_is_off,
         group_rank=directive.group_rank,
         group_world_size=directive.group_world_size or 1,

@@ -172,7 +172,7 @@ class ForkServer:
             self._discard_successor(slot)
 
     async def serve(self) -> None:
-        """Keep a fork server running, replacing it up to RESTARTS times."""
+        """Keep a fork server running, replacing it up to RESTARTS times. Raises ForkRefused after that."""
         try:
             for _ in range(RESTARTS + 1):
                 try:
@@ -185,7 +185,7 @@ class ForkServer:
                     self._log(f"fork server: {error}; only torch and numpy are preloaded")
                 except (OSError, ForkRefused) as error:
                     self._debug(f"fork server: {error}; ranks start without the fork server until it is restarted")
-            self._log(f"fork server: gave up after {RESTARTS + 1} attempts; ranks start without it from now on")
+            raise ForkRefused(f"the server has failed {RESTARTS + 1} times")
         finally:
             self._serving = False
             self.ready.set()  # wakes the waiting tasks, which then see the new event

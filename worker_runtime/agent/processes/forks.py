@@ -14,6 +14,7 @@ from ....protocol.frameworks import script_arguments
 from ....protocol.host.notes import Warn
 from ....protocol.messages.agent_rank import Importing
 from ....protocol.names import Slot
+from ....protocol.optional.switches import FORK_SERVER
 from ...shared.environment_rules import Environ
 from .fork_child import target_of
 from .fork_server import ForkServer
@@ -74,6 +75,7 @@ class Forks:
         if self._trained.get(slot, generation) < generation:
             self._distrusted.add(slot)
 
+    @FORK_SERVER.local()
     def importing(self, slot: Slot, generation: int, report: Importing, *, is_unmodified: bool = False) -> None:
         """Record that a rank's script has begun to import a library, or has finished its imports."""
         if slot not in self._reported or self._reported[slot][0] != generation:
@@ -103,6 +105,7 @@ class Forks:
                 self._update()
                 await self._has_news.wait()
 
+    @FORK_SERVER.local()
     def _update(self) -> None:
         """Give the server the new imports, or replace it. An import cannot be undone."""
         reported = [imports for _, imports in self._reported.values()]
@@ -118,6 +121,7 @@ class Forks:
         self._server = ForkServer(self._environ, self._log, best, argv=self._argv, debug=self._debug)
         self._nursery.start_soon(_serve, self._server, self._scope)
 
+    @FORK_SERVER.local()
     def server_for(self, slot: Slot) -> ForkServer | None:
         """Return the fork server to use for `slot`, or None if the slot's process must be started by exec."""
         if self._has_news.is_set():  # the reports that are still being gathered may be the first
@@ -134,6 +138,7 @@ class Forks:
         self._warn_once(f"{slot} starts without the fork server, which is slower: {why}")
         return None
 
+    @FORK_SERVER.local()
     def fork_successor(self, slot: Slot) -> None:
         if self._nursery is not None and self._server is not None:
             self._holding[slot] = trio.CancelScope()
@@ -157,10 +162,10 @@ def _is_outdated(present: Preload, best: Preload, reported: Sequence[ScriptImpor
 
 
 async def _hold(server: ForkServer, slot: Slot, scope: trio.CancelScope) -> None:
-    with scope:
+    with scope, FORK_SERVER:
         await server.hold_successor(slot)
 
 
 async def _serve(server: ForkServer, scope: trio.CancelScope) -> None:
-    with scope:
+    with scope, FORK_SERVER:
         await server.serve()

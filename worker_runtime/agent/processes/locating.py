@@ -87,6 +87,7 @@ async def _position(process: RankProcess, reply: Located | None, stacks: str, tr
         batches=reply.batches if reply else None,
         begun=reply.begun if reply else (),
         entered=reply.entered if reply else (),
+        part=reply.part if reply else None,
     )
     if not process.finished:
         beat = process.beats.read()

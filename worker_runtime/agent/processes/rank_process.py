@@ -29,6 +29,7 @@ from ....protocol.host.syscalls import pidfd_open
 from ....protocol.host.text import and_more
 from ....protocol.messages.agent_rank import Located
 from ....protocol.names import Slot
+from ....protocol.optional.switches import FORK_SERVER
 from ....protocol.patching.startup import WRAPPED_STARTUP, needs_unset_pythonpath, with_sitecustomize
 from ....protocol.reports.observation import OBSERVED
 from ....protocol.reports.stacks import DumpedStacks, Thread
@@ -323,8 +324,8 @@ async def _start(
     cpus: Sequence[int],
 ) -> tuple[int, bool]:
     """Fork or exec the process and claim it. Return its pid and whether it was forked."""
-    if fork_server is not None and fork_server.can_fork(command, env):
-        with suppress(ForkRefused):  # the reason was logged
+    with FORK_SERVER, suppress(ForkRefused):  # the reason for a refusal was logged
+        if fork_server is not None and fork_server.can_fork(command, env):
             return await fork_server.fork(command, env, descriptors, cpus), True
     with ExitStack() as undo:
         if cpus:  # the process inherits them from this thread

@@ -19,6 +19,7 @@ import threading
 from time import monotonic_ns
 from typing import Any
 
+from ....protocol.optional.switches import STRAGGLER_TIMING
 from ....protocol.settings import Settings
 from ...cpython.pending_calls import MainThreadQuery
 from ...shared.beat_page import (
@@ -76,6 +77,7 @@ class SamplingWatch:
             self._words[W_SAMPLING] = 0
             self._stop_observing()
 
+    @STRAGGLER_TIMING.tolerant()
     def poll(self, settings: Settings) -> None:
         words = self._words
         self._has_compiled |= bool(words[W_COMPILED])

@@ -17,6 +17,7 @@ from collections.abc import Iterable, Sequence
 from time import thread_time_ns
 from typing import NamedTuple
 
+from ....protocol.optional.switches import STRAGGLER_TIMING
 from ...shared.beat_page import (
     W_COLLECTING,
     W_IRREGULAR,
@@ -73,6 +74,7 @@ class StallMeter:
         self._stalled = self._irregular = 0
         """The totals of all earlier windows."""
 
+    @STRAGGLER_TIMING.local(default=(0, 0))
     def measure(self, words: "memoryview[int]", now: int) -> tuple[int, int]:
         """Close the window that ends with the ping at `now`, and return the values of W_STALLED and W_IRREGULAR."""
         self.due = now + WINDOW_NS

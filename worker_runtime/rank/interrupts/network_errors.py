@@ -13,7 +13,7 @@ from collections.abc import Callable
 from ....checkpoint_io.collective_errors import recorded_errors
 from ....protocol.messages.agent_rank import Raised
 from ....protocol.names import NO_ROUND
-from ...collectives.devices import has_queued_work, uses_cuda
+from ...collectives.devices import sticky_error, uses_cuda
 from ..failure import FaultFactory
 from .interrupt import FunctionCall
 
@@ -33,15 +33,5 @@ class NetworkErrorWatch:
         if uses_cuda() and (groups := [name for name, error in recorded_errors() if error == "COMM_ERROR"]):
             self._reported_round = call.index
             text = f"NCCL reports COMM_ERROR in process group {groups[0]!r}: a network link or a peer has failed"
-            error = _device_error() or sys.modules["torch.distributed"].DistBackendError(text)
+            error = sticky_error() or sys.modules["torch.distributed"].DistBackendError(text)
             self._send(Raised(self._faults.exception(error, call.index, step)))
-
-
-def _device_error() -> RuntimeError | None:
-    """Return the sticky CUDA error of this process, if it has one. This ends any capture of a CUDA graph."""
-    try:
-        has_queued_work()
-    except RuntimeError as error:
-        if "capturing" not in str(error):
-            return error.with_traceback(None)  # perdure's query is not where the error happened
-    return None

@@ -50,6 +50,7 @@ from ....protocol.messages.agent_rank import (
 )
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import RESERVE
+from ....protocol.optional.switches import Switch
 from ....protocol.reports.model_hash import RequestParameterHashes
 from ....protocol.reports.rescue import AskRescuable, RescueOrder
 from ....protocol.reports.stacks import DumpStacks
@@ -319,7 +320,7 @@ class AgentLink(Generic[RunT]):
         except Exception as error:  # for example on an untested version of torch
             self.note("debug", f"cannot list this rank's pending collectives: {described(error)}")
             found = Operations()
-        self.send(Located(question, found.begun, found.entered, batches=count_batches()))
+        self.send(Located(question, found.begun, found.entered, batches=count_batches(), part=Switch.entered))
 
     def _inject(self, fault: PlannedFault) -> None:
         if fault.kind in STEP_FAULTS:

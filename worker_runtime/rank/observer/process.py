@@ -20,6 +20,7 @@ import msgspec
 from ....protocol.faults import Fault
 from ....protocol.messages.agent_rank import Unwinding
 from ....protocol.names import Slot
+from ....protocol.optional.switches import reset_switches
 from ....protocol.patching.patches import PERMANENT, Decorator, Patches
 from ....protocol.reports.observation import OBSERVED, TrainingSpan
 from ...collectives import hooks
@@ -35,6 +36,7 @@ from ...shared.threads import is_main_thread
 from ..failure import FaultFactory, chain, exit_status
 from ..link.debugger import report_debuggers
 from ..link.exit_watch import at_exit
+from ..part_failures import ScriptHandler
 from .agent_socket import AgentSocket
 from .optimizer_hooks import OptimizerHooks
 from .restart_guard import RestartGuard
@@ -71,6 +73,7 @@ class ScriptObserver:
         self._pid = os.getpid()
 
     def install(self) -> None:
+        reset_switches(ScriptHandler(os.environ["PERDURE_SLOT"], self._agent.send))
         if self._guard is not None:
             self._guard.install(self._patches)
         self._patches.when_imported("torch", self._try_torch)
@@ -220,6 +223,7 @@ def _exclude_from_compile(rules: ModuleType) -> None:
         for name in (
             hooks.__name__.rpartition(".")[0],
             callers.__module__,
+            reset_switches.__module__,
             SOURCE_FILES.__module__,
             *(f"{__package__}.{name}" for name in _NOT_COMPILED),
         ):

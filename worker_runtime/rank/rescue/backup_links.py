@@ -22,6 +22,7 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from ....protocol.host.sockets import create_server, is_loopback_alias
+from ....protocol.optional.switches import RESCUES
 
 BACKUP_LIMIT = 4 << 20
 """The size in bytes above which a backup is too expensive to send in every step."""
@@ -138,6 +139,7 @@ class BackupLinks:
         self._sockets.close()
 
 
+@RESCUES.tolerant()
 def _read(link: socket.socket, backups: deque[StateBackup]) -> None:
     with suppress(OSError, struct.error), link.makefile("rb", buffering=1 << 16) as stream:
         while True:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from time import monotonic, sleep
 
 from ....protocol.messages.agent_rank import Enter
+from ....protocol.optional.switches import RESCUES
 from ....protocol.reports.rescue import Rescuable, answer_time_s
 from ..interrupts.interrupt import FunctionCall
 
@@ -34,6 +35,7 @@ class RescueReadiness:
         self._has_waited = False
         self._reported: int | None = None
 
+    @RESCUES.tolerant()
     def report(self) -> None:
         """Send the answer if it has changed. The runtime thread calls this periodically."""
         if not self.is_asked or self._call.wanted is not None:

@@ -5,8 +5,8 @@ groups and the model are freed, the rank sends an offer to the controller and wa
 own shard and those of the dead replicas that it stands in for. Whatever the outcome, it offers the step again, and
 keeps the state until the controller has nothing left to order.
 
-A rank whose GPU has failed offers nothing, like a dead one. The standby checkpoint of an earlier step waits for the
-outcome, so that its write does not compete with the rescue's.
+A rank whose GPU or whose rescues have failed offers nothing, like a dead one. The standby checkpoint of an earlier step
+waits for the outcome, so that its write does not compete with the rescue's.
 """
 
 from collections import deque
@@ -24,6 +24,8 @@ from ....protocol.checkpoints import Tier
 from ....protocol.host.notes import Note, Warn, described
 from ....protocol.host.text import USER_TEXT_LIMIT, clean, shortened
 from ....protocol.messages.agent_rank import Enter
+from ....protocol.optional.parts import OptionalPart
+from ....protocol.optional.switches import RESCUES
 from ....protocol.reports.rescue import AskRescuable, CanRescue, Rescuable, RescueOffer, RescueOrder
 from ....protocol.reports.risk import RiskReport
 from ...collectives.deadlines import StepDeadlines
@@ -35,7 +37,6 @@ from ..interrupts.interrupt import FunctionCall, RoundInterrupted
 from ..step_boundary import StepBoundary
 from .rescue_readiness import RescueReadiness
 from .risk_reporter import RiskReporter
-from .step_state import StepState, entries_of_state
 
 if TYPE_CHECKING:
     from .updates import Updates
@@ -100,7 +101,7 @@ class Rescuing:
         self.node = enter.node
         self.master_addr = enter.master_addr
         self.secret = enter.store_secret
-        self.is_turned_off = enter.settings.rescue == "off"
+        self.is_turned_off = enter.settings.rescue == "off" or OptionalPart.RESCUES in enter.parts_off
         self.readiness = RescueReadiness(enter, call, self._rescuable_step, services.send)
         self.risk = RiskReporter(enter.round, enter.rank, enter.settings, services.checkpoints, services.send)
         self._enter = enter
@@ -119,13 +120,12 @@ class Rescuing:
 
     # ---- in the training function ---------------------------------------------------------------------------------
 
-    def begin_updates(self, state: StepState) -> None:
+    @RESCUES.shared()
+    def begin_updates(self) -> None:
         """Create `updates`, before the round's first update."""
         from .updates import Updates  # the trainer has imported torch by now
 
         setting = self._enter.settings.rescue
-        if not state.is_optional:
-            self._services.checkpoints.require_restored_entries(entries_of_state(state.given, is_first=True))
         if self.is_turned_off:  # the block may also defer the script's saves, on which their exactness depends
             self.warn("rescue = off does not apply to the script's own round.update: remove that block to end rescues")
         self.updates = Updates(self, is_new_training=self._enter.resume is None, limits_cost=setting == "auto")
@@ -138,6 +138,8 @@ class Rescuing:
 
     @property
     def lasting_obstacle(self) -> str | None:
+        if RESCUES.has_failed:
+            return "has met an error in perdure's rescues"
         return self._services.lasting_obstacle
 
     def note_shield(self, *, is_shielded: bool) -> None:
@@ -199,6 +201,7 @@ class Rescuing:
 
     # ---- after a fault --------------------------------------------------------------------------------------------
 
+    @RESCUES.tolerant()
     def obey(self, order: AskRescuable | RescueOrder) -> None:
         if order.round != self._enter.round:
             return
@@ -208,11 +211,13 @@ class Rescuing:
             self.readiness.is_asked = True
             self.readiness.report()
 
+    @RESCUES.tolerant()
     def note_failed_device(self) -> None:
         """Read nothing from the GPU any more, and forget its results of the running step."""
         self._has_failed_device = True
         current_check().forget_losses()
 
+    @RESCUES.tolerant()
     def save(self, *, has_raised: bool) -> None:
         """Offer this rank's state, and write the shards that the controller orders. Call this after the abort.
 
@@ -221,7 +226,7 @@ class Rescuing:
         if self._has_failed_device:
             return
         is_cut_short = self._cut_step_short()
-        if self.updates is None:
+        if self.updates is None or RESCUES.has_failed:
             return
         order = self._order
         if order is None:
@@ -271,11 +276,13 @@ class Rescuing:
         rescues = self._services.checkpoints.current.saver.rescues
         rescues.write(order, [self.rank, *dead_replicas], updates.state_of, writers, replicas)
 
+    @RESCUES.tolerant()
     def release(self) -> None:
         """Drop all references to the trainer's state."""
-        if self.updates is not None:
-            self.updates.close()
+        updates = self.updates
         self.updates = None
+        if updates is not None:
+            updates.close()
 
     @property
     def _patience_s(self) -> float:

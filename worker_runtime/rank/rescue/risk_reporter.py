@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from ....protocol.checkpoints import Tier
 from ....protocol.host.text import clean, shortened
+from ....protocol.optional.switches import RISK_REPORT
 from ....protocol.reports.risk import Gap, Protection, ReplicaReach, RiskReport
 from ....protocol.settings import Settings
 from ..checkpoints import Checkpoints
@@ -32,6 +33,7 @@ class RiskReporter:
     Attributes:
         is_in_doubt: The latest steps could not have been rescued, but they are too few to count as a gap.
         has_no_replicas: An integration has ruled replicas out, so the ranks' differences need no explanation.
+        has_own_checkpoints: A framework writes the checkpoints.
     """
 
     def __init__(
@@ -44,6 +46,7 @@ class RiskReporter:
     ) -> None:
         self.is_in_doubt = False
         self.has_no_replicas = False
+        self.has_own_checkpoints = False
         self._round = round
         self._rank = rank
         self._is_rescue_off = settings.rescue == "off"
@@ -63,6 +66,7 @@ class RiskReporter:
 
     # ---- findings -------------------------------------------------------------------------------------------------
 
+    @RISK_REPORT.local()
     def note_gap(self, gap: Gap, cause: str | None) -> None:
         """cause: a clause that follows "because", or None if the gap does not exist."""
         if cause == self._gaps.get(gap):
@@ -73,6 +77,7 @@ class RiskReporter:
             self._gaps[gap] = cause
         self._report()
 
+    @RISK_REPORT.local()
     def note_replicas(self, reach: ReplicaReach, causes: dict[Gap, str]) -> None:
         """Note the result of a search for replicas. causes: why this rank has none, if it is the one to report that."""
         if self.has_no_replicas:
@@ -83,19 +88,19 @@ class RiskReporter:
         self._gaps |= causes
         self._report()
 
+    @RISK_REPORT.tolerant()
     def note_own_checkpoints(self, cause: str, *, steps: int | None = None, has_local_tier: bool = False) -> None:
         """Note that a framework writes the checkpoints, which leaves nothing to measure. steps: their interval."""
+        self.has_own_checkpoints = True
         self._framework_protection = Protection(durable_steps=steps, has_local_tier=has_local_tier)
         if self._rank == 0:
             self.note_gap(Gap.OWN_CHECKPOINTS, cause)
 
-    @property
-    def has_own_checkpoints(self) -> bool:
-        return self._framework_protection is not None
-
+    @RISK_REPORT.local()
     def forgo_rescues(self, cause: str) -> None:
         self.note_gap(Gap.REFUSED, cause)
 
+    @RISK_REPORT.tolerant()
     def rule_out_replicas(self, cause: str) -> None:
         """Call this on all ranks, before the first update."""
         self.has_no_replicas = True
@@ -104,18 +109,22 @@ class RiskReporter:
 
     # ---- progress -------------------------------------------------------------------------------------------------
 
+    @RISK_REPORT.local()
     def note_update(self, step: int, *, is_hand_written: bool) -> None:
         self._has_updates = True
         self._is_hand_written = is_hand_written
         self._note_step(step)
 
+    @RISK_REPORT.local()
     def expect_boundaries(self) -> None:
         self._is_hand_written = False
 
+    @RISK_REPORT.local()
     def note_boundary(self, step: int) -> None:
         """Note a step boundary of perdure's loop or of an integration."""
         self._note_step(step)
 
+    @RISK_REPORT.local()
     def refresh(self, pinged_step: int) -> None:
         """Report what has changed without notice, such as an automatic interval. Some of the pings call this."""
         if self._is_measured:

@@ -3,6 +3,8 @@
 from collections.abc import Callable, Mapping
 from typing import Any, cast
 
+from ....protocol.errors import deliberate
+
 State = Mapping[str, Any] | Callable[[], Mapping[str, Any]]
 
 
@@ -54,7 +56,8 @@ def entries_of_state(state: State, *, is_first: bool = False) -> Mapping[str, An
     if callable(state) and not isinstance(state, Mapping):
         entries = cast("object", state())
     if not isinstance(entries, Mapping):
-        raise TypeError(f"round.update(step, state) takes the dict that you save, not a {type(entries).__name__}")
+        text = f"round.update(step, state) takes the dict that you save, not a {type(entries).__name__}"
+        raise deliberate(TypeError(text))
     entries = cast("Mapping[str, Any]", entries)
     if is_first and entries is state:
         _refuse_optimizer_state_dicts(entries)

@@ -3,7 +3,6 @@
 import ctypes
 import io
 import threading
-import traceback
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import cache
@@ -17,6 +16,7 @@ from torch import Tensor
 from ....checkpoint_io.saving.copying import is_raw_memory
 from ....checkpoint_io.state.comparing import bytes_of
 from ....protocol.host.background import start_thread
+from ....protocol.optional.switches import RESCUES
 from ...collectives.devices import await_queued_work, uses_cuda
 from ...collectives.stream_marks import POLL_S, after_update, pinned_bytes
 
@@ -54,10 +54,8 @@ def _receiver() -> SimpleQueue[Callable[[], None]]:
 
     def serve() -> None:
         while True:
-            try:
+            with RESCUES:
                 tasks.get()()
-            except Exception:  # the step then lacks its record or its backup
-                traceback.print_exc()
             _idle.set()
 
     start_thread("perdure-transfer", serve)

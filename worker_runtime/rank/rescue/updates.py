@@ -26,9 +26,11 @@ import torch.distributed as dist
 from msgspec.structs import replace
 
 from ....checkpoint_io.state.engines import EngineState
+from ....protocol.errors import deliberate
+from ....protocol.optional.switches import RESCUES
 from ....protocol.reports.rescue import RescueOffer
 from ....protocol.reports.risk import Gap
-from ...collectives.devices import await_queued_work, devices_with_context
+from ...collectives.devices import await_queued_work, devices_with_context, used_devices
 from ...collectives.stream_marks import after_backward
 from ...results.agreement import StepsDiffer
 from ...results.device import CPU, collective_device, compute_device
@@ -122,6 +124,12 @@ class Step:
     is_inferred: bool = False
 
 
+def _barrier_device(snapshot: Snapshot) -> torch.device:
+    if RESCUES.has_failed and (gpus := used_devices()):  # the snapshot may be empty, unlike those of the other ranks
+        return collective_device(torch.device("cuda", gpus[0]))
+    return collective_device(compute_device(referenced(snapshot)))
+
+
 class Updates:
     """The updates of one round. All methods but `intact_step` are for the main thread. Call `close` afterwards.
 
@@ -180,6 +188,7 @@ class Updates:
             snapshot = self._snapshots.take(state.entries(), read)
         except (TypeError, ValueError, AttributeError, LookupError) as error:
             if not state.is_optional:
+                deliberate(error)
                 raise
             self.hooks.refuse(f"has a state that cannot be recorded in every step: {error}")
             return self._snapshots.take({})
@@ -206,12 +215,14 @@ class Updates:
             step.obstacle = f"did not finish the update of step {step.number} on its GPU"
             step.recorded = None
 
+    @RESCUES.local()
     def note_checkpoint(self) -> None:
         """Note that a checkpoint is being saved, from which a later round could resume."""
         self._modes.note_checkpoint()
 
     # ---- entering the update --------------------------------------------------------------------------------------
 
+    @RESCUES.shared()
     def enter(
         self, step: int, state: StepState, votes: Sequence[int] = (), *, may_renumber: bool = False
     ) -> UpdateBarrierResult | None:
@@ -244,6 +255,7 @@ class Updates:
         self._modes.note_update(self.surveyed)
         return barrier
 
+    @RESCUES.shared()
     def skip(self, step: int, state: StepState, votes: Sequence[int]) -> UpdateBarrierResult | None:
         """Like `enter`, for a rank that has no update in `step`. It keeps its last finished step."""
         if self.is_off:
@@ -258,6 +270,7 @@ class Updates:
             self.count += 1
         return barrier
 
+    @RESCUES.shared()
     def note_update_without_barrier(self, step: int) -> None:
         if self.step is not None:
             self.step.obstacle = f"has updated its model in step {step} without the other ranks"
@@ -274,6 +287,7 @@ class Updates:
         self.hooks.warn(f"the trainer {why}, or remove round.update")
         return False
 
+    @RESCUES.shared()
     def turn_off(self) -> None:
         """Give up rescues for this round. All ranks must do that before the same barrier."""
         self._unshield()
@@ -291,6 +305,7 @@ class Updates:
             raise StepsDiffer(f"this rank updates its model for step {step}, and {steps}: {rule}")
         self.hooks.risk.forgo_rescues(f"{steps} in the same update")
 
+    @RESCUES.local()
     def _survey(self, snapshot: Snapshot) -> None:
         """Call this before an update, because FSDP leaves other parameters in a module after an evaluation."""
         modules = [self._snapshots.parts_of(parts.module) for parts in snapshot.modules]
@@ -300,20 +315,21 @@ class Updates:
     def _begin(self, state: StepState) -> None:
         hooks = self.hooks
         hooks.call.await_device()
-        snapshot = self.take_snapshot(state)
-        if any(isinstance(wrapper, EngineState) for wrapper in snapshot.wrappers.values()):
-            hooks.refuse("uses DeepSpeed, whose update needs all ranks")
-        self._survey(snapshot)
+        snapshot = Snapshot()
+        with RESCUES:  # after an error, the first barrier ends the rescues on all ranks
+            snapshot = self.take_snapshot(state)
+            if any(isinstance(wrapper, EngineState) for wrapper in snapshot.wrappers.values()):
+                hooks.refuse("uses DeepSpeed, whose update needs all ranks")
+            self._survey(snapshot)
+            self._large_buffers = hash_large_buffers(snapshot)
+            self._first_shield_s += host_bytes(snapshot) / HOST_BYTES_PER_S
         if hooks.world_size > 1 and not (dist.is_initialized() and dist.get_world_size() == hooks.world_size):
-            raise RuntimeError(
-                f"saving at a fault needs a default process group of all {hooks.world_size} ranks: call "
-                "torch.distributed.init_process_group() first"
-            )
-        self._large_buffers = hash_large_buffers(snapshot)
-        self._first_shield_s += host_bytes(snapshot) / HOST_BYTES_PER_S
-        self._device = collective_device(compute_device(referenced(snapshot)))
+            need = f"saving at a fault needs a default process group of all {hooks.world_size} ranks"
+            raise deliberate(RuntimeError(f"{need}: call torch.distributed.init_process_group() first"))
+        self._device = _barrier_device(snapshot)
         self._exchange = BackupExchange(hooks.rank, hooks.node, self._device, hooks.call.check_results, hooks.risk)
 
+    @RESCUES.local()
     def _check_previous(self) -> None:
         self._end_transfer()
         previous = self.step
@@ -392,6 +408,7 @@ class Updates:
             barrier = self._communicate(step, state, votes)
             self._shield()
         except BaseException as error:
+            RESCUES.absorb(error, is_shared=True)  # perdure's own error ends the round here, and is no rank's fault
             if is_marked and not after_backward.is_trusted:  # the gradients may be those of an abort
                 self._unshield()
                 raise
@@ -433,6 +450,7 @@ class Updates:
         self._report_backups(exchange)
         return barrier
 
+    @RESCUES.local()
     def _report_backups(self, exchange: BackupExchange) -> None:
         obstacle = exchange.obstacle
         if obstacle == self._backup_obstacle:
@@ -473,6 +491,7 @@ class Updates:
 
     # ---- leaving the update ---------------------------------------------------------------------------------------
 
+    @RESCUES.shared()
     def leave_with_error(self) -> None:
         """End an update that will not reach its boundary. The state stays torn."""
         if self.step is not None:
@@ -498,6 +517,13 @@ class Updates:
         self.note_cost(thread_time() - self._boundary_began)
         self.hooks.call.raise_if_wanted()
 
+    @RESCUES.shared()
+    def leave_unrecorded(self) -> None:
+        """Like `leave_boundary`, after an error in the rescues. The next barrier ends them on all ranks."""
+        self.settle_step(self.hooks.lasting_obstacle)
+        self.hooks.call.raise_if_wanted()
+
+    @RESCUES.local()
     def note_cost(self, cpu_s: float) -> None:
         if self._limits_cost:
             self._cost.note(cpu_s)
@@ -509,6 +535,7 @@ class Updates:
         # A `state_dict` that reads from the GPU spins until the update is done, which must not count as a cost.
         return self._cost.is_about_to_give_up or not call.collectives.are_all_confirmed()
 
+    @RESCUES.shared()
     def leave_before_boundary(self) -> None:
         """End the block of a step that continues. The caller must later call the methods for the boundary."""
         step = self.step
@@ -552,11 +579,13 @@ class Updates:
         self._fastest_s = min(self._fastest_s, monotonic() - step.began)
         self.settle_step(obstacle)
 
+    @RESCUES.local()
     def _send_backup(self, step: int, record: Record, obstacle: str | None) -> None:
         assert self._exchange is not None
         if obstacle is None and self.hooks.lasting_obstacle is None:
             self._exchange.send(StateBackup(step, record.watch.fingerprint, record.snapshot.data))
 
+    @RESCUES.shared()
     def settle_step(self, obstacle: str | None) -> None:
         """Allow the interrupt again, and raise the error of a failed barrier. obstacle: see `Step`."""
         assert self.step is not None
@@ -565,7 +594,7 @@ class Updates:
         error = self._barrier_error
         self._barrier_error = None
         if error is not None:
-            raise error
+            raise deliberate(error)
 
     def intact_step(self, *, is_cut_short: bool) -> Step | None:
         """Return the last step, unless an obstacle is known without reading a tensor.

@@ -18,6 +18,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from ....checkpoint_io.saving.standby_interval import HookEffect
+from ....protocol.optional.switches import STANDBYS
 from ...rank.failure import is_user_code
 from ...rank.rescue.watching import hash_separately
 from ...rank.round import Round
@@ -53,6 +54,7 @@ class SaveHooks:
         self._standby_count = 0
         self._is_last_check = False
 
+    @STANDBYS.local()
     def watch(self, objects: Iterable[object], framework_hooks: Sequence[object] = ()) -> None:
         """Find the user's code, before the first step.
 
@@ -76,6 +78,7 @@ class SaveHooks:
         if hooks and round.resume is None:
             self._vote(HookEffect.UNKNOWN)
 
+    @STANDBYS.local()
     def before_save(self, *, is_trial: bool) -> None:
         """Note that the state is about to be built. is_trial: only to check that it can be saved."""
         if self._modules:
@@ -92,9 +95,11 @@ class SaveHooks:
             self._unannounced = []
         self._standby_count += 1
         if self._modules and self._standby_count <= CHECKED_STANDBYS:
-            self._before = self._hashes()
+            with STANDBYS:
+                self._before = self._hashes()
         return state_of()
 
+    @STANDBYS.local()
     def compare(self) -> None:
         """Conclude the check of a save, if there has been one. Call this before the training continues."""
         before = self._before

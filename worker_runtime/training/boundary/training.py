@@ -24,6 +24,7 @@ import torch.distributed as dist
 from ....checkpoint_io.state.kinds import UnsavableState
 from ....protocol.checkpoints import SaveId
 from ....protocol.formats import require_format
+from ....protocol.optional.switches import PRECAUTIONS
 from ....protocol.patching.patches import Patches
 from ....protocol.reports.risk import Gap
 from ...rank.entry import resilient
@@ -42,7 +43,7 @@ from .files import FrameworkSaves, is_url
 from .phases import TrainingPhases
 from .reuse import InitialWeights
 from .save_hooks import SaveHooks
-from .updates import ForecastingSource, SourceState, has_group_of_all_ranks
+from .updates import ForecastingSource, LongWork, SourceState, has_group_of_all_ranks
 
 SCRIPT_TRAININGS: dict[Round, "FrameworkRound"] = {}
 """The training that perdure's loop uses, during a round in which perdure runs the whole script."""
@@ -347,7 +348,7 @@ class FrameworkRound:
         """
         if self._rescues:
             if has_group_of_all_ranks(self.round):
-                work = source.work_after(step)
+                work = _work_after(source, step)
                 return self._cycle.begin_update(step, SourceState(source), work, may_renumber=may_renumber)
         elif self.saves:
             checkpointer_of(self.round).before_update()
@@ -459,6 +460,11 @@ class FrameworkRound:
             with self.phases.saving():
                 source.save_natively()
         self.native.note_saved(step)
+
+
+@PRECAUTIONS.local(default=LongWork.NONE)
+def _work_after(source: ForecastingSource, step: int) -> LongWork:
+    return source.work_after(step)
 
 
 class SavedValue:

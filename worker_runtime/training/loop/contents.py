@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from ....checkpoint_io.state.kinds import is_stateful
 from ....checkpoint_io.state.subclasses import is_autograd_leaf
+from ....protocol.optional.switches import STATE_SEARCH
 from ...results.fsdp import optimized_by
 from ..data.loader import ResumableLoader, loader_behind
 from ..state.engines import deepspeed_members
@@ -122,8 +123,13 @@ class StateContents:
             for path, value in level:
                 if id(value) not in self._found:
                     self._found[id(value)] = path, value
-                    inner += [(f"{path}/{key}", v) for key, v in _members(value) if not isinstance(v, _IMMUTABLE)]
+                    inner += _objects_in(path, value)
             level = inner
+
+
+@STATE_SEARCH.tolerant(default=())
+def _objects_in(path: str, value: object) -> list[tuple[str, Any]]:
+    return [(f"{path}/{key}", member) for key, member in _members(value) if not isinstance(member, _IMMUTABLE)]
 
 
 def _storage(tensor: Tensor) -> int:

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Any
 
+from ....protocol.optional.switches import PRECAUTIONS
 from ..boundary.updates import LongWork
 from .batches import StepBatches
 
@@ -73,6 +74,7 @@ class LoopForecast:
         self._batches = batches
         self._updated_step = resumed_step
 
+    @PRECAUTIONS.local()
     def note_evaluation(self, step: int) -> None:
         ends_epoch = self._batches is not None and self._batches.is_at_expected_end()
         self.evaluations.note(step, ends_epoch=ends_epoch)

@@ -18,10 +18,11 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
+from ....protocol.optional.switches import STATE_SEARCH
 from ....protocol.patching.patches import Patches, ignored
 from ...cpython.frames import locals_of, script_frames
 from ...resume_check.lost_changes import LostChange
-from ...resume_check.recorder import uncompiled
+from ...shared.uncompiled import uncompiled
 from ..state.doubts import note_lost_change
 from ..state.kept_gradients import KeptGradients
 from ..state.variables import attributes_in
@@ -130,17 +131,20 @@ class StepObserver:
             )
             note_lost_change(LostChange(problem, "Call zero_grad in each step, or start a new training"))
 
+    @STATE_SEARCH.local()
     def _check_parameters(self, optimizer: Optimizer) -> None:
         parameter = self._contents.unsaved_parameter(optimizer)
         if parameter is not None:
             what = f"{type(optimizer).__name__} updates a parameter of shape {list(parameter.shape)}"
             self._refuse_missing(f"{what} whose module or tensor", "model")
 
+    @STATE_SEARCH.local()
     def _check_scheduler(self, scheduler: LRScheduler) -> None:
         optimizer = getattr(scheduler, "optimizer", None)
         if optimizer is not None and optimizer in self._contents and scheduler not in self._contents:
             self._refuse_missing(f"step {self._step} uses a scheduler ({type(scheduler).__name__}) that", "scheduler")
 
+    @STATE_SEARCH.local()
     def _check_scaler(self, scaler: torch.GradScaler) -> None:
         if scaler.is_enabled():
             self._is_saved(scaler, "scaler")
@@ -167,6 +171,7 @@ class StepObserver:
                 "have parameters that are still frozen"
             )
 
+    @STATE_SEARCH.local()
     def _refuse_missing(self, subject: str, name: str) -> None:
         self._refuse(
             f"{subject} was not passed to {self._loop}, so a restart would lose its state: add it to that call "

@@ -29,9 +29,9 @@ from ...rank.round import Round
 from ...rank.steps import FunctionScope
 from ...resume_check.check import Doubt, current_check
 from ...resume_check.lost_changes import refuses_doubts
-from ...resume_check.recorder import uncompiled
 from ...shared.batch_count import BatchCounter
 from ...shared.threads import is_main_thread
+from ...shared.uncompiled import uncompiled
 from ..boundary.reuse import InitialWeights
 from ..boundary.training import SCRIPT_TRAININGS, FrameworkRound
 from ..data.loader import ResumableLoader, loader_behind

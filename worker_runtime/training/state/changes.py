@@ -29,6 +29,7 @@ from ....checkpoint_io.state.objects.process import ADAPTER_FIELDS, LocalFields,
 from ....checkpoint_io.state.objects.slots import slots_of
 from ....checkpoint_io.state.options import APPLY, InitialValues, dict_options, listed, override
 from ....checkpoint_io.state.values import unpacked
+from ....protocol.optional.switches import STATE_SEARCH
 from ....protocol.settings import Settings
 from ...rank.process_hooks import current_round
 from ...rank.round import Round, scope_of
@@ -36,14 +37,15 @@ from ...resume_check.check import Doubt, current_check
 from ...resume_check.lost_changes import LostChange, describe_outcome, refuses_doubts
 from ..checkpointer import checkpointer_of
 from ..data.resizing import is_later_job, is_resized
+from ..walk.failures import empty_record
 from ..walk.lazy_setup import without_lazy_setup
 from ..walk.presence import Presence, presence_of
 from ..walk.record import Aspect, Record, Severity, UnsavedChange, read_record
-from ..walk.recording import Recorder
-from ..walk.restoring import Restoration
+from ..walk.recording import Recorded, Recorder
+from ..walk.restoring import Restoration, can_restore
 from ..walk.survivors import Undo, undo, undos_of
 from ..walk.tracker import Tracker
-from .doubts import note_lost_change
+from .doubts import note_failed_search, note_lost_change
 from .restored_numbers import RestoredNumbers
 from .variables import PassedVariables
 
@@ -95,6 +97,7 @@ class Changes(LateState):
         """Those that the set-up has repeated. Another set-up may not, so later checkpoints list them too."""
         self._reported = set[str]()
         self._checkpoint_lacks = set[str]()
+        self._is_checkpoint_complete = not STATE_SEARCH.is_off
         self._record_lacks: list[UnsavedChange] = []
         self._settings = Settings(inexact_data="allow")  # outside a job, a lost change causes only a warning
         self._follow_round()
@@ -108,7 +111,8 @@ class Changes(LateState):
         if round is not None:
             self._settings = round.settings
             kept = scope_of(round).kept
-            undo(kept.get(_UNDOS, []))
+            with self._tracker.guard:
+                undo(kept.get(_UNDOS, []))
             kept.pop(_UNDOS, None)  # only now, because an interrupt may end the round at any statement
             _of_round(round).append(self)
 
@@ -120,6 +124,7 @@ class Changes(LateState):
     def recorder(self) -> Recorder:
         return self._recorder
 
+    @STATE_SEARCH.tolerant(default=())
     def undos(self) -> list[Undo]:
         return undos_of(self._tracker, self._recorder.lazily_filled())
 
@@ -127,11 +132,12 @@ class Changes(LateState):
     def watch(self, entries: Mapping[str, Any], keeper: Keeper = Keeper.CHECKPOINT, part: Part = Part.OTHER) -> None:
         """Take further entries as built, or other objects in place of earlier ones."""
         names = len(self.graph.roots)
-        self._tracker.watch(entries, keeper, part)
-        if len(self.graph.roots) > names:
-            values = {name: value for name, _, _, value in self._built_values()}
-            self._built = {name: _digest(value) for name, value in values.items()} | self._built
-            self._stored_built = _packed(self._built)
+        with self._tracker.guard:  # even if the search is off, because an earlier checkpoint's record needs the graph
+            self._tracker.watch(entries, keeper, part)
+            if len(self.graph.roots) > names:
+                values = {name: value for name, _, _, value in self._built_values()}
+                self._built = {name: _digest(value) for name, value in values.items()} | self._built
+                self._stored_built = _packed(self._built)
 
     def is_for(self, entries: Mapping[str, Any]) -> bool:
         """Return whether this entry knows the models and optimizers in `entries`, or else any of the entries."""
@@ -146,6 +152,15 @@ class Changes(LateState):
     # ---- saving ---------------------------------------------------------------------------------------------------
 
     def state_dict_beside(self, saved: object, *, is_quick: bool = False) -> dict[str, Any]:
+        recorded = self._search(saved, is_quick=is_quick)
+        if not is_quick:
+            self._is_checkpoint_complete = recorded is not None
+        if recorded is None:
+            recorded = Recorded(empty_record(), {})
+        return {self.RECORD: recorded.record.stored(), "built": self._stored_built, "tensors": recorded.tensors}
+
+    @STATE_SEARCH.local()
+    def _search(self, saved: object, *, is_quick: bool) -> Recorded:
         self._snapshots += is_quick
         is_thorough = not is_quick or self._snapshots <= THOROUGH_SNAPSHOTS
         record, tensors = self._recorder.record(saved, is_quick=is_quick, is_thorough=is_thorough)
@@ -157,7 +172,7 @@ class Changes(LateState):
         known = {(unsaved.path, unsaved.name) for unsaved in record.unsaved_changes}
         carried = [*self._pending, *self._with_presence(self._inherited, Presence.PRESENT)]
         record.unsaved_changes.extend(unsaved for unsaved in carried if (unsaved.path, unsaved.name) not in known)
-        return {self.RECORD: record.stored(), "built": self._stored_built, "tensors": tensors}
+        return Recorded(record, tensors)
 
     def _rebound(self, saved: Any) -> Iterator[UnsavedChange]:
         """A loop's own state cannot get other entries, whereas a script may replace those of `exact_state`."""
@@ -190,6 +205,8 @@ class Changes(LateState):
         _warn(f"{_listed(new)}. A resume that does not repeat such a change {outcome}. To avoid that, {new[0].fix}")
 
     def find_obstacle(self) -> str | None:
+        if STATE_SEARCH.has_failed:
+            return self._obstacle_without_search()
         if refuses_doubts(self._settings) and (missing := self._refusable(self._pending)):
             return f"has trained without a change that the resume lacks: {_listed(missing)}"
         new = (
@@ -205,12 +222,20 @@ class Changes(LateState):
             return f"has changed {path} for the first time since the last checkpoint"
         return None
 
+    def _obstacle_without_search(self) -> str | None:
+        if self._is_checkpoint_complete:
+            return "has failed in the search for changed state, so only an earlier checkpoint resumes exactly"
+        return None
+
     # ---- restoring ------------------------------------------------------------------------------------------------
 
     def prepare(self, record: Any) -> None:
         if self._restoration is not None:
             return
         read = read_record(unpacked(record))
+        if not can_restore(self._tracker, read):
+            note_failed_search()
+            return
         round = current_round()
         if round is not None and round.resume is not None and round.resume.world_size != round.world_size:
             read = without_lazy_setup(self.graph, read, is_own=round.rank < round.resume.world_size)
@@ -247,7 +272,8 @@ class Changes(LateState):
         self._log_differences(restoration, json.loads(zlib.decompress(built)))
         unsaved_changes = restoration.unsaved_changes
         round = current_round()
-        self._recorder.followers.begin(self._tracker.scan())
+        with self._tracker.guard:
+            self._recorder.followers.begin(self._tracker.scan())
         present = self._with_presence(unsaved_changes, Presence.PRESENT)
         repeated = [unsaved for unsaved in present if unsaved.was != unsaved.now]
         self._inherited = [unsaved._replace(is_quiet=True) for unsaved in repeated]
@@ -266,7 +292,8 @@ class Changes(LateState):
 
     def confirm(self) -> None:
         """Note that the first step of a resume has ended. Raises StateMismatch."""
-        self._recorder.note_first_step()
+        with self._tracker.guard:
+            self._recorder.note_first_step()
         self._refuse_if_strict(self._refusable(self._pending))
         self._pending = []
 
@@ -294,6 +321,7 @@ class Changes(LateState):
 
     # ---- the values of a new launch -------------------------------------------------------------------------------
 
+    @STATE_SEARCH.tolerant()
     def _warn_of_catching_up(self, resumed_step: int, step: int) -> None:
         if names := self._numbers.caught_up(resumed_step, step, is_own_loop=not self.at_boundary):
             _warn(
@@ -310,6 +338,7 @@ class Changes(LateState):
                 leaves = ((key, built) for key, built in node.built.items() if type(built) is not Node and is_leaf(key))
                 yield from ((node.name_of(key), node, key, built) for key, built in leaves if key != "training")
 
+    @STATE_SEARCH.tolerant()
     def _log_differences(self, restoration: Restoration, first: Mapping[str, int]) -> None:
         overridden: list[str] = []
         rates: list[str] = []

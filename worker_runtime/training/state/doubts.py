@@ -6,6 +6,7 @@ from ...rank.process_hooks import current_round
 from ...rank.round import Round
 from ...resume_check.lost_changes import LostChange, describe_outcome
 from ..data.resizing import log_once
+from ..walk.failures import NOT_SEARCHED
 
 
 def note_lost_change(change: LostChange) -> None:
@@ -13,6 +14,11 @@ def note_lost_change(change: LostChange) -> None:
     round = current_round()
     if round is not None:
         change.note(round.settings, _resumed_save(round))
+
+
+def note_failed_search() -> None:
+    """Like `note_lost_change`, for a record that is empty or cannot be applied; see `walk/failures.py`."""
+    note_lost_change(LostChange(str(NOT_SEARCHED), f"To continue, {NOT_SEARCHED.fix}", is_unknown=True))
 
 
 def refuse_lost_change(change: LostChange) -> None:

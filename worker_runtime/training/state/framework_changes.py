@@ -18,6 +18,7 @@ from ....checkpoint_io.format.names import named
 from ....checkpoint_io.state.objects.nodes import MISSING, Form, Keeper, Node, Part, Slot, is_leaf, is_same
 from ....checkpoint_io.state.options import listed, override, shown
 from ....protocol.formats import require_format
+from ....protocol.optional.switches import STATE_SEARCH
 from ...rank.round import Round
 from ..data.resizing import is_later_job, is_resized, log_once, read_entry
 from ..walk.earlier_values import Values, assigned, changed_values
@@ -34,6 +35,7 @@ FORMAT = 1
 _DATA_OBJECTS = 64
 """The attributes of this many objects of the data are read before each batch."""
 _NUMBERS = (int, float)
+_NO_VALUES: Values = {}
 
 
 def by_class(group: str, objects: Iterable[object]) -> dict[str, object]:
@@ -80,7 +82,8 @@ class FrameworkChanges(Changes):
     def watch_weights(self, tensors: Iterable[Tensor]) -> None:
         """Record any change of these tensors of the entries, because the checkpoint may leave them out."""
         nodes = map(self.graph.node_of, tensors)
-        self._tracker.watch_contents(node for node in nodes if node is not None)
+        with self._tracker.guard:
+            self._tracker.watch_contents(node for node in nodes if node is not None)
 
     def converting(self) -> AbstractContextManager[None]:
         """Wrap the framework's conversion of the built objects, as to their device, which is a part of the set-up."""
@@ -129,7 +132,8 @@ class FrameworkChanges(Changes):
             return
         require_format("the record of the hooks", state["hooks"][0], FORMAT)
         self.prepare(state[self.RECORD])
-        assert self._stages is not None
+        if self._stages is None:  # the search has failed
+            return
         self._stages.receive(state["tensors"])
         self._saved = state
 
@@ -206,6 +210,7 @@ class FrameworkChanges(Changes):
 
     # ---- loading data again ---------------------------------------------------------------------------------------
 
+    @STATE_SEARCH.local(default=_NO_VALUES)
     def numbers(self) -> Values:
         """Return the numbers that training has changed. Flags are left out, because they may guard a lazy set-up."""
         graph = self.graph
@@ -222,6 +227,7 @@ class FrameworkChanges(Changes):
         nodes = self.graph.nodes
         return assigned({(nodes[path], name): value for (path, name), value in numbers.items() if path in nodes})
 
+    @STATE_SEARCH.local(default=_NO_VALUES)
     def data_values(self) -> Values:
         """Return the scalar attributes of the datasets and collators that training has changed."""
         return changed_values(self.graph, self._data_nodes())

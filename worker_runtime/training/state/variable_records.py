@@ -24,11 +24,12 @@ from ....protocol.formats import require_format
 from ...resume_check.lost_changes import LostChange
 from ..data.resizing import is_later_job, is_resized, log_once, read_entry
 from ..walk.earlier_states import restore_small_parts
+from ..walk.failures import empty_record
 from ..walk.record import Action, Change, UnsavedChange, read_record
 from ..walk.recording import Recorder
-from ..walk.restoring import Restoration
+from ..walk.restoring import Restoration, can_restore
 from ..walk.tracker import Tracker
-from .doubts import note_lost_change, refuse_lost_change, warn_of_lost_change
+from .doubts import note_failed_search, note_lost_change, refuse_lost_change, warn_of_lost_change
 from .variables import LoopVariables
 
 VARIABLES = "perdure_variables"
@@ -68,7 +69,8 @@ class WalkedVariables:
 
     def __init__(self, frames: Mapping[str, dict[str, Any]], is_foreign: Callable[[object], bool]) -> None:
         self._tracker = Tracker(Locality(), is_foreign=is_foreign)
-        self._tracker.watch(frames, Keeper.STATE_DICT)
+        with self._tracker.guard:
+            self._tracker.watch(frames, Keeper.STATE_DICT)
         self.recorder = Recorder(self._tracker)
         self.recorder.at_boundary = True
         self.recorder.most_items = sys.maxsize  # a list of predictions has an item for each sample
@@ -82,6 +84,13 @@ class WalkedVariables:
 
     def changes(self, *, is_quick: bool = False) -> Values:
         """Return what has changed. is_quick: the result is for a rescue, and is pickled at once."""
+        guard = self._tracker.guard
+        if not guard.has_failed:
+            with guard:
+                return self._search(is_quick=is_quick)
+        return Values(empty_record().stored(), {})
+
+    def _search(self, *, is_quick: bool) -> Values:
         self._records += 1
         is_thorough = not is_quick or self._records <= _THOROUGH_RECORDS
         record, tensors = self.recorder.record(None, is_quick=is_quick, is_thorough=is_thorough)
@@ -99,6 +108,11 @@ class WalkedVariables:
 
         omitted: the numbers to leave out, by the name of their dict and their key.
         """
+        with self._tracker.guard:
+            self._mark_as_changed(omitted)
+        return self.changes()
+
+    def _mark_as_changed(self, omitted: Collection[tuple[str, str]]) -> None:
         tracker = self._tracker
         for node, contents in tracker.contents.items():
             contents.has_changed = node.form is not Form.ITERATOR and not self._is_foreign_view(node)
@@ -109,7 +123,6 @@ class WalkedVariables:
             if node.place.part is Part.OTHER and node.form in (Form.DICT, Form.SEQUENCE, Form.ATTRIBUTES):
                 for key in _keys_of_numbers(node, omitted):
                     tracker.pin(node, key)
-        return self.changes()
 
     def _is_foreign_view(self, node: Node) -> bool:
         """Return whether a tensor or array is a view of a larger one that no variable holds, such as the dataset."""
@@ -122,6 +135,9 @@ class WalkedVariables:
     def restore(self, values: Values, *, skips: Callable[[Change, Any], bool]) -> None:
         """Apply a result of the methods above. skips: selects changes to omit, given the entry's first value."""
         record = read_record(values.record)
+        if not can_restore(self._tracker, record):
+            note_failed_search()
+            return
         changes = [change for change in record.changes if not self._is_skipped(change, skips)]
         restoration = _InPlace(self._tracker, record._replace(changes=changes))
         restoration.prepare()

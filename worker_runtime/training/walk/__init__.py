@@ -17,6 +17,7 @@ are saved, so constant data costs no storage, and a later job keeps the options 
 | The same before an epoch's code runs again | `earlier_states` | |
 | Check what a resume lacks | `presence` | |
 | Reset what outlives a round | `survivors` | |
+| Continue after an error | `failures` | |
 
 `worker_runtime/training/state/changes.py` connects the stages to a round. The terms are:
 

@@ -23,6 +23,7 @@ from ....checkpoint_io.state.dtensors import local_of
 from ....checkpoint_io.state.objects.graph import Graph
 from ....checkpoint_io.state.objects.nodes import MISSING, NOT_PERSISTENT, Form, Node, Slot, is_leaf, is_same
 from ....checkpoint_io.state.objects.slots import refill
+from ....protocol.optional.switches import STATE_SEARCH
 from .contents import has_data, look_at_all, read_samples
 from .decoding import copy_into
 from .record import Action, Record
@@ -67,10 +68,22 @@ class RepeatedHooks:
     def running(self, *, is_start: bool) -> Generator[None]:
         """Wrap a call of the hooks, in any round."""
         tracker = self._tracker
-        before = tracker.scan()
-        flags = {node: node.value.requires_grad for node in tracker.changed_tensors(is_thorough=False)}
-        began = _clocks()
+        before: dict[Node, Difference] = {}
+        flags: dict[Node, bool] = {}
+        began: tuple[float, ...] = ()
+        with tracker.guard:
+            before = tracker.scan()
+            flags = {node: node.value.requires_grad for node in tracker.changed_tensors(is_thorough=False)}
+            began = _clocks()
         yield
+        if not tracker.guard.has_failed:
+            with tracker.guard:
+                self._note_changes(before, flags, began, is_start=is_start)
+
+    def _note_changes(
+        self, before: dict[Node, Difference], flags: dict[Node, bool], began: tuple[float, ...], *, is_start: bool
+    ) -> None:
+        tracker = self._tracker
         spans = list(zip(began, _clocks(), strict=True))
         for node in (*before, *tracker.scan()):
             for key, value in self._changes_of(node, before.get(node)).items():
@@ -98,6 +111,7 @@ class RepeatedHooks:
         values = ((key, new.get(key, MISSING)) for key in (*old, *new) if is_leaf(key))
         return {key: value for key, value in values if not is_same(old.get(key, MISSING), value)}
 
+    @STATE_SEARCH.local(default=())
     def held(self) -> list[Held]:
         """Return the slots that still have the value of a hook."""
         present = self._present(self.assigned)

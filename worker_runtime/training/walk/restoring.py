@@ -36,14 +36,26 @@ from ....checkpoint_io.state.objects.nodes import (
 )
 from ....checkpoint_io.state.objects.slots import put, refill, slots_of
 from ....checkpoint_io.state.subclasses import is_autograd_leaf
+from ....protocol.optional.switches import STATE_SEARCH
 from .contents import look_at_all
 from .decoding import Decoder, Undecodable, copy_into, replace_data
+from .failures import lacks_search
 from .record import Action, Aspect, Change, Record, Severity, Tag, UnsavedChange, is_tagged
 from .severities import REPEAT
 from .tracker import Tracker, describe_hooks, hooks_of
 from .worker_copies import worker_copy_of
 
 _REPAIRED = (Form.ATTRIBUTES, Form.DICT, Form.SEQUENCE)
+
+
+def can_restore(tracker: Tracker, record: Record) -> bool:
+    """Return whether the searches of the saving process and of this one have both worked."""
+    if STATE_SEARCH.has_failed:  # a restore uses this code too, where its error would count against the checkpoint
+        with tracker.guard:
+            tracker.scan()
+            tracker.changed_tensors(is_thorough=True)
+            look_at_all(tracker.contents.values(), is_thorough=True)
+    return not tracker.guard.has_failed and not lacks_search(record.unsaved_changes)
 
 
 class Restoration:

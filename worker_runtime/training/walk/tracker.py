@@ -37,6 +37,7 @@ from ....checkpoint_io.state.objects.nodes import (
 )
 from ....checkpoint_io.state.objects.process import Locality
 from .contents import Contents, look_at_all, watch_all
+from .failures import SearchGuard
 
 OPTIONAL_INTERNALS = ("_backward_hooks",)
 
@@ -87,6 +88,7 @@ class Tracker:
     """Compares the objects of a state with their graph.
 
     Attributes:
+        guard: Encloses each use outside a restore. Once it has failed, the other attributes may be incomplete.
         contents: The watched contents of tensors, arrays, generators and bulk containers.
         pinned: The keys of each node that count as changed whatever their value, such as a seed from the clock.
         restored: The slots that a record has set.
@@ -105,6 +107,7 @@ class Tracker:
         """is_watched: selects the nodes for `contents`. By default, these are the ones that no state dict holds.
         is_foreign: see `Graph`.
         """
+        self.guard = SearchGuard()
         self._is_watched = is_watched or _has_unsaved_contents
         self.graph = Graph(locality, is_foreign=is_foreign)
         self.contents: dict[Node, Contents] = {}
@@ -174,10 +177,17 @@ class Tracker:
     @contextmanager
     def accepting(self) -> Generator[None]:
         """Take what a block changes as built, unless it differed before. Each process must run that block."""
-        earlier = self.scan()
-        altered = set(self.changed_tensors(is_thorough=True))
-        look_at_all(self.contents.values(), is_thorough=True)
+        earlier: dict[Node, Difference] = {}
+        altered: list[Node] = []
+        with self.guard:
+            earlier = self.scan()
+            altered = self.changed_tensors(is_thorough=True)
+            look_at_all(self.contents.values(), is_thorough=True)
         yield
+        with self.guard:
+            self._accept_all(earlier, altered)
+
+    def _accept_all(self, earlier: dict[Node, Difference], altered: list[Node]) -> None:
         self._unchanged.clear()
         added: list[Node] = []
         for node in list(self.graph.nodes.values()):

@@ -17,6 +17,7 @@ from ....checkpoint_io.state.kinds import Bookkeeping
 from ....checkpoint_io.state.objects.nodes import MISSING, Form, Keeper, Node, Part, is_a
 from ....checkpoint_io.state.objects.process import ADAPTER_FIELDS, Locality, is_trained
 from ....checkpoint_io.state.objects.slots import put, refill
+from ....protocol.optional.switches import STATE_SEARCH
 from .contents import has_data
 from .decoding import copy_into
 from .tracker import Difference, Tracker
@@ -45,6 +46,7 @@ class WorkerCopy(Bookkeeping):
         """Keeps the tracker from releasing an object that the trainer replaces."""
         self._kept: dict[Node, Any] = {}
 
+    @STATE_SEARCH.local()
     def take(self, parts: Mapping[str, Any]) -> None:
         """Note that workers start now, and copy these objects."""
         tracker = Tracker(Locality(ADAPTER_FIELDS), is_watched=_is_private, is_foreign=is_trained)

@@ -8,6 +8,7 @@ import trio
 
 from perdure.protocol.messages.agent_rank import Importing
 from perdure.protocol.names import Slot
+from perdure.protocol.optional.switches import Handler, reset_switches
 from perdure.worker_runtime.agent.processes import forks as forks_module
 from perdure.worker_runtime.agent.processes.forks import Forks
 from perdure.worker_runtime.agent.processes.preload import OURS
@@ -44,6 +45,24 @@ def test_the_server_imports_each_library_while_the_script_still_does(run, until,
             assert pids == [f"{forks.server_for(FIRST).pid} "] * 2
 
     run(main)
+
+
+@pytest.mark.switches_off
+@pytest.mark.parametrize("broken", ["forks.best_preload", "fork_server.start", "fork_server.BOOT"])
+def test_a_failing_server_is_switched_off(run, until, env, monkeypatch, broken):
+    failures = []
+    reset_switches(Handler("agent n0", failures.append))
+    # A string cannot be called, and as the server's program it exits at once.
+    monkeypatch.setattr(f"{forks_module.__package__}.{broken}", "pass")
+
+    async def main():
+        async with following(env) as forks:
+            forks.importing(FIRST, 1, Importing("json"))
+            await until(lambda: failures, 60.0)
+            assert forks.server_for(FIRST) is None
+
+    run(main)
+    assert [failure.part for failure in failures] == ["fork_server"]
 
 
 def test_a_start_right_after_a_report_waits_for_that_import(run, env):

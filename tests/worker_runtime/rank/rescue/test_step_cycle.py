@@ -94,7 +94,7 @@ def test_a_step_that_is_marked_twice_ends_the_rescues_and_not_the_training(phase
 def test_each_part_learns_of_a_steps_end_once():
     rank = rank_in(Phase.UPDATING)
     check = rank.check
-    check.open(Enter(0, 0, 1, 0, 1, "", 0, "job"), Settings, Mock(), pytest.fail)
+    check.open(Enter(0, 0, 1, 0, 1, "", 0, "job"), Settings, Mock())
     try:
         rank.cycle.begin(1, None)
         check.note_backward([torch.ones(())])

@@ -1,0 +1,16 @@
+"""The optional parts that the attempt has switched off; see `policies/optional_parts.py`."""
+
+import msgspec
+
+from ....protocol.optional.parts import OptionalPart
+
+
+class PartsState(msgspec.Struct):
+    off: dict[OptionalPart, int] = {}
+    """The round in which each part was switched off."""
+    restarted: set[OptionalPart] = set()
+    """The parts that have had their free restart."""
+
+    def off_in(self, round: int) -> tuple[OptionalPart, ...]:
+        """Return the parts without which `round` begins. A rank that enters late must get the same answer."""
+        return tuple(part for part, failed_in in self.off.items() if failed_in < round)

@@ -1,0 +1,99 @@
+"""The table of the *optional parts*, without which a training has the same result, and the report of a failed one.
+
+`switches.py` catches their errors. `controller/core/policies/optional_parts.py` keeps them off for the attempt.
+"""
+
+import traceback
+from enum import StrEnum
+from typing import NamedTuple
+
+import msgspec
+
+from ..faults import DETAIL_LIMIT
+from ..host.notes import described
+from ..host.text import clean, clip, shortened
+
+ERROR_LIMIT = 300
+
+
+class OptionalPart(StrEnum):
+    """The values appear in the JSON log."""
+
+    RESCUES = "rescues"
+    STANDBYS = "standby_checkpoints"
+    PRECAUTIONS = "precautions"
+    STATE_SEARCH = "state_search"
+    RESUME_CHECK = "resume_check"
+    STRAGGLER_TIMING = "straggler_timing"
+    RISK_REPORT = "risk_report"
+    FORK_SERVER = "fork_server"
+
+
+class PartFacts(NamedTuple):
+    """One row of `PARTS`.
+
+    name: The part's name in messages.
+    consequence: What is at risk without it.
+    dependents: The parts that cannot work without it.
+    """
+
+    name: str
+    consequence: str
+    dependents: tuple[OptionalPart, ...] = ()
+
+
+PARTS = {
+    OptionalPart.RESCUES: PartFacts(
+        "rescues",
+        "a fault loses the steps since the last standby or periodic checkpoint",
+        dependents=(OptionalPart.PRECAUTIONS,),  # their votes travel with the update barrier
+    ),
+    OptionalPart.STANDBYS: PartFacts(
+        "standby checkpoints",
+        "a fault that no rescue covers loses the steps since the last periodic checkpoint",
+    ),
+    OptionalPart.PRECAUTIONS: PartFacts(
+        "checkpoints before evaluations",
+        "a fault in an evaluation loses the steps since the last standby or periodic checkpoint",
+    ),
+    OptionalPart.STATE_SEARCH: PartFacts(
+        "the search for changed or forgotten state",
+        "new checkpoints lack what training changes outside the state dicts, so a resume may not be exact",
+    ),
+    OptionalPart.RESUME_CHECK: PartFacts(
+        "the check of resumes",
+        "resumes are unverified, and a loss that is not finite goes unnoticed",
+    ),
+    OptionalPart.STRAGGLER_TIMING: PartFacts(
+        "straggler timing",
+        "slow ranks and stalls go unnoticed",
+    ),
+    OptionalPart.RISK_REPORT: PartFacts(
+        "the risk report",
+        "AT_RISK and `perdure status` no longer state what a fault would cost",
+    ),
+    OptionalPart.FORK_SERVER: PartFacts(
+        "the fork server",
+        "a restart takes longer, because the new processes of that node import their libraries again",
+    ),
+}
+
+
+class PartFailure(msgspec.Struct, frozen=True, tag="part_failure", omit_defaults=True):
+    """An unforeseen error in an optional part.
+
+    where: The process, as in `rank 3`.
+    error: The error in one line.
+    detail: Its traceback.
+    """
+
+    part: OptionalPart
+    where: str
+    error: str
+    detail: str = ""
+
+    @staticmethod
+    def of(part: OptionalPart, where: str, error: BaseException) -> "PartFailure":
+        first_line = clean(described(error)).partition("\n")[0]
+        detail = clean("".join(traceback.format_exception(error)))
+        return PartFailure(part, where, shortened(first_line, ERROR_LIMIT), clip(detail, DETAIL_LIMIT))
