@@ -89,6 +89,7 @@ def test_fsdp1_with_standby_checkpoints_resumes_after_an_exception(reference, la
     job = start(launch, tmp_path, name, "--standby-interval=2")
     assert job.wait_end() == 0, job.output()
     assert bits(tmp_path, name) == bits(reference, name)
+    assert not job.log("rescue")
 
 
 def test_the_manual_lists_the_programs():

@@ -26,6 +26,7 @@ import torch.distributed as dist
 from msgspec.structs import replace
 
 from ....checkpoint_io.state.engines import EngineState
+from ....checkpoint_io.state.fsdp1 import sharded_units
 from ....protocol.errors import deliberate
 from ....protocol.optional.switches import RESCUES
 from ....protocol.reports.rescue import RescueOffer
@@ -639,6 +640,8 @@ class Updates:
         if step.obstacle or step.recorded is None:
             return step.obstacle
         snapshot = step.recorded.snapshot
+        if any(sharded_units(parts.module) for parts in snapshot.modules):
+            return "uses FSDP1, whose state dict needs the process group that the fault has ended"
         if snapshot.has_other_structure():
             return "has replaced or added parameters, buffers or state dict hooks of a module"
         if self._modes.may_change(self.surveyed):
