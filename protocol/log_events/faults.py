@@ -29,7 +29,7 @@ class HangEvent(LogEvent, tag="hang", frozen=True, kw_only=True):
     """The diagnosis of a hang: which rank blocks the others, and where.
 
     Action: Look at the place that the message names. If the job was healthy, raise the timeout that the message names.
-    A script with `@perdure.resilient` can instead declare its long work with `round.pause(max=SECONDS)` or a section,
+    A script can instead declare its long work with `loop.evaluating()`, `round.pause(max=SECONDS)` or a section,
     and a hand-written loop can call `round.ping(step)` more often.
     """
 

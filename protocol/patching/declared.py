@@ -150,6 +150,12 @@ _CACHES = Internals(
 
 WATCHED = (
     Internals(
+        "perdure's loop with uneven data",
+        "torch",
+        {"torch.distributed.algorithms.join": (*members("Join", "_enable _joinables"), "Joinable._join_config")},
+        _USE_TESTED,
+    ),
+    Internals(
         "the in-process restart",
         "torch",
         {

@@ -125,7 +125,7 @@ class LoopState:
 
     def ddp_models(self) -> list[Any]:
         """Return the DDP wrappers of the state's models."""
-        return [layout._model for layout in self._state[ADDED]["buckets"].values()]
+        return [layout.model for layout in self._state[ADDED]["buckets"].values()]
 
     def add_look_ahead(self, look_ahead: LookAhead) -> None:
         look_ahead.watch(self.changes.graph)

@@ -61,7 +61,7 @@ class _ReadyOrder:
     """Records the order in which the gradients of a `static_graph` model become ready in its first backward pass."""
 
     def __init__(self, model: Any, before_forward: Callable[..., None]) -> None:
-        self._model = model
+        self.model = model
         self._order = tuple[str, ...]()
         self._parameters: list[Any] = model._build_params_for_reducer()[0]
         ready = self._ready = list[int]()
@@ -71,7 +71,7 @@ class _ReadyOrder:
 
     def agreed(self) -> tuple[str, ...]:
         """Return the first rank's order, as DDP uses it; empty before the pass. The first result is a collective."""
-        model = self._model
+        model = self.model
         if not self._order and model._static_graph_delay_allreduce_enqueued:
             last = {place: number for number, place in enumerate(self._ready)}
             places = sorted(range(len(self._parameters)), key=lambda place: last.get(place, inf))  # unused ones last
@@ -123,13 +123,13 @@ class BucketLayout:
         round = current_round()
         if round is not None and (round.settings.save or round.settings.non_persistent_local_ckpt_dir):
             DDP_BUCKETS.require()
-        self._model: Any = model
+        self.model: Any = model
         self._order: tuple[str, ...] = ()
         """The parameters' names in bucket order. Empty until DDP has rebuilt its buckets, which it does only once."""
         self._ready: _ReadyOrder | None = None
 
     def state_dict(self) -> dict[str, Any]:
-        model = self._model
+        model = self.model
         if not self._order and hasattr(model, "reducer"):
             model._has_rebuilt_buckets = model._has_rebuilt_buckets or model.reducer._rebuild_buckets()
             if model._has_rebuilt_buckets:
@@ -143,10 +143,10 @@ class BucketLayout:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._set_order(tuple(state["order"]))
-        if state.get("has_run") and not (state["order"] or self._ready) and self._model.static_graph:
-            self._ready = _ReadyOrder(self._model, self._use_ready_order)
+        if state.get("has_run") and not (state["order"] or self._ready) and self.model.static_graph:
+            self._ready = _ReadyOrder(self.model, self._use_ready_order)
         if "hook" in state and self._hook_state() is None:  # the trainer may register the hook after the restore
-            before_next_forward(self._model, partial(self._load_hook, *state["hook"]))
+            before_next_forward(self.model, partial(self._load_hook, *state["hook"]))
         elif "hook" in state:
             self._load_hook(*state["hook"])
 
@@ -158,20 +158,20 @@ class BucketLayout:
 
     def _load_hook(self, saved: Any) -> None:
         if (hook := self._hook_state()) is not None:
-            to_device: Any = partial(torch.Tensor.to, device=self._model.device)
+            to_device: Any = partial(torch.Tensor.to, device=self.model.device)
             hook.load_state_dict(tree_map_only(torch.Tensor, to_device, saved))
         else:
             log_once("restore: DDP no longer has a communication hook, so its saved state is not used", "warning")
 
     def _hook_state(self) -> AttributeAdapter | None:
-        for _, state in getattr(self._model, "_comm_hooks", ()):  # DDP accepts one hook
+        for _, state in getattr(self.model, "_comm_hooks", ()):  # DDP accepts one hook
             if type(state) not in SCALARS and not is_resource(state):
                 name = "the state of DDP's communication hook"
-                return AttributeAdapter(state, name, References({"model": self._model}))
+                return AttributeAdapter(state, name, References({"model": self.model}))
         return None
 
     def _set_order(self, order: tuple[str, ...]) -> None:
-        model = self._model
+        model = self.model
         if not order or order == self._order or not hasattr(model, "reducer"):
             return
         parameters, sparse = model._build_params_for_reducer()
@@ -184,7 +184,7 @@ class BucketLayout:
         self._order = order
 
     def _replace_reducer(self, parameters: list[Any], sparse: list[bool]) -> None:
-        model = self._model
+        model = self.model
         distributed = vars(dist)
         hook_name: str = model._get_ddp_logging_data().get("comm_hook", "")
         model.reducer._remove_autograd_hooks()

@@ -111,7 +111,7 @@ def resume(monkeypatch):
         for rank in range(size):
             round = SimpleNamespace(rank=rank, world_size=size, settings=Settings())
             round.resume = SimpleNamespace(world_size=len(saved))
-            round.checkpointer = SimpleNamespace(context=None)
+            round.checkpointer = SimpleNamespace(context=object())
             monkeypatch.setattr(readers, "current_round", lambda round=round: round)
             readers_of(make(rank, size)).load_state_dict(saved[rank % len(saved)])
 
