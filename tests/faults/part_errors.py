@@ -75,14 +75,14 @@ def _record(place):
             file.write(f"{place}\n")
 
 
-def _strike(place):
+def _is_struck(place):
     plan = json.loads(os.environ["PART_ERROR"])
     rank = int(os.environ.get("RANK", -1))
     mark = _folder() / f"struck-{rank}"
     visits[place] += 1
-    if rank in plan["ranks"] and (visits[place] >= plan["visit"] or mark.exists()):
+    if rank in plan["ranks"] and visits[place] >= plan["visit"]:
         mark.touch()
-        raise Unforeseen(f"injected at {place}")
+    return mark.exists()
 
 
 class _Inserter(ast.NodeTransformer):
@@ -98,7 +98,8 @@ class _Inserter(ast.NodeTransformer):
         self.generic_visit(node)
         if not _has_own_call(node) or self._line not in (None, node.lineno):
             return node
-        [call] = ast.parse(f"_visit_place('{self._file}:{node.lineno}')").body
+        place = f"{self._file}:{node.lineno}"
+        [call] = ast.parse(f"if _visit_place({place!r}): raise _Unforeseen({place!r})").body
         return [ast.increment_lineno(call, node.lineno - 1), node]
 
 
@@ -126,6 +127,7 @@ def _rewrite(files, line, visit):
     for file in files:
         module = importlib.import_module("perdure." + file.removesuffix(".py").replace("/", "."))
         module._visit_place = visit
+        module._Unforeseen = Unforeseen
         tree = _Inserter(file, line).visit(ast.parse((ROOT / file).read_text()))
         codes |= {_key(code): code for code in _codes_in(compile(tree, module.__file__, "exec"))}
     gc.unfreeze()  # the functions of a forked process would not be listed
@@ -140,7 +142,7 @@ def arm():
         _rewrite(PART_OF, None, _record)
         return
     file, line = json.loads(os.environ["PART_ERROR"])["place"].split(":")
-    _rewrite([file], int(line), _strike)
+    _rewrite([file], int(line), _is_struck)
 
 
 if __name__ == "__main__":

@@ -33,11 +33,11 @@ def _plans(reference):
 
 def check_switched_off(job, part):
     """Assert that a completed job has named `part` and blamed nothing. Return its number of restarts."""
-    assert [line["part"] for line in job.log("switched_off")] == [part]
+    assert [line["part"] for line in job.log("switched_off")] == [part], job.output()
     assert job.output().count("SWITCHED_OFF") == 1
     assert PARTS[part].name in job.log("ended")[-1]["text"]
     recoveries = job.log("recovered")
-    assert [(line["kind"], line["faults"]) for line in recoveries] in ([], [("optional_part", 0)])
+    assert [(line["kind"], line["faults"]) for line in recoveries] in ([], [("optional_part", 0)]), job.output()
     assert not any(job.log(event) for event in ("struck", "suspect"))
     return len(recoveries)
 

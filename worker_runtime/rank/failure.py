@@ -96,6 +96,11 @@ def _place_of_error(error: BaseException) -> str:
     return clean(f"{frame.f_code.co_filename}:{lines[frame]}")
 
 
+def has_only_own_frames(error: BaseException) -> bool:
+    """Whether `error` has so far passed through no code of the user or of another library."""
+    return all(frame.f_code.co_filename.startswith(OURS) for frame, _ in traceback.walk_tb(error.__traceback__))
+
+
 def explains_itself(error: BaseException) -> bool:
     """Whether the controller's line about `error` suffices: it is a refusal, or another one-line error of perdure."""
     error = _underlying_error(error)

@@ -11,7 +11,7 @@ The same records show whether the loss is finite (`losses.py`), and the same mom
 
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import cache, wraps
 from pathlib import Path
 from threading import get_ident, main_thread
@@ -88,6 +88,7 @@ class RoundCheck:
         """A training has ended in this round, and no other has begun."""
         self._file: RecordFile | None = None
         self._recorder: Recorder | None = None
+        self._hooks = ExitStack()
         self._is_frozen = False
         self._has_ended_step = False
         self._followed: list[_Followed] = []
@@ -128,15 +129,14 @@ class RoundCheck:
         self._poll_losses()
         self.is_open = False
         self.stop_recording()
+        self._hooks.close()
         self._doubts = []
         if self._file is not None:
             self._file.close()
             self._file = None
 
-    @RESUME_CHECK.tolerant()
     def stop_recording(self) -> None:
-        if self._recorder is not None:
-            self._recorder.close()
+        """Forget the steps. The optimizers' hook stays, because torch may be iterating over its hooks right now."""
         self._recorder = None
         self._followed = []
         self._after_boundary = {}
@@ -173,6 +173,7 @@ class RoundCheck:
         self.is_after_training = False
         self._report_code()
         self.stop_recording()
+        self._hooks.close()
         if self._report is None and (step or checkpoint):
             self._report = ResumeCheck(self._enter.round, step, is_final=False)
             if checkpoint is not None and self._file is not None:
@@ -181,6 +182,7 @@ class RoundCheck:
             self._entry = None
         if not RESUME_CHECK.has_failed:
             self._recorder = Recorder(step + 1, self._note_update)
+            self._hooks.callback(self._recorder.close)
 
     @_guarded
     def note_batch(self, batch: object) -> None:

@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 import torch
 from msgspec.structs import replace
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.messages.agent_rank import Enter
-from perdure.protocol.optional.switches import Handler, reset_switches
+from perdure.protocol.optional.switches import RESUME_CHECK, Handler, reset_switches
 from perdure.protocol.reports.resume_check import Comparison, ResumeCheck
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.collectives.hooks import TorchHooks
@@ -192,6 +193,17 @@ def test_steps_go_on_while_the_storage_hangs(trainer, monkeypatch):
             check.note_checkpoint(SaveId(step, 7, 0), "durable")
         released.set()
     assert set(waits) == {True}
+
+
+@pytest.mark.switches_off
+def test_a_failed_check_does_not_disturb_the_other_hooks_of_an_update(trainer):
+    updates = []
+    with trainer.round() as check:
+        check.begin(0, None)
+        with register_optimizer_step_post_hook(lambda *_: updates.append(1)):
+            RESUME_CHECK.has_failed = True
+            trainer.optimizer.step()
+    assert updates == [1]
 
 
 @pytest.mark.switches_off

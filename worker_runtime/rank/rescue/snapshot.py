@@ -29,6 +29,7 @@ from ....checkpoint_io.state.garbage import collection_paused
 from ....checkpoint_io.state.kinds import LateState, UnsavableState, is_ordinary
 from ....checkpoint_io.state.statefuls import map_statefuls, with_late_entries, without_side_effects
 from ....checkpoint_io.state.subclasses import address_of
+from ....protocol.errors import deliberate
 from .backup_links import BACKUP_LIMIT
 from .sampling import representatives
 from .transfers import Reader, read_bytes
@@ -175,7 +176,7 @@ class Snapshots:
         try:
             pickler.dump(tree)
         except (pickle.PicklingError, TypeError, AttributeError) as error:
-            raise UnsavableState(f"values in the state must be picklable: {error}") from error
+            raise UnsavableState(f"values in the state must be picklable: {error}") from deliberate(error)
         snapshot.pickled = file.getvalue()
         snapshot.small = read(pickler.small)
         snapshot.copied = [each.data_ptr() for each in pickler.small]

@@ -35,6 +35,7 @@ from ...collectives.devices import await_queued_work, devices_with_context, used
 from ...collectives.stream_marks import after_backward
 from ...results.agreement import StepsDiffer
 from ...results.device import CPU, collective_device, compute_device
+from ..failure import has_only_own_frames
 from ..interrupts.interrupt import FunctionCall
 from .backup_links import StateBackup
 from .boundary_cost import BoundaryCost
@@ -191,7 +192,9 @@ class Updates:
             if not state.is_optional:
                 deliberate(error)
                 raise
-            self.hooks.refuse(f"has a state that cannot be recorded in every step: {error}")
+            cause = error.__cause__ or error
+            if not (has_only_own_frames(cause) and RESCUES.absorb(cause)):
+                self.hooks.refuse(f"has a state that cannot be recorded in every step: {error}")
             return self._snapshots.take({})
         snapshot.entries = state.by_known_names(snapshot.entries)
         return snapshot
