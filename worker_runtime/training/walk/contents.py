@@ -203,7 +203,7 @@ class BoundarySamples:
                 view = bytes_of(tensor)[:: tensor.nbytes // _BOUNDARY_BYTES | 1]
                 self._views.setdefault(tensor.device, {})[contents.node] = view
                 self._storages.append(view.untyped_storage())
-        self._built = self.take()
+        self._built = self.take() if self._views else []
 
     def take(self) -> list[Tensor]:
         if not all(map(torch.UntypedStorage.nbytes, self._storages)):  # offloading frees a tensor's memory
