@@ -44,6 +44,11 @@ def _whole(job: JobState) -> list[SaveId]:
     return [save for save, ranks in job.round.standbys.ranks.items() if len(ranks) == job.round.size]
 
 
+def holds_step(job: JobState, step: int) -> bool:
+    """Whether all ranks are writing a standby checkpoint of `step` that may be kept."""
+    return any(save.step == step for save in _whole(job)) and trust.objection_to_standbys(job) is None
+
+
 def mark(job: JobState, record: CheckpointRecord) -> None:
     """Set the kind of `record` if it is a standby checkpoint."""
     if record.save in job.round.standbys.ranks and not record.is_last:

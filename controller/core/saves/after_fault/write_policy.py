@@ -34,7 +34,7 @@ from ...state.resume_plan import ResumePlan
 from ...state.roster import SlotRecord
 from ...state.transfers import WriteKey
 from .. import carried_writes, choose, ledger, progress, record_limits, resumable, resume_wait, retention
-from . import costs, rescue, trust, writes
+from . import costs, rescue, standbys, trust, writes
 from .rescue import NoRescue, Unsettled
 
 LONGEST_WRITE_S = 86_400.0
@@ -81,7 +81,8 @@ def answer_offers(job: JobState, *, may_wait: bool = True) -> bool:
         job.arm(Timer.WRITE, SETTLE_S)
         return False
     except NoRescue as refusal:
-        if not state.attempts and (newest < 0 or resumable.usable_step(job) < newest):  # or else see `check_rescue`
+        is_lost = newest < 0 or (resumable.usable_step(job) < newest and not standbys.holds_step(job, newest))
+        if is_lost and not state.attempts:  # or else see `check_rescue`
             _log_no_rescue(job, newest, str(refusal))
     if plan is None:
         state.decline(round.index, is_saved=is_saved)
