@@ -54,6 +54,8 @@ class DataStage(StrEnum):
     READING = "reading"
     EPOCH_ENDED = "epoch_ended"
     """The rank is in the script's code after its batch loop."""
+    JOINED = "joined"
+    """The rank has no further batch, and answers the collectives of DDP in torch's `Join`."""
     LOOP_ENDED = "loop_ended"
     """The rank has no further batch, and waits for the other ranks before the last checkpoint."""
 

@@ -18,7 +18,7 @@ from ..state.job_state import JobState
 from ..state.phase import Timer
 from ..state.roster import SlotRecord
 from ..state.silent_ranks import RETURNED, diagnose
-from ..state.uneven_data import explain_uneven_data
+from ..state.uneven_data import advise_on_join, explain_uneven_data
 from . import output_timeout
 
 LOCATE_S = 3.0
@@ -63,6 +63,7 @@ def log_diagnosis(job: JobState) -> None:
         return
     found = diagnose(positions, hanging, round.assignments)
     timeout = _expired_timeout(timed_out) if found is not None else ""
+    timeout += advise_on_join(positions)
     if uneven := explain_uneven_data(positions, len(round.assignments)):
         round.faults.findings[timed_out.fault.slot, timed_out.fault.generation].common_cause = uneven.text
         _log_undecided(job, uneven, timed_out, timeout="")

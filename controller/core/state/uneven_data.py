@@ -19,8 +19,8 @@ REMEDY = (
 
 def explain_uneven_data(positions: Mapping[int, Position], world_size: int) -> Explanation | None:
     """Return a diagnosis with each rank's count of batches, or None if uneven data is not the cause of the hang."""
-    counts = {rank: position.batches for rank, position in sorted(positions.items()) if position.batches is not None}
-    if len(counts) < world_size:
+    counts = _counts_of(positions)
+    if len(counts) < world_size or _joined(counts):
         return None
     if not all(positions[rank].begun or count.stage is DataStage.LOOP_ENDED for rank, count in counts.items()):
         return None
@@ -32,6 +32,27 @@ def explain_uneven_data(positions: Mapping[int, Position], world_size: int) -> E
     problem = f"{wording.ranks(short)} ran out of batches before {wording.ranks(reading)}"
     text = f"{problem}. Batches read in this round: {_format_counts(counts)}. {REMEDY}"
     return Explanation((), tuple(reading), text, suspects=(*short, *reading))
+
+
+def advise_on_join(positions: Mapping[int, Position]) -> str:
+    """Return an addition to the diagnosis if some ranks wait in `Join`. They also do so in a hang of another cause."""
+    counts = _counts_of(positions)
+    joined = _joined(counts)
+    if not joined or len(joined) == len(counts):
+        return ""
+    return (
+        f"; {wording.ranks(joined)} ran out of batches in DDP's join, which answers none of the script's own "
+        f"collectives. Batches read in this round: {_format_counts(counts)}. If the batch loop has such collectives, "
+        "end it on all ranks with an all-reduced flag"
+    )
+
+
+def _counts_of(positions: Mapping[int, Position]) -> dict[int, BatchCount]:
+    return {rank: position.batches for rank, position in sorted(positions.items()) if position.batches is not None}
+
+
+def _joined(counts: Mapping[int, BatchCount]) -> list[int]:
+    return [rank for rank, count in counts.items() if count.stage is DataStage.JOINED]
 
 
 def _format_counts(counts: Mapping[int, BatchCount]) -> str:

@@ -187,6 +187,65 @@ def test_uneven_ranks_get_their_bits_through_faults_and_a_stop(launch, tmp_path,
     script.assert_struck(faults)
 
 
+def test_sampling_on_one_rank_between_two_updates_is_no_skipped_update(launch, tmp_path):
+    source = f"""
+    {DDP}
+    {STEPS}
+        model(torch.randn(2, 3)).square().mean().backward()
+        if step % 2 == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+        if RANK == 0:
+            with torch.no_grad():
+                model(DATA)
+    """
+    script = script_of(launch, tmp_path, source)
+    assert len(script.run_job({}, nproc=2, max_restarts=0)) == 2
+
+
+def saved_steps(folder):
+    return sorted(int(path.name.removeprefix("iter_")) for path in (folder / "saves").glob("iter_*"))
+
+
+def test_without_rescues_a_save_still_waits_for_the_update(launch, tmp_path):
+    source = f"""
+    {STEPS}
+        model(torch.randn(2, 3)).square().mean().backward()
+        if step % 4 == 0:
+            average(weight.grad for weight in model.parameters())
+            optimizer.step()
+            optimizer.zero_grad()
+    """
+    script_of(launch, tmp_path, source).run_job({}, nproc=2, rescue="off", save_interval=6, async_save=False)
+    assert saved_steps(tmp_path) == [8, 12, 16]
+
+
+def test_a_rank_that_evaluates_for_long_moves_no_checkpoint(launch, tmp_path):
+    """Each evaluation outlasts the patience: at a step's end, after a break, and before the next update."""
+    source = """
+    alignment.PATIENCE_S = 4
+
+    class Stream:
+        def __iter__(self):
+            return iter(DATA[:4])
+
+    loop = perdure.epochs(3, loader=Stream(), model=model, optimizer=optimizer)
+    for epoch, loader in loop:
+        for index, batch in enumerate(loader):
+            if (epoch, index) == (1, 2):
+                break
+            backward(batch)
+            optimizer.step()
+            if (loop.step, RANK) == (2, 0):
+                with loop.evaluating():
+                    time.sleep(9)
+        if RANK == 0 and epoch < 2:
+            time.sleep(5)
+    """
+    script_of(launch, tmp_path, source).run_job({}, nproc=2, save_interval=1, async_save=False)
+    assert saved_steps(tmp_path) == list(range(1, 12))
+
+
 def test_a_hang_from_uneven_data_gives_the_counts_and_a_remedy(launch, tmp_path):
     source = f"""
     {DDP}
@@ -201,6 +260,35 @@ def test_a_hang_from_uneven_data_gives_the_counts_and_a_remedy(launch, tmp_path)
     for event in ("hang", "ended"):
         assert script.job.log(event)[0]["text"] == Mentions("4 on rank 0, 5 on rank 1", "model.join()")
     assert "--soft-timeout" not in script.job.output()
+
+
+def test_a_hang_in_join_gives_the_counts_and_a_remedy(launch, tmp_path):
+    source = f"""
+    {DDP}
+    group = dist.new_group()
+    {EPOCHS}
+        with model.join():
+            for batch in loader:
+                dist.barrier(group)
+                backward(batch)
+                optimizer.step()
+    """
+    script = script_of(launch, tmp_path, source)
+    script.run_job({}, nproc=2, code=90, max_restarts=0, soft_timeout=6, hard_timeout=30)
+    assert script.job.log("hang")[0]["text"] == Mentions("DDP's join", "4 on rank 0, 5 on rank 1", "all-reduced flag")
+
+
+def test_a_job_that_can_save_neither_within_nor_after_an_epoch_says_so(launch, tmp_path):
+    source = f"""
+    {EPOCHS}
+        for index, batch in zip(range(3), loader):
+            backward(batch)
+            if index == 1:
+                optimizer.step()
+    """
+    script = script_of(launch, tmp_path, source)
+    script.run_job({}, nproc=1)
+    assert script.job.output().count("the epoch's end is not saved either") == 1
 
 
 def test_a_hang_before_the_barrier_names_the_collective_as_perdures(launch, tmp_path):

@@ -333,6 +333,11 @@ class EpochLoop(TrainingLoop):
         self._end_epoch()
         self._introduce()
         self._pass_boundary(partial(self._ranks.end_epoch, has_boundaries=has_boundaries))
+        if not has_boundaries and not self._has_ended() and self._training.step < self._job_step:
+            self._warn_once(
+                "the epoch's end is not saved either, because it lies between two updates, so the job may get no "
+                "checkpoint at all. Update after the epoch's last batch, or change the batch loop as advised above"
+            )
 
     def _refuse_without_batch_loop(self, epoch: _Epoch) -> None:
         """An epoch that trains nothing is accepted, because a script may skip some with `continue`."""
@@ -556,11 +561,14 @@ class EpochLoop(TrainingLoop):
         if epoch is None or epoch.batch_loop is not batches:
             return
         batches.is_exhausted = True
-        if not self._ranks.is_in_join:
+        if self._ranks.is_in_join:
+            self._counter.stage = DataStage.JOINED
+        else:
             self._counter.stage = DataStage.EPOCH_ENDED
         self._release_wrappers()
         if is_main_thread():
             self._introduce()
+            self._ranks.note_long_work()
             self._outside_batches.enter_context(self._training.phases.evaluating())
 
     def _warn_once(self, text: str) -> None:

@@ -174,6 +174,7 @@ class TrainingLoop:
     def evaluating(self) -> AbstractContextManager[None]:
         if self._stage is _Stage.IN_STEP and self._observer.has_updated:  # before the update, a rescue is possible
             self._forecast.note_evaluation(self._job_step)
+            self._ranks.note_long_work()
         return self._training.phases.evaluating()
 
     def request_save(self) -> None:
@@ -451,6 +452,8 @@ class TrainingLoop:
         if monotonic() - self._reported_at > PROGRESS_EVERY_S and is_main_thread():
             self._reported_at = monotonic()
             self._training.phases.progress()
+            if self._stage is _Stage.IN_STEP:
+                self._ranks.note_progress()
 
     def _end_item(self) -> None:
         """Note that the `for` statement asks for the next item."""
@@ -542,7 +545,9 @@ class TrainingLoop:
         self._stage = _Stage.BETWEEN_STEPS
         self._hooks.close()
         self._introduce()
-        if not self._progress.was_left and not self._ranks.is_in_join:
+        if self._ranks.is_in_join:
+            self._counter.stage = DataStage.JOINED
+        elif not self._progress.was_left:
             self._counter.stage = DataStage.LOOP_ENDED
         self._ranks.end_loop(self.step, is_planned=self.step in (self._resumed_step, self._total))
         self._read_variables()

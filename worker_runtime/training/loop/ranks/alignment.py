@@ -16,14 +16,17 @@ Rules:
 """
 
 from collections.abc import Sequence
+from time import monotonic
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from .....protocol.patching.patches import Patches
 from ....collectives.operations import count_operations
 from ....rank.rescue.state_backups import UpdateBarrierResult
 from ....rank.round import cycle_of
+from ....shared.uncompiled import uncompiled
 from ...boundary.training import FrameworkRound
 from ...boundary.updates import SourceState, has_group_of_all_ranks
 from ...checkpointer import checkpointer_of
@@ -37,6 +40,7 @@ from .roll_call import RollCalls
 
 PATIENCE_S = 10.0
 """How long a rank waits at a roll call to which another may never come, unless `soft_timeout` is short."""
+EVALUATION_AFTER_S = 1.0
 IDLE_STRIDE = 8
 """Once a rank has been idle alone, only a series of this many idle steps gets a roll call."""
 REGULAR_UPDATES = 2
@@ -95,6 +99,11 @@ class Alignment:
         self._was_idle_alone = False
         self._missed_ends = 0
         """How many roll calls of `compare_ends` in a row have timed out."""
+        self._updated_at = 0.0
+        self._is_synchronized = False
+        """Whether DDP has reduced the gradients of the latest backward pass."""
+        if self._ddp_models:
+            hooks.before(torch.autograd, "backward", uncompiled(self._note_backward))
 
     @property
     def step(self) -> int:
@@ -130,7 +139,12 @@ class Alignment:
             return
         ranks = Setup(*self._calls.await_all("setup", "has begun its loop"))
         self._ranks = ranks
-        self._coupling = choose_coupling(ranks, self._round.world_size, has_barrier=self._training.has_barrier)
+        self._coupling = choose_coupling(
+            ranks,
+            self._round.world_size,
+            has_barrier=self._training.has_barrier,
+            has_run_freely=self._progress.has_run_freely,
+        )
         if ranks.lacks_optimizer and ranks.has_optimizer:
             self._do_without_barrier(NO_OPTIMIZER)
 
@@ -143,11 +157,28 @@ class Alignment:
     # ---- a step ---------------------------------------------------------------------------------------------------
 
     def begin_step(self, own_step: int) -> None:
+        self._calls.end_work()
         self._own_step = own_step
         self._has_ended_step = False
         self._is_apart = False
         if self._coupling is Coupling.LOOSE or not self.is_introduced:
             self._operations = count_operations()
+
+    def _note_backward(self) -> None:
+        # Not later, because a forward pass without gradients clears the flag, perhaps on one rank alone.
+        self._is_synchronized = any(model.require_forward_param_sync for model in self._ddp_models)
+
+    def note_long_work(self) -> None:
+        """Keep the other ranks from giving this one up, while it evaluates after its update or its batch loop."""
+        if self._coupling not in (Coupling.TIGHT, Coupling.LOOSE) or self._round.world_size > MOST_RANKS_CALLED:
+            return
+        if not self._progress.is_uneven:  # otherwise that work may wait for a rank that is still training
+            self._calls.begin_work()
+
+    def note_progress(self) -> None:
+        """Note a loader's batch, which belongs to an evaluation if it comes long after the step's update."""
+        if self._observer.has_updated and monotonic() - self._updated_at > EVALUATION_AFTER_S:
+            self.note_long_work()
 
     def begin_update(self) -> None:
         """Pass the barrier before the step's first update, if all ranks do."""
@@ -157,6 +188,7 @@ class Alignment:
         elif self._coupling is Coupling.LOOSE:
             self._pass_gate(updates=True)
         self._updates_in_a_row += 1
+        self._updated_at = monotonic()
         if self._is_apart:
             self._cycle.update_alone(self.step)
         else:
@@ -224,8 +256,7 @@ class Alignment:
         self._settle()
         if self._coupling is not Coupling.TIGHT:
             return
-        is_synchronized = any(model.require_forward_param_sync for model in self._ddp_models)
-        may_be_alone = is_synchronized and self._updates_in_a_row >= REGULAR_UPDATES
+        may_be_alone = self._is_synchronized and self._updates_in_a_row >= REGULAR_UPDATES
         barrier = None
         if may_be_alone and self._training.has_barrier and not self._joins.is_open:
             barrier = self._cycle.skip_update(self.step, SourceState(self._state))
@@ -240,13 +271,21 @@ class Alignment:
         self._idle_steps += 1
         if self._idle_steps % self._idle_stride == 0:
             # The wait is shorter than that of the ranks which may be at the gate meanwhile.
-            outcome = self._calls.attend(f"idle-{self.step}-{self._idle_steps}", (), self._patience_s / 4)
+            name = f"idle-{self.step}-{self._idle_steps}"
+            outcome = self._calls.attend(name, (), self._patience_s / 4, expects_work=self._is_common_break())
             if outcome.is_complete:
                 self._idle_stride = 1
                 return
             self._was_idle_alone = True
             self._idle_stride = max(IDLE_STRIDE, 2 * self._idle_stride)
         self._is_apart = True
+
+    def _is_common_break(self) -> bool:
+        """Whether all ranks have most likely left their batch loops in this idle step, and some still evaluate."""
+        if not self._progress.ended_last_epoch or self._progress.is_uneven or self._missed_ends:
+            return False
+        assert self._ranks is not None
+        return self._ranks.length != UNKNOWN_LENGTH or self._round.world_size <= MOST_RANKS_CALLED
 
     def _doubt(self) -> str | None:
         """Return why a checkpoint of ranks without common updates may not be exact."""
@@ -301,8 +340,8 @@ class Alignment:
         """Return whether the running step has the last batch of all ranks, or of none. Otherwise it is no boundary."""
         if not is_last:  # the step can then be rescued if another rank fails during the wait
             self._cycle.end_update(self.step)
-        # A rank with long work in every step must not keep the job from all boundaries.
-        patience_s = self._patience_s * 2**self._missed_ends
+        # All ranks have updated, so a missing one is most likely only late. Its long work must not cost all boundaries.
+        patience_s = self._patience_s * 2 ** (1 + self._missed_ends)
         outcome = self._calls.attend(f"end-{self.step}", (is_last, not is_last), patience_s)
         if not outcome.is_complete:
             self._missed_ends += 1

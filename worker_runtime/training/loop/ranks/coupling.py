@@ -15,7 +15,7 @@ UNKNOWN_LENGTH = -1
 
 class Coupling(enum.Enum):
     UNCHECKED = enum.auto()
-    """There is nothing to align, as with one rank, without checkpoints, or if no rank has an optimizer."""
+    """Nothing is aligned, as with one rank, without checkpoints or rescues, or if no rank has an optimizer."""
     TIGHT = enum.auto()
     """Each update follows a backward pass of all ranks, as with DDP or FSDP. So all ranks will enter the barrier."""
     LOOSE = enum.auto()
@@ -53,7 +53,8 @@ def setup_of(contents: StateContents, ddp_models: Sequence[Any], world_size: int
     )
 
 
-def choose_coupling(ranks: Setup, world_size: int, *, has_barrier: bool) -> Coupling:
+def choose_coupling(ranks: Setup, world_size: int, *, has_barrier: bool, has_run_freely: bool) -> Coupling:
+    """has_run_freely: an earlier round has shown that the ranks update in different steps."""
     if not ranks.has_optimizer:
         return Coupling.UNCHECKED
     if ranks.lacks_optimizer:
@@ -63,9 +64,9 @@ def choose_coupling(ranks: Setup, world_size: int, *, has_barrier: bool) -> Coup
     if has_barrier:
         return Coupling.LOOSE
     # A user who has turned rescues off expects no wait for other ranks.
-    if ranks.hides_gradients:
-        return Coupling.UNCHECKED
-    return Coupling.FREE
+    if has_run_freely:
+        return Coupling.FREE
+    return Coupling.UNCHECKED
 
 
 def _synchronized_ranks(contents: StateContents, ddp_models: Sequence[Any], world_size: int) -> set[int]:

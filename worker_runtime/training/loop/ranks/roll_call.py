@@ -4,6 +4,8 @@ A collective that one rank does not enter is matched with that rank's next one, 
 call cannot be confused with the script's communication, and a rank may stop waiting for it. All ranks get the same
 outcome, because only the first one that is written counts: that of the last rank to answer, or of the first to give up.
 
+A rank that evaluates is only late, so it announces that work, and the others then wait longer.
+
 The ranks poll, because no interrupt can end a wait inside the store's client.
 """
 
@@ -16,6 +18,7 @@ from typing import Any, NamedTuple
 import msgspec
 import torch.distributed as dist
 
+from ....rank.heartbeats.sampling import evaluation_timeout_s
 from ....rank.link.supervision import supervision
 from ....rank.round import Round
 from ....results.agreement import StepsDiffer
@@ -25,6 +28,8 @@ FIRST_POLL_S = 0.00005
 LONGEST_POLL_S = 0.25
 POLL_GROWTH = 1.1
 """Polling prolongs a wait by at most a tenth."""
+WORK_POLL_S = 1.0
+LONGEST_WORK_S = 3600.0
 WARN_AFTER_S = 10.0
 LIMIT_S = 86_400.0
 """Bounds the wait for all ranks in a job whose hang timeouts are off."""
@@ -47,6 +52,9 @@ class RollCalls:
         self._round = round
         self._concluded: deque[str] = deque(maxlen=CALLS_REMEMBERED)
         """The calls whose outcome this rank has written, and whose keys it has yet to delete."""
+        self._is_working = False
+        self._awaits_work = True
+        """False once announced work has not ended in time, because it may have needed this rank."""
 
     @property
     def _store(self) -> Any:
@@ -56,8 +64,23 @@ class RollCalls:
     def _key(self, name: str, key: str) -> str:
         return f"perdure/roll-call/{self._round.index}/{name}/{key}"
 
+    def begin_work(self) -> None:
+        """Announce long work, which lasts until `end_work` or this rank's next answer."""
+        if not self._is_working:
+            self._is_working = True
+            self._count_working(1)
+
+    def end_work(self) -> None:
+        if self._is_working:
+            self._is_working = False
+            self._count_working(-1)
+
+    def _count_working(self, change: int = 0) -> int:
+        return self._store.add(self._key("work", "count"), change)
+
     def answer(self, name: str, numbers: Sequence[int]) -> None:
         """Contribute this rank's numbers, without waiting. It must not ask for an earlier call's outcome afterwards."""
+        self.end_work()
         row = " ".join(str(int(number)) for number in (self._round.rank, *numbers))
         self._store.append(self._key(name, "answers"), f"{row}\n")
         if self._store.add(self._key(name, "count"), 1) < self._round.world_size:
@@ -74,8 +97,8 @@ class RollCalls:
         """End a call without the missing ranks, unless it has an outcome. Return its outcome."""
         return self._conclude(name, Outcome(is_complete=False, numbers=tuple(map(int, numbers))))
 
-    def attend(self, name: str, numbers: Sequence[int], patience_s: float) -> Outcome:
-        """Answer a call, and wait a limited time for the other ranks."""
+    def attend(self, name: str, numbers: Sequence[int], patience_s: float, *, expects_work: bool = False) -> Outcome:
+        """Answer a call, and wait a limited time for the other ranks. expects_work: as if one had announced work."""
         self.answer(name, numbers)
         outcome = self._poll(name, patience_s / 2)
         if outcome is not None:
@@ -83,7 +106,26 @@ class RollCalls:
         # This waits for the GPU, whose collectives may be waiting for a slow or hung rank. That time must not count.
         with self._round.atomic():
             pass
-        return self._poll(name, patience_s / 2) or self.give_up(name, numbers)
+        outcome = self._await_work(name, is_expected=expects_work) or self._poll(name, patience_s / 2)
+        return outcome or self.give_up(name, numbers)
+
+    def _await_work(self, name: str, *, is_expected: bool) -> Outcome | None:
+        """Wait while another rank does announced work, for at most half of an evaluation's timeout."""
+
+        def is_any_working() -> bool:
+            return is_expected or self._count_working() > 0
+
+        if not self._awaits_work or not is_any_working():
+            return None
+        limit_s = min(evaluation_timeout_s(self._round.settings), LONGEST_WORK_S)
+        until = time.monotonic() + limit_s / 2
+        with self._round.pause(max=limit_s):  # it also covers a working rank that waits for this one
+            while time.monotonic() < until:
+                outcome = self._poll(name, WORK_POLL_S, first_pause_s=LONGEST_POLL_S)
+                if outcome is not None or not is_any_working():
+                    return outcome
+        self._awaits_work = False
+        return None
 
     def await_all(self, name: str, place: str, rule: str | None = None) -> tuple[int, ...]:
         """Return the maxima of a call that this rank has answered. The hang timeouts apply as in a collective.
@@ -121,10 +163,10 @@ class RollCalls:
         first = self._store.compare_set(self._key(name, "outcome"), "", msgspec.json.encode(outcome).decode())
         return msgspec.json.decode(first, type=Outcome)
 
-    def _poll(self, name: str, limit_s: float) -> Outcome | None:
+    def _poll(self, name: str, limit_s: float, first_pause_s: float = FIRST_POLL_S) -> Outcome | None:
         key = self._key(name, "outcome")
         until = time.monotonic() + limit_s
-        pause_s = FIRST_POLL_S
+        pause_s = first_pause_s
         while not self._store.check([key]):
             if time.monotonic() > until:
                 return None
