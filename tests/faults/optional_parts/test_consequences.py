@@ -59,6 +59,13 @@ def test_an_error_in_a_snapshot_needs_no_restart(launch, tmp_path):
     assert "in broken" in script.job.log("switched_off")[0]["detail"]
 
 
+def test_an_error_in_the_first_snapshot_leaves_no_rank_in_ddps_rebuild_of_its_buckets(launch, tmp_path):
+    line = "if RANK: import perdure.worker_runtime.rank.rescue.snapshot as it; it.Snapshots.take = broken  # was: "
+    script = Script(launch, tmp_path, SETUP + LOOP.format(line))
+    assert script.run_job({}, nproc=2) == script.run_original(2)
+    assert check_switched_off(script.job, "rescues") == 1
+
+
 def test_a_deadlock_with_the_update_barrier_costs_one_free_restart(launch, tmp_path):
     source = """
 for step, _ in perdure.steps(6, model=model, optimizer=optimizer):  # was: for step in range(1, 7):

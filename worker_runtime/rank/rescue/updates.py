@@ -61,6 +61,8 @@ MISSES_REPORTED = 10
 SEARCHES = 4
 SEARCH_PERIOD = 1000
 """Replicas may be searched for SEARCHES times within this many updates, as when they diverge or a connection fails."""
+COLLECTIVE_UPDATES = 2
+"""Until this update, a snapshot may make DDP rebuild its buckets. That is a collective, which no rank may leave out."""
 FIRST_SHIELD_S = 10.0
 """How long an interrupt waits for the first step boundary."""
 LEAST_SHIELD_S = 1.0
@@ -186,6 +188,7 @@ class Updates:
 
     def take_snapshot(self, state: StepState, read: Reader = read_bytes) -> Snapshot:
         """If an optional state cannot be recorded, end the rescues and return an empty snapshot."""
+        is_shared = self.hooks.world_size > 1 and self.count <= COLLECTIVE_UPDATES
         try:
             snapshot = self._snapshots.take(state.entries(), read)
         except (TypeError, ValueError, AttributeError, LookupError) as error:
@@ -193,9 +196,13 @@ class Updates:
                 deliberate(error)
                 raise
             cause = error.__cause__ or error
-            if not (has_only_own_frames(cause) and RESCUES.absorb(cause)):
+            if not (has_only_own_frames(cause) and RESCUES.absorb(cause, is_shared=is_shared)):
                 self.hooks.refuse(f"has a state that cannot be recorded in every step: {error}")
             return self._snapshots.take({})
+        except Exception as error:
+            if is_shared:
+                RESCUES.absorb(error, is_shared=True)
+            raise
         snapshot.entries = state.by_known_names(snapshot.entries)
         return snapshot
 

@@ -83,6 +83,15 @@ def test_the_console_has_a_reason_to_keep_no_step_once(offers_rescue, logged_ste
     assert [line for line in lines if line.brief != ""] == lines[:1]
 
 
+@pytest.mark.parametrize(("offered", "warnings"), [(110, 0), (111, 1)])
+def test_a_step_that_a_standby_holds_is_not_reported_as_unsaved(offered, warnings):
+    job = start()
+    job.fault("n1/0")
+    begin(job, 110)
+    offer(job, step=offered, refusal="uses FSDP1")
+    assert len(job.logged("no_rescue")) == warnings
+
+
 @pytest.mark.parametrize(("failed_at", "resumed"), [(115, 110), (116, 110), (117, 114)])
 def test_a_job_cannot_advance_by_one_step_for_each_crash(failed_at, resumed):
     job = start()
