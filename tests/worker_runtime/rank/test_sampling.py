@@ -1,5 +1,6 @@
 """A late step that runs forward passes without gradients gets an evaluation's timeout, once."""
 
+import importlib
 import threading
 from time import monotonic_ns
 
@@ -10,6 +11,7 @@ from torch.nn.modules.module import _global_forward_pre_hooks as hooks
 from perdure.protocol.config.timeout_advice import advice_for
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent.machine.hang import Limits, check_hang, progress_of
+from perdure.worker_runtime.collectives.hooks import COMPILER_RULES, exclude_from_compile
 from perdure.worker_runtime.rank.heartbeats import sampling
 from perdure.worker_runtime.shared.beat_page import W_AUTO, W_COMPILED, W_DEPTH, W_PAUSE_MAX, W_PING, BeatPage
 
@@ -106,6 +108,7 @@ def test_an_interrupt_ends_the_extension(rank):
 
 @pytest.mark.slow
 def test_the_first_compilation_can_trace_the_hook(rank):
+    exclude_from_compile(importlib.import_module(COMPILER_RULES))
     rank.run(50)
     assert hooks
     model = torch.nn.Linear(1, 1)

@@ -20,6 +20,7 @@ from time import monotonic_ns
 from typing import Any
 
 from ....protocol.optional.switches import STRAGGLER_TIMING
+from ....protocol.patching.forward_hook import before_inference
 from ....protocol.settings import Settings
 from ...cpython.pending_calls import MainThreadQuery
 from ...shared.beat_page import (
@@ -115,16 +116,11 @@ class SamplingWatch:
             self._has_seen_sampling = has_gradients is False and not is_waiting
             _GRADIENT_MODE.ask(torch.is_grad_enabled)
         elif self._hook is None:
-            self._install_hook(torch)
+            self._hook = before_inference(torch, self._note_inference)
 
-    def _install_hook(self, torch: Any) -> None:
-        def before_forward(module: object, inputs: object) -> None:
-            if torch.compiler.is_compiling():  # the process's first compilation may begin now
-                return
-            if not torch.is_grad_enabled() and is_main_thread():
-                self._has_seen_sampling = True
-
-        self._hook = torch.nn.modules.module.register_module_forward_pre_hook(before_forward)
+    def _note_inference(self) -> None:
+        if is_main_thread():
+            self._has_seen_sampling = True
 
     def _stop_observing(self) -> None:
         if self._hook is not None:
