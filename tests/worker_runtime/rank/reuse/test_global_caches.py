@@ -30,7 +30,7 @@ with warnings.catch_warnings():
 
 PROCESSES = 4
 IMPORT_S = 100.0
-OPERATIONS = Path(__file__).parent.with_name("operations.py")
+OPERATIONS = Path(__file__).parents[2] / "operations.py"
 
 
 def _rounds(seed: int, count: int) -> list[list[int | None]]:
