@@ -28,6 +28,6 @@ def test_a_replica_assembles_what_a_dead_rank_had_at_its_boundary():
 def test_a_state_that_cannot_be_recorded_ends_the_rescues_and_not_the_training():
     refusals = []
     state = SourceState(Source(lambda: None, 1))
-    assert Updates(SimpleNamespace(refuse=refusals.append)).take_snapshot(state).tree() == {}
+    assert Updates(SimpleNamespace(refuse=refusals.append, world_size=1)).take_snapshot(state).tree() == {}
     assert "cannot be recorded in every step" in refusals[0]
     assert [is_too_slow(*each) for each in ((0.005, 0.01), (0.02, 0.2), (0.02, 2))] == [False, True, False]
