@@ -18,6 +18,7 @@ from typing import Any, cast
 
 import torch
 
+from ...protocol.errors import deliberate
 from .flatten import UNSAVED
 
 ALIGNMENT = 64
@@ -68,7 +69,7 @@ class _Pickler(pickle.Pickler):
 def _pickled(dtype: torch.dtype, shape: tuple[int, ...]) -> tuple[bytes, int]:
     """Return torch.save's `data.pkl` for a contiguous tensor of this dtype and shape, and its data's size in bytes."""
     if dtype in UNSAVED:
-        raise TypeError(f"tensors of dtype {dtype} are not plain numbers for torch.save; convert them")
+        raise deliberate(TypeError(f"tensors of dtype {dtype} are not plain numbers for torch.save; convert them"))
     # A tiny real tensor shows how torch rebuilds this dtype; a meta tensor gives the strides.
     small: Any = torch.zeros(dtype.itemsize, dtype=torch.uint8).view(dtype)
     rebuild, arguments = cast("tuple[Any, tuple[Any, ...]]", small.__reduce_ex__(2))

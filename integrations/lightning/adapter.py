@@ -23,6 +23,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from ...checkpoint_io.restore.optimizer_casts import optimizer_dtypes_kept
+from ...protocol.errors import deliberate
 from ...protocol.patching.internals import UnsupportedVersion
 from ...protocol.patching.patches import Patches, ignored
 from ...worker_runtime.training.boundary import files
@@ -211,7 +212,8 @@ class _FitAdapter:
         trainer = self._trainer
         hooks = self._save_hooks()
         if hooks:  # they would run twice in every step, and on a checkpoint without tensors
-            raise TypeError(f"{type(hooks[0]).__name__} defines on_save_checkpoint, which needs the whole checkpoint")
+            owner = type(hooks[0]).__name__
+            raise deliberate(TypeError(f"{owner} defines on_save_checkpoint, which needs the whole checkpoint"))
         checkpoint = self._dump(with_tensors=False)
         progress = self._progress()
         objects = self._sharded_objects() or {"model": trainer.lightning_module, "optimizers": list(trainer.optimizers)}
