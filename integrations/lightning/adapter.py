@@ -23,12 +23,11 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from ...checkpoint_io.restore.optimizer_casts import optimizer_dtypes_kept
-from ...protocol.errors import deliberate
 from ...protocol.patching.internals import UnsupportedVersion
 from ...protocol.patching.patches import Patches, ignored
 from ...worker_runtime.training.boundary import files
 from ...worker_runtime.training.boundary.training import FrameworkRound, Main, SavedProgress, SavedValue, resilient_main
-from ...worker_runtime.training.boundary.updates import LongWork, StateParts
+from ...worker_runtime.training.boundary.updates import LongWork, StateParts, UnrecordableState
 from ...worker_runtime.training.data.dealing import length_of
 from ...worker_runtime.training.data.histories import LoaderHistories
 from ...worker_runtime.training.data.loader import FrameworkLoader
@@ -213,7 +212,7 @@ class _FitAdapter:
         hooks = self._save_hooks()
         if hooks:  # they would run twice in every step, and on a checkpoint without tensors
             owner = type(hooks[0]).__name__
-            raise deliberate(TypeError(f"{owner} defines on_save_checkpoint, which needs the whole checkpoint"))
+            raise UnrecordableState(f"{owner} defines on_save_checkpoint, which needs the whole checkpoint")
         checkpoint = self._dump(with_tensors=False)
         progress = self._progress()
         objects = self._sharded_objects() or {"model": trainer.lightning_module, "optimizers": list(trainer.optimizers)}

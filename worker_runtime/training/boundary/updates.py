@@ -20,6 +20,12 @@ from ...rank.round import Round
 from ..state.random_state import RandomSnapshot, get_random
 
 
+class UnrecordableState(TypeError):
+    """An adapter cannot provide its state in cheap parts, so the job has no rescues."""
+
+    is_deliberate = True
+
+
 class LongWork(enum.IntEnum):
     """What may take long between a step's update and its boundary. Of several kinds, the last one counts."""
 
