@@ -43,6 +43,9 @@ class Protection(msgspec.Struct, frozen=True, omit_defaults=True):
     durable_steps, local_steps: A tier's interval, if perdure or a framework has chosen it and no setting gives it.
     has_local_tier: False if the trainer ignores the job's local tier.
     is_hand_written: The script calls `save` by itself.
+    stride: The most steps between two step boundaries, which is above 1 if a loop accumulates gradients.
+    advice: An adapter's remedy for a failed process that loses a whole interval of the durable tier.
+    local_needs: What replicated local checkpoints lack, if a framework configures them.
     """
 
     replicas: ReplicaReach = ReplicaReach.NONE
@@ -51,6 +54,9 @@ class Protection(msgspec.Struct, frozen=True, omit_defaults=True):
     local_steps: int | None = None
     has_local_tier: bool = True
     is_hand_written: bool = False
+    stride: int = 1
+    advice: str | None = None
+    local_needs: tuple[str, ...] | None = None
 
 
 class RiskReport(msgspec.Struct, frozen=True, tag="risk", omit_defaults=True):

@@ -25,6 +25,7 @@ from . import replication_time
 
 _CHOSEN_GAPS = (Gap.UNMARKED, Gap.NO_REPLICA)
 """These follow from the kind of training that the user has chosen, so they need no warning."""
+_LOCAL_SETTINGS = ("non_persistent_local_ckpt_dir", "non_persistent_save_interval", "replication")
 
 
 class Source(StrEnum):
@@ -244,14 +245,25 @@ def _advice(
         return "add --save DIRECTORY"
     if node.steps is None:
         return "add --save-interval STEPS"
+    if process.source is Source.DURABLE and protection.advice is not None:
+        return protection.advice
     if process.source is Source.DURABLE and facts.standby_obstacles:
         return f"there are no standby checkpoints: {next(iter(facts.standby_obstacles.values()))}"
     if process.source is Source.DURABLE and protection.standby_steps:
         return "to lose less, set a shorter standby_interval or save_interval"
-    if not protection.has_local_tier or not _has_other_node(job):
-        return "to lose less, lower save_interval"
-    needed = ("non_persistent_local_ckpt_dir", "non_persistent_save_interval", "replication")
-    missing = [name for name in needed if not getattr(settings, name)]
+    return _advice_on_local_tier(job, protection, process)
+
+
+def _advice_on_local_tier(job: JobState, protection: Protection, process: WorkAtRisk) -> str:
+    missing = protection.local_needs
+    if missing is None:
+        if not protection.has_local_tier or not _has_other_node(job):
+            return "to lose less, lower save_interval"
+        missing = tuple(name for name in _LOCAL_SETTINGS if not getattr(job.settings, name))
+    elif not _has_other_node(job):
+        if process.source is not Source.DURABLE:
+            return "to lose less, lower save_interval"
+        missing = tuple(name for name in missing if not name.startswith("replication"))
     if not missing:
         return "to lose less, lower non_persistent_save_interval"
     return f"to lose less, set {', '.join(missing)}"

@@ -55,6 +55,8 @@ class RiskReporter:
         self._sent = RiskReport(round, rank)
         self._gaps: dict[Gap, str] = {}
         self._framework_protection: Protection | None = None
+        self._advice: str | None = None
+        self._local_needs: tuple[str, ...] | None = None
         self._replicas = ReplicaReach.NONE
         self._is_hand_written = True
         self._has_updates = False
@@ -95,6 +97,12 @@ class RiskReporter:
         self._framework_protection = Protection(durable_steps=steps, has_local_tier=has_local_tier)
         if self._rank == 0:
             self.note_gap(Gap.OWN_CHECKPOINTS, cause)
+
+    @RISK_REPORT.tolerant()
+    def note_advice(self, advice: str | None = None, *, local_needs: tuple[str, ...] | None = None) -> None:
+        """Replace the controller's advice; see `Protection`. Call this before `note_own_checkpoints`."""
+        self._advice = advice
+        self._local_needs = local_needs
 
     @RISK_REPORT.local()
     def forgo_rescues(self, cause: str) -> None:
@@ -173,6 +181,8 @@ class RiskReporter:
             protection = self._framework_protection or self._protection(standby_steps)
             if self._is_measured and (cause := self._why_unmarked()):
                 gaps.setdefault(Gap.UNMARKED, cause)
+        if protection is not None:
+            protection = replace(protection, advice=self._advice, local_needs=self._local_needs)
         report = RiskReport(self._round, self._rank, gaps, standby_obstacle, protection)
         if report == self._sent:
             return
