@@ -15,6 +15,7 @@ from ....protocol.patching.patches import Patches, argument
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ..checkpoints.directory import RUN_CONFIG, save_roots
+from ..checkpoints.earlier_bridge import version_obstacle
 from ..checkpoints.framework import Framework
 from ..checkpoints.option import MANAGER, REQUIRED, TESTED, WriterChoice, objection_to_default
 from ..checkpoints.origin import (
@@ -50,7 +51,7 @@ CHECKPOINT_INTERNALS = Internals(
             "get_checkpoint_tracker_filename",
         )
     },
-    "Use a version that perdure is tested with (0.3.1 or 0.8.0)",
+    "Use a version that perdure is tested with (0.3.1, 0.6.2 or 0.8.0)",
 )
 WRITER_INTERNALS = Internals(
     "perdure's writer",
@@ -59,7 +60,7 @@ WRITER_INTERNALS = Internals(
         CHECKPOINTING: ("DefaultCheckpointManager", *STATE_SEAMS, "wandb_utils", "mlflow_utils", "comet_utils"),
         SETUP: ("create_checkpoint_manager",),
     },
-    "It is tested with 0.8.0",
+    "It is tested with 0.6.2 and 0.8.0",
 )
 
 
@@ -78,7 +79,7 @@ def stage_of(config: Any, callbacks: Any) -> StageCheckpoints:
             return why
         if missing := WRITER_INTERNALS.missing():
             return WRITER_INTERNALS.describe(missing[:1])
-        return None
+        return version_obstacle(config)
 
     return StageCheckpoints(config.checkpoint, choice, find_objection, has_peft=config.peft is not None)
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from ....protocol.patching.patches import Patches, ignored
 from ..checkpoints.directory import RUN_CONFIG
+from ..checkpoints.earlier_bridge import version_obstacle
 from ..checkpoints.origin import Origin
 from ..checkpoints.ranks import first_of_any_rank
 from ..checkpoints.state import GROUP, MegatronState
@@ -17,9 +18,10 @@ STATE_SEAMS = (
     "generate_state_dict(iteration, optim_sd_kwargs, model_sd_kwargs, pg_collection)",
     "get_rng_state(data_parallel_random_init, pg_collection)",
     "_build_sharded_state_dict_metadata(use_distributed_optimizer, cfg)",
-    *("_checkpoint_dp_cp_group", "_uses_distributed_optimizer", "_get_model_glu_interleave_sizes"),
-    *("apply_peft_adapter_filter_to_state_dict", "save_tokenizer_assets"),
+    *("_get_model_glu_interleave_sizes", "apply_peft_adapter_filter_to_state_dict", "save_tokenizer_assets"),
 )
+OPTIONAL_INTERNALS = ("_checkpoint_dp_cp_group", "_uses_distributed_optimizer")
+"""Bridge 0.6 lacks these. See `checkpoints/earlier_bridge.py`."""
 STATE_ARGUMENTS = {"ckpt_cfg", "pg_collection"}
 """The parameters of Bridge's `generate_state_dict` that Megatron-LM's lacks."""
 
@@ -34,9 +36,9 @@ class BridgeState(MegatronState):
     def _sharded(self, optimizer: object, scheduler: object, generators: object, counters: Any) -> dict[str, Any]:
         bridge = self._bridge
         config = self._config
-        is_distributed = bridge._uses_distributed_optimizer(config.optimizer, optimizer)
+        is_distributed = self._is_distributed(optimizer)
         content = bridge._build_sharded_state_dict_metadata(is_distributed, config.checkpoint)
-        arguments = {"metadata": content | {GROUP: bridge._checkpoint_dp_cp_group(self._groups)}}
+        arguments = {"metadata": content | {GROUP: self._replica_group()}}
         state = bridge.generate_state_dict(
             *(config.checkpoint, self._model, optimizer, scheduler, generators),
             iteration=counters.step,
@@ -48,11 +50,22 @@ class BridgeState(MegatronState):
             state = bridge.apply_peft_adapter_filter_to_state_dict(state, config.peft)
         return state | {"content_metadata": content}
 
+    def _is_distributed(self, optimizer: object) -> bool:
+        if hasattr(self._bridge, "_uses_distributed_optimizer"):
+            return self._bridge._uses_distributed_optimizer(self._config.optimizer, optimizer)
+        return self._config.optimizer.use_distributed_optimizer
+
+    def _replica_group(self) -> Any:
+        if hasattr(self._bridge, "_checkpoint_dp_cp_group"):
+            return self._bridge._checkpoint_dp_cp_group(self._groups)
+        return self._groups.dp_cp
+
     def _generators(self) -> Any:
         return self._bridge.get_rng_state(data_parallel_random_init=False, pg_collection=self._groups)
 
     def _indexes_generators(self) -> bool:
-        return self._config.rng.data_parallel_random_init or self._config.checkpoint.save_rng_state_per_dp_rank
+        is_per_rank = getattr(self._config.checkpoint, "save_rng_state_per_dp_rank", False)  # absent from Bridge 0.6
+        return self._config.rng.data_parallel_random_init or is_per_rank
 
     def _write_constant_files(self, directory: str) -> None:
         config = copy(self._config)
@@ -66,6 +79,8 @@ class BridgeState(MegatronState):
         return any(self._bridge._get_model_glu_interleave_sizes(self._model, self._config))
 
     def _unknown_state(self) -> str | None:
+        if obstacle := version_obstacle(self._config):
+            return obstacle
         if is_tested_version():
             return None
         trial = TrialSave(bridge_release(), self._bridge, self._config.checkpoint, arguments=STATE_ARGUMENTS)

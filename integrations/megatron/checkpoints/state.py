@@ -24,6 +24,7 @@ from ....protocol.patching.patches import Patches
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.updates import RecordedState, StateParts
 from ....worker_runtime.training.checkpointer import checkpointer_of
+from .earlier_bridge import layout_suffix
 from .origin import ORIGIN, ORIGIN_FILE, Origin
 from .ranks import first_of_any_rank, gathered
 from .weights import OwnWeights
@@ -46,7 +47,8 @@ def layout_of(config: Any) -> str:
     # Muon leaves some parameters to a distributed Adam, although Bridge turns that option off for it.
     is_distributed = config.optimizer.use_distributed_optimizer or config.optimizer.optimizer != "adam"
     is_bucketed = is_distributed and not config.checkpoint.dist_ckpt_optim_fully_reshardable
-    return f"{sizes} {config.checkpoint.ckpt_format} {'dp_reshardable' if is_bucketed else 'other'}"
+    sharding = "dp_reshardable" if is_bucketed else "other"
+    return f"{sizes} {config.checkpoint.ckpt_format} {sharding}{layout_suffix(config)}"
 
 
 class MegatronState(ABC):

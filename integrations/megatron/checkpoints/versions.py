@@ -62,16 +62,16 @@ def chunk_names(state: Mapping[str, Any]) -> list[str]:
     return [name for name in state if name.rstrip("0123456789") == "model"]
 
 
-def _bridge_version() -> str:
+def bridge_version() -> str:
     return import_module("megatron.bridge.package_info").__version__.partition("+")[0]
 
 
 def bridge_release() -> str:
-    return f"Bridge {_bridge_version()}"
+    return f"Bridge {bridge_version()}"
 
 
 def is_tested_version() -> bool:
-    return _bridge_version() == TESTED_VERSION
+    return bridge_version() == TESTED_VERSION
 
 
 def _reason(release: str, what: str, names: Collection[str]) -> str | None:

@@ -18,7 +18,8 @@ import torch
 
 IS_OLD = importlib.metadata.version("megatron-bridge") == "0.3.1"
 
-ABSENT = ("transformer_engine", "modelopt", "megatron.energon", "webdataset")
+ABSENT = ("transformer_engine", "modelopt", "megatron.energon", "webdataset", "nvidia_resiliency_ext.inprocess")
+"""Bridge 0.6 imports the last one, which the environment's newer nvidia-resiliency-ext no longer has."""
 ABSENT_FOR_OLD = (
     "transformer_engine", "modelopt", "datasets", "wandb", "timm", "open_clip", "mlflow", "torchvision", "peft",
     "accelerate", "qwen_vl_utils", "diffusers", "mistral_common", "megatron.core.ssm", "megatron.core.models.mamba",

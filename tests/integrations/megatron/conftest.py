@@ -1,6 +1,7 @@
 """Jobs that run Megatron's `pretrain()` on GPUs. All their processes are forked from one that has imported Bridge.
 
 Jobs use the current Bridge in build/cuda. With `old=True`, they use Bridge 0.3.1 and megatron-core 0.16.1.
+With `old="0.6"`, they use the set of packages cuda/bridge-0.6.
 """
 
 import json
@@ -16,6 +17,7 @@ import pytest
 
 from ...faults import harness
 from ...gpu.machines import PYTHON, CudaPopen  # noqa: F401
+from ..extra_packages import python_path
 from .jobs import DEADLINE_S, options, size_of, weights
 
 HERE = Path(__file__).resolve().parent
@@ -33,7 +35,9 @@ class BridgePopen(CudaPopen):
 def environment(gpus, temporary=None, *, old=False):
     """Return the variables of a job on `gpus`. `temporary` is its directory for temporary files."""
     paths = [Path(harness.__file__).parent]
-    if old:
+    if isinstance(old, str):
+        paths.append(python_path(f"cuda/bridge-{old}"))
+    elif old:
         if not OLD_BRIDGE.exists():
             pytest.skip(f"{OLD_BRIDGE} does not exist; bin/test installs it")
         paths.append(OLD_BRIDGE)
