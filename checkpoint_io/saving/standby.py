@@ -170,19 +170,25 @@ class Standbys:
         if agreement.failures >= FAILURES_REPORTED:
             why = self._shards.failure or "the log file has another rank's reason"
             return StandbyOutlook(obstacle=f"the copies to host memory keep failing: {why}")
+        is_delayed = self._is_delayed(agreement)
         if isinstance(interval, int):
-            return StandbyOutlook(interval)
+            return StandbyOutlook(interval, is_delayed=is_delayed)
         local_steps = 0
         if self._serves_local_tier:
             local_steps = agreement.votes.local_steps
         if interval is None and not local_steps:
             return StandbyOutlook(obstacle=self._why_off)
         if interval is None:
-            return StandbyOutlook(local_steps)
+            return StandbyOutlook(local_steps, is_delayed=is_delayed)
         steps = min(agreement.votes.steps, local_steps or agreement.votes.steps)
         # A job that saves nearly every step has no standby checkpoints to measure.
         is_measured = agreement.votes.stall_us > 0 or self._saved_count > STALLS_REMEMBERED
-        return StandbyOutlook(steps, is_measured)
+        return StandbyOutlook(steps, is_measured, is_delayed=is_delayed)
+
+    def _is_delayed(self, agreement: Agreement) -> bool:
+        if self._is_default and agreement.votes.hook_effect == HookEffect.UNKNOWN:
+            return True
+        return agreement.failures > 0 or bool(agreement.votes.is_unready)
 
     # ---- at the barrier ---------------------------------------------------------------------------------------
 

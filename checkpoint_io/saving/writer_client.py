@@ -37,6 +37,7 @@ from msgspec.structs import replace
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, StagedShard, Tier
 from ...protocol.host.children import RestartLimiter, collect, has_ended, kill, start
 from ...protocol.host.notes import Note
+from ...protocol.host.sockets import is_ready
 from ...protocol.host.syscalls import pidfd_open
 from ...protocol.log_events.checkpoints import CheckpointsEvent
 from ...protocol.messages.log_line import LogLine
@@ -48,6 +49,7 @@ from ..writer.messages import (
     BufferReleased,
     Damaged,
     Deadlines,
+    DeferFile,
     DropSave,
     Failed,
     FromWriter,
@@ -241,7 +243,7 @@ class Child:
             if flight.is_standby and isinstance(order, DropSave):
                 flight.due = min(flight.due, now + ABANDON_LIMIT_S)
 
-    def try_send(self, order: _AboutSave | Abandon | Supersede | OfferShards) -> None:
+    def try_send(self, order: _AboutSave | Abandon | Supersede | OfferShards | DeferFile) -> None:
         with suppress(OSError):  # a dead or stuck process is detected by its pidfd or deadline
             send(self.socket, encode(order))
 
@@ -551,6 +553,16 @@ class Writer:
         """Ask for the outcome `Hashed` of a standby checkpoint, without blocking."""
         self._to_forward.append(HashStandby(save))
         self._wake_thread()
+
+    def defer_file(self, root: str, name: str, content: bytes) -> None:
+        """Send a `DeferFile`, if there is a responsive writer process. Non-blocking; a no-op after `close`."""
+        if self._pid != os.getpid():
+            return
+        with self._lock:
+            for child in self._children:
+                # The rest of the socket's buffer is for the checkpoints.
+                if child.socket.fileno() >= 0 and is_ready(child.socket, select.POLLOUT):
+                    child.try_send(DeferFile(absolute_location(root), name, content))
 
     def assign(self, save: SaveId, writers: tuple[int, ...]) -> None:
         """Tell the writer process which rank writes each tensor that it hashed. Non-blocking; a no-op after `close`."""

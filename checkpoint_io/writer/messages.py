@@ -229,6 +229,19 @@ class AssignWriters(msgspec.Struct, frozen=True, tag="assign"):
     writers: tuple[int, ...] = ()
 
 
+class DeferFile(msgspec.Struct, frozen=True, tag="defer_file"):
+    """A small file to write if the rank dies with unwritten shards. It replaces the previous one.
+
+    root: a directory that must exist, or the URL of an object store.
+    name: the file's path below `root`.
+    content: if this is empty, no file is written.
+    """
+
+    root: str
+    name: str
+    content: bytes
+
+
 class LargeMessage(msgspec.Struct, frozen=True, tag="large"):
     """Stands in for a large message, which is in the accompanying memfd."""
 
@@ -319,6 +332,7 @@ ToWriter = (
     | HashStandby
     | AssignWriters
     | OfferShards
+    | DeferFile
     | LargeMessage
 )
 FromWriter = WriterReady | Written | Failed | Damaged | BufferReleased | LogLine | Hashed | Deadlines

@@ -21,6 +21,7 @@ Rules:
   checkpoint begins only then (`saving/standby.py`).
 - If its rank is gone or dying, the process finishes the pending shards, until the agent closes its socket. Without an
   agent it exits at once. It removes unfinished files, and ignores stop signals: Ctrl-C must not tear a checkpoint.
+- Such a rank's records of its latest steps are written too (`deferred_file.py`).
 - The process is not niced. When trainers use every core, a niced write takes longer, and measured up to twice the total
   cost, because every step waits for the slowest rank.
 """
@@ -65,6 +66,7 @@ from ...protocol.messages.log_line import LogLine
 from ..format.directory_key import SIGNING_KEY, NoKey, is_on_open_volume, make_key
 from ..storage.commits.interface import SaveFilter
 from ..storage.location import location_of, storage
+from .deferred_file import write_deferred
 from .messages import (
     WHY_LIMIT,
     Abandon,
@@ -72,6 +74,7 @@ from .messages import (
     BufferReleased,
     Damaged,
     Deadlines,
+    DeferFile,
     DropSave,
     Failed,
     FromWriter,
@@ -128,6 +131,7 @@ class ShardWriter:
         self._is_orphan = False
         self._offered: list[SaveTask] = []
         self._standbys: list[SaveTask] = []
+        self._deferred: DeferFile | None = None
         self._end = end
         self._agent = agent
         self._layouts: dict[int, UseLayout] = {}
@@ -209,12 +213,15 @@ class ShardWriter:
         with self._changed:
             self._is_orphan = True
             self._changed.notify_all()
+        has_shards = any(not task.dropped for task in (*self._standbys, *self._tasks, *self._offered))
         self._offer(lambda save: True)
         with self._changed:  # the rank may have announced a shard that it has not lived to send
             for task in [task for task in self._tasks if not task.dropped]:
                 for tier in task.unanswered:
                     self._report_to_agent(task.order.report(SaveEvent.PROGRESS, tier))
         self._buffers.clear()
+        if has_shards and self._deferred is not None and self._deferred.content:
+            write_deferred(self._deferred)
         linger_s = 0.0
         if any(task.order.omitted and not task.dropped for task in self._offered):
             linger_s = LINGER_S
@@ -262,6 +269,8 @@ class ShardWriter:
                     self._begin_hashing(order.save)
                 case AssignWriters():
                     self._assign(order)
+                case DeferFile():
+                    self._deferred = order
                 case _:  # `receive_order` unpacks a `LargeMessage`
                     pass
         finally:

@@ -9,11 +9,13 @@ class StandbyOutlook(msgspec.Struct, frozen=True, omit_defaults=True):
     steps: Their interval, or 0 if there are none.
     is_measured: False while `auto` is still measuring their cost.
     obstacle: Why there are none, and the setting that helps.
+    is_delayed: One that is due has failed or is put off, so the newest one may be older than `steps`.
     """
 
     steps: int = 0
     is_measured: bool = True
     obstacle: str | None = None
+    is_delayed: bool = False
 
 
 class StandbyCost(msgspec.Struct, frozen=True, tag="standby_cost"):

@@ -277,6 +277,11 @@ class Checkpoints:
         if self._checkpointer is not None:
             self._checkpointer.saver.before_update()
 
+    def defer_file(self, root: str, name: str, content: bytes) -> None:
+        """Have the writer process write a file if this rank dies; see `DeferFile`."""
+        if self._checkpointer is not None:
+            self._checkpointer.saver.pipeline.writer.defer_file(root, name, content)
+
     def check_optimizers(self) -> None:
         """Raise UnsavableState if the first steps have given an optimizer a state that no checkpoint can hold."""
         if self._checkpointer is not None:

@@ -466,7 +466,7 @@ class RoundRun:
         scope_of(round).longest_setup_s = enter.longest_setup_s
         set_current_round(round)
         runtime.waits.listener = self._calls
-        self._check.open(enter, lambda: round.settings, runtime.link.send)
+        self._check.open(enter, lambda: round.settings, runtime.link.send, runtime.checkpoints.defer_file)
         self.call.stop.waits = RoundStopWaits(
             round, self.call, runtime.page, runtime.checkpoints, self._calls, runtime.link.send
         )

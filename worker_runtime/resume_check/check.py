@@ -33,7 +33,7 @@ from ...protocol.settings import Settings
 from ..collectives.devices import await_queued_work
 from .comparing import Finding, compare
 from .losses import LossWatch
-from .records import POLL_S, Conditions, Entry, Kind, RecordFile, native_id
+from .records import POLL_S, Conditions, Defer, Entry, Kind, RecordFile, native_id
 from .source_files import SOURCE_FILES
 
 if TYPE_CHECKING:
@@ -94,6 +94,8 @@ class RoundCheck:
         self._followed: list[_Followed] = []
         self._after_boundary: dict[int, Draft] = {}
         """The step that a rescue would save, with the draft of the next one."""
+        self._stored_early: Draft | None = None
+        """The latest draft that was stored before the end of its step."""
         self._entry: Entry | None = None
         self._report: ResumeCheck | None = None
         """The latest report, or a blank one before the first step. None in a round that does not resume."""
@@ -106,21 +108,22 @@ class RoundCheck:
         enter: Enter,
         settings: Callable[[], Settings],
         send: Callable[[ResumeCheck | LossReport | LoadedCode], None],
+        defer: Defer = lambda root, name, content: None,
     ) -> None:
-        """Become the check of this process. settings: returns the job's present settings."""
+        """Become the check of this process. See `RecordFile` for `settings` and `defer`."""
         self._enter = enter
         self._send = send
         self._losses = LossWatch(enter, send)
         self.is_open = True
         RoundCheck.current = self
         self._report_code()
-        self._open_records(settings)
+        self._open_records(settings, defer)
 
     @RESUME_CHECK.local()
-    def _open_records(self, settings: Callable[[], Settings]) -> None:
+    def _open_records(self, settings: Callable[[], Settings], defer: Defer) -> None:
         _hash_program()  # now, because the script may change its arguments or its directory
         with suppress(RuntimeError):  # the process cannot start a thread
-            self._file = RecordFile(self._enter, settings)
+            self._file = RecordFile(self._enter, settings, defer)
 
     @RESUME_CHECK.tolerant()
     def close(self) -> None:
@@ -181,7 +184,7 @@ class RoundCheck:
         elif self._report is not None and self._report.count:  # the trainer goes back by itself
             self._entry = None
         if not RESUME_CHECK.has_failed:
-            self._recorder = Recorder(step + 1, self._note_update)
+            self._recorder = Recorder(step + 1, self._note_update, self._store_first_loss)
             self._hooks.callback(self._recorder.close)
 
     @_guarded
@@ -208,6 +211,7 @@ class RoundCheck:
     def _note_update(self, optimizer: Any) -> None:
         if self._recorder is not None:
             self._recorder.note_update(optimizer)
+            self._store_first_loss()
             self._losses.poll()
 
     @_guarded
@@ -224,6 +228,7 @@ class RoundCheck:
             del draft.record.losses[draft.settled :]
             del draft.copies[draft.settled :]
             draft.passes = draft.settled
+            self._withdraw_losses(draft)
 
     @_guarded
     def forget_losses(self) -> None:
@@ -231,6 +236,7 @@ class RoundCheck:
         if self._recorder is not None:
             self._recorder.draft.record.losses.clear()
             self._recorder.draft.copies = []
+            self._withdraw_losses(self._recorder.draft)
 
     @_guarded
     def finish_record(self, step: int) -> None:
@@ -333,15 +339,39 @@ class RoundCheck:
             for draft in followed.drafts:
                 draft.freeze()
 
+    def _store_first_loss(self) -> None:
+        """Store the first loss after a standby checkpoint at once, because the rank may die within that step."""
+        if self._recorder is None or not self._followed:
+            return
+        draft = self._recorder.draft
+        newest = self._followed[-1]
+        if newest.kind != "standby" or newest.drafts[0] is not draft:
+            return
+        if draft is not self._stored_early and draft.losses():
+            self._stored_early = draft
+            self._store([newest])
+
+    def _withdraw_losses(self, draft: "Draft") -> None:
+        """Replace what `_store_first_loss` has stored of a draft that has forgotten losses."""
+        if draft is self._stored_early:
+            self._store_followed()
+            self._stored_early = None
+
     @_guarded
     def _store_followed(self) -> None:
+        self._store(self._followed)
+
+    def _store(self, checkpoints: Sequence[_Followed]) -> None:
         if self._file is None or self._recorder is None:
             return
-        for checkpoint, kind, drafts in self._followed:
-            steps = [draft.read() for draft in drafts if draft.has_begun]
+        entries: list[Entry] = []
+        for checkpoint, kind, drafts in checkpoints:
+            steps = [draft.read() for draft in drafts if draft.has_begun or draft is self._stored_early]
             # A framework's checkpoint must not inherit the records of one that it has replaced.
             if steps or checkpoint == native_id(checkpoint.step):
-                self._file.add(Entry(checkpoint, kind, self._conditions(self._recorder), steps))
+                entries.append(Entry(checkpoint, kind, self._conditions(self._recorder), steps))
+        if entries:
+            self._file.add(entries)
 
     def _follow_on(self, draft: "Draft") -> None:
         """Add the next step to the checkpoints that need it, and forget those whose records are complete."""

@@ -88,8 +88,11 @@ class Recorder:
     loaded: The latest batch of any DataLoader. It stands for the batch of the next pass if the trainer reports none.
     """
 
-    def __init__(self, step: int, on_update: Callable[[Any], None]) -> None:
-        """on_update: receives each optimizer after its step."""
+    def __init__(self, step: int, on_update: Callable[[Any], None], on_loss: Callable[[], None]) -> None:
+        """on_update: receives each optimizer after its step.
+        on_loss: is called for each loss, which may not have arrived from its GPU yet.
+        """
+        self._on_loss = on_loss
         self.draft = Draft(step)
         self.loaded: object = None
         self._has_reported_batches = False
@@ -138,6 +141,7 @@ class Recorder:
             self._add_batch(loaded)
         if root.numel() == 1 and root.is_floating_point():
             self._note_loss(draft, root.detach())
+            self._on_loss()
 
     def _note_inputs(self, draft: Draft) -> None:
         draft.earlier_generators = self._generators

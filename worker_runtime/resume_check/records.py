@@ -3,10 +3,14 @@
 A checkpoint may be committed before its next step has run, so the records cannot be in its shards. One file serves all
 tiers. Only a thread touches it, because a step must never wait for storage. Records are evidence and not state: if the
 file is lost, damaged or too new, a resume is merely unverified.
+
+The records of a standby checkpoint cause no IO in a healthy job. A surviving rank writes them when its round ends. In
+case it dies, it also sends all unwritten records to its writer process, which then stores them in a second file. That
+file is separate because the writer may be late, and must not overwrite the records of the rank's successor.
 """
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from queue import SimpleQueue
 from threading import Event, Thread
@@ -14,10 +18,12 @@ from time import monotonic, sleep
 from typing import Literal, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from ...checkpoint_io.format.side_files import STEP_RECORDS, rank_file
 from ...checkpoint_io.storage.location import location_of, storage
 from ...protocol.checkpoints import RESUME_CANDIDATES, SaveId
+from ...protocol.host.background import start_thread
 from ...protocol.messages.agent_rank import Enter
 from ...protocol.optional.switches import RESUME_CHECK
 from ...protocol.settings import Settings
@@ -35,6 +41,9 @@ WRITES_PER_S = 200
 Kind = Literal["durable", "local", "standby"]
 LISTED: dict[Kind, int] = {"durable": RESUME_CANDIDATES, "local": 8, "standby": 2}
 """How many of the latest checkpoints keep their records."""
+
+Defer = Callable[[str, str, bytes], None]
+"""Takes a directory, the path of a file in it, and the content to write there if this process dies."""
 
 
 class Batch(NamedTuple):
@@ -102,6 +111,10 @@ def decode(content: bytes) -> list[Entry]:
     return []
 
 
+def _entry_of(checkpoint: SaveId, entries: Iterable[Entry]) -> Entry | None:
+    return next((entry for entry in entries if entry.checkpoint == checkpoint), None)
+
+
 def _latest(entries: Iterable[Entry]) -> list[Entry]:
     """Return the entries to keep. Of two for one checkpoint, the later one counts."""
     distinct: dict[SaveId, Entry] = {}
@@ -115,12 +128,13 @@ def _latest(entries: Iterable[Entry]) -> list[Entry]:
 
 
 class RecordFile:
-    """One rank's file during one round. The main thread takes no lock before `close`, because it may be interrupted."""
+    """One rank's files during one round. The main thread may be interrupted, so it shares no lock with the other."""
 
-    def __init__(self, enter: Enter, settings: Callable[[], Settings]) -> None:
+    def __init__(self, enter: Enter, settings: Callable[[], Settings], defer: Defer) -> None:
         """settings: returns the job's present settings, because an operator may change `save`."""
         self._enter = enter
         self._settings = settings
+        self._defer = defer
         self._earlier: list[Entry] | None = None
         """The entries of earlier rounds; None until the file has been read."""
         self._added: list[Entry] = []
@@ -139,11 +153,20 @@ class RecordFile:
         deadline = monotonic() + WAIT_S
         while not self._attempts and monotonic() < deadline:
             sleep(POLL_S)
-        return next((entry for entry in self._earlier or () if entry.checkpoint == checkpoint), None)
+        entry = _entry_of(checkpoint, self._earlier or ())
+        if entry is not None and entry.kind != "standby":
+            return entry
+        if entry is None and checkpoint != native_id(checkpoint.step):
+            entry = _entry_of(checkpoint, self._read_deferred(deadline))
+        if entry is not None:
+            # The job may resume from this checkpoint again, so later standby checkpoints must not displace it.
+            self.add([replace(entry, kind="durable")])
+        return entry
 
-    def add(self, entry: Entry) -> None:
-        self._added = _latest([*self._added, entry])
-        if entry.kind != "standby":  # like the checkpoint itself, that entry is needed only after a fault
+    def add(self, entries: Sequence[Entry]) -> None:
+        self._added = _latest([*self._added, *entries])
+        self._defer_unwritten()
+        if any(entry.kind != "standby" for entry in entries):
             self._wake()
 
     def close(self) -> None:
@@ -151,6 +174,46 @@ class RecordFile:
         self._closing.set()
         self._wake()
         self._thread.join(WAIT_S)
+        if self._added:
+            self._defer_unwritten()
+
+    def _directory(self) -> tuple[str, str]:
+        """Return the directory that holds the records, and the name of their subdirectory. Raises KeyError."""
+        save = self._settings().save
+        if save is None:
+            return os.environ["PERDURE_RUN_DIR"], IN_RUN_DIRECTORY
+        return save, STEP_RECORDS
+
+    def _deferred_file(self) -> tuple[str, str]:
+        """Like `_directory`, with the path of the file that the writer process stores."""
+        root, directory = self._directory()
+        return root, f"{directory}/function{self._enter.function}-rank{self._enter.rank}-deferred.json"
+
+    def _defer_unwritten(self) -> None:
+        written = set(map(id, self._written))
+        unwritten = [entry for entry in self._added if id(entry) not in written]
+        content = b""
+        if unwritten:
+            content = msgspec.json.encode(_Contents(FORMAT, unwritten))
+        with suppress(KeyError):
+            self._defer(*self._deferred_file(), content)
+
+    def _read_deferred(self, deadline: float) -> list[Entry]:
+        """Return what a dead predecessor has left. At the start of the round, that may not have been written yet."""
+        results: list[list[Entry]] = []
+
+        def read() -> None:
+            try:
+                root, name = self._deferred_file()
+                results.append(decode((location_of(root) / name).read_bytes()))
+            except Exception:
+                results.append([])
+
+        with suppress(RuntimeError):  # the process cannot start a thread
+            start_thread("perdure-records-reader", read)
+            while not results and monotonic() < deadline:
+                sleep(POLL_S)
+        return results[0] if results else []
 
     def _wake(self) -> None:
         if self._wakeups.empty():
@@ -175,11 +238,8 @@ class RecordFile:
         """Read the file once, and write the new entries. The checkpoints report the errors of their storage."""
         added = self._added
         with suppress(Exception):
-            save = self._settings().save
-            root = location_of(save or os.environ["PERDURE_RUN_DIR"])
-            directory = STEP_RECORDS
-            if save is None:
-                directory = IN_RUN_DIRECTORY
+            given, directory = self._directory()
+            root = location_of(given)
             mounted = storage(root).mounted_path()
             if mounted is not None and not mounted.is_dir():
                 return  # a write would create a directory that is only unmounted

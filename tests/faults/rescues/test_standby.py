@@ -19,8 +19,10 @@ TRAINER = """
 import hashlib, math, torch, torch.distributed as dist
 from perdure.checkpoint_io.saving import overlap, sharing
 from perdure.worker_runtime.rank.rescue.transfers import await_backup
+from perdure.worker_runtime.resume_check import records
 from trainer_kit import has_flag, set_flag
 
+records.WAIT_S = 10
 sharing.LEAST_BYTES = 1024  # the ranks of a node divide their replicated tensors, as with ZeRO
 overlap.LEAST_BYTES, overlap.HOST_SHARE, overlap.has_spare_core = 1024, math.inf, lambda ranks: True
 
@@ -50,6 +52,14 @@ def inject_fault(round, model, step):
     round.checkpointer.saver.pipeline.overlap.finish()
     await_backup()
     set_flag(f"there-{step}-{round.rank}")
+    if how == "kill all":
+        pids = [None, None]
+        dist.all_gather_object(pids, os.getpid())
+        if rank != round.rank:
+            wait_flag("never", round)
+        set_flag(f"injected-{step}")
+        os.kill(pids[1 - rank], signal.SIGKILL)
+        os.kill(pids[rank], signal.SIGKILL)
     if rank == round.rank:
         wait_flag(f"there-{step}-{1 - rank}", round)
         set_flag(f"injected-{step}")
@@ -126,6 +136,15 @@ def test_a_training_without_rescues_keeps_every_fourth_step_and_displaces_no_che
     assert sorted(each.name for each in tmp_path.glob("save/iter_*")) == ["iter_0000014", "iter_0000024"]
 
 
+def test_a_resume_is_verified_although_no_rank_has_survived_even_in_the_next_job(start):
+    first = start({5: ("kill all", 0)}, steps=12, standby_interval=4, num_in_job_restarts=0)
+    assert first.wait_end() != 0
+    second = start({11: ("kill all", 0)}, steps=12, standby_interval=4)
+    assert_same_bits(second)
+    assert resumed(second) == [4, 8]
+    assert [line["result"] for line in second.log("resume_check")] == ["verified"] * 2
+
+
 @pytest.mark.parametrize("tier", ["durable", in_release("local")])
 def test_a_spare_node_reads_the_memory_of_an_excluded_one_before_anything_is_written(start, tmp_path, tier):
     knobs = {"granularity": "node"}
@@ -145,6 +164,7 @@ def test_a_spare_node_reads_the_memory_of_an_excluded_one_before_anything_is_wri
     assert {each.slot for each in job.events("finished")} == {"n1/0", "n1/1"}
     assert "in memory" in job.log("recovered")[0]["text"]
     assert job.log("write_wait") == []
+    assert [line["result"] for line in job.log("resume_check")] == ["verified"]
 
 
 @pytest.mark.release

@@ -2,6 +2,7 @@
 
 import copy
 import random
+import shutil
 import threading
 import time
 from contextlib import contextmanager
@@ -12,6 +13,8 @@ import torch
 from msgspec.structs import replace
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from perdure.checkpoint_io.writer import deferred_file
+from perdure.checkpoint_io.writer.messages import DeferFile
 from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.optional.switches import RESUME_CHECK, Handler, reset_switches
@@ -36,6 +39,7 @@ class Trainer:
     def __init__(self, folder):
         self.settings = Settings(save=str(folder))
         self.reports = []
+        self.deferred = []
         self.model = torch.nn.Linear(4, 1)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
 
@@ -48,7 +52,9 @@ class Trainer:
         self.check = RoundCheck()
         self.calls = ScriptCalls(StepCycle(None, self.check), None, self.check)
         enter = replace(Enter(0, 0, 1, 0, 1, "", 0, "job", attempt_id=7, settings=self.settings), **fields)
-        self.check.open(enter, lambda: self.settings, self.receive)
+        self.check.open(
+            enter, lambda: self.settings, self.receive, lambda *file: self.deferred.append(DeferFile(*file))
+        )
         try:
             yield self.check
         finally:
@@ -141,6 +147,59 @@ def test_a_rescue_carries_what_the_interrupted_step_had_computed(trainer):
     trainer.train(until="batch")
     assert trainer.resume() == ["NO_RECORD"]
     assert trainer.resume(shift=1) == ["OTHER_BATCH"]
+
+
+@pytest.fixture
+def killed_after_standby(trainer, tmp_path, monkeypatch):
+    """A block that follows a standby checkpoint of step 3. Only what the writer process has received outlives it."""
+    monkeypatch.setattr(deferred_file, "WAIT_S", 30)
+
+    @contextmanager
+    def block():
+        with trainer.round() as check:
+            check.begin(2, None)
+            trainer.step(3)
+            trainer.saved = copy.deepcopy(trainer.model.state_dict()), torch.get_rng_state()
+            check.follow_checkpoint(SAVED, "standby")
+            yield check
+            file = trainer.deferred[-1]
+            assert not list(tmp_path.iterdir())
+        shutil.rmtree(tmp_path / ".perdure-steps")
+        deferred_file.write_deferred(file)
+
+    return block
+
+
+def test_the_writer_has_the_records_of_a_killed_rank_and_later_steps_send_nothing(trainer, killed_after_standby):
+    with killed_after_standby():
+        for step in range(4, 20):
+            trainer.step(step)
+        assert len(trainer.deferred) == 3
+    assert trainer.deferred[-1].content == b"", "a survivor writes its records itself"
+    assert trainer.resume() == ["SAME_LOSS"] * 2
+    assert trainer.resume(shift=1) == ["OTHER_BATCH"]
+
+
+@pytest.mark.parametrize(
+    ("event", "expected"), [("freeze", "SAME_LOSS"), ("forget_losses", "NO_RECORD"), ("note_rerun", "NO_RECORD")]
+)
+def test_the_writer_has_an_unfinished_steps_loss_unless_it_is_suspect(trainer, killed_after_standby, event, expected):
+    with killed_after_standby() as check:
+        trainer.step(4, until="loss")
+        getattr(check, event)()
+    assert trainer.resume() == [expected]
+
+
+def test_later_standby_checkpoints_do_not_displace_the_records_of_a_written_one(trainer, killed_after_standby):
+    with killed_after_standby():
+        trainer.step(4)
+    with trainer.round() as check:
+        check.begin(3, SAVED)
+        for step in range(4, 9):
+            trainer.step(step)
+            check.follow_checkpoint(SaveId(step, 7, 1), "standby")
+        deferred_file.write_deferred(trainer.deferred[-1])
+    assert trainer.resume() == ["SAME_LOSS"]
 
 
 def test_a_rerun_replaces_a_corrupt_loss_and_frequent_local_checkpoints_displace_no_durable_one(trainer, tmp_path):
