@@ -1,6 +1,11 @@
 """What ranks report about their standby checkpoints: recent steps that stay in host memory until a fault."""
 
 import msgspec
+from msgspec.structs import replace
+
+FAULTS_REMEMBERED = 128
+REMEMBERED_S = 30 * 86_400.0
+"""Beyond either limit, the past loses half of its weight, because clusters change during a training."""
 
 
 class StandbyOutlook(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -28,3 +33,49 @@ class StandbyCost(msgspec.Struct, frozen=True, tag="standby_cost"):
     round: int
     stall_s: float
     step_s: float
+
+
+class StandbyFaults(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A training's faults, other than the script's own errors.
+
+    worked_s: The total time spent in the training function.
+    needing: How many of the faults have had no rescue, and have left the staging buffers usable.
+    """
+
+    faults: int = 0
+    worked_s: float = 0.0
+    needing: int = 0
+
+
+class StandbyHistory(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What all attempts of a training have learned for `standby_interval = auto`. Stored in the training's record.
+
+    world_size: The number of ranks to which `rate` and `cost` apply.
+    cost, function: The latest measurement, and its resilient function.
+    is_used: The ranks have kept standby checkpoints.
+    """
+
+    world_size: int
+    rate: StandbyFaults = msgspec.field(default_factory=StandbyFaults)
+    cost: StandbyCost | None = None
+    function: int = 0
+    is_used: bool = False
+
+    def for_world(self, world_size: int) -> "StandbyHistory":
+        """Convert to another number of ranks, which changes the time between faults and the size of the shards."""
+        if world_size in (0, self.world_size):
+            return self
+        worked_s = self.rate.worked_s * self.world_size / world_size
+        return replace(self, world_size=world_size, rate=replace(self.rate, worked_s=worked_s), cost=None)
+
+    def plus(self, added: StandbyFaults) -> "StandbyHistory":
+        past = self.rate
+        divisor = 1
+        if past.faults >= FAULTS_REMEMBERED or past.worked_s >= REMEMBERED_S:
+            divisor = 2
+        rate = StandbyFaults(
+            faults=past.faults // divisor + added.faults,
+            worked_s=past.worked_s / divisor + added.worked_s,
+            needing=past.needing // divisor + added.needing,
+        )
+        return replace(self, rate=rate)
