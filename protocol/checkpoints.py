@@ -246,6 +246,8 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """For FAILED, the kind of failure that `why` describes."""
     is_standby: bool = False
     """The shard was kept in host memory, and is written only because of a fault."""
+    is_copy: bool = False
+    """A checkpoint daemon reports on a `CopyShard`."""
 
 
 class SaveReports(msgspec.Struct, frozen=True, tag="save_reports"):
@@ -500,6 +502,21 @@ class Replicate(msgspec.Struct, frozen=True, array_like=True):
     place: ShardPlace
 
 
+class CopyShard(msgspec.Struct, frozen=True, array_like=True):
+    """At the end of the job, copy a shard from this node's local tier to the durable tier.
+
+    follows_writers: A writer process may be writing the same files, so the agent holds the order until those are gone.
+    """
+
+    save: SaveId
+    rank: int
+    world_size: int
+    follows_writers: bool = False
+
+    def report(self, event: SaveEvent, why: str = "") -> SaveReport:
+        return SaveReport(self.save, event, Tier.DURABLE, self.rank, world_size=self.world_size, why=why, is_copy=True)
+
+
 class Sweep(msgspec.Struct, frozen=True, array_like=True):
     """At the end of the job, delete an attempt's checkpoints from a tier that are neither committed nor in `keep`."""
 
@@ -530,6 +547,7 @@ class DaemonOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     training: TrainingRecord | None = None
     search: tuple[int, int] | None = None
     moved_from: tuple[str, ...] = ()
+    copy: tuple[CopyShard, ...] = ()
 
 
 NO_ORDERS = DaemonOrders()

@@ -16,6 +16,7 @@ class Topic(StrEnum):
     EDITED_CODE = "edited_code"
     EARLIER_MODEL = "earlier_model"
     SWITCHED_OFF = "switched_off"
+    ONLY_LOCAL = "only_local"
 
 
 Remarks = dict[str, str]

@@ -1,4 +1,4 @@
-"""Executes one order of the controller: a commit, a deletion, a certification or a replication.
+"""Executes one order of the controller: a commit, a deletion, a certification, a replication or a copy.
 
 All functions block on the storage. `orders.py` calls them in threads, and decides about retries and timeouts.
 """
@@ -10,7 +10,18 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from ...protocol.checkpoints import Certify, CommitOrder, Prune, Replicate, SaveEvent, SaveId, SaveReport, Sweep, Tier
+from ...protocol.checkpoints import (
+    Certify,
+    CommitOrder,
+    CopyShard,
+    Prune,
+    Replicate,
+    SaveEvent,
+    SaveId,
+    SaveReport,
+    Sweep,
+    Tier,
+)
 from ...protocol.host.files import remove_file
 from ...protocol.host.notes import Warn
 from ...protocol.messages.agent_daemon import AnOrder, Begin, failures
@@ -26,6 +37,7 @@ from ..storage.commits.rename.delete import delete_unwanted
 from ..storage.commits.stores import checkpoint_store
 from ..storage.interface import Guard, unguarded
 from ..storage.location import Location, location_of, storage
+from .shard_copy import copy_shard
 
 
 class OrderFailed(Exception):
@@ -39,15 +51,17 @@ def carry_out(
     warn: Warn,
     cancel_fd: int | None = None,
     guard: Guard = unguarded,
-    on_progress: Callable[[int], None] | None = None,
+    on_progress: Callable[[int], None] = lambda nbytes: None,
+    check_wanted: Guard = unguarded,
 ) -> tuple[SaveReport, ...]:
-    """Execute an order to commit, delete, certify or replicate a checkpoint. Return reports for the controller.
+    """Execute an order, and return the reports for the controller.
 
     on_differing: called with the names whose contents differ between ranks.
     warn: called with problems that do not make the order fail.
     cancel_fd: a descriptor that becomes readable to cancel replication.
     guard: called before each commit, replacement or deletion, which it prevents by raising.
     on_progress: see `fetch_shard`.
+    check_wanted: called between the chunks of a copy to the durable tier, which it cancels by raising.
 
     Raises OrderFailed, CommitFailed, FetchError, BadFormat, OSError.
     """
@@ -60,7 +74,10 @@ def carry_out(
             mark_certified(_durable_root(order, begin), order.save)
             return (SaveReport(order.save, SaveEvent.CERTIFIED, Tier.DURABLE),)
         case Replicate():
-            return (_replicate(order, begin, cancel_fd, on_progress),)
+            return (_replicate(order, begin, cancel_fd, None if begin.is_total else on_progress),)
+        case CopyShard():
+            durable_root = location_of(_required(begin.save, "save"))
+            return copy_shard(order, begin, _local_root(begin), durable_root, check_wanted, on_progress)
 
 
 def carry_out_sweep(order: Sweep, begin: Begin, guard: Guard = unguarded) -> None:

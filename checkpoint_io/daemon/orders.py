@@ -1,15 +1,15 @@
-"""Schedules the checkpoint daemon's orders: commit, prune, certify and replicate. `execution.py` executes each.
+"""Schedules the checkpoint daemon's orders: commit, prune, certify, replicate and copy. `execution.py` executes each.
 
 Rules:
 1. Orders are desired state. A withdrawn order that has not started is dropped. A finished order is repeated only if it
    was withdrawn and given again, or if a new session begins.
 2. Each order runs in its own thread. On timeout the order is reported as failed and the thread is abandoned. A late
-   success is still reported, and the same order is not started again while the thread lives. A replication's timeout
+   success is still reported, and the same order is not started again while the thread lives. A transfer's timeout
    restarts whenever it advances, unless the user has set a total.
 3. Transient errors are retried until the timeout, without blocking other orders, except at the end of the job. If the
    error may affect only this node, the commit is soon reported as delayed, so that another node can take it.
 4. Commits run one at a time in the given order, oldest first, and so do deletions. If commits fall behind, the newest
-   takes every other turn, because a restart waits for it. Each rank's replicas have their own queue. The tiers share no
+   takes every other turn, because a restart waits for it. Each rank's shards have their own queue. The tiers share no
    queue and no limit, so slow durable storage cannot make the local tier fill up.
 5. Nothing here raises: every failure is reported or logged.
 6. Ownership of the directory is checked before every order, so a job that has lost it commits and deletes nothing.
@@ -31,6 +31,7 @@ from ...protocol.checkpoints import (
     Certify,
     CommitOrder,
     ControllerTerm,
+    CopyShard,
     DaemonOrders,
     Prune,
     Replicate,
@@ -43,7 +44,7 @@ from ...protocol.host.background import start_thread
 from ...protocol.host.files import FULL, TRANSIENT
 from ...protocol.host.notes import Note, described
 from ...protocol.messages.agent_daemon import AnOrder, Begin, describe, failures
-from ...protocol.progress import LONGEST_S, REPORTS_PER_LIMIT
+from ...protocol.progress import LONGEST_S, REPORTS_PER_LIMIT, report_interval_s
 from ..directory.claim import DirectoryInUse
 from ..directory.fence import Fenced
 from ..fetch.connection import FetchError
@@ -90,7 +91,8 @@ class _OrderAttempt:
         self.done = trio.Event()
         self.is_abandoned = False
         self.timeout = trio.CancelScope()
-        self.progress_reported_at = time.monotonic()
+        self.began = time.monotonic()
+        self.progress_reported_at = self.began
 
 
 class _Lane:
@@ -171,7 +173,7 @@ class Work:
 
     def order(self, session: int, orders: DaemonOrders, term: ControllerTerm | None = None) -> None:
         """Replace the set of orders that the controller wants this daemon to execute, and start the new ones."""
-        wanted: list[AnOrder] = [*orders.commit, *orders.prune, *orders.certify, *orders.replicate]
+        wanted: list[AnOrder] = [*orders.commit, *orders.prune, *orders.certify, *orders.replicate, *orders.copy]
         self._wanted = frozenset(wanted)
         self._sweeps = orders.sweep
         if session == self._session:
@@ -187,12 +189,12 @@ class Work:
         self._notify_change()
 
     async def finish(self) -> None:
-        """Finish the ordered commits and deletions, cancel replication, and delete the job's leftover checkpoints."""
-        self._wanted = frozenset(order for order in self._wanted if not isinstance(order, Replicate))
+        """Finish the ordered commits and deletions, cancel the transfers, and delete the job's leftover checkpoints."""
+        self._wanted = frozenset(order for order in self._wanted if not isinstance(order, Replicate | CopyShard))
         self._is_finishing = True
         os.eventfd_write(self._cancel_fd, 1)
         self._notify_change()
-        await self._until_ended(CommitOrder, Prune, Certify)
+        await self._until_ended(CommitOrder, Prune, Certify, CopyShard)
         for order in self._sweeps:
             await run_abandonable(self._sweep, order)
         await self._until_ended(Replicate)  # a cancelled transfer removes its files
@@ -209,8 +211,7 @@ class Work:
     # ---- queues -----------------------------------------------------------------------------------------------
 
     def _queue(self, order: AnOrder) -> None:
-        rank = order.place.rank if isinstance(order, Replicate) else None
-        lane = self._lanes.setdefault((type(order), _tier_of(order), rank), _Lane())
+        lane = self._lanes.setdefault((type(order), _tier_of(order), _rank_of(order)), _Lane())
         lane.queue.append(order)
         if not lane.is_busy:
             lane.is_busy = True
@@ -323,16 +324,23 @@ class Work:
         self._check_owner(tier)
         guard = self._guard(tier, attempt.term)
         guard()
-        on_progress = None
-        if not self._begin.is_total:
-            on_progress = partial(self._forward_progress, attempt)
+        on_progress = partial(self._forward_progress, attempt)
+        check = partial(self._check_wanted, attempt)
         on_differing = attempt.differing.extend
         warn = attempt.warnings.append
-        return carry_out(attempt.order, self._begin, on_differing, warn, self._cancel_fd, guard, on_progress)
+        return carry_out(attempt.order, self._begin, on_differing, warn, self._cancel_fd, guard, on_progress, check)
+
+    def _check_wanted(self, attempt: _OrderAttempt) -> None:
+        """Cancel a copy that has timed out, or whose job is over. A new controller withdraws it only for a moment."""
+        if attempt.is_abandoned or self._is_finishing:
+            raise OrderFailed("the copy was cancelled")
 
     def _forward_progress(self, attempt: _OrderAttempt, _nbytes: int) -> None:
-        """Notify the trio thread that a replication advances, but not more often than the controller needs."""
+        """Notify the trio thread that a transfer advances, but not more often than the controller needs."""
         interval_s = min(LONGEST_S, self._begin.limit_s / REPORTS_PER_LIMIT)
+        if isinstance(attempt.order, CopyShard):  # the deadline of a stop depends on its first reports
+            elapsed_s = time.monotonic() - attempt.began
+            interval_s = report_interval_s(elapsed_s, attempt.order.world_size, self._begin.limit_s)
         if time.monotonic() < attempt.progress_reported_at + interval_s:
             return
         attempt.progress_reported_at = time.monotonic()
@@ -353,8 +361,12 @@ class Work:
 
     def _on_progress(self, attempt: _OrderAttempt) -> None:
         order = attempt.order
+        if not self._begin.is_total:
+            attempt.timeout.deadline = trio.current_time() + self._begin.limit_s
+        if isinstance(order, CopyShard):
+            self._report((order.report(SaveEvent.PROGRESS),))
+            return
         assert isinstance(order, Replicate)
-        attempt.timeout.deadline = trio.current_time() + self._begin.limit_s
         self._report((SaveReport(order.save, SaveEvent.PROGRESS, Tier.LOCAL, order.place.rank, self._begin.node),))
 
     def _on_thread_ended(self, attempt: _OrderAttempt) -> None:
@@ -381,3 +393,11 @@ def _tier_of(order: AnOrder) -> Tier:
     if isinstance(order, Replicate):
         return Tier.LOCAL
     return Tier.DURABLE
+
+
+def _rank_of(order: AnOrder) -> int | None:
+    if isinstance(order, Replicate):
+        return order.place.rank
+    if isinstance(order, CopyShard):
+        return order.rank
+    return None

@@ -5,7 +5,7 @@ then empty and never calls `save`. The files are copied, because the script may 
 restore. The copy is an ordinary checkpoint of the current round.
 """
 
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 from math import inf
 from pathlib import Path
 from time import monotonic, sleep
@@ -16,14 +16,15 @@ from ...protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, Tier
 from ..directory.catalog import files_of, saving_directory
 from ..format.directory_key import NoKey, contents_of, is_seal, read_keys, seal
 from ..format.marks import bad_mark
-from ..format.names import committed_name, data_name, local_name, sidecar_name
-from ..format.shards import read_manifest, read_sidecar
-from ..format.sidecar import BadFormat, encode_sidecar
+from ..format.names import committed_name, local_name, sidecar_name
+from ..format.shards import read_manifest
+from ..format.sidecar import BadFormat
 from ..settings import CheckpointSettings
 from ..state.round_context import RoundContext
 from ..storage.commits.stores import checkpoint_at
 from ..storage.location import Location, location_of
-from ..writer.shard_file import Copy, DamagedCopy, ShardUnwritable, WrittenShard, write_shard
+from ..writer.local_shard import LocalShard
+from ..writer.shard_file import DamagedCopy, ShardUnwritable, WrittenShard
 from ..writer.transfer import POLL_S, OnReport, Transfer, WriteTimeout
 
 FIX = "call save(step, state, last=True) after the training loop"
@@ -97,15 +98,9 @@ def _holds(directory: Location, resumed: SaveId) -> bool:
 def _copy_shard(resume: Resume, own: SaveReport, local: Path, durable: Location, transfer: Transfer) -> WrittenShard:
     if resume.world_size != own.world_size:
         raise ShardUnwritable(f"{resume.world_size} ranks have saved it; use as many, or {FIX}")
-    source = local / local_name(resume.save)
-    rank = own.rank
-    old = read_sidecar(source, rank)[0]
-    # The extra items of the algorithm `atomic` come last, in the sidecar and in the first file.
-    share = len(old.items) - old.extra
-    sizes = [file.size for file in old.files]
-    if old.extra:
-        sizes[0] = old.items[share].at
-    new = replace(old, save=own.save, items=old.items[:share], extra=0, seal=b"")
+    shard = LocalShard(local / local_name(resume.save), own.rank)
+    old = shard.sidecar
+    new = replace(shard.share, save=own.save, seal=b"")
     # A seal covers the checkpoint's ID, which changes. Renew only a valid one, or the copy would make untrusted pickles
     # trusted.
     if old.seal:
@@ -113,18 +108,5 @@ def _copy_shard(resume: Resume, own: SaveReport, local: Path, durable: Location,
             keys = read_keys(durable)
             if is_seal(keys, contents_of(old), old.seal):
                 new = replace(new, seal=seal(keys[0], contents_of(new)))
-    with ExitStack() as stack:
-        files = [
-            stack.enter_context(closing(Copy(str(source / data_name(rank, number)), file, sizes[number])))
-            for number, file in enumerate(old.files)
-        ]
-        transfer.begin_tier(sum(sizes))
-        directory = str(saving_directory(durable, own.save))
-        return write_shard(
-            directory,
-            rank,
-            files,
-            lambda written: encode_sidecar(replace(new, files=written)),
-            transfer.check,
-            transfer.advance,
-        )
+    transfer.begin_tier(sum(shard.sizes))
+    return shard.copy_to(saving_directory(durable, own.save), new, transfer.check, transfer.advance)

@@ -30,6 +30,7 @@ from .phases import (
     failover,
     forming,
     growing,
+    last_work,
     late_settings,
     operator_requests,
     operator_rollback,
@@ -249,7 +250,7 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         Rule(write_policy.answer_offers),
         Rule(aborting.close_when_all_left),
     ),
-    JobPhase.STOPPING: (Rule(links.log_newcomers), Rule(ending.finish_when_stopped)),
+    JobPhase.STOPPING: (Rule(links.log_newcomers), Rule(last_work.advance), Rule(ending.finish_when_stopped)),
     JobPhase.ENDED: (),
 }
 

@@ -241,6 +241,13 @@ class WriteWaitEvent(LogEvent, tag="write_wait", frozen=True, kw_only=True):
     """The step of the checkpoint."""
 
 
+class FinalCopyEvent(LogEvent, tag="final_copy", frozen=True, kw_only=True):
+    """Before the job ends, it copies its newest local checkpoint to `save`."""
+
+    step: int
+    """The step of the checkpoint."""
+
+
 class TierSpillEvent(LogEvent, tag="tier_takeover", frozen=True):
     """The durable tier takes the checkpoints of a full or failing local tier, or has stopped doing so.
 

@@ -16,6 +16,7 @@ from ..checkpoints import (
     Certify,
     CommitOrder,
     ControllerTerm,
+    CopyShard,
     DaemonOrders,
     JobIdentity,
     Prune,
@@ -122,7 +123,7 @@ class DirectoryProblems(msgspec.Struct, frozen=True, tag="tried"):
     bad: tuple[UnusableDirectory, ...]
 
 
-AnOrder = CommitOrder | Prune | Certify | Replicate
+AnOrder = CommitOrder | Prune | Certify | Replicate | CopyShard
 ToDaemon = Begin | Order | FinishDaemon
 FromDaemon = FoundSaves | DirectoryProblems | SaveReports | LogLine
 
@@ -139,10 +140,12 @@ def describe(order: AnOrder) -> str:
             return f"mark {order.save} as certified"
         case Replicate():
             return f"fetch shard {order.place.rank} of {order.save} from {order.place.node}"
+        case CopyShard():
+            return f"copy shard {order.rank} of {order.save} to the durable tier"
 
 
 def failures(orders: Iterable[AnOrder], node: str, why: str) -> tuple[SaveReport, ...]:
-    """Return reports of a checkpoint daemon's failed commits and replications. A failed deletion needs none."""
+    """Return reports of a checkpoint daemon's failed commits and copies. A failed deletion needs none."""
     reports: list[SaveReport] = []
     for order in orders:
         if isinstance(order, CommitOrder):
@@ -151,6 +154,8 @@ def failures(orders: Iterable[AnOrder], node: str, why: str) -> tuple[SaveReport
             )
         elif isinstance(order, Replicate):
             reports.append(SaveReport(order.save, SaveEvent.FAILED, Tier.LOCAL, order.place.rank, node, why=why))
+        elif isinstance(order, CopyShard):
+            reports.append(order.report(SaveEvent.FAILED, why))
     return tuple(reports)
 
 

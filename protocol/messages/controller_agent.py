@@ -300,11 +300,13 @@ class StopRequest(msgspec.Struct, frozen=True, tag="stop"):
     """The agent was asked to end the job, by a signal or an operator.
 
     drains: The signal is an eviction, so the job should continue without this agent unless all agents get it.
+    is_second: The agent has got a second signal, and exits at once.
     """
 
     code: int
     reason: str
     drains: bool = False
+    is_second: bool = False
 
 
 class InventoryPart(msgspec.Struct, frozen=True, tag="stock"):
@@ -413,6 +415,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     spills: Steps whose local checkpoints also go to the durable tier, because the local tier is full.
     is_local_failing, replication_s: See `LocalTierCondition`.
     carried: Checkpoints whose writes continue beyond their round, also in the writer processes of dead ranks.
+    awaits_copy: With END, the agent stops its ranks but stays, because the checkpoint daemons still have work.
     watched_step: Send a heartbeat as soon as a rank reaches this step of `round`; -1 for none.
     restarts_processes: The processes of `round` will be replaced, so a slow abort is not worth waiting for.
     doubted: Previously rejected steps, for which ranks also report accepted results.
@@ -455,6 +458,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     is_local_failing: bool = False
     replication_s: float = 0.0
     carried: tuple[SaveId, ...] = ()
+    awaits_copy: bool = False
     limits: LearnedLimits | None = None
     watched_step: int = -1
     doubted: tuple[int, ...] = ()

@@ -10,9 +10,12 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from perdure.protocol.checkpoints import (
     NO_ORDERS,
     CommitOrder,
+    CopyShard,
     DaemonOrders,
     Prune,
     Replicate,
@@ -32,7 +35,7 @@ if TYPE_CHECKING:
     from .agents import SimAgent
     from .world import World
 
-AnOrder = CommitOrder | Prune | Replicate
+AnOrder = CommitOrder | Prune | Replicate | CopyShard
 
 
 def digest_of(save: SaveId, rank: int) -> bytes:
@@ -193,7 +196,7 @@ class SimDepot:
 
     def order(self, orders: DaemonOrders) -> None:
         self._orders = orders
-        wanted: list[AnOrder] = [*orders.commit, *orders.prune, *orders.replicate]
+        wanted: list[AnOrder] = [*orders.commit, *orders.prune, *orders.replicate, *orders.copy]
         self._answered &= set(wanted)
         for order in wanted:
             if order not in self._pending and order not in self._answered:
@@ -216,6 +219,8 @@ class SimDepot:
                 report = self._prune(order)
             case Replicate():
                 report = self._replicate(order)
+            case CopyShard():
+                report = self._copy(order)
         self._agent.clock.say(
             self._agent, f"depot: {report.event.value} {report.save} {report.tier.value} {report.rank}"
         )
@@ -253,3 +258,9 @@ class SimDepot:
         return SaveReport(
             save, SaveEvent.FAILED, Tier.LOCAL, place.rank, self._agent.node, why="it could not be fetched"
         )
+
+    def _copy(self, order: CopyShard) -> SaveReport:
+        storage = self._storage
+        if order.rank not in storage.local.get(self._agent.node, {}).get(order.save, set()):
+            return order.report(SaveEvent.FAILED, "no such shard")
+        return replace(storage.write(order.save, order.rank, Tier.DURABLE, "", order.world_size), is_copy=True)

@@ -27,7 +27,6 @@ from ...protocol.checkpoints import (
     ControllerTerm,
     DaemonOrders,
     JobIdentity,
-    Replicate,
     SaveEvent,
     SaveReport,
     SaveReports,
@@ -40,6 +39,7 @@ from ...protocol.host.notes import Note
 from ...protocol.host.process_id import this_process
 from ...protocol.host.syscalls import pidfd_open
 from ...protocol.messages.agent_daemon import (
+    AnOrder,
     BadFrame,
     Begin,
     DirectoryProblems,
@@ -109,6 +109,7 @@ class DaemonLink:
         self._orders = NO_ORDERS
         self._committing: set[CommitOrder] = set()
         """The commit orders that have no reply yet."""
+        self._have_writers_ended = False
         self._finishing = False
         self._is_replaced = False
         """Whether the current daemon was killed because `_begin` changed."""
@@ -139,11 +140,17 @@ class DaemonLink:
             self._orders_term = self._term
             self._wakeup.set()
 
+    def note_end_of_writers(self) -> None:
+        """Pass on the orders with `CopyShard.follows_writers` from now on."""
+        self._have_writers_ended = True
+        self._wakeup.set()
+
     def _current_order(self) -> Order:
         """Return the daemon's desired state. An older controller's orders must not pass the fence of a newer one."""
         if self._orders_term != self._term:
             return Order(self._session, NO_ORDERS, self._term)
-        return Order(self._session, self._orders, self._term)
+        copies = tuple(copy for copy in self._orders.copy if self._have_writers_ended or not copy.follows_writers)
+        return Order(self._session, replace(self._orders, copy=copies), self._term)
 
     def begin_session(self, term: ControllerTerm | None = None) -> None:
         """Make the daemon report its checkpoint inventory to the controller that has just accepted this agent."""
@@ -205,14 +212,14 @@ class DaemonLink:
                 await trio.sleep(RESTART_PAUSE_S)
 
     async def _back_off(self, why: str) -> None:
-        """Report commit and replication orders as failed for BACKOFF_S, so that the controller does not wait."""
+        """Report commits and transfers as failed for BACKOFF_S, so that the controller does not wait."""
         pause = f"restarting it in {BACKOFF_S:g} s; until then this agent cannot commit or replicate checkpoints"
         self._log("error", f"{why}; {pause}")
         assert self._begin is not None
-        reported: frozenset[CommitOrder | Replicate] = frozenset()
+        reported: frozenset[AnOrder] = frozenset()
         until = trio.current_time() + BACKOFF_S
         while not self._finishing and trio.current_time() < until:
-            orders = (*self._orders.commit, *self._orders.replicate)
+            orders = (*self._orders.commit, *self._orders.replicate, *self._orders.copy)
             unreported = [order for order in orders if order not in reported]
             reports = failures(unreported, self._begin.node, why)
             reported = frozenset(orders)

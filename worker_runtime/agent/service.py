@@ -149,6 +149,7 @@ class Agent:
             self._link.deliver,
             lambda level, text: self._context.log(LogLine.of(DaemonEvent(text, level=level))),
         )
+        self._awaits_copy = trio.Event()
         self._leaving = trio.Event()
         self._cleaned_up = False
         """Whether all processes that this agent started are gone."""
@@ -218,10 +219,20 @@ class Agent:
         nursery.start_soon(self._heartbeats.sample_pages)
         nursery.start_soon(self._progress.run)
         nursery.start_soon(self._script.run)
+        nursery.start_soon(self._note_end_of_writers)
         nursery.start_soon(self._ranks.prepare)
         nursery.start_soon(NodeChecks(self._context, self._ranks.environment.base, self._ranks.processes).run)
         if not self._leaving.is_set():
             self._do(self._machine.start(time.monotonic()))
+
+    async def _note_end_of_writers(self) -> None:
+        """Let the checkpoint daemon copy the shards that the ranks' writers have left unfinished at the job's end."""
+        await self._awaits_copy.wait()
+        # A process that is stuck in a driver never ends. A rank and then its descendants each get the grace time.
+        with trio.move_on_after(2 * self._machine.job.settings.termination_grace_time + DELIVERY_S):
+            while self._ranks.unfinished_count:
+                await self._context.changed.wait()
+        self._daemon.note_end_of_writers()
 
     async def _wind_down(self) -> None:
         """After the end of the job, let the children finish, and flush the output and the reports."""
@@ -355,7 +366,7 @@ class Agent:
             self._context.nursery.start_soon(self._daemon.serve, begin)
 
     def _superseded(self, reason: str) -> None:
-        if not self._machine.job.is_over:
+        if not self._machine.job.is_dismissed:
             self._is_superseded = True
         reason = f"{reason}; this agent joins that attempt with new processes"
         self._do(self._machine.abandoned(int(ExitCode.REQUEUE), reason, time.monotonic()))
@@ -374,10 +385,12 @@ class Agent:
         """Pass a new desired state to the state machine and to the tasks that depend on it."""
         if directive.from_script:
             self._adopt_script_settings(incarnation, directive)
-        if directive.phase is Phase.END:
+        if directive.phase is Phase.END and not directive.awaits_copy:
             self._controllers.job_ended = True
         self._do(self._machine.directed(incarnation, directive, time.monotonic()))
         self._daemon.adopt_orders()
+        if self._machine.directive.awaits_copy:
+            self._awaits_copy.set()
         self._script.follow(self._machine.directive)
         for process in self._ranks.processes.values():
             process.beats.note_debugged(self._machine.directive.is_debugged)

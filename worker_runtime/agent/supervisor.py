@@ -74,6 +74,8 @@ class RankSupervisor:
         self.environment = RankEnvironment(context.options, token)
         self.forks = Forks(self.environment.base, context.options.command, context.warn, context.debug)
         self.processes: dict[Slot, RankProcess] = {}
+        self.unfinished_count = 0
+        """The number of processes, including replaced ones, that are alive or may have a living checkpoint writer."""
         self.stop_signal: int = signal.SIGTERM
         """The signal with which unmodified scripts are asked to stop: the last one that this agent received."""
         self._spawning: dict[Slot, trio.CancelScope] = {}
@@ -379,6 +381,7 @@ class RankSupervisor:
     def _supervise(self, process: RankProcess) -> None:
         context = self._context
         self.processes[process.slot] = process
+        self.unfinished_count += 1
         context.do(self._machine.spawned(process.slot, process.generation, process.pid, time.monotonic()))
         context.nursery.start_soon(self._receiver.listen, process)
         context.nursery.start_soon(self._reap, process)
@@ -404,7 +407,8 @@ class RankSupervisor:
             await finish(process, self._job.settings.termination_grace_time)
         if self.processes.get(process.slot) is process:
             del self.processes[process.slot]
-            self._context.changed.set()
+        self.unfinished_count -= 1
+        self._context.changed.set()
 
     async def _report_exit(self, process: RankProcess, code: int) -> None:
         """Pass on the last messages of a process that has exited with `code`, and then the exit itself."""

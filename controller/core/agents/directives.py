@@ -93,6 +93,7 @@ def _shared(job: JobState) -> Directive:
         from_script=job.script.changed,
         has_own_group=job.script.has_own_group,
         is_debugged=job.debuggers.suspends_timeouts,
+        awaits_copy=job.final_copy.is_active,
     )
     round = job.round
     if phase is Phase.HOLD and job.preview is not None and not round.assignments:
@@ -283,6 +284,7 @@ def _with_daemon_orders(directive: Directive, job: JobState, agent: AgentRecord)
         prune=tuple(prunes),
         certify=tuple(Certify(save, job.former_directory(save)) for save in certified),
         replicate=replications,
+        copy=tuple(job.final_copy.orders.get(agent.name, {}).values()),
         sweep=_sweeps(job, agent),
         table=_tables(job).get(node),
     )
@@ -307,7 +309,7 @@ def _tables(job: JobState) -> dict[str, ShardTable]:
 
 def _sweeps(job: JobState, agent: AgentRecord) -> tuple[Sweep, ...]:
     """Return the orders for the agent's checkpoint daemon to delete unfinished checkpoints at the end of the job."""
-    if job.phase not in ENDING or job.saves.carried:
+    if not job.has_dismissed_agents:
         return ()
     ours = [record for record in job.saves.records.values() if record.save.attempt_id == job.attempt_id]
     sweeps: list[Sweep] = []

@@ -117,7 +117,7 @@ def lost(job: JobState, event: LinkLost) -> None:
     if agent is None or agent.lost or not agent.attached:
         return
     job.roster.detach(agent)
-    if job.phase in ENDING and not agent.busy:
+    if job.has_dismissed_agents and not agent.busy:
         return  # a normal exit after stopping its ranks
     if event.dead:
         _lose(job, agent, f"its process {agent.process.pid} is dead")
@@ -163,7 +163,7 @@ def tick(job: JobState, event: Tick) -> None:
         limit = "before the job had to end" if job.stop.request else f"within {job.settings.heartbeat_timeout:g} s"
         why = f"did not reconnect to the controller {limit}"
         for agent in job.roster.agents.values():
-            has_left = job.phase in ENDING and not agent.busy
+            has_left = job.has_dismissed_agents and not agent.busy
             if not (agent.attached or agent.lost or has_left):
                 _lose(job, agent, why)
 

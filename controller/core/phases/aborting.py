@@ -17,7 +17,7 @@ from ..policies import (
     round_summary,
     stopping,
 )
-from ..saves import carried_writes, certification, quarantine
+from ..saves import carried_writes, certification, final_choice, quarantine
 from ..saves.after_fault import standbys, write_policy
 from ..state import node_checks, wording
 from ..state.blame import RootCause, is_bare_death
@@ -74,6 +74,7 @@ def close_when_all_left(job: JobState) -> bool:
     job.closed = round
     has_ended = _charge_failure(job, round)
     if has_ended:
+        final_choice.note_suspects(job)
         quarantine.lift(job, "the job got no further without it")
         return True
     _choose_processes(job, round)

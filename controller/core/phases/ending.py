@@ -12,6 +12,7 @@ from ..state.commands import Finished
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
 from ..state.roster import has_process
+from . import last_work
 
 
 def finish_when_stopped(job: JobState) -> bool:
@@ -21,6 +22,8 @@ def finish_when_stopped(job: JobState) -> bool:
         if job.is_due(Timer.STOP) and job.stop.request is not None:
             carried_writes.give_up_all(job, "the time to stop is over")
         return not job.saves.carried
+    if job.final_copy.is_active:
+        return False
     if orders.is_committing(job) or job.roster.has_any(has_process):
         if not job.is_due(Timer.STOP):
             return False
@@ -52,6 +55,7 @@ def finish(job: JobState) -> None:
     The summary counts steps, so a checkpoint that a fault interrupted is not missing if a later round saved that step.
     """
     divergence.update_remark(job)
+    last_work.update_remark(job)
     tallies = job.saves.tallies
     has_returned = job.code in (ExitCode.COMPLETED, ExitCode.NOT_STORED)
     parts: list[str] = []

@@ -20,9 +20,9 @@ from ..saves import fault_rate, progress, shard_replication
 from ..state.commands import Refuse
 from ..state.events import Attached, Opened
 from ..state.job_state import STOP_GRACE_S, JobState
-from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
+from ..state.phase import IN_THE_FUNCTION, JobPhase, Timer
 from ..state.roster import is_being_renewed
-from . import ending, planning, running
+from . import ending, last_work, planning, running
 
 AGE_TICK_S = 10.0
 """With `exit_duration_in_mins`, the journal gets an event at this interval, from which a successor learns the age."""
@@ -133,10 +133,11 @@ def _restart_timers(job: JobState) -> None:
     # These records hold times of the previous controller's clock.
     job.stop.reasons.clear()
     progress.on_failover(job)
+    last_work.on_failover(job)
     job.round.hang.heartbeat_at.clear()
     job.round.hang.printed_at = job.now
     # Agents that have stopped their ranks do not reconnect.
-    if job.phase not in ENDING and job.roster.away:
+    if not job.has_dismissed_agents and job.roster.away:
         links.await_agents(job)
     if job.phase is JobPhase.RUNNING and job.round.times.entered is None:
         entry_s, _ = job.script.entry_timeout(settings)

@@ -4,7 +4,8 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import LastCommitLateEvent
 from ....protocol.messages.controller_agent import Stage
 from ..policies import directory_move, stopping
-from ..saves import launches, missed_saves, orders, outcomes, shard_replication
+from ..saves import final_choice, launches, missed_saves, orders, shard_replication
+from ..saves.after_fault import write_policy
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
@@ -15,7 +16,12 @@ _ABSENT = frozenset(SlotStatus) - ALIVE - {SlotStatus.DYING}
 
 def end_when_all_exited(job: JobState) -> bool:
     """End the job once all processes have exited and the last checkpoints are done."""
-    if _has_live_process(job) or job.saves.carried or _awaits_last_checkpoints(job):
+    if _has_live_process(job):
+        return False
+    # A rank that was killed after the training may have left its last checkpoint with its writer process.
+    if write_policy.carry_last_writes(job):
+        return True
+    if job.saves.carried or _awaits_last_checkpoints(job):
         return False
     job.disarm(Timer.COMMIT)
     missed_saves.conclude(job)
@@ -36,7 +42,7 @@ def end_when_all_exited(job: JobState) -> bool:
         job.completes_training = True
     if launches.has_run_no_step(job):
         reason += f", but no step ran: the training had already ended at step {job.script.stage.step}"
-    return job.end(*outcomes.checked_end(job, reason))
+    return job.end(*final_choice.checked_end(job, reason))
 
 
 def _was_cut_off(job: JobState, record: SlotRecord) -> bool:

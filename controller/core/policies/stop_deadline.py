@@ -15,6 +15,7 @@ from ....protocol.checkpoints import SaveId
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import SaveReplacedEvent
 from ....protocol.log_events.job import StopWaitsEvent
+from ....protocol.progress import LONGEST_S
 from ....protocol.settings import KNOBS, LEAVE_SHARE
 from ..saves import cancellation, lead_time, orders, outcomes, progress, speeds
 from ..state.events import AllocationEnds
@@ -63,11 +64,30 @@ def _latest(job: JobState) -> float:
     return max(total, job.ends_at - exit_s)
 
 
-def first_limit_s(job: JobState, lead_s: float) -> float:
-    """Return the initial time limit of a stop that begins now. `lead_s` is the limit that the settings give it."""
-    if not _uses_allocation(job):
-        return lead_s
-    return max(lead_s, min(lead_time.needed_s(job), _latest(job) - job.now))
+def begin(job: JobState, lead_s: float) -> float:
+    """Start the time of a stop, and return its initial limit. `lead_s` is the limit that the settings give it."""
+    stop = job.stop
+    stop.began = job.now
+    stop.advanced_at = None
+    stop.advancing = set()
+    limit_s = lead_s
+    if _uses_allocation(job):
+        limit_s = max(lead_s, min(lead_time.needed_s(job), _latest(job) - job.now))
+    stop.until = job.now + limit_s
+    stop.is_extended = limit_s > lead_s
+    return limit_s
+
+
+def of_final_copy(job: JobState, advanced_at: float | None) -> float:
+    """Return when a stop ends the final copy, which has last advanced at `advanced_at`."""
+    settings = job.settings
+    until = job.stop.until
+    if advanced_at is not None:
+        stall_s = max(settings.lead_s, 2 * LONGEST_S, 2 * progress.interval_s(job))
+        until = max(until, advanced_at + stall_s)
+    # The ranks are stopped during the copy, so it may use a part of the time that is reserved for that.
+    exit_s = (1 - LEAVE_SHARE) * settings.preempt_time
+    return min(until, _latest(job)) + exit_s / 2
 
 
 def interrupt_after_s(job: JobState, limit_s: float) -> float:

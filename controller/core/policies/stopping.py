@@ -25,8 +25,8 @@ from ....protocol.host.signals import REPEAT_WINDOW_S
 from ....protocol.log_events.job import StopLateEvent, StopStepEvent, StopWaitsEvent
 from ....protocol.messages.controller_agent import Stage
 from ..agents import links
-from ..saves import carried_writes, missed_saves, orders, outcomes, progress, shard_replication
-from ..saves.after_fault import costs
+from ..saves import carried_writes, final_choice, missed_saves, orders, outcomes, progress, shard_replication
+from ..saves.after_fault import costs, write_policy
 from ..state import wording
 from ..state.events import SlurmAnswered, StopAsked
 from ..state.job_state import STOP_GRACE_S, JobState
@@ -38,6 +38,8 @@ from . import parked_ranks, stop_cause, stop_deadline
 ASKED = "warning"
 """The log level of a requested stop, which is not an error but leaves the training incomplete."""
 
+REPEATED = "the stop was requested again"
+
 
 def on_request(job: JobState, event: StopAsked) -> None:
     """Begin to stop the job. A later request may change the exit code or, if it is a repeat, end the job at once."""
@@ -46,9 +48,14 @@ def on_request(job: JobState, event: StopAsked) -> None:
     at = job.now if event.at is None else event.at
     # An agent sends only one request, so a repeat from it is a resend after a failover.
     again = not event.agent and at - stop.reasons.setdefault(event.reason, at) >= echo_s
+    if event.is_second:
+        job.final_copy.fail(REPEATED)
     if stop.request is None:
         stop.request = event
         stop_cause.ask(job)
+        stop_deadline.begin(job, lead_s(job))
+        if job.phase is JobPhase.PLANNING:
+            write_policy.carry_last_writes(job)
         if job.phase in IN_THE_FUNCTION and job.round.times.entered is not None:
             _begin(job)
         elif job.phase is JobPhase.ABORTING and can_save_after_fault(job):
@@ -68,7 +75,8 @@ def on_request(job: JobState, event: StopAsked) -> None:
         if job.phase is JobPhase.STOPPING and job.code == ExitCode.REQUEUE:
             job.override_end(event.code, event.reason, level=ASKED)
     elif again:
-        carried_writes.give_up_all(job, "the stop was requested again")
+        job.final_copy.fail(REPEATED)
+        carried_writes.give_up_all(job, REPEATED)
         end(job)
 
 
@@ -128,7 +136,7 @@ def end(job: JobState) -> bool:
     links.limit_wait(job, job.settings.termination_grace_time)
     is_storing = orders.is_committing(job) or bool(job.saves.carried)
     if code == ExitCode.COMPLETED and not is_storing:  # otherwise `ending.py` checks after the commit
-        code, reason = outcomes.checked_end(job, reason)
+        code, reason = final_choice.checked_end(job, reason)
     ended = job.end(code, reason, level="error" if code == ExitCode.NOT_STORED else ASKED)
     if ended and job.saves.carried:
         job.arm(Timer.STOP, max(job.stop.until - job.now, 0.0))
@@ -199,13 +207,7 @@ def _await_last_save(job: JobState) -> None:
 
 def start_deadline(job: JobState) -> None:
     """Start the deadline of an orderly stop, or restart it after a failover."""
-    stop = job.stop
-    stop.began = job.now
-    stop.advanced_at = None
-    stop.advancing = set()
-    limit = stop_deadline.first_limit_s(job, lead_s(job))
-    stop.until = job.now + limit
-    stop.is_extended = limit > lead_s(job)
+    limit = stop_deadline.begin(job, lead_s(job))
     job.arm(stop_deadline.timer_of(job), limit)
     if job.stop.request is not None and job.phase is JobPhase.RUNNING and may_rescue(job):
         job.arm(Timer.RESCUE, stop_deadline.interrupt_after_s(job, limit))

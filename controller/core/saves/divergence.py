@@ -103,6 +103,12 @@ def last_good(job: JobState, function: int, tier: Tier) -> CheckpointRecord | No
     return best
 
 
+def may_have_ruined(job: JobState, record: CheckpointRecord) -> bool:
+    """Whether an update may have ruined the weights of `record`, because no finite loss has followed it."""
+    found = _known(job).get(record.function)
+    return found is not None and found.state >= LossState.APPLIED and record.step + 1 >= found.step
+
+
 def publish(job: JobState) -> None:
     """Bring the training's record and the job's remark up to date."""
     training = job.training

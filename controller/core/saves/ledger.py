@@ -39,6 +39,7 @@ from . import (
     carried_writes,
     certification,
     disk_space,
+    final_copy,
     lead_time,
     local_log,
     lower_steps,
@@ -111,6 +112,11 @@ def _started(job: JobState, report: SaveReport) -> None:
 
 def _take_shard(job: JobState, report: SaveReport, agent: AgentRecord, *, from_scan: bool) -> None:
     """Apply a report that one shard has advanced, is written or has failed."""
+    if final_copy.concerns(job, report):
+        if record := final_copy.take(job, report, agent):
+            job.saves.tallies[Tier.DURABLE].note(record.function, record.step, tried=record.ours)
+            _complete(job, record, Tier.DURABLE, None, agent)
+        return
     if _round_of(job, report) is not None and lower_steps.is_below_resume(job, report.save.step):
         if report.event is not SaveEvent.PROGRESS:  # without its progress, no write is awaited or carried
             lower_steps.discard(job, _record_of(job, report), report)

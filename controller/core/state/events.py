@@ -102,7 +102,7 @@ class StopAsked(msgspec.Struct, frozen=True, tag="stop_asked"):
     agent: the agent that forwarded the request. It may resend it after a failover, which does not count as a second
         request. If `agent` is empty, a repeated request stops the job at once.
     at: when the signal arrived, in seconds on any one clock, because a slow disk can delay the event. None means now.
-    drains: see `StopRequest`.
+    drains, is_second: see `StopRequest`.
     """
 
     code: int
@@ -110,6 +110,7 @@ class StopAsked(msgspec.Struct, frozen=True, tag="stop_asked"):
     agent: str = ""
     at: float | None = None
     drains: bool = False
+    is_second: bool = False
 
     @property
     def is_external(self) -> bool:
@@ -298,7 +299,7 @@ def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:
         case messages.Report():
             return Reported(agent, message.slots)
         case messages.StopRequest():
-            return StopAsked(message.code, message.reason, agent, drains=message.drains)
+            return StopAsked(message.code, message.reason, agent, drains=message.drains, is_second=message.is_second)
         case messages.SaveReports():
             return SavesReported(agent, message.reports)
         case messages.InventoryPart():

@@ -29,6 +29,7 @@ from .commands import Answer, Command, Log
 from .daemons import CheckpointDaemons
 from .debuggers import Debuggers
 from .events import StopAsked
+from .final_copy import FinalCopy
 from .learning import Learning
 from .operator import OperatorState, PendingRequest
 from .optional_parts import PartsState
@@ -206,6 +207,7 @@ class JobState(msgspec.Struct):
     claim: Claim | None = None
     """The death that determines the job's exit code."""
     saves: Saves = field(default_factory=Saves)
+    final_copy: FinalCopy = field(default_factory=FinalCopy)
     outcomes: dict[int, SaveOutcomes] = {}
     """How the newest checkpoints of each resilient function have ended."""
     speeds: Speeds = field(default_factory=Speeds)
@@ -278,6 +280,11 @@ class JobState(msgspec.Struct):
     def awaits_reconnection(self) -> bool:
         """Whether the controller waits for its agents to reconnect, after a failover or after it lost all of them."""
         return Timer.ATTACH in self.timers
+
+    @property
+    def has_dismissed_agents(self) -> bool:
+        """Whether the agents exit as soon as they have stopped their ranks."""
+        return self.phase in ENDING and not self.saves.carried and not self.final_copy.is_active
 
     @property
     def has_local_tier(self) -> bool:

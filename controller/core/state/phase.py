@@ -114,4 +114,4 @@ class Timer(str, Enum):
     CHAOS = "chaos"
     """The time of the next injected fault."""
     STOP = "stop"
-    """Deadline for agents to stop their ranks."""
+    """Deadline for agents to stop their ranks, and before that for the last writes and the final copy."""

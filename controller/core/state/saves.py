@@ -196,6 +196,8 @@ class CheckpointKind(str, Enum):
     """The next step was expected to evaluate or save; see `checkpoint_io/saving/precautions.py`."""
     SPILL = "spill"
     """It also went to the durable tier, because the local tier was failing; see `saves/spills.py`."""
+    FINAL_COPY = "final_copy"
+    """It was copied to the durable tier only because the job ended; see `phases/last_work.py`."""
 
 
 @dataclass(slots=True)

@@ -86,6 +86,8 @@ class RoundTransfers(msgspec.Struct):
     """The write that the restart waits for; see `saves/after_fault/write_policy.py`."""
     awaited_until: float = 0.0
     is_wait_over: bool = False
+    are_last_carried: bool = False
+    """Whether the end of the job has already chosen the writes to wait for."""
     released_step: int = -1
     """The highest step of which a rank has written its local shard, which releases its staging buffer."""
     spills: tuple[int, ...] = ()

@@ -66,6 +66,9 @@ class Attempt(World):
         self.had_storage_fault = self.has_written = False
         self.unsteady_at = -inf
         """When a node was last lost or drained, or a tier was last broken or repaired."""
+        self.ending_at = inf
+        self.last_nodes: set[str] = set()
+        """The nodes that were alive at `ending_at`, when the job began to end."""
         self.operator = Operator(self)
         self.is_rollback_confirmed = True
         """Whether the operator's latest rollback, if any, has reported success."""
@@ -119,6 +122,9 @@ class Attempt(World):
                 self._roll_back(command)
             elif isinstance(command, Log) and command.event == "rollback" and "is undone" in command.text:
                 self._undo_rollback()
+            elif isinstance(command, Log) and command.event == "ending" and self.ending_at == inf:
+                self.ending_at = self.clock.now
+                self.last_nodes = {agent.node for agent in self.agents if agent.alive}
             elif isinstance(command, Answer):
                 self._take_answer(command)
             elif isinstance(command, Finished):
@@ -197,6 +203,8 @@ class Attempt(World):
         if error := directory.write(save, rank):
             self.covers(f"{'full' if error == FULL else 'failing'} {tier.value} tier")
         checkpoint = self.training.disks.checkpoints[save]
+        if tier is Tier.LOCAL:
+            checkpoint.written_at = self.wall
         is_written = len(directory.shards.get(save, ())) == checkpoint.world_size
         is_complete = is_written or self.training.disks.is_complete_locally(save)
         if is_complete and not checkpoint.is_rescue and save.step > self.training.furthest_save:

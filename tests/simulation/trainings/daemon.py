@@ -13,6 +13,7 @@ from perdure.protocol import training
 from perdure.protocol.checkpoints import (
     NO_ORDERS,
     CommitOrder,
+    CopyShard,
     DaemonOrders,
     Prune,
     Replicate,
@@ -128,7 +129,7 @@ class Daemon:
             self._clock.after(0.05, self._scan)
         self._orders = orders
         self._store_record()
-        self._wanted = [*orders.commit, *orders.prune, *orders.replicate]
+        self._wanted = [*orders.commit, *orders.prune, *orders.replicate, *orders.copy]
         for order in self._wanted:
             if order not in self._taken:
                 start = max(self._clock.now, self._free_at.get(type(order), 0.0))
@@ -149,6 +150,8 @@ class Daemon:
                 reports = [self._prune(order)]
             case Replicate():
                 reports = [self._replicate(order)]
+            case CopyShard():
+                reports = [self._copy(order)]
         self._clock.say(self._agent, f"daemon: {reports[-1].event.value} {order.save!r} {reports[-1].tier.value}")
         self._agent.push(SaveReports(tuple(reports)))
 
@@ -183,3 +186,10 @@ class Daemon:
         if error := (self._attempt.write(save, rank, Tier.LOCAL, node) if exists else "no such shard"):
             return SaveReport(save, SaveEvent.FAILED, Tier.LOCAL, rank, node, why=error)
         return self._shard(save, rank, Tier.LOCAL)
+
+    def _copy(self, order: CopyShard) -> SaveReport:
+        self._attempt.covers("final copy")
+        exists = order.rank in self._local.shards.get(order.save, ())
+        if error := (self._attempt.write(order.save, order.rank, Tier.DURABLE, "") if exists else "no such shard"):
+            return order.report(SaveEvent.FAILED, error)
+        return replace(self._shard(order.save, order.rank, Tier.DURABLE), is_copy=True)

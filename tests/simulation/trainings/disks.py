@@ -18,6 +18,7 @@ class Checkpoint:
     is_damaged: no rank can read the checkpoint.
     is_old_format: a release that stored no identity has written it.
     is_trial: a search has saved it before its round restored a higher step.
+    written_at: the Unix time of its latest shard or replica on the local tier.
     """
 
     save: SaveId
@@ -29,6 +30,7 @@ class Checkpoint:
     is_poisoned: bool = False
     is_damaged: bool = False
     is_trial: bool = False
+    written_at: float = 0.0
 
     @property
     def step(self) -> int:

@@ -1,4 +1,4 @@
-"""The seven rules that protect a user's work (docs/design.md), checked against what really happened.
+"""The eight rules that protect a user's work (docs/design.md), checked against what really happened.
 
 The checks read the disks, the ranks and the controller's outputs, and never the state of the core.
 """
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 UNCOUNTED_ROUNDS = 3
 """Allows for failed rounds that `num_in_job_restarts` does not count, such as the first loss of a node."""
 QUARANTINED_LIMIT = 2
+NOTICED_S = 0.1
+"""The controller knows of a written shard or a lost node after this time."""
 
 
 class Rule(Enum):
@@ -32,6 +34,7 @@ class Rule(Enum):
     ROLLBACK = "a rollback happens once"
     STORED = "exit code 0 means that the work is stored"
     VERIFIED = "nothing is given up before its replacement is verified"
+    NOTHING_BEHIND = "the newest state reaches save before any end"
 
 
 class Violation(AssertionError):
@@ -206,18 +209,35 @@ def check_end(attempt: Attempt, end: Finished) -> None:
         _check_script_errors(attempt, end.code, text)
         _check_stored(attempt, end.code, text)
         _check_last_standby(attempt, text)
+        _check_local_tier(attempt, end.code, text)
+
+
+def _check_local_tier(attempt: Attempt, code: int, text: str) -> None:
+    """Check that the remaining nodes hold no trusted checkpoint that is newer than all in `save`."""
+    training = attempt.training
+    directory = training.directory
+    if directory is None or attempt.had_storage_fault or ExitCode.CONTROLLER_LOST <= code <= ExitCode.STATE_MISMATCH:
+        return
+    if attempt.unsteady_at >= attempt.ending_at - NOTICED_S:
+        return  # the copy is tried once, and a node may have failed during it
+    nodes = attempt.last_nodes
+    stored_step = max((checkpoint.step for checkpoint in training.stored()), default=-1)
+    for save, checkpoint in training.disks.checkpoints.items():
+        is_current = training.owns(checkpoint) and checkpoint.branch == training.branch and not checkpoint.is_trial
+        is_trusted = checkpoint.is_intact and save not in training.quarantined
+        was_reported = checkpoint.written_at < attempt.started_at + attempt.ending_at - NOTICED_S
+        if not (is_current and is_trusted and was_reported) or _is_doubtful_standby(attempt, checkpoint):
+            continue
+        if nodes and training.disks.is_complete_locally(save, nodes):
+            require(save.step <= stored_step, Rule.NOTHING_BEHIND, f"{text}, and {save} is only on the local tier")
 
 
 def _check_last_standby(attempt: Attempt, text: str) -> None:
     """Check that a job which ends after a fault has stored its standby checkpoint for the next attempt."""
     last = attempt.rounds[-1]
-    if last.step < attempt.training.steps and _has_safe_standby(attempt, last):
+    if _has_safe_standby(attempt, last):
         attempt.covers("required standby at the end")
-        disks = attempt.training.disks
         is_stored = any(checkpoint.step >= last.standby_step for checkpoint in attempt.training.stored())
-        # A later local checkpoint takes its place, and a stop between two rounds leaves that on the local tier.
-        own = [save for save, checkpoint in disks.checkpoints.items() if attempt.training.owns(checkpoint)]
-        is_stored |= any(save.step > last.standby_step and disks.is_complete_locally(save) for save in own)
         require(is_stored, Rule.VERIFIED, f"{text} without step {last.standby_step}, although host memory had it")
 
 

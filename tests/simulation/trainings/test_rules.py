@@ -1,4 +1,4 @@
-"""The seven rules hold in simulated trainings, and the simulation notices when the code that keeps one is removed."""
+"""The eight rules hold in simulated trainings, and the simulation notices when the code that keeps one is removed."""
 
 import os
 import secrets
@@ -9,7 +9,15 @@ import pytest
 from perdure.controller.core.job import RULES
 from perdure.controller.core.phases import operator_rollback, planning, tentative_restart
 from perdure.controller.core.policies import escalation
-from perdure.controller.core.saves import lower_steps, outcomes, quarantine, repeated_save, rollback, spills
+from perdure.controller.core.saves import (
+    final_choice,
+    lower_steps,
+    outcomes,
+    quarantine,
+    repeated_save,
+    rollback,
+    spills,
+)
 from perdure.controller.core.saves.after_fault import rescue, trust, write_policy, writes
 from perdure.controller.core.state.budget import Budget
 from perdure.controller.core.state.phase import JobPhase
@@ -87,6 +95,8 @@ REGRESSIONS = {
     7_000_292: "a requeue soon after `perdure rollback`, with only the local tier",
     8_000_389: "a second GPU fails without progress, and the standby checkpoint precedes the node's check",
     8_000_337: "a standby checkpoint of a quarantined step is written before the crash's signal is known",
+    8_000_135: "a rank is killed after the training, while its writer copies the last checkpoint",
+    8_000_345: "a stop between two rounds, with the newest step on the local tier",
     8_222_572: "a death and a stop, before the ranks have reported the cost of their first standby checkpoint",
 }
 """Seeds that have found a bug in the core or in the checks."""
@@ -239,6 +249,10 @@ FAULTS = {
     "a failed GPU discards the standby checkpoint": (
         Rule.VERIFIED, "host memory had", SHARDED_SEEDS[0],
         [(trust, "objection_to_standbys", distrust_failed_devices)],
+    ),
+    "a job ends with its newest step on the local tier": (
+        Rule.NOTHING_BEHIND, "only on the local tier", 0,
+        [(final_choice, "choose", returns(None))],
     ),
 }  # fmt: skip
 """For each fault: its rule, a part of the violation's text, the first seed to try, and the patches that cause it.

@@ -20,6 +20,8 @@ class DesiredState:
         self.limits = Limits(terms.settings)
         self.debugged_at = 0.0
         """When a process of the job was last known to be in a debugger."""
+        self.is_leaving = False
+        """Whether the agent has decided by itself to exit."""
         self._configured = terms.settings
         self._learned: LearnedLimits | None = None
         self._daemon_orders = NO_ORDERS
@@ -31,7 +33,13 @@ class DesiredState:
 
     @property
     def is_over(self) -> bool:
+        """Whether the ranks must stop for good."""
         return self.directive.phase is Phase.END
+
+    @property
+    def is_dismissed(self) -> bool:
+        """Whether the agent exits once its ranks are gone. Until then it needs a controller."""
+        return self.is_over and (self.is_leaving or not self.directive.awaits_copy)
 
     def accept_controller(self, incarnation: int, settings: Settings) -> list[Action]:
         """Adopt a controller's settings. A new controller starts without orders for the checkpoint daemon."""

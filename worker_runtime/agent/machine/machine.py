@@ -268,7 +268,7 @@ class AgentMachine:
     def link_lost(self, now: float) -> list[Action]:
         """Handle the loss of the connection to the controller."""
         # A repeated loss must not restart the timeouts, and after the end of the job a loss is expected.
-        if self._controller.is_connected and not self.job.is_over:
+        if self._controller.is_connected and not self.job.is_dismissed:
             self._controller.controller_lost(self.job.settings.takeover_timeout, now)
             text = "lost the connection to the controller; training continues"
             self._outbox.add(LogLine.of(LinkEvent(text, level="warning")))
@@ -347,7 +347,7 @@ class AgentMachine:
 
     def abandoned(self, code: int, reason: str, now: float) -> list[Action]:
         """Stop the ranks because the job or its controller has ended without notifying this agent."""
-        if not self.job.is_over:
+        if not self.job.is_dismissed:
             self._shutdown.stop_locally(code, reason, now)
         return self._outbox.flush()
 
@@ -362,7 +362,7 @@ class AgentMachine:
         """Return when `tick` has to be called."""
         times = [self._controller.failover_at, self._shutdown.deadline, self.table.kill_at, self._outbox.deadline]
         times += self._watchdog.deadlines()
-        if self._controller.absent_since is not None and not self.job.is_over:
+        if self._controller.absent_since is not None and not self.job.is_dismissed:
             times.append(self._controller.absent_since + self.job.settings.controller_timeout)
         return min((at for at in times if at is not None), default=None)
 

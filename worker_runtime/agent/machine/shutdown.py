@@ -57,7 +57,9 @@ class Shutdown:
         if is_evicted_now:
             self._eviction = StopRequest(code, reason, drains=True)
         is_unstarted_and_alone = not self._controller.is_connected and not table.begun
-        if is_second or job.is_over or is_unstarted_and_alone or not table.slots:
+        if is_second and self._may_await_copy:
+            self._outbox.add(StopRequest(code, reason, is_second=True))
+        if is_second or job.is_dismissed or is_unstarted_and_alone or not table.slots:
             self.stop_locally(code, reason, now)
             if is_second:
                 table.kill_all_now("received a second stop signal")
@@ -75,6 +77,14 @@ class Shutdown:
                 self._set_deadline(code, now, has_work=job.directive.phase is Phase.RUN)
             self._outbox.add(StopRequest(code, reason))
 
+    @property
+    def _may_await_copy(self) -> bool:
+        """Whether this agent's signal has stopped a job that may copy a local checkpoint to `save` before it ends."""
+        job = self._job
+        has_both_tiers = job.settings.save is not None and job.settings.non_persistent_local_ckpt_dir is not None
+        is_stopping = bool(self._requested_codes) or job.directive.ends or job.is_over
+        return has_both_tiers and is_stopping and not job.is_dismissed
+
     def _evict(self, request: StopRequest, now: float) -> None:
         """Ask the controller to drain this node, and limit how long the agent waits for that."""
         job = self._job
@@ -86,6 +96,8 @@ class Shutdown:
 
     def _set_deadline(self, code: int, now: float, *, has_work: bool) -> None:
         """Plan to stop with `code` unless a controller answers. Ranks that may have work to save get more time."""
+        if self._job.is_over and self._controller.is_connected:
+            return  # the controller limits the final copy, and has nothing else to answer
         lead_s = self._job.settings.lead_s if has_work else 0.0
         self._deadline_code = code
         self.deadline = now + max(lead_s, STOP_ANSWER_S)
@@ -106,7 +118,7 @@ class Shutdown:
     def controller_connected(self, objection: str) -> None:
         """Ask the new controller to stop the job if this agent stopped its ranks on request while disconnected."""
         self.objection = objection
-        if self._job.is_over and self._is_requested and not objection:
+        if self._job.is_dismissed and self._is_requested and not objection:
             self._outbox.add(self._eviction or StopRequest(self._job.directive.code, self._job.directive.cause))
 
     def directive_changed(self) -> None:
@@ -137,6 +149,7 @@ class Shutdown:
         job = self._job
         self.deadline = None
         self._controller.stop_waiting()
+        job.is_leaving = True
         if not job.is_over:
             asked = code in (ExitCode.HANGUP, ExitCode.INTERRUPTED, ExitCode.TERMINATED, ExitCode.REQUEUE)
             text = f"stopping this agent's ranks with exit code {code}: {reason}"
@@ -166,6 +179,6 @@ class Shutdown:
         if not self._job.is_over:
             return
         self._table.retire_unstarted()
-        if not self._has_left and self._table.all_gone:
+        if not self._has_left and self._job.is_dismissed and self._table.all_gone:
             self._has_left = True
             self._outbox.add(Leave(self._job.directive.code, self._job.directive.cause))

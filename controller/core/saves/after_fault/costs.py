@@ -7,7 +7,7 @@ Steps are worth the time to compute them again, with these exceptions:
    write would never advance.
 3. Steps that are safe on the local tier are worth only DURABLE_SHARE of their time for a durable checkpoint.
 4. A rescue, a standby checkpoint or a carried write is always worth ALWAYS_PAYS_S. The first two are worth any wait if
-   the job may end or a node is excluded.
+   the job is leaving a node.
 
 Without a measurement (`saves/speeds.py`), the estimates favour keeping the steps.
 """
@@ -59,7 +59,7 @@ def of_rescue(job: JobState, step: int, tier: Tier) -> Tradeoff:
     """Weigh a rescue of `step`, during which all ranks idle, against the fastest other way back to that step."""
     cost_s = speeds.write_s(job, tier) or 0.0
     usable_step = resumable.usable_step(job)
-    if cost_s <= ALWAYS_PAYS_S or job.stop.holds or may_lose_local_tier(job) or _has_forgone(job, usable_step):
+    if cost_s <= ALWAYS_PAYS_S or job.stop.holds or is_leaving_nodes(job) or _has_forgone(job, usable_step):
         return Tradeoff(cost_s, inf)
     worth_s = speeds.work_s(job, usable_step, step)
     best = best_unfinished_write(job)
@@ -127,7 +127,7 @@ def _of_unfinished_write(job: JobState, key: WriteKey) -> Tradeoff:
         worth_s = max(worth_s, _durable_worth_s(job, save.step))
     if save in job.round.standbys.ranks and resumable.usable_step(job, durable=tier is Tier.DURABLE) < save.step:
         worth_s = max(worth_s, ALWAYS_PAYS_S)
-        if may_lose_local_tier(job):
+        if is_leaving_nodes(job):
             worth_s = inf
     if worth_s and save.step == job.round.rescue.step and _excluded_nodes(job):
         worth_s = inf  # as for a rescue that the ranks write themselves
@@ -165,14 +165,14 @@ def _has_forgone(job: JobState, fallback_step: int) -> bool:
     return is_same_step and forgone.round < job.round.index
 
 
-def may_lose_local_tier(job: JobState) -> bool:
-    """Whether the job may end after this round, or continue without one of the nodes that would write a shard."""
-    return bool(_excluded_nodes(job)) or _may_end_or_drain(job)
+def is_leaving_nodes(job: JobState) -> bool:
+    """Whether the job is stopping, or continues without one of the nodes that would write a shard."""
+    return bool(_excluded_nodes(job)) or _is_stopping_or_draining(job)
 
 
 def must_finish_writes(job: JobState, tiers: Collection[Tier]) -> bool:
     """Whether the writes to `tiers` must end with the failed round, instead of continuing during the next one."""
-    if _may_end_or_drain(job):
+    if _is_stopping_or_draining(job):
         return True
     excluded = _excluded_nodes(job)
     if not excluded:
@@ -188,21 +188,11 @@ def _excluded_nodes(job: JobState) -> set[str]:
     return {record.node for record in job.round.assignments.values() if record.defect}
 
 
-def _may_end_or_drain(job: JobState) -> bool:
-    settings = job.settings
-    if job.stop.request is not None or settings.num_in_job_restarts == 0:
-        return True
-    if job.daemons.drained or job.evictions:
-        return True
-    if job.is_last_round:
-        return True
-    rank_faults = job.budget.rank_faults + job.round.faults.attribute().culprit_count
-    if settings.max_rank_faults is not None and rank_faults > settings.max_rank_faults:
-        return True
-    return _count_remaining_slots(job) < max(settings.min_world_size, settings.world_size_multiple_of)
+def _is_stopping_or_draining(job: JobState) -> bool:
+    return job.stop.request is not None or bool(job.daemons.drained or job.evictions)
 
 
-def _count_remaining_slots(job: JobState, *, without: Collection[str] = ()) -> int:
+def _count_remaining_slots(job: JobState, *, without: Collection[str]) -> int:
     """Return how many slots can have a rank in the next round. without: nodes that do not count."""
     settings = job.settings
     broken_nodes = set(without)

@@ -2,7 +2,7 @@
 
 Rules:
 1. Each rank must provide the step, by itself or through a replica that has a backup of its state.
-2. A rescue goes to the local tier. It also goes to the durable tier if the job may end, if a node is leaving, or if the
+2. A rescue goes to the local tier. It also goes to the durable tier if the job stops, if a node is leaving, or if the
    fault has prevented a periodic durable checkpoint, which frequent faults would otherwise starve. A tier that is
    failing, or has lost shards of the step, comes last.
 3. The survivors write the shards that the tier lacks, for whatever reason: the trainer may have begun, skipped or
@@ -81,7 +81,7 @@ def plan(job: JobState, step: int, *, may_wait: bool) -> RescuePlan | None:
         joins = _has_trainer_begun(job, save, offers.values())
         is_overdue = _is_durable_overdue(job, step) and costs.durable_rescue_pays(job, step)
         is_periodic = joins or is_overdue
-        needs_durable = job.settings.save is not None and (is_overdue or costs.may_lose_local_tier(job))
+        needs_durable = job.settings.save is not None and (is_overdue or costs.is_leaving_nodes(job))
     if resumable.usable_step(job, durable=needs_durable) >= step or lower_steps.is_below_resume(job, step):
         return None
     finished = [tier for tier in Tier if _is_finished(job, (save, tier), offers)]
@@ -223,7 +223,7 @@ def _preferred_tiers(job: JobState, save: SaveId, *, prefers_durable: bool) -> l
     if _has_lost_shards(job, save):
         avoided.add(Tier.LOCAL)
     # Even a failing durable tier is a better chance than a local one that may be gone.
-    if costs.may_lose_local_tier(job):
+    if costs.is_leaving_nodes(job):
         avoided.discard(Tier.DURABLE)
     tiers.sort(key=lambda tier: tier in avoided)
     return tiers

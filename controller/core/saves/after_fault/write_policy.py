@@ -4,12 +4,13 @@ The rule: **the job keeps its unsaved steps if their state is trustworthy, and i
 computing them again.** `costs.py` estimates both times. A write that can continue during the next round holds up
 nothing, so it is always preferred to a wait.
 
-The rule is applied at three moments:
+The rule is applied at four moments:
 
     moment                       what can be kept          the job ...                        function
     all survivors have reported  their last finished step  orders a rescue, or goes on        answer_offers
     all ranks have left          the unfinished writes     carries them, waits, or goes on    holds_failed_round
     the next ranks are assigned  the carried writes        reads memory, waits, or goes on    begin_wait_for_write
+    the job ends                 the unfinished writes     waits                              carry_last_writes
 
 Every wait ends after twice the time that it is worth, or when the write stalls. The first two moments precede the
 closing of the round. So budgets, quarantine and the checks for corruption treat a checkpoint that is rescued, awaited
@@ -21,6 +22,7 @@ write their standby checkpoints (`standbys.py`), which are then unfinished write
 """
 
 from collections.abc import Mapping
+from math import inf
 
 from msgspec.structs import replace
 
@@ -276,10 +278,14 @@ def _reason_to_go_on(job: JobState, tradeoff: costs.Tradeoff) -> str | None:
         return _too_costly(tradeoff)
     if job.now >= transfers.awaited_until and not job.stop.holds:
         return _OVERDUE
-    stall_s = max(job.settings.barrier_timeout, 2 * progress.interval_s(job))
+    stall_s = _stall_limit_s(job)
     if job.now >= transfers.advanced_at + stall_s:
         return _stalled(stall_s)
     return None
+
+
+def _stall_limit_s(job: JobState) -> float:
+    return max(job.settings.barrier_timeout, 2 * progress.interval_s(job))
 
 
 def _too_costly(tradeoff: costs.Tradeoff) -> str:
@@ -365,3 +371,23 @@ def review_carried_writes(job: JobState) -> bool:
     for key in lost:
         carried_writes.give_up(job, key, "a node is lost")
     return bool(lost)
+
+
+# ---- 4. the job ends: wait for the writes that can complete ---------------------------------------------------
+
+
+def carry_last_writes(job: JobState) -> bool:
+    """Let the end of the job wait for the unfinished writes of unsaved steps, once. Return whether there are any."""
+    transfers = job.round.transfers
+    if transfers.are_last_carried or not transfers.writes:
+        return False
+    transfers.are_last_carried = True
+    if job.now >= transfers.advanced_at + _stall_limit_s(job):
+        return False
+    has_carried = False
+    for save, tier in costs.of_unfinished_writes(job):
+        is_unsaved = save.step > resumable.usable_step(job, durable=tier is Tier.DURABLE)
+        if is_unsaved and (save, tier) not in job.saves.carried:
+            ledger.carry(job, save, tier, worth_s=inf)
+            has_carried = True
+    return has_carried

@@ -1,0 +1,163 @@
+"""Brings the newest trusted state to `save` before a job ends, because its next attempt may run on other nodes.
+
+Rules:
+1. The writer processes first finish the checkpoints that can still complete, also those of dead ranks.
+2. If the local tier then has a newer checkpoint than `save` (`saves/final_choice.py`), the checkpoint daemons copy it.
+   That *final copy* needs no rank. The agents stop their ranks meanwhile, and stay until it is committed.
+3. The copy is tried once, within `save_timeout` and the deadline of a stop. A second signal ends it.
+4. A failed copy does not change the exit code. The job's last line names the step and the nodes that have it.
+"""
+
+from ....protocol.checkpoints import Tier
+from ....protocol.exit_codes import ExitCode
+from ....protocol.host.text import counted
+from ....protocol.log_events.checkpoints import FinalCopyEvent
+from ....protocol.progress import is_log_due
+from ....protocol.remarks import Topic
+from ..policies import stop_deadline
+from ..saves import final_choice, final_copy, outcomes, retention
+from ..saves.after_fault import write_policy
+from ..state import wording
+from ..state.final_copy import CopyStage
+from ..state.job_state import STOP_GRACE_S, JobState
+from ..state.phase import Timer
+from ..state.saves import CheckpointRecord, TierState
+
+CLEARING_S = 30.0
+"""How long the copy waits for the deletion of a failed write. A daemon does not report a deletion that has failed."""
+
+
+def advance(job: JobState) -> bool:
+    """Begin, supervise or end the final copy. Return whether the job has changed."""
+    copy = job.final_copy
+    if copy.stage is CopyStage.UNDECIDED:
+        return _decide(job)
+    record = copy.record
+    if record is None or not copy.is_active:
+        return False
+    if job.code in final_choice.NO_COPY_CODES:
+        copy.fail(f"the job ends with code {job.code}")
+    if copy.stage is CopyStage.COPYING:
+        final_copy.reassign_lost(job, record)
+    until, limit = _deadline(job)
+    if job.now >= until:
+        copy.fail(f"{awaited(job)} did not finish {limit}")
+
+    is_committing = record.durable.state in (TierState.QUEUED, TierState.COMMITTING)
+    if copy.stage is CopyStage.COMMITTING and is_committing and not job.roster.agents_not_lost():
+        copy.fail("no agent is left to commit it")
+    if copy.failure is not None or (copy.stage is CopyStage.COMMITTING and not is_committing):
+        _end(job, record)
+        return True
+    if copy.stage is CopyStage.CLEARING and not retention.is_being_deleted(job, record.save, Tier.DURABLE):
+        final_copy.order_all(job, record)
+        return True
+    _log_progress(job, record)
+    job.timers[Timer.STOP] = until
+    return False
+
+
+def _decide(job: JobState) -> bool:
+    copy = job.final_copy
+    may_copy = job.code not in final_choice.NO_COPY_CODES
+    # A stop has already waited for these writes, as far as its deadline allows.
+    if may_copy and job.stop.request is None and write_policy.carry_last_writes(job):
+        return True
+    if job.saves.carried:
+        return False
+    copy.stage = CopyStage.OVER
+    if may_copy:
+        copy.record = final_choice.choose(job)
+    if copy.record is None or copy.failure is not None:
+        return False
+    copy.stage = CopyStage.CLEARING
+    copy.began = job.now
+    step = copy.record.step
+    text = f"copying step {step} from the local tier to {job.settings.save} before the job ends"
+    job.log(FinalCopyEvent(text, step=step))
+    job.touch_all()
+    return True
+
+
+def _deadline(job: JobState) -> tuple[float, str]:
+    """Return when the copy fails unless it advances, and the name of that limit."""
+    copy = job.final_copy
+    settings = job.settings
+    since = copy.began
+    if copy.advanced_at is not None and not settings.save_is_total:
+        since = copy.advanced_at
+    limits = [(since + settings.save_timeout, f"in time (save_timeout={settings.save_timeout:g})")]
+    if copy.stage is CopyStage.CLEARING:
+        limits.append((copy.began + CLEARING_S, f"within {CLEARING_S:g} s"))
+    if job.stop.request is not None:
+        until = stop_deadline.of_final_copy(job, copy.advanced_at)
+        limits.append((until, f"before the deadline of the stop (preempt_time={settings.preempt_time:g})"))
+    return min(limits)
+
+
+def awaited(job: JobState) -> str:
+    """Name what the active copy waits for."""
+    copy = job.final_copy
+    if copy.stage is CopyStage.CLEARING:
+        return "the deletion of its failed write"
+    if copy.stage is CopyStage.COMMITTING:
+        return "the commit"
+    return f"the copies on {wording.listing(sorted({job.roster.agents[name].node for name in copy.orders}))}"
+
+
+def _log_progress(job: JobState, record: CheckpointRecord) -> None:
+    copy = job.final_copy
+    elapsed_s = job.now - copy.began
+    if not is_log_due(elapsed_s, copy.logged_s):
+        return
+    copy.logged_s = elapsed_s
+    shards = f"{len(record.durable.digests)} of {counted(record.world_size, 'shard')}"
+    text = f"step {record.step}: {shards} copied after {elapsed_s:.0f} s; waiting for {awaited(job)}"
+    job.log(FinalCopyEvent(text, step=record.step))
+
+
+def _end(job: JobState, record: CheckpointRecord) -> None:
+    """Let the agents exit. An ordered commit remains, because it may succeed while they do."""
+    copy = job.final_copy
+    if copy.stage is CopyStage.COPYING:
+        retention.drop(job, record, Tier.DURABLE)
+    copy.stage = CopyStage.OVER
+    copy.orders = {}
+    if _is_stored(job, record) and record.function == job.function_of(job.save_id(0)):
+        # A stop requires this step of the current round, although an earlier round may have saved it.
+        outcomes.note_stored(job, job.save_id(record.step))
+    # The agents exit with the code of their next directive.
+    if job.code == ExitCode.COMPLETED:
+        code, reason = outcomes.checked_end(job, job.reason)
+        if code:
+            job.override_end(code, reason)
+    job.arm(Timer.STOP, job.settings.termination_grace_time + STOP_GRACE_S)
+    job.touch_all()
+
+
+def _is_stored(job: JobState, record: CheckpointRecord) -> bool:
+    """Whether `save` has the checkpoint, or one that a writer process has completed since."""
+    later = (other for other in job.saves.records.values() if other.age >= record.age)
+    return any(other.durable_is_good and other.step >= record.step for other in later)
+
+
+def update_remark(job: JobState) -> None:
+    """Let the job's last line say where the newest checkpoint is, if it has not reached `save`."""
+    copy = job.final_copy
+    record = copy.record
+    if record is None or _is_stored(job, record):
+        return
+    nodes = wording.listing(sorted(record.local.held))
+    why = copy.failure or "its commit has failed"
+    text = f"step {record.step} is only on the local tier of {nodes}, and was not copied to save: {why}"
+    job.training.remarks[Topic.ONLY_LOCAL] = text
+
+
+def on_failover(job: JobState) -> None:
+    """Restart the copy's deadlines, which are on the previous controller's clock."""
+    copy = job.final_copy
+    copy.began = job.now
+    copy.advanced_at = None
+    copy.logged_s = 0.0
+    if copy.is_active and job.stop.request is not None:
+        stop_deadline.begin(job, job.settings.lead_s)
