@@ -24,6 +24,7 @@ import msgspec
 from .arguments import Arguments
 from .divergence import Divergence
 from .exactness import NO_EVIDENCE, Exactness
+from .reports.standby import StandbyHistory
 from .settings import Settings
 
 VERSION = 1
@@ -115,6 +116,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         element: The attempt's `JobIdentity.element`.
         launch: The digest of the attempt's arguments. Empty in the records of earlier releases.
         arguments: Those of the latest attempt that has saved a checkpoint. Empty if they are unknown.
+        standbys: What the interval of standby checkpoints is derived from.
         heirs: The IDs of the latest attempts that have continued a killed sibling with other arguments.
         divergences: The resilient functions whose loss is no longer finite.
         longest_setup_s: The longest time from the start of a round to its training; 0 if all were short.
@@ -139,6 +141,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     is_paused: bool = False
     launch: str = ""
     arguments: Arguments = ()
+    standbys: StandbyHistory | None = None
     heirs: tuple[int, ...] = ()
     divergences: tuple[Divergence, ...] = ()
     longest_setup_s: float = 0.0
