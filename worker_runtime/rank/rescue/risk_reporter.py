@@ -34,6 +34,7 @@ class RiskReporter:
         is_in_doubt: The latest steps could not have been rescued, but they are too few to count as a gap.
         has_no_replicas: An integration has ruled replicas out, so the ranks' differences need no explanation.
         has_own_checkpoints: A framework writes the checkpoints.
+        has_framework_standbys: Its adapter keeps standby checkpoints anyway. Set this before `note_own_checkpoints`.
     """
 
     def __init__(
@@ -47,6 +48,7 @@ class RiskReporter:
         self.is_in_doubt = False
         self.has_no_replicas = False
         self.has_own_checkpoints = False
+        self.has_framework_standbys = False
         self._round = round
         self._rank = rank
         self._is_rescue_off = settings.rescue == "off"
@@ -164,7 +166,9 @@ class RiskReporter:
 
     @property
     def _may_stand_by(self) -> bool:
-        return self._checkpoints.is_in_use and not self._is_hand_written and not self.has_own_checkpoints
+        if self.has_own_checkpoints and not self.has_framework_standbys:
+            return False
+        return self._checkpoints.is_in_use and not self._is_hand_written
 
     # ---- the report -----------------------------------------------------------------------------------------------
 
@@ -178,7 +182,7 @@ class RiskReporter:
             standby_obstacle = outlook.obstacle
         protection = None
         if self._rank == 0:
-            protection = self._framework_protection or self._protection(standby_steps)
+            protection = self._with_frameworks(self._protection(standby_steps))
             if self._is_measured and (cause := self._why_unmarked()):
                 gaps.setdefault(Gap.UNMARKED, cause)
         if protection is not None:
@@ -204,6 +208,17 @@ class RiskReporter:
             local_steps=automatic.get(Tier.LOCAL),
             is_hand_written=self._is_hand_written,
         )
+
+    def _with_frameworks(self, measured: Protection | None) -> Protection | None:
+        """Add the checkpoints that a framework writes by itself."""
+        frameworks = self._framework_protection
+        if frameworks is None:
+            return measured
+        if not self.has_framework_standbys:
+            return frameworks
+        if measured is None:
+            return None
+        return replace(measured, durable_steps=frameworks.durable_steps)
 
     def _why_unmarked(self) -> str | None:
         if not self._is_hand_written and self._is_rescue_off:
