@@ -75,7 +75,7 @@ def test_a_replica_stands_in_for_a_rank_whose_gpu_has_failed(error, message, abs
     assert job.resumed == (7, "local")
 
 
-def test_the_order_waits_for_the_check_that_finds_a_broken_gpu_and_reaches_save_without_a_spare():
+def test_the_order_waits_for_the_check_that_finds_a_broken_gpu():
     job = start(min_world_size=3)
     job.checked("n1")
     job.state.roster.agents["n1"].health = msgspec.structs.replace(job.state.roster.agents["n1"].health, round=-1)
@@ -84,7 +84,7 @@ def test_the_order_waits_for_the_check_that_finds_a_broken_gpu_and_reaches_save_
     assert job.order("n0").rescue is None
     job.checked("n1", XID)
     order = job.order("n0").rescue
-    assert (order.stand_ins, order.tiers) == (((1, 0),), (LOCAL, DURABLE))
+    assert (order.stand_ins, order.tiers) == (((1, 0),), (LOCAL,))
 
 
 @pytest.mark.parametrize(("backups", "is_saved"), [(((1, 7),), True), ((), False)])
@@ -154,11 +154,13 @@ def test_a_rescue_in_the_place_of_a_periodic_checkpoint_displaces_none_before_th
 
 
 @pytest.mark.parametrize("settings", [{"num_in_job_restarts": 0}, {"max_iterations": 1}, {"max_rank_faults": 0}])
-def test_the_last_round_saves_to_the_durable_tier(settings):
+def test_the_last_round_has_its_rescue_copied_to_the_durable_tier(settings):
     job = start(**settings)
     job.fault("n1/0")
     offer(job, step=7)
-    assert job.order("n0").rescue.tiers == (LOCAL, DURABLE)
+    save = job.written(7, LOCAL)
+    job.settle()
+    assert [order.save for order in job.orders("n0").copy] == [save]
 
 
 def test_frequent_faults_do_not_starve_durable_checkpoints():

@@ -8,6 +8,7 @@ from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, StagedShard
 from perdure.protocol.faults import FaultKind
+from perdure.protocol.messages.controller_agent import Phase
 from perdure.protocol.reports.node_health import HealthFinding, Problem
 from perdure.protocol.reports.standby import StandbyCost
 
@@ -140,9 +141,9 @@ def test_the_job_ends_only_when_it_has_reached_save_however_slow_that_is(reason)
     begin(job, 101)
     report(job, 101, SaveEvent.PROGRESS, nbytes=1, total_bytes=40, write_s=1.0)
     job.gate(*job.seats)
-    assert job.phase is JobPhase.ABORTING
+    assert job.order("n0").phase is Phase.ABORT
     report(job, 101, SaveEvent.WRITTEN)
-    assert (job.phase is JobPhase.ABORTING, len(job.logged("checkpoint"))) == (False, 2)
+    assert (job.order("n0").phase, len(job.logged("checkpoint"))) == (Phase.END, 2)
 
 
 def test_the_next_round_gets_the_measurements_and_the_rate_of_faults():
