@@ -21,6 +21,7 @@ class CheckpointSettings(msgspec.Struct, frozen=True):
     keys: path of the job's keys.json, for other nodes' checkpoint daemons; empty if the job is unencrypted.
     patience: half of the seconds that `due` may wait for rank 0's choice of the next step to save. The wait must end
         before the other ranks are reported as hung.
+    is_untracked: a framework owns the tracker file in `save`; see `storage/commits/rename/untracked.py`.
     """
 
     node: str
@@ -39,6 +40,7 @@ class CheckpointSettings(msgspec.Struct, frozen=True):
     save_timeout_mode: Literal["auto", "total", "stall"] = DEFAULTS.save_timeout_mode
     standby_interval: int | Literal["auto"] | None = DEFAULTS.standby_interval
     rescue: Literal["auto", "on", "off"] = DEFAULTS.rescue
+    is_untracked: bool = False
 
     @property
     def save_is_total(self) -> bool:

@@ -248,6 +248,8 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The shard was kept in host memory, and is written only because of a fault."""
     is_copy: bool = False
     """A checkpoint daemon reports on a `CopyShard`."""
+    is_untracked: bool = False
+    """A scan found the checkpoint outside the directory's tracker file, which belongs to a framework."""
 
 
 class SaveReports(msgspec.Struct, frozen=True, tag="save_reports"):
@@ -418,6 +420,8 @@ class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
     carried: tuple[SaveId, ...] = ()
     directory: str = ""
     stagers: tuple[ShardHolder, ...] = ()
+    is_untracked: bool = False
+    """On the durable tier, the checkpoint stays outside the tracker file, which belongs to a framework."""
 
     @property
     def step(self) -> int:

@@ -21,6 +21,7 @@ from ..fetch.shard_copy import sweep as sweep_fetches
 from ..format.shards import is_unsure, read_uncommitted
 from ..format.sidecar import BadFormat
 from ..storage.commits.found import FoundKind, FoundSave
+from ..storage.commits.rename.untracked import scan_untracked
 from ..storage.commits.stores import checkpoint_store
 from ..storage.location import Location, location_of
 from .candidates import scan_candidates
@@ -90,7 +91,12 @@ def durable_inventory(begin: Begin, *, has_begun: bool = False, has_waited: bool
         )
     elif unreadable and not remark:
         remark = f"checkpoint daemon: ignoring checkpoints that cannot be read, such as: {unreadable[0].why}"
-    return Inventory((*reports_of(founds), *uncommitted), remark, training)
+    return Inventory((*reports_of(founds), *uncommitted, *_report_untracked(store.root)), remark, training)
+
+
+def _report_untracked(root: Location) -> list[SaveReport]:
+    founds = scan_untracked(root)
+    return [replace(report, is_untracked=True) for report in (*reports_of(founds), *_report_uncommitted(founds))]
 
 
 def _usable_commits(founds: list[FoundSave]) -> list[FoundSave]:

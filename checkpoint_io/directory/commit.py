@@ -28,6 +28,7 @@ from ..format.side_files import CHANGES, INITIAL_RANDOM, mirror_all_changes, nam
 from ..format.sidecar import BadFormat, Manifest
 from ..storage.commits.interface import CommitFailed as CommitFailed  # programs catch it under this path
 from ..storage.commits.interface import CommitRequest
+from ..storage.commits.rename.untracked import is_untracked
 from ..storage.commits.stores import checkpoint_store
 from ..storage.commits.tracker import point_tracker
 from ..storage.interface import Guard, unguarded
@@ -69,6 +70,8 @@ def commit(
         mirror_all_changes(root, manifest.function or 0, manifest.save, store.committed_directory(manifest.save))
     except (OSError, ValueError) as error:
         warn(f"a copy of step {manifest.step} needs {root / CHANGES} beside it: {error}")
+    if is_untracked(root, manifest.save):
+        return manifest
     try:
         point_tracker(store, good=manifest.save, guard=guard)
     except OSError as error:

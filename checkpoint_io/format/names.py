@@ -6,6 +6,8 @@
         iter_0000100.bad-<attempt>-<round>/             replaced, because it was bad or from an earlier job
         iter_0000100.kept-<attempt>-<round>/            committed, and set aside for that of another resilient function
         iter_0000100.unreadable-<attempt>-<round>/      could not be read, and was replaced by that round; never deleted
+        standby_0000150.<attempt>-<round>/              committed outside the tracker; see `rename/untracked.py`
+        standby_0000150.saving-<attempt>-<round>/       the same, while it is being written
         .skipped-iter_0000100                         a job has started without that checkpoint, which it could not read
         latest_checkpointed_iteration.txt
         MOVED                                         see `directory/training_file.py`
@@ -45,6 +47,7 @@ _OWN_ENTRIES = {
     "perdure_changes": "the changes to the training's objects",
 }
 """What the top-level entries hold that perdure adds to a state. No user has written their names."""
+_UNTRACKED = "standby_"
 _SAVE = re.compile(r"iter_(\d{7,18})(?:\.(saving-|bad-|kept-|)([0-9a-f]{1,16})-(\d{1,9}))?")
 
 
@@ -88,6 +91,15 @@ def local_name(save: SaveId) -> str:
     return _name(save, "")
 
 
+def untracked_name(save: SaveId) -> str:
+    """Return the name of a durable checkpoint that the framework which owns the directory must not find."""
+    return _UNTRACKED + local_name(save).removeprefix("iter_")
+
+
+def untracked_saving_name(save: SaveId) -> str:
+    return _UNTRACKED + saving_name(save).removeprefix("iter_")
+
+
 def committed_step(name: str) -> int | None:
     """Return the step in a committed checkpoint's name, or None for any other name."""
     found = _SAVE.fullmatch(name)
@@ -121,6 +133,20 @@ def kept_save(name: str) -> SaveId | None:
 
 def local_save(name: str) -> SaveId | None:
     return _save(name, "")
+
+
+def untracked_save(name: str) -> SaveId | None:
+    return _untracked_save(name, "")
+
+
+def untracked_saving_save(name: str) -> SaveId | None:
+    return _untracked_save(name, "saving-")
+
+
+def _untracked_save(name: str, kind: str) -> SaveId | None:
+    if not name.startswith(_UNTRACKED):
+        return None
+    return _save("iter_" + name.removeprefix(_UNTRACKED), kind)
 
 
 def data_name(rank: int, number: int) -> str:

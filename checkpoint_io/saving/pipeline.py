@@ -45,6 +45,7 @@ class Pipeline:
         context: The current round; None before the first one.
         replicas: Compares checksums with the other ranks. Replaced in each round; None if there are no others.
         staged_step: The step that was copied into a staging buffer last.
+        is_untracked: See `CheckpointSettings`. An adapter sets this for the rest of a round.
     """
 
     def __init__(
@@ -64,6 +65,7 @@ class Pipeline:
         self.pending = PendingSaves(settings.node, self.schedule, send_report)
         self.replicas: ReplicaFinder | None = None
         self.staged_step = -1
+        self.is_untracked = False
         # Called, in any thread, whenever the writer fails a shard or releases its staging buffer.
         self.subscribers: list[Callable[[Failed | BufferReleased], None]] = []
         self._warned: set[str] = set()
@@ -75,6 +77,8 @@ class Pipeline:
 
     def settings_of(self, step: int) -> CheckpointSettings:
         """Return the settings with the durable directory of `step`, which may be saved after `save` has changed."""
+        if self.is_untracked:  # such a directory cannot be moved
+            return replace(self.settings, is_untracked=True)
         directory = self.current_context().orders.directory_of(step)
         if directory is None or directory == self.settings.save:
             return self.settings
@@ -91,6 +95,7 @@ class Pipeline:
         """Start a round. Unfinished checkpoints of earlier rounds are dropped, unless the controller carries them."""
         self.overlap.end_round()
         self.context = context
+        self.is_untracked = False
         self.pending.steps.clear()
         carried = context.resume.carried if context.resume is not None else ()
         self.writer.abandon(context.attempt_id, context.round, carried)

@@ -37,6 +37,8 @@ def promote_resumed(context: RoundContext, settings: CheckpointSettings, send: O
     durable = settings.save
     if resume is None or resume.durable or resume.writing is Tier.DURABLE or local is None or durable is None:
         return
+    if resume.is_untracked:  # the framework stores its last step by itself
+        return
     save = context.save_id(resume.step)
     began = monotonic()
     own = SaveReport(save, SaveEvent.FAILED, Tier.DURABLE, context.rank, "", context.world_size, alone=True, last=True)

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ...protocol.checkpoints import SaveId, Tier
+from ..format.names import untracked_saving_name
 from ..save_plan import SavePlan
 from ..settings import CheckpointSettings
 from ..state.flatten import Flat
@@ -35,6 +36,8 @@ class SaveRequest:
         """Return the order to write a shard that is in no staging buffer. values: those of `flat`, pickled."""
         settings = self.settings
         durable_dir = self.into or settings.save
+        if settings.is_untracked and settings.save is not None and self.into is None:
+            durable_dir = f"{settings.save}/{untracked_saving_name(self.save)}"
         return WriteSave(
             save=self.save,
             rank=self.context.rank,

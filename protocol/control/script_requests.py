@@ -6,6 +6,10 @@ from ..config.knobs import Value
 
 OPTIONAL_SAVE = "_optional_save"
 """An entry of `ScriptSettings.values` for integrations: drop `save` where it would end the job."""
+STANDBY_SAVE = "_standby_save"
+"""An addition to `OPTIONAL_SAVE`: the framework writes the checkpoints, so `save` gets only untracked ones."""
+STANDBY_ON_REQUEST = "_standby_on_request"
+"""An addition to `STANDBY_SAVE`: the job keeps standby checkpoints only if the user has asked for them."""
 TRAINING_FIELDS = "_PERDURE_TRAINING_FIELDS"
 """An entry of `ScriptSettings.values` for integrations: the JSON of the fields that determine the training.
 
@@ -17,7 +21,15 @@ LOADS_PREVIOUS = "_loads_previous"
 """An entry of `ScriptSettings.values` for Megatron: the next function starts from a checkpoint of the previous one."""
 CONTINUES_PREVIOUS = "_continues_previous"
 """Like `LOADS_PREVIOUS`, for a function that also continues the previous one's steps."""
-MARKS = (OPTIONAL_SAVE, TRAINING_FIELDS, MEGATRON_BLOCKS, LOADS_PREVIOUS, CONTINUES_PREVIOUS)
+MARKS = (
+    OPTIONAL_SAVE,
+    STANDBY_SAVE,
+    STANDBY_ON_REQUEST,
+    TRAINING_FIELDS,
+    MEGATRON_BLOCKS,
+    LOADS_PREVIOUS,
+    CONTINUES_PREVIOUS,
+)
 """The entries of `ScriptSettings.values` that are not settings."""
 MEGATRON_UNTESTED = "PERDURE_MEGATRON_UNTESTED"
 """A rank has this variable only if `megatron_untested` is on. The adapter needs that before its first round."""

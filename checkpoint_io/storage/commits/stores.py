@@ -4,7 +4,7 @@ import os
 
 from ....protocol.checkpoints import SaveId
 from ....protocol.host.urls import is_store_url
-from ...format.names import saving_name
+from ...format.names import saving_name, untracked_saving_name
 from ..location import Location, location_of
 from ..objects import ObjectPath
 from .interface import CheckpointStore, StoredCheckpoint
@@ -32,8 +32,10 @@ def checkpoint_at(location: Location) -> StoredCheckpoint:
 def shard_directory(destination: str, save: SaveId) -> str:
     """Return the directory into which a writer puts its shard of a durable checkpoint.
 
-    destination: the root of a store, or the result of `StoredCheckpoint.destination`.
+    destination: the root of a store, the result of `StoredCheckpoint.destination`, or an untracked checkpoint itself.
     """
+    if os.path.basename(destination) == untracked_saving_name(save):
+        return destination
     if not is_store_url(destination):
         return os.path.join(destination, saving_name(save))
     location = location_of(destination)

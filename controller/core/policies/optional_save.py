@@ -7,9 +7,9 @@ The console gets the reason with the cost of a fault (`saves/risk.py`).
 from collections.abc import Mapping
 
 from ....protocol.config.knobs import Value
-from ....protocol.control.script_requests import OPTIONAL_SAVE
+from ....protocol.control.script_requests import OPTIONAL_SAVE, STANDBY_ON_REQUEST, STANDBY_SAVE
 from ....protocol.log_events.job import SettingsEvent
-from ....protocol.settings import SAVE
+from ....protocol.settings import LOCAL, SAVE
 from ..state.job_state import JobState
 
 WITH_SAVE = frozenset({SAVE, "save_interval", "most_recent_k", "on_busy"})
@@ -29,6 +29,8 @@ def resolve(job: JobState, asked: Mapping[str, Value], launchers: Mapping[str, s
     script.has_optional_save = False
     if OPTIONAL_SAVE not in asked:
         return asked
+    if STANDBY_SAVE in asked and save is None and not _has_use_for_save(job, asked, launchers):
+        return {name: value for name, value in asked.items() if name != SAVE}
     if save is None and SAVE in asked and (SAVE in launchers or has_begun):
         late = "the first round began before the script set save (see --no-plain)"
         decline(job, "the launcher has turned save off" if SAVE in launchers else late)
@@ -36,6 +38,16 @@ def resolve(job: JobState, asked: Mapping[str, Value], launchers: Mapping[str, s
     has_save = script.has_optional_save or (SAVE in launchers and save is not None)
     dropped = WITH_SAVE.intersection(launchers) if has_save else WITH_SAVE
     return {name: value for name, value in asked.items() if name not in dropped}
+
+
+def _has_use_for_save(job: JobState, asked: Mapping[str, Value], launchers: Mapping[str, str]) -> bool:
+    """Whether a job whose framework writes the checkpoints has standby or local ones, which must reach `save`."""
+    settings = job.settings
+    if asked.get(LOCAL) or job.has_local_tier:
+        return True
+    if "standby_interval" in launchers:
+        return settings.standby_interval is not None
+    return STANDBY_ON_REQUEST not in asked
 
 
 def decline(job: JobState, why: str) -> None:

@@ -1,5 +1,6 @@
 """Builds the RUNNING and RECOVERED log lines, which summarise the start of a round."""
 
+from ....protocol.control.script_requests import STANDBY_SAVE
 from ....protocol.faults import FaultKind
 from ....protocol.host.text import counted
 from ....protocol.log_events.faults import RecoveredEvent
@@ -120,6 +121,7 @@ def _resumes(job: JobState, round: RoundState) -> str:
     """Describe what the round resumes from; empty if the job has no checkpoints, or if that was just logged."""
     if round.resumes_from is not None:
         has_other = job.settings.trainer_save_dir is not None and job.settings.save is None
+        has_other = has_other or (round.resumes_from.resume.is_untracked and STANDBY_SAVE in job.script.asked)
         return round.resumes_from.text + (", unless the trainer has a newer checkpoint" if has_other else "")
     if not round.index:
         return ""

@@ -22,7 +22,7 @@ from ....protocol.checkpoints import Tier
 from ....protocol.config.given_sections import GIVEN_SECTIONS, SECTIONS, as_fields, as_given
 from ....protocol.config.knobs import Settable, Value, show
 from ....protocol.config.rules import Violation, cite, derived_timeouts, order_violations, world_violations
-from ....protocol.control.script_requests import MEGATRON_BLOCKS, TRAINING_FIELDS
+from ....protocol.control.script_requests import MEGATRON_BLOCKS, STANDBY_SAVE, TRAINING_FIELDS
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import PlannedEvent, SettingsEvent
 from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
@@ -85,7 +85,9 @@ def _shown(values: Mapping[str, Value], name: str) -> str:
 
 def on_unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
     """Drop an optional `save` that is unwritable before the first round. Handle all other directories as usual."""
-    durable = [failed for failed in event.directories if failed.tier is Tier.DURABLE and failed.is_unwritable]
+    durable = [failed for failed in event.directories if failed.tier is Tier.DURABLE]
+    if STANDBY_SAVE not in job.script.asked:  # no problem of the directory may end a job that hardly needs it
+        durable = [failed for failed in durable if failed.is_unwritable]
     if durable and job.script.has_optional_save and not job.round.assignments:
         optional_save.decline(job, f"agent {event.agent} reports: {durable[0].why}")
         _apply(job, ScriptConfigured(job.script.asked))

@@ -57,6 +57,7 @@ def choose(job: JobState, assignments: Mapping[int, SlotRecord], *, first: bool)
             continue
         if rollback_step is not None:
             rollback.begin(job, record.save)
+        plan.resume = replace(plan.resume, is_untracked=record.is_untracked)
         return plan
     if rollback_step is not None:
         raise NoCheckpoint(ExitCode.FAILED, _describe_missing_step(job, rollback_step))
@@ -100,7 +101,7 @@ def _describe_missing_step(job: JobState, wanted: int) -> str:
 def _refusal_to_start_over(job: JobState, allowed: list[CheckpointRecord]) -> str | None:
     """Return why a job that can use none of `allowed` must not start from step 0, or None."""
     regular = [record for record in allowed if not record.is_extra]  # without the others, the job would start over too
-    spent = [record for record in regular if record.spent]
+    spent = [record for record in regular if record.spent and not _has_frameworks_fallback(job, record)]
     if not spent:
         return partial_checkpoints.refusal(job, regular) or _lost_branch(job)
     which = _steps({record.step for record in spent})
@@ -116,6 +117,11 @@ def _refusal_to_start_over(job: JobState, allowed: list[CheckpointRecord]) -> st
     if job.script.has_optional_save:
         text += "; to resume from an older checkpoint that the trainer has written itself, pass --save off"
     return text
+
+
+def _has_frameworks_fallback(job: JobState, record: CheckpointRecord) -> bool:
+    """Whether `record` is an automatic local checkpoint beside those that the framework writes itself."""
+    return record.is_untracked and job.settings.non_persistent_save_interval == "auto"
 
 
 def _lost_branch(job: JobState) -> str | None:

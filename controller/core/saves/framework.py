@@ -13,7 +13,7 @@ from ....protocol.control.script_requests import (
 from ....protocol.host.text import size
 from ....protocol.log_events.checkpoints import CheckpointEvent, FrameworkCheckpointEvent
 from ..state.job_state import JobState
-from . import disk_space, launches, lead_time, outcomes, progress
+from . import disk_space, launches, lead_time, outcomes, progress, untracked
 
 
 def is_progress(report: SaveReport) -> bool:
@@ -56,6 +56,7 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
     if event.seconds is not None:
         outcomes.note_stored(job, save)
         launches.note_saved(job)
+        untracked.drop_superseded(job, save)
         job.saves.tallies[Tier.DURABLE].note(function, event.step, tried=True, saved=True)
         lead_time.note_stored(job, event.seconds)
         if event.round == job.round.index:

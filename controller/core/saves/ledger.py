@@ -53,6 +53,7 @@ from . import (
     shard_replication,
     speeds,
     spills,
+    untracked,
 )
 from .after_fault import standbys
 
@@ -179,6 +180,7 @@ def _new_record(job: JobState, report: SaveReport) -> CheckpointRecord:
     function = job.function_of(save) if ours else report.function
     record = CheckpointRecord(save, world_size, ours, seen=round is not None, function=function)
     standbys.mark(job, record)
+    untracked.mark(job, record, report)
     for tier, on_tier in record.on.items():
         # A late report must not revive a checkpoint whose record has been forgotten.
         if record_limits.was_deleted(job, save, tier):

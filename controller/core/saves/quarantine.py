@@ -184,6 +184,8 @@ def _exclude_failed_readers(job: JobState, round: RoundState, plan: ResumePlan) 
     unread = suspicions.unread
     if not plan.resume.durable or save not in records or not records[save].durable_is_good:
         return False  # not on the durable tier, or already known to be unusable
+    if records[save].is_untracked:
+        return False  # the framework has another checkpoint to try
     failed = {
         f.rank for f in round.faults.findings.values() if f.fault.error == RESTORE_ERROR and f.rank in round.assignments
     }

@@ -27,6 +27,8 @@ def usable_step(job: JobState, *, durable: bool = False) -> int:
         is_saved_by_round = record.ours and record.save.round == round.index
         if not is_saved_by_round and record.save != round.resumed_save:
             return False
+        if not is_saved_by_round and round.checkpoints.own_start is not None:
+            return False  # the trainer has declined it
         if _is_durable(record):
             return True
         if durable:

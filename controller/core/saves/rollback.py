@@ -10,6 +10,7 @@ The rollback of `perdure rollback` is pending until the ranks have finished a st
 from msgspec.structs import replace
 
 from ....protocol.checkpoints import SaveId
+from ....protocol.control.script_requests import STANDBY_SAVE
 from ....protocol.log_events.checkpoints import RollbackEvent
 from ....protocol.training import Rollback, TrainingRecord
 from ..state.job_state import JobState
@@ -38,9 +39,19 @@ def inherit(job: JobState, record: TrainingRecord, *, is_copy: bool) -> Training
         again = (job.settings.rollback_id or 0) + 1
         text = f"ckpt_step = {step}: an earlier job has rolled back to that step, and this job continues its work"
         job.log(RollbackEvent(f"{text}; to roll back again, set rollback_id = {again}", step=step))
+    if _is_left_to_framework(job):
+        job.training.is_rollback_done = True
     # Another rollback replaces the last one only when it takes effect.
     is_step_used = record.is_step_used and not is_copy and job.settings.ckpt_step is not None
     return replace(record, pending=None, is_step_used=is_step_used)
+
+
+def _is_left_to_framework(job: JobState) -> bool:
+    """Whether `ckpt_step` can only name a checkpoint that the framework has written, and will load by itself."""
+    step = job.settings.ckpt_step
+    if step is None or STANDBY_SAVE not in job.script.asked:
+        return False
+    return all(record.step != step for record in usable_checkpoints(job))
 
 
 def _is_rollback_done(job: JobState, record: TrainingRecord) -> bool:

@@ -221,6 +221,8 @@ class CheckpointRecord:
     """Whether a part of `digest` comes from a scan of an object store, and so does not prove who wrote the shards."""
     set_aside: bool = False
     """Whether another function's checkpoint has taken the final name. This one stays committed and usable."""
+    is_untracked: bool = False
+    """Whether it stays outside the tracker file on the durable tier; see `saves/untracked.py`."""
     certified: bool = False
     """Whether model replicas still agreed well after this step; see `saves/certification.py`."""
     confirmed: bool = False

@@ -16,7 +16,17 @@ from .....protocol.checkpoints import SaveId
 from .....protocol.host.files import NEW, delete_tree, remove_file, sync_directory, write_atomic
 from ....format.commit_files import write_commit_files
 from ....format.marks import mark_bad
-from ....format.names import bad_name, bad_save, committed_name, kept_name, saving_name, skipped_name, unreadable_name
+from ....format.names import (
+    bad_name,
+    bad_save,
+    committed_name,
+    kept_name,
+    saving_name,
+    skipped_name,
+    unreadable_name,
+    untracked_name,
+    untracked_saving_name,
+)
 from ....format.save_index import BadSave
 from ....format.shards import read_manifest, save_id_in
 from ....format.sidecar import BadFormat, Manifest
@@ -25,6 +35,7 @@ from ..found import FoundKind, FoundSave
 from ..interface import CommitFailed, CommitRequest
 from ..quarantined import QUARANTINED, beyond_limit
 from .scan import inspect
+from .untracked import is_untracked
 
 _ATTEMPTS = 5
 """Attempts per commit. A concurrent commit renames the directory at most once; a sweep may delete a temporary file."""
@@ -35,6 +46,9 @@ def commit(root: Path, request: CommitRequest) -> Manifest:
     save = request.order.save
     ours = root / saving_name(save)
     final = root / committed_name(save.step)
+    if is_untracked(root, save):
+        ours = root / untracked_saving_name(save)
+        final = root / untracked_name(save)
     for attempt in range(_ATTEMPTS):
         is_last = attempt == _ATTEMPTS - 1
         try:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from .....protocol.checkpoints import SaveId
 from .....protocol.host.files import NEW, TRASH, delete_tree
-from ....format.names import bad_name, committed_name, kept_name, saving_name
+from ....format.names import bad_name, committed_name, kept_name, saving_name, untracked_name, untracked_saving_name
 from ....format.shards import save_id_in
 from ...interface import Guard
 from ..found import FoundKind
@@ -21,6 +21,7 @@ def delete(root: Path, save: SaveId, guard: Guard) -> Deletion:
     """See `CheckpointStore.delete`."""
     own_names = [saving_name(save), bad_name(save), kept_name(save)]
     final = root / committed_name(save.step)
+    own_names += [untracked_saving_name(save), untracked_name(save)]
     problems = finish_deletions(root, [*own_names, final.name])
     for name in own_names:
         guard()

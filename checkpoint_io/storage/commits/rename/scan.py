@@ -8,7 +8,16 @@ from msgspec.structs import replace
 
 from .....protocol.host.files import TRASH
 from ....format.marks import CERTIFIED, KEEP, bad_mark
-from ....format.names import DCP_METADATA, MANIFEST, bad_save, committed_step, committed_steps, kept_save, saving_save
+from ....format.names import (
+    DCP_METADATA,
+    MANIFEST,
+    bad_save,
+    committed_step,
+    committed_steps,
+    kept_save,
+    saving_save,
+    untracked_save,
+)
 from ....format.overwritten import is_overwritten
 from ....format.shards import read_manifest, sidecar_ranks
 from ....format.sidecar import BadFormat
@@ -125,7 +134,7 @@ def inspect(directory: Path, *, reads_shards: bool = True) -> FoundSave | None:
 def _from_name(directory: Path) -> FoundSave:
     """Return what the name of a checkpoint's directory shows."""
     found = FoundSave(kind=FoundKind.OTHER, path=directory)
-    if (save := kept_save(directory.name)) is not None:
+    if (save := kept_save(directory.name) or untracked_save(directory.name)) is not None:
         return replace(found, step=save.step, set_aside=True)
     if (save := saving_save(directory.name)) is not None:
         return replace(found, step=save.step)

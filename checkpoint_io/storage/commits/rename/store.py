@@ -7,13 +7,23 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .....protocol.checkpoints import SaveId
-from ....format.names import committed_name, kept_name, saving_name, saving_save, skipped_name
+from ....format.names import (
+    committed_name,
+    kept_name,
+    saving_name,
+    saving_save,
+    skipped_name,
+    untracked_name,
+    untracked_saving_name,
+    untracked_saving_save,
+)
 from ....format.sidecar import Manifest
 from ...interface import Guard
 from ..copy_source import CopySource, Progress
 from ..found import FoundSave
 from ..interface import CommitRequest, Deletion, SaveFilter
 from . import commit, copy, delete, scan
+from .untracked import is_untracked
 
 
 @dataclass(frozen=True)
@@ -23,15 +33,21 @@ class RenameStore:
     root: Path
 
     def saving_directory(self, save: SaveId) -> Path:
+        if is_untracked(self.root, save):
+            return self.root / untracked_saving_name(save)
         return self.root / saving_name(save)
 
     def committed_directory(self, save: SaveId) -> Path:
         set_aside = self.root / kept_name(save)
         if os.path.exists(set_aside):
             return set_aside
+        if is_untracked(self.root, save):
+            return self.root / untracked_name(save)
         return self.root / committed_name(save.step)
 
     def directories_around_commit(self, save: SaveId) -> Sequence[Path]:
+        if is_untracked(self.root, save):
+            return self.root / untracked_saving_name(save), self.root / untracked_name(save)
         return self.saving_directory(save), self.root / committed_name(save.step)
 
     def commit(self, request: CommitRequest) -> Manifest:
@@ -57,7 +73,8 @@ class RenameStore:
         return delete.delete(self.root, save, guard)
 
     def delete_uncommitted(self, is_unwanted: SaveFilter, guard: Guard) -> None:
-        delete.delete_unwanted(self.root, saving_save, is_unwanted, guard)
+        for save_of in (saving_save, untracked_saving_save):
+            delete.delete_unwanted(self.root, save_of, is_unwanted, guard)
 
     def sweep(self, steps: Collection[int] | None = None) -> list[str]:
         return delete.sweep(self.root)

@@ -5,7 +5,7 @@ from ...state.job_state import JobState
 from ...state.roster import ALIVE
 from ...state.round import RoundState
 from ...state.transfers import WriteKey
-from .. import retention
+from .. import retention, untracked
 
 MAX_FAILED_RESTORES = 2
 """After this many failed restores from memory, the trainer is taken to read shards of other nodes, and no write is
@@ -85,4 +85,4 @@ def allows_carrying(job: JobState, tier: Tier) -> bool:
     """Whether a write to `tier` may be carried. A framework chooses its checkpoint by what its directory holds."""
     if job.stop.holds or job.saves.failed_restores >= MAX_FAILED_RESTORES:
         return False
-    return tier is Tier.LOCAL or job.settings.trainer_save_dir is None
+    return tier is Tier.LOCAL or job.settings.trainer_save_dir is None or untracked.is_default(job)
