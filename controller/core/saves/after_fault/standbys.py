@@ -10,7 +10,7 @@ from .....protocol.log_events.checkpoints import NoRescueEvent, StandbyEvent
 from .....protocol.reports.standby import StandbyCost
 from ...state.job_state import JobState
 from ...state.saves import CheckpointKind, CheckpointRecord
-from .. import resumable, retention
+from .. import resumable, retention, untracked
 from . import trust
 
 
@@ -36,7 +36,17 @@ def note_shard(job: JobState, report: SaveReport) -> None:
 
 
 def _is_newest(job: JobState, save: SaveId) -> bool:
+    if _has_framework_saved(job, save):
+        return False
     return save == max(_whole(job)) and save.step > resumable.usable_step(job)
+
+
+def _has_framework_saved(job: JobState, save: SaveId) -> bool:
+    """Whether the framework has committed a checkpoint of its own, of that step or a later one."""
+    script = job.script
+    return (
+        untracked.is_default(job) and script.framework_function == job.completed and script.framework_step >= save.step
+    )
 
 
 def _whole(job: JobState) -> list[SaveId]:
@@ -59,7 +69,7 @@ def is_unwanted(job: JobState, save: SaveId, tier: Tier) -> bool:
     """Whether `save` is a standby checkpoint of the current round that must not complete on `tier`."""
     if save not in job.round.standbys.ranks:
         return False
-    if trust.objection_to_standbys(job) is not None:
+    if trust.objection_to_standbys(job) is not None or _has_framework_saved(job, save):
         return True
     # Its commit would displace the quarantined one, which the job needs again if the same failure has recurred.
     if tier is Tier.DURABLE and _is_quarantined(job, save.step):
