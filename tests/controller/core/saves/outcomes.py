@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from perdure.protocol.checkpoints import SaveEvent
+from perdure.protocol.checkpoints import SaveEvent, SaveReport
 from perdure.protocol.messages.controller_agent import Stage
 
 from ..harness_with_saves import BOTH, SavingHarness
@@ -19,6 +19,7 @@ def code_after(core, step, left=False):
     for slot, state in core.states.items():
         core.report(slot, stage=Stage.OUTSIDE, functions=state.functions + 1)
         core.gone(slot, 0)
+    core.report_saves("n0", *(SaveReport(old.save, SaveEvent.PRUNED, old.tier) for old in core.orders("n0").prune))
     # A final copy would make up for a missing checkpoint.
     core.report_saves("n0", *(order.report(SaveEvent.FAILED, "EIO") for order in core.orders("n0").copy))
     return core.finished.code
