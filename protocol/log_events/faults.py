@@ -109,12 +109,12 @@ class SlotGoneEvent(LogEvent, tag="slot_gone", frozen=True, kw_only=True):
 
 
 class SlotEmptyEvent(LogEvent, tag="slot_empty", frozen=True):
-    """A process is not started again, so the job has one process fewer.
+    """A GPU, slot or node gets no further process. A hot spare takes its ranks, if there is one.
 
     Action: Check the node.
     """
 
-    shown_as = "not_replaced"
+    shown_as = "out_of_use"
 
 
 class NodeHealthEvent(LogEvent, tag="node_health", frozen=True):

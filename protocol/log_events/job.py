@@ -246,6 +246,8 @@ class LimitsEvent(LogEvent, tag="limits", frozen=True):
 class LearnedEvent(LogEvent, tag="learned", frozen=True):
     """A timeout was learned for the next run."""
 
+    is_routine = True
+
 
 class StillWaitingEvent(LogEvent, tag="still_waiting", frozen=True, kw_only=True):
     """The job has waited for 15 s or more instead of training. The line repeats whenever the wait has doubled.

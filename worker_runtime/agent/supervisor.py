@@ -26,6 +26,7 @@ from ...protocol.settings import OFF, Settings
 from ...protocol.transport.wire import listen_address
 from ..shared.beat_page import W_AUTO, W_EXPECTS_FUNCTION
 from ..shared.environment_rules import Environ
+from ..shared.stacks import library_call_of
 from .context import AgentContext
 from .first_store import FirstStore
 from .machine.actions import HoldPort, KillProcess, LocateRank, LogLingering, SendToRank, SlotAction, Spawn
@@ -341,10 +342,15 @@ class RankSupervisor:
         return await kill(process, action.grace_s, self.stop_signal)
 
     async def _log_position(self, process: RankProcess) -> None:
-        position, _ = await self._position_of(process)
-        if position.place:
-            text = f"main thread was blocked at {position.place} in {position.function}"
-            self._context.log(LogLine.of(StandsEvent(text, level="warning", slot=process.slot)))
+        position, stacks = await self._position_of(process)
+        if not position.place:
+            return
+        where = f"{position.place} in {position.function}"
+        inner = library_call_of(stacks)
+        if inner is not None and inner.place != position.place:
+            where = f"{inner.place} in {inner.function}, called from {where}"
+        event = StandsEvent(f"main thread was blocked at {where}", level="warning", slot=process.slot)
+        self._context.log(LogLine.of(event))
 
     async def _locate(self, action: LocateRank) -> None:
         process = self._find(action)

@@ -16,7 +16,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from ...protocol.host.syscalls import memfd_create
-from ...protocol.user_code import is_library
+from ...protocol.user_code import OURS, is_library
 
 _FILE_NAME = "perdure-stacks"
 
@@ -81,3 +81,19 @@ def main_thread_of(printed: str) -> MainFrame:
         return MainFrame()
     file, line, function = next((each for each in frames if not is_library(each[0])), frames[0])
     return MainFrame(f"{file}:{line}", function)
+
+
+def library_call_of(stacks: str) -> MainFrame | None:
+    """Return the main thread's innermost frame outside perdure, if that is in a library. stacks: see `format_stacks`.
+
+    A script may consist of one call of its framework, whose line says nothing about where the rank is.
+    """
+    main_thread = stacks.partition("\n\n")[0]
+    frames: list[tuple[str, str, str]] = _FRAME.findall(main_thread)
+    for file, line, function in frames:
+        if file.startswith(OURS):
+            continue
+        if not is_library(file):
+            return None
+        return MainFrame(f"{file}:{line}", function)
+    return None

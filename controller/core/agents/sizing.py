@@ -103,7 +103,8 @@ def with_derived(job: JobState, settings: Settings, sources: Mapping[str, str]) 
 def warn_if_smaller(job: JobState, size_before: int) -> None:
     """Warn if the round that has just been planned is smaller than the full world, unless the last one was too."""
     size = job.round.size
-    full = job.full_size = max(_allowed(job.settings, job.full_size), size)
+    job.full_size = max(_allowed(job.settings, job.full_size), size)
+    full = _largest_possible(job, at_least=size)
     if size == full:
         return
     if job.smallest is None or size < job.smallest[0]:
@@ -113,7 +114,18 @@ def warn_if_smaller(job: JobState, size_before: int) -> None:
         text = f"training on {size} of {full} ranks, which {allowed} allows"
         if not job.script.asked.get("world_size_divisor_of"):  # a script with that rule has a fixed global batch
             text += "; a global batch that depends on the world size is now smaller"
+        text += f"; to end or requeue the job instead, start it with --min-world-size {full}, ideally with a spare node"
         job.log(SmallerWorldEvent(text, "warning", world_size=size, full_size=full))
+
+
+def _largest_possible(job: JobState, *, at_least: int) -> int:
+    """Return the world size with all agents. The ranks that the batch size has no use for are hot spares."""
+    settings = job.settings
+    for size in range(job.full_size, at_least, -1):
+        is_divisor = not settings.world_size_divisor_of or settings.world_size_divisor_of % size == 0
+        if is_divisor and size % settings.world_size_multiple_of == 0:
+            return size
+    return at_least
 
 
 def summary(job: JobState) -> str:

@@ -279,6 +279,8 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
     )
     job.budget.recovery.is_single_use = assignments[0].state.reuse is Reuse.SINGLE_USE
     job.script.begin_round(job.completed, (job.round.size, len(job.round.groups)))
+    if job.round.follows:
+        job.round.planned_moves = wording.moves(previous, job.round)
     sizing.warn_if_smaller(job, previous.size)
     job.stop = StopState()  # any planned restart has now happened
     process_replacement.end_drained(job)

@@ -15,6 +15,7 @@ from ..state import wording
 from ..state.blame import Finding
 from ..state.explanation import Explanation, deadlocked_part
 from ..state.job_state import JobState
+from ..state.node_checks import is_unchecked
 from ..state.phase import Timer
 from ..state.roster import SlotRecord
 from ..state.silent_ranks import RETURNED, diagnose
@@ -96,6 +97,7 @@ def log_diagnosis(job: JobState) -> None:
         HangEvent(
             round.hang.diagnosis,
             level="error",
+            brief=_without_advice(job),
             rank=first if record else None,
             slot=record and record.slot,
             host=record and record.agent.host,
@@ -128,7 +130,19 @@ def _log_undecided(job: JobState, found: Explanation, timed_out: Finding, timeou
     round.hang.shown = tuple(round.assignments[rank].slot for rank in (found.suspects[0], found.suspects[-1]))
     waiting = wording.ranks(found.waiting) if found.waiting else ""
     kind = timed_out.fault.kind.value
-    job.log(HangEvent(round.hang.diagnosis, level="error", kind=kind, place="", function="", waiting=waiting))
+    text = round.hang.diagnosis
+    brief = _without_advice(job)
+    job.log(HangEvent(text, level="error", brief=brief, kind=kind, place="", function="", waiting=waiting))
+
+
+def _without_advice(job: JobState) -> str | None:
+    """Return the console's line if the advice to raise a timeout must wait, because a check may find a broken GPU."""
+    hang = job.round.hang
+    hang.holds_advice = job.roster.has_any(is_unchecked, job.round)
+    if not hang.holds_advice:
+        return None
+    first_line = hang.diagnosis.partition("\n")[0]
+    return f"{first_line}; checking the nodes"
 
 
 def _expired_timeout(finding: Finding) -> str:

@@ -70,10 +70,14 @@ def _exclude(job: JobState, records: list[SlotRecord], finding: HealthFinding) -
     who = first.slot
     if finding.index is None:
         who = f"node {first.node}"
-    text = f"{who} stays empty: {finding.text}"
+    why = finding.text
     if first.has_broken_gpu and job.settings.granularity == "node":
-        text += f"; so node {first.node} is excluded from the next round (granularity=node)"
-    job.log(SlotEmptyEvent(text, level="error", slot=first.slot, host=first.agent.host))
+        why += f"; so node {first.node} is excluded from the next round (granularity=node)"
+    brief = f"{who} is no longer used: {why}"
+    if first in job.round.rank_of and job.has_spare_for(first):
+        brief += "; a hot spare is ready to take over"
+    text = f"{who} stays empty: {why}"
+    job.log(SlotEmptyEvent(text, level="error", slot=first.slot, host=first.agent.host, brief=brief))
 
 
 def _explain_fault(job: JobState, records: list[SlotRecord], finding: HealthFinding) -> None:

@@ -1,5 +1,6 @@
 """Builds the RUNNING and RECOVERED log lines, which summarise the start of a round."""
 
+from ....protocol.config.timeout_advice import advice_for
 from ....protocol.control.script_requests import STANDBY_SAVE
 from ....protocol.faults import FaultKind
 from ....protocol.host.text import counted
@@ -9,7 +10,7 @@ from ....protocol.reports.checked_step import REJECTED
 from ....protocol.reports.risk import Gap
 from ..saves import outcomes
 from ..state import wording
-from ..state.blame import RootCause, is_told_later
+from ..state.blame import HANGS, RootCause, is_told_later
 from ..state.job_state import JobState
 from ..state.round import RoundState
 
@@ -52,10 +53,10 @@ def _started(round: RoundState, reserves: int, verb: str) -> str:
 
 
 def _planned(round: RoundState) -> str:
-    """Return the reason and the idle time of a planned restart; empty for any other round."""
+    """Return the reason, the idle time and the moved ranks of a planned restart; empty for any other round."""
     idle_ms = None if round.times.untimed else wording.milliseconds(round.times.idle_since, round.times.entered)
-    cost = "" if idle_ms is None else f", {idle_ms} ms idle"
-    return f"{round.follows}{cost}" if round.follows else ""
+    cost = "" if idle_ms is None else f", {idle_ms / 1000:.2f} s idle"
+    return _clauses(f"{round.follows}{cost}", round.planned_moves) if round.follows else ""
 
 
 def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: int) -> None:
@@ -89,6 +90,8 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
             brief += f"; {others[0]}"
     elif verdict.companions:
         brief += f"; the root cause is rank {cause.rank}; {others[0]}"
+    if old.hang.holds_advice and cause.fault.kind in HANGS:
+        brief = _clauses(brief, advice_for(old.hang.diagnosis))
     job.log(
         RecoveredEvent(
             _clauses(took, world(old, new, reserves), *details, after, *others),

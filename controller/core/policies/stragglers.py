@@ -92,7 +92,7 @@ def _cost(straggler: Straggler) -> str:
 def _log_scores(job: JobState, scores: Scores) -> None:
     """Log the ranks' speeds in one line, with the full scores as JSON fields."""
     # A slow rank's cost counts only once it is known as a straggler, so a cost of 0 would contradict its speed.
-    period = f"no straggler is confirmed in the last {lasting(scores.seconds)}"
+    period = f"in the last {lasting(scores.seconds)}, no rank was slow for long enough to count as a straggler"
     if scores.lost_s:
         period = f"stragglers cost {lasting(scores.lost_s)} in {lasting(scores.seconds)}"
     slowest = ", ".join(map(_format_score, scores.slowest))

@@ -85,6 +85,8 @@ class RoundState:
     """None if the round starts without a checkpoint."""
     follows: str = ""
     """The reason for a planned restart; empty for any other round."""
+    planned_moves: str = ""
+    """The ranks that this restart has moved, for the log."""
     chaos: tuple[PlannedFault, ...] = ()
     """The injected step faults that have been sent to the ranks."""
     limits: LearnedLimits | None = None

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import perdure
-from perdure.worker_runtime.shared.stacks import format_stacks, main_thread_of
+from perdure.worker_runtime.shared.stacks import format_stacks, library_call_of, main_thread_of
 
 LIBRARY = sysconfig.get_path("stdlib")
 OTHER = f"""Thread 0x00007f1 (most recent call first):
@@ -43,3 +43,10 @@ def test_the_main_thread_comes_first_and_the_dumping_thread_is_omitted() -> None
     ours = 'Current thread 0x3 (most recent call first):\n  File "/x/stacks.py", line 1 in print_now\n'
     assert format_stacks(f"{ours}\n{OTHER}\nThread 0x2 {MAIN}") == f"Thread 0x2 {MAIN}\n{OTHER}".strip()
     assert format_stacks("") == ""
+
+
+def test_the_frame_inside_a_framework_is_found_unless_the_script_itself_is_blocked():
+    script = '  File "pretrain.py", line 75 in <module>\n'
+    framework = '  File "/env/site-packages/megatron/train.py", line 9 in train_step\n'
+    assert library_call_of(f"Thread 0x1\n{framework}{script}").function == "train_step"
+    assert library_call_of(f"Thread 0x1\n{script}{framework}") is None

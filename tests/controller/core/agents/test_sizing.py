@@ -1,12 +1,14 @@
 """`--nnodes` as the job's minimum size, and the reports of a smaller world."""
 
 import pytest
+from msgspec.structs import replace
 
 from perdure.controller.core.state import wording
 from perdure.controller.core.state.events import Attached, Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.exit_codes import ExitCode
 
+from ....mentions import Mentions
 from ..harness import RANK, CoreHarness
 from .joining import joined
 
@@ -90,3 +92,12 @@ def test_a_node_that_is_replaced_before_the_start_does_not_count():
             core.silent(agent)
     core.gate("n0/0", "n0/1", "n2/0", "n2/1")
     assert (len(core.seats), core.logged("smaller_world")) == (4, [])
+
+
+def test_a_rank_that_the_batch_size_leaves_over_is_a_spare_until_the_job_really_shrinks():
+    core = CoreHarness((1, 1, 1), replace(RANK, world_size_divisor_of=2)).form()
+    core.silent("n1")
+    core.settle()
+    assert (len(core.seats), core.logged("smaller_world"), core.state.smallest) == (2, [], None)
+    lose_last_node(core)
+    assert core.logged("smaller_world") == [Mentions("1 of 2", "--min-world-size 2")]

@@ -2,6 +2,7 @@
 
 import pytest
 
+from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.history.waits import waiting_for
 from perdure.protocol.faults import FaultKind
@@ -130,3 +131,15 @@ def test_a_later_fault_of_the_rank_replaces_a_flap_but_not_an_xid(finding, is_na
     check_all(core, n1=[finding])
     core.fault("n1/0", kind)
     assert (core.state.round.faults.attribute().cause.fault.message == finding.text) == is_named
+
+
+@pytest.mark.parametrize("findings", [[], [XID]])
+def test_the_console_advises_a_longer_timeout_only_if_the_check_finds_no_broken_gpu(findings):
+    core = start()
+    core.fault("n1/0", FaultKind.SOFT_HANG, message="no progress for 60 s (soft_timeout=60)")
+    check_all(core, n1=findings)
+    core.settle()
+    console = {line.event: line.brief for line in core.commands if isinstance(line, Log)}
+    assert "--soft-timeout" not in console["hang"]
+    assert ("--soft-timeout" in console["recovered"]) == (not findings)
+    assert ("hot spare" in console.get("slot_empty", "")) == bool(findings)

@@ -74,5 +74,5 @@ def test_scores_are_logged_in_one_line_if_a_rank_is_slow() -> None:
     assert [(said.level, said.text) for said in logged(core, "scores")] == [
         ("debug", Mentions("5 min", "rank 0 at 99 %, rank 1 at 99 %, rank 2 at 99 %, rank 3 at 99 %")),
         ("info", "stragglers cost 41 s in 5 min; relative speeds: rank 2 at 70 %, rank 0 at 99 % ... rank 1 at 99 %"),
-        ("info", "no straggler is confirmed in the last 5 min; relative speeds: rank 0 at 50 %"),
+        ("info", Mentions("5 min", "long enough", "rank 0 at 50 %")),
     ]
