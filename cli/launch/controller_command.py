@@ -30,6 +30,7 @@ from ...controller.journal.outages import despite_outages
 from ...controller.journal.replay import SYNC_TIMEOUT_S, OtherRules, ReplayedJob, require_own_journal
 from ...controller.journal.run_directory import RunDirectory, RunDirectoryError, attempt_number, scheduled_attempt
 from ...controller.log.logbook import Logbook
+from ...controller.relaunch import Launch, Listening, archive_if_killed
 from ...controller.service import Controller, ControllerOptions
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
@@ -40,7 +41,7 @@ from ...protocol.log_events.processes import FailoverControllerEvent, LeaseEvent
 from ...protocol.names import are_random_ids
 from ...protocol.run_files.changed_settings import read_changed
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
-from ...protocol.run_files.keys import KeysError, create_keys, keys_from_environment
+from ...protocol.run_files.keys import JobKeys, KeysError, create_keys, keys_from_environment
 from ...protocol.run_files.verdict import AFTER_JOINING, RESTARTED, YIELDED, JobEnd
 from ...protocol.settings import LOCAL, SAVE, Settings
 from ...protocol.transport.wire import WireError, own_address, split_address
@@ -106,6 +107,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--deputy", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--of-agent", action="store_true", help=argparse.SUPPRESS)  # an agent runs this command
     parser.add_argument("--of-step", nargs=2, help=argparse.SUPPRESS)  # the arguments of StepController
+    parser.add_argument("--of-launch", nargs=2, help=argparse.SUPPRESS)  # `Launch.slots` and `Launch.arguments`
     parser.add_argument("--master-host", default="", help=argparse.SUPPRESS)  # the agent's `Joining.master_host`
     parser.add_argument("--abandoned-attempt", type=int, default=0, help=argparse.SUPPRESS)  # see Sibling
     configuration.add_arguments(parser)
@@ -130,14 +132,13 @@ def main(args: argparse.Namespace) -> int:
         with _report_if_frozen(path):
             directory = RunDirectory.open(path, outage_s=outage_s)
         if not directory.is_unfinished:
-            # Agents test the checkpoint directories themselves, because the controller's host may not mount them.
-            own = (LOCAL,) if SAVE in read_changed(path) else (SAVE, LOCAL)  # the job may have left a full disk
-            configuration.try_directories(chosen, ("ft_state_dir", *(own if args.agents == 1 else ())))
-            check_webhook(chosen.settings, os.environ)
+            _check_new_attempt(args, chosen, path)
         lease = _get_lease(args, directory, job, chosen.settings, replaced_in, is_running=is_running)
         if isinstance(lease, int):
             return lease
         with lease:
+            if not is_running:
+                _archive_killed_attempt(args, chosen, job, directory)
             code = _lead(args, chosen, job, directory, lease, is_running=is_running)
         if path != requested:
             with suppress(OSError):  # the batch script would otherwise take code 143 for a killed controller
@@ -154,6 +155,34 @@ def main(args: argparse.Namespace) -> int:
         print_note("controller", error)
     _write_startup_failure(args, str(refusals[0]))
     return ExitCode.USAGE
+
+
+def _check_new_attempt(args: argparse.Namespace, chosen: configuration.Configuration, run_dir: Path) -> None:
+    # Agents test the checkpoint directories themselves, because the controller's host may not mount them.
+    own = (LOCAL,) if SAVE in read_changed(run_dir) else (SAVE, LOCAL)  # the job may have left a full disk
+    configuration.try_directories(chosen, ("ft_state_dir", *(own if args.agents == 1 else ())))
+    check_webhook(chosen.settings, os.environ)
+
+
+def _archive_killed_attempt(
+    args: argparse.Namespace, chosen: configuration.Configuration, job: str, directory: RunDirectory
+) -> None:
+    """Make way for a new attempt if this launch finds a killed one with another command (`controller/relaunch.py`)."""
+    attempt = directory.unfinished_attempt()
+    if not directory.is_unfinished or attempt < scheduled_attempt(os.environ.get):
+        return
+    launch = Launch(job, _job_settings(args, chosen), args.agents)
+    if args.of_launch:
+        slots, arguments = args.of_launch
+        launch = launch._replace(slots=int(slots), arguments=arguments)
+
+    def listening() -> Listening:
+        host, advertised = _addresses(args, chosen.settings, directory, attempt)
+        return Listening(_job_keys(args, directory), host, args.port, advertised)
+
+    if reason := archive_if_killed(directory, launch, listening):
+        print_note("controller", f"{reason}; beginning a new attempt")
+        _check_new_attempt(args, chosen, directory.path)
 
 
 def _follow_agents(args: argparse.Namespace, run_dir: Path) -> Path:
@@ -379,7 +408,7 @@ def _run_controller(
         changed = {} if chosen is None or is_running else read_changed(directory.path)
         if lease.taken_from is not None:
             logbook.line(LeaseEvent(f"disregarding the lock of {lease.taken_from}, because its heartbeat has stopped"))
-        keys = None if args.plain_text else keys_from_environment(os.environ) or create_keys(directory.keys)
+        keys = _job_keys(args, directory)
         memory = ReplayedJob(directory, job, attempt, logbook, is_successor=is_running)
         if chosen is None:
             known = memory.job.state
@@ -391,8 +420,7 @@ def _run_controller(
                     "if srun was lost too, that agent will cancel the Slurm job when training ends, to free the nodes"
                 )
                 logbook.line(FailoverControllerEvent(text))
-        host = listen_address(args, chosen.settings, os.environ)
-        advertised = advertised_address(args, host, os.environ) or _former_address(directory, attempt, host)
+        host, advertised = _addresses(args, chosen.settings, directory, attempt)
         where = (host, args.port, advertised, args.owner)
         is_first = not memory.job.state.incarnation
         past = past_of(directory, logbook) if is_first else AttemptCarryover()
@@ -405,9 +433,7 @@ def _run_controller(
         options = ControllerOptions(
             job,
             attempt,
-            with_replacement_timeout(
-                retries_of(chosen.settings, chosen.sources, os.environ), os.environ, alone=args.agents == 1
-            ),
+            _job_settings(args, chosen),
             args.agents,
             *where,
             deputy=args.deputy or bool(args.of_step and args.agents > 1),
@@ -442,6 +468,24 @@ def _run_controller(
     if lists_nodes and (why := write_bad_nodes(directory.path, state, attempt)):
         print_note("controller", f"a requeue may not avoid bad nodes: {why}")
     return code
+
+
+def _job_settings(args: argparse.Namespace, chosen: configuration.Configuration) -> Settings:
+    """Return the settings with the defaults that depend on the cluster."""
+    settings = retries_of(chosen.settings, chosen.sources, os.environ)
+    return with_replacement_timeout(settings, os.environ, alone=args.agents == 1)
+
+
+def _job_keys(args: argparse.Namespace, directory: RunDirectory) -> JobKeys | None:
+    if args.plain_text:
+        return None
+    return keys_from_environment(os.environ) or create_keys(directory.keys)
+
+
+def _addresses(args: argparse.Namespace, settings: Settings, directory: RunDirectory, attempt: int) -> tuple[str, str]:
+    """Return the address to listen on, and the one to publish."""
+    host = listen_address(args, settings, os.environ)
+    return host, advertised_address(args, host, os.environ) or _former_address(directory, attempt, host)
 
 
 def listen_address(args: argparse.Namespace, settings: Settings, environ: Mapping[str, str]) -> str:

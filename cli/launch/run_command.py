@@ -10,6 +10,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
+from ...protocol.arguments import arguments_of, digest_of
 from ...protocol.config.rules import ConfigurationError, Violation, size_violations
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.files import OUTAGE
@@ -127,6 +128,7 @@ def main(args: argparse.Namespace) -> int:
     is_external = is_external or (member is not None and member.sibling.is_external and place.alone)
     leads = not is_external and (place.alone or leads_step or torchrun_options.leads(args))
     controller = (*_controller_command(place, run_dir, chosen, args, member), *way.controller_options())
+    controller += "--of-launch", str(args.nproc), digest_of(arguments_of(command))
     options = AgentOptions(
         job=place.job,
         agent=place.agent,
