@@ -19,9 +19,9 @@ class LossState(IntEnum):
 
 
 class LossReport(msgspec.Struct, frozen=True, tag="loss_report", omit_defaults=True):
-    """A rank's loss has changed its state.
+    """A rank's loss has changed its state, or is still finite after a checkpoint.
 
-    step: The first step of the losses that are not finite, or with `FINITE` the step that has ended them.
+    step: The first step of the losses that are not finite, or with `FINITE` a step after them.
     earlier_step: The step at which they began in an earlier round, according to the framework's checkpoint directory.
     """
 

@@ -67,7 +67,17 @@ from .policies import (
     stored_cases,
     stragglers,
 )
-from .saves import divergence, framework, launches, missed_saves, repeated_save, risk, shard_replication, training
+from .saves import (
+    divergence,
+    framework,
+    launches,
+    missed_saves,
+    repeated_save,
+    retention,
+    risk,
+    shard_replication,
+    training,
+)
 from .saves.after_fault import standbys, write_policy
 from .state.commands import Command
 from .state.events import (
@@ -183,6 +193,7 @@ _IN_EVERY_PHASE = (
     # 4. Further work on checkpoints, on which requests and stops depend.
     Rule(shard_replication.order_missing_replicas, when=lambda job: job.settings.replication),
     Rule(repeated_save.decide, when=lambda job: job.round.checkpoints.repeating),
+    Rule(retention.drop_postponed, when=lambda job: job.training.losses.postponed),
     Rule(directory_move.confirm, when=lambda job: job.saves.moves.home),
     Rule(
         optional_parts.guarded(OptionalPart.RISK_REPORT, risk.log_once_replicated),

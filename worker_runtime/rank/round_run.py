@@ -385,6 +385,7 @@ class RoundRun:
         self._check.conclude()
         if stop.step is not None or stop.signalled:
             self._await_checkpoints(round)
+        self._check.finish_deletions(round.pause, round.settings.save_timeout)
         return value
 
     def _await_checkpoints(self, round: Round) -> None:

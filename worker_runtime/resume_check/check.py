@@ -11,7 +11,7 @@ The same records show whether the loss is finite (`losses.py`), and the same mom
 
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import cache, wraps
 from pathlib import Path
 from threading import get_ident, main_thread
@@ -154,6 +154,21 @@ class RoundCheck:
     def _poll_losses(self) -> None:
         self._losses.poll()
 
+    @RESUME_CHECK.tolerant()
+    def finish_deletions(self, pause: Callable[..., AbstractContextManager[object]], timeout_s: float) -> None:
+        """Complete the postponed deletions, because the training function has returned. pause: `Round.pause`."""
+        if not self.is_open:
+            return
+        self._losses.end_training()
+        if self._losses.deletions.is_running:
+            with pause(max=2 * timeout_s):
+                self._losses.deletions.wait(timeout_s)
+
+    @_guarded
+    def delete_after_next_loss(self, step: int, delete: Callable[[], None]) -> None:
+        """Call `delete` in a thread once a finite loss follows the checkpoint of `step`, or the training has ended."""
+        self._losses.postpone(step, delete)
+
     def latest_loss(self) -> LossReport | None:
         """Return whether this rank's loss is finite, or None if that is unknown."""
         if not self.is_open or RESUME_CHECK.has_failed:
@@ -253,6 +268,7 @@ class RoundCheck:
             self._store_followed()
             self._follow_on(recorder.draft)
             return
+        self._losses.add_unseen(step)
         if recorder is not None:
             recorder.draft.step = step + 1
         can_compare = recorder is not None and self._entry is not None
@@ -291,6 +307,8 @@ class RoundCheck:
     def follow_checkpoint(self, checkpoint: SaveId, kind: Kind) -> None:
         """Keep the next steps' records for a checkpoint of the step that has just ended."""
         self._losses.poll()  # the copy has waited for the GPU, and retention must learn of a NaN before the commit
+        if kind != "standby":
+            self._losses.note_saved(checkpoint.step)
         if self._recorder is not None:
             # A trainer without backward passes never completes a record.
             waiting = [followed for followed in self._followed if followed.drafts[0].has_begun]
@@ -317,6 +335,7 @@ class RoundCheck:
     def end_training(self) -> None:
         """Add no further step to the checkpoints so far. A later pass, as of a linear probe, would not be repeated."""
         self.is_after_training = True
+        self._losses.end_training()
         self._store_followed()
         self._followed = []
         self._after_boundary = {}

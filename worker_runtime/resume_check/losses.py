@@ -1,10 +1,12 @@
 """Notices that a rank's loss is no longer finite, from the records of its steps and without waiting for a GPU.
 
-A step is examined once it has ended, so a loss that a rerun has corrected does not count. Only changes are reported.
+A step is examined once it has ended, so a loss that a rerun has corrected does not count. Only changes are reported,
+and the first step after each checkpoint, for which retention may be waiting.
 """
 
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -12,6 +14,7 @@ from msgspec.structs import replace
 from ...protocol.divergence import LossReport, LossState
 from ...protocol.messages.agent_rank import Enter
 from ...protocol.optional.switches import RESUME_CHECK
+from .postponed_deletions import PostponedDeletions
 
 if TYPE_CHECKING:
     from .recorder import Draft
@@ -39,14 +42,38 @@ class LossWatch:
         self._send = send
         self._pending: deque[tuple[int, Draft]] = deque(maxlen=PENDING_STEPS)
         self._bad_steps = 0
+        self._is_frozen = False
+        self._examined_step = -1
+        self._saved_step: int | None = None
+        """The latest checkpoint's step, until a later step has been examined."""
+        self.deletions = PostponedDeletions()
 
     def add(self, step: int, draft: "Draft") -> None:
         """Take the record of a step that has ended."""
         self._pending.append((step, draft))
         self.poll()
 
+    def add_unseen(self, step: int) -> None:
+        """Note a step without a record, as in a replayed CUDA graph. Nothing may wait for its loss."""
+        if not self._pending:
+            self._note_examined(step)
+
+    def note_saved(self, step: int) -> None:
+        self._saved_step = step
+
+    def postpone(self, step: int, delete: Callable[[], None]) -> None:
+        """See `RoundCheck.delete_after_next_loss`."""
+        self.deletions.add(step, delete)
+        self._note_examined(self._examined_step)  # an asynchronous save may have taken several steps
+
+    def end_training(self) -> None:
+        """Start a postponed deletion, because no further loss will follow."""
+        if not self._is_frozen:
+            self.deletions.start_before(inf)
+
     def freeze(self) -> None:
         """Ignore the losses that arrive from now on. For any thread."""
+        self._is_frozen = True
         for _, draft in self._pending.copy():
             draft.freeze()
 
@@ -60,6 +87,29 @@ class LossWatch:
                 self._note_bad(step, has_updated=draft.has_updated)
             elif losses:
                 self._note_finite(step)
+            if losses or not self._is_frozen:  # the next round repeats an interrupted step
+                self._note_examined(step)
+
+    def _note_examined(self, step: int) -> None:
+        """Let retention go on if `step` follows a checkpoint, and the loss is still finite."""
+        is_new = step != self._examined_step
+        self._examined_step = step
+        latest = self.latest
+        if latest is None or latest.state is not LossState.FINITE:
+            self.deletions.cancel()
+            return
+        self.deletions.start_before(step)
+        if self._saved_step is None or not is_new:
+            return
+        if self._speaks_for_all:  # a GPU may be so far behind that `step` follows only an earlier checkpoint
+            self._send(replace(latest, step=step))
+        if self._saved_step < step:
+            self._saved_step = None
+
+    @property
+    def _speaks_for_all(self) -> bool:
+        """A report from each rank would slow down a large job. In any pipeline, the first or last rank has the loss."""
+        return self._enter.rank in (0, self._enter.world_size - 1)
 
     def _note_finite(self, step: int) -> None:
         before = self.latest
@@ -68,9 +118,8 @@ class LossWatch:
         enter = self._enter
         self._bad_steps = 0
         self.latest = LossReport(enter.round, enter.rank, LossState.FINITE, step)
-        # A round's first loss ends the divergence of an earlier round. A report from each rank would slow down a
-        # large restart, and in any pipeline the first or the last rank has the loss.
-        if before is not None or enter.rank in (0, enter.world_size - 1):
+        # A round's first loss ends the divergence of an earlier round.
+        if before is not None or self._speaks_for_all:
             self._send(self.latest)
 
     def _note_bad(self, step: int, *, has_updated: bool) -> None:

@@ -6,16 +6,18 @@ Rules:
 2. Retention keeps the last good checkpoint from the start. The warning waits until the divergence has lasted, because
    single losses that are not finite are common and often harmless.
 3. For the same reason, the training's record learns of a divergence only when it has lasted, or at a checkpoint.
+4. Ruined weights show only in the next step's loss. So the ranks also report a finite loss that follows a checkpoint.
 """
 
 from msgspec.structs import replace
 
-from ....protocol.checkpoints import Tier
+from ....protocol.checkpoints import SaveId, Tier
 from ....protocol.divergence import Divergence, LossReport, LossState, last_good_step
 from ....protocol.log_events.faults import DivergedEvent
+from ....protocol.optional.parts import OptionalPart
 from ....protocol.remarks import Topic
 from ..state.job_state import JobState
-from ..state.phase import JobPhase
+from ..state.phase import ENDING, JobPhase
 from ..state.saves import CheckpointRecord
 
 
@@ -29,7 +31,9 @@ def on_report(job: JobState, report: LossReport) -> None:
     if losses.round != report.round:
         losses.round = report.round
         losses.by_rank = {}
+        losses.finite_step = -1
     if report.state is LossState.FINITE:
+        losses.finite_step = max(losses.finite_step, report.step)
         found = _after_finite_loss(job, report, before)
     else:
         losses.by_rank[report.rank] = report
@@ -107,6 +111,17 @@ def may_have_ruined(job: JobState, record: CheckpointRecord) -> bool:
     """Whether an update may have ruined the weights of `record`, because no finite loss has followed it."""
     found = _known(job).get(record.function)
     return found is not None and found.state >= LossState.APPLIED and record.step + 1 >= found.step
+
+
+def awaits_loss(job: JobState, save: SaveId) -> bool:
+    """Whether this job has yet to learn from a finite loss that the weights of its checkpoint `save` are sound."""
+    losses = job.training.losses
+    function = job.function_of(save)
+    if job.phase in ENDING or function < job.completed or save.attempt_id != job.attempt_id:
+        return False
+    if function not in losses.by_function or OptionalPart.RESUME_CHECK in job.parts.off:
+        return False  # perdure sees no loss of this training
+    return losses.round < save.round or losses.finite_step <= save.step
 
 
 def publish(job: JobState) -> None:

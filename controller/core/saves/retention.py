@@ -15,7 +15,8 @@ those in a directory that the job has left (`policies/directory_move.py`), alway
 element has inherited from a killed sibling (`inherited.py`).
 
 While the loss is not finite, the last good checkpoint stays too, whatever its kind (`divergence.py`). On the local
-tier, it takes the place of the second newest.
+tier, it takes the place of the second newest. With `most_recent_k = 1`, the previous durable checkpoint may yet turn
+out to be that one. Its deletion is therefore postponed until the next step's loss is known, or the job ends.
 """
 
 from itertools import chain
@@ -129,14 +130,52 @@ def drop_superseded(job: JobState, tier: Tier) -> None:
     if job.phase in ENDING and job.closed is job.round:
         return  # a late commit of a fallback must not displace the higher step whose quarantine has just been lifted
     if tier is Tier.DURABLE:
-        for record in _durable_surplus(job):
-            drop(job, record, tier)
+        surplus = _durable_surplus(job)
+        postponed = _postpone_one(job, surplus)
+        for record in surplus:
+            if record is not postponed:
+                drop(job, record, tier)
         return
     for record in _local_surplus(job):
         shard_replication.log_lag(job, record)
         if record.is_partial and not record.local_is_good(job.daemons.reachable()):
             partial_checkpoints.log_deletion(job, record)
         drop(job, record, tier)
+
+
+def _postpone_one(job: JobState, surplus: list[CheckpointRecord]) -> CheckpointRecord | None:
+    """Note and return the superseded checkpoint that would be the last good one if the next loss were not finite."""
+    losses = job.training.losses
+    losses.postponed = None
+    if job.settings.most_recent_k != 1 or not surplus:
+        return None
+    good = [record for record in job.saves.records.values() if record.durable_is_good]
+    newest = max((record for record in good if not record.is_extra), key=lambda record: record.age, default=None)
+    if newest is None or not divergence.awaits_loss(job, newest.save):
+        return None
+    if divergence.last_good(job, newest.function, Tier.DURABLE) is not None:
+        return None
+    earlier = [record for record in good if record.function == newest.function and record.step < newest.step]
+    for previous in _newest_first(job, earlier)[:1]:
+        if any(record is previous for record in surplus):
+            losses.postponed = previous.save, newest.save
+            return previous
+    return None
+
+
+def drop_postponed(job: JobState) -> bool:
+    """Delete the checkpoint that has waited for a loss, unless that loss or a fault has made it necessary."""
+    losses = job.training.losses
+    assert losses.postponed is not None, "the rule runs only for a postponed deletion"
+    previous, newest = losses.postponed
+    if divergence.awaits_loss(job, newest) or job.operator.tentative_rollback is not None:
+        return False
+    losses.postponed = None
+    divergence.publish(job)
+    for record in _durable_surplus(job):
+        if record.save == previous:
+            drop(job, record, Tier.DURABLE)
+    return False
 
 
 def _durable_surplus(job: JobState) -> list[CheckpointRecord]:

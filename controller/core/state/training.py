@@ -4,7 +4,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ....protocol.arguments import Arguments
-from ....protocol.checkpoints import SaveReport
+from ....protocol.checkpoints import SaveId, SaveReport
 from ....protocol.divergence import Divergence, LossReport
 from ....protocol.remarks import Remarks
 from ....protocol.training import Rollback, TrainingRecord, TrainingScan
@@ -21,6 +21,10 @@ class Losses(msgspec.Struct):
     by_rank: dict[int, LossReport] = {}
     """The ranks of `round` whose latest loss is not finite."""
     has_warned: bool = False
+    finite_step: int = -1
+    """The latest step of `round` whose loss was reported as finite."""
+    postponed: tuple[SaveId, SaveId] | None = None
+    """A durable checkpoint whose deletion waits for a loss, and the newer checkpoint that this loss must follow."""
 
 
 class CodeVersions(msgspec.Struct):

@@ -53,6 +53,7 @@ class _DurableSave:
     is_trainings: see `MegatronSaves.save_durably`.
     root: None for a URL, where Megatron commits by itself.
     retain_interval: `save_retain_interval`, if it applies.
+    keeps_one: it replaces all other checkpoints in the round's `save`, because `most_recent_k` is 1.
     fire: runs the user's callbacks.
     reports: Megatron's reports to its loggers that wait for the commit.
     """
@@ -62,6 +63,7 @@ class _DurableSave:
     root: Path | None
     origin: Origin
     retain_interval: int | None
+    keeps_one: bool
     fire: Callable[[], None]
     began: float = field(default_factory=monotonic)
     reports: list[Callable[[], None]] = field(default_factory=list[Callable[[], None]])
@@ -132,6 +134,7 @@ class MegatronSaves:
             root=None if is_url(root) else Path(root),
             origin=self._origin.saved_now(lacks=omitted_state(config)),
             retain_interval=retain_interval,
+            keeps_one=root == self.root and getattr(config, "most_recent_k", None) == 1,
             fire=after_commit,
         )
         if is_trainings:
@@ -231,15 +234,17 @@ class MegatronSaves:
         self._keep[Path(root)] = count
 
     def _finish(self, save: _DurableSave, *, in_background: bool) -> None:
-        bad_step = store_divergence(self.root)
+        protection = store_divergence(self.root, save.step, keeps_one=save.keeps_one)
         if self._round.rank == 0:
             nbytes = 0
             if save.root is not None:
-                nbytes = self._commit(save, save.root, bad_step, in_background=in_background)
+                nbytes = self._commit(save, save.root, protection.bad_step, in_background=in_background)
             if save.is_trainings:
                 report_checkpoint(save.step, seconds=monotonic() - save.began, nbytes=nbytes)
         self.lines.release(save.step)
         distributed.barrier()
+        if save.root is not None:
+            protection.delete_later(save.step, partial(beyond_most_recent, save.root, save.step, 1))
         for report in save.reports:
             report()
         save.fire()

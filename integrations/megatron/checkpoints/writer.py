@@ -341,12 +341,19 @@ class PerdureWriter:
         config = self._config
         if not self._is_default:
             return
-        bad_step = store_divergence(config.save)
-        if self._round.rank == 0 and (config.most_recent_k or 0) > 0:
-            old = beyond_most_recent(Path(config.save), step, config.most_recent_k, config.save_interval or step)
-            old = without_last_good(old, bad_step)
-            if megatrons := [path for path in old if not is_perdures(path)]:
-                threading.Thread(target=delete_checkpoints, args=(megatrons,)).start()
+        save = config.save
+        kept = config.most_recent_k or 0
+
+        def find_old() -> list[Path]:
+            old = beyond_most_recent(Path(save), step, kept, config.save_interval or step)
+            return [path for path in old if not is_perdures(path)]
+
+        protection = store_divergence(save, step, keeps_one=kept == 1)
+        protection.delete_later(step, find_old)
+        if self._round.rank != 0 or kept <= 0:
+            return
+        if old := without_last_good(find_old(), protection.bad_step):
+            threading.Thread(target=delete_checkpoints, args=(old,)).start()
 
     def _agree(self, commit: _AwaitedCommit) -> _CommitState:
         lowest = torch.tensor(int(self._own_view(commit)), device=next(self._context.model[0].parameters()).device)

@@ -1,6 +1,7 @@
 """What a rank reports about losses that are not finite."""
 
 import sys
+from contextlib import nullcontext
 from math import inf, nan
 from pathlib import Path
 
@@ -107,3 +108,27 @@ def test_a_loss_that_arrives_during_a_copy_or_a_snapshot_is_reported_at_once(ran
     pinned[0] = float("nan")
     follow(rank.check)
     assert [step for _, step in rank.train()[len(before) :]] == [2]
+
+
+def test_the_step_after_a_checkpoint_is_reported_even_without_a_visible_loss(rank):
+    rank.train(1, 1)
+    rank.check.follow_checkpoint(native_id(2), "durable")
+    assert rank.train(1, 1) == [("FINITE", 1), ("FINITE", 3)]
+    rank.check.follow_checkpoint(native_id(4), "durable")
+    rank.check.finish_record(5)
+    assert rank.train()[2:] == [("FINITE", 5)]
+
+
+@pytest.mark.parametrize(
+    ("losses", "has_fault", "is_deleted"),
+    [((1, nan), True, True), ((nan,), False, False), ((), False, True), ((), True, False)],
+)
+def test_a_postponed_deletion_follows_a_finite_loss_or_an_orderly_end(rank, losses, has_fault, is_deleted):
+    deleted = []
+    rank.train(1, 1)
+    rank.check.delete_after_next_loss(2, lambda: deleted.append(True))
+    rank.train(*losses)
+    if has_fault:
+        rank.check.freeze()
+    rank.check.finish_deletions(lambda max: nullcontext(), 60)
+    assert bool(deleted) == is_deleted

@@ -256,7 +256,7 @@ class Record(NativeCheckpointFormat[Committed]):
         listed = [entry for entry in self.checkpoints if entry.path != checkpoint.path and os.path.exists(entry.path)]
         listed.append(checkpoint)
         protected = last_good_paths(listed, bad_step)
-        surplus = [path for path in _surplus_of(listed, kept) if path not in protected]
+        surplus = [path for path in surplus_of(listed, kept) if path not in protected]
         self.checkpoints = [entry for entry in listed if entry.path not in surplus]
         try:
             if newest(self.checkpoints) == checkpoint:
@@ -304,7 +304,7 @@ class Record(NativeCheckpointFormat[Committed]):
                 files.discard(link)
 
 
-def _surplus_of(checkpoints: list[Committed], kept: int | None) -> list[str]:
+def surplus_of(checkpoints: list[Committed], kept: int | None) -> list[str]:
     """Return the paths of the extra checkpoints that are older than the newest `kept` whole ones."""
     if not kept:
         return []

@@ -14,6 +14,7 @@ Before a save that it may not commit, as at the exact level, it calls `begin_unc
 import math
 import os
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -23,11 +24,12 @@ from ....protocol.frameworks import RECORD
 from ...rank.round import Round
 from ...resume_check.check import current_check
 from ...resume_check.divergence_file import DivergenceFile
+from ...resume_check.postponed_deletions import choose_witness
 from ...resume_check.records import native_id
 from ..job_requests import report_checkpoint
 from ..runtime_notes import report_added_checkpoint
 from . import files
-from .checkpoint_record import Committed, Load, Record, newest
+from .checkpoint_record import Committed, Load, Record, newest, surplus_of
 
 T = TypeVar("T")
 
@@ -246,6 +248,9 @@ class NativeCheckpoints:
         current_check().note_checkpoint(native_id(step), "durable")
         nbytes = self._sync_on_all_nodes(Path(path))
         losses = self._of_all_ranks(current_check().latest_loss())
+        witness = None
+        if round.settings.most_recent_k == 1 and not has_ended:
+            witness = choose_witness(losses)
         if round.rank == 0 and not os.path.exists(path):
             round.log(f"the framework has not written {path}, so no restart can resume from step {step}", "warning")
         elif record := self._own_record:
@@ -260,12 +265,15 @@ class NativeCheckpoints:
                 paused_in=self.paused_in,
             )
             self.bad_step = DivergenceFile(record.path.parent, self._call).update(losses)
-            self._commit_to(record, checkpoint, began, nbytes)
+            self._commit_to(record, checkpoint, began, nbytes, awaits_loss=witness is not None)
         ended = time.monotonic()
         step_s = max(began - self._continued_at, 1e-6) / max(step - self._saved_step, 1)
         interval = math.ceil((ended - began) / SAVING_SHARE / step_s)
         # The broadcast also keeps the other ranks from deleting older checkpoints before the record is written.
         self._automatic_steps, self.listed, self.bad_step = self._of_first_rank((interval, self.listed, self.bad_step))
+        if round.rank == witness:
+            for previous in surplus_of(self.listed, 1)[-1:]:
+                current_check().delete_after_next_loss(step, partial(files.discard, Path(previous)))
         self.note_saved(step)
         self._continued_at = ended
         self._is_owed = not is_whole
@@ -279,10 +287,16 @@ class NativeCheckpoints:
         self._barrier()
         return nbytes
 
-    def _commit_to(self, record: Record, checkpoint: Committed, began: float, nbytes: int) -> None:
+    def _commit_to(
+        self, record: Record, checkpoint: Committed, began: float, nbytes: int, *, awaits_loss: bool
+    ) -> None:
+        """awaits_loss: keep the checkpoint that is the last good one if the next loss is not finite."""
         kept = self._round.settings.most_recent_k or self.kept
+        bad_step = self.bad_step
+        if awaits_loss:
+            bad_step = checkpoint.step + 1
         try:
-            record.commit(checkpoint, kept=kept, bad_step=self.bad_step)
+            record.commit(checkpoint, kept=kept, bad_step=bad_step)
         except OSError as error:
             self._warn_of_failed_write(record, error)
             return

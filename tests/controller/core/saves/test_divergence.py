@@ -127,3 +127,45 @@ def test_another_functions_finite_loss_releases_nothing(core):
     core.next_function()
     report(core, "finite", 1)
     assert commit(core, 30) == [10, 15, 20, 30]
+
+
+# ---- most_recent_k = 1 --------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def keeps_one():
+    """Step 10 has just been committed, and the loss of step 11 is not known yet."""
+    core = OperatedHarness(most_recent_k=1).open()
+    report(core, "finite", 1)
+    assert commit(core, 2, 5, 10) == [5, 10]
+    return core
+
+
+def test_the_previous_checkpoint_stays_until_a_finite_loss_follows_the_new_one(keeps_one):
+    report(keeps_one, "finite", 10)
+    keeps_one.restart()
+    assert commit(keeps_one) == [5, 10]
+    report(keeps_one, "finite", 11)
+    assert commit(keeps_one) == [10]
+
+
+def test_a_commit_that_follows_the_next_loss_postpones_nothing(keeps_one):
+    report(keeps_one, "finite", 16)
+    assert commit(keeps_one, 15) == [15]
+
+
+@pytest.mark.parametrize(("later", "kept"), [((), [5, 10]), ((15, 20), [5, 20])])
+def test_ruined_weights_do_not_replace_the_only_checkpoint(keeps_one, later, kept):
+    report(keeps_one, "applied", 11)
+    assert commit(keeps_one, *later) == kept
+    assert last_line(keeps_one) == Mentions("finite", "step 11", "step 5")
+    assert commit(keeps_one) == kept
+
+
+def test_no_deletion_is_postponed_beyond_the_end(keeps_one):
+    last_line(keeps_one)
+    assert commit(keeps_one) == [10]
+
+
+def test_a_training_without_a_visible_loss_postpones_nothing():
+    assert commit(OperatedHarness(most_recent_k=1).open(), 5, 10) == [10]

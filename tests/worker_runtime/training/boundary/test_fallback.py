@@ -245,7 +245,13 @@ def test_most_recent_k_keeps_the_last_good_checkpoint_of_a_diverged_training(mon
     kept_after(2)
     assert kept_after(4, LossReport(0, 0, LossState.APPLIED, 4)) == ["2", "4"]
     assert kept_after(6) == ["2", "6"]
-    assert kept_after(8, LossReport(0, 0, LossState.FINITE, 7)) == ["8"]
+
+    postponed = {}
+    monkeypatch.setattr(fallback.current_check(), "delete_after_next_loss", postponed.__setitem__)
+    assert kept_after(8, LossReport(0, 0, LossState.FINITE, 7)) == ["6", "8"]
+    postponed[8]()
+    assert os.listdir("out") == ["8"]
+    assert opened().choose(None) == os.path.abspath("out/8")
 
 
 def test_a_record_that_cannot_be_written_commits_and_deletes_nothing(monkeypatch):
