@@ -22,6 +22,7 @@ from published_faults import MIXES, UPDATE_SHARE, shares_of
 
 from perdure.checkpoint_io.saving.interval import ASSUMED_FAULTS, Cost, best_local_intervals, standby_steps
 from perdure.protocol.checkpoints import FaultRate
+from perdure.protocol.reports.standby import StandbyFaults
 
 MATRIX = Path(__file__).with_name("fault_matrix.json")
 LAYOUTS = {"hsdp": "with replicas", "fsdp2": "fully sharded"}
@@ -30,7 +31,9 @@ NEEDS_TIMEOUT = {"node", "hang", "network"}
 KEEPS_NODES = {"oom", "hang", "network"}
 """The faults after which every rank restarts on its own node. After the others, a spare node needs the state."""
 FAULTS_SO_FAR = 100
-"""The job is old enough that `auto` knows its rate of faults."""
+"""The training is old enough that `auto` knows its rate of faults."""
+RANKS = 8192
+"""`auto` expects about the default rate of faults from this many, even before the first one."""
 
 
 def assumption(default: float, meaning: str) -> Any:
@@ -146,7 +149,8 @@ def automatic_intervals(job: Job, *, rescued: float, lost_nodes: float, has_loca
         FAULTS_SO_FAR, worked_s, job.restart_s, round(lost_nodes * FAULTS_SO_FAR), round(rescued * FAULTS_SO_FAR)
     )
     if not has_local_tier:
-        return Intervals(min(standby_steps(job.stall_s, job.step_s, rate), job.save_interval), None)
+        faults = StandbyFaults(rate.faults, worked_s, rate.faults - rate.rescued - rate.memory_losses)
+        return Intervals(min(standby_steps(job.stall_s, job.step_s, faults, RANKS), job.save_interval), None)
     rate = rate.without_rescued()
     cycle_s = worked_s / max(rate.faults, 1) + job.restart_s
     memory_loss_share = (rate.memory_losses + 1) / (rate.faults + ASSUMED_FAULTS)

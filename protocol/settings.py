@@ -701,7 +701,7 @@ class Settings(msgspec.Struct, frozen=True):
         int | Literal["auto"] | None,
         Knob(
             "Copy every Nth step to host memory, to be written only after a fault. auto spends 0.1 percent of the "
-            "training time on that, and more only if faults keep losing steps.",
+            "training time on that, and more if the number of GPUs or the faults so far make that pay.",
             Settable.BY_SCRIPT,
             off="no standby checkpoints",
         ),

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from ...protocol.checkpoints import FaultRate
 from ...protocol.host.text import lasting
+from ...protocol.reports.standby import StandbyFaults
 
 DAY_S = 86_400.0
 RANK_FAULT_S = 1000 * DAY_S
@@ -41,6 +42,8 @@ TOLERANCE = 0.25
 """Smaller relative changes of the interval are ignored, because the optimum is flat."""
 NEARLY_FREE = 0.001
 """The share of the time that keeping recent steps may cost without evidence that it pays."""
+LEAST_STANDBY_SHARE = 0.03
+"""At least this share of the faults is expected to need a standby checkpoint, because an update cannot be rescued."""
 ASSUMED_FAULTS = 4
 """Besides the job's own faults, this many are assumed, of which one has lost the staging buffers."""
 
@@ -164,17 +167,20 @@ def best_local_intervals(cost: Cost, copy_s: float | None, cycle_s: float, memor
     return (keep_every_step or choices)[0]
 
 
-def standby_steps(stall_s: float, step_s: float, rate: FaultRate) -> int:
+def standby_steps(stall_s: float, step_s: float, rate: StandbyFaults, ranks: int) -> int:
     """Return the interval of standby checkpoints that each hold up the training for `stall_s` seconds.
 
-    They get the share NEARLY_FREE of the time, and more only if the job's own faults show that this pays.
+    They get the share NEARLY_FREE of the time, and more if the expected faults make that pay. That share already
+    limits the loss of a small job, so EXTRAPOLATION does not apply.
     """
-    steps = max(math.ceil(stall_s / (NEARLY_FREE * step_s)), 1)
-    covered_faults = rate.faults - rate.rescued - rate.memory_losses
-    if covered_faults <= 0:
-        return steps
-    cycle_s = max(rate.worked_s / covered_faults + rate.recovery_s, step_s)
-    return min(steps, _best_steps(stall_s, step_s, cycle_s))
+    nearly_free = max(math.ceil(stall_s / (NEARLY_FREE * step_s)), 1)
+    between_s = max(RANK_FAULT_S / ranks, rate.worked_s)
+    if rate.faults:
+        between_s = rate.worked_s / rate.faults
+    # All faults show the rate, but only some need a standby checkpoint. The next one is assumed to be among them.
+    share = max((rate.needing + 1) / (rate.faults + 1), LEAST_STANDBY_SHARE)
+    cycle_s = max(between_s / share, step_s)
+    return min(nearly_free, _best_steps(stall_s, step_s, cycle_s))
 
 
 def _lost_share(steps: int, cost_s: float, step_s: float, cycle_s: float) -> float:

@@ -155,6 +155,10 @@ class Overlap:
             copy.wait(for_outcome=False)
         return monotonic() - began
 
+    def end_step(self) -> None:
+        """Let no later copy overlap unless its step calls `before_update`, which a replayed CUDA graph does not."""
+        self._sees_updates = False
+
     def _conclude_trial(self) -> None:
         trial = self._trial
         self._trial = []

@@ -6,6 +6,7 @@ when to stage and drop them, with `standby_interval.py`. `standby_shards.py` hol
 Rules:
 1. All ranks stage the same steps, because building a state may take collectives. They agree at the barrier before each
    update. A training without that barrier runs a collective of its own, but only around the steps that it stages.
+   So does `auto` in single steps without it, as with a CUDA graph, if all ranks are known to be at their boundary.
 2. A standby checkpoint is dropped once that barrier has shown that all ranks have a newer step, or if its buffer is the
    only one that a newer checkpoint can get.
 3. It never fails the job. If one rank cannot stage a step, all drop it and keep the older one. After an
@@ -26,7 +27,7 @@ from ...protocol.errors import deliberate
 from ...protocol.faults import DeviceError, device_error_of
 from ...protocol.host.notes import described
 from ...protocol.optional.switches import STANDBYS
-from ...protocol.reports.standby import StandbyCost, StandbyOutlook
+from ...protocol.reports.standby import StandbyCost, StandbyHistory, StandbyOutlook
 from ..save_plan import SaveFacts, plan_save
 from ..state.engines import refuse_accumulating
 from ..state.flatten import Flat
@@ -70,7 +71,7 @@ class Standbys:
         self._pipeline = pipeline
         self._shards = shards
         self._context = context
-        self._measurements = Measurements(context.faults, context.standby_cost)
+        self._measurements = Measurements(context.standby_history or StandbyHistory(context.world_size))
         self._agreement: Agreement | None = None
         """None before the round's first step."""
         self._boundary: tuple[int, float] | None = None
@@ -82,7 +83,10 @@ class Standbys:
         """How many steps have had an ordinary checkpoint."""
         self._local_wish = 1
         """The interval that the local tier has wanted at the previous boundary."""
-        self._has_barrier = False
+        self._barrier_step: int | None = None
+        """The step of the latest barrier, or None if the updates have none."""
+        self._unconfirmed_step: int | None = None
+        self._is_overdue = False
         self._has_group = True
         self._script_allows = True
         self._why_forgone: str | None = None
@@ -188,7 +192,7 @@ class Standbys:
     def _is_delayed(self, agreement: Agreement) -> bool:
         if self._is_default and agreement.votes.hook_effect == HookEffect.UNKNOWN:
             return True
-        return agreement.failures > 0 or bool(agreement.votes.is_unready)
+        return self._is_overdue or agreement.failures > 0 or bool(agreement.votes.is_unready)
 
     # ---- at the barrier ---------------------------------------------------------------------------------------
 
@@ -231,8 +235,9 @@ class Standbys:
     @STANDBYS.shared()
     def agree(self, step: int, maxima: Sequence[int]) -> None:
         """Apply the maxima of all ranks' votes. They are empty if the update of `step` has no barrier."""
-        self._has_barrier = bool(maxima)
+        self._barrier_step = None
         if maxima:
+            self._barrier_step = step
             self._adopt(step, Votes(*maxima))
 
     def _agreement_at(self, step: int) -> Agreement:
@@ -314,6 +319,11 @@ class Standbys:
     # ---- at the boundary --------------------------------------------------------------------------------------
 
     @STANDBYS.shared()
+    def require_barrier(self, step: int) -> None:
+        """Note that only the barrier of `step` can show that all ranks will call `stage` for it."""
+        self._unconfirmed_step = step
+
+    @STANDBYS.shared()
     def stage(self, step: int, state_of: StateOf, *, is_saved: bool = False, script_allows: bool = True) -> None:
         """Stage `step` if that is due. Call this on all ranks, after `is_scheduled` and `save`.
 
@@ -324,19 +334,34 @@ class Standbys:
         pipeline = self._pipeline
         agreement = self._agreement_at(step)
         self._time_step(step)
+        # A rank that may be alone must not change the agreement, or the ranks would enter different collectives later.
+        may_be_alone = self._has_missed_barrier(step) and step == self._unconfirmed_step
+        if not may_be_alone:
+            self._pass_boundary(step, state_of, is_saved=is_saved)
+        self._is_overdue = self._interval == "auto" and agreement.has_elapsed(step, "auto")
+        pipeline.overlap.end_step()
+        self._local_wish = pipeline.schedule.standby_wish
+        self._boundary = (step, monotonic())
+
+    def _has_missed_barrier(self, step: int) -> bool:
+        """Whether `step` lacks the barrier that earlier steps had. A fixed interval does not depend on that."""
+        return self._pipeline.settings.standby_interval == "auto" and self._barrier_step not in (None, step)
+
+    def _pass_boundary(self, step: int, state_of: StateOf, *, is_saved: bool) -> None:
+        pipeline = self._pipeline
+        agreement = self._agreement_at(step)
         if is_saved or step in pipeline.pending.steps:
             self._saved_count += 1
             if not self._stays_on_node(step):
                 agreement.tried_step = step
         else:
-            if not self._has_barrier and self._needs_vote(step, agreement):
+            lacks_barrier = self._barrier_step is None or self._has_missed_barrier(step)
+            if lacks_barrier and self._needs_vote(step, agreement):
                 self._agree_without_barrier(step)
             if self._is_due(step, agreement):
                 agreement.tried_step = step
                 self._try_to_stage(step, state_of)
         agreement.pass_boundary(step, is_written_locally=Tier.LOCAL in pipeline.schedule.tiers(step))
-        self._local_wish = pipeline.schedule.standby_wish
-        self._boundary = (step, monotonic())
 
     @STANDBYS.local()
     def _time_step(self, step: int) -> None:

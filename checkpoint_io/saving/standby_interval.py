@@ -3,7 +3,7 @@
 Each rank derives an interval from its own measurements, and the longest one counts. The ranks exchange their `Votes` in
 a collective, which is normally the barrier before each update. All decisions depend only on the maxima of the votes.
 
-A round's first steps are all staged, until their cost is known. Later rounds inherit that measurement.
+A training's first steps are all staged, until their cost is known. Later rounds and attempts inherit that measurement.
 
 A local tier with an automatic interval may want further ones between its writes. That *wish* is one of the votes.
 """
@@ -13,8 +13,9 @@ from enum import IntEnum, auto
 from statistics import median
 from typing import NamedTuple
 
-from ...protocol.checkpoints import FaultRate
-from ...protocol.reports.standby import StandbyCost
+from msgspec.structs import replace
+
+from ...protocol.reports.standby import StandbyHistory
 from .interval import standby_steps
 
 STALLS_REMEMBERED = 5
@@ -63,11 +64,12 @@ class Votes(NamedTuple):
 class Measurements:
     """One rank's times of steps and of standby checkpoints."""
 
-    def __init__(self, rate: FaultRate, inherited: StandbyCost | None) -> None:
-        self._rate = rate
+    def __init__(self, history: StandbyHistory) -> None:
+        self._history = history
         self._ran_s = 0.0
         self._stalls: deque[float] = deque(maxlen=STALLS_REMEMBERED)
         self._step_times: deque[float] = deque(maxlen=STEPS_REMEMBERED)
+        inherited = history.cost
         if inherited is not None and inherited.stall_s:
             self._stalls.extend([inherited.stall_s] * STALLS_REMEMBERED)
             self._step_times.append(inherited.step_s)
@@ -91,10 +93,9 @@ class Measurements:
         return max(median(self._step_times or [0.0]), 1e-6)
 
     def wanted_steps(self) -> int:
-        rate = self._rate
-        worked_s = rate.worked_s + self._ran_s
-        current = FaultRate(rate.faults, worked_s, rate.recovery_s, rate.memory_losses, rate.rescued)
-        return standby_steps(self.stall_s, self.step_s, current)
+        earlier = self._history.rate
+        rate = replace(earlier, worked_s=earlier.worked_s + self._ran_s)
+        return standby_steps(self.stall_s, self.step_s, rate, self._history.world_size)
 
 
 class Agreement:

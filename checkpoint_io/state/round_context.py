@@ -13,7 +13,7 @@ from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 
 from ...protocol.checkpoints import NO_FAULTS, FaultRate, Resume, SaveId
 from ...protocol.messages.agent_rank import NO_SPILLS, LocalTierCondition
-from ...protocol.reports.standby import StandbyCost
+from ...protocol.reports.standby import StandbyCost, StandbyHistory
 from ..save_plan import SavePlan, SaveReason
 
 
@@ -120,7 +120,7 @@ class RoundContext:
         node_ranks: The number of this round's ranks on this node, which share its memory.
         interval_is_off: See `Directive.interval_is_off`.
         standby_is_given: Whether the user has set `standby_interval`.
-        standby_cost: What earlier rounds have measured about standby checkpoints.
+        standby_history: What earlier rounds and attempts have learned for the interval of standby checkpoints.
     """
 
     rank: int
@@ -135,7 +135,7 @@ class RoundContext:
     node_ranks: int = 1
     interval_is_off: bool = False
     standby_is_given: bool = False
-    standby_cost: StandbyCost | None = None
+    standby_history: StandbyHistory | None = None
     control: RoundControl = field(default_factory=NoControl)
     orders: SaveOrders = field(default_factory=NoOrders)
 

@@ -33,7 +33,7 @@ from ..reports.resume_check import ResumeCheck
 from ..reports.reuse import Reuse
 from ..reports.risk import RiskReport
 from ..reports.stacks import DumpedStacks, DumpStacks
-from ..reports.standby import StandbyCost
+from ..reports.standby import StandbyCost, StandbyHistory
 from ..settings import Settings
 from .log_line import LogLine
 
@@ -267,8 +267,8 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     first_attempt_id: int = msgspec.field(default=0, name="first_epoch")
     given: tuple[str, ...] = ()
     """The names of the settings that the user has given."""
-    standby_cost: StandbyCost | None = None
-    """What earlier rounds have measured about standby checkpoints."""
+    standby_history: StandbyHistory | None = None
+    """What earlier rounds and attempts have learned for the interval of standby checkpoints."""
     interval_is_off: bool = False
     parts_off: tuple[OptionalPart, ...] = ()
     """The optional parts that were switched off before this round."""

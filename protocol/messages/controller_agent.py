@@ -60,7 +60,7 @@ from ..reports.reuse import Reuse
 from ..reports.risk import RiskReport
 from ..reports.round_progress import RanksStopped, RoundProgress
 from ..reports.stacks import AgentStacks, RequestStacks
-from ..reports.standby import StandbyCost
+from ..reports.standby import StandbyCost, StandbyHistory
 from ..reports.step_times import StepTimes
 from ..settings import Settings
 from ..training import TrainingScan
@@ -491,8 +491,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The answer to the ranks' offers to save the last finished step of `round`, once it is decided."""
     own_handlers: bool = False
     """Some rank's own signal handler gets the stop signal. Valid with `stop_step`."""
-    standby_cost: StandbyCost | None = None
-    """What earlier rounds have measured about standby checkpoints."""
+    standby_history: StandbyHistory | None = None
+    """What earlier rounds and attempts have learned for the interval of standby checkpoints."""
     is_debugged: bool = False
     """A process of the job is in a debugger, so no timeout runs."""
     interval_is_off: bool = False

@@ -186,7 +186,7 @@ class Checkpoints:
             store=partial(_store_of, enter, self._note),
             faults=enter.faults,
             standby_is_given="standby_interval" in enter.given,
-            standby_cost=enter.standby_cost,
+            standby_history=enter.standby_history,
             interval_is_off=enter.interval_is_off,
         )
 

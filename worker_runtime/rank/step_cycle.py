@@ -283,6 +283,8 @@ class StepCycle:
         # 2. Take the snapshot that a rescue would save, and send its backup to the replicas. The interrupt has been
         #    deferred since the barrier, and is raised here. So nothing slow may come before this point.
         self.end_update(step)
+        if self.updates is not None and not is_last:
+            self.updates.look_for_unseen_update()
 
         # 3. Report the progress before any save, so that a fault in the save does not hide it.
         loop.leave_step(step)

@@ -270,7 +270,7 @@ class RoundCheck:
             return
         self._losses.add_unseen(step)
         if recorder is not None:
-            recorder.draft.step = step + 1
+            recorder.end_blank_step(step)
         can_compare = recorder is not None and self._entry is not None
         if self._report is not None and step > self._report.resumed_step and not can_compare:
             self.conclude()

@@ -40,6 +40,8 @@ def compare(entry: Entry | None, index: int, step: StepRecord, conditions: Condi
     finding = _compare_steps(entry.steps[index], step, _tolerance(earlier, conditions, index))
     if not finding.comparison.differs:
         return finding
+    if entry.steps[index].blank_steps != step.blank_steps:  # a new process warms up before it replays a CUDA graph
+        return Finding(Comparison.NO_RECORD, "the earlier run has recorded other steps")
     # What the user has changed on purpose may explain the difference, but need not: a run's name would not.
     is_new_launch = earlier.attempt != conditions.attempt
     if earlier.script != conditions.script:

@@ -79,7 +79,7 @@ class Draft:
         if not rates and self.expected_rates is not None:
             rates = [self.expected_rates]
         used = _hashes_of(self.generators) - _hashes_of(self.earlier_generators)
-        return StepRecord(self.losses(), list(record.batches), dict(used), rates)
+        return StepRecord(self.losses(), list(record.batches), dict(used), rates, record.blank_steps)
 
 
 class Recorder:
@@ -111,6 +111,12 @@ class Recorder:
 
     def begin_step(self, step: int) -> None:
         self.draft = Draft(step)
+
+    def end_blank_step(self, step: int) -> None:
+        """Use the draft for the next step, because nothing of `step` was recorded."""
+        if step == self.draft.step and torch.cuda.is_initialized():
+            self.draft.record.blank_steps += 1
+        self.draft.step = step + 1
 
     def note_batch(self, batch: object) -> None:
         if self._add_batch(batch):

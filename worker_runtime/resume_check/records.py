@@ -59,12 +59,14 @@ class StepRecord(msgspec.Struct, omit_defaults=True):
     losses: The scalar of each backward pass, or None for one that is not finite.
     generators: A hash, at the first backward pass, of each global generator that was used since the previous step's.
     rates: The learning rates of each update.
+    blank_steps: How many steps on a GPU have ended without a record just before, as when a CUDA graph is replayed.
     """
 
     losses: list[float | None] = []
     batches: list[Batch] = []
     generators: dict[str, int] = {}
     rates: list[list[float]] = []
+    blank_steps: int = 0
 
 
 class Conditions(msgspec.Struct, frozen=True):

@@ -23,7 +23,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Directive, Kill, Phase, Stage
 from ....protocol.names import NO_ROUND
 from ....protocol.training import TrainingRecord
-from ..saves import launches, shard_replication
+from ..saves import launches, shard_replication, standby_history
 from ..saves.orders import first_rank
 from ..state.commands import SendDirective
 from ..state.job_state import JobState
@@ -179,7 +179,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         doubted=round.validation.doubted_steps,
         chaos=round.chaos,
         faults=job.fault_rate if job.has_automatic_interval else NO_FAULTS,
-        standby_cost=job.speeds.standby_cost.get(job.completed),
+        standby_history=standby_history.for_ranks(job),
         waiting=round.activities.waiting,
         work=round.activities.work,
         given=tuple(job.sources),
@@ -223,6 +223,7 @@ def _training_record(job: JobState) -> TrainingRecord | None:
     if record is None or not job.round.assignments:
         return None
     if job.phase in ENDING:
+        record = replace(record, standbys=standby_history.at_end(job))
         has_ended = job.code != ExitCode.REQUEUE
         was_stopped = job.stop.request is not None or job.script.exit_step > 0
         ended_early = was_stopped or job.code != ExitCode.COMPLETED

@@ -17,7 +17,7 @@ from ..policies import (
     round_summary,
     stopping,
 )
-from ..saves import carried_writes, certification, final_choice, quarantine
+from ..saves import carried_writes, certification, final_choice, quarantine, standby_history
 from ..saves.after_fault import standbys, write_policy
 from ..state import node_checks, wording
 from ..state.blame import RootCause, is_bare_death
@@ -72,6 +72,7 @@ def close_when_all_left(job: JobState) -> bool:
     if job.closed is not None:
         round_summary.log_running(job)  # it failed before all ranks had entered, so log the previous recovery now
     job.closed = round
+    standby_history.note_round(job)  # now, because the job may end or be killed before its next round
     has_ended = _charge_failure(job, round)
     if has_ended:
         final_choice.note_suspects(job)

@@ -261,8 +261,7 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
     is_restart = index > job.budget.first_round
     reuses_processes = is_restart and any(record.has_run_function for record in assignments.values())
     moved, generations = _assign_ranks(previous, assignments)
-    if job.has_automatic_interval:
-        fault_rate.note_round(job)
+    fault_rate.note_round(job)
     job.round = RoundState(
         index=index,
         assignments=assignments,

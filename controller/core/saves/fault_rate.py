@@ -3,11 +3,12 @@
 from msgspec.structs import replace
 
 from ..state.job_state import JobState
-from ..state.round import RoundState
+from . import standby_history
 
 
 def note_round(job: JobState) -> None:
     """Add the round that has just ended to the fault rate. Called when the next round is planned."""
+    standby_history.note_round(job)
     round = job.round
     rate = job.fault_rate
     if not round.faults.findings:
@@ -22,21 +23,17 @@ def note_round(job: JobState) -> None:
     rate = replace(rate, faults=faults, worked_s=rate.worked_s + round.times.ran_s, recovery_s=recovery_s)
     if round.rescue.is_sufficient:
         rate = replace(rate, rescued=rate.rescued + 1)
-    elif _has_lost_memory(round):
+    elif round.has_lost_memory():
         rate = replace(rate, memory_losses=rate.memory_losses + 1)
     job.fault_rate = rate
 
 
-def _has_lost_memory(round: RoundState) -> bool:
-    """Whether a node has taken its staging buffers along, or their contents may be wrong."""
-    if any(slot.agent.lost for slot in round.assignments.values()):
-        return True
-    return round.standbys.objection is not None
-
-
 def note_failover(job: JobState) -> None:
     """After a failover, add the current round's run time so far, which the previous controller's clock measured."""
-    _add_run_time(job, job.round.times.runs_since, job.before)
+    since = job.round.times.runs_since
+    _add_run_time(job, since, job.before)
+    if since is not None:
+        standby_history.note_run_time(job, max(job.before - since, 0.0))
 
 
 def _add_run_time(job: JobState, since: float | None, until: float) -> None:

@@ -33,7 +33,7 @@ from .final_copy import FinalCopy
 from .learning import Learning
 from .operator import OperatorState, PendingRequest
 from .optional_parts import PartsState
-from .phase import ENDING, TRANSITIONS, IllegalTransition, JobPhase, Timer
+from .phase import ENDING, IN_THE_FUNCTION, TRANSITIONS, IllegalTransition, JobPhase, Timer
 from .resume_checks import JobResumes
 from .retries import AttemptCarryover, Retries
 from .risk import RiskState
@@ -310,10 +310,17 @@ class JobState(msgspec.Struct):
         return self.settings.save is not None or self.has_local_tier
 
     @property
+    def round_run_s(self) -> float:
+        """How long this controller has seen the current round run, up to its fault if it has had one."""
+        times = self.round.times
+        is_on_former_clock = times.untimed and self.phase not in IN_THE_FUNCTION
+        if times.ran_s or times.runs_since is None or is_on_former_clock:
+            return times.ran_s
+        return max(self.now - times.runs_since, 0.0)
+
+    @property
     def has_automatic_interval(self) -> bool:
-        """Whether the ranks derive the interval of any kind of checkpoint from the fault rate."""
-        if self.speeds.standby_cost and self.settings.standby_interval == "auto":
-            return True
+        """Whether the ranks derive the interval of a tier from `fault_rate`."""
         return "auto" in (self.settings.save_interval, self.settings.non_persistent_save_interval)
 
     @property
@@ -384,6 +391,7 @@ class JobState(msgspec.Struct):
         """
         if self.phase in ENDING:
             return False
+        self.speeds.last_round_s = self.round_run_s
         if retry:
             again, suffix = self.retries.ask(self.settings.num_job_retries_on_failure, self._reached)
             if again:

@@ -190,6 +190,12 @@ class RoundState:
         """Return the highest step in the latest reports of the round's slots."""
         return max(record.state.step for record in self.assignments.values())
 
+    def has_lost_memory(self) -> bool:
+        """Whether a node has taken its staging buffers along, or their contents may be wrong."""
+        if any(slot.agent.lost for slot in self.assignments.values()):
+            return True
+        return self.standbys.objection is not None
+
     def has_any_left(self) -> bool:
         """Return whether any rank has returned because of a stop, and not because the training is complete."""
         return any(record.state.left for record in self.assignments.values())

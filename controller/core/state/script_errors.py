@@ -60,6 +60,15 @@ def may_come_from_node(cause: Fault) -> bool:
     return any(part in cause.message for part in _NODE_ERRORS)
 
 
+def is_own_error(cause: Fault) -> bool:
+    """Whether the script has raised or exited by itself, without a sign of a failed device, network or peer."""
+    if cause.peer_error or may_come_from_node(cause):
+        return False
+    if cause.kind is FaultKind.EXIT:
+        return cause.code <= 128  # a shell reports a signal with a higher code
+    return cause.kind is FaultKind.EXCEPTION
+
+
 def is_bug_at_start(stderr: str, *, everywhere: bool) -> bool:
     """Whether the stderr of a process that could not start ends with a bug. everywhere: no process could start."""
     error = stderr.strip().rpartition("\n")[2].partition(":")[0]

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import msgspec
 
 from ....protocol.checkpoints import SaveId, StagedShard, Tier
-from ....protocol.reports.standby import StandbyCost
+from ....protocol.reports.standby import StandbyHistory
 
 WriteKey = tuple[SaveId, Tier]
 
@@ -123,8 +123,12 @@ class Speeds(msgspec.Struct):
     """The mean duration of a step between the last two checkpoints, by resilient function."""
     failing: dict[Tier, SaveId] = {}
     """The checkpoint that could not be written to a tier, until a later one is complete there."""
-    standby_cost: dict[int, StandbyCost] = {}
-    """The ranks' latest measurements, by resilient function."""
+    standbys: StandbyHistory | None = None
+    """None until this attempt adds to the history in the training's record."""
+    counted_round: int | None = None
+    """The latest round that `standbys` includes."""
+    last_round_s: float = 0.0
+    """How long the last round had run when the job began to end."""
     forgone: ForgoneWork = _NOTHING_FORGONE
     replicated_s: list[float] = []
     """How long each of the latest local checkpoints took to replicate."""

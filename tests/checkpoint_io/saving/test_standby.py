@@ -273,6 +273,21 @@ def test_the_newest_standby_stays_while_the_next_is_staged_without_an_update_hoo
     assert rank.kept == [2, 3]
 
 
+def test_steps_that_no_longer_have_a_barrier_are_staged_unless_the_rank_may_be_alone(make_rank):
+    rank = make_rank(**DEFAULT)
+    collective = rank.saver.pipeline.context.control.maxima = Mock(side_effect=list)
+    standbys = rank.saver.standbys
+    standbys.require_barrier(1)
+    rank.train(1)
+    standbys.require_barrier(2)
+    standbys.stage(2, lambda: rank.state)
+    assert (rank.kept, collective.call_count, standbys.outlook.is_delayed) == ([1], 0, True)
+    standbys.stage(3, lambda: rank.state)
+    assert (rank.kept, collective.call_count, standbys.outlook.is_delayed) == ([1, 3], 1, False)
+    rank.train(4)
+    assert (rank.kept, collective.call_count) == ([3, 4], 1)
+
+
 def test_a_rescue_does_not_write_a_finished_shard_again(rank):
     rank.train(1)
     assert rank.saver.save(2, {"w": torch.full((999,), 7.0)}).wait(DEADLINE_S)

@@ -1,26 +1,52 @@
-"""`standby_interval = auto` spends 0.1 % of the time, and more only if the job's faults pay for it."""
+"""`standby_interval = auto` spends 0.1 % of the time, and more if the expected faults pay for it."""
 
 import pytest
 
 from perdure.checkpoint_io.saving.interval import Cost, next_local_intervals, standby_steps
 from perdure.checkpoint_io.saving.standby_interval import Agreement, Measurements, Votes
-from perdure.protocol.checkpoints import NO_FAULTS, FaultRate
-from perdure.protocol.reports.standby import StandbyCost
+from perdure.protocol.checkpoints import FaultRate
+from perdure.protocol.reports.standby import StandbyCost, StandbyFaults, StandbyHistory
 
 
 @pytest.mark.parametrize(
     ("stall_s", "rate", "steps"),
     [
-        (0.005, NO_FAULTS, 1),
-        (0.055, NO_FAULTS, 6),
-        (3.0, FaultRate(0, 60.0), 300),
-        (3.0, FaultRate(4, 43_200.0), 25),
-        (3.0, FaultRate(4, 43_200.0, rescued=3, memory_losses=1), 300),
-        (0.055, FaultRate(1, 1e7), 6),
+        (0.005, StandbyFaults(), 1),
+        (0.055, StandbyFaults(), 6),
+        (3.0, StandbyFaults(0, 60.0), 300),
+        (3.0, StandbyFaults(4, 43_200.0, needing=4), 25),
+        (3.0, StandbyFaults(4, 43_200.0, needing=0), 57),
+        (0.055, StandbyFaults(1, 1e7, needing=1), 6),
     ],
 )
 def test_the_interval_for_steps_of_ten_seconds(stall_s, rate, steps):
-    assert standby_steps(stall_s, 10.0, rate) == steps
+    assert standby_steps(stall_s, 10.0, rate, 8) == steps
+
+
+def test_a_large_job_expects_faults_until_it_has_run_for_long_without_one():
+    assert [standby_steps(0.5, 10.0, StandbyFaults(), ranks) for ranks in (8, 1024, 8192, 100_000)] == [50, 29, 10, 3]
+    assert standby_steps(0.5, 10.0, StandbyFaults(0, 1e6), 8192) == 50
+
+
+def share_of_a_healthy_hour(ranks, step_s, stall_s=0.5):
+    """Return the share of a new training's first hour that its standby checkpoints take."""
+    measurements = Measurements(StandbyHistory(ranks))
+    agreement = Agreement(0)
+    stalled_s = 0.0
+    for step in range(1, round(3600 / step_s) + 1):
+        if agreement.adopt(step, Votes(agreement.tried_step, steps=measurements.wanted_steps())):
+            measurements.note_stall(stall_s)
+        measurements.note_step(step_s)
+        if agreement.is_due(step, "auto"):
+            agreement.tried_step = step
+            stalled_s += stall_s
+    return stalled_s / 3600
+
+
+@pytest.mark.parametrize("step_s", [0.5, 2, 10, 30])
+@pytest.mark.parametrize(("ranks", "least", "most"), [(8, 0.001, 0.002), (8192, 0.004, 0.015)])
+def test_the_cost_of_a_healthy_hour_with_its_first_copies(ranks, least, most, step_s):
+    assert least <= share_of_a_healthy_hour(ranks, step_s) <= most
 
 
 def test_the_local_interval_ignores_rescued_faults():
@@ -33,7 +59,7 @@ def test_the_local_interval_ignores_rescued_faults():
 
 @pytest.mark.parametrize(("inherited", "wanted"), [(None, [1, 1, 1, 1, 6]), (StandbyCost(0, 0.055, 10.0), [6] * 5)])
 def test_a_restart_keeps_the_measurements_and_the_first_two_copies_do_not_count(inherited, wanted):
-    measurements = Measurements(NO_FAULTS, inherited)
+    measurements = Measurements(StandbyHistory(8, cost=inherited))
     found = []
     for stall_s in (9.0, 3.0, 0.055, 0.055, 0.055):
         measurements.note_step(10.0)

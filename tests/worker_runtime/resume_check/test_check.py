@@ -347,6 +347,7 @@ NEAR = {"losses": [2.5001]}
         ({"losses": [3.0]}, {"kernels": ""}, "OTHER_LOSS"),
         ({"losses": [None]}, {"kernels": ""}, "OTHER_LOSS"),
         ({"rates": []}, {}, "SAME_LOSS"),  # a gradient scaler has skipped the update
+        (NEAR | {"blank_steps": 1}, {}, "NO_RECORD"),
         (NEAR, {"script": 9}, "NO_RECORD"),
         (NEAR, {"attempt": 8, "arguments": 9}, "NO_RECORD"),
         ({"rates": [[0.2]]}, {"attempt": 8}, "NO_RECORD"),

@@ -236,7 +236,7 @@ def enter_message(local: LocalSlot, assignment: SlotAssignment, directive: Direc
         chaos=tuple(fault for fault in directive.chaos if fault.rank_in(directive.world_size) == assignment.rank),
         faults=directive.faults,
         given=directive.given,
-        standby_cost=directive.standby_cost,
+        standby_history=directive.standby_history,
         parts_off=directive.parts_off,
         interval_is_off=directive.interval_is_off,
         group_rank=directive.group_rank,

@@ -37,6 +37,7 @@ from ...results.agreement import StepsDiffer
 from ...results.device import CPU, collective_device, compute_device
 from ..failure import has_only_own_frames
 from ..interrupts.interrupt import FunctionCall
+from . import unseen_updates
 from .backup_links import StateBackup
 from .boundary_cost import BoundaryCost
 from .own_entries import describe_entry
@@ -162,6 +163,7 @@ class Updates:
         """Whether the trainer has changed a tensor before an update without advancing a version counter."""
         self._gradients = PendingGradients()
         self._modes = Modes()
+        self._unseen = unseen_updates.UnseenUpdates()
         self._exchange: BackupExchange | None = None
         self._device = CPU
         """The device on which the barrier runs."""
@@ -286,6 +288,24 @@ class Updates:
         if self.step is not None:
             self.step.obstacle = f"has updated its model in step {step} without the other ranks"
 
+    @RESCUES.local()
+    def look_for_unseen_update(self) -> None:
+        """Call this at each declared boundary; see `unseen_updates.py`."""
+        step = self.step
+        if step is not None and self._unseen.end_step(self.count, self._has_state_changed):
+            step.obstacle = unseen_updates.OBSTACLE
+            self.hooks.risk.is_in_doubt = False
+            self.hooks.risk.note_gap(Gap.MISSED_STEPS, f"the trainer {step.obstacle}")
+
+    def _has_state_changed(self) -> bool:
+        self.await_device()
+        self._end_transfer()
+        step = self.step
+        if step is None or step.obstacle or step.recorded is None:
+            return False
+        watch = step.recorded.watch
+        return watch.was_written() or watch.has_other_samples()
+
     def _gives_up(self, barrier: UpdateBarrierResult, state: StepState) -> bool:
         """Return whether rescues end because of their cost. All ranks log the same text, which gives one line."""
         if not barrier.excessive_ms:
@@ -354,6 +374,8 @@ class Updates:
             self._look_for_habit(previous)
 
     def _count_misses(self, previous: Step) -> None:
+        if self._unseen.is_habit:  # that gap is reported already, and a single good step does not end it
+            return
         risk = self.hooks.risk
         if previous.obstacle:
             self._misses += 1

@@ -10,7 +10,7 @@ from .....protocol.log_events.checkpoints import NoRescueEvent, StandbyEvent
 from .....protocol.reports.standby import StandbyCost
 from ...state.job_state import JobState
 from ...state.saves import CheckpointKind, CheckpointRecord
-from .. import resumable, retention, untracked
+from .. import resumable, retention, standby_history, untracked
 from . import trust
 
 
@@ -18,7 +18,7 @@ def on_cost(job: JobState, cost: StandbyCost) -> None:
     """Keep the ranks' measurements for the processes of later rounds."""
     if cost.round == job.round.index:
         job.round.standbys.are_kept = True
-        job.speeds.standby_cost[job.function_of(job.save_id(0))] = cost
+        standby_history.note_cost(job, cost)
 
 
 def note_shard(job: JobState, report: SaveReport) -> None:

@@ -231,6 +231,9 @@ class Alignment:
             self._idle_steps = 0
         if not observer.has_updated:
             self._end_step_without_update()
+        # Such a step has had no roll call at its end. An update that is captured in a CUDA graph has no barrier either.
+        if self._has_peers and (observer.has_updated or self._coupling is Coupling.UNCHECKED):
+            checkpointer_of(self._round).saver.standbys.require_barrier(self.step)
         if self._coupling is Coupling.FREE:
             self._progress.doubt = self._doubt()
             return self.step >= (self._gate.closed_from or 0)

@@ -146,14 +146,6 @@ def test_the_job_ends_only_when_it_has_reached_save_however_slow_that_is(reason)
     assert (job.order("n0").phase, len(job.logged("checkpoint"))) == (Phase.END, 2)
 
 
-def test_the_next_round_gets_the_measurements_and_the_rate_of_faults():
-    job = start()
-    cost = StandbyCost(0, 0.05, 10.0)
-    job.do(cost)
-    job.restart()
-    assert (job.order("n1").standby_cost, job.order("n1").faults.faults) == (cost, 1)
-
-
 @pytest.mark.parametrize(("passed", "phase"), [(100, JobPhase.RUNNING), (150, JobPhase.ABORTING)])
 def test_a_stop_that_runs_out_of_time_writes_it_unless_the_last_step_is_stored(passed, phase):
     job = start()
