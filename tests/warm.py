@@ -68,6 +68,8 @@ OPTIONS = ("-P", "-u", "-W", "ignore")
 CHECKOUT = Path(__file__).resolve().parents[1]
 COLD = "TESTS_START_COLD"
 """With this variable, programs start by exec. With the value `steady`, they still apply tests/steady.py."""
+UNSTEADY = "TESTS_UNSTEADY"
+"""With this variable, templates do not apply tests/steady.py."""
 ROOM = 100_000
 """Bytes reserved in the template's arguments and environment, to be overwritten so that /proc shows the program's."""
 DEADLINE_S = 300.0
@@ -379,7 +381,8 @@ if __name__ == "__main__":
     gc.disable()  # torch is a million objects, none of them garbage
     for name in sys.argv[2:-1]:
         sys.path.insert(0, name) if os.path.isabs(name) else importlib.import_module(name)
-    runpy.run_path(str(Path(__file__).with_name("steady.py")), run_name="__main__")
+    if UNSTEADY not in os.environ:
+        runpy.run_path(str(Path(__file__).with_name("steady.py")), run_name="__main__")
     _prepare_first_uses()
     _keep_at_exit()
     gc.freeze()

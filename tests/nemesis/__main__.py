@@ -10,14 +10,15 @@ import secrets
 import shutil
 import sys
 import tempfile
-from collections import Counter, deque
-from concurrent.futures import ThreadPoolExecutor
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from itertools import chain
 from pathlib import Path
 
-from . import oracle
-from .history import History, Resumed
+from . import figures, oracle
+from .history import History
 from .sandbox import missing_requirement, run_seed, runnable_seeds
-from .schedule import Setup, draw_setup
+from .schedule import STANDBY_SEEDS, Setup, draw_setup
 
 
 def judge(history: History, folder: Path) -> bool:
@@ -25,15 +26,9 @@ def judge(history: History, folder: Path) -> bool:
     if report := oracle.report(history):
         print(f"{report}\nThe logs are in {folder}", flush=True)
         return False
-    figures = f"{history.action_count} actions, {len(history.rounds())} rounds, {history.cpu_s:.0f} s of CPU time"
-    print(f"seed {history.seed}: no violation in {figures}; {_count_results(history.resumes)}", flush=True)
+    size = f"{history.action_count} actions, {len(history.rounds())} rounds, {history.cpu_s:.0f} s of CPU time"
+    print(f"seed {history.seed}: no violation in {size}; {figures.describe([history])}", flush=True)
     return True
-
-
-def _count_results(resumes: list[Resumed]) -> str:
-    counts = Counter(verified=0, unverified=0, not_exact=0)
-    counts.update(resume.result for resume in resumes)
-    return "resumes: " + ", ".join(f"{count} {result.replace('_', ' ')}" for result, count in counts.items())
 
 
 def judge_again(options) -> bool:
@@ -51,35 +46,46 @@ def run_one(options) -> bool:
 
 
 def run_campaign(options) -> bool:
-    """Run consecutive seeds, and count in their order. Only the logs of seeds with a violation are kept."""
+    """Run consecutive seeds, and count them as they end. Only the logs of seeds with a violation are kept."""
     out = Path(tempfile.mkdtemp(prefix="nemesis-", dir=options.out))
-    seeds = runnable_seeds(options.first)
-    in_a_row = Counter()
-    resumes = []
+    seeds = chain.from_iterable(zip(*map(runnable_seeds, options.first), strict=True))
+    in_a_row: list[History] = []
     failures = 0
-    running = deque()
+    running = set()
     with ThreadPoolExecutor(options.jobs) as threads:
         while True:
             while failures < options.max_failures and len(running) < options.jobs:
-                if in_a_row.total() + len(running) * options.actions >= options.goal:
+                if _count_actions(in_a_row) + len(running) * options.actions >= options.goal:
                     break
                 seed = next(seeds)
-                running.append(threads.submit(run_seed, seed, options.actions, out / str(seed)))
+                running.add(threads.submit(run_seed, seed, options.actions, out / str(seed)))
             if not running:
                 break
-            history = running.popleft().result()
+            finished = next(as_completed(running))
+            running.remove(finished)
+            history = finished.result()
             folder = out / str(history.seed)
-            resumes += history.resumes
             if judge(history, folder):
-                in_a_row.update(_kinds_of(history))
+                in_a_row.append(history)
                 shutil.rmtree(folder)
             else:
                 in_a_row.clear()
                 failures += 1
-            print(f"{in_a_row.total()} actions in a row without a violation", flush=True)
-    print(", ".join(f"{number} {kind}" for kind, number in in_a_row.most_common()))
-    print(_count_results(resumes))
+            print(f"{_count_actions(in_a_row)} actions in a row without a violation", flush=True)
+    _print_totals(in_a_row)
     return not failures
+
+
+def _count_actions(histories: list[History]) -> int:
+    return sum(history.action_count for history in histories)
+
+
+def _print_totals(histories: list[History]) -> None:
+    kinds = Counter(kind for history in histories for kind in _kinds_of(history))
+    print(", ".join(f"{number} {kind}" for kind, number in kinds.most_common()))
+    with_defaults = sum(history.setup.has_defaults for history in histories)
+    sharded = sum(history.setup.model == "fsdp" for history in histories)
+    print(f"{len(histories)} jobs, {with_defaults} with all defaults, {sharded} sharded; {figures.describe(histories)}")
 
 
 def _kinds_of(history: History) -> list[str]:
@@ -97,7 +103,13 @@ def main() -> int:
     campaign = commands.add_parser("campaign")
     campaign.set_defaults(run=run_campaign)
     campaign.add_argument("--goal", type=int, default=1000, help="the actions in a row that end the campaign")
-    campaign.add_argument("--first", type=int, default=secrets.randbelow(10**9), help="the first seed; default: random")
+    campaign.add_argument(
+        "--first",
+        type=int,
+        nargs="+",
+        default=[secrets.randbelow(10**9), secrets.choice(STANDBY_SEEDS)],
+        help="the first seeds of series that take turns; default: a random one, and a random sharded one",
+    )
     campaign.add_argument("--jobs", type=int, default=1, help="the seeds that run side by side")
     campaign.add_argument("--max-failures", type=int, default=1, help="start no seed after this many have failed")
     for command in (one, campaign):

@@ -8,12 +8,13 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from random import Random
 
+from . import waiting
 from .cluster import Cluster
 from .history import Action
 from .node import Node, Process
 from .schedule import TIMEOUT_S, Kind, Planned
 from .storage import DataFile, Disk, NoTarget
-from .waiting import DEADLINE_S, Stuck, wait_until
+from .waiting import Stuck, wait_until
 
 WRITER = "checkpoint_io.writer."
 DAEMON = "checkpoint_io.daemon."
@@ -148,9 +149,9 @@ class Injection:
             if not victim.send(signal.SIGKILL):
                 raise NoTarget
 
-    def _freeze(self, candidates: list[Process]) -> None:
+    def _freeze(self, candidates: list[Process], kind: Kind | None = None) -> None:
         victim = self._choose(candidates)
-        with self._recorded(nodes=(victim.node,), pid=victim.pid):
+        with self._recorded(kind, nodes=(victim.node,), pid=victim.pid):
             if not victim.send(signal.SIGSTOP):
                 raise NoTarget
             self._let_fault_last()
@@ -365,7 +366,7 @@ class Injection:
         self.awaits_command = True
         with self._recorded(kind, text=text, **details) as action, self.cluster.start_command(*words) as process:
             try:
-                output, _ = process.communicate(timeout=DEADLINE_S)
+                output, _ = process.communicate(timeout=waiting.DEADLINE_S)
             except subprocess.TimeoutExpired:
                 process.kill()
                 raise Stuck(f"the end of `{text}`") from None

@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import threading
+import time
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
@@ -17,11 +18,11 @@ from ..gpu.machines import PYTHON as CUDA_PYTHON
 from ..stubcuda.machine import StubMachine
 from ..warm import CHECKOUT, WITH_TORCH, PreloadingPopen, run_warm
 from . import linux
-from .history import History, Logged, Note, Resumed
+from .history import End, History, Logged, LostWork, Note, Resumed
 from .node import TEMPLATES, Node, Process
 from .sandbox import ROOT
 from .schedule import STEP_S, TIMEOUT_S
-from .storage import DurableDisk, FaultyBucket, RunDirectory
+from .storage import DurableDisk, FaultyBucket, RunDirectory, whole_checkpoints
 
 HERE = Path(__file__).resolve().parent
 ENDLESS = 1_000_000
@@ -38,13 +39,13 @@ SETTINGS = {
     "save-timeout": 120,
     "controller-timeout": 100,
     "takeover-timeout": TIMEOUT_S,
-    "replacement-timeout": 600,
-    "most-recent-k": 3,
 }
 TOO_SLOW = "and reaching it again only"
 """How the log reports that a rescue would take longer than computing its steps again."""
 TOO_COSTLY = ("is worth a wait of", "takes longer than computing")
 """The same for a write that has begun."""
+RESCUES_END = "to record in each step"
+"""How it reports that `rescue = auto` gives up."""
 
 
 class CpuPopen(PreloadingPopen):
@@ -68,6 +69,8 @@ class Cluster:
         self.setup = history.setup
         self.folder = folder
         self.steps = ENDLESS
+        self.may_restart = True
+        """False gives the next attempt a budget of one round."""
         self._trace = _Lines(folder / "trace")
         self._prepare_root()
         self.network = Network(*self.setup.nodes)
@@ -119,25 +122,45 @@ class Cluster:
 
     def start_agent(self, node: Node) -> None:
         setup = self.setup
-        options = SETTINGS | {
+        options = {
             "job": "nemesis",
             "run-dir": self.run_dir.path,
             "nnodes": len(self.nodes),
             "node-rank": self.nodes.index(node),
             "nproc": setup.ranks_per_node,
-            "active-world-size": setup.world_size,
-            "granularity": setup.granularity,
             "save": self.durable.location("save"),
             "save-interval": setup.save_interval,
+            "most-recent-k": 3,
         }
+        if not setup.has_defaults:
+            options |= self._further_settings()
+        flags = [f"--{name}={value}" for name, value in options.items()]
+        node.start_agent([self._perdure, "run", *flags, *self._trainer(self.steps, STEP_S, self._trace.path)])
+
+    def _further_settings(self) -> dict:
+        setup = self.setup
+        options = SETTINGS | {"active-world-size": setup.world_size, "granularity": setup.granularity}
+        if setup.spare_nodes:  # a job without spares is meant to end when a node stays away
+            options["replacement-timeout"] = 600
+        if not self.may_restart:
+            options["max-iterations"] = 1
         if setup.local_interval is not None:
             options["non-persistent-local-ckpt-dir"] = ROOT / "local"
             options["non-persistent-save-interval"] = setup.local_interval
             options["replication"] = setup.replication
         if setup.standby_interval is not None:
             options["standby-interval"] = setup.standby_interval
-        flags = [f"--{name}={value}" for name, value in options.items()]
-        node.start_agent([self._perdure, "run", *flags, *self._trainer(self.steps, STEP_S, self._trace.path)])
+        return options
+
+    def replace_all_nodes(self) -> None:
+        """Record what an ended job has left on its nodes, and give its next attempt empty ones."""
+        survivors = [node for node in self.nodes if node.is_on]
+        on_nodes = whole_checkpoints([node.disk for node in survivors], self.setup.world_size)
+        self.history.ends.append(End(time.time(), on_nodes))
+        for node in survivors:
+            node.power_off()
+        for node in self.nodes:
+            node.boot()
 
     def _trainer(self, steps: int, step_s: float, trace: Path) -> list:
         device = "cpu"
@@ -195,12 +218,20 @@ class Cluster:
         logged = Logged(datetime.fromisoformat(entry["time"]).timestamp(), entry.get("step", 0))
         if any(words in entry["text"] for words in TOO_COSTLY):
             self.history.costly_writes.append(logged)
+        if RESCUES_END in entry["text"]:
+            self.history.costly_rescues.append(logged)
         if entry["event"] == "checkpoint":
             self.history.commits.append(logged)
         elif entry["event"] == "local_save":
             self.history.local_saves.append(logged)
         elif entry["event"] == "resume_check":
-            self.history.resumes.append(Resumed(logged.at, entry["result"], entry["text"]))
+            self.history.resumes.append(Resumed(logged.at, entry["result"], entry["text"], entry["resumed_step"]))
+        elif entry["event"] == "standby":
+            self.history.standbys.append(logged)
+        elif entry["event"] == "final_copy" and entry["text"].startswith("copying"):
+            self.history.final_copies.append(logged)
+        elif entry["event"] == "lost_work":
+            self.history.lost_work.append(LostWork(logged.at, entry["reason"], entry["text"]))
         elif entry["event"] == "write_wait" or TOO_SLOW in entry["text"]:
             self.history.slow_writes.append(logged)
 

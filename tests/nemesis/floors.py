@@ -2,7 +2,8 @@
 
 A *floor* is a step whose state is known to have survived, so the next round must not resume from a lower one. There
 are four sources: the ranks' memory, their standby checkpoints, the durable tier, and checkpoints that may be on the
-local tier only.
+local tier only. The floors also hold when the job ends and continues on empty nodes, because its newest trusted state
+must reach `save` before any end.
 
 Each floor rests on evidence, and never on an assumption about speed. Where the evidence leaves open whether a state
 has survived, there is no floor. A slow machine can therefore hide a lost step, but cannot cause a false alarm.
@@ -12,16 +13,16 @@ from math import inf
 from typing import NamedTuple
 
 from .history import Action, History, Note, Point, Round
-from .schedule import BUCKET_OUTAGES, DIRECTORY_OUTAGES, LOCAL_OUTAGES, RUN_DIR_FAULTS, TIMEOUT_S, Kind
+from .schedule import BUCKET_OUTAGES, DIRECTORY_OUTAGES, ENDS, LOCAL_OUTAGES, RUN_DIR_FAULTS, STOPS, TIMEOUT_S, Kind
 
 DURABLE_OUTAGES = DIRECTORY_OUTAGES | BUCKET_OUTAGES
 NODE_FAULTS = {Kind.KILL_AGENT, Kind.FREEZE_AGENT, Kind.LOSE_NODE, Kind.PARTITION}
 PROCESS_FAULTS = {Kind.KILL_RANK, Kind.KILL_SPARE, Kind.FREEZE_RANK}
 WRITER_FAULTS = {Kind.KILL_WRITER, Kind.FREEZE_WRITER}
 DAEMON_FAULTS = {Kind.KILL_DAEMON, Kind.FREEZE_DAEMON}
-INTERRUPTIONS = {Kind.RAISE, Kind.HANG, Kind.GPU_NETWORK_ERROR, Kind.TERMINATE}
+INTERRUPTIONS = {Kind.RAISE, Kind.HANG, Kind.GPU_NETWORK_ERROR, *STOPS}
 """These end a round, but destroy no rank's state."""
-RESCUE_SURVIVES = {Kind.RAISE, Kind.HANG, Kind.KILL_RANK, Kind.KILL_SPARE}
+RESCUE_SURVIVES = {Kind.RAISE, Kind.HANG, Kind.KILL_RANK, Kind.KILL_SPARE, *ENDS}
 """A rescue survives any combination of these. Other faults may cut it off from a rank or from a written shard."""
 STANDBY_SURVIVES = RESCUE_SURVIVES | INTERRUPTIONS | {Kind.GPU_ERROR, Kind.KILL_CONTROLLER, Kind.KILL_FORK_SERVER}
 """A standby checkpoint survives any combination of these, because they spare the writers and the storage."""
@@ -52,12 +53,18 @@ class Restart:
         unsettled = history.unsettled(self.before.whole_until, until)
         self.actions = [action for action in _harmful(unsettled) if action.end > self.before.entered]
         """The actions that may have ended the round, or have disturbed the restart."""
+        self.end = next((end for end in history.ends if self.before.entered < end.at < until), None)
+        """Set if the next round has other nodes."""
         self.rollbacks = _of_kind(unsettled, {Kind.ROLLBACK})
         self.damaged = {action.step for action in self._earlier_actions(Kind.DAMAGE)}
 
     def floor(self) -> Floor:
         """Return the highest floor."""
-        floors = [*self._in_memory(), *self._on_standby(), *self._durable(), *self._maybe_local()]
+        floors = self._durable()
+        # The copy to `save` is tried only once.
+        if self.end is None or not _of_kind(self.actions, DURABLE_OUTAGES | DAEMON_FAULTS):
+            floors += [*self._in_memory(), *self._on_standby(), *self._maybe_local(), *self._left_on_nodes()]
+            floors += self._after_training()
         floor = max((floor for floor in floors if floor.step not in self.damaged), default=NO_FLOOR)
         for rollback in self.rollbacks:
             if is_disturbed(self.history, rollback):
@@ -114,6 +121,8 @@ class Restart:
         if Kind.RAISE in kinds and step <= furthest + 1:
             return False  # the state may be the cause of a failure that repeats
         if any(line.step == step and line.at > self.before.entered for line in self.history.slow_writes):
+            return False
+        if any(self.before.entered < line.at < self.until for line in self.history.costly_rescues):
             return False
         if any(action.hits_controller for action in self.actions) and kinds & {Kind.PARTITION, *RUN_DIR_FAULTS}:
             return False  # the next controller may be cut off from all ranks, or may have no journal
@@ -212,7 +221,8 @@ class Restart:
         before = self.before
         floors = []
         threats = NODE_FAULTS | DAEMON_FAULTS | {Kind.DRAIN, Kind.GPU_ERROR, Kind.DAMAGE}
-        is_written = not before.at_point(Point.UNWRITTEN)
+        is_only_stopped = self.end is not None and all(action.kind in ENDS for action in self.actions)
+        is_written = is_only_stopped or not before.at_point(Point.UNWRITTEN)
         # A failed rollback is undone. Its step may be on an abandoned branch, beyond the job's newest checkpoint.
         is_undone = any(each.code != 0 and each.step == before.resumed_step for each in self.rollbacks)
         if is_written and not is_undone and not self._has_happened(threats, since=before.entered):
@@ -222,6 +232,21 @@ class Restart:
             if not self._has_happened(threats, since=save.at) and not self._may_be_abandoned(save.step, save.at):
                 floors.append(Floor(save.step, "the log has reported it as complete on the local tier"))
         return floors
+
+    def _left_on_nodes(self) -> list[Floor]:
+        """Return the local checkpoints of the present branch that were whole when the job ended."""
+        if self.end is None or _of_kind(self.actions, {Kind.GPU_ERROR}):
+            return []
+        before = self.before
+        own = [each for each in self.end.on_nodes if each.at > before.entered or each.step == before.resumed_step]
+        return [Floor(each.step, "the job's nodes had all its shards at the end") for each in own]
+
+    def _after_training(self) -> list[Floor]:
+        """Return the last step if all ranks have left the loop, because their writers then had its checkpoint."""
+        ends = self.before.at_point(Point.END)
+        if len(ends) < self.history.setup.world_size or not {each.kind for each in self.actions} <= STANDBY_SURVIVES:
+            return []
+        return [Floor(ends[0].step - 1, "all ranks had finished the training")]
 
     def _has_happened(self, kinds: set[Kind], *, since: float) -> bool:
         return bool(_of_kind([*self.actions, *_harmful(self.history.during(since, self.until))], kinds))

@@ -100,6 +100,23 @@ class Resumed(msgspec.Struct, frozen=True, array_like=True):
     at: float
     result: str
     text: str
+    step: int = 0
+
+
+class LostWork(msgspec.Struct, frozen=True, array_like=True):
+    """The job's warning that it has lost more steps than its stated risk."""
+
+    at: float
+    reason: str
+    text: str
+
+
+class End(msgspec.Struct, frozen=True):
+    """The job has ended, and all its nodes have been replaced by empty ones."""
+
+    at: float
+    on_nodes: list[Logged] = []
+    """The local checkpoints of which the surviving nodes held all shards, each with the time of its first shard."""
 
 
 class Round:
@@ -143,6 +160,7 @@ class History(msgspec.Struct, kw_only=True, omit_defaults=True):
     notes: list[Note] = []
     actions: list[Action] = []
     exits: list[Exit] = []
+    ends: list[End] = []
 
     commits: list[Logged] = []
     local_saves: list[Logged] = []
@@ -150,7 +168,12 @@ class History(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The steps whose write would have held up a restart, or has outlasted its round. The job may give these up."""
     costly_writes: list[Logged] = []
     """The steps whose write the job has given up, because computing them again was faster."""
+    costly_rescues: list[Logged] = []
+    """When `rescue = auto` has ended a round's rescues, because recording the steps took too long."""
+    standbys: list[Logged] = []
+    final_copies: list[Logged] = []
     resumes: list[Resumed] = []
+    lost_work: list[LostWork] = []
 
     stuck: str = ""
     """What the run was waiting for when a deadline passed."""

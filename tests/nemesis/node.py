@@ -82,6 +82,7 @@ class Node:
         self._requests.settimeout(DEADLINE_S)
         assert self._requests.recv(16), f"{self.name} has not booted; see {self._output}"
         self._mounts = os.readlink(f"/proc/{self._first.pid}/ns/mnt")
+        self.is_on = True
 
     def _start(self, popen, command, **options) -> subprocess.Popen:
         with inside(self._network), open(self._output, "ab") as output:
@@ -140,6 +141,7 @@ class Node:
         wait_until(kill_all, f"the death of all processes of {self.name}", poll_s=0.01)
         self._first.wait(DEADLINE_S)
         self._requests.close()
+        self.is_on = False
         self.await_exit()
 
     def leftovers(self) -> list[str]:

@@ -5,11 +5,21 @@ from collections.abc import Iterator
 from math import inf
 from typing import NamedTuple
 
+from perdure.cli.launch.cluster_defaults import OTHER_WAIT_S
 from perdure.protocol.exit_codes import ExitCode
 
-from .floors import Restart, is_disturbed
+from . import risks
+from .floors import NODE_FAULTS, Restart, is_disturbed
 from .history import Action, Exit, History, Point
 from .schedule import COMMANDS, LOCAL_OUTAGES, RUN_DIR_FAULTS, Kind
+
+END_CODES = {
+    Kind.PREEMPT: {ExitCode.TERMINATED, ExitCode.REQUEUE},
+    Kind.STOP: {ExitCode.TERMINATED},
+    Kind.FAIL_LAST_ROUND: {ExitCode.BUDGET_SPENT},
+    Kind.FAIL_EVERY_SETUP: {ExitCode.NO_PROGRESS},
+    Kind.KILL_AFTER_TRAINING: {ExitCode.BUDGET_SPENT},
+}
 
 
 class Violation(NamedTuple):
@@ -24,6 +34,7 @@ def violations(history: History) -> list[Violation]:
     """Return all violations, the earliest first."""
     checks = (
         _lost_steps,
+        _stated_risks,
         _rollbacks,
         _commands,
         _exit_codes,
@@ -48,6 +59,8 @@ def report(history: History) -> str:
         timeline.append((round.entered, f"{round.entered - origin:8.2f}{' ' * 15}round {round.name} {steps}"))
     for exit in history.exits:
         timeline.append((exit.at, f"{exit.at - origin:8.2f}{' ' * 15}agent {exit.node} exits with {exit.code}"))
+    for end in history.ends:
+        timeline.append((end.at, f"{end.at - origin:8.2f}{' ' * 15}all nodes are replaced by empty ones"))
     lines = [f"seed {history.seed}: {history.setup}"]
     lines += [text for at, text in sorted(timeline) if at <= found[-1].at]
     lines += [f"VIOLATION in seed {history.seed}: {violation.rule}: {violation.detail}" for violation in found]
@@ -55,13 +68,22 @@ def report(history: History) -> str:
 
 
 def _lost_steps(history: History) -> Iterator[Violation]:
-    """Each round resumes at least from the highest step that has survived."""
+    """Each round resumes at least from the highest step that has survived, also on new nodes."""
     rounds = history.rounds()
     for index, round in enumerate(rounds[1:], 1):
-        floor = Restart(history, rounds[:index], round.entered).floor()
+        restart = Restart(history, rounds[:index], round.entered)
+        floor = restart.floor()
         if round.resumed_step < floor.step:
             detail = f"round {round.name} resumes from step {round.resumed_step}, not {floor.step}: {floor.why}"
-            yield Violation(round.entered, "lost steps", detail)
+            rule = "lost steps" if restart.end is None else "work left behind"
+            yield Violation(round.entered, rule, detail)
+
+
+def _stated_risks(history: History) -> Iterator[Violation]:
+    """No fault loses more steps than the status had stated, except for a documented reason."""
+    for loss in history.lost_work:
+        if not risks.has_cause(history, loss):
+            yield Violation(loss.at, "stated risk", f"{loss.text} ({loss.reason})")
 
 
 def _rollbacks(history: History) -> Iterator[Violation]:
@@ -114,7 +136,10 @@ def _exit_codes(history: History) -> Iterator[Violation]:
 def _allowed_codes(history: History, exit: Exit) -> set[int]:
     actions = history.unsettled(exit.at, exit.at)
     kinds = {action.kind for action in actions}
-    allowed = set()
+    allowed = {code for kind in kinds for code in END_CODES.get(kind, ())}
+    is_node_overdue = any(action.kind in NODE_FAULTS and action.start + OTHER_WAIT_S < exit.at for action in actions)
+    if is_node_overdue and not history.setup.spare_nodes:
+        allowed.add(ExitCode.WORLD_TOO_SMALL)
     if any(action.kind in (Kind.KILL_AGENT, Kind.LOSE_NODE) and exit.node in action.nodes for action in actions):
         allowed.add(-signal.SIGKILL)
     if Kind.TERMINATE in kinds:
@@ -174,7 +199,7 @@ def promised_steps(history: History) -> set[int]:
     if history.setup.has_bucket:  # there, a checkpoint has no name of its own once its step is saved again
         rollbacks = [action.step for action in history.actions if action.kind is Kind.ROLLBACK]
         steps = {step for step in steps if step <= min(rollbacks, default=inf)}
-    if any(exit.code == ExitCode.COMPLETED for exit in history.exits):
+    if history.last_step and any(exit.code == ExitCode.COMPLETED for exit in history.exits):
         steps.add(history.last_step)
     return steps
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from ..s3.server import FOREIGN, MINIO
 from ..stubcuda.machine import unavailable_reason
-from ..warm import CHECKOUT, COLD
+from ..warm import CHECKOUT, COLD, UNSTEADY
 from .history import History
 from .schedule import Setup, draw_setup
 
@@ -53,6 +53,8 @@ def run_seed(seed: int, actions: int, folder: Path) -> History:
     folder.mkdir(parents=True)
     env = {name: value for name, value in os.environ.items() if not name.upper().startswith(NOT_INHERITED)}
     env |= {"HOME": str(ROOT / "home"), "TMPDIR": str(ROOT / "tmp"), "OMP_NUM_THREADS": "1"}
+    if draw_setup(seed).has_defaults:
+        env[UNSTEADY] = "1"
     command = [*ISOLATE, sys.executable, "-m", "tests.nemesis.trial", str(seed), str(actions), str(folder)]
     done = subprocess.run(command, env=env, cwd=CHECKOUT, stdin=subprocess.DEVNULL, capture_output=True, text=True)
     if done.returncode:

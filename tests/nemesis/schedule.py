@@ -2,6 +2,8 @@
 
 The actions come in *episodes* of one to four that overlap. The job must recover before the next episode begins. A seed
 fixes the actions and their delays, but not the instructions at which they arrive, so its runs differ.
+
+Some episodes end the job, which then continues as a new attempt on nodes with empty disks.
 """
 
 import enum
@@ -20,12 +22,18 @@ TIMEOUT_S = 10
 """After this time, the job treats a rank as hung or a node as lost. A busy machine stalls a process for less."""
 STANDBY_SEEDS = range(2_000_000_000, 3_000_000_000)
 """These seeds have sharded state, and half of their episodes aim a second fault at a standby checkpoint's write."""
+DEFAULT_SEEDS = (0, 3, 7)
+"""The seeds with these remainders modulo 9 have no setting beyond the README's command."""
+END_SHARE = 0.4
+"""The probability that an episode which ends the job follows an ordinary one."""
+ACTIONS_BEFORE_END = 2
+"""A job does not end before it has had this many actions, so that it has a past."""
 HELD_WRITE_S = 3.0
-"""How long such an episode delays the write, which would otherwise end within milliseconds."""
+"""How long an episode delays a write, which would otherwise end within milliseconds."""
 
 
 class Kind(enum.Enum):
-    """A kind of action. actions.py describes each."""
+    """A kind of action. actions.py and ends.py describe each."""
 
     RAISE = "raise_error"
     HANG = "hang"
@@ -72,6 +80,14 @@ class Kind(enum.Enum):
     DRAIN = "drain"
     STACKS = "stacks"
 
+    PREEMPT = "preempt"
+    STOP = "stop"
+    STOP_IN_SETUP = "stop_in_setup"
+    LOSE_NODE_FOR_GOOD = "lose_node_for_good"
+    FAIL_LAST_ROUND = "fail_last_round"
+    FAIL_EVERY_SETUP = "fail_every_setup"
+    KILL_AFTER_TRAINING = "kill_after_training"
+
 
 WEIGHTS = {
     Kind.RAISE: 6,
@@ -92,6 +108,12 @@ WEIGHTS = {
     Kind.SET: 2,
     Kind.ROLLBACK: 2,
     Kind.ROLLBACK_TO_DAMAGED: 2,
+    Kind.LOSE_NODE_FOR_GOOD: 4,
+    Kind.PREEMPT: 3,
+    Kind.STOP_IN_SETUP: 3,
+    Kind.STOP: 2,
+    Kind.FAIL_LAST_ROUND: 2,
+    Kind.KILL_AFTER_TRAINING: 2,
 }
 """How much more often than the others a kind is drawn."""
 
@@ -101,7 +123,13 @@ DIRECTORY_OUTAGES = {Kind.FILL_DURABLE, Kind.READ_ONLY_DURABLE}
 BUCKET_OUTAGES = {Kind.BUCKET_REFUSES, Kind.BUCKET_HANGS, Kind.BUCKET_LOSES_REPLIES, Kind.BUCKET_DOWN}
 RUN_DIR_FAULTS = {Kind.FILL_RUN_DIR, Kind.FREEZE_RUN_DIR, Kind.REMOVE_RUN_FILE}
 OUTAGES = LOCAL_OUTAGES | DIRECTORY_OUTAGES | BUCKET_OUTAGES | RUN_DIR_FAULTS
-COMMANDS = {Kind.CHECKPOINT, Kind.SET, Kind.MOVE, Kind.ROLLBACK, Kind.RELOAD, Kind.DRAIN, Kind.STACKS}
+COMMANDS = {Kind.CHECKPOINT, Kind.SET, Kind.MOVE, Kind.ROLLBACK, Kind.RELOAD, Kind.DRAIN, Kind.STACKS, Kind.STOP}
+STOPS = {Kind.TERMINATE, Kind.PREEMPT, Kind.STOP}
+SUDDEN_ENDS = {Kind.PREEMPT, Kind.STOP, Kind.LOSE_NODE_FOR_GOOD}
+"""These ends may come at any moment, also during a recovery."""
+ENDS = SUDDEN_ENDS | {Kind.STOP_IN_SETUP, Kind.FAIL_LAST_ROUND, Kind.FAIL_EVERY_SETUP, Kind.KILL_AFTER_TRAINING}
+BEFORE_END = {Kind.RAISE, Kind.KILL_RANK, Kind.GPU_ERROR}
+DURING_END = {Kind.KILL_RANK, Kind.KILL_WRITER, Kind.KILL_DAEMON, Kind.KILL_CONTROLLER, Kind.FILL_DURABLE}
 SECOND_FAULTS = {
     Kind.KILL_RANK,
     Kind.KILL_WRITER,
@@ -137,6 +165,8 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     replication: int = 0
     has_bucket: bool = False
     has_gpus: bool = False
+    has_defaults: bool = False
+    """The job has only the settings of the README's command, and none of tests/steady.py."""
 
     @property
     def world_size(self):
@@ -168,6 +198,11 @@ class Episode(NamedTuple):
     """Whether the episode begins in the step after a periodic checkpoint, while that is being written or is new."""
     actions: list[Planned]
 
+    @property
+    def end(self) -> Kind | None:
+        """The kind of the action that ends the job, if any."""
+        return next((planned.kind for planned in self.actions if planned.kind in ENDS), None)
+
 
 def draw_setup(seed: int) -> Setup:
     random = Random(f"setup {seed}")
@@ -194,8 +229,24 @@ def draw_setup(seed: int) -> Setup:
         script=script,
     )
     if seed in STANDBY_SEEDS:
-        return _with_standbys(setup, seed)
+        setup = _with_standbys(setup, seed)
+    if seed % 9 in DEFAULT_SEEDS:
+        return _with_defaults(setup)
     return setup
+
+
+def _with_defaults(setup: Setup) -> Setup:
+    """Keep only what is no setting: the script and the hardware."""
+    return Setup(
+        script=setup.script,
+        model=setup.model,
+        training_nodes=setup.training_nodes,
+        ranks_per_node=setup.ranks_per_node,
+        has_gpus=setup.has_gpus,
+        save_interval=500,
+        local_interval=None,
+        has_defaults=True,
+    )
 
 
 def _with_standbys(setup: Setup, seed: int) -> Setup:
@@ -205,7 +256,7 @@ def _with_standbys(setup: Setup, seed: int) -> Setup:
         case 1:
             return replace(setup, has_gpus=True, has_bucket=False)
         case 2:
-            return replace(setup, local_interval=5)
+            return replace(setup, local_interval=5, replication=seed // 4 % 2)
         case 3:
             return replace(setup, standby_interval=None, save_interval=50)
     return setup
@@ -215,7 +266,11 @@ def possible_kinds(setup: Setup) -> list[Kind]:
     impossible = set()
     if not setup.has_gpus:
         impossible |= NEEDS_GPUS
-    if not setup.spare_nodes:
+    if setup.has_defaults:
+        impossible |= {Kind.SET, Kind.MOVE, Kind.FAIL_LAST_ROUND}
+    if setup.spare_nodes:
+        impossible.add(Kind.LOSE_NODE_FOR_GOOD)
+    else:
         impossible |= {Kind.KILL_SPARE, Kind.DRAIN}
     if setup.local_interval is None:
         impossible |= LOCAL_OUTAGES
@@ -229,28 +284,56 @@ def possible_kinds(setup: Setup) -> list[Kind]:
 def draw_episodes(seed: int, actions: int) -> Iterator[Episode]:
     """Yield episodes until they have at least that many actions. A longer schedule begins with the shorter one."""
     random = Random(f"episodes {seed}")
+    for_ends = Random(f"ends {seed}")
     kinds = possible_kinds(draw_setup(seed))
+    ordinary = [kind for kind in kinds if kind not in ENDS]
     number = 0
+    may_end = False
     while number < actions:
-        if seed in STANDBY_SEEDS and random.random() < 0.5:
-            episode = _draw_double_fault(random, kinds, number)
-            number += len(episode.actions)
-            yield episode
-            continue
-        planned = []
-        delay_s = random.choice([0.0, random.uniform(0, STEP_S), random.uniform(0, STEP_S)])
-        for kind in _draw_kinds(random, kinds):
-            number += 1
-            planned.append(Planned(number, kind, delay_s, _draw_duration_s(random, kind), random.getrandbits(32)))
-            delay_s = random.uniform(0, random.choice([0.02, 0.2, 0.6, 1.5]))
-        yield Episode(follows_checkpoint=random.random() < 0.5, actions=planned)
+        if may_end and for_ends.random() < END_SHARE:
+            episode = _draw_end(for_ends, kinds, number)
+        elif seed in STANDBY_SEEDS and random.random() < 0.5:
+            episode = _draw_double_fault(random, ordinary, number)
+        else:
+            episode = _draw_overlapping(random, _draw_first_delay_s(random), _draw_kinds(random, ordinary), number)
+        number += len(episode.actions)
+        may_end = episode.end is None and number >= ACTIONS_BEFORE_END
+        yield episode
+
+
+def _draw_first_delay_s(random: Random) -> float:
+    return random.choice([0.0, random.uniform(0, STEP_S), random.uniform(0, STEP_S)])
+
+
+def _draw_overlapping(random: Random, delay_s: float, drawn: list[Kind], last_number: int) -> Episode:
+    planned = []
+    for number, kind in enumerate(drawn, last_number + 1):
+        planned.append(Planned(number, kind, delay_s, _draw_duration_s(random, kind), random.getrandbits(32)))
+        delay_s = random.uniform(0, random.choice([0.02, 0.2, 0.6, 1.5]))
+    return Episode(follows_checkpoint=random.random() < 0.5, actions=planned)
+
+
+def _draw_end(random: Random, kinds: list[Kind], last_number: int) -> Episode:
+    """End the job. A sudden end may follow a fault, and may meet another one."""
+    end = _draw_one(random, kinds, ENDS)
+    drawn = [end]
+    if end in SUDDEN_ENDS and random.random() < 0.5:
+        drawn.insert(0, _draw_one(random, kinds, BEFORE_END))
+    if end in SUDDEN_ENDS and random.random() < 0.3:
+        drawn.append(_draw_one(random, kinds, DURING_END))
+    return _draw_overlapping(random, _draw_first_delay_s(random), drawn, last_number)
+
+
+def _draw_one(random: Random, kinds: list[Kind], among: set[Kind]) -> Kind:
+    candidates = [kind for kind in kinds if kind in among]
+    (kind,) = random.choices(candidates, [WEIGHTS.get(kind, 1) for kind in candidates])
+    return kind
 
 
 def _draw_double_fault(random: Random, kinds: list[Kind], last_number: int) -> Episode:
     """Freeze a writer, destroy a rank's state, and strike again before that writer can store its standby checkpoint."""
     first = random.choice([kind for kind in kinds if kind in (Kind.KILL_RANK, Kind.GPU_ERROR)])
-    candidates = [kind for kind in kinds if kind in SECOND_FAULTS]
-    (second,) = random.choices(candidates, [WEIGHTS.get(kind, 1) for kind in candidates])
+    second = _draw_one(random, kinds, SECOND_FAULTS)
     second_s = _draw_duration_s(random, second)
     if second in OUTAGES:
         second_s += HELD_WRITE_S  # so that the writer meets it
@@ -280,6 +363,10 @@ def _draw_kinds(random: Random, kinds: list[Kind]) -> list[Kind]:
 
 
 def _draw_duration_s(random: Random, kind: Kind) -> float:
+    if kind is Kind.KILL_AFTER_TRAINING:
+        return HELD_WRITE_S
+    if kind is Kind.STOP_IN_SETUP:
+        return random.choice([0.5, 2, 90])  # the last outlasts `preempt_time`
     if kind in OUTAGES:
         return random.choice([1, 2, 2, 3, 3, 7])
     if kind in (Kind.KILL_AGENT, Kind.LOSE_NODE, Kind.DRAIN):

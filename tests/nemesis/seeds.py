@@ -6,8 +6,9 @@ FIXED_SEEDS = {
     "disks": (6536, 9, {Kind.LOSE_NODE, Kind.KILL_RANK, Kind.READ_ONLY_DURABLE, Kind.READ_ONLY_LOCAL}),
     "nodes": (57632, 2, {Kind.LOSE_NODE, Kind.ROLLBACK_TO_DAMAGED}),
     "bucket": (8255, 4, {Kind.BUCKET_HANGS, Kind.BUCKET_DOWN, Kind.PARTITION}),
-    "gpus": (4028, 5, {Kind.REMOVE_RUN_FILE, Kind.KILL_CONTROLLER, Kind.GPU_ERROR}),
-    "epochs": (28221, 3, {Kind.LOSE_NODE, Kind.KILL_RANK, Kind.RAISE}),
+    "gpus": (279568, 3, {Kind.REMOVE_RUN_FILE, Kind.KILL_CONTROLLER, Kind.GPU_ERROR}),
+    "epochs": (28221, 3, {Kind.LOSE_NODE, Kind.KILL_RANK, Kind.STOP_IN_SETUP}),
+    "defaults": (51762, 3, {Kind.KILL_RANK, Kind.RAISE, Kind.STOP_IN_SETUP}),
     "standbys": (2_000_000_101, 3, {Kind.FREEZE_WRITER, Kind.GPU_ERROR, Kind.KILL_RANK}),
 }
 """The fixed seeds, each with its number of actions and the kinds that it was chosen for."""

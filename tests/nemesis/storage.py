@@ -8,6 +8,7 @@ import signal
 import subprocess
 import threading
 import time
+from collections import defaultdict
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -15,6 +16,7 @@ from typing import NamedTuple
 from ..s3.proxy import Proxy
 from ..s3.server import Bucket, Server, environment
 from . import linux
+from .history import Logged
 from .waiting import wait_until
 
 DISK_BYTES = 1 << 30
@@ -96,6 +98,19 @@ class DataFile(NamedTuple):
 
 def _data_files(store, names) -> list[DataFile]:
     return [DataFile(int(found[1]), name, store) for name in sorted(names) if (found := DATA_FILE.search(name))]
+
+
+def whole_checkpoints(disks: list[Disk], world_size: int) -> list[Logged]:
+    """Return the checkpoints of which these local disks hold every rank's shard, as an original or a replica."""
+    shards = defaultdict(dict)
+    for disk in disks:
+        for file in disk.data_files():
+            path = Path(file.name)
+            sidecar = path.with_name(path.name.replace("_0.distcp", ".shard"))  # it is written last
+            if sidecar.exists():
+                checkpoint = next(part for part in path.parts if part.startswith("iter_"))
+                shards[file.step, checkpoint][path.name] = path.stat().st_mtime
+    return [Logged(min(times.values()), step) for (step, _), times in shards.items() if len(times) == world_size]
 
 
 def _flip_bit(data: bytes, random) -> bytes:

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from . import oracle
-from .history import Action, Exit, History, Logged, Note, Point, Resumed
+from ..mentions import Mentions
+from . import figures, oracle
+from .history import Action, End, Exit, History, Logged, LostWork, Note, Point, Resumed
 from .schedule import Kind
 
 
@@ -223,6 +224,84 @@ def test_no_round_returns_to_abandoned_steps(rank_killed):
     add_action(rank_killed, Kind.ROLLBACK, step=8, code=0, lasts_s=8)
     rank_killed.notes.append(Note(20.0, "later", 0, "n0", 232, Point.ENTER, 10))
     assert rules(rank_killed) == ["rollback"]
+
+
+# ---- jobs that end, and continue on empty nodes -------------------------------------------------------------------
+
+
+def test_a_rescue_must_reach_save_before_the_end(node_lost):
+    node_lost.ends.append(End(10.0))
+    assert rules(node_lost) == ["work left behind"]
+    resume_last_round_from(node_lost, 10)
+    assert rules(node_lost) == []
+
+
+@pytest.mark.parametrize(
+    ("kind", "details", "is_excused"),
+    [
+        (Kind.KILL_CONTROLLER, {}, False),
+        (Kind.KILL_WRITER, {}, False),
+        (Kind.PREEMPT, {}, False),
+        (Kind.KILL_DAEMON, {}, True),
+        (Kind.FILL_DURABLE, {"lasts_s": 3}, True),
+        (Kind.DAMAGE, {"step": 9}, True),
+    ],
+)
+def test_a_replicated_checkpoint_must_reach_save_unless_its_copy_fails(node_lost, kind, details, is_excused):
+    node_lost.setup = replace(node_lost.setup, model="fsdp")
+    node_lost.ends.append(End(10.0, on_nodes=[Logged(5.0, 9)]))
+    add_action(node_lost, kind, **details)
+    assert (rules(node_lost) == []) == is_excused
+
+
+def test_the_last_step_survives_a_kill_after_the_training(rank_killed):
+    rank_killed.setup = replace(rank_killed.setup, model="fsdp")
+    rank_killed.ends.append(End(10.0))
+    for rank in range(3):
+        assert rules(rank_killed) == []
+        add_note(rank_killed, rank, Point.END, 11)
+    assert rules(rank_killed) == ["work left behind"]
+
+
+def test_a_job_gives_up_a_node_only_after_waiting_for_it(node_lost):
+    resume_last_round_from(node_lost, 10)
+    node_lost.actions[-1].settled = 60.0
+    node_lost.exits.append(Exit(40.0, "n1", 91))
+    assert rules(node_lost) == []
+    node_lost.exits.append(Exit(10.0, "n2", 91))
+    assert rules(node_lost) == ["exit code"]
+
+
+# ---- the stated risk ----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("reason", "cause"),
+    [
+        ("second_fault", Kind.KILL_RANK),
+        ("abrupt_end", Kind.PREEMPT),
+        ("suspect_state", Kind.GPU_ERROR),
+        ("damaged_checkpoint", Kind.DAMAGE),
+        ("failing_storage", Kind.FILL_LOCAL),
+        ("missing_checkpoint", Kind.LOSE_NODE),
+    ],
+)
+def test_a_loss_beyond_the_stated_risk_needs_a_cause(rank_killed, reason, cause):
+    resume_last_round_from(rank_killed, 10)
+    rank_killed.lost_work.append(LostWork(11.0, reason, ""))
+    assert rules(rank_killed) == ["stated risk"]
+    add_action(rank_killed, cause)
+    assert rules(rank_killed) == []
+    rank_killed.lost_work.append(LostWork(11.0, "unexplained", ""))
+    assert rules(rank_killed) == ["stated risk"]
+
+
+def test_resumes_from_a_standby_checkpoint_are_counted(rank_killed):
+    rank_killed.standbys += [Logged(6.0, 9), Logged(6.0, 10)]
+    add_note(rank_killed, 0, Point.UPDATE, 10)
+    results = {8: "verified", 9: "verified", 10: "unverified"}
+    rank_killed.resumes += [Resumed(13.0, result, "", step) for step, result in results.items()]
+    assert figures.describe([rank_killed]) == Mentions("2 of 3", "standby", "1 of 2", "repeat a loss", "1 of 1")
 
 
 # ---- the end of a run ---------------------------------------------------------------------------------------------

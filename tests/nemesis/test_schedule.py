@@ -2,8 +2,8 @@
 
 import pytest
 
-from .actions import Injection
-from .schedule import Kind, draw_episodes, draw_setup, possible_kinds
+from .ends import Ending
+from .schedule import STANDBY_SEEDS, Kind, draw_episodes, draw_setup, possible_kinds
 from .seeds import FIXED_SEEDS
 
 
@@ -28,6 +28,18 @@ def test_the_fixed_seeds_have_each_kind_of_cluster():
     assert any(setup.has_gpus for setup in setups)
 
 
+def test_the_seed_in_the_core_has_all_defaults():
+    seed, _, _ = FIXED_SEEDS["defaults"]
+    assert draw_setup(seed).has_defaults
+
+
+@pytest.mark.parametrize("first", [0, STANDBY_SEEDS.start])
+def test_a_third_of_the_jobs_have_all_defaults_and_change_none(first):
+    seeds = [seed for seed in range(first, first + 36) if draw_setup(seed).has_defaults]
+    assert len(seeds) == 12
+    assert {Kind.SET, Kind.MOVE}.isdisjoint(kind for seed in seeds for kind in kinds_of(seed, 80))
+
+
 def test_a_longer_schedule_begins_with_the_shorter_one():
     shorter = list(draw_episodes(7, 10))
     assert list(draw_episodes(7, 30))[: len(shorter)] == shorter
@@ -35,7 +47,7 @@ def test_a_longer_schedule_begins_with_the_shorter_one():
 
 def test_seeds_reach_every_kind_but_only_where_it_is_possible():
     reached = set()
-    for seed in range(40):
+    for seed in range(120):
         kinds = set(kinds_of(seed, 80))
         assert kinds <= set(possible_kinds(draw_setup(seed)))
         reached |= kinds
@@ -43,4 +55,4 @@ def test_seeds_reach_every_kind_but_only_where_it_is_possible():
 
 
 def test_every_kind_can_be_carried_out():
-    assert [kind for kind in Kind if not hasattr(Injection, kind.value)] == []
+    assert [kind for kind in Kind if not hasattr(Ending, kind.value)] == []

@@ -2,6 +2,7 @@
 
 1. The job starts, and an operator saves a first checkpoint.
 2. Each episode applies its actions. The job must then recover: all agents are connected, and all ranks finish steps.
+   If the episode ends the job, all nodes are first replaced by empty ones.
 3. The job is stopped, and started once more with a last step, to which it must train.
 4. A job without faults trains the same steps, for comparison.
 
@@ -20,11 +21,12 @@ from pathlib import Path
 from perdure.protocol.exit_codes import ExitCode
 from perdure.worker_runtime.agent.processes.tree import snapshot
 
-from . import oracle
+from . import oracle, waiting
 from .actions import Injection
-from .cluster import Cluster
+from .cluster import ENDLESS, Cluster
+from .ends import Ending
 from .history import History, Point
-from .schedule import EPOCH_STEPS, Episode, Kind, Planned, draw_episodes, draw_setup
+from .schedule import ENDS, EPOCH_STEPS, Episode, Kind, Planned, draw_episodes, draw_setup
 from .waiting import Stuck, wait_until
 
 RECOVERED_STEPS = 2
@@ -65,25 +67,42 @@ class Trial:
     # ---- an episode -----------------------------------------------------------------------------------------------
 
     def _run_episode(self, episode: Episode) -> None:
-        self._await_step(follows_checkpoint=episode.follows_checkpoint)
+        if episode.end is Kind.KILL_AFTER_TRAINING:
+            self._launch_again(is_finite=True, may_restart=self.history.setup.has_defaults)
+        else:
+            if episode.end is Kind.FAIL_LAST_ROUND:
+                self._launch_again(is_finite=False, may_restart=False)
+                self._recover()
+            self._await_step(follows_checkpoint=episode.follows_checkpoint)
+        self._apply(episode)
+        if episode.end is not None:
+            self._await_end()
+            self.cluster.replace_all_nodes()
+            self.cluster.steps = ENDLESS
+            self.cluster.may_restart = True
+        self._recover()
+
+    def _apply(self, episode: Episode) -> None:
         running = {}
         for planned in episode.actions:
             time.sleep(planned.delay_s)
-            injection = Injection(self.cluster, planned)
+            if planned.kind in ENDS:
+                injection = Ending(self.cluster, planned)
+            else:
+                injection = Injection(self.cluster, planned)
             running[injection] = self._threads.submit(injection.run)
         while unfinished := [injection for injection, future in running.items() if not future.done()]:
-            if all(injection.awaits_command for injection in unfinished):
+            if episode.end is None and all(injection.awaits_command for injection in unfinished):
                 self._start_agents()
             time.sleep(0.05)  # each action has a deadline of its own
         for future in running.values():
             future.result()
-        self._recover()
 
     def _await_step(self, *, follows_checkpoint: bool) -> None:
         """Wait until a rank begins a step. The intervals may have been changed, which only spoils the aim."""
         setup = self.history.setup
         interval = 1
-        if follows_checkpoint:
+        if follows_checkpoint and not setup.has_defaults:  # whose periodic checkpoints are minutes apart
             interval = min({setup.local_interval, setup.save_interval} - {None, "auto"}, default=1)
         seen = len(self.cluster.read_trace())
 
@@ -133,23 +152,29 @@ class Trial:
     # ---- the end --------------------------------------------------------------------------------------------------
 
     def _finish(self) -> None:
+        self._launch_again(is_finite=True, may_restart=True)
+        self.history.last_step = self.cluster.steps
+        self._await_end()
+
+    def _launch_again(self, *, is_finite: bool, may_restart: bool) -> None:
+        """Stop the job, and start it on the same nodes. is_finite: it gets a last step, which is a few steps away."""
         (stop,) = _unplanned(Kind.TERMINATE).actions
         Injection(self.cluster, stop).run()
         self._await_end()
-        self.history.last_step = self._furthest_step() + FINAL_STEPS
+        if is_finite:
+            self.cluster.steps = self._furthest_step() + FINAL_STEPS
         if self.history.setup.script == "epoch_trainer.py":
-            self.history.last_step += -self.history.last_step % EPOCH_STEPS
-        self.cluster.steps = self.history.last_step
+            self.cluster.steps += -self.cluster.steps % EPOCH_STEPS
+        self.cluster.may_restart = may_restart
         self._end_episode()
         self._start_agents()
-        self._await_end()
 
     def _await_end(self) -> None:
         for node in self.cluster.nodes:
             node.await_exit()
 
         def is_clean():
-            self.history.leftovers = [text for node in self.cluster.nodes for text in node.leftovers()]
+            self.history.leftovers = [text for node in self.cluster.nodes if node.is_on for text in node.leftovers()]
             return not self.history.leftovers
 
         wait_until(is_clean, "the end of all that the job has left", poll_s=0.2)
@@ -181,6 +206,8 @@ def main() -> None:
     actions = int(sys.argv[2])
     folder = Path(sys.argv[3])
     history = History(seed=seed, setup=draw_setup(seed))
+    if history.setup.has_defaults:
+        waiting.DEADLINE_S = waiting.DEFAULTS_DEADLINE_S
     cluster = Cluster(history, folder)
     trial = Trial(cluster)
     trial.run(draw_episodes(seed, actions))

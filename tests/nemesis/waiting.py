@@ -4,6 +4,8 @@ import time
 
 DEADLINE_S = 180.0
 """Far longer than any recovery, which takes at most a few of the job's timeouts."""
+DEFAULTS_DEADLINE_S = 720.0
+"""Takes the place of DEADLINE_S in the run of a job with the default timeouts, of which several are 600 s."""
 
 
 class Stuck(Exception):

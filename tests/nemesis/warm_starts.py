@@ -14,8 +14,9 @@ from types import SimpleNamespace
 
 from perdure.checkpoint_io.saving import standby_interval
 from perdure.protocol.host import children
+from perdure.worker_runtime.rank.rescue import boundary_cost
 
-from .. import warm
+from .. import steady, warm
 from . import linux
 
 LATE_IMPORTS = (
@@ -52,6 +53,8 @@ def boot_node():
         linux.mount(source, target, flags=linux.BIND)
     if os.path.ismount(DURABLE):  # a copy of a mount that is read-only at present would stay so
         linux.mount("disk", DURABLE, flags=linux.REMOUNT | linux.BIND)
+    is_steady = boundary_cost.FREE_S == steady.STRETCHED_S
+    assert is_steady != (warm.UNSTEADY in os.environ), "exactly the jobs with all defaults have the real limits"
     standby_interval.Agreement.has_elapsed = HAS_ELAPSED
     standby_interval.STALLS_REMEMBERED = STALLS_REMEMBERED
     requests = socket.socket(fileno=int(descriptor))

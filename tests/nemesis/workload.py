@@ -1,6 +1,7 @@
 """What the two training scripts share: the trace, the faults on request, and the parallelism.
 
 Each line of the trace is a `Note` of history.py. A file `orders/PID.KIND` makes that process fail in its next step.
+While a file `orders/hold.POINT` exists, the ranks wait after their note of ENTER or END.
 """
 
 import json
@@ -72,10 +73,17 @@ class Trace:
         if round.resume is not None and round.resume.writing is not None:
             self.note(round, "unwritten", resumed_step)
         try:
+            wait_while_held("enter")
             yield
+            wait_while_held("end")
         except BaseException:
             self.note(round, "leave", 0)
             raise
+
+
+def wait_while_held(point):
+    while Path("orders", f"hold.{point}").exists():
+        time.sleep(0.05)
 
 
 def take_order(kind):
