@@ -25,7 +25,7 @@ from .core.job import Job
 from .core.policies import stop_cause
 from .core.policies.stragglers import is_severe
 from .core.state.commands import Command, Log
-from .core.state.events import Event
+from .core.state.events import Event, SetbackFound
 from .core.state.phase import IN_THE_FUNCTION
 from .core.stragglers.search import StragglerDetector
 from .history.progress import AGE_SHARE, ProgressTracker, rank_times
@@ -40,7 +40,7 @@ from .history.records import (
     RoundFailed,
     SlowRank,
 )
-from .history.risk import work_at_risk
+from .history.risk import read_setback, setback_if_killed, work_at_risk
 from .history.waits import NAMED, waiting_for
 from .history.writer import HistoryWriter
 from .lingering_ranks import LingeringRanks
@@ -135,6 +135,14 @@ class JobMonitor:
                 else:
                     self._writer.append(self._progress.report(agent, report, self.stragglers.lost_s(report.round), at))
                     self._write(self._lines.after_progress(self._job.state, self._progress.latest))
+
+    async def find_setback(self) -> list[Event]:
+        """Return the event for a killed predecessor's setback. Call this before `run` publishes a newer status."""
+        with trio.move_on_after(READ_TIMEOUT_S):
+            setback = await run_abandonable(read_setback, self._run_dir)
+            if setback is not None:
+                return [SetbackFound(setback)]
+        return []
 
     async def run(self) -> None:
         while True:
@@ -249,6 +257,7 @@ class JobMonitor:
             activity=self._activity if at - self._activity_at < ACTIVITY_S else "",
             slowest=self._slowest,
             at_risk=work_at_risk(job, self._progress.step_s),
+            setback=setback_if_killed(job, self.step),
             stragglers=tuple(sorted(rank for rank, each in found.items() if is_severe(job, each))[:NAMED]),
             counted_at=count and count.at,
             counted_interval_s=count and self._counts.step_s,

@@ -342,7 +342,8 @@ class Controller:
 
     async def _main_loop(self, nursery: trio.Nursery) -> None:
         """Wait, decide and send, until the core has finished the job."""
-        await self._decide([self._opened()], self._clock.now())
+        found = await self._monitor.find_setback()
+        await self._decide([self._opened(), *found], self._clock.now())
         await self._decide(self._seek_cases(self._memory.job.state.settings, nursery), self._clock.now())
         self._start_tasks(nursery)
         self._woke_at = self._clock.now()

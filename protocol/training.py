@@ -24,6 +24,7 @@ import msgspec
 from .arguments import Arguments
 from .divergence import Divergence
 from .exactness import NO_EVIDENCE, Exactness
+from .lost_work import Setback
 from .reports.standby import StandbyHistory
 from .settings import Settings
 
@@ -120,6 +121,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         heirs: The IDs of the latest attempts that have continued a killed sibling with other arguments.
         divergences: The resilient functions whose loss is no longer finite.
         longest_setup_s: The longest time from the start of a round to its training; 0 if all were short.
+        setback: The last finished step and the stated risk of an attempt that has ended early.
         stages: The `trainer_save_dir` of the resilient functions after the first.
         home_age: Only on a node that also stores the record in the home: the greatest `age` that it has stored there.
     """
@@ -145,6 +147,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     heirs: tuple[int, ...] = ()
     divergences: tuple[Divergence, ...] = ()
     longest_setup_s: float = 0.0
+    setback: Setback | None = None
 
     @property
     def age(self) -> tuple[int, int]:

@@ -21,6 +21,7 @@ from .gpu.report import GpuReport
 from .launchers.other_tools import run_with_launcher  # noqa: F401
 from .leftovers import orphaned_files, remove_new_orphans
 from .lines.recorder import LineRecorder, start_recording
+from .lost_work import no_work_is_lost  # noqa: F401
 from .s3.fixtures import s3, s3_server  # noqa: F401
 from .shares.selection import Selection, cases_of
 from .slurm.crashes import ClusterCrashes
@@ -57,6 +58,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("--parts") and config.getoption("file_or_dir"):
         raise pytest.UsageError("--parts divides the whole suite, so it takes no paths. To run fewer tests, use -k")
     config.addinivalue_line("markers", "newest: on the stub drivers, its jobs use the newest release of torch")
+    config.addinivalue_line("markers", "loses_work(*reasons): expects a job to lose more than its stated risk")
     config.addinivalue_line("markers", "switches_off: expects an optional part to fail, which fails any other test")
     config.option.loadscopereorder = False  # xdist keeps the order of `order_for_workers`
     config.pluginmanager.register(Strays())

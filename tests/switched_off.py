@@ -18,13 +18,17 @@ DEPTH = 5
 
 
 def switched_off_in(folder):
-    """Return the lines about parts that were switched off, from the logs of all jobs in `folder`."""
+    return logged_in(folder, "switched_off")
+
+
+def logged_in(folder, event):
+    """Return the lines of `event`, from the logs of all jobs in `folder`."""
     lines = []
     for depth in range(DEPTH):
         with suppress(OSError):  # a test may have damaged the directory
             logs = [log for log in folder.glob("*/" * depth + "perdure.jsonl") if log.is_file()]
             lines += [line for log in logs for line in log.read_bytes().splitlines()]
-    return [line.decode() for line in lines if re.search(rb'"event": ?"switched_off"', line)]
+    return [line.decode() for line in lines if re.search(rb'"event": ?"%s"' % event.encode(), line)]
 
 
 def _raise_instead(part, where, error):

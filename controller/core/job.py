@@ -71,6 +71,7 @@ from .saves import (
     divergence,
     framework,
     launches,
+    lost_work,
     missed_saves,
     repeated_save,
     retention,
@@ -99,6 +100,7 @@ from .state.events import (
     RestartRestricted,
     SavesReported,
     ScriptConfigured,
+    SetbackFound,
     Silent,
     SlurmAnswered,
     StopAsked,
@@ -141,6 +143,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     framework.CommandLimits: framework.on_limits,
     framework.PlannedSteps: framework.on_planned_steps,
     risk.RiskReport: optional_parts.guarded(OptionalPart.RISK_REPORT, risk.on_report),
+    SetbackFound: optional_parts.guarded(OptionalPart.RISK_REPORT, lost_work.on_found),
     PartFailure: optional_parts.switch_off,
     StandbyCost: standbys.on_cost,
     launches.TrainingStage: launches.on_stage,
@@ -172,6 +175,12 @@ _GROW = Timer.GROW
 _STALL = Timer.STALL
 _OVERWRITE = Timer.OVERWRITE
 
+
+def _reporting(act: Callable[[JobState], bool], when: Callable[[JobState], object]) -> Rule:
+    """Return a rule of the risk report, which only records and logs."""
+    return Rule(optional_parts.guarded(OptionalPart.RISK_REPORT, act), when)
+
+
 _IN_EVERY_PHASE = (
     # 1. Lost processes and nodes. They may end the job, and no later rule may count on them.
     Rule(losses.log_overdue, when=lambda job: job.unlogged_losses),
@@ -195,10 +204,6 @@ _IN_EVERY_PHASE = (
     Rule(repeated_save.decide, when=lambda job: job.round.checkpoints.repeating),
     Rule(retention.drop_postponed, when=lambda job: job.training.losses.postponed),
     Rule(directory_move.confirm, when=lambda job: job.saves.moves.home),
-    Rule(
-        optional_parts.guarded(OptionalPart.RISK_REPORT, risk.log_once_replicated),
-        when=lambda job: job.risk.awaits_replica,
-    ),
     # 5. Operators' requests.
     Rule(operator_requests.advance, when=lambda job: job.operator.pending),
     # 6. Orderly stops. A deadline is extended, and a restart called off, before either is enforced.
@@ -219,6 +224,7 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         Rule(forming.start_when_complete),
     ),
     JobPhase.PLANNING: (
+        _reporting(lost_work.note_round_end, when=lambda job: job.risk.ended_round < job.round.index),
         Rule(script_requests.end_if_restart_is_forbidden),
         Rule(evictions.release_nodes),
         Rule(process_replacement.replace_processes),
@@ -228,6 +234,8 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         Rule(planning.start_next_round),
     ),
     JobPhase.RUNNING: (
+        _reporting(lost_work.compare, when=lambda job: job.risk.compared_round < job.round.index),
+        _reporting(risk.review, when=risk.needs_review),
         Rule(hangs.on_locate_timeout, on_timer=Timer.LOCATE),
         Rule(running.abort_on_fault),
         _REPLACE_SPENT,  # a process that has left its round too late to get a rank in this one
@@ -261,7 +269,12 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         Rule(write_policy.answer_offers),
         Rule(aborting.close_when_all_left),
     ),
-    JobPhase.STOPPING: (Rule(links.log_newcomers), Rule(last_work.advance), Rule(ending.finish_when_stopped)),
+    JobPhase.STOPPING: (
+        _reporting(lost_work.note_job_end, when=lambda job: not job.risk.is_passed_on),
+        Rule(links.log_newcomers),
+        Rule(last_work.advance),
+        Rule(ending.finish_when_stopped),
+    ),
     JobPhase.ENDED: (),
 }
 

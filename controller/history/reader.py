@@ -16,6 +16,7 @@ from typing import BinaryIO
 
 import msgspec
 
+from ...protocol.exit_codes import ExitCode
 from ...protocol.host.process_id import ProcessId, boot_id, is_alive
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import NewerFormat
@@ -91,6 +92,20 @@ def _directory_of(given: Path) -> Path:
 
 def _attempt_numbers(run_dir: Path) -> list[int]:
     return sorted(int(found[1]) for name in os.listdir(run_dir) if (found := re.fullmatch(r"attempt-(\d+)", name)))
+
+
+def last_status(run_dir: Path) -> LiveStatus | None:
+    """Return the newest live status in `run_dir` or in its last archived attempt, unless that attempt has ended."""
+    with contextlib.suppress(OSError, HistoryError):
+        archived = [run_dir / f"attempt-{number}" for number in _attempt_numbers(run_dir)[-1:]]
+        for directory in (run_dir, *archived):
+            end = _read_verdict(directory)
+            if end is not None and end.code != ExitCode.CONTROLLER_LOST:
+                return None
+            statuses = filter(None, map(_read_live, (directory / HISTORY_NAME).glob(f"*{LIVE_SUFFIX}")))
+            if newest := max(statuses, key=lambda status: status.at, default=None):
+                return newest
+    return None
 
 
 def newest_run_dir(*parents: Path) -> Path | None:

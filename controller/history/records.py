@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from ...protocol.lost_work import Setback
 from ...protocol.run_files.versions import HISTORY_VERSION
 
 VERSION = HISTORY_VERSION
@@ -354,6 +355,8 @@ class LiveStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The suspected rank of an unmodified script that makes no progress, and its position."""
     at_risk: WorkAtRisk | None = None
     """None until the round has measured it."""
+    setback: Setback | None = None
+    """What the next attempt compares its first step with, if this one is killed."""
     lingering: str = ""
     """The ranks that have stayed at one line for long after the training, and those lines."""
     stopping: str = ""

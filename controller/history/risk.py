@@ -1,8 +1,13 @@
 """Converts the core's assessment of what a fault would cost into its stored form, for the live status."""
 
+from pathlib import Path
+
+from ...protocol.lost_work import Setback
 from ...protocol.optional.switches import RISK_REPORT
+from ..core.saves import lost_work
 from ..core.saves.risk import assess
 from ..core.state.job_state import JobState
+from .reader import last_status
 from .records import FaultLoss, WorkAtRisk
 
 
@@ -20,3 +25,17 @@ def work_at_risk(job: JobState, step_s: float | None) -> WorkAtRisk | None:
         advice=risk.advice,
         text=risk.describe(step_s),
     )
+
+
+@RISK_REPORT.local()
+def setback_if_killed(job: JobState, pinged_step: int) -> Setback | None:
+    return lost_work.if_killed(job, pinged_step)
+
+
+@RISK_REPORT.local()
+def read_setback(run_dir: Path) -> Setback | None:
+    """Return the setback of the previous controller in `run_dir`, if that was killed."""
+    status = last_status(run_dir)
+    if status is None:
+        return None
+    return status.setback

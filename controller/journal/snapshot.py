@@ -30,8 +30,8 @@ _CONTAINERS = {
     *(("collections", name) for name in ("Counter", "OrderedDict", "defaultdict", "deque")),
     *(("builtins", name) for name in ("dict", "list", "range", "set", "tuple")),
 }
-_STRUCT_CONSTRUCTOR = ("msgspec._core", "_rebuild")
-"""msgspec unpickles structs with keyword-only fields through this function."""
+_STRUCT_CONSTRUCTORS = {("msgspec._core", "_rebuild"), ("msgspec._utils", "rebuild")}
+"""msgspec unpickles structs with keyword-only fields through one of these functions, depending on its version."""
 
 
 class SnapshotError(Exception):
@@ -64,7 +64,7 @@ class _StatePickler(pickle.Pickler):
 class _StateLoader(pickle.Unpickler):
     def find_class(self, module: str, name: str, /) -> Any:
         found: Any = vars(sys.modules[module]).get(name) if module in sys.modules else None
-        if (module, name) in _CONTAINERS or (module, name) == _STRUCT_CONSTRUCTOR:
+        if (module, name) in _CONTAINERS or (module, name) in _STRUCT_CONSTRUCTORS:
             return found
         if getattr(found, "__module__", None) == module:  # defined there, and not only imported
             if module.startswith(f"{_PACKAGE}.controller.core."):

@@ -75,6 +75,7 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         resumes=tuple(CheckedResume(line.at, ResumeResult(line.fields["result"]), line.text) for line in resumes),
         exactness=msgspec.convert(resumes[-1].fields["exactness"], Exactness) if resumes else NO_EVIDENCE,
         at_risk=live and live.at_risk,
+        lost_work=tuple((line.at, line.text) for period in periods for line in period.logged("lost_work")),
         remarks=_remarks(current),
         quoted_run_dir=run_dir,
         gaps=tuple(gap for attempt in attempts for gap in attempt.gaps),

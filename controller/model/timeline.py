@@ -15,6 +15,7 @@ charged until training is back at *its* step, and then the earlier one again. So
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from math import inf
 from statistics import median
 
 from msgspec.structs import replace
@@ -219,9 +220,7 @@ class Timeline:
         """Book the time from a round's last ping until its fault occurred, or else its end. Return that time."""
         failure = round.failure
         ping_interval_s = (self.step_s or 0.0) * max(last.stride, 1)
-        is_silent = failure is not None and failure.cause.kind in _SILENT
-        stale_s = failure.cause.stale_s if failure is not None else 0.0
-        began = end if not is_silent else max(end - stale_s, self._cursor) if stale_s else self._cursor
+        began = max(end - _undetected_s(round), min(self._cursor, end))
         self._book(min(self._cursor + last.late_checkpoint_s, began), Part.CHECKPOINT)
         if failure is not None:  # the unfinished step is lost
             self._book(min(self._cursor + ping_interval_s, began), Part.RECOMPUTED)
@@ -303,6 +302,19 @@ def _losses(samples: Sequence[ProgressSample]) -> list[dict[Part, float]]:
             left_s -= losses[part]
         found.append(losses)
     return found[::-1]
+
+
+def _undetected_s(round: RoundHistory) -> float:
+    """Return how long the round's fault had stopped the training when it was detected; infinity if that is unknown."""
+    failure = round.failure
+    if failure is None:
+        return 0.0
+    if failure.cause.kind in _SILENT:
+        return failure.cause.stale_s or inf
+    # After a hang, a health check may find the broken GPU, which then takes its place as the root cause.
+    if failure.hang or (failure.cause.kind == FaultKind.HEALTH_CHECK and round.logged("hang")):
+        return max(each.stale_s for each in failures_of(failure)) or inf
+    return 0.0
 
 
 def started_again_at(attempt: AttemptHistory, round: RoundHistory) -> float | None:

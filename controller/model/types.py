@@ -259,6 +259,8 @@ class JobModel(msgspec.Struct, frozen=True, kw_only=True):
     """What the resumes of the whole training have found, including those of earlier jobs."""
     at_risk: WorkAtRisk | None = None
     """What a fault would cost the running round, once that is measured."""
+    lost_work: tuple[tuple[float, str], ...] = ()
+    """The time and text of each warning that a fault has lost more than the stated risk."""
     remarks: dict[str, str] = {}
     """What a user must know about the result, by topic; see `protocol/remarks.py`."""
 

@@ -41,6 +41,7 @@ def encode_round(history: AttemptHistory, round: RoundHistory, incident: Inciden
         "phases": _with_plan_ms(round.phases),
         "resume": round.resume,
         "resume_check": next((line.fields for line in reversed(round.logged("resume_check"))), None),
+        "lost_work": next((line.fields for line in round.logged("lost_work")), None),
         "checkpoints": [{"at": _stamp(line.at), **line.fields} for line in round.logged("checkpoint")],
         "cause": failure and _failure(history, round, failure.cause),
         "companions": [_failure(history, round, each) for each in failure.companions] if failure else [],

@@ -29,6 +29,9 @@ def summary(model: JobModel, *, is_complete: bool = False) -> RenderableType:
         parts += _section(_count(incidents, model.incidents, "incident"), *_incidents(model, incidents))
     else:
         parts += _section("no incidents")
+    if losses := last(model.lost_work, INCIDENTS):
+        rows = labelled((date_and_time(at), text) for at, text in losses)
+        parts += _section("more work was lost than stated", rows, is_warning=True)
     if resumes := last(model.resumes, RESUMES):
         rows = labelled((date_and_time(resume.at), resume.text) for resume in resumes)
         parts += _section(f"resumes: {describe_resumes(model)}", rows, is_warning=bool(model.exactness.warning))

@@ -102,5 +102,10 @@ def incident_cost(incident: Incident) -> str:
     The time is unknown until training is back at its step. A lower bound would mislead, because the restart may take
     a fraction of a second and the lost steps hours.
     """
-    cost = "unknown" if incident.cost_s is None or incident.is_open else duration(incident.cost_s)
+    if incident.cost_s is None:
+        cost = "not timed"
+    elif incident.is_open:
+        cost = "not caught up"
+    else:
+        cost = duration(incident.cost_s)
     return cost if incident.lost_steps is None else f"{cost}, {counted(incident.lost_steps, 'step')}"

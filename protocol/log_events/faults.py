@@ -168,6 +168,26 @@ class RestartModeEvent(LogEvent, tag="restart_mode", frozen=True):
     """
 
 
+class LostWorkEvent(LogEvent, tag="lost_work", frozen=True, kw_only=True):
+    """A fault, or the end of the previous attempt, has lost more finished steps than `perdure status` had stated.
+
+    Action: Look up the reason under [what a fault costs](faults.md#what-a-fault-costs).
+    """
+
+    lost_steps: int
+    """The finished steps that the training repeats."""
+    stated_steps: int
+    """The steps that were stated to be at risk."""
+    finished_step: int
+    """The last step that is known to have finished."""
+    resume_step: int
+    """The step after which the training continues."""
+    fault: str
+    """Which of the stated figures applies: `process` or `node`."""
+    reason: str
+    """Why more was lost, such as `suspect_state` or `second_fault`."""
+
+
 class SwitchedOffEvent(LogEvent, tag="switched_off", frozen=True, kw_only=True):
     """An optional part of perdure has failed, and the job continues without it for the rest of the attempt.
 

@@ -10,6 +10,9 @@ import msgspec
 
 from ..checkpoints import Tier
 
+HAS_NAN = "has NaN in its training state"
+"""The `RescueOffer.refusal` of a rank that also drops its standby checkpoints."""
+
 
 class CanRescue(msgspec.Struct, frozen=True, tag="can_rescue"):
     """The trainer marks its optimizer updates in `round`. Rank 0 sends this at its first update."""

@@ -18,6 +18,8 @@ class Gap(StrEnum):
 
     OWN_CHECKPOINTS = "own_checkpoints"
     """A framework writes the checkpoints, so there are neither rescues nor standby checkpoints."""
+    NO_BOUNDARY = "no_boundary"
+    """The steps have stopped reaching a step boundary, so no kind of checkpoint is saved."""
     REFUSED = "refused"
     """The ranks have given up rescues."""
     UNMARKED = "unmarked"

@@ -415,7 +415,7 @@ def test_many_incidents_with_markup_and_control_characters_stay_text_on_one_scre
     lines = screen(status_screen(model), 80)
     assert len(lines) <= 24
     assert all(len(line) <= 80 and line.isprintable() for line in lines)
-    assert sum(" 1 step" in line or " 0 steps" in line or " unknown  " in line for line in lines) == 3
+    assert sum(" 1 step" in line or " 0 steps" in line or " not caught up" in line for line in lines) == 3
     text = "\n".join(screen(summary(model)))
     assert text.count(r"rank 1: [bold red]:smile: \x1b[2J") == 40
     assert "50 incidents, the last 40 shown" in text

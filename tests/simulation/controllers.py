@@ -42,6 +42,8 @@ class SimController:
         self.clock = world.clock
         self.journal: list[bytes] = []
         self.said: list[list[Command]] = []
+        self.notices: list[Event] = []
+        """These precede the next decision. They bypass the network, so that they use none of a seed's numbers."""
         self.job = Job()
         self.up = False
         self.finished: Finished | None = None
@@ -72,6 +74,7 @@ class SimController:
             assert_same_state(replayed, self.job)
         self.up = True
         self.finished = None
+        self.notices.clear()
         self._offset = self.clock.chance.choice((0.0, 5000.0, -5000.0))
         self._peers = Peers()
         self._behind = {}
@@ -98,8 +101,9 @@ class SimController:
 
     def decide(self, *events: Event) -> None:
         commands: list[Command] = []
-        for event in events:
+        for event in (*self.notices, *events):
             commands += self._take(event)
+        self.notices.clear()
         deadline = self.job.deadline()
         if deadline is not None and deadline <= self.now:
             commands += self._take(Tick())

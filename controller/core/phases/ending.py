@@ -4,9 +4,10 @@ from ....protocol.checkpoints import Tier
 from ....protocol.exactness import ResumeResult
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import StopLateEvent, StoppedEvent
+from ....protocol.optional.parts import OptionalPart
 from ..agents import sizing
-from ..policies import learned_limits, stop_cause
-from ..saves import carried_writes, divergence, missed_saves, orders, outcomes, resumable, shard_replication
+from ..policies import learned_limits, optional_parts, stop_cause
+from ..saves import carried_writes, divergence, lost_work, missed_saves, orders, outcomes, resumable, shard_replication
 from ..state import wording
 from ..state.commands import Finished
 from ..state.job_state import JobState
@@ -68,6 +69,8 @@ def finish(job: JobState) -> None:
                 fix = "; last=True waits for a busy buffer"
             missing = "" if step is None else f" (not the newest, step {step}{fix})"
             parts.append(f"{tally.saved_count} of {tally.tried_count} checkpoints {where}{missing}")
+    if lost := optional_parts.guarded(OptionalPart.RISK_REPORT, lost_work.describe_unsaved)(job):
+        parts.append(lost)
     has_missed = any(tally.saved_count < tally.tried_count for tally in tallies.values())
     level = job.level
     if level == "info" and (job.smallest or has_missed or job.resumes.exactness.warning or job.training.remarks):

@@ -6,60 +6,35 @@ Rules:
 2. A lost node needs replicas on other nodes, or else a replicated local checkpoint or a durable one. Local
    checkpoints count only once one has been replicated, because the time for that is part of the cost.
 3. A cause is what a rank has observed or a setting states. Without one, none is named.
-4. Each situation is logged once for the job. Only the status follows the intervals and the time per step.
+4. The steps during a write are at risk too. A shorter interval counts only from the tier's next checkpoint on.
+5. Each situation is logged once for the job. The line is repeated if a figure has changed by a large factor.
 
-No decision depends on the result.
+No decision depends on the result. `lost_work.py` compares it with what a fault has lost.
 """
 
-from enum import StrEnum
+import math
 from typing import NamedTuple
 
 from ....protocol.checkpoints import Tier
-from ....protocol.host.text import counted, lasting
 from ....protocol.log_events.checkpoints import AtRiskEvent
 from ....protocol.optional.parts import OptionalPart
 from ....protocol.reports.risk import Gap, Protection, ReplicaReach, RiskReport
 from ..state.job_state import JobState
-from ..state.risk import RoundRisk, Situation
-from . import replication_time
+from ..state.risk import Promise, RoundRisk, Situation, Source, WorkAtRisk
+from . import replication_time, speeds
+
+REPEAT_FACTOR = 3
+REPEAT_WORK_S = 5.0
+"""The line is repeated if a figure has changed by this factor, and by this much work."""
+FIRST_REPEATS = 8
+REPEAT_INTERVAL_S = 3600.0
+"""An attempt may have FIRST_REPEATS such lines, and one more for each such period."""
+BRIEF_WRITE_S = 2.0
+"""The time of a shorter write is mostly noise, so the figures leave it out."""
 
 _CHOSEN_GAPS = (Gap.UNMARKED, Gap.NO_REPLICA)
 """These follow from the kind of training that the user has chosen, so they need no warning."""
 _LOCAL_SETTINGS = ("non_persistent_local_ckpt_dir", "non_persistent_save_interval", "replication")
-
-
-class Source(StrEnum):
-    """Where the job would resume. The values appear in `perdure status --json`."""
-
-    RESCUE = "rescue"
-    STANDBY = "standby"
-    LOCAL = "local"
-    DURABLE = "durable"
-    START = "start"
-
-
-class WorkAtRisk(NamedTuple):
-    """What one kind of fault loses. steps: how old `source` gets, or None if it has no known interval."""
-
-    source: Source
-    steps: int | None = None
-
-    def seconds(self, step_s: float | None) -> float | None:
-        if self.steps is None or step_s is None:
-            return None
-        return self.steps * step_s
-
-    def describe(self, step_s: float | None) -> str:
-        if self.source is Source.RESCUE:
-            return "no finished step"
-        if self.source is Source.START:
-            return "all steps"
-        if self.steps is None:
-            return "all steps since the last checkpoint"
-        text = f"up to {counted(self.steps, 'step')}"
-        if step_s is None:
-            return text
-        return f"{text} ({lasting(self.steps * step_s)})"
 
 
 class Risk(NamedTuple):
@@ -68,12 +43,19 @@ class Risk(NamedTuple):
     awaits_replica: `node` will fall once a local checkpoint has been replicated.
     """
 
-    process: WorkAtRisk
-    node: WorkAtRisk
+    promise: Promise
     cause: str | None
     advice: str | None
     is_warning: bool
     awaits_replica: bool = False
+
+    @property
+    def process(self) -> WorkAtRisk:
+        return self.promise.process[0]
+
+    @property
+    def node(self) -> WorkAtRisk:
+        return self.promise.node[0]
 
     def describe(self, step_s: float | None) -> str:
         process = self.process.describe(step_s)
@@ -95,23 +77,37 @@ def on_report(job: JobState, report: RiskReport) -> None:
     facts = job.risk.of_round(report.round)
     facts.note(report)
     job.risk.latest = facts
-    _log_if_new(job)
+    review(job)
 
 
-def log_once_replicated(job: JobState) -> bool:
-    """Log the cost of a lost node again, as soon as the time to replicate a local checkpoint is known."""
-    if job.speeds.is_replicating:
-        job.risk.awaits_replica = False
-        _log_if_new(job)
+def needs_review(job: JobState) -> bool:
+    """Whether the risk of a healthy round may have changed without a report. Runs per event, in constant time."""
+    if job.risk.latest.round != job.round.index or job.links or job.round.faults.findings:
+        return False
+    return job.risk.reviewed != _inputs(job)
+
+
+def _inputs(job: JobState) -> tuple[int, ...]:
+    # The time stands for the settings and the measured speeds, which are thus read at most once per second.
+    return int(job.now), len(job.operator.pending), len(job.speeds.failing), job.speeds.is_replicating
+
+
+def review(job: JobState) -> bool:
+    """Record what the status states now, and log it if it is news."""
+    job.risk.reviewed = _inputs(job)
+    risk = assess(job)
+    facts = job.risk.latest
+    if risk is None or facts.protection is None:
+        return False
+    facts.promise = risk.promise
+    for tier in Tier:
+        if steps := _interval(job, facts, facts.protection, tier):
+            facts.intervals[tier] = job.saves.tallies[tier].saved_count, steps
+    _log_if_new(job, facts, risk)
     return False
 
 
-def _log_if_new(job: JobState) -> None:
-    risk = assess(job)
-    if risk is None:
-        return
-    facts = job.risk.latest
-    job.risk.awaits_replica = risk.awaits_replica
+def _log_if_new(job: JobState, facts: RoundRisk, risk: Risk) -> None:
     situation = Situation(
         gap=facts.first_gap,
         survives_node=risk.node.source is Source.RESCUE,
@@ -119,16 +115,34 @@ def _log_if_new(job: JobState) -> None:
         lacks_standbys=risk.process.source is Source.DURABLE and bool(facts.standby_obstacles),
         awaits_replica=risk.awaits_replica,
     )
-    if situation in job.risk.logged:
-        return
-    job.risk.logged.add(situation)
     level = "info"
-    if risk.is_warning:
+    if situation in job.risk.logged:
+        if not _deserves_repeat(job, risk, facts.step_s):
+            return
+        job.risk.repeats += 1
+    elif risk.is_warning:
         level = "warning"
+    job.risk.logged.add(situation)
+    job.risk.logged_steps = risk.process.steps, risk.node.steps
     text = risk.describe(facts.step_s)
     if _has_automatic_interval(job, risk.node):
         text += f"; the automatic interval grows while no fault occurs, so see {job.recommended('status')} later"
     job.log(AtRiskEvent(text, level=level, process_steps=risk.process.steps, node_steps=risk.node.steps))
+
+
+def _deserves_repeat(job: JobState, risk: Risk, step_s: float | None) -> bool:
+    if job.risk.repeats >= FIRST_REPEATS + (job.now - job.began) // REPEAT_INTERVAL_S:
+        return False
+    process_steps, node_steps = job.risk.logged_steps
+    return _differ_much(process_steps, risk.process.steps, step_s) or _differ_much(node_steps, risk.node.steps, step_s)
+
+
+def _differ_much(old: int | None, new: int | None, step_s: float | None) -> bool:
+    if old is None or new is None:
+        return old != new
+    if step_s is not None and abs(new - old) * step_s < REPEAT_WORK_S:
+        return False
+    return max(old, new) >= REPEAT_FACTOR * max(min(old, new), 1)
 
 
 def _has_automatic_interval(job: JobState, work: WorkAtRisk) -> bool:
@@ -144,10 +158,11 @@ def assess(job: JobState) -> Risk | None:
     if protection is None or OptionalPart.RISK_REPORT in job.parts.off:
         return None
     on_node, off_node = _sources(job, facts, protection)
-    process = _least([*on_node, *off_node])
-    node = _least(off_node)
+    promise = Promise(_best_first([*on_node, *off_node]), _best_first(off_node))
+    process = promise.process[0]
+    node = promise.node[0]
     if process.source is Source.START:
-        return Risk(process, node, "the job has no checkpoint directory", "add --save DIRECTORY", is_warning=True)
+        return Risk(promise, "the job has no checkpoint directory", "add --save DIRECTORY", is_warning=True)
 
     gap = facts.first_gap
     is_warning = gap is not None and gap not in _CHOSEN_GAPS
@@ -158,8 +173,8 @@ def assess(job: JobState) -> Risk | None:
     advice = _advice(job, facts, protection, process, node)
     awaits_replica = node.source is Source.LOCAL and not job.speeds.is_replicating
     if awaits_replica:
-        node = _least([work for work in off_node if work.source is not Source.LOCAL])
-    return Risk(process, node, _cause(job, facts, protection), advice, is_warning, awaits_replica)
+        promise = promise._replace(node=_best_first([work for work in off_node if work.source is not Source.LOCAL]))
+    return Risk(promise, _cause(job, facts, protection), advice, is_warning, awaits_replica)
 
 
 def why_no_copy(job: JobState, rank: int, *, has_any_replicas: bool) -> str | None:
@@ -179,13 +194,15 @@ def why_no_copy(job: JobState, rank: int, *, has_any_replicas: bool) -> str | No
 def _sources(job: JobState, facts: RoundRisk, protection: Protection) -> tuple[list[WorkAtRisk], list[WorkAtRisk]]:
     """Return the sources of a resume that are lost with a node, and those that survive it."""
     settings = job.settings
+    if facts.first_gap is Gap.NO_BOUNDARY and job.keeps_saves:
+        return [], [WorkAtRisk(Source.DURABLE)]
     off_node: list[WorkAtRisk] = []
     on_node: list[WorkAtRisk] = []
     if settings.save is not None or facts.first_gap is Gap.OWN_CHECKPOINTS:
-        steps = _interval(job, Tier.DURABLE, settings.save_interval, protection.durable_steps)
+        steps = _steps_until_written(job, facts, protection, Tier.DURABLE)
         off_node.append(WorkAtRisk(Source.DURABLE, steps))
     if settings.non_persistent_local_ckpt_dir is not None and protection.has_local_tier:
-        steps = _interval(job, Tier.LOCAL, settings.non_persistent_save_interval, protection.local_steps)
+        steps = _steps_until_written(job, facts, protection, Tier.LOCAL)
         on_node.append(WorkAtRisk(Source.LOCAL, steps))
         if settings.replication and _has_other_node(job):
             off_node.append(WorkAtRisk(Source.LOCAL, replication_time.steps_at_risk(job, steps, facts.step_s)))
@@ -198,16 +215,42 @@ def _sources(job: JobState, facts: RoundRisk, protection: Protection) -> tuple[l
     return on_node, off_node
 
 
-def _interval(job: JobState, tier: Tier, setting: int | str | None, reported: int | None) -> int | None:
-    if tier in job.speeds.failing:
-        return None
+def _interval(job: JobState, facts: RoundRisk, protection: Protection, tier: Tier) -> int | None:
+    """Return the longest interval that `tier` has had since its last checkpoint."""
+    setting = job.settings.save_interval
+    steps = protection.durable_steps
+    if tier is Tier.LOCAL:
+        setting = job.settings.non_persistent_save_interval
+        steps = protection.local_steps
     if isinstance(setting, int):
-        return setting
-    return reported
+        steps = setting
+    if steps is None or tier in job.speeds.failing:
+        return None
+    saved_count, longest = facts.intervals.get(tier, (0, 0))
+    if saved_count == job.saves.tallies[tier].saved_count:
+        return max(steps, longest)
+    return steps
 
 
-def _least(options: list[WorkAtRisk]) -> WorkAtRisk:
-    return min(options, key=lambda work: (work.steps is None, work.steps or 0), default=WorkAtRisk(Source.START))
+def _steps_until_written(job: JobState, facts: RoundRisk, protection: Protection, tier: Tier) -> int | None:
+    """Return how many steps old the newest complete checkpoint of `tier` gets."""
+    interval = _interval(job, facts, protection, tier)
+    times = job.speeds.write_s[tier] or [speeds.write_s(job, tier) or 0.0]
+    if tier is Tier.DURABLE:  # these include the wait for the local tier, and a framework's own saves
+        times = [*times, *job.speeds.stored_s]
+    write_s = max(times)
+    step_s = facts.step_s
+    if interval is None or not step_s or write_s < BRIEF_WRITE_S:
+        return interval
+    steps = math.ceil(write_s / step_s)
+    if steps <= interval:
+        return interval + steps
+    return interval + 2 * steps  # its own write, and that of the next checkpoint that is not skipped
+
+
+def _best_first(options: list[WorkAtRisk]) -> tuple[WorkAtRisk, ...]:
+    ordered = sorted(options, key=lambda work: (work.steps is None, work.steps or 0))
+    return *ordered, WorkAtRisk(Source.START)
 
 
 def _has_other_node(job: JobState) -> bool:
@@ -238,6 +281,8 @@ def _advice(
     """Return the setting that helps most, if a fault loses a whole interval of the durable tier or more."""
     settings = job.settings
     if node.source in (Source.RESCUE, Source.LOCAL) and node.steps is not None:
+        return None
+    if facts.first_gap is Gap.NO_BOUNDARY:
         return None
     if job.speeds.failing:
         return f"the {min(tier.value for tier in job.speeds.failing)} tier is failing"

@@ -11,6 +11,7 @@ from ....protocol.control.script_requests import (
     RestartRequest,
     ScriptSettings,
 )
+from ....protocol.lost_work import Setback
 from ....protocol.messages import controller_agent as messages
 from ....protocol.messages.controller_agent import Hello, Notice, RankBeat, SlotState
 from ....protocol.names import AgentName
@@ -235,6 +236,12 @@ class CasesRead(msgspec.Struct, frozen=True, tag="cases_read"):
     cases: tuple[tuple[CaseKey, Case], ...] = ()
 
 
+class SetbackFound(msgspec.Struct, frozen=True, tag="setback_found"):
+    """The last live status of the previous controller in the run directory has this setback."""
+
+    setback: Setback
+
+
 class RestartRestricted(msgspec.Struct, frozen=True, tag="restart_request"):
     """A rank of `agent` asks that the next restart leave out its node, or that the job end instead."""
 
@@ -270,6 +277,7 @@ Event = (
     | ScriptConfigured
     | CasesSought
     | CasesRead
+    | SetbackFound
     | RestartRestricted
     | Notice
     | Tick

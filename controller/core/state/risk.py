@@ -1,9 +1,56 @@
 """What the ranks have reported about the cost of a fault; see `saves/risk.py`."""
 
+from enum import StrEnum
+from typing import NamedTuple
+
 import msgspec
 
+from ....protocol.checkpoints import Tier
+from ....protocol.host.text import counted, lasting
+from ....protocol.lost_work import Setback
 from ....protocol.names import NO_ROUND
 from ....protocol.reports.risk import Gap, Protection, RiskReport
+
+
+class Source(StrEnum):
+    """Where the job would resume. The values appear in `perdure status --json`."""
+
+    RESCUE = "rescue"
+    STANDBY = "standby"
+    LOCAL = "local"
+    DURABLE = "durable"
+    START = "start"
+
+
+class WorkAtRisk(NamedTuple):
+    """What one kind of fault loses. steps: how old `source` gets, or None if it has no known interval."""
+
+    source: Source
+    steps: int | None = None
+
+    def seconds(self, step_s: float | None) -> float | None:
+        if self.steps is None or step_s is None:
+            return None
+        return self.steps * step_s
+
+    def describe(self, step_s: float | None) -> str:
+        if self.source is Source.RESCUE:
+            return "no finished step"
+        if self.source is Source.START:
+            return "all steps"
+        if self.steps is None:
+            return "all steps since the last checkpoint"
+        text = f"up to {counted(self.steps, 'step')}"
+        if step_s is None:
+            return text
+        return f"{text} ({lasting(self.steps * step_s)})"
+
+
+class Promise(NamedTuple):
+    """The sources of a resume after each kind of fault, best first. The status states the first."""
+
+    process: tuple[WorkAtRisk, ...]
+    node: tuple[WorkAtRisk, ...]
 
 
 class RoundRisk(msgspec.Struct):
@@ -15,6 +62,21 @@ class RoundRisk(msgspec.Struct):
     gaps: dict[Gap, dict[int, str]] = {}
     """The cause of each gap, by rank."""
     standby_obstacles: dict[int, str] = {}
+    intervals: dict[Tier, tuple[int, int]] = {}
+    """Each tier's count of checkpoints, and its longest interval since the last of them."""
+    promise: Promise | None = None
+    """The risk as it was stated last before any fault."""
+    finished_step: int = -1
+    """The last step that a previous controller has seen."""
+
+    @property
+    def unfinished_steps(self) -> int:
+        """How far a ping may be ahead of the last step boundary. A hand-written loop may ping before its step."""
+        if self.protection is None:
+            return 0
+        if self.protection.is_hand_written:
+            return self.protection.stride
+        return self.protection.stride - 1
 
     def note(self, report: RiskReport) -> None:
         if report.protection is not None:
@@ -62,8 +124,24 @@ class RiskState(msgspec.Struct):
     """Why the job runs without the script's optional `save`; see `policies/optional_save.py`."""
     logged: set[Situation] = set()
     """The situations that have had their line."""
-    awaits_replica: bool = False
-    """Whether a further line is due once a local checkpoint has been replicated."""
+    logged_steps: tuple[int | None, int | None] = (None, None)
+    """The figures of the latest line, for a process and for a node."""
+    repeats: int = 0
+    """How many lines have only updated those figures."""
+    reviewed: tuple[int, ...] = ()
+    """The inputs of the latest assessment; see `risk.needs_review`."""
+    setback: Setback | None = None
+    """The latest one; see `saves/lost_work.py`."""
+    found: Setback | None = None
+    """That of a killed attempt in the same run directory."""
+    ended_round: int = NO_ROUND
+    """The latest round whose end has been noted."""
+    compared_round: int = NO_ROUND
+    """The latest round whose first step has been compared with the setback."""
+    has_inherited: bool = False
+    """Whether the previous attempt's setback has been looked for."""
+    is_passed_on: bool = False
+    """Whether the setback is in the training's record for the next job."""
 
     def of_round(self, round: int) -> RoundRisk:
         if self.latest.round == round:

@@ -98,7 +98,8 @@ class RoundFaults(msgspec.Struct):
             return False  # all else that happens to the process follows from that
         was_bare = is_bare_death(known.fault)
         if fault.error == DEVICE_FAULT:
-            known.fault = replace(fault, detail=known.fault.detail, step=max(fault.step, known.fault.step))
+            step = max(fault.step, known.fault.step)
+            known.fault = replace(fault, detail=known.fault.detail, step=step, stale_s=known.fault.stale_s)
             return True
         # A flap must not hide the rank's own fault.
         if fault.error != LINK_FLAP and (known.fault.kind is fault.kind or was_bare):

@@ -16,7 +16,7 @@ from perdure.controller.history.attempt import AttemptHistory
 from perdure.controller.history.records import HistoryRecord, ProgressSample
 from perdure.controller.model.build import build_model
 from perdure.controller.model.types import MAX_POINTS, Part
-from perdure.protocol.faults import FaultKind
+from perdure.protocol.faults import DEVICE_FAULT, FaultKind
 from perdure.protocol.messages.controller_agent import Stage
 from perdure.protocol.reports.round_progress import RoundProgress
 
@@ -63,6 +63,15 @@ def test_a_hang_costs_from_the_last_progress(past):
     model = past.model()
     assert seconds(model) == {"productive": 30.0, "recomputed": 10.0, "detection": 60.0, "restart": 5.0, "waiting": 0.5}
     assert model.incidents[0].cost_s == pytest.approx(75.0, abs=0.05)
+
+
+def test_a_hang_still_costs_its_wait_if_a_health_check_finds_the_broken_gpu(past):
+    past.trained(0, range(1, 21))
+    past.failed(0, 1, after=20.0, step=20, kind=FaultKind.SOFT_HANG, stale_s=20.0)
+    past.tick(5.0)
+    past.recover(0, after=0.0, step=20, kind=FaultKind.HEALTH_CHECK, error=DEVICE_FAULT)
+    model = past.model()
+    assert (model.incidents[0].kind, seconds(model)["detection"]) == ("health_check", 20.0)
 
 
 def test_pings_of_every_tenth_step(past):

@@ -13,7 +13,7 @@ def test_the_restart_is_not_given_as_the_cost_of_a_job_without_steps(tmp_path):
     past = running(tmp_path)
     past.recover(step=-1, after=500.0)
     model = past.model()
-    assert incident_cost(model.incidents[0]) == "unknown"
+    assert incident_cost(model.incidents[0]) == "not timed"
     assert [each.samples for each in job_metrics(model) if each.name == "perdure_lost_steps"] == [[]]
 
 
@@ -22,9 +22,9 @@ def test_the_cost_is_unknown_until_the_lost_steps_have_run_again(tmp_path):
     past.trained(0, range(1, 551))
     past.recover(0, step=550)
     past.tick(0.25)
-    assert incident_cost(past.model().incidents[0]) == "unknown"
+    assert incident_cost(past.model().incidents[0]) == "not caught up"
     past.trained(1, range(1, 3))
-    assert incident_cost(past.model().incidents[0]) == "unknown, 550 steps"
+    assert incident_cost(past.model().incidents[0]) == "not caught up, 550 steps"
     assert "</b>cost: unknown</dd>" in render_page(past.model(), "1")
     past.trained(1, range(3, 561))
     assert incident_cost(past.model().incidents[0]) == "9 min 10 s, 550 steps"
@@ -40,10 +40,10 @@ def test_a_second_fault_does_not_end_the_cost_of_the_first(tmp_path):
     assert [each.samples for each in job_metrics(past.model()) if each.name == "perdure_lost_steps"] == [[]]
     past.trained(1, range(1, 11))
     past.recover(1, step=10, after=0.0, place="other.py:1")
-    assert [incident_cost(each) for each in past.model().incidents] == ["unknown, 550 steps", "unknown"]
+    assert [incident_cost(each) for each in past.model().incidents] == ["not caught up, 550 steps", "not caught up"]
     assert "and the job lost 550 steps. " in finder.news(past.model())[0].text
     past.trained(2, range(1, 21))
-    assert [incident_cost(each) for each in past.model().incidents] == ["unknown, 550 steps", "10.0 s, 10 steps"]
+    assert [incident_cost(each) for each in past.model().incidents] == ["not caught up, 550 steps", "10.0 s, 10 steps"]
     assert "</b>cost: 10.0 s, and 1 unknown</dd>" in render_page(past.model(), "1")
     past.trained(2, range(21, 561))
     assert [incident_cost(each) for each in past.model().incidents] == ["9 min 10 s, 550 steps", "10.0 s, 10 steps"]
@@ -60,5 +60,5 @@ def test_the_cost_stays_unknown_if_the_job_ends_before_the_lost_steps_have_run_a
         past.died(1, index, code=-15)
     model = past.model()
     assert model.end is not None
-    assert [incident_cost(each) for each in model.incidents] == ["unknown, 550 steps", "unknown"]
+    assert [incident_cost(each) for each in model.incidents] == ["not caught up, 550 steps", "not caught up"]
     assert [each["is_open"] for each in status_record(model)["incidents"]] == [True, True]

@@ -78,6 +78,7 @@ def problems(folder: Path) -> str:
 
 
 @shares_original_job
+@pytest.mark.loses_work("damaged_checkpoint")
 def test_a_flipped_bit_in_any_file_falls_back_to_an_older_checkpoint(launch: Callable[..., Job], saves: Path) -> None:
     """The damage is detected at startup or during the read, and is logged. Damaged checkpoints are not deleted."""
     flip(of(saves, 50, "__1_0.distcp"))
@@ -129,6 +130,7 @@ dcp.save({"w": torch.ones(4)}, checkpoint_id=sys.argv[1], no_dist=True)
 
 @pytest.mark.release
 @shares_original_job
+@pytest.mark.loses_work("damaged_checkpoint", "missing_checkpoint")
 def test_invalid_checkpoint_directories_are_skipped(launch: Callable[..., Job], saves: Path) -> None:
     """An empty directory with a high step, a missing manifest, a truncated file, and a plain torch checkpoint."""
     of(saves, 9999).mkdir()
@@ -183,6 +185,7 @@ def test_an_explicit_step_wins(launch: Callable[..., Job], saves: Path) -> None:
 
 
 @shares_original_job
+@pytest.mark.loses_work("suspect_state")
 def test_a_checkpoint_that_crashes_the_trainer_is_quarantined(launch: Callable[..., Job], saves: Path) -> None:
     source = """
     def crash(round, step):

@@ -59,6 +59,7 @@ def remount(folder: Path, how: str) -> None:
 # ---- the disk -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.loses_work("failing_storage")
 def test_training_continues_on_a_full_or_read_only_disk(disk: Path, launch: Callable[..., Job]) -> None:
     """The log names paths and sizes, and checkpoints are committed again once the disk recovers."""
     (disk / "filler").write_bytes(bytes((DISK_MB << 20) - ROOM))

@@ -35,6 +35,7 @@ CRASH = "os.kill(os.getpid(), signal.SIGSEGV)"
     ],
     ids=["after the read", "before the read", "after reading another checkpoint"],
 )
+@pytest.mark.loses_work("suspect_state")
 def test_a_failure_counts_only_against_a_checkpoint_that_was_read(launch, tmp_path, restore, fail, quarantined):
     source, save = SOURCE.replace("RESTORE", restore).replace("FAIL", fail), tmp_path / "save"
     job = launch(source, nproc=1, save=save, num_in_job_restarts=3)

@@ -181,6 +181,7 @@ damages both replicas of a step that is also on the durable tier.
 """
 
 
+@pytest.mark.loses_work("damaged_checkpoint")
 def test_resume_uses_the_newer_local_step_and_replicas_of_damaged_shards(
     launch: Callable[..., Job], tmp_path: Path
 ) -> None:
@@ -322,6 +323,7 @@ train_and_save(fault, on_restored=restored, due=True)
 
 @pytest.mark.release
 @pytest.mark.parametrize("always", [False, True])
+@pytest.mark.loses_work("suspect_state")
 def test_a_local_checkpoint_stays_quarantined_only_if_an_older_one_trains(
     launch: Callable[..., Job], tmp_path: Path, always: bool
 ) -> None:

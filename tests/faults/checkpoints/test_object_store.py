@@ -70,6 +70,7 @@ def assert_no_secret_and_no_directory(s3, folder):
     assert not list(folder.rglob("s3:*"))
 
 
+@pytest.mark.loses_work("failing_storage")
 def test_two_nodes_train_through_a_kill_during_an_upload_an_outage_and_the_loss_of_both(s3, launch, tmp_path):
     env = {"ELEMENTS": str(17 << 18), "PERDURE_SIGNING_KEY": SIGNING_KEY}
     expected = results(launch(TRAINER, nproc=2, env=env))

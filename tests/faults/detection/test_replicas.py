@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from perdure.checkpoint_io.directory.catalog import scan_durable
 
 from ..harness import Job
@@ -13,6 +15,7 @@ HEAD = "import trainer_kit\nfrom replicas_kit import train\n"
 """trainer_kit is imported first, because its garbage collector settings speed up importing torch."""
 
 
+@pytest.mark.loses_work("suspect_state")
 def test_a_flipped_bit_is_rolled_back_to_identical_weights(launch: Callable[..., Job], tmp_path: Path) -> None:
     job = launch("train(flips=False)\ntrain(flips=True)", head=HEAD, save=str(tmp_path / "save"), **KNOBS)
     for step in (6, 9):

@@ -26,6 +26,7 @@ HEAD = "import trainer_kit\nfrom results_kit import SLOT, train\n"
 
 
 @pytest.mark.release
+@pytest.mark.loses_work("suspect_state")
 def test_each_corrupt_result_is_diagnosed(launch: Callable[..., Job]) -> None:
     job = launch(TRAINER, head=HEAD, nproc=1, nodes=("n0", "n1", "n2", "n3"), active_world_size=2, respawn=False)
     assert job.wait_end() == 17
@@ -48,6 +49,7 @@ def test_each_corrupt_result_is_diagnosed(launch: Callable[..., Job]) -> None:
 
 
 @pytest.mark.smoke
+@pytest.mark.loses_work("suspect_state")
 def test_a_flipped_bit_of_a_gradient_is_found_by_replay(launch: Callable[..., Job]) -> None:
     """DDP has reduced the corrupt gradient into all ranks, but the log names the rank that computed it."""
     job = launch(
@@ -62,6 +64,7 @@ def test_a_flipped_bit_of_a_gradient_is_found_by_replay(launch: Callable[..., Jo
     assert "not reproducible (gradient of module.0.weight)" in job.log("result")[0]["text"]
 
 
+@pytest.mark.loses_work("suspect_state")
 def test_a_differing_learning_rate_and_repeated_samples_are_detected(
     launch: Callable[..., Job], tmp_path: Path
 ) -> None:

@@ -99,6 +99,7 @@ def test_a_partitioned_node_rejoins_and_replaces_a_lost_node(launch: Callable[..
 
 
 @pytest.mark.release
+@pytest.mark.loses_work("suspect_state", "failing_storage")
 def test_an_injected_bit_flip_and_a_full_disk_are_detected(launch: Callable[..., Job], tmp_path: Path) -> None:
     job = launch(
         """
@@ -131,6 +132,7 @@ def test_an_injected_bit_flip_and_a_full_disk_are_detected(launch: Callable[...,
 
 
 @pytest.mark.release
+@pytest.mark.loses_work("suspect_state")
 def test_the_example_diagnoses_each_injected_corruption(launch: Callable[..., Job], tmp_path: Path) -> None:
     source = f"""
         cores = sorted(os.sched_getaffinity(0))  # each process has another device than the one before it

@@ -149,6 +149,7 @@ def test_an_evaluation_that_always_fails_does_not_prevent_the_checkpoint_before_
     assert job.log("checkpoint")[0]["step"] == 3
 
 
+@pytest.mark.loses_work("suspect_state")
 def test_a_fault_in_an_evaluation_that_draws_random_numbers_and_a_noticed_nan_are_not_rescued(start):
     evaluate = 'change=lambda training, step: step == 3 and (torch.rand(1), rescue_kit.Faults.current.at("evaluation"))'
     notice_nan = "begin=lambda training, step: int(next(training.model.parameters()).sum())"
@@ -162,6 +163,7 @@ def test_a_fault_in_an_evaluation_that_draws_random_numbers_and_a_noticed_nan_ar
 
 
 @pytest.mark.release
+@pytest.mark.loses_work("suspect_state")
 def test_a_job_that_fails_after_every_step_does_not_crawl_to_its_end(start):
     job = start("ddp", [], "begin=lambda training, step: 1 / (step < 4), steps=9", num_in_job_restarts=3)
     assert job.wait_end() == 93

@@ -14,7 +14,7 @@ from perdure.protocol.names import Slot
 
 from ..agents import SimAgent
 from ..world import World
-from . import rules
+from . import promises, rules
 from .commands import Operator
 from .daemon import Daemon
 from .disks import FULL, Checkpoint, Directory
@@ -61,6 +61,8 @@ class Attempt(World):
         """The situations that have occurred; see `incidents.SITUATIONS`."""
         self.stop_codes: set[int] = set()
         """The exit codes that stop requests have asked for."""
+        training.attempts.append(self)
+        self.disturbances = 0
         self.lost_at = -inf
         """When a process or a node was last lost."""
         self.had_storage_fault = self.has_written = False
@@ -90,6 +92,7 @@ class Attempt(World):
     def disturb(self) -> None:
         """Note that a process or a node is lost now."""
         self.rounds[-1].is_disturbed = True
+        self.disturbances += 1
         self.lost_at = self.clock.now
 
     # ---- the parts of the world ---------------------------------------------------------------------------------
@@ -125,6 +128,10 @@ class Attempt(World):
             elif isinstance(command, Log) and command.event == "ending" and self.ending_at == inf:
                 self.ending_at = self.clock.now
                 self.last_nodes = {agent.node for agent in self.agents if agent.alive}
+            elif isinstance(command, Log) and command.event == "lost_work":
+                promises.check_loss(self, command)
+            elif isinstance(command, Log) and command.event == "switched_off":
+                raise AssertionError(command.text)
             elif isinstance(command, Answer):
                 self._take_answer(command)
             elif isinstance(command, Finished):

@@ -19,6 +19,7 @@ from perdure.protocol.messages.agent_rank import FromRank
 from perdure.protocol.names import Slot
 from perdure.protocol.reports.node_health import HealthFinding, Problem
 from perdure.protocol.reports.rescue import RescueOffer
+from perdure.protocol.reports.risk import Protection
 from perdure.protocol.reports.standby import StandbyCost
 
 from ..agents import SimAgent
@@ -72,6 +73,9 @@ class ShardedTrainer(Trainer):
             self._kept.append(save)
             self.truth.standbys.setdefault(save.step, set()).add(self.rank)
         super()._next_step()
+
+    def _protection(self) -> Protection:
+        return Protection(standby_steps=self.attempt.standby_interval)
 
     def _drop_oldest(self) -> None:
         self.truth.standbys[self._kept.pop(0).step].remove(self.rank)

@@ -60,6 +60,7 @@ from perdure.protocol.messages.agent_rank import (
 from perdure.protocol.names import NO_ROUND, Slot
 from perdure.protocol.reports.rescue import AskRescuable, CanRescue, Rescuable, RescueOffer, RescueOrder
 from perdure.protocol.reports.reuse import Reuse
+from perdure.protocol.reports.risk import Protection, ReplicaReach, RiskReport
 from perdure.worker_runtime.agent.processes.staged_shards import _is_wanted
 
 from ..agents import SimAgent
@@ -123,6 +124,8 @@ class TrueRound:
     is_abandoned: bool = False
     survivors: list[Trainer] = field(default_factory=list)
     offered_at: float = inf
+    nodes: set[str] = field(default_factory=set)
+    has_stated_risk: bool = False
     standbys: dict[int, set[int]] = field(default_factory=dict)
 
     @property
@@ -253,6 +256,7 @@ class Trainer(SimRank):
         assert not self._is_reused or self.reuse_after_round is Reuse.REUSABLE, f"{self} is spent, and gets a rank"
         self.order, self.place, self.round, self.rank = order, Place.INSIDE, order.round, order.rank
         self.truth = self.attempt.round_of(order)
+        self.truth.nodes.add(self.agent.node)
         self.step_orders = StepOrders(self)
         self.truth.reuses_processes |= self._is_reused
         self.is_before_restore = order.resume is not None
@@ -351,9 +355,20 @@ class Trainer(SimRank):
         if self.training.marks_updates and self.rank == 0 and self.step < 0:
             self.say(CanRescue(self.round))
         self.step = self.truth.step
+        if self.rank == 0 and not self.truth.has_stated_risk:
+            self.truth.has_stated_risk = True
+            report = RiskReport(self.round, 0, protection=self._protection(), step_s=STEP_S)
+            self.attempt.controller.notices.append(report)
         if self._is_asked:
             self.say(Rescuable(self.round, self.step))
         self._wait(self._may_pass, self._in_function(self._save_if_due))
+
+    def _protection(self) -> Protection:
+        if not self.training.marks_updates or self.truth.size == 1:
+            return Protection()
+        if len(self.truth.nodes) == 1:
+            return Protection(ReplicaReach.SAME_NODE)
+        return Protection(ReplicaReach.OTHER_NODE)
 
     def _may_pass(self) -> bool:
         return (self._passed is None or self._stop_order is not None) and not self.step_orders.is_held

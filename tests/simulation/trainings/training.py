@@ -78,6 +78,7 @@ class Training:
     furthest_step: int = -1
     furthest_save: int = -1
     idle_attempts: int = 0
+    attempts: list = field(default_factory=list, repr=False)
 
     @property
     def directory(self) -> Directory | None:

@@ -16,6 +16,7 @@ from ....protocol.checkpoints import Tier
 from ....protocol.host.text import clean, shortened
 from ....protocol.optional.switches import RISK_REPORT
 from ....protocol.reports.risk import Gap, Protection, ReplicaReach, RiskReport
+from ....protocol.reports.standby import StandbyOutlook
 from ....protocol.settings import Settings
 from ..checkpoints import Checkpoints
 
@@ -24,6 +25,8 @@ FIRST_STEPS = 5
 MOST_STEPS = 30
 """After this many steps, the report no longer waits for a measurement."""
 TIMED_STEPS = 9
+SETTLING_STEPS = 3
+"""A shorter standby interval protects the training after this many steps: one each to vote, to stage and to review."""
 CAUSE_LIMIT = 600
 
 
@@ -64,6 +67,11 @@ class RiskReporter:
         self._has_updates = False
         self._is_measured = False
         self._steps = 0
+        self._stride = 1
+        self._delayed_steps = 0
+        """For how many steps a standby checkpoint has been put off."""
+        self._standby_ages: deque[int] = deque(maxlen=SETTLING_STEPS)
+        """How old the standby checkpoint may get, as of each of the latest steps."""
         self._latest: tuple[int, float] | None = None
         """The latest step, and when it was first seen."""
         self._step_times: deque[float] = deque(maxlen=TIMED_STEPS)
@@ -133,6 +141,21 @@ class RiskReporter:
     def note_boundary(self, step: int) -> None:
         """Note a step boundary of perdure's loop or of an integration."""
         self._note_step(step)
+        if self._gaps:
+            self.note_gap(Gap.NO_BOUNDARY, None)
+
+    @RISK_REPORT.local()
+    def note_postponed(self, step: int) -> None:
+        """Note a step that ends without a boundary. That may never end if perdure does not see the updates."""
+        if self._rank != 0 or self._latest is None or not self._is_measured:
+            return
+        pending_steps = step - self._latest[0]
+        if pending_steps < self._stride:
+            return
+        self._stride = 2 * pending_steps  # so that a long series needs few reports
+        if pending_steps >= MOST_STEPS:
+            self.note_gap(Gap.NO_BOUNDARY, "the steps end with pending gradients, and perdure sees no optimizer update")
+        self._report()
 
     @RISK_REPORT.local()
     def refresh(self, pinged_step: int) -> None:
@@ -149,11 +172,42 @@ class RiskReporter:
             if step <= latest_step:
                 return
             self._step_times.append((now - latest_at) / (step - latest_step))
+            if self._has_updates or not self._is_hand_written:  # `refresh` sees only some of the steps
+                self._stride = max(self._stride, step - latest_step)
         self._latest = step, now
         self._steps += 1
         if not self._is_measured and self._has_seen_enough():
             self._is_measured = True
             self._report()
+        elif self._rank == 0:
+            self._report_growth()
+
+    def _report_growth(self) -> None:
+        """Report a higher risk at once, because `refresh` may come too late for the next fault."""
+        sent = self._sent.protection
+        if sent is None:
+            return
+        has_grown = self._stride > sent.stride
+        if self._is_measured and self._may_stand_by:
+            outlook = self._checkpoints.standby_outlook()
+            if outlook.is_delayed:
+                self._delayed_steps += self._stride
+            else:
+                self._delayed_steps = 0
+            age = self._standby_age(outlook)
+            self._standby_ages.append(age)
+            has_grown = has_grown or age > sent.standby_steps or outlook.obstacle != self._sent.standby_obstacle
+        if has_grown:
+            self._report()
+
+    def _standby_age(self, outlook: StandbyOutlook) -> int:
+        """Return how old the standby checkpoint may get, or 0 if there is none."""
+        if not outlook.steps:
+            return 0
+        steps = outlook.steps + self._stride - 1
+        if self._delayed_steps:  # rounded up to a power of two, so that a long delay needs few reports
+            steps += 1 << self._delayed_steps.bit_length()
+        return steps
 
     def _has_seen_enough(self) -> bool:
         if not self._checkpoints.keeps:
@@ -178,7 +232,8 @@ class RiskReporter:
         standby_obstacle = None
         if self._is_measured and self._may_stand_by:
             outlook = self._checkpoints.standby_outlook()
-            standby_steps = outlook.steps
+            if outlook.steps:
+                standby_steps = max([self._standby_age(outlook), *self._standby_ages])
             standby_obstacle = outlook.obstacle
         protection = None
         if self._rank == 0:
@@ -186,7 +241,7 @@ class RiskReporter:
             if self._is_measured and (cause := self._why_unmarked()):
                 gaps.setdefault(Gap.UNMARKED, cause)
         if protection is not None:
-            protection = replace(protection, advice=self._advice, local_needs=self._local_needs)
+            protection = replace(protection, stride=self._stride, advice=self._advice, local_needs=self._local_needs)
         report = RiskReport(self._round, self._rank, gaps, standby_obstacle, protection)
         if report == self._sent:
             return

@@ -390,6 +390,7 @@ class FrameworkRound:
     def postpone_boundary(self, step: int) -> None:
         """Report a step that ends with pending gradients or batches. A save or a stop moves to the next boundary."""
         self.phases.leave_step()
+        self.risk.note_postponed(step)
         self.round.ping(step)
         if self.saves:  # a checkpoint of the framework stays due until it is written
             self.round.checkpointer.postpone(step)

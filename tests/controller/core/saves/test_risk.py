@@ -10,6 +10,7 @@ from perdure.controller.history.records import LiveStatus
 from perdure.controller.history.risk import work_at_risk
 from perdure.controller.model.build import build_model
 from perdure.controller.views.status import status_record, status_screen
+from perdure.protocol.checkpoints import Tier
 from perdure.protocol.reports.risk import Gap, Protection, ReplicaReach, RiskReport
 
 from ....mentions import Mentions
@@ -95,7 +96,8 @@ def test_one_rank_without_standbys_costs_the_whole_interval_until_it_has_them_ag
     assert risk.assess(core.job.state).is_warning
     core.do(RiskReport(0, 3))
     assert losses(core)[0] == ("standby", 4)
-    assert core.logged("at_risk") == [Mentions("4 steps"), Mentions("500 steps", "model.weight", "host memory")]
+    without = Mentions("500 steps", "model.weight", "host memory")
+    assert core.logged("at_risk") == [Mentions("4 steps"), without, Mentions("4 steps")]
 
 
 def test_standbys_that_are_rarer_than_checkpoints_do_not_count():
@@ -112,12 +114,49 @@ def test_a_gap_of_any_rank_ends_the_promise_of_a_rescue():
 
 
 def test_the_status_follows_the_intervals_and_the_speed_without_further_lines():
-    core = measured(SHARDED, settings={"save_interval": "auto"}, standby_steps=4, durable_steps=10)
+    core = measured(SHARDED, settings={"save_interval": "auto"}, standby_steps=4, durable_steps=40)
     core.do(RiskReport(0, 0, SHARDED, protection=Protection(standby_steps=6, durable_steps=80)))
     status = work_at_risk(core.job.state, step_s=3.0)
     assert (status.process.seconds, status.node.seconds) == (18.0, 240.0)
-    core.do(RiskReport(0, 0, SHARDED, protection=Protection(standby_steps=90, durable_steps=80)))
     assert len(core.logged("at_risk")) == 1
+
+
+def test_a_large_change_repeats_the_line_but_not_without_bound():
+    core = measured(SHARDED, standby_steps=200)
+    for steps in (8, 200) * 20 + (8,):
+        core.do(RiskReport(0, 0, SHARDED, protection=Protection(standby_steps=steps), step_s=2.0))
+    assert core.logged("at_risk")[1] == Mentions("up to 8 steps")
+    assert len(core.logged("at_risk")) == 1 + risk.FIRST_REPEATS
+    core.do(Tick(), after_s=risk.REPEAT_INTERVAL_S)
+    assert len(core.logged("at_risk")) == 2 + risk.FIRST_REPEATS
+
+
+@pytest.mark.parametrize(("write_s", "steps"), [(0.5, 500), (300.0, 650), (1200.0, 1700)])
+def test_the_steps_during_a_write_are_at_risk(write_s, steps):
+    core = measured(SHARDED)
+    core.state.speeds.write_s[Tier.DURABLE] = [write_s]
+    assert losses(core)[1] == ("durable", steps)
+
+
+def test_a_shorter_interval_counts_from_the_next_checkpoint():
+    core = measured(SHARDED)
+    core.state.settings = replace(core.state.settings, save_interval=50)
+    assert losses(core)[1] == ("durable", 500)
+    core.state.saves.tallies[Tier.DURABLE].note(0, 450, tried=True, saved=True)
+    assert losses(core)[1] == ("durable", 50)
+
+
+@pytest.mark.parametrize(
+    ("given", "advice"),
+    [
+        ({"advice": "add --standby-interval auto"}, "add --standby-interval auto"),
+        ({"nodes": 2}, "to lose less, set non_persistent_ckpt_type, replication"),
+        ({"nodes": 1}, "to lose less, set non_persistent_ckpt_type"),
+    ],
+)
+def test_an_adapter_names_what_the_job_lacks(given, advice):
+    core = measured(SHARDED, has_local_tier=False, local_needs=("non_persistent_ckpt_type", "replication"), **given)
+    assert risk.assess(core.state).advice == advice
 
 
 def test_a_new_round_is_measured_anew_and_repeats_no_line():

@@ -8,6 +8,7 @@ from torch import nn
 from perdure.protocol.config.knobs import parse
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.reports.risk import RiskReport
+from perdure.protocol.reports.standby import StandbyOutlook
 from perdure.protocol.settings import KNOBS, Settings
 from perdure.worker_runtime.rank.interrupts.interrupt import FunctionCall, NoAbort
 from perdure.worker_runtime.rank.rescue.rescuing import RescueServices, Rescuing
@@ -28,6 +29,7 @@ class Rank:
         self.warnings = []
         self.sent = []
         self.checkpoints = MagicMock()
+        self.checkpoints.standby_outlook.return_value = StandbyOutlook()
         settings = Settings(rescue=parse(KNOBS["rescue"], rescue))
         enter = Enter(0, 0, 1, 0, 1, "", 0, "job", settings=settings, resume=Mock())
         services = RescueServices(self.sent.append, Mock(), self.warnings.append, self.checkpoints, MagicMock())

@@ -27,6 +27,30 @@ def test_the_report_waits_for_the_standbys_and_is_repeated_only_after_a_change()
     assert (rank.reports[0].protection.durable_steps, rank.causes) == (40, [])
 
 
+def test_a_higher_risk_is_reported_at_once_and_a_lower_one_once_it_holds():
+    rank = Rank()
+    outlook = rank.checkpoints.standby_outlook
+    outlook.return_value = StandbyOutlook(steps=3)
+    rank.train(FIRST_STEPS)
+    outlook.return_value = StandbyOutlook(steps=3, is_delayed=True)
+    rank.train(20)
+    assert [report.protection.standby_steps for report in rank.reports] == [3, 5, 7, 11, 19, 35]
+    outlook.return_value = StandbyOutlook(steps=3)
+    for steps in (35, 35, 3):
+        rank.train(1).rescuing.risk.refresh(rank.step)
+        assert rank.reports[-1].protection.standby_steps == steps
+
+
+def test_steps_that_stop_reaching_a_boundary_are_a_gap():
+    rank = Rank().train(FIRST_STEPS)
+    for pending_steps in range(1, 40):
+        rank.rescuing.risk.note_postponed(rank.step + pending_steps)
+        assert rank.reports[-1].protection.stride > pending_steps
+    assert list(rank.reports[-1].gaps) == [Gap.NO_BOUNDARY]
+    rank.rescuing.risk.note_boundary(rank.step + 40)
+    assert not rank.reports[-1].gaps
+
+
 def assign(rank):
     rank.model[3].bias.data = rank.model[3].bias.data + 1
 
