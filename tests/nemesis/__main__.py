@@ -28,6 +28,9 @@ def judge(history: History, folder: Path) -> bool:
         return False
     size = f"{history.action_count} actions, {len(history.rounds())} rounds, {history.cpu_s:.0f} s of CPU time"
     print(f"seed {history.seed}: no violation in {size}; {figures.describe([history])}", flush=True)
+    for resume, repeats_loss in figures.standby_resumes(history):
+        if repeats_loss and resume.result != "verified":
+            print(f"    although it repeats a loss, {resume.text}", flush=True)
     return True
 
 

@@ -9,7 +9,12 @@ from .sandbox import missing_requirement, run_seed, runnable_seeds
 from .schedule import Setup, draw_setup
 from .seeds import FIXED_SEEDS
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = [
+    pytest.mark.netns,
+    pytest.mark.slow,
+    # The oracle checks that the actions have caused these.
+    pytest.mark.loses_work("suspect_state", "damaged_checkpoint", "failing_storage", "missing_checkpoint"),
+]
 
 NEW_ACTIONS = 30
 
