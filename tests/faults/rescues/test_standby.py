@@ -192,6 +192,7 @@ def test_a_step_whose_weights_change_during_its_copy_is_not_restored_with_them(s
     assert resumed(job)[2] == 15
 
 
+@pytest.mark.loses_work("suspect_state")
 def test_no_step_after_a_flipped_bit_is_restored(start):
     job = start({7: ("flip", 1), 11: ("wait", 0)}, is_sharded=False, replica_check_interval=4)
     assert_same_bits(job)
