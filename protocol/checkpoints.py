@@ -510,12 +510,14 @@ class CopyShard(msgspec.Struct, frozen=True, array_like=True):
     """At the end of the job, copy a shard from this node's local tier to the durable tier.
 
     follows_writers: A writer process may be writing the same files, so the agent holds the order until those are gone.
+    is_untracked: See `Resume`.
     """
 
     save: SaveId
     rank: int
     world_size: int
     follows_writers: bool = False
+    is_untracked: bool = False
 
     def report(self, event: SaveEvent, why: str = "") -> SaveReport:
         return SaveReport(self.save, event, Tier.DURABLE, self.rank, world_size=self.world_size, why=why, is_copy=True)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from ...protocol.checkpoints import CopyShard, SaveEvent, SaveReport, Tier
 from ...protocol.messages.agent_daemon import Begin, failures
 from ..directory.catalog import saving_directory
-from ..format.names import local_name
+from ..format.names import local_name, untracked_saving_name
 from ..format.shards import read_sidecar
 from ..format.sidecar import BadFormat, Sidecar
 from ..storage.location import Location
@@ -35,9 +35,12 @@ def copy_shard(
     """Copy one shard, and return the reports for the controller. `check` raises to cancel the copy."""
     started = time.monotonic()
     target = saving_directory(durable_root, order.save)
+    if order.is_untracked:
+        target = durable_root / untracked_saving_name(order.save)
     try:
         shard = LocalShard(local_root / begin.node / local_name(order.save), order.rank)
-        _refuse_opaque_state(shard.share, begin)
+        if not order.is_untracked:
+            _refuse_opaque_state(shard.share, begin)
         written = _written_before(target, shard.share)
         if written is None:
             written = shard.copy_to(target, shard.share, check, advance)

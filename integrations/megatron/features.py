@@ -43,5 +43,5 @@ def _writes_local_checkpoints(blocks: Blocks, round: Round, checkpoints: RoundCh
     if not checkpoint.save or is_url(checkpoint.save):
         return False
     if has_automatic_local_interval(round):
-        return checkpoints.writer is not None
+        return checkpoints.writer is not None or checkpoints.standbys.is_on
     return bool(checkpoint.non_persistent_save_interval)

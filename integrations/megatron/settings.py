@@ -136,7 +136,7 @@ def adopt_job_settings(blocks: Blocks, round: Round) -> None:
             setattr(checkpoint, name, getattr(settings, name))
     if missing := missing_for_local_checkpoints(checkpoint):
         warn_once(round, f"no local checkpoints are written: the checkpoint configuration also needs {missing}")
-    if has_automatic_local_interval(round):  # perdure's writer then chooses the steps
+    if has_automatic_local_interval(round):  # perdure then chooses the steps
         checkpoint.non_persistent_save_interval = None
     if settings.non_persistent_local_ckpt_dir is None and checkpoint.non_persistent_ckpt_type == "local":
         checkpoint.non_persistent_ckpt_type = checkpoint.non_persistent_save_interval = None
@@ -158,11 +158,16 @@ def has_automatic_local_interval(round: Round) -> bool:
     return round.settings.non_persistent_save_interval == "auto"
 
 
-def warn_of_automatic_local_interval(round: Round) -> None:
-    """Call this if Megatron writes the checkpoints. That may show only after the first step, so it ends no job."""
-    if has_automatic_local_interval(round):
-        why = "non_persistent_save_interval = auto needs perdure's writer"
-        warn_once(round, f"no local checkpoints are written, because {why}: set a number of steps")
+def needs_of_replication(checkpoint: Any, round: Round) -> tuple[str, ...]:
+    """Return the fields that the job lacks for replicated local checkpoints."""
+    settings = round.settings
+    present = {
+        'non_persistent_ckpt_type="local"': settings.non_persistent_local_ckpt_dir,
+        "non_persistent_local_ckpt_dir": checkpoint.non_persistent_local_ckpt_dir,
+        "non_persistent_save_interval": checkpoint.non_persistent_save_interval or has_automatic_local_interval(round),
+        "replication": settings.replication or checkpoint.replication,
+    }
+    return tuple(name for name, value in present.items() if not value)
 
 
 def warn_once(round: Round, text: str) -> None:

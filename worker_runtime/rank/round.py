@@ -818,6 +818,12 @@ def declare_boundaries(round: Round) -> None:
         calls.cycle.declare(on_update=calls.boundary.note_update)
 
 
+def is_given(round: Round, setting: str) -> bool:
+    """Return whether the user has set `setting`, even if to its default."""
+    enter = round._checkpoints._enter  # pyright: ignore[reportPrivateUsage]
+    return enter is not None and setting in enter.given
+
+
 def risk_of(round: Round) -> RiskReporter:
     """Return what takes the facts about the cost of a fault. Without `perdure run`, it drops them."""
     rescuing = round._rescuing  # pyright: ignore[reportPrivateUsage]

@@ -5,7 +5,8 @@ from ...checkpoint_io.state.objects.iterators import is_iterator
 from ..identity.output_directory import is_placeholder, note_training, refusal_in
 from ..identity.record import current as current_run
 from ..rank.entry import restartable
-from ..rank.round import cycle_of, declare_boundaries, request_relaunch, risk_of
+from ..rank.failure import is_device_failure, is_peer_error
+from ..rank.round import cycle_of, declare_boundaries, is_given, request_relaunch, risk_of
 from .job_requests import (
     report_added_checkpoint,
     report_last_step,
@@ -18,7 +19,10 @@ __all__ = [
     "current_run",
     "cycle_of",
     "declare_boundaries",
+    "is_device_failure",
+    "is_given",
     "is_iterator",
+    "is_peer_error",
     "is_placeholder",
     "note_training",
     "refusal_in",

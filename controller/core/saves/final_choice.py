@@ -25,7 +25,7 @@ def choose(job: JobState) -> CheckpointRecord | None:
     """Return the checkpoint to copy if the job ends now, or None."""
     if job.settings.save is None or not job.has_local_tier or not job.round.assignments:
         return None
-    if _is_in_frameworks_directory(job):
+    if _is_in_later_stage(job):
         return None
     records = _on_current_branch(job)
     stored = [_position(record) for record in records if _is_in_save(record)]
@@ -64,11 +64,9 @@ def _position(record: CheckpointRecord) -> tuple[int, int]:
     return record.function, record.step
 
 
-def _is_in_frameworks_directory(job: JobState) -> bool:
-    """Whether the framework writes `save` by itself. It could not load a local checkpoint from there."""
-    if job.script.has_optional_save and job.function_of(job.save_id(0)) > 0:
-        return job.settings.trainer_save_dir != job.settings.save or job.script.limits.saves_itself
-    return job.script.limits.saves_itself and job.settings.trainer_save_dir == job.settings.save
+def _is_in_later_stage(job: JobState) -> bool:
+    """Whether `save` is the directory that a framework has offered only for the script's first function."""
+    return job.script.has_optional_save and job.function_of(job.save_id(0)) > 0
 
 
 def _on_current_branch(job: JobState) -> list[CheckpointRecord]:
@@ -92,6 +90,9 @@ def _is_in_save(record: CheckpointRecord) -> bool:
 
 def _can_be_copied(job: JobState, record: CheckpointRecord) -> bool:
     durable = record.durable
+    is_frameworks = job.script.limits.saves_itself and job.settings.trainer_save_dir == job.settings.save
+    if is_frameworks and not record.is_untracked:
+        return False  # the framework's tracker file would name a checkpoint that it cannot load
     # A damaged copy in `save` is kept for diagnosis, and has the same ID.
     if (durable.complete or durable.bad) and not durable.dropped:
         return False

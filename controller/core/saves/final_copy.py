@@ -44,7 +44,7 @@ def _assign(job: JobState, record: CheckpointRecord, rank: int, failure: str) ->
     if agent is None:
         copy.fail(failure)
         return
-    order = CopyShard(record.save, rank, record.world_size, copy.follows_writers)
+    order = CopyShard(record.save, rank, record.world_size, copy.follows_writers, record.is_untracked)
     copy.orders.setdefault(agent.name, {})[rank] = order
     job.touch(agent)
 

@@ -11,13 +11,14 @@ from typing import Any
 
 from ....checkpoint_io.format.names import committed_name
 from ....protocol.patching.internals import Internals
-from ....protocol.patching.patches import Patches, argument
+from ....protocol.patching.patches import Patches, argument, ignored
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ..checkpoints.directory import RUN_CONFIG, save_roots
 from ..checkpoints.earlier_bridge import version_obstacle
 from ..checkpoints.framework import Framework
-from ..checkpoints.option import MANAGER, REQUIRED, TESTED, WriterChoice, objection_to_default
+from ..checkpoints.loads import WITHOUT_FILES
+from ..checkpoints.option import BRIDGES_MANAGER, MANAGER, REQUIRED, TESTED, WriterChoice, objection_to_default
 from ..checkpoints.origin import (
     FULL_LOAD,
     Origin,
@@ -29,13 +30,23 @@ from ..checkpoints.origin import (
 )
 from ..checkpoints.ranks import from_rank_zero
 from ..checkpoints.stage import RoundCheckpoints, StageCheckpoints
+from ..checkpoints.standby_rules import StandbySupport, standby_support
 from ..checkpoints.state import WrittenState
-from ..checkpoints.versions import CHECKPOINTING, bridge_release, is_tested_version, unknown_interface, unknown_option
+from ..checkpoints.versions import (
+    CHECKPOINTING,
+    bridge_release,
+    bridge_version,
+    is_tested_version,
+    unknown_interface,
+    unknown_option,
+)
 from ..checkpoints.writer import PerdureWriter
 from .state import STATE_SEAMS, BridgeState
 
 TRAIN = "megatron.bridge.training.train"
 SETUP = "megatron.bridge.training.setup"
+STANDBY_VERSIONS = ("0.6.2", "0.8.0")
+"""The versions that have resumed exactly from the state of their own local save."""
 IMPORTERS = ("megatron", "__main__")
 CHECKPOINT_INTERNALS = Internals(
     "perdure.megatron with checkpoint.save",
@@ -81,21 +92,31 @@ def stage_of(config: Any, callbacks: Any) -> StageCheckpoints:
             return WRITER_INTERNALS.describe(missing[:1])
         return version_obstacle(config)
 
-    return StageCheckpoints(config.checkpoint, choice, find_objection, has_peft=config.peft is not None)
+    support = _standby_support(config, callbacks)
+    return StageCheckpoints(config.checkpoint, choice, find_objection, support, has_peft=config.peft is not None)
+
+
+def _standby_support(config: Any, callbacks: Any) -> StandbySupport:
+    has_opted_out = getattr(config.checkpoint, "custom_manager_class", None) == BRIDGES_MANAGER
+    is_tested = bridge_version() in STANDBY_VERSIONS and not has_opted_out
+    return standby_support(_with_precision(config), callback=_save_callback(callbacks), is_tested=is_tested)
+
+
+def _save_callback(callbacks: Any) -> str | None:
+    if callbacks is not None and callbacks.has_callbacks("on_checkpoint_save"):
+        return "on_checkpoint_save"
+    return None
 
 
 def _objection_to_default(config: Any, callbacks: Any) -> str | None:
     new_option = None
     if not is_tested_version():
         new_option = unknown_option(bridge_release(), config.checkpoint)
-    callback = None
-    if callbacks is not None and callbacks.has_callbacks("on_checkpoint_save"):
-        callback = "on_checkpoint_save"
     return unknown_interface() or objection_to_default(
         _with_precision(config),
         config.checkpoint,
         new_option=new_option,
-        callback=callback,
+        callback=_save_callback(callbacks),
         consent=f'; to use that writer anyway, set checkpoint.custom_manager_class = "{MANAGER}"',
     )
 
@@ -157,6 +178,18 @@ class Bridge(Framework):
     def state(self, context: Any, origin: Origin, rank: int) -> BridgeState:
         return BridgeState(context, origin, rank)
 
+    def save_silently(self, loop: Mapping[str, Any], patches: Patches) -> None:
+        bridge = self._bridge
+        patches.replace(bridge, "print_rank_0", ignored)
+        patches.replace(bridge.fault_tolerance, "on_checkpointing_start", ignored)
+        names = ("state", "model", "optimizer", "opt_param_scheduler", "pg_collection", "module_name")
+        inspect.unwrap(bridge.save_checkpoint)(
+            **{name: loop[name] for name in names if name in loop},
+            num_floating_point_operations_so_far=int(loop["num_floating_point_operations_so_far"]),
+            checkpointing_context=dict(WITHOUT_FILES),
+            non_persistent_ckpt=True,
+        )
+
     def start_workers(self) -> None:
         if self.config.checkpoint.async_save and self._state.async_calls_queue is None:
             self._state.initialize_async_checkpoint_worker()
@@ -215,6 +248,7 @@ class Bridge(Framework):
         self._callbacks.register("on_train_start", on_train_start)
         if checkpoints.writer is not None:
             self._connect_writer(checkpoints.writer, checkpoints, patches)
+        checkpoints.standbys.connect(import_module(TRAIN), patches)
 
     def _connect_writer(self, writer: PerdureWriter, checkpoints: RoundCheckpoints, patches: Patches) -> None:
         def create_checkpoint_manager(original: Callable[..., Any], *args: Any, **kwargs: Any) -> _WriterManager:

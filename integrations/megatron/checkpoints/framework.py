@@ -9,6 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
+from ....protocol.patching.patches import Patches
 from ....worker_runtime import Round
 from .origin import Origin, ResumeCandidate
 from .state import MegatronState, WrittenState
@@ -66,6 +67,13 @@ class Framework(ABC):
     @abstractmethod
     def state(self, context: Any, origin: Origin, rank: int) -> MegatronState:
         """Return the state that perdure's writer saves."""
+
+    @abstractmethod
+    def save_silently(self, loop: Mapping[str, Any], patches: Patches) -> None:
+        """Call the framework's own save of a local checkpoint, with `patches` against its lines and its hooks.
+
+        loop: the arguments of `checkpoint_and_decide_exit`, by name.
+        """
 
     @abstractmethod
     def start_workers(self) -> None:

@@ -10,27 +10,41 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import torch.distributed.checkpoint
 
 from ....checkpoint_io.format.names import committed_name
+from ....checkpoint_io.restore.locate import RestoreError
 from ....protocol.host.slurm import runs_in_turn
+from ....protocol.optional.switches import STANDBYS
 from ....protocol.patching.patches import Patches
 from ....worker_runtime import Round
 from ....worker_runtime.training.job_requests import report_checkpoint
+from ....worker_runtime.training.runtime_notes import is_device_failure, is_peer_error
 from ..settings import warn_once
 from .directory import LOAD_FAILED, tracked_step
 from .framework import Framework
 from .option import has_foreign_manager
 from .origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_evaluation
+from .packing import PackedState
 from .ranks import CannotResume, from_rank_zero, gathered, refuse_resume
 from .rules import Verdict, is_of_other_call, judge
 from .search import ResumeSearch
 from .state import WrittenState
 
 LOCAL_MANAGER = "local_checkpoint_manager"
-STEERED = ("load", "pretrained_checkpoint", "non_persistent_ckpt_type", "save_optim", "save_rng")
+WITHOUT_FILES = {LOCAL_MANAGER: SimpleNamespace(local_ckpt_dir="")}
+"""The checkpointing context for a local save that ends before it writes."""
+STEERED = (
+    "load",
+    "pretrained_checkpoint",
+    "non_persistent_ckpt_type",
+    "save_optim",
+    "save_rng",
+    "dist_ckpt_optim_fully_reshardable",
+)
 """The options that a load changes, besides `Framework.full_load`."""
 _DcpError: type[BaseException] = vars(torch.distributed.checkpoint)["CheckpointException"]
 
@@ -226,6 +240,24 @@ class CheckpointLoad:
         assert chosen is not None
         self.name_source()
         self.is_pending = False
+        if chosen.origin is None or not chosen.origin.is_packed:
+            return self._load(chosen, load, model, scheduler)
+        return self._with_fallback(partial(self._load, chosen, load, model, scheduler), chosen.origin)
+
+    def _with_fallback(self, load: Callable[[], Any], saved: Origin) -> Any:
+        """Turn an error in the load of a packed state into RestoreError, so that the next round does without it."""
+        assert self._round.resume is not None
+        try:
+            return load()
+        except Exception as error:
+            if type(error) is RestoreError or is_peer_error(error) or is_device_failure(error):
+                raise
+            why = f"{self._framework.name} cannot load this standby checkpoint: {error!r}"
+            if saved.attempt == self._origin.attempt:  # the job's later ones would fail in the same way
+                STANDBYS.absorb(RuntimeError(why).with_traceback(error.__traceback__))
+        raise RestoreError(self._round.resume.save, [why])  # without its cause, because a StateMismatch ends the job
+
+    def _load(self, chosen: ResumeCandidate, load: Callable[[], Any], model: list[Any], scheduler: Any) -> Any:
         if not chosen.root:
             self._offer_as_local(chosen.origin, model)
         try:
@@ -247,8 +279,11 @@ class CheckpointLoad:
             return
         checkpoint.save_optim = True
         checkpoint.save_rng = True
-        if saved.layout:
-            assert self._local is not None
+        assert self._local is not None
+        if saved.is_packed:
+            checkpoint.dist_ckpt_optim_fully_reshardable = False
+            self._local.written = PackedState(self._round)
+        elif saved.layout:
             self._local.written = self._framework.written_state(self._round, saved, model)
 
     @contextmanager
@@ -270,6 +305,13 @@ class CheckpointLoad:
 
     def finish(self) -> None:
         """Check what Megatron has loaded, and give the options the user's values again. Raises CannotResume."""
+        if self.is_pending and self.chosen is not None and self._framework.step != self.chosen.step:
+            name = self._framework.name
+            raise refuse_resume(
+                f"{name} has not called its load_checkpoint, so perdure cannot make it load step {self.chosen.step}; "
+                f"that checkpoint is not at fault: use a version of {name} that perdure is tested with"
+            )
+        self.is_pending = False
         self.check_step()
         for name, value in self._users.items():
             setattr(self._config.checkpoint, name, value)
@@ -312,7 +354,7 @@ class _LocalCheckpoints:
     """Megatron's local checkpoint manager. It needs nvidia-resiliency-ext only for states that Megatron packs itself.
 
     Attributes:
-        written: The chosen checkpoint, if perdure's writer has saved it.
+        written: The chosen checkpoint, if perdure has built its state.
     """
 
     def __init__(self, round: Round, origin: Origin, chosen: ResumeCandidate | None) -> None:
@@ -322,7 +364,7 @@ class _LocalCheckpoints:
         if chosen is not None and not chosen.root:
             self._chosen = chosen
         self.local_ckpt_dir = round.checkpointer.settings.local
-        self.written: WrittenState | None = None
+        self.written: WrittenState | PackedState | None = None
 
     def find_latest(self) -> int:
         return -1 if self._chosen is None else self._chosen.step

@@ -152,14 +152,15 @@ def objection_to_default(
 
 def uncovered_field(config: Any) -> str | None:
     """Return why an option of `config` rules out perdure's writer, or None."""
-    if field := _other_value(config, REQUIRED):
+    if field := other_value(config, REQUIRED):
         return f"perdure's writer does not support {field}"
-    if MEGATRON_UNTESTED not in os.environ and (field := _other_value(config, TESTED)):
+    if MEGATRON_UNTESTED not in os.environ and (field := other_value(config, TESTED)):
         return f"perdure's writer has never run with {field}; to use it anyway, pass --megatron-untested to perdure run"
     return None
 
 
-def _other_value(config: Any, expected: Mapping[str, tuple[object, ...]]) -> str | None:
+def other_value(config: Any, expected: Mapping[str, tuple[object, ...]]) -> str | None:
+    """Return the first field of `config` that has none of its expected values, as `block.name = value`."""
     for path, values in expected.items():
         block, name = path.split(".")
         if (value := getattr(getattr(config, block, None), name, values[0])) not in values:

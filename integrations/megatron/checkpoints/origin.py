@@ -22,6 +22,8 @@ from ....worker_runtime.training.checkpointer import checkpointer_of
 ORIGIN = "perdure_origin"
 """The entry of perdure's checkpoints that holds the `Origin` as JSON. Only rank 0 is sure to have saved it."""
 ORIGIN_FILE = "perdure_origin.json"
+PACKED = "packed-"
+"""The beginning of `Origin.layout` for a state from `packing.py`."""
 FULL_LOAD = {"finetune": False, "load_optim": True, "load_rng": True, "ckpt_step": None}
 """The values with which Bridge loads all of its newest checkpoint."""
 
@@ -40,13 +42,15 @@ class Origin(msgspec.Struct):
     options: the result of `first_load_options`.
     created: the Unix time of the save, or 0 if it is unknown.
     lacks: `optim` and `rng`, if `save_optim` or `save_rng` left that state out.
-    layout: the model-parallel layout if perdure's writer saved the sharded state dict, and otherwise empty.
+    layout: the model-parallel layout if perdure saved the sharded state dict or a packed one, and otherwise empty.
     checkpoint_version: Megatron's version of that state dict.
     attempt: the job's `attempt_id` in hexadecimal and, after a slash, the number of the call of `pretrain()`.
     recipe: the result of `recipe_digest`.
     last_step: `train_iters`. The round's load sets it again, because Megatron may derive it from samples or epochs.
     split: None if an earlier release of perdure has saved the checkpoint.
     element: the Slurm array's ID, the element's index and the job's name; empty outside of a job array.
+    tracker: the digest of the tracker files in `save` after the load or Megatron's last commit. Only rank 0 knows it.
+    uncommitted: the steps of Megatron's asynchronous saves that those files do not name yet.
     """
 
     options: dict[str, Any] = {}
@@ -59,7 +63,13 @@ class Origin(msgspec.Struct):
     last_step: int | None = None
     element: tuple[str, ...] = ()
     split: BatchSplit | None = None
+    tracker: str = ""
+    uncommitted: tuple[int, ...] = ()
     format: int = 1
+
+    @property
+    def is_packed(self) -> bool:
+        return self.layout.startswith(PACKED)
 
     @property
     def call(self) -> int | None:

@@ -59,7 +59,7 @@ class SaveLines:
     def on_resume(self) -> None:
         """Report the checkpoint that the round resumes from, if it was committed after the previous round had ended."""
         resume = self._round.resume
-        if resume is None or not resume.durable or resume.step in _reported_steps:
+        if resume is None or not resume.durable or resume.is_untracked or resume.step in _reported_steps:
             return
         if resume.save.attempt_id >= self._round.attempt_id:  # a lower attempt ID is that of an earlier job
             self.on_commit(resume.step)

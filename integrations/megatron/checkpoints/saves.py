@@ -44,6 +44,7 @@ from .ranks import distributed
 from .records import note_own_save
 from .save_lines import SaveLines
 from .save_workers import schedule_async_save, tracking_workers
+from .standby_rules import tracker_digest
 
 
 @dataclass(slots=True)
@@ -103,6 +104,11 @@ class MegatronSaves:
         if hasattr(checkpointing, "print_rank_0"):
             patches.wrap(checkpointing, "print_rank_0", self.lines.print_rank_0)
 
+    def follow_tracker(self) -> None:
+        """Record the tracker files in the origin, for the checkpoints outside of them."""
+        if self._round.rank == 0 and self.root and not is_url(self.root):
+            self._origin.tracker = tracker_digest(Path(self.root))
+
     def save_durably(
         self,
         write: Callable[[], None],
@@ -139,6 +145,7 @@ class MegatronSaves:
         )
         if is_trainings:
             note_own_save(step)
+            self._origin.uncommitted += (step,)
         self.lines.hold(step)
         with self._round.section("checkpointing"):
             self._clear_leftovers(save)
@@ -241,6 +248,9 @@ class MegatronSaves:
                 nbytes = self._commit(save, save.root, protection.bad_step, in_background=in_background)
             if save.is_trainings:
                 report_checkpoint(save.step, seconds=monotonic() - save.began, nbytes=nbytes)
+        if save.is_trainings:
+            self._origin.uncommitted = tuple(step for step in self._origin.uncommitted if step > save.step)
+            self.follow_tracker()
         self.lines.release(save.step)
         distributed.barrier()
         if save.root is not None:

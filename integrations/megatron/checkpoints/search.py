@@ -13,6 +13,7 @@ from pathlib import Path
 from ....checkpoint_io.directory.catalog import inspect_committed
 from ....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ....checkpoint_io.format.names import TRACKER, committed_name
+from ....protocol.checkpoints import Resume
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.checkpoint_choice import find_checkpoint
 from ....worker_runtime.training.boundary.files import is_url
@@ -28,9 +29,11 @@ from .directory import (
 )
 from .formats import MegatronFormat
 from .framework import Framework
-from .origin import Origin, ResumeCandidate, is_same_directory, read_resumed_origin
+from .option import has_foreign_manager
+from .origin import Origin, ResumeCandidate, is_evaluation, is_same_directory, read_resumed_origin
 from .ranks import from_rank_zero, refuse_resume
 from .rules import as_candidate, is_of_other_call, is_own
+from .standby_rules import packed_layout, why_outdated
 from .state import layout_of
 
 
@@ -108,11 +111,15 @@ class ResumeSearch:
         resume = round.resume
         if resume is None:
             return None
-        if resume.durable:
+        if resume.durable and not resume.is_untracked:
             is_overtaken = from_rank_zero(partial(self._is_overtaken, resume.step))
             if is_overtaken:
                 return None
         origin = from_rank_zero(partial(read_resumed_origin, round))
+        if origin is not None and _is_beside_megatrons(resume, origin):
+            if from_rank_zero(partial(self._declines, resume, origin)):
+                return None
+            return ResumeCandidate(resume.step, origin)
         if origin is not None and origin.layout:
             fits = origin.layout == layout_of(self._config)
         else:
@@ -122,6 +129,33 @@ class ResumeSearch:
         if not resume.durable and round.rank == 0:
             round.log(f"the local checkpoint of step {resume.step} has another layout, and is not used", "warning")
         return None
+
+    def _declines(self, resume: Resume, saved: Origin) -> bool:
+        """On rank 0, return whether the round must not use a checkpoint outside Megatron's tracker, and log why."""
+        why = self._objection_to(resume, saved)
+        if why is None:
+            return False
+        save = self._config.checkpoint.save
+        is_superseded = bool(save) and tracked_step(Path(save)) >= resume.step
+        text = f"the standby checkpoint of step {resume.step} is not used, because {why}"
+        outcome = f"{self._framework.name} starts from its own checkpoint, if it has one"
+        self._round.log(f"{text}; {outcome}", "info" if is_superseded else "warning")
+        return True
+
+    def _objection_to(self, resume: Resume, saved: Origin) -> str | None:
+        round = self._round
+        checkpoint = self._config.checkpoint
+        if resume.world_size != round.world_size:
+            return f"it was saved with a world size of {resume.world_size} instead of {round.world_size}"
+        if saved.is_packed and saved.layout != packed_layout(self._config):
+            return "it was saved with other parallel sizes, another format or another version of Megatron"
+        if is_evaluation(self._config) or has_foreign_manager(checkpoint) or not checkpoint.save:
+            return "this job does not continue its training"
+        if saved.call != self._current.call:
+            return "another call of pretrain() has saved it"
+        if resume.step == round.settings.ckpt_step:
+            return None
+        return why_outdated(saved, self._current, Path(checkpoint.save))
 
     def _is_overtaken(self, step: int) -> bool:
         """On rank 0, whether Megatron's writer has replaced or deleted perdure's checkpoint behind the controller."""
@@ -183,6 +217,13 @@ class ResumeSearch:
         ):
             return _Tracked.REJECTED, step
         return _Tracked.LEFT_TO_MEGATRON, step
+
+
+def _is_beside_megatrons(resume: Resume, saved: Origin) -> bool:
+    """Whether a checkpoint holds only as long as Megatron's tracker files do. Megatron's own local ones always hold."""
+    if saved.is_packed:
+        return True
+    return not saved.layout and resume.is_untracked and not resume.local and bool(saved.tracker)
 
 
 def unloadable_steps(

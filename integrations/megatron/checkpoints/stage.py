@@ -2,7 +2,8 @@
 
 Each round has a `CheckpointLoad` that decides what Megatron loads, a `MegatronSaves` that commits what Megatron writes,
 and usually a `PerdureWriter` that saves in Megatron's place. By default the writer gets Megatron's directory as an
-optional `save`, so that it ends no job which Megatron's own writer could serve.
+optional `save`, so that it ends no job which Megatron's own writer could serve. Without that writer, the round's
+`MegatronStandbys` get the directory in the same way.
 """
 
 import os
@@ -10,21 +11,23 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from ....protocol.control.script_requests import CONTINUES_PREVIOUS, LOADS_PREVIOUS
+from ....protocol.control.script_requests import CONTINUES_PREVIOUS, LOADS_PREVIOUS, STANDBY_ON_REQUEST, STANDBY_SAVE
 from ....protocol.patching.patches import imported_value
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.runtime_notes import report_training_stage
 from ..commands import OWN_ROLLBACK, declare_limits
-from ..settings import has_automatic_local_interval, warn_of_automatic_local_interval, warn_once
+from ..settings import has_automatic_local_interval, warn_once
 from ..training_fields import jobs_path
 from .framework import Framework
 from .loads import CheckpointLoad
 from .option import AS_DEFAULT, WriterChoice, has_foreign_manager
-from .origin import Origin, is_evaluation, is_same_directory, omitted_state
+from .origin import is_evaluation, is_same_directory, omitted_state
 from .records import note_load
 from .saves import MegatronSaves
-from .writer import PerdureWriter, log_delegation, report_own_checkpoints
+from .standby_rules import StandbySupport
+from .standbys import MegatronStandbys
+from .writer import PerdureWriter, describe_delegation
 
 OPTIONAL_INTERNALS = ("_extra_state",)
 
@@ -42,11 +45,13 @@ class RoundCheckpoints:
     load: CheckpointLoad
     saves: MegatronSaves
     writer: PerdureWriter | None
+    standbys: MegatronStandbys
 
     def finish_load(self) -> None:
         """Call this once Megatron has set up the model and the optimizer."""
         self.load.finish()
         warn_of_unloadable_state(self._round, self._framework.config.model)  # Bridge has now applied `mixed_precision`
+        self.saves.follow_tracker()
         chosen = self.load.chosen
         if self._round.rank == 0:
             report_training_stage(has_ended=True, step=self.load.finished_step())
@@ -56,7 +61,8 @@ class RoundCheckpoints:
         if chosen.root:
             is_in_save = chosen.root == str(self.saves.root)
         else:
-            is_in_save = self._round.resume is not None and self._round.resume.durable
+            resume = self._round.resume
+            is_in_save = resume is not None and resume.durable and not resume.is_untracked
         if is_in_save or self.load.resumes_later_call:  # a save would displace the later call's checkpoints
             self.saves.saved_step = chosen.step
 
@@ -78,6 +84,7 @@ class StageCheckpoints:
         checkpoint: The checkpoint options as the script has built them.
         choice: The writer that the script asks for.
         find_objection: Returns why perdure's writer cannot be used, as far as that is known before the first round.
+        support: Whether the stage can keep standby checkpoints without that writer.
         has_peft: The stage trains adapters, whose base weights are in no local checkpoint.
     """
 
@@ -89,7 +96,13 @@ class StageCheckpoints:
     """The directory that the first stage has given to `CheckpointManager`. A running job cannot change it."""
 
     def __init__(
-        self, checkpoint: Any, choice: WriterChoice, find_objection: Callable[[], str | None], *, has_peft: bool = False
+        self,
+        checkpoint: Any,
+        choice: WriterChoice,
+        find_objection: Callable[[], str | None],
+        support: StandbySupport,
+        *,
+        has_peft: bool = False,
     ) -> None:
         self._checkpoint = checkpoint
         self._choice = choice
@@ -103,6 +116,9 @@ class StageCheckpoints:
             self._local = checkpoint.non_persistent_local_ckpt_dir
         self._use_of_previous = None if has_peft else self._find_use_of_previous()
         self._local_directories.append(self._local)
+        self._support = support
+        if self._earlier:
+            self._support = StandbySupport("they serve only the script's first call of pretrain()")
         if choice is WriterChoice.OTHER:
             self._objection = None
         elif self._earlier:
@@ -141,7 +157,10 @@ class StageCheckpoints:
         if self._job_save is not None:
             settings["save"] = self._job_save.replace("$", "$$")
         is_offered = self._choice is WriterChoice.DEFAULT and not self._objection
-        if is_offered:
+        needs_save_for_standbys = not is_offered and self._job_save is None and self._support.obstacle is None
+        if needs_save_for_standbys:
+            settings |= {STANDBY_SAVE: True, STANDBY_ON_REQUEST: self._support.needs_request}
+        if is_offered or needs_save_for_standbys:
             settings |= AS_DEFAULT
             if self._save and not is_url(self._save):
                 settings["save"] = os.path.abspath(self._save).replace("$", "$$")
@@ -177,22 +196,25 @@ class StageCheckpoints:
         continues = self._use_of_previous == CONTINUES_PREVIOUS
         load = CheckpointLoad(round, framework, origin, is_restart=is_restart, continues=continues)
         saves = MegatronSaves(round, framework, origin)
-        writer = self._writer(round, framework, origin, saves)
+        standbys = MegatronStandbys(round, framework, origin, saves, self._support)
+        writer = None
+        cause = self._why_no_writer(round, framework)
+        if cause is None:
+            is_default = self._choice is WriterChoice.DEFAULT
+            writer = PerdureWriter(round, framework, origin, saves, standbys, is_default=is_default)
+        elif not is_evaluation(framework.config):
+            standbys.take_over(cause)
         _declare_limits(round, framework, has_writer=writer is not None, is_restart=is_restart)
-        if writer is None:
-            warn_of_automatic_local_interval(round)
         if not has_local or has_automatic_local_interval(round):  # perdure's writer never omits a part of the state
             for part in omitted_state(checkpoint):
                 option = framework.option(f"save_{part}", value=False)
                 text = "no exact resume is possible, so a fault after the first save ends the job"
                 warn_once(round, f"{option}: {text}; remove that option, or use local checkpoints")
-        return RoundCheckpoints(round, framework, load, saves, writer)
+        return RoundCheckpoints(round, framework, load, saves, writer, standbys)
 
-    def _writer(self, round: Round, framework: Framework, origin: Origin, saves: MegatronSaves) -> PerdureWriter | None:
+    def _why_no_writer(self, round: Round, framework: Framework) -> str | None:
         if self._choice is WriterChoice.OTHER:
-            if not is_evaluation(framework.config):
-                report_own_checkpoints(round, framework, "custom_manager_class replaces perdure's checkpoint writer")
-            return None
+            return "custom_manager_class replaces perdure's checkpoint writer"
         save = framework.config.checkpoint.save
         is_default = self._choice is WriterChoice.DEFAULT
         if self._objection:
@@ -206,9 +228,8 @@ class StageCheckpoints:
         elif not is_same_directory(save, round.settings.save):
             why = f"the job began with save = {round.settings.save}"
         else:
-            return PerdureWriter(round, framework, origin, saves, is_default=is_default)
-        log_delegation(round, framework, why)
-        return None
+            return None
+        return describe_delegation(framework, why)
 
 
 def warn_of_unloadable_state(round: Round, model: Any) -> None:

@@ -68,7 +68,7 @@ class MegatronState(ABC):
         self._rank = rank
         self._model = import_module("megatron.core.utils").unwrap_model(context.model)
         self._groups = _groups_of(self._model[0])
-        self._optimizers = _unchained(context.optimizer)
+        self._optimizers = unchained(context.optimizer)
         self._weights = OwnWeights(context.model)
         # The last tensor keeps any rank from counting as a replica, because `assemble` serves only its own rank.
         self._watched = _WatchedTensors(self._model, self._optimizers, [*self._weights.live, torch.tensor(rank)])
@@ -194,10 +194,10 @@ def _groups_of(model: Any) -> Any:
     return groups
 
 
-def _unchained(optimizer: Any) -> list[Any]:
+def unchained(optimizer: Any) -> list[Any]:
     """Return the optimizers in nested chains, without the stubs that stand in for frozen parts of the model."""
     if hasattr(optimizer, "chained_optimizers"):
-        return [inner for each in optimizer.chained_optimizers for inner in _unchained(each)]
+        return [inner for each in optimizer.chained_optimizers for inner in unchained(each)]
     return [] if optimizer.is_stub_optimizer else [optimizer]
 
 

@@ -32,7 +32,7 @@ from ....worker_runtime.training.boundary.updates import LongWork, SourceState, 
 from ....worker_runtime.training.checkpointer import checkpointer_of
 from ....worker_runtime.training.runtime_notes import cycle_of, risk_of
 from ..commands import declare_limits
-from ..settings import has_automatic_local_interval, warn_of_automatic_local_interval, warn_once
+from ..settings import has_automatic_local_interval, needs_of_replication, warn_once
 from .directory import (
     beyond_most_recent,
     delete_checkpoints,
@@ -48,6 +48,7 @@ from .origin import Origin, ResumeCandidate
 from .ranks import distributed, first_of_any_rank, from_rank_zero, gathered
 from .saves import MegatronSaves
 from .search import unloadable_steps
+from .standbys import MegatronStandbys
 from .state import MegatronState, layout_of
 
 POLL_S = 0.02
@@ -74,31 +75,33 @@ class _AwaitedCommit:
     deadline: float = inf
 
 
-def log_delegation(round: Round, framework: Framework, why: str | None) -> None:
+def describe_delegation(framework: Framework, why: str | None) -> str:
     """why: None if the controller knows the reason."""
     cause = f"{framework.name} writes the checkpoints itself"
     if why is not None:
         cause += f": {why}"
-    report_own_checkpoints(round, framework, cause)
-
-
-def report_own_checkpoints(round: Round, framework: Framework, cause: str) -> None:
-    checkpoint = framework.config.checkpoint
-    has_local_tier = checkpoint.non_persistent_ckpt_type == "local"
-    risk_of(round).note_own_checkpoints(cause, steps=checkpoint.save_interval or None, has_local_tier=has_local_tier)
+    return cause
 
 
 class PerdureWriter:
     """The writer of one round. Create it before Megatron's initialization, and call `after_initialization` then."""
 
     def __init__(
-        self, round: Round, framework: Framework, origin: Origin, saves: MegatronSaves, *, is_default: bool
+        self,
+        round: Round,
+        framework: Framework,
+        origin: Origin,
+        saves: MegatronSaves,
+        standbys: MegatronStandbys,
+        *,
+        is_default: bool,
     ) -> None:
         self._is_default = is_default
         self._round = round
         self._framework = framework
         self._origin = origin
         self._saves = saves
+        self._standbys = standbys
         self._config = framework.config.checkpoint
         self._is_async = self._config.async_save
         self._config.async_save = False  # Megatron would start its workers
@@ -134,6 +137,7 @@ class PerdureWriter:
         self._source = source
         self._context = context
         self._mark_updates(context.optimizer, source)
+        risk_of(self._round).note_advice(local_needs=needs_of_replication(self._config, self._round))
         risk_of(self._round).rule_out_replicas(f"each rank of {self._framework.name} can save only its own state")
         if self._config.verify_integrity:
             text = "perdure verifies every byte that it loads, but plain Megatron cannot verify perdure's checkpoints"
@@ -147,8 +151,7 @@ class PerdureWriter:
     def _delegate(self, why: str) -> None:
         self._source = None
         self._cycle.abandon_update()
-        log_delegation(self._round, self._framework, why)
-        warn_of_automatic_local_interval(self._round)
+        self._standbys.take_over(describe_delegation(self._framework, why), is_foreseen=False)
         declare_limits(self._round, self._config, {}, saves_itself=True)
         self._framework.start_workers()
 

@@ -16,7 +16,7 @@ from ....protocol.patching.patches import Patches, argument, ignored
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ..checkpoints.framework import Framework
-from ..checkpoints.loads import LOCAL_MANAGER
+from ..checkpoints.loads import LOCAL_MANAGER, WITHOUT_FILES
 from ..checkpoints.option import WriterChoice, objection_to_default
 from ..checkpoints.origin import (
     FULL_LOAD,
@@ -31,6 +31,7 @@ from ..checkpoints.origin import (
 from ..checkpoints.ranks import from_rank_zero, refuse_resume
 from ..checkpoints.save_workers import tracking_workers
 from ..checkpoints.stage import RoundCheckpoints, StageCheckpoints
+from ..checkpoints.standby_rules import StandbySupport, standby_support
 from ..checkpoints.state import WrittenState
 from ..checkpoints.versions import unknown_option
 from ..commands import SAVE_NOW
@@ -48,10 +49,10 @@ CHECKPOINT_INTERNALS = Internals(
     {
         LOOP: (
             "setup_model_and_optimizer(checkpointing_context)",
-            "load_checkpoint(ddp_model, opt_param_scheduler)",
             "save_checkpoint(iteration, optimizer, non_persistent_ckpt)",
         ),
         CHECKPOINTING: (
+            "load_checkpoint(ddp_model, optimizer, opt_param_scheduler)",
             "get_checkpoint_tracker_filename",
             "schedule_async_save",
             "cleanup_old_non_persistent_checkpoint(save_dir, leave_ckpt_num)",
@@ -80,6 +81,8 @@ RECIPE = (
     *("adam_beta1", "adam_beta2", "clip_grad", "num_layers", "hidden_size", "hidden_dropout", "attention_dropout"),
 )
 """The arguments that distinguish experiments. Others, such as log directories, may change with every job."""
+SAVE_GROUPS = {"tp_group": "tp", "pp_group": "pp", "dp_group": "dp", "dp_cp_group": "dp_cp_gtp_remat"}
+"""The model's process groups that determine a local checkpoint, by the parameter of `save_checkpoint`."""
 UNCOVERED_ARGUMENTS = ("pg_collection", "next_train_iterator", "run_train_loop_without_updates")
 """The arguments of `pretrain()` for a loop with state or groups of its own, as in reinforcement learning."""
 
@@ -93,33 +96,46 @@ def stage_of(config: Any, container: Any, given: Mapping[str, Any], callbacks: A
     callbacks: the script's `CallbackManager`, if this version has that class.
     """
 
+    callback = None
+    if callbacks is not None and callbacks.has_callbacks("on_checkpoint_saved"):
+        callback = "on_checkpoint_saved"
+
     def find_objection() -> str | None:
         if missing := WRITER_INTERNALS.missing():
             return WRITER_INTERNALS.describe(missing[:1])
-        for name in UNCOVERED_ARGUMENTS:
-            if given.get(name):
-                return f"perdure's writer is not tested with pretrain({name}=...)"
-        for name in ("distillation", "offline_distillation"):
-            if getattr(container, name, None) is not None:
-                return f"perdure's writer is not tested with {name}"
+        if setup := _uncovered_setup(container, given):
+            return f"perdure's writer is not tested with {setup}"
         if name := _wrapped_save():
             return f"perdure's writer would save without the script's own {name}"
-        callback = None
-        if callbacks.has_callbacks("on_checkpoint_saved"):
-            callback = "on_checkpoint_saved"
         new_option = unknown_option(lm_release(), container.checkpoint)
         return objection_to_default(config, container.checkpoint, new_option=new_option, callback=callback)
 
     choice = WriterChoice.DEFAULT
     if is_evaluation(config):
         choice = WriterChoice.OTHER
-    return StageCheckpoints(config.checkpoint, choice, find_objection)
+    if setup := _uncovered_setup(container, given):
+        support = StandbySupport(f"they do not support {setup}")
+    else:
+        is_tested = lm_release().startswith("Megatron-LM 0.21.")
+        support = standby_support(config, callback=callback or _wrapped_save(), is_tested=is_tested)
+    return StageCheckpoints(config.checkpoint, choice, find_objection, support)
+
+
+def _uncovered_setup(container: Any, given: Mapping[str, Any]) -> str | None:
+    """Name what gives the training a state that only Megatron-LM's durable checkpoints are known to have."""
+    for name in UNCOVERED_ARGUMENTS:
+        if given.get(name):
+            return f"pretrain({name}=...)"
+    for name in ("distillation", "offline_distillation"):
+        if getattr(container, name, None) is not None:
+            return name
+    return None
 
 
 def _wrapped_save() -> str:
     """Name a function of the loop that the script has replaced, which is how many scripts save state of their own."""
     for name in ("save_checkpoint", SAVE_NOW):
-        function = getattr(import_module(LOOP), name)
+        function = getattr(import_module(LOOP), name, None)
         home: str = getattr(function, "__globals__", {}).get("__name__", "")
         if not home.startswith("megatron."):
             return name
@@ -205,6 +221,25 @@ class MegatronLM(Framework):
     def state(self, context: Any, origin: Origin, rank: int) -> MegatronLMState:
         return MegatronLMState(context, self.config, origin, rank)
 
+    def save_silently(self, loop: Mapping[str, Any], patches: Patches) -> None:
+        megatron: Any = import_module(CHECKPOINTING)
+        patches.replace(megatron, "print_rank_0", ignored)
+        patches.replace(megatron, "on_save_checkpoint_start", ignored)
+        patches.replace(megatron.ft_integration, "on_checkpointing_start", ignored)
+        model = megatron.unwrap_model(loop["model"])[0]
+        groups = getattr(model, "pg_collection", None)
+        optional = {parameter: getattr(groups, name, None) for parameter, name in SAVE_GROUPS.items()}
+        optional["rng_state_key_prefix"] = getattr(model, "rng_state_key_prefix", "")
+        save = inspect.unwrap(megatron.save_checkpoint)
+        parameters = inspect.signature(save).parameters
+        names = ("iteration", "model", "optimizer", "opt_param_scheduler", "num_floating_point_operations_so_far")
+        save(
+            **{name: loop[name] for name in names},
+            **{name: value for name, value in optional.items() if name in parameters},
+            checkpointing_context=dict(WITHOUT_FILES),
+            non_persistent_ckpt=True,
+        )
+
     def start_workers(self) -> None:
         saves: Any = import_module(ASYNC_SAVES)
         checkpoint = self.config.checkpoint
@@ -242,7 +277,9 @@ class MegatronLM(Framework):
                 checkpoints.writer.finalize(blocking=blocking)
 
         patches.wrap(loop, "setup_model_and_optimizer", partial(self._set_up, checkpoints))
-        patches.wrap(loop, "load_checkpoint", partial(self._load, checkpoints))
+        patches.wrap(checkpointing, "load_checkpoint", partial(self._load, checkpoints), also_in=IMPORTERS)
+        if getattr(loop, "load_checkpoint", None) not in (None, checkpointing.load_checkpoint):  # the script's wrapper
+            patches.wrap(loop, "load_checkpoint", partial(self._load, checkpoints))
         patches.wrap(loop, "save_checkpoint", partial(self._save, checkpoints), also_in=IMPORTERS)
         patches.wrap(checkpointing, "cleanup_old_non_persistent_checkpoint", cleanup)
         checkpoints.saves.connect(checkpointing, patches)
@@ -258,6 +295,7 @@ class MegatronLM(Framework):
         if checkpoints.writer is not None:
             patches.wrap(import_module(ASYNC_SAVES), "maybe_finalize_async_save", finalize, also_in=IMPORTERS)
             checkpoints.writer.connect(loop, patches)
+        checkpoints.standbys.connect(loop, patches)
 
     def _set_up(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         load = checkpoints.load
@@ -273,6 +311,12 @@ class MegatronLM(Framework):
 
     def _load(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if not checkpoints.load.is_pending:
+            return original(*args, **kwargs)
+        # While Megatron-LM builds the model, it may load a teacher or the base weights of adapters.
+        has_optimizer = argument(original, "optimizer", args, kwargs) is not None
+        has_other_source = "load_dir" in kwargs or kwargs.get("load_arg", "load") != "load"
+        is_resume = has_optimizer or kwargs.get("checkpointing_context") is not None
+        if has_other_source or not is_resume:
             return original(*args, **kwargs)
         model = argument(original, "ddp_model", args, kwargs)
         scheduler = argument(original, "opt_param_scheduler", args, kwargs)

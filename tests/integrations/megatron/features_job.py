@@ -23,7 +23,8 @@ from perdure.tests.integrations.megatron import bridge_imports, checkpoint_job, 
 # isort: split
 import torch
 import torch.distributed.nn.functional as collectives
-from megatron.bridge.training.mixed_precision import bf16_with_mxfp8_mixed
+from megatron.bridge.training import checkpointing
+from megatron.bridge.training.mixed_precision import bf16_with_mxfp8_mixed, fp16_mixed
 from megatron.core import optimizer, parallel_state
 from megatron.core.tensor_parallel import RowParallelLinear, random
 from megatron.core.transformer.dot_product_attention import DotProductAttention
@@ -163,6 +164,54 @@ def mxfp8():
 
 def delayed_scaling():
     extra_state_of(engine("common.recipe").DelayedScaling())
+
+
+class Quantized(torch.Tensor):
+    """Like Transformer Engine's tensors, this has no memory of its own. It allows nothing but `dequantize`."""
+
+    def __new__(cls, values):
+        tensor = cls._make_wrapper_subclass(cls, values.shape, dtype=values.dtype, device=values.device)
+        tensor.wrapped = values
+        return tensor
+
+    @classmethod
+    def __torch_dispatch__(cls, operator, *unused):
+        raise NotImplementedError(operator)
+
+    def dequantize(self):
+        return self.wrapped.detach().clone()
+
+
+def after_sharded_state_dict(change):
+    """Call `change` with the `ShardedTensor` of some layers' weights."""
+    build = RowParallelLinear.sharded_state_dict
+
+    def sharded_state_dict(self, prefix="", *args, **kwargs):
+        state = build(self, prefix, *args, **kwargs)
+        change(state[f"{prefix}weight"])
+        return state
+
+    RowParallelLinear.sharded_state_dict = sharded_state_dict
+
+
+def quantized_weights():
+    after_sharded_state_dict(lambda weight: setattr(weight, "data", Quantized(weight.data)))
+
+
+def save_changes_weights():
+    after_sharded_state_dict(lambda weight: weight.data.detach().mul_(1 + torch.distributed.get_rank()))
+
+
+def save_draws_random_numbers():
+    after_sharded_state_dict(lambda weight: torch.rand(1, device="cuda"))
+
+
+def failing_local_load():
+    checkpointing._load_non_persistent_base_checkpoint = lambda *args, **kwargs: checkpoint_job.fail()
+
+
+def fp16():
+    configure(lambda config: setattr(config, "mixed_precision", fp16_mixed()))
 
 
 if __name__ == "__main__":

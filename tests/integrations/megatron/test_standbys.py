@@ -9,7 +9,7 @@ from perdure.integrations.megatron.checkpoints.writer import PerdureWriter
 from perdure.protocol.patching.patches import Patches
 
 from ...worker_runtime.mock_rounds import mock_round
-from .jobs import BRIDGES, SHORT, options, reports, resumed_from, weights
+from .jobs import SHORT, options, reports, resumed_from, weights
 from .lm_jobs import OVERLAPS, SCRIPT
 from .lm_jobs import run as run_megatron_lm
 from .writer_jobs import LOCAL, WRITER, lines, run, steps, tracked_in_callbacks
@@ -28,7 +28,7 @@ def checkpointer_after(step, *, saves=False, exits=False):
     round.settings.non_persistent_save_interval = "auto"
     framework = MagicMock(step=step)
     framework.config.train.train_iters = LAST_STEP
-    writer = PerdureWriter(round, framework, MagicMock(), MagicMock(), is_default=True)
+    writer = PerdureWriter(round, framework, MagicMock(), MagicMock(), MagicMock(), is_default=True)
     writer._source = MagicMock()
     writer._is_checked = True
 
@@ -102,8 +102,8 @@ def test_the_launcher_sets_the_automatic_local_interval_for_megatron_lm(pretrain
 
 @pytest.mark.fault
 @pytest.mark.release
-def test_megatrons_writer_trains_without_automatic_local_checkpoints_and_says_so(pretrain):
-    job = run(pretrain, options(train={"train_iters": 3}, checkpoint=AUTOMATIC | BRIDGES), nproc=1)
+def test_a_callback_for_saves_rules_out_automatic_local_checkpoints_with_a_warning(pretrain):
+    job = run(pretrain, options(train={"train_iters": 3}, checkpoint=AUTOMATIC) | {"reports_saves": True}, nproc=1)
     [line] = lines(job, "no local checkpoints are written")
     assert "non_persistent_save_interval = auto" in line
     assert steps(job) == [3]

@@ -1,0 +1,218 @@
+"""Turns the state dict of Megatron's local save into one that perdure stages, and gives it back to Megatron's load.
+
+A *packed* state belongs to one rank, and fits only the same layout. It takes the place of Megatron's
+`MCoreTensorAwareStateDict`, which would not do for a large job:
+
+- That class gathers the metadata of all ranks at each save. Here the replicas divide their tensors once per round.
+- It keeps quantized tensors as they are. Here they are dequantized, as for Megatron's durable checkpoints.
+- Its load needs a second copy of the state on the GPU. Here the tensors are restored in place.
+"""
+
+import io
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from importlib import import_module
+from math import prod
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from ....protocol.patching.internals import Internals
+from ....worker_runtime import Round
+from ....worker_runtime.training.checkpointer import checkpointer_of
+from .ranks import distributed, gathered
+
+CORE = "megatron.core.dist_checkpointing"
+PACKING_INTERNALS = Internals(
+    "standby checkpoints",
+    "megatron-core",
+    {
+        f"{CORE}.tensor_aware_state_dict": ("MCoreTensorAwareStateDict.from_state_dict",),
+        f"{CORE}.state_dict_utils": ("save_preprocess(validate_access_integrity)", "load_preprocess"),
+        f"{CORE}.dict_utils": ("nested_values", "dict_list_map_inplace", "dict_list_map_outplace", "merge"),
+        f"{CORE}.mapping": ("ShardedTensor", "apply_factory_merges"),
+        f"{CORE}.utils": ("extract_sharded_base",),
+    },
+    "They are tested with 0.19.2 and 0.21.0",
+)
+
+Shapes = Mapping[str, tuple[tuple[int, ...], torch.dtype]]
+"""The shape and the dtype of a rank's tensors, by name."""
+
+
+class SharedTensor(NamedTuple):
+    """A tensor that several ranks of a data-parallel group have. owner: the group rank that saves it."""
+
+    owner: int
+    shape: tuple[int, ...]
+    dtype: torch.dtype
+
+
+def core_module(name: str) -> Any:
+    return import_module(f"{CORE}.{name}")
+
+
+def dequantized(tensor: Tensor) -> Tensor:
+    """Return the values of one of Transformer Engine's quantized tensors, or else `tensor` itself."""
+    if type(tensor).dequantize is Tensor.dequantize:
+        return tensor
+    with torch.no_grad():
+        return tensor.dequantize()
+
+
+def divide(ranks: Sequence[Shapes]) -> dict[str, SharedTensor]:
+    """Give each tensor that several of these ranks have to one of them, so that all save about the same amount."""
+    holders: dict[str, list[int]] = {}
+    for rank, shapes in enumerate(ranks):
+        for name in shapes:
+            holders.setdefault(name, []).append(rank)
+
+    def nbytes(name: str) -> int:
+        shape, dtype = ranks[holders[name][0]][name]
+        return prod(shape) * dtype.itemsize
+
+    loads = [0] * len(ranks)
+    shared: dict[str, SharedTensor] = {}
+    for name in sorted(holders, key=lambda name: (len(holders[name]), -nbytes(name), name)):
+        owner = min(holders[name], key=loads.__getitem__)
+        loads[owner] += nbytes(name)
+        if len(holders[name]) > 1:
+            shared[name] = SharedTensor(owner, *ranks[owner][name])
+    return shared
+
+
+class _Serialized:
+    """Unpickles to the value that it was created from. Small tensors in there go to the CPU, as in Megatron's load."""
+
+    def __init__(self, value: object) -> None:
+        self._file = io.BytesIO()
+        torch.save(value, self._file)
+        self._file.seek(0)
+
+    def __reduce__(self) -> tuple[object, tuple[io.BytesIO]]:
+        return partial(torch.load, map_location="cpu", weights_only=False), (self._file,)
+
+
+def _is_tensor(piece: object) -> bool:
+    return isinstance(piece, core_module("mapping").ShardedTensor)
+
+
+def _name_of(piece: Any) -> str:
+    """Return a name for a `ShardedTensor` that only its replicas have too."""
+    name = f"{piece.key}@{list(map(int, piece.global_offset))}{list(piece.local_shape)}"
+    if flat := getattr(piece, "flattened_range", None):
+        name += f"[{flat.start}:{flat.stop}]"
+    return name
+
+
+def _of_rank(rank: int, entries: dict[str, Any]) -> dict[str, Any]:
+    """Return top-level entries that only this rank has. A restore can read each of them alone."""
+    return {f"megatron_{name}_{rank}": value for name, value in entries.items()}
+
+
+@dataclass(frozen=True)
+class LocalSave:
+    """What Megatron's local save has built on this rank.
+
+    tensors: these share their memory with the training, unless Megatron has converted them.
+    values: the entries without shards, and the `ShardedObject`s.
+    group: the ranks that may have replicas of the tensors.
+    """
+
+    tensors: dict[str, Tensor]
+    values: _Serialized
+    group: Any
+
+    @classmethod
+    def of(cls, state: dict[str, Any], group: Any) -> "LocalSave":
+        """Take a sharded state dict apart, without a collective."""
+        sharded, common = core_module("state_dict_utils").save_preprocess(state, validate_access_integrity=False)
+        tensors: dict[str, Tensor] = {}
+        objects: dict[str, Any] = {}
+        for piece in core_module("dict_utils").nested_values(sharded):
+            if _is_tensor(piece):
+                tensors[_name_of(piece)] = piece.data
+            else:
+                objects[piece.unique_key] = piece
+        return cls(tensors, _Serialized((common, objects)), group)
+
+
+class Packer:
+    """Packs the local saves of one round. Creating it from the first one is a collective call."""
+
+    def __init__(self, first: LocalSave, rank: int) -> None:
+        shapes = {name: (tuple(tensor.shape), tensor.dtype) for name, tensor in first.tensors.items()}
+        shared = divide(gathered(shapes, first.group))
+        group_rank = distributed.get_rank(first.group)
+        self._rank = rank
+        self._left_to_others = {name for name, tensor in shared.items() if tensor.owner != group_rank}
+        self._shared = _Serialized({name: tuple(tensor) for name, tensor in shared.items()})
+
+    def pack(self, save: LocalSave) -> dict[str, Any]:
+        names = [name for name in save.tensors if name not in self._left_to_others]
+        tensors = {name: dequantized(save.tensors[name]).detach() for name in names}
+        return _of_rank(self._rank, {"tensors": tensors, "values": save.values, "shared": self._shared})
+
+
+class PackedState:
+    """`round.resume` if it is packed, with the interface of Megatron's local checkpoints."""
+
+    def __init__(self, round: Round) -> None:
+        self._round = round
+        entries = self._read({"values": None, "shared": None})
+        self.common_state_dict, self.sharded_state_dict = entries["values"]
+        self._shared = {name: SharedTensor(*fields) for name, fields in entries["shared"].items()}
+
+    def _read(self, entries: dict[str, Any]) -> dict[str, Any]:
+        state = _of_rank(self._round.rank, entries)
+        checkpointer_of(self._round).restorer.read(state)
+        return dict(zip(entries, state.values(), strict=True))
+
+    def to_state_dict(
+        self, state: dict[str, Any] | None, *, parallelization_group: Any = None, **unused: object
+    ) -> dict[str, Any]:
+        """Fill Megatron's sharded state dict, and return it with its data. Without one, return the common entries."""
+        trees = core_module("dict_utils")
+        loaded = trees.dict_list_map_outplace(_unchanged, self.common_state_dict)
+        if not state:
+            return loaded
+        # As in a durable load, only `load_state_dict` writes into a quantized tensor.
+        for piece in trees.nested_values(state):
+            if not isinstance(piece, Tensor) and isinstance(getattr(piece, "data", None), Tensor):
+                piece.data = dequantized(piece.data)
+        sharded, unsaved, factories = core_module("state_dict_utils").load_preprocess(state)
+        sharded, _ = core_module("utils").extract_sharded_base(sharded)
+        pieces = filter(_is_tensor, trees.nested_values(sharded))
+        tensors = {_name_of(piece): piece.data.detach() for piece in pieces}
+        self._fill(tensors, parallelization_group)
+
+        def data_of(piece: Any) -> object:
+            if _is_tensor(piece):
+                return tensors[_name_of(piece)]
+            return self.sharded_state_dict[piece.unique_key].data
+
+        trees.dict_list_map_inplace(data_of, sharded)
+        trees.merge(loaded, unsaved)
+        trees.merge(loaded, sharded)
+        return core_module("mapping").apply_factory_merges(loaded, factories)
+
+    def _fill(self, tensors: dict[str, Tensor], group: Any) -> None:
+        """Read the tensors that this rank has saved, and receive the others from its replicas."""
+        group_rank = distributed.get_rank(group)
+        others = {name for name, shared in self._shared.items() if shared.owner != group_rank}
+        self._read({"tensors": {name: tensor for name, tensor in tensors.items() if name not in others}})
+        for name, shared in self._shared.items():
+            # A rank takes part even if it lacks the tensor, as with another rank's experts.
+            message = torch.empty(shared.shape, dtype=shared.dtype, device="cuda")
+            if name not in others:
+                message.copy_(tensors[name])
+            source = distributed.get_global_rank(group, shared.owner)
+            distributed.broadcast(message.view(-1).view(torch.uint8), src=source, group=group)
+            if name in others and name in tensors:
+                tensors[name].copy_(message)
+
+
+def _unchanged(value: object) -> object:
+    return value

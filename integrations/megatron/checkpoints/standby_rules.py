@@ -1,0 +1,107 @@
+"""Decides which jobs with Megatron's writer keep standby checkpoints, and whether a round may resume from one."""
+
+import hashlib
+from contextlib import suppress
+from dataclasses import dataclass
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+from ....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
+from ....checkpoint_io.format.names import TRACKER, committed_name
+from ....worker_runtime.training.boundary.files import is_url
+from .directory import has_trackers, read_origin, tracked_step
+from .option import REQUIRED, TESTED, has_foreign_manager, other_value
+from .origin import PACKED, Origin, is_evaluation
+from .state import layout_of
+
+PACKED_FORMAT = 1
+NEEDED = {
+    name: REQUIRED[name]
+    for name in (
+        *("ddp.use_megatron_fsdp", "dist.use_torch_fsdp2", "checkpoint.ckpt_format"),
+        *("dataset.dataloader_type", "dataset.dataloader_save", "train.freeze_all_layers"),
+    )
+}
+"""With other values, Megatron's local save or its load lacks a part of the state."""
+RESUMED: dict[str, tuple[object, ...]] = {
+    **{name: values for name, values in (REQUIRED | TESTED).items() if name != "checkpoint.save_retain_interval"},
+    "checkpoint.dist_ckpt_optim_fully_reshardable": (None, False, True),
+    "model.cuda_graph_impl": (None, "none"),
+    "optimizer.optimizer": ("adam",),
+}
+"""The values with which a job has resumed exactly from such a checkpoint. Other values need `standby_interval`."""
+
+
+@dataclass(frozen=True)
+class StandbySupport:
+    """Whether a job can keep standby checkpoints beside those of Megatron's writer.
+
+    obstacle: why it cannot.
+    needs_request: it keeps them only if the user asks for them.
+    """
+
+    obstacle: str | None = None
+    needs_request: bool = False
+
+
+def standby_support(config: Any, *, callback: str | None = None, is_tested: bool = True) -> StandbySupport:
+    """Judge a configuration.
+
+    callback: the name of the script's own code for saves, if it has any.
+    is_tested: False for an untested version or setup that the options do not show.
+    """
+    checkpoint = config.checkpoint
+    if has_foreign_manager(checkpoint):
+        return StandbySupport(f"they would lack what {checkpoint.custom_manager_class} saves")
+    if callback:
+        return StandbySupport(f"they would lack what the script's {callback} saves")
+    if field := other_value(config, NEEDED):
+        return StandbySupport(f"they do not support {field}")
+    if is_url(checkpoint.save):
+        return StandbySupport(f"they need a directory instead of {checkpoint.save}")
+    if is_evaluation(config):
+        return StandbySupport("the job does not train")
+    is_default = is_tested and checkpoint.save_interval != 0 and not other_value(config, RESUMED)
+    return StandbySupport(needs_request=not is_default)
+
+
+def packed_layout(config: Any) -> str:
+    """Return `Origin.layout` for a packed state. Earlier releases take it for a layout that they cannot restore."""
+    version = import_module("megatron.core.package_info")
+    context = getattr(config.model, "context_parallel_size", None) or 1
+    return f"{PACKED}{PACKED_FORMAT} {layout_of(config)} cp{context} core-{version.MAJOR}.{version.MINOR}"
+
+
+def tracker_digest(root: Path) -> str:
+    """Return a digest of Megatron's tracker files. It has their times, as another training may reach the same step."""
+    facts: list[object] = []
+    for path in (root / TRACKER, root / TRAIN_STATE_TRACKER):
+        with suppress(FileNotFoundError):
+            facts += [path.read_bytes(), int(path.stat().st_mtime)]
+    return hashlib.sha256(repr(facts).encode()).hexdigest()[:16]
+
+
+def why_outdated(saved: Origin, current: Origin, root: Path) -> str | None:
+    """Return why a checkpoint outside the tracker files in `root` does not continue the training, or None."""
+    if saved.attempt == current.attempt:
+        return None
+    if saved.options != current.options:
+        return "it was saved with other options for the load"
+    if saved.tracker != tracker_digest(root) and not _tracks_awaited_save(saved, root):
+        return f"{root / TRACKER} has changed since it was saved"
+    if saved.recipe != current.recipe and not has_trackers(root):  # without perdure, this would be a new training
+        return "it belongs to a training with another model, optimizer, dataset or seed"
+    return None
+
+
+def _tracks_awaited_save(saved: Origin, root: Path) -> bool:
+    """Whether the tracker files name an asynchronous save that was under way when `saved` was stamped."""
+    step = tracked_step(root)
+    if step not in saved.uncommitted:
+        return False
+    try:
+        tracked = read_origin(root / committed_name(step))
+    except ValueError:
+        return False
+    return tracked is not None and tracked.attempt == saved.attempt

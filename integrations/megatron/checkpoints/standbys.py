@@ -1,0 +1,226 @@
+"""Keeps standby checkpoints, and automatic local ones, in a round whose durable checkpoints Megatron writes itself.
+
+Their state comes from Megatron's own local save (`local_save.py`), which all ranks run together at a step boundary.
+The checkpointer decides when, by its usual rules. In `save`, they stay outside Megatron's tracker files.
+
+The first save of each round is a trial. If it fails or changes the training on any rank, all ranks go on without.
+"""
+
+import gc
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from ....checkpoint_io.state.kinds import UnsavableState
+from ....checkpoint_io.state.statefuls import without_side_effects
+from ....protocol.optional.switches import STANDBYS
+from ....protocol.patching.patches import Patches
+from ....worker_runtime import Round
+from ....worker_runtime.training.checkpointer import checkpointer_of
+from ....worker_runtime.training.runtime_notes import cycle_of, is_given, risk_of
+from ..settings import has_automatic_local_interval, needs_of_replication, warn_once
+from .framework import Framework
+from .local_save import LoopArguments, find_unsaved, gather_weights, has_updated, run_local_save, try_local_save
+from .option import other_value
+from .origin import ORIGIN, Origin
+from .packing import PACKING_INTERNALS, Packer
+from .ranks import first_of_any_rank, gathered
+from .saves import MegatronSaves
+from .standby_rules import RESUMED, StandbySupport, packed_layout, standby_support
+
+OVERLAPPING = {
+    name: RESUMED[name]
+    for name in (
+        *("model.cuda_graph_impl", "optimizer.optimizer_cuda_graph"),
+        *("optimizer.optimizer_cpu_offload", "optimizer.chunked_optimizer_state_offload"),
+    )
+}
+"""The values with which a copy may overlap the next step. It must not meet the capture of a graph, or an offload."""
+
+
+class MegatronStandbys:
+    """The standby checkpoints of one round. They begin with `take_over`.
+
+    Attributes:
+        is_on: Whether the round keeps them, or is about to try. This is the same on all ranks.
+    """
+
+    def __init__(
+        self, round: Round, framework: Framework, origin: Origin, saves: MegatronSaves, support: StandbySupport
+    ) -> None:
+        self.is_on = False
+        self._round = round
+        self._framework = framework
+        self._origin = origin
+        self._saves = saves
+        self._support = support
+        self._cause = ""
+        """Empty as long as perdure's writer saves."""
+        self._packer: Packer | None = None
+        """None until the trial has passed."""
+        self._patches = Patches()
+        self._has_garbage = False
+
+    def connect(self, loop: Any, patches: Patches) -> None:
+        """Follow the step boundaries in Megatron's module `loop`, until `patches` ends."""
+        patches.wrap(loop, "checkpoint_and_decide_exit", self._decide_exit)
+        patches.enter_context(self._patches)
+
+    # ---- whether the round has any --------------------------------------------------------------------------------
+
+    def take_over(self, cause: str, *, is_foreseen: bool = True) -> None:
+        """Note that Megatron writes the round's checkpoints, and report what a fault costs. All ranks call this.
+
+        cause: the reason, for the log.
+        is_foreseen: the options have shown that, rather than something unusual in the model or in Megatron.
+        """
+        round = self._round
+        self._cause = cause
+        if round.settings.save is not None:
+            checkpointer_of(round).saver.pipeline.is_untracked = True
+        if not self._passes(StandbySupport(self._support.obstacle, self._support.needs_request or not is_foreseen)):
+            return
+        if not self._is_requested and (round.settings.standby_interval is None or round.settings.rescue == "off"):
+            self._turn_off("to lose less, add --standby-interval auto")
+        elif round.settings.save is None:
+            self._refuse("perdure has no directory for them")
+        elif missing := PACKING_INTERNALS.missing():
+            self._refuse(PACKING_INTERNALS.describe(missing[:1]))
+        else:
+            self.is_on = True
+            risk_of(round).expect_boundaries()
+            self._report_risk(advice=None)
+
+    @property
+    def _is_requested(self) -> bool:
+        return self._has_given_interval or has_automatic_local_interval(self._round)
+
+    @property
+    def _has_given_interval(self) -> bool:
+        return is_given(self._round, "standby_interval") and self._round.settings.standby_interval is not None
+
+    def _passes(self, support: StandbySupport) -> bool:
+        """Return whether `support` allows standby checkpoints in this job. If not, turn them off."""
+        if support.obstacle is not None:
+            self._refuse(support.obstacle)
+            return False
+        if support.needs_request and not self._is_requested:
+            self._turn_off("to lose less, add --standby-interval auto")
+            return False
+        return True
+
+    def _refuse(self, why: str, *, has_failed: bool = False) -> None:
+        round = self._round
+        if has_failed:
+            warn_once(round, f"standby checkpoints are switched off, because {why}")
+        elif self._has_given_interval:
+            setting = f"standby_interval = {round.settings.standby_interval}"
+            warn_once(round, f"{setting} has no effect: there are no standby checkpoints, because {why}")
+        if has_automatic_local_interval(round):
+            needs = f"non_persistent_save_interval = auto works like standby checkpoints, and {why}"
+            warn_once(round, f"no local checkpoints are written, because {needs}: set a number of steps")
+        remedy = "lower save_interval"
+        if not self._round.settings.async_save:
+            remedy += " and turn on async_save"
+        self._turn_off(f"there are no standby checkpoints, because {why}; to lose less, {remedy}")
+
+    def _turn_off(self, advice: str) -> None:
+        self.is_on = False
+        self._report_risk(advice)
+
+    def _report_risk(self, advice: str | None) -> None:
+        checkpoint = self._framework.config.checkpoint
+        risk = risk_of(self._round)
+        risk.has_framework_standbys = self.is_on
+        risk.note_advice(advice, local_needs=needs_of_replication(checkpoint, self._round))
+        has_local_tier = self._round.settings.non_persistent_local_ckpt_dir is not None
+        risk.note_own_checkpoints(self._cause, steps=checkpoint.save_interval or None, has_local_tier=has_local_tier)
+
+    # ---- at a step boundary ---------------------------------------------------------------------------------------
+
+    def _decide_exit(self, original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
+        """Replace Megatron's `checkpoint_and_decide_exit`. Megatron's own save comes first."""
+        exits = original(*args, **kwargs)
+        if self._cause and not exits:
+            loop = inspect.signature(original).bind(*args, **kwargs).arguments
+            step = loop.get("iteration", self._framework.step)
+            is_last = step == self._framework.config.train.train_iters  # Megatron saves it after its loop
+            if self.is_on and not is_last:
+                self._protect_step(step, loop)
+            risk_of(self._round).note_boundary(step)
+        return exits
+
+    @STANDBYS.shared()
+    def _protect_step(self, step: int, loop: LoopArguments) -> None:
+        round = self._round
+        if self._packer is None:
+            with round.pause(max=round.settings.save_timeout), without_side_effects():
+                self._begin(step, loop)
+        if self._packer is not None:
+            self._save_if_due(step, partial(self._build_state, self._packer, loop))
+        if self._has_garbage:
+            # Reference cycles may hold dequantized weights, and Megatron's recipes turn the automatic collection off.
+            gc.collect(1)
+            self._has_garbage = False
+
+    def _save_if_due(self, step: int, build_state: Callable[[], dict[str, Any]]) -> None:
+        round = self._round
+        checkpointer = checkpointer_of(round)
+        if has_automatic_local_interval(round) and not round.must_save(step):
+            is_due = checkpointer.is_scheduled(step)  # this call also times the steps
+            if is_due and step != self._saves.saved_step:
+                with round.pause(max=round.settings.save_timeout), without_side_effects():
+                    state = build_state()
+                checkpointer.save(step, state)
+        # Megatron's own save of this step does not count, because a fault would end its write.
+        checkpointer.stand_by(step, build_state)
+
+    def _build_state(self, packer: Packer, loop: LoopArguments) -> dict[str, Any]:
+        self._has_garbage = True
+        gather_weights(loop)
+        return packer.pack(run_local_save(self._framework, loop)) | self._labels()
+
+    def _labels(self) -> dict[str, str]:
+        if self._round.rank != 0:
+            return {}
+        return {ORIGIN: self._origin.stamped(layout=packed_layout(self._framework.config))}
+
+    def _begin(self, step: int, loop: LoopArguments) -> None:
+        """Run the trial once the optimizer has its state. Each collective here gives all ranks the same result."""
+        config = self._framework.config
+        if not self._passes(standby_support(config)):  # the configuration is final only now
+            return
+        if unsaved := first_of_any_rank(find_unsaved(loop)):
+            self._refuse(unsaved)
+            return
+        if not any(gathered(has_updated(loop))):
+            return
+        self._has_garbage = True
+        checkpointer = checkpointer_of(self._round)
+        try:
+            save = _on_all_ranks(partial(try_local_save, self._framework, loop))
+            packer = Packer(save, self._round.rank)
+            _on_all_ranks(lambda: checkpointer.check(packer.pack(save) | self._labels()))
+        except UnsavableState as error:
+            self._refuse(str(error), has_failed=True)
+            return
+        self._packer = packer
+        cycle_of(self._round).end_barriers(step)  # perdure's writer may have marked the first updates
+        if not other_value(config, OVERLAPPING):
+            self._patches.before(loop["optimizer"], "step", checkpointer.before_update)
+
+
+def _on_all_ranks(function: Callable[[], Any]) -> Any:
+    """Return the result of `function`, or raise UnsavableState on all ranks if it has failed on any."""
+    result = None
+    failure = None
+    try:
+        result = function()
+    except UnsavableState as error:
+        failure = str(error)
+    except Exception as error:
+        failure = f"the first one has failed with {error!r}"
+    if failure := first_of_any_rank(failure):
+        raise UnsavableState(failure)
+    return result

@@ -1,0 +1,183 @@
+"""Real jobs that keep standby checkpoints although Megatron writes their durable ones."""
+
+import shutil
+
+import pytest
+
+from ...mentions import Mentions
+from .jobs import (
+    DEADLINE_S,
+    IN_PROCESS,
+    LAYOUTS,
+    ONE_STAGE,
+    SHORT,
+    logged,
+    options,
+    resume_results,
+    resumed_from,
+    tracked_step,
+    weights,
+)
+from .lm_jobs import OVERLAPS, SCRIPT
+from .lm_jobs import run as run_megatron_lm
+from .test_checkpoint_features import VIRTUAL, WHOLE, WHOLE_GRAPH, case, needing, results
+from .writer_jobs import LOCAL, lines, run, steps
+
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
+release = pytest.mark.release
+
+FEATURES = "features_job.py"
+TUNED = {"fully_parallel_save": False, "async_save": False}
+"""Checkpoint options that keep Bridge's writer."""
+RARE = TUNED | {"save_interval": 500}
+KILL = ("barrier:8", "kill:0:8")
+
+
+def copies(job):
+    return sorted(int(each.stem.removeprefix("standby_")) for each in job.home.glob("checkpoints/standby_*"))
+
+
+def run_features(pretrain, given, **settings):
+    job = pretrain(given, script=FEATURES, **settings)
+    assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
+    return job
+
+
+@pytest.mark.parametrize("old", [False, pytest.param("0.6", marks=release)])
+def test_a_killed_rank_resumes_exactly_from_the_state_of_bridges_local_save(pretrain, undisturbed, old):
+    checkpoint = {"dist_ckpt_optim_fully_reshardable": True, "async_save": False, "save_interval": 500}
+    job = run(pretrain, options("dp", KILL, train=SHORT, checkpoint=checkpoint), standby_interval=2, old=old)
+    assert resumed_from(job) == [0, 6]
+    assert weights(job) == undisturbed(train=SHORT, old=old)
+    assert resume_results(job) == ["verified"]
+    assert job.log("at_risk")[0]["process_steps"] <= 3
+    assert job.output().count("saving checkpoint at iteration") == 1, "Bridge logs only its final save"
+    assert (steps(job), copies(job)) == ([10], [])
+
+
+@release
+def test_a_tested_kind_needs_no_setting_also_with_the_launchers_directory(pretrain, tmp_path):
+    given = options("dp", ("kill:0:2",), train={"train_iters": 3}, checkpoint=RARE)
+    job = run(pretrain, given, nproc=1, save=tmp_path / "launchers")
+    assert resumed_from(job) == [0, 1]
+
+
+@release
+def test_megatron_lm_resumes_exactly(pretrain, plain):
+    arguments = f"{OVERLAPS} --save checkpoints --save-interval 4 --save-retain-interval 8"
+    job = run_megatron_lm(pretrain, {"arguments": arguments, "faults": KILL}, standby_interval=1)
+    assert resumed_from(job) == [0, 7]
+    assert weights(job) == weights(plain({"arguments": OVERLAPS}, script=SCRIPT))
+    assert job.output().count("saving checkpoint at iteration") == 3
+
+
+@release
+@pytest.mark.parametrize(
+    ("needs", "blocks"),
+    [
+        case("virtual-in-process", model=VIRTUAL, inprocess_restart=IN_PROCESS),
+        case(
+            "experts-interleaved", model=LAYOUTS["ep"] | {"gated_linear_unit": True, "moe_mlp_glu_interleave_size": 8}
+        ),
+        case("tensor-fp16", "fp16", model=LAYOUTS["tp"]),
+        case("mxfp8", "mxfp8", "quantized_weights", model=ONE_STAGE | {"gated_linear_unit": True}),
+        case(
+            "context-precision-tracker",
+            *("context_parallel_attention", "fused_adam", "engine_tracker"),
+            model=ONE_STAGE | {"context_parallel_size": 2},
+            optimizer={"use_precision_aware_optimizer": True},
+            rng={"te_rng_tracker": True},
+        ),
+        case(
+            "graphs-muon",
+            "muon",
+            model=ONE_STAGE | WHOLE_GRAPH,
+            optimizer=WHOLE | {"optimizer": "dist_muon"},
+            ddp={"check_for_nan_in_grad": False},
+            rerun_state_machine={"check_for_nan_in_loss": False},
+        ),
+    ],
+)
+def test_the_options_of_large_recipes_resume_exactly(pretrain, plain, needs, blocks):
+    # Bridge itself saves nothing, because its writer does not know the stand-in for quantized weights.
+    checkpoint = TUNED | {"save_interval": 0}
+    given = options("dp", KILL, train=SHORT, checkpoint=checkpoint, **blocks) | needing(*needs)
+    job = run_features(pretrain, given, standby_interval=1)
+    assert resumed_from(job) == [0, 7]
+    given["blocks"].pop("inprocess_restart", None)
+    assert results(job) == results(plain(given | {"faults": []}, script=FEATURES))
+
+
+@release
+def test_they_replace_perdures_writer_if_that_gives_up_after_the_first_step(pretrain, undisturbed):
+    given = options("dp", KILL, train=SHORT, checkpoint={"async_save": False}) | needing("delayed_scaling")
+    job = run_features(pretrain, given, nproc=1, standby_interval=1)
+    assert logged(job, "at_risk")[0] == Mentions("extra state")
+    assert (resumed_from(job), weights(job)) == ([0, 7], undisturbed(nproc=1, train=SHORT))
+
+
+@release
+@pytest.mark.parametrize(
+    ("need", "nproc", "changed"),
+    [("save_changes_weights", 2, "changed"), ("save_draws_random_numbers", 1, "generator")],
+)
+def test_a_save_that_changes_the_training_is_switched_off(pretrain, undisturbed, need, nproc, changed):
+    job = run_features(pretrain, options(train=SHORT, checkpoint=RARE) | needing(need), nproc=nproc)
+    assert lines(job, "standby checkpoints are switched off") == [Mentions(changed)]
+    assert job.log("at_risk")[0]["process_steps"] >= 500
+    if need == "save_draws_random_numbers":
+        assert weights(job) == undisturbed(nproc=1, train=SHORT)
+
+
+@release
+@pytest.mark.switches_off
+def test_one_that_cannot_be_loaded_gives_way_to_bridges_checkpoint(pretrain, undisturbed):
+    given = options("dp", KILL, train=SHORT, checkpoint=TUNED) | needing("failing_local_load")
+    job = run_features(pretrain, given, nproc=1, standby_interval=1)
+    assert (resumed_from(job), weights(job)) == ([0, 4], undisturbed(nproc=1, train=SHORT))
+
+
+@release
+@pytest.mark.parametrize("interval", ["auto", 3])
+def test_they_work_beside_local_checkpoints(pretrain, undisturbed, interval):
+    checkpoint = RARE | LOCAL | {"non_persistent_save_interval": interval}
+    job = run(pretrain, options("dp", KILL, train=SHORT, checkpoint=checkpoint), nproc=1, standby_interval=1)
+    assert job.log("local_save")[0]["step"] < 7
+    assert (resumed_from(job), weights(job)) == ([0, 7], undisturbed(nproc=1, train=SHORT))
+
+
+@release
+def test_the_newest_local_checkpoint_reaches_save_outside_the_tracker(pretrain, undisturbed):
+    given = options("dp", ("raise_once_saved:0:7",), train=SHORT, checkpoint=TUNED | LOCAL)
+    job = run(pretrain, given, code=None, nproc=1, standby_interval="off", max_iterations=1)
+    assert (tracked_step(job), copies(job)) == (4, [6])
+    shutil.rmtree(job.home / "local")
+    job = run(pretrain, given, nproc=1, standby_interval="off")
+    assert (resumed_from(job), weights(job)) == ([0, 6], undisturbed(nproc=1, train=SHORT))
+
+
+@release
+def test_the_copy_in_save_serves_only_the_same_training(pretrain, plain, undisturbed, tmp_path):
+    given = options("dp", KILL, train=SHORT, checkpoint=TUNED)
+    job = run(pretrain, given, code=None, nproc=1, standby_interval=1, max_iterations=1)
+    assert (tracked_step(job), copies(job)) == (4, [7])
+    assert [each.name for each in job.home.rglob("iter_*")] == ["iter_0000004"], "Bridge 0.6 counts all of these"
+    for home in ("rollback", "resized", "plain"):
+        shutil.copytree(job.home, tmp_path / home)
+
+    job = run(pretrain, given, nproc=1)
+    assert (resumed_from(job), weights(job)) == ([0, 7], undisturbed(nproc=1, train=SHORT))
+    assert copies(job) == []
+
+    job = run(pretrain, given, nproc=1, home="rollback", ckpt_step=4)
+    assert resumed_from(job) == [0, 4]
+    assert lines(job, "is not used") == [Mentions("step 7", "other options")]
+
+    job = run(pretrain, given | {"faults": ["barrier:7", "kill:0:7"]}, nproc=2, home="resized", standby_interval=1)
+    assert resumed_from(job) == [0, 4, 6]
+    assert lines(job, "is not used") == [Mentions("step 7", "world size")]
+
+    plain(options(train={"train_iters": 5}, checkpoint=TUNED), nproc=1)
+    job = run(pretrain, given, nproc=1, home="plain")
+    assert resumed_from(job) == [0, 4, 5]
+    assert lines(job, "is not used") == [Mentions("step 7", "has changed")]
