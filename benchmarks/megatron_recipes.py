@@ -1,9 +1,10 @@
-"""Counts how many of Megatron Bridge's pretraining recipes for 32 or more GPUs get perdure's writer.
+"""Counts how many of Megatron Bridge's pretraining recipes for 32 or more GPUs get standby checkpoints.
 
     tests/stubcuda/run build/cuda/bin/python benchmarks/megatron_recipes.py
 
 Each recipe is built by Bridge's own function, and judged by the functions that judge a job's options. No recipe is
 trained, and a generic GPT stands in for each configuration on the Hugging Face Hub. So the counts are upper limits.
+Bridge's `perf_recipes` are benchmarks that save nothing, so they get a directory and an interval first.
 """
 
 import logging
@@ -12,14 +13,15 @@ import sys
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from unittest import mock
 
-from perdure.integrations.megatron.bridge.checkpointing import _objection_to_default
+from perdure.integrations.megatron.bridge.checkpointing import _objection_to_default, _standby_support
 from perdure.integrations.megatron.checkpoints.option import uncovered_field
 from perdure.tests.integrations.megatron import bridge_imports
 
 RECIPES = "megatron.bridge.recipes"
+PERF_RECIPES = "megatron.bridge.perf_recipes"
 MIN_GPUS = 32
 LAYERS = {"deepseek_v4_flash": 43, "deepseek": 61, "kimi_k2": 61, "glm5": 78}
 """The depth of the models whose recipes check it against their pipeline's layout."""
@@ -28,11 +30,11 @@ These are upper limits. Without the built model, this script cannot see the opti
 module's extra state, weights that a checkpoint converts, or shared weights that ranks split differently."""
 
 
-def large_recipes() -> Iterator[tuple[str, str]]:
+def large_recipes(package: str) -> Iterator[tuple[str, str]]:
     """Yield the module and the name of each recipe. Its name says how many GPUs it is for."""
-    root = Path(sys.modules[RECIPES].__path__[0])
+    root = Path(sys.modules[package].__path__[0])
     for path in sorted(root.rglob("*.py")):
-        module = ".".join([RECIPES, *path.relative_to(root).with_suffix("").parts])
+        module = ".".join([package, *path.relative_to(root).with_suffix("").parts])
         for name, gpus in re.findall(r"^def ([a-z]\w*_pretrain_(\d+)gpu\w*_config)\(", path.read_text(), re.MULTILINE):
             if int(gpus) >= MIN_GPUS:
                 yield module, name
@@ -52,35 +54,66 @@ def build(module: str, name: str) -> Any:
         return getattr(import_module(module), name)()
 
 
-def objections(config: Any) -> tuple[str | None, str | None]:
-    """Return why the recipe keeps Bridge's writer by default, and why it does with `megatron_untested`."""
-    with mock.patch.dict("os.environ", PERDURE_MEGATRON_UNTESTED="true"):
-        always = _objection_to_default(config, None)
+class Verdict(NamedTuple):
+    """Why a recipe lacks each of these, or None if it has it."""
+
+    writer: str | None
+    untested_writer: str | None
+    default_standbys: str | None
+    requested_standbys: str | None
+
+
+TITLES = Verdict(
+    writer="perdure's writer by default",
+    untested_writer="perdure's writer with --megatron-untested",
+    default_standbys="Standby checkpoints by default",
+    requested_standbys="Standby checkpoints with the README's line",
+)
+
+
+def judge(config: Any) -> Verdict:
+    if not config.checkpoint.save:
+        return Verdict(*["the recipe saves no checkpoints"] * len(TITLES))
     precision = import_module("megatron.bridge.training.mixed_precision").get_mixed_precision_config(
         config.mixed_precision
     )
     precision.setup(config.model, config.optimizer, config.ddp)
-    if not config.checkpoint.save:
-        always = "the recipe saves no checkpoints"
-    elif precision.fp8 and precision.fp8_recipe == "delayed":  # a job finds this in its state
-        always = "delayed scaling"
-    return always or uncovered_field(config), always
+    with mock.patch.dict("os.environ", PERDURE_MEGATRON_UNTESTED="true"):
+        untested_writer = _objection_to_default(config, None)
+    if precision.fp8 and precision.fp8_recipe == "delayed":  # a job finds this in its state
+        untested_writer = "delayed scaling"
+    writer = untested_writer or uncovered_field(config)
+    if writer is None:
+        return Verdict(None, None, None, None)
+    support = _standby_support(config, None)
+    by_default = support.obstacle
+    if support.needs_request:
+        by_default = "they need --standby-interval"
+    return Verdict(writer, untested_writer, by_default, support.obstacle)
 
 
-def main() -> None:
-    logging.disable(logging.WARNING)
-    built: list[tuple[str | None, str | None]] = []
-    for module, name in large_recipes():
+def judge_package(package: str) -> Iterator[Verdict]:
+    for module, name in large_recipes(package):
         try:
             config = build(module, name)
         except Exception as error:
             print(f"{name}: not counted, because it cannot be built here: {error}")
             continue
-        by_default, always = objections(config)
-        built.append((by_default, always))
-        print(f"{name}: {by_default or 'gets the writer'}")
-    print(f"\nBy default: {sum(not why for why, _ in built)} of {len(built)} recipes")
-    print(f"With --megatron-untested: {sum(not why for _, why in built)} of {len(built)} recipes")
+        if package == PERF_RECIPES:
+            config.checkpoint.save = "checkpoints"
+            config.checkpoint.save_interval = 2000
+        verdict = judge(config)
+        print(f"{name}: {verdict.writer or 'gets the writer'}; standby checkpoints: {verdict.default_standbys or 'on'}")
+        yield verdict
+
+
+def main() -> None:
+    logging.disable(logging.WARNING)
+    bridge_imports.enter_package(PERF_RECIPES)
+    verdicts = [*judge_package(RECIPES), *judge_package(PERF_RECIPES)]
+    print()
+    for title, reasons in zip(TITLES, zip(*verdicts, strict=True), strict=True):
+        print(f"{title}: {reasons.count(None)} of {len(verdicts)} recipes")
     print(UNSEEN)
 
 

@@ -51,6 +51,8 @@ def job_environment(
         fixed["on_busy"] = "wait"
     if getattr(chosen.settings, LOCAL) and interval > 1:
         fixed |= {LOCAL: f"{root}/local", "non_persistent_save_interval": str(interval // 2)}
+    if "standby_interval" in chosen.sources and chosen.settings.standby_interval is not None:
+        fixed["standby_interval"] = "1"  # with a real job's interval, no fault of so short a run would meet one
     kept = chosen.variables()
     for name in chosen.sources:
         if name.startswith("world_size_") or _is_disabled(name, fixed):

@@ -98,3 +98,14 @@ def test_megatron(rehearse, gpus, work, name, given):
         report = rehearse("exact", *script, steps=8, popen=BridgePopen, env=environment(gpus, temporary))
     assert is_untouched()
     assert {"model", "optimizer"} <= set(report["compared"])
+
+
+@pytest.mark.release
+@pytest.mark.xdist_group("bridge")
+def test_standby_checkpoints_with_megatrons_writer(rehearse, gpus, work):
+    script = program("tiny_bridge.py", options(checkpoint={"fully_parallel_save": False, "async_save": False}), work)
+    with tempfile.TemporaryDirectory() as temporary:
+        job = {"popen": BridgePopen, "env": environment(gpus, temporary)}
+        report = rehearse("exact", *script, steps=8, options=["--standby-interval=auto", "--save-interval=4"], **job)
+    resumed = [fault["next_step"] - 1 for fault in report["faults"] if fault["kind"] != "stop"]
+    assert any(step % 4 for step in resumed), "Bridge saves only every fourth step"

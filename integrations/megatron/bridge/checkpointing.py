@@ -98,7 +98,7 @@ def stage_of(config: Any, callbacks: Any) -> StageCheckpoints:
 
 def _standby_support(config: Any, callbacks: Any) -> StandbySupport:
     has_opted_out = getattr(config.checkpoint, "custom_manager_class", None) == BRIDGES_MANAGER
-    is_tested = bridge_version() in STANDBY_VERSIONS and not has_opted_out
+    is_tested = bridge_version() in STANDBY_VERSIONS and not has_opted_out and config.peft is None
     return standby_support(_with_precision(config), callback=_save_callback(callbacks), is_tested=is_tested)
 
 

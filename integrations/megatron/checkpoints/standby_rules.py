@@ -24,11 +24,15 @@ NEEDED = {
     )
 }
 """With other values, Megatron's local save or its load lacks a part of the state."""
+HARMLESS = (
+    *("checkpoint.save_retain_interval", "checkpoint.dist_ckpt_optim_fully_reshardable"),
+    *("model.moe_mlp_glu_interleave_size", "model.fp16", "model.bf16"),
+)
+"""The options that matter only to perdure's writer."""
 RESUMED: dict[str, tuple[object, ...]] = {
-    **{name: values for name, values in (REQUIRED | TESTED).items() if name != "checkpoint.save_retain_interval"},
-    "checkpoint.dist_ckpt_optim_fully_reshardable": (None, False, True),
-    "model.cuda_graph_impl": (None, "none"),
-    "optimizer.optimizer": ("adam",),
+    **{name: values for name, values in (REQUIRED | TESTED).items() if name not in HARMLESS},
+    "model.cuda_graph_impl": (None, "none", "full_iteration"),
+    "optimizer.optimizer": ("adam", "dist_muon"),
 }
 """The values with which a job has resumed exactly from such a checkpoint. Other values need `standby_interval`."""
 
@@ -62,7 +66,9 @@ def standby_support(config: Any, *, callback: str | None = None, is_tested: bool
         return StandbySupport(f"they need a directory instead of {checkpoint.save}")
     if is_evaluation(config):
         return StandbySupport("the job does not train")
-    is_default = is_tested and checkpoint.save_interval != 0 and not other_value(config, RESUMED)
+    model = getattr(config, "model", None)
+    has_16_bits = getattr(model, "bf16", True) or getattr(model, "fp16", False)
+    is_default = is_tested and has_16_bits and checkpoint.save_interval != 0 and not other_value(config, RESUMED)
     return StandbySupport(needs_request=not is_default)
 
 

@@ -27,14 +27,13 @@ from .origin import ORIGIN, Origin
 from .packing import PACKING_INTERNALS, Packer
 from .ranks import first_of_any_rank, gathered
 from .saves import MegatronSaves
-from .standby_rules import RESUMED, StandbySupport, packed_layout, standby_support
+from .standby_rules import StandbySupport, packed_layout, standby_support
 
-OVERLAPPING = {
-    name: RESUMED[name]
-    for name in (
-        *("model.cuda_graph_impl", "optimizer.optimizer_cuda_graph"),
-        *("optimizer.optimizer_cpu_offload", "optimizer.chunked_optimizer_state_offload"),
-    )
+OVERLAPPING: dict[str, tuple[object, ...]] = {
+    "model.cuda_graph_impl": (None, "none"),
+    "optimizer.optimizer_cuda_graph": (None, False),
+    "optimizer.optimizer_cpu_offload": (None, False),
+    "optimizer.chunked_optimizer_state_offload": (None, False),
 }
 """The values with which a copy may overlap the next step. It must not meet the capture of a graph, or an offload."""
 

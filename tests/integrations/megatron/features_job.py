@@ -211,7 +211,10 @@ def failing_local_load():
 
 
 def fp16():
-    configure(lambda config: setattr(config, "mixed_precision", fp16_mixed()))
+    precision = fp16_mixed()
+    precision.initial_loss_scale = 1024
+    precision.loss_scale_window = 3
+    configure(lambda config: setattr(config, "mixed_precision", precision))
 
 
 if __name__ == "__main__":

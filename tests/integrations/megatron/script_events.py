@@ -5,7 +5,8 @@ working directory. A run without events is the reference, which needs neither ch
 
 With "barrier:step", all ranks reach that step before its events.
 
-If the variable IN_PROCESS is 1, the script turns on Megatron's in-process restart.
+If the variable IN_PROCESS is 1, the script turns on Megatron's in-process restart. If RESHARDABLE is 1, it saves the
+optimizer in the fully reshardable format.
 """
 
 import hashlib
@@ -21,6 +22,7 @@ from megatron.core.datasets.indexed_dataset import IndexedDatasetBuilder
 
 EVENTS = json.loads(sys.argv[1])
 IN_PROCESS = os.environ.get("IN_PROCESS") == "1"
+RESHARDABLE = os.environ.get("RESHARDABLE") == "1"
 FOREVER_S = 3600
 LONG_STEP_S = 10
 """Makes the unsaved steps worth a checkpoint even on a busy machine."""

@@ -11,7 +11,7 @@ def test_megatrons_callbacks_follow_the_commit_of_that_precaution():
     round.checkpointer.save.return_value = None  # the step is stored already
     framework = MagicMock(step=8)
     framework.config.checkpoint.save_interval = 100
-    writer = checkpoint_writer.PerdureWriter(round, framework, MagicMock(), MagicMock(), is_default=True)
+    writer = checkpoint_writer.PerdureWriter(round, framework, MagicMock(), MagicMock(), MagicMock(), is_default=True)
     writer._source = MagicMock()
     writer._is_checked = True
 

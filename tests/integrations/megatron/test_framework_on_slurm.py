@@ -15,9 +15,10 @@ import pytest
 from perdure.protocol.exit_codes import ExitCode
 
 from ...gpu.machines import PYTHON
-from ...slurm.harness import SlurmJob, heal, kill_node, node_daemon, slurm, until
+from ...slurm.harness import ROOT, SlurmJob, heal, kill_node, node_daemon, slurm, until
 from ...suites import in_release
 from ...tree import copy_tracked
+from ..extra_packages import python_path
 from .conftest import HERE
 from .jobs import reports, resumed_from, tracked_step, weights
 
@@ -128,9 +129,9 @@ def launched(job, line, events, env):
 
 
 @contextmanager
-def submitted(job, events, env):
+def submitted(job, events, env, text=BATCH_SCRIPT):
     script = job.folder / "job.sbatch"
-    script.write_text(BATCH_SCRIPT)
+    script.write_text(text)
     command = "sbatch", "--parsable", f"--output={job.output}", str(script), json.dumps(events)
     job.id = subprocess.check_output(command, cwd=job.folder, env=env, text=True, timeout=WITHIN_S).strip()
     try:
@@ -302,3 +303,72 @@ def test_faults_and_a_preemption_in_evaluations_lose_at_most_one_step(env, tmp_p
     assert resumed_from(job) == [0, 2, 6, 8, stopped_at], job.story()
     assert all(each["setup"] == ["nccl", "cuda", "torch.bfloat16", True] for each in reports(job, "begin"))
     assert weights(job) == plain_weights(tmp_path / "plain", script, env)
+
+
+# ---- the README's line, for a script that keeps Megatron's writer ---------------------------------------------------
+
+
+def readme_script():
+    """Return a batch script with the README's line, for one node of two GPUs and its spare."""
+    (line,) = re.findall(r"^srun .*?(?=```)", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)
+    line = re.sub(r" --gpus-per-node=\d+", "", line)  # Slurm does not know the stub's GPUs
+    line = re.sub(r"(--nodes=|--nproc |-world-size )\d+", r"\g<1>2", line)
+    header = "#!/bin/bash\n#SBATCH --nodes=2 --no-kill --requeue --open-mode=append\n"
+    return header + line.replace("pretrain.py", 'train.py "$1"')
+
+
+def readme_environment(job, env):
+    """Only the test needs these two settings: to find the log, and to stay on the loopback interface."""
+    return env | {"RESHARDABLE": "1", "PERDURE_RUN_DIR": str(job.run_dir), "PERDURE_NETWORK_INTERFACE": "lo"}
+
+
+def fault_before(job, gpus, step, failing_gpus=()):
+    """Release rank 0 into a fault before `step`. Return its node, and the earliest step that `AT_RISK` allows."""
+    node = node_of(job, f"hold:0:{step}")
+    risk = until(lambda: job.log("at_risk"), job.story)[-1]
+    assert "Bridge writes the checkpoints itself" in risk["text"]
+    for index in failing_gpus:
+        gpus.xid(index, 79, node=node)
+        gpus.lost(index, node=node)
+    (job.folder / f"continue:{step}").touch()
+    return node, max(step - 1 - risk["process_steps"], 1)
+
+
+def check_resumes_from_standbys(job, earliest_steps):
+    until(lambda: reports(job, "end"), job.story, WITHIN_S)
+    assert job.wait_end() == ("COMPLETED", "0:0"), job.story()
+    written = {int(step) for step in re.findall(r"STANDBY +saving step (\d+)", job.output.read_text())}
+    for resumed, earliest in zip(resumed_from(job)[1:], earliest_steps, strict=True):
+        assert resumed in written, job.story()
+        assert resumed >= earliest, job.story()
+    assert [each.name for each in job.folder.glob("checkpoints/*_000*")] == ["iter_0000020"]
+
+
+@pytest.mark.release
+def test_the_readmes_line_resumes_from_standbys_on_a_spare_and_after_a_requeue(env, gpus, tmp_path):
+    job = job_in(tmp_path / "job", BRIDGE)
+    events = ["hold:0:8", "hold:0:14", "kill:0:14", "hold:0:20"]
+    with submitted(job, events, readme_environment(job, env), readme_script()):
+        first_node, after_xid = fault_before(job, gpus, 8, failing_gpus=(0, 1))
+        spare, after_kill = fault_before(job, gpus, 14)
+        _, after_requeue = fault_before(job, gpus, 20, failing_gpus=(0,))
+        check_resumes_from_standbys(job, [after_xid, after_kill, after_requeue])
+        assert job.slurm_state()["Restarts"] == "1"
+    (last_node,) = {each["node"] for each in reports(job, "end")}
+    assert len({first_node, spare, last_node}) == 3
+    for index in (0, 1):
+        gpus.lost(index, on=False, node=first_node)
+    gpus.lost(0, on=False, node=spare)
+    assert weights(job) == plain_weights(tmp_path / "plain", BRIDGE, env)
+
+
+@pytest.mark.release
+def test_the_readmes_line_resumes_bridge_0_6_from_a_standby_on_a_spare(env, gpus, tmp_path):
+    env = env | {"PYTHONPATH": gpus.environment(python_path("cuda/bridge-0.6"))["PYTHONPATH"]}
+    job = job_in(tmp_path / "job", BRIDGE)
+    with submitted(job, ["hold:0:8"], readme_environment(job, env), readme_script()):
+        node, after_xid = fault_before(job, gpus, 8, failing_gpus=(0,))
+        check_resumes_from_standbys(job, [after_xid])
+    gpus.lost(0, on=False, node=node)
+    assert "bridge-0.6" in job.output.read_text()
+    assert weights(job) == plain_weights(tmp_path / "plain", BRIDGE, env)

@@ -21,7 +21,7 @@ from perdure.integrations.megatron.checkpoints.origin import (
 )
 from perdure.integrations.megatron.checkpoints.ranks import CannotResume
 from perdure.integrations.megatron.lm.checkpointing import MegatronLM
-from perdure.protocol.checkpoints import SaveId
+from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.settings import Settings
 
 from ...checkpoint_io.sample_checkpoints import written_save
@@ -38,7 +38,7 @@ def run(tmp_path, monkeypatch):
     def start(attempt, until, local_step=None, **given):
         options = dict.fromkeys(("load", "pretrained_checkpoint", "non_persistent_ckpt_type")) | FULL_LOAD
         options |= {"save": ".", "save_optim": True, "save_rng": True, "train_iters": 8} | given
-        local = local_step and SimpleNamespace(step=local_step, local=True, durable=False, world_size=2)
+        local = local_step and Resume(SaveId(local_step, 1, 0), world_size=2, local=True)
         settings = Settings(ckpt_step=options["ckpt_step"])
         round = MagicMock(attempt_id=attempt, rank=1, world_size=2, resume=local, settings=settings)
         block = SimpleNamespace(**options)

@@ -1,10 +1,12 @@
 """Real jobs that keep standby checkpoints although Megatron writes their durable ones."""
 
 import shutil
+import tarfile
 
 import pytest
 
 from ...mentions import Mentions
+from .conftest import HERE
 from .jobs import (
     DEADLINE_S,
     IN_PROCESS,
@@ -79,7 +81,7 @@ def test_megatron_lm_resumes_exactly(pretrain, plain):
         case(
             "experts-interleaved", model=LAYOUTS["ep"] | {"gated_linear_unit": True, "moe_mlp_glu_interleave_size": 8}
         ),
-        case("tensor-fp16", "fp16", model=LAYOUTS["tp"]),
+        case("tensor-fp16", "fp16", model=LAYOUTS["tp"], ddp={"check_for_nan_in_grad": False}),
         case("mxfp8", "mxfp8", "quantized_weights", model=ONE_STAGE | {"gated_linear_unit": True}),
         case(
             "context-precision-tracker",
@@ -181,3 +183,12 @@ def test_the_copy_in_save_serves_only_the_same_training(pretrain, plain, undistu
     job = run(pretrain, given, nproc=1, home="plain")
     assert resumed_from(job) == [0, 4, 5]
     assert lines(job, "is not used") == [Mentions("step 7", "has changed")]
+
+
+@release
+@pytest.mark.stub
+def test_a_stored_copy_still_resumes(pretrain, undisturbed, tmp_path):
+    with tarfile.open(HERE.parents[1] / "stored" / "megatron-standby-1.tar.xz") as archive:
+        archive.extractall(tmp_path / "home" / "checkpoints", filter="data")
+    job = run(pretrain, options(train=SHORT, checkpoint=TUNED), nproc=1)
+    assert (resumed_from(job), weights(job)) == ([7], undisturbed(nproc=1, train=SHORT))

@@ -12,7 +12,7 @@ from megatron.bridge.training.callbacks import Callback
 from megatron.bridge.training.config import InProcessRestartConfig
 from megatron.bridge.training.gpt_step import forward_step
 from megatron.bridge.training.pretrain import pretrain
-from script_events import EVENTS, IN_PROCESS, before_step, corpus, in_evaluation, report
+from script_events import EVENTS, IN_PROCESS, RESHARDABLE, before_step, corpus, in_evaluation, report
 
 
 def without_missing_libraries(config):
@@ -27,7 +27,7 @@ def without_missing_libraries(config):
     model.gradient_accumulation_fusion = False
     config.comm_overlap.defer_embedding_wgrad_compute = False
     config.dataset.skip_getting_attention_mask_from_dataset = False
-    del config.env_vars["PYTORCH_CUDA_ALLOC_CONF"]
+    getattr(config, "env_vars", {}).pop("PYTORCH_CUDA_ALLOC_CONF", None)
 
 
 def shrink(config):
@@ -64,6 +64,7 @@ def configuration():
     if EVENTS:
         config.checkpoint.save = config.checkpoint.load = "checkpoints"
         config.checkpoint.save_interval = 500
+        config.checkpoint.dist_ckpt_optim_fully_reshardable = RESHARDABLE
     if IN_PROCESS:
         config.inprocess_restart = InProcessRestartConfig(enabled=True, soft_timeout=30.0)
     return config
