@@ -18,6 +18,7 @@ An error in the code (`code_errors.py`) gets only one retry, in new processes.
 from collections.abc import Callable
 from typing import NamedTuple
 
+from ....protocol.control.script_requests import UNLOADABLE
 from ....protocol.exit_codes import ExitCode
 from ....protocol.faults import Fault, FaultKind
 from ....protocol.host.text import counted
@@ -70,7 +71,9 @@ def escalate(job: JobState, blame: RootCause) -> bool:
         if not may_come_from_reuse and may_replace_processes(job):
             return _retry_in_new_processes(job, blame)
     left = budget.restarts_left(job.settings)
-    if quarantine.is_unreadable(job, cause) and (left <= 0 or quarantine.is_damaged(job)):
+    if quarantine.is_unreadable(job, cause) and (
+        left <= 0 or quarantine.is_damaged(job) or UNLOADABLE in cause.message
+    ):
         _skip_unreadable(job, blame)
     elif streak.count > 1 and left > 0 and (remedies := _remedies(job, blame)):
         is_repeated = _is_loop(job, cause) or (streak.count >= SAME_FAILURE_LIMIT and quarantine.is_suspect(job, cause))

@@ -137,6 +137,7 @@ def test_one_that_cannot_be_loaded_gives_way_to_bridges_checkpoint(pretrain, und
     given = options("dp", KILL, train=SHORT, checkpoint=TUNED) | needing("failing_local_load")
     job = run_features(pretrain, given, nproc=1, standby_interval=1)
     assert (resumed_from(job), weights(job)) == ([0, 4], undisturbed(nproc=1, train=SHORT))
+    assert len(job.log("recovered")) <= 3, "the job waits for no outage"
 
 
 @release
