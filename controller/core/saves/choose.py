@@ -21,6 +21,7 @@ from ....protocol.checkpoints import (
     abandoned_by_rollback,
     checkpoint_digest,
 )
+from ....protocol.control.script_requests import STANDBY_SAVE
 from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import plural
 from ....protocol.log_events.checkpoints import SaveLostEvent, SaveUnfinishedEvent
@@ -121,6 +122,8 @@ def _refusal_to_start_over(job: JobState, allowed: list[CheckpointRecord]) -> st
 
 def _has_frameworks_fallback(job: JobState, record: CheckpointRecord) -> bool:
     """Whether `record` is an automatic local checkpoint beside those that the framework writes itself."""
+    if not record.ours and STANDBY_SAVE not in job.script.asked:
+        return False  # perdure's writer may have saved it
     return record.is_untracked and job.settings.non_persistent_save_interval == "auto"
 
 

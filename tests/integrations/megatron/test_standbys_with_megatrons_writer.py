@@ -172,7 +172,7 @@ def test_the_copy_in_save_serves_only_the_same_training(pretrain, plain, undistu
     assert (resumed_from(job), weights(job)) == ([0, 7], undisturbed(nproc=1, train=SHORT))
     assert copies(job) == []
 
-    job = run(pretrain, given, nproc=1, home="rollback", ckpt_step=4)
+    job = run(pretrain, given, nproc=1, home="rollback", ckpt_step=4, save=tmp_path / "rollback" / "checkpoints")
     assert resumed_from(job) == [0, 4]
     assert lines(job, "is not used") == [Mentions("step 7", "other options")]
 

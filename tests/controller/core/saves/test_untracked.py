@@ -54,6 +54,7 @@ def test_save_keeps_only_the_newest_until_the_framework_commits_a_later_step():
     for agent in job.nodes:
         job.take_stock(agent)
     job.gate(*job.states)
+    job.enter(*job.seats)
     job.do(CommandLimits(0, saves_itself=True))
     job.fault("n1/0", step=115)
     write(job, 110)
