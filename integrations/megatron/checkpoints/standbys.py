@@ -18,6 +18,7 @@ from ....protocol.optional.switches import STANDBYS
 from ....protocol.patching.patches import Patches
 from ....worker_runtime import Round
 from ....worker_runtime.training.checkpointer import checkpointer_of
+from ....worker_runtime.training.job_requests import report_detail
 from ....worker_runtime.training.runtime_notes import cycle_of, is_given, risk_of
 from ..settings import has_automatic_local_interval, needs_of_replication, warn_once
 from .framework import Framework
@@ -88,6 +89,8 @@ class MegatronStandbys:
             self._refuse(PACKING_INTERNALS.describe(missing[:1]))
         else:
             self.is_on = True
+            if round.rank == 0:  # the risk has the cause too, but follows only after the first steps
+                report_detail(f"standby checkpoints use Megatron's local save, because {cause}")
             risk_of(round).expect_boundaries()
             self._report_risk(advice=None)
 

@@ -71,7 +71,7 @@ def test_megatron_lms_own_writer_saves_on_request(pretrain, plain, tmp_path, arg
         "arguments": f"--save checkpoints --save-interval 4 --no-ckpt-fully-parallel-save {arguments}",
         "faults": [*holds(3), *([] if arguments else ["kill:1:5"])],
     }
-    job = pretrain(given, script=script)
+    job = pretrain(given, script=script, standby_interval="off")
     wait_before(job, 3)
     assert "--keep has no effect" in ask(job, "checkpoint", "--keep", code=1)
     assert "--ckpt-step" in ask(job, "rollback", 3, code=1)

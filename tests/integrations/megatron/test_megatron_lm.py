@@ -219,7 +219,8 @@ def test_an_evaluation_and_another_model_find_the_checkpoint_of_perdures_writer(
 )
 def test_options_for_the_first_load_apply_once(pretrain, plain, base, first_load, saves, faults, steps):
     first_load = first_load.format(base)
-    job = pretrain({"arguments": f"{first_load} {saves}", "faults": faults}, nproc=1, script=SCRIPT, standby_interval=1)
+    given = {"arguments": f"{first_load} {saves}", "faults": faults}
+    job = pretrain(given, nproc=1, script=SCRIPT, standby_interval="off" if LOCAL in saves else 1)
     assert job.wait_end(DEADLINE_S) == 0
     assert resumed_from(job) == steps
     assert weights(job) == weights(plain({"arguments": first_load}, nproc=1, script=SCRIPT))

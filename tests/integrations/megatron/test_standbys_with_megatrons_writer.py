@@ -133,6 +133,7 @@ def test_a_save_that_changes_the_training_is_switched_off(pretrain, undisturbed,
 
 @release
 @pytest.mark.switches_off
+@pytest.mark.loses_work("damaged_checkpoint", "suspect_state")
 def test_one_that_cannot_be_loaded_gives_way_to_bridges_checkpoint(pretrain, undisturbed):
     given = options("dp", KILL, train=SHORT, checkpoint=TUNED) | needing("failing_local_load")
     job = run_features(pretrain, given, nproc=1, standby_interval=1)
