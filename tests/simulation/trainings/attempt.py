@@ -70,7 +70,7 @@ class Attempt(World):
         """When a node was last lost or drained, or a tier was last broken or repaired."""
         self.ending_at = inf
         self.last_nodes: set[str] = set()
-        """The nodes that were alive at `ending_at`, when the job began to end."""
+        """The nodes that were in the job at `ending_at`, when the job began to end."""
         self.operator = Operator(self)
         self.is_rollback_confirmed = True
         """Whether the operator's latest rollback, if any, has reported success."""
@@ -127,7 +127,7 @@ class Attempt(World):
                 self._undo_rollback()
             elif isinstance(command, Log) and command.event == "ending" and self.ending_at == inf:
                 self.ending_at = self.clock.now
-                self.last_nodes = {agent.node for agent in self.agents if agent.alive}
+                self.last_nodes = {agent.node for agent in self.agents if agent.alive and agent.welcomed}
             elif isinstance(command, Log) and command.event == "lost_work":
                 promises.check_loss(self, command)
             elif isinstance(command, Log) and command.event == "switched_off":
