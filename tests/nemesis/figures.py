@@ -7,9 +7,9 @@ from .history import History, Point, Resumed
 
 
 def standby_resumes(history: History) -> Iterator[tuple[Resumed, bool]]:
-    """Yield each resume from a standby checkpoint, and whether the failed round had computed the next step's loss.
+    """Yield each resume from a standby checkpoint, and whether it has repeated a loss.
 
-    Without that loss, there is nothing to compare the repeated step with.
+    Nothing can be compared if the failed round had not reached the next loss, or the new one finishes no step.
     """
     rounds = history.rounds()
     for resume in history.resumes:
@@ -18,7 +18,8 @@ def standby_resumes(history: History) -> Iterator[tuple[Resumed, bool]]:
             continue
         written_at = max(line.at for line in written)
         failed = [round for round in rounds if round.entered < written_at][-1]
-        yield resume, failed.highest_step(Point.UPDATE) > resume.step
+        resumed = [round for round in rounds if round.entered < resume.at][-1]
+        yield resume, min(failed.highest_step(Point.UPDATE), resumed.highest_step(Point.FINISH)) > resume.step
 
 
 def describe(histories: list[History]) -> str:

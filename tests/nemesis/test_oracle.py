@@ -299,6 +299,7 @@ def test_a_loss_beyond_the_stated_risk_needs_a_cause(rank_killed, reason, cause)
 def test_resumes_from_a_standby_checkpoint_are_counted(rank_killed):
     rank_killed.standbys += [Logged(6.0, 9), Logged(6.0, 10)]
     add_note(rank_killed, 0, Point.UPDATE, 10)
+    rank_killed.notes.append(replace(rank_killed.notes[-1], point=Point.FINISH, step=11))
     results = {8: "verified", 9: "verified", 10: "unverified"}
     rank_killed.resumes += [Resumed(13.0, result, "", step) for step, result in results.items()]
     assert figures.describe([rank_killed]) == Mentions("2 of 3", "standby", "1 of 2", "repeat a loss", "1 of 1")
