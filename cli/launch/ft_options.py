@@ -1,7 +1,7 @@
-"""Accepts the options that ft_launcher (nvidia-resiliency-ext 0.4.1 to 0.7.0) has beyond torchrun's.
+"""Accepts the options that ft_launcher (nvidia-resiliency-ext 0.4.1 to 0.7.1) has beyond torchrun's.
 
-Most are fields of ft_launcher's `FaultToleranceConfig`, which can also be set in a YAML file. As in ft_launcher, the
-command line overrides that file.
+Most are fields of ft_launcher's `FaultToleranceConfig`, which can also be set in a YAML file, although 0.7.1 reads
+none. As in ft_launcher, the command line overrides that file.
 """
 
 import argparse
@@ -32,6 +32,19 @@ _PROGRESS = "any new step or checkpoint that perdure sees counts as progress, an
 _ATTRIBUTION = "the controller finds and logs the root cause of each fault itself"
 _CYCLES = "`perdure inspect --json` gives the history of rounds"
 _FUNNEL = "perdure runs no log server, and the controller writes the job's log to the run directory"
+_STACKS = "perdure collects the ranks' stacks at a hang itself, and writes them to the run directory"
+
+_TIMEOUT_DUMP = (
+    *("enabled", "tools", "sections", "local_root", "capture_timeout", "max_capture_bytes"),
+    *("poll_interval", "upload_attempts", "shutdown_grace"),
+    *("pyspy", "gdb", "gdb_command_file", "cuda_gdb", "cuda_gdb_command_file", "cuda_gdb_mode"),
+)
+_LOG_SERVER = (
+    *("enable_log_server", "log_aggregator_count", "log_leaf_max_queue_chunks"),
+    *("log_server_port", "log_server_log_prefix", "log_server_graceful_shutdown_timeout"),
+)
+_WITH_VARIABLE = ("per_cycle_applog_prefix", "nvrx_logfile", *_LOG_SERVER)
+"""The `--ft-NAME` options that take their default from a `PET_*` variable."""
 
 IGNORED = {
     "workload_check_interval": "a rank is checked whenever one of its timeouts is due",
@@ -55,10 +68,12 @@ IGNORED = {
     **{f"attribution_{name}": _ATTRIBUTION for name in ("endpoint", "startup_timeout", "analysis_backend")},
     **{f"attribution_{name}": _ATTRIBUTION for name in ("stop_action", "log_level", "export_url")},
     **{f"attribution_llm_{name}": _ATTRIBUTION for name in ("api_key_file", "base_url", "model")},
-    **dict.fromkeys(("enable_log_server", "log_aggregator_count", "log_leaf_max_queue_chunks"), _FUNNEL),
-    **{f"log_server_{name}": _FUNNEL for name in ("port", "log_prefix", "graceful_shutdown_timeout")},
+    **dict.fromkeys(_LOG_SERVER, _FUNNEL),
+    **{f"timeout_dump_{name}": _STACKS for name in _TIMEOUT_DUMP},
 }
-"""Why each `--ft-NAME` option, or key of the YAML file, has no meaning in perdure."""
+"""Why each `--ft-NAME` option has no meaning in perdure."""
+IGNORED_KEYS = IGNORED | {"storage_healthcheck_path": _STORAGE, "timeout_dump": _STACKS}
+"""The same for the keys of the YAML file."""
 
 FIELDS = (
     *TIMEOUTS,
@@ -84,7 +99,8 @@ def _field(name: str, *aliases: str) -> PeerOption:
     """Return the option `--ft-NAME`, with all spellings that some version of ft_launcher has for such options."""
     dashed = name.replace("_", "-")
     spellings = (f"--ft-param-{name}", f"--ft-param-{dashed}", f"--ft_param_{name}", *aliases)
-    return PeerOption(f"ft-{dashed}", ignored=IGNORED.get(name, ""), aliases=spellings, has_variable=False)
+    has_variable = name in _WITH_VARIABLE
+    return PeerOption(f"ft-{dashed}", ignored=IGNORED.get(name, ""), aliases=spellings, has_variable=has_variable)
 
 
 OPTIONS = (
@@ -148,7 +164,8 @@ def _read_file(args: argparse.Namespace, fields: Fields) -> Iterator[str]:
         if name in FIELDS:
             fields.setdefault(name, (value, f"{path}: {name}"))
         elif value is not None:
-            yield ignoring(f"{name!r:.80} in {path}", IGNORED.get(name, "perdure has no such setting in that file"))
+            why = IGNORED_KEYS.get(name, "perdure has no such setting in that file")
+            yield ignoring(f"{name!r:.80} in {path}", why)
 
 
 def _apply_timeouts(args: argparse.Namespace, environ: Mapping[str, str], fields: Fields) -> None:

@@ -48,6 +48,7 @@ OPTIONS = (
     ),
     PeerOption("tee", streams, "N", "Like --redirects, but also show each line, with a prefix.", aliases=("-t",)),
     PeerOption("local-ranks-filter", local_ranks, "K,...", "Show only the output of these local ranks."),
+    PeerOption("log-line-prefix-template"),
     PeerOption("duplicate-stdout-filters", strings),
     PeerOption("duplicate-stderr-filters", strings),
 )
@@ -71,7 +72,7 @@ def apply(args: argparse.Namespace, environ: Mapping[str, str]) -> LogOptions:
     )
     if args.redirects is None and args.tee is None:  # --log-dir alone has always kept copies of the output
         set_setting(args, "monitor_process_logdir", directory, "--log-dir")
-    template = environ.get(PREFIX_VARIABLE)
+    template = args.log_line_prefix_template or environ.get(PREFIX_VARIABLE)
     return replace(options, prefix=template) if template else options
 
 

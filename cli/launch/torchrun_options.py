@@ -121,6 +121,7 @@ OPTIONS = (
     PeerOption("local-addr"),
     *log_options.OPTIONS,
     PeerOption("monitor-interval", ignored="process exits are detected immediately, without polling"),
+    PeerOption("exit-barrier-timeout", ignored="an agent stays until the job ends; see completion_timeout"),
     PeerOption("start-method", ignored="ranks are started by exec, or forked from a server that has imported torch"),
     PeerOption("event-log-handler", ignored="the controller writes all events to the run directory, as JSON"),
     PeerOption(

@@ -4,7 +4,8 @@ The options come from the installed parsers, so a new version with a new option 
 test_like_torchrun.py` compares the behaviour of the options that reach the ranks.
 """
 
-import argparse
+import json
+import os
 import shlex
 import signal
 import subprocess
@@ -19,6 +20,11 @@ from perdure.cli.options import Parser
 from perdure.protocol.config.knobs import OFF
 from perdure.protocol.config.rules import ConfigurationError
 
+from ...gpu.machines import CudaPopen
+from ...integrations.extra_packages import python_path
+from . import describe_launcher
+
+FT_LAUNCHER = "nvidia_resiliency_ext.fault_tolerance.launcher"
 PARSER = Parser(allow_abbrev=False)
 run_command.add_arguments(PARSER)
 
@@ -64,6 +70,7 @@ WORKS = {
     "local-ranks-filter": ("0,2", lambda it: it.args.logs.shown == {0, 2}),
     "duplicate-stdout-filters": ("a,b,,c", lambda it: it.args.logs.filters["stdout"] == ("a", "b,c")),
     "duplicate-stderr-filters": ("a", lambda it: it.args.logs.filters["stderr"] == ("a",)),
+    "log-line-prefix-template": ("${rank}:", lambda it: it.args.logs.prefix == "${rank}:"),
     "signals-to-handle": ("SIGUSR1", lambda it: it.args.signals_to_handle == (signal.SIGUSR1,)),
     "shutdown-timeout": ("90", lambda it: it.settings.lead_s == pytest.approx(90)),
     "virtual-local-rank": (None, lambda it: it.args.virtual_local_rank),
@@ -91,7 +98,7 @@ IGNORED = {
     "ft-ignore-missing-cfg": None,
     **dict.fromkeys(
         """
-        monitor-interval start-method event-log-handler logs-specs
+        monitor-interval start-method event-log-handler logs-specs exit-barrier-timeout
         ft-workload-check-interval ft-node-health-check-interval
         ft-rank-termination-signal ft-log-level ft-restart-check-interval ft-enable-nic-monitor
         ft-enable-nic-healthcheck ft-pci-topo-file ft-link-down-path-template ft-link-state-path-template
@@ -104,12 +111,16 @@ IGNORED = {
         ft-attribution-llm-api-key-file ft-attribution-llm-base-url ft-attribution-llm-model
         ft-attribution-analysis-backend ft-attribution-stop-action ft-attribution-log-level ft-attribution-export-url
         ft-cycle-info-dir ft-cycle-info-job-id ft-use-infra-group-rank
+        ft-timeout-dump-enabled ft-timeout-dump-tools ft-timeout-dump-sections ft-timeout-dump-local-root
+        ft-timeout-dump-capture-timeout ft-timeout-dump-max-capture-bytes ft-timeout-dump-poll-interval
+        ft-timeout-dump-upload-attempts ft-timeout-dump-shutdown-grace ft-timeout-dump-pyspy ft-timeout-dump-gdb
+        ft-timeout-dump-gdb-command-file ft-timeout-dump-cuda-gdb ft-timeout-dump-cuda-gdb-command-file
+        ft-timeout-dump-cuda-gdb-mode
         """.split(),  # noqa: SIM905
         "1",
     ),
 }
-"""The options that are ignored, each with a value. With WORKS, these cover ft_launcher 0.7.0, whose parser cannot be
-imported beside version 0.4.1."""
+"""The options that are ignored, each with a value."""
 
 
 def check(name, line, **environ):
@@ -156,24 +167,55 @@ def test_each_option_with_dashes_and_with_underscores(name):
         check_flag(name, f"--{flag}")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("module", ["torch.distributed.run", "nvidia_resiliency_ext.fault_tolerance.launcher"])
-def test_each_flag_and_variable_of_an_installed_launcher(module):
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        parser = pytest.importorskip(module).get_args_parser()
-    actions = [each for each in parser._actions if each.option_strings and not isinstance(each, argparse._HelpAction)]
-    assert len(actions) > 20
-    for action in actions:
-        name = action.dest.replace("_", "-")
-        for flag in action.option_strings:
+def check_options(options):
+    assert len(options) > 20
+    for option in options:
+        names = {flag.removeprefix("--") for flag in option["flags"]}
+        if "print-completion" in names:  # it starts no job
+            continue
+        names.add(option["dest"].replace("_", "-"))
+        (name,) = names & {*WORKS, *IGNORED}
+        for flag in option["flags"]:
             check_flag(name, flag)
         value = WORKS[name][0] if name in WORKS else IGNORED[name]
-        variable = {f"PET_{action.dest.upper()}": value or "1"}
-        if type(action).__name__ in ("env", "check_env"):
+        assert option["nargs"] == (0 if value is None else None)
+        variable = {f"PET_{option['dest'].upper()}": value or "1"}
+        if option["has_variable"]:
             check(name, "", **variable)
         else:
             assert not Line("t.py", **variable).notes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("module", ["torch.distributed.run", FT_LAUNCHER])
+def test_each_flag_and_variable_of_an_installed_launcher(module):
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        options = describe_launcher.options_of(pytest.importorskip(module))
+    check_options(options)
+
+
+def described_in_cuda_environment(module, **variables):
+    command = [CudaPopen.python, "-P", describe_launcher.__file__, module]
+    return json.loads(subprocess.check_output(command, env=os.environ | variables, timeout=240))
+
+
+@pytest.mark.stub
+def test_each_flag_variable_and_field_of_the_ft_launcher_that_bridge_installs(gpus, folder):
+    with_httpx = python_path("cuda/torchtitan-0.4")
+    described = described_in_cuda_environment(FT_LAUNCHER, PYTHONPATH=with_httpx)
+    check_options(described["options"])
+    fields = {name: 1 if default is None else default for name, default in described["fields"].items()}
+    (folder / "ft.yaml").write_text(json.dumps({"fault_tolerance": fields}))
+    notes = "\n".join(Line("--ft-cfg-path ft.yaml t.py").notes)
+    assert "'timeout_dump'" in notes
+    assert "no such setting" not in notes
+
+
+@pytest.mark.release
+@pytest.mark.newest
+def test_each_flag_and_variable_of_the_newest_torchrun(gpus):
+    check_options(described_in_cuda_environment("torch.distributed.run")["options"])
 
 
 def test_torchruns_options_can_be_abbreviated_before_the_script():

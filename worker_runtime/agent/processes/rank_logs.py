@@ -13,6 +13,7 @@ of each file and the number of attempts, because the user has not chosen that pl
 import json
 import os
 import secrets
+import socket
 import tempfile
 import time
 from collections.abc import Mapping
@@ -130,7 +131,7 @@ class RankLog:
         """Use the files of round `attempt` from now on."""
         logs = self._logs
         self._attempt = attempt
-        names = {"role_name": logs.role, "rank": rank, "local_rank": self._local_rank}
+        names = {"role_name": logs.role, "rank": rank, "local_rank": self._local_rank, "hostname": socket.gethostname()}
         self.prefix = os.fsencode(Template(logs.options.prefix).safe_substitute(names))
         if logs.files is not None:
             logs.begin_attempt(attempt)
