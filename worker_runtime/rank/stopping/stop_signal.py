@@ -21,10 +21,10 @@ from ....protocol.host.signals import WARNINGS
 from ....protocol.patching.patches import Patches
 from ....protocol.settings import Settings
 from ...shared.beat_page import W_HANDLES_SIGTERM
+from .forkserver_workers import TAKE_SIGNALS, protect_forkserver_workers
 
 LOADER_SIGNALS = "torch.utils.data._utils.signal_handling"
 """The torch module that installs the signal handlers of a DataLoader worker."""
-_TAKE_SIGNALS = "_set_worker_signal_handlers"
 _PID_BYTES = 4
 
 
@@ -108,7 +108,7 @@ class LoaderWorkers:
 
     def watch(self, module: ModuleType) -> None:
         """Patch the DataLoader workers' signal setup in `module`, and record which children are terminated."""
-        if not hasattr(module, _TAKE_SIGNALS):
+        if not hasattr(module, TAKE_SIGNALS):
             return
         self._patches.close()
         self._ended[:] = bytes(len(self._ended))
@@ -124,8 +124,9 @@ class LoaderWorkers:
                 self._note(child.pid)
             send(child, number)
 
-        self._patches.wrap(module, _TAKE_SIGNALS, take_signals)
+        self._patches.wrap(module, TAKE_SIGNALS, take_signals)
         self._patches.wrap(popen_fork.Popen, "_send_signal", send_signal)
+        protect_forkserver_workers(self._patches, module.__name__, lambda: self.protects)
 
     def unwatch(self) -> None:
         """Undo `watch`, and let SIGTERM kill the remaining DataLoader workers again, as Python's exit requires."""
