@@ -56,7 +56,7 @@ _SPECS = (
         title="torchtitan",
         modules=("torchtitan.train",),
         source_pattern=r"^[ \t]*(?:(?:import|from) )?torchtitan\.train",
-        exact_versions=("0.2", "0.4"),
+        exact_versions=("0.2", "0.4", "0.5"),
         rehearsal_adapters={"torchtitan.train": "TitanRehearsal"},
         program_module="torchtitan.train",
     ),

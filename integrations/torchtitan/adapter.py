@@ -27,6 +27,8 @@ from .stream_shards import StreamShards
 WATCHDOG_VARIABLES = ("TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_NCCL_DUMP_ON_TIMEOUT")
 """The variables that perdure sets to 0 and torchtitan overwrites."""
 SIZE_ERRORS = ("global batch size must be", "Invalid parallel dims")
+GRAPH_OPTIONS = ("enable_cuda_graph", "enable_accelerator_graph")
+"""The option of `optim` that captures the update in a graph, in the versions 0.4 and 0.5."""
 
 
 def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: Any) -> Main:
@@ -52,21 +54,37 @@ def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: 
 
 
 def attach(training: FrameworkRound) -> None:
-    """Patch torchtitan for one round."""
+    """Patch torchtitan for one round.
+
+    torch's `record` swallows the exit of a stop, which must be raised again. It decorates `Trainer.train`, and from
+    version 0.5 on `main`.
+    """
+    has_stopped = False
+
+    def main(original: Any, *args: Any, **kwargs: Any) -> Any:
+        result = original(*args, **kwargs)
+        if has_stopped:
+            raise SystemExit(0)
+        return result
 
     def train(original: Any, trainer: Any) -> Any:
+        nonlocal has_stopped
         adapter = _TitanAdapter(training, trainer)
         try:
             result = original(trainer)
-            if adapter.has_stopped:  # torch's `record`, which decorates `train`, swallows the exit
+            if adapter.has_stopped:
                 raise SystemExit(0)
             return result
         except BaseException as error:
+            has_stopped = adapter.has_stopped
             if not isinstance(error, Exception):  # torchtitan's main would leave the trainer's threads running
                 trainer.close()
             raise
 
-    kind = attribute(import_module("torchtitan.train"), "Trainer")
+    module = import_module("torchtitan.train")
+    if hasattr(module, "main"):
+        training.patches.wrap(module, "main", main, also_in=("__main__",))
+    kind = attribute(module, "Trainer")
     training.patches.wrap(kind, "train", train)
     training.patches.wrap(kind, "__init__", partial(_create_trainer, training))
     if kept := tuple(name for name in WATCHDOG_VARIABLES if os.environ.get(name) == "0"):
@@ -124,9 +142,17 @@ def _fallback_reason(trainer: Any, engine: Any) -> str:
         return inexact_version("torchtitan", version)
     if _config_of(trainer).parallelism.pipeline_parallel_degree > 1:
         return "pipeline parallelism is not tested with perdure's checkpoints"
+    if engine is not trainer and _offloads_moments(_config_of(trainer)):
+        return "moment_cpu_offload_fraction is not tested with perdure's checkpoints"
     needed = ("optimizers", "batch_generator") if engine is trainer else ("engine", "microbatch_generator")
     missing = next((name for name in ("dataloader", *needed) if not hasattr(trainer, name)), "")
     return missing and f"the trainer has no attribute {missing!r}"
+
+
+def _offloads_moments(config: Any) -> bool:
+    """Whether the optimizer's state dict has CPU tensors that the GPU's kernels write, as version 0.5 allows."""
+    optimizers = getattr(config.optim.optimizer, "optimizers", ())
+    return any(getattr(optimizer, "moment_cpu_offload_fraction", 0) for optimizer in optimizers)
 
 
 def _config_of(trainer: Any) -> Any:
@@ -186,9 +212,10 @@ class _TitanAdapter:
         update = self._optim.optimizers
         if type(update).__name__ == "OptimizersInBackwardContainer":
             training.forgo_rescue("optimizer.early_step_in_backward updates the parameters during the backward pass")
-        if self._has_engine and config.optim.enable_cuda_graph:
-            training.forgo_rescue("optim.enable_cuda_graph replays the update together with its collectives")
-            update = self._optim
+        for option in GRAPH_OPTIONS:
+            if self._has_engine and getattr(config.optim, option, False):
+                training.forgo_rescue(f"optim.{option} replays the update together with its collectives")
+                update = self._optim
         # The engine counts a step when it is finished, and the trainer when it begins.
         training.patches.before(update, "step", lambda: training.begin_update(self._step() + self._has_engine, self))
 

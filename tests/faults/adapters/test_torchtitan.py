@@ -1,10 +1,13 @@
-"""torchtitan 0.4's own entry point, attached from the command line. test_integrations.py tests version 0.2."""
+"""torchtitan's own entry point, attached from the command line. test_integrations.py tests version 0.2.
+
+These jobs use version 0.4. Under tests/newest_python.sh they use 0.5, which needs the newest torch.
+"""
 
 import pytest
 
 from perdure.protocol.exit_codes import ExitCode
 
-from ...gpu.machines import CudaPopen
+from ...gpu.machines import PYTHON, CudaPopen
 from ...gpu.scripts import GpuScript, TorchtitanPopen, assert_no_memory_left
 from ...suites import in_release
 from ..framework_scripts import SCRIPTS
@@ -17,7 +20,7 @@ FAULTS = {"step 5": "raise 1", "step 8": "kill 1", "step 9": "preempt 0"}
 
 class RecipePopen(TorchtitanPopen):
     imports = (*CudaPopen.imports, RECIPE)
-    packages = "cuda/torchtitan-0.4"
+    packages = "newest/torchtitan-0.5" if "python-newest" in PYTHON.parts else "cuda/torchtitan-0.4"
 
 
 @pytest.mark.parametrize("version", [None, in_release("0.9.0")])
@@ -39,3 +42,16 @@ def test_the_unedited_trainer_survives_faults_and_a_stop_exactly(launch, tmp_pat
     assert run.first_steps() == [stopped + 1]
     assert run.digests() == run.run_alone()
     assert_no_memory_left(job)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("is_decorated", [False, True])
+def test_a_stop_skips_the_code_after_main(launch, tmp_path, gpus, is_decorated):
+    run = GpuScript(launch, tmp_path, gpus, "torchtitan_with_export", popen=RecipePopen, is_decorated=is_decorated)
+    run.command += [f"--module={RECIPE}", "--config=tiny"]
+    settings = {} if is_decorated else {"framework": "torchtitan"}
+    run.run_job({"step 5": "preempt 0"}, ExitCode.TERMINATED, **settings)
+    assert not (run.work / "exported").exists()
+    run.run_job({}, **settings)
+    assert (run.work / "exported").exists()
+    assert run.digests() == run.run_alone()

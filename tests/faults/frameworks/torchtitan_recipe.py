@@ -1,4 +1,4 @@
-"""A recipe for torchtitan 0.4: a tiny Llama with FSDP2. Import it before torchtitan.
+"""A recipe for torchtitan 0.4 and 0.5: a tiny Llama with FSDP2. Import it before torchtitan.
 
 Two things differ from a user's recipe:
 
@@ -121,14 +121,18 @@ def tiny():
     DATASETS["c4_test"] = SingleDatasetConfig(source=source, processor=TextProcessor.Config())
     config = llama3_debugmodel(seq_len=16)
     type(config)._owner = Observed
-    config.model.local_compile_regions = []
+    if hasattr(config.model, "local_compile"):  # version 0.5
+        config.model.local_compile.regions = []
+        config.training.disable_accelerator_graphs = True
+    else:
+        config.model.local_compile_regions = []
+        config.training.disable_cuda_graphs = True
     config.hf_assets_path, config.dump_folder, config.activation_remat = str(folder), "out", None
     attention = config.model.layers[0].attention
     attention.inner_attention = PlainAttention.Config(sharding_config=attention.inner_attention.sharding_config)
     config.training.steps = 10
     config.loss.num_chunks = 1
     config.training.num_tokens_per_microbatch_per_dp_rank, config.training.num_tokens_per_train_step = 16, 64
-    config.training.disable_cuda_graphs = True
     config.dataloader.shuffle, config.dataloader.max_num_documents = True, None
     config.debug.seed, config.debug.enable_structured_logging = 0, False
     config.debug.deterministic = True
