@@ -78,7 +78,9 @@ class Program:
         if "__mp_main__" in sys.modules:  # multiprocessing's alias, for the objects that spawned workers send back
             sys.modules["__mp_main__"] = main
         names, code = self._compile()
-        blank: dict[str, Any] = {"__builtins__": builtins, "__annotations__": {}, **vars(main)}
+        blank: dict[str, Any] = {"__builtins__": builtins, **vars(main)}
+        if sys.version_info < (3, 14):  # later, this entry would hide the annotations that are computed on demand
+            blank["__annotations__"] = {}
         module = None if library is None else sys.modules.get(library)
         patched = getattr(module, "__file__", None)
         if patched and os.path.realpath(patched) == os.path.realpath(code.co_filename):

@@ -120,9 +120,17 @@ def _exists(module: object, declared: str) -> bool:
         return False
     if not hasattr(owner, last):
         return isinstance(owner, type) and any(
-            last in vars(each).get("__annotations__", ()) or _assigns(each.__module__, last) for each in owner.__mro__
+            last in _annotated(each) or _assigns(each.__module__, last) for each in owner.__mro__
         )
     return not parameters or inspect.signature(getattr(owner, last)).parameters.keys() >= set(parameters)
+
+
+def _annotated(kind: type) -> Iterable[str]:
+    """Return the names that a class annotates. From Python 3.14 on, they are no longer in its `__dict__`."""
+    if sys.version_info < (3, 14):
+        return vars(kind).get("__annotations__", ())
+    annotationlib = import_module("annotationlib")
+    return annotationlib.get_annotations(kind, format=annotationlib.Format.STRING)
 
 
 @functools.cache

@@ -70,8 +70,7 @@ class UserCode:
     def _mentioning(self, key: Any) -> Iterator[tuple[str, list[dis.Instruction]]]:
         """Yield the names and the instructions of the functions in which `key` occurs."""
         for code in self._codes:
-            constants = (constant for constant in code.co_consts if type(constant) is type(key))
-            if key in code.co_names or key in code.co_freevars or key in constants:
+            if key in code.co_names or key in code.co_freevars or _has_constant(code, key):
                 yield code.co_name, [item for item in dis.get_instructions(code) if item.opname != "EXTENDED_ARG"]
 
 
@@ -144,10 +143,24 @@ class _Flow:
 
     def _kind_of_update(self, index: int) -> Assignment:
         before = self._instructions[max(index - _STEP_LENGTH, 0) : index]
-        operations = [place for place, instruction in enumerate(before) if instruction.opname == "BINARY_OP"]
+        operations = [place for place, instruction in enumerate(before) if _is_arithmetic(instruction)]
         if operations and _is_step(before[operations[-1] - 1], before[operations[-1]]):
             return Assignment.STEP
         return Assignment.UPDATE
+
+
+def _has_constant(code: CodeType, value: Any) -> bool:
+    """From Python 3.14 on, a small integer is the argument of its instruction, and may be absent from `co_consts`."""
+    if value in (constant for constant in code.co_consts if type(constant) is type(value)):
+        return True
+    if type(value) is not int or "LOAD_SMALL_INT" not in dis.opmap:
+        return False
+    return (dis.opmap["LOAD_SMALL_INT"], value) in zip(code.co_code[::2], code.co_code[1::2], strict=True)
+
+
+def _is_arithmetic(instruction: dis.Instruction) -> bool:
+    """From Python 3.14 on, a subscript is a `BINARY_OP` too."""
+    return instruction.opname == "BINARY_OP" and instruction.argrepr != "[]"
 
 
 def _loads(instructions: list[dis.Instruction], key: Any, *, is_global: bool) -> bool:

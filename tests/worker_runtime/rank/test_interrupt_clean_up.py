@@ -387,7 +387,7 @@ def test_a_data_loader_that_waits_for_its_workers_can_be_used_in_the_next_round(
             def __getitem__(self, index):
                 while slow and index > 3: time.sleep(0.01)
                 return index
-        loader = DataLoader(Numbers(), num_workers=2, persistent_workers=True)
+        loader = DataLoader(Numbers(), num_workers=2, persistent_workers=True, multiprocessing_context="fork")
         @perdure.resilient
         def train(round):
             slow[0] = not round.index

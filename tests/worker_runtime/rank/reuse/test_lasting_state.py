@@ -24,6 +24,7 @@ def graphs_after(iterations):
     ],
 )
 def test_only_the_use_of_a_feature_counts(monkeypatch, feature, module, imported, used):
+    monkeypatch.delitem(sys.modules, "megatron.core.parallel_state", raising=False)  # it may be of version 0.21
     monkeypatch.setitem(sys.modules, module, imported)
     assert find_lasting_state() == ""
     monkeypatch.setitem(sys.modules, module, used)
