@@ -14,7 +14,7 @@ from ..framework_scripts import DEADLINE_S, SCRIPTS, Script
 
 pytestmark = [pytest.mark.fault, pytest.mark.cold, pytest.mark.release]
 
-SLOW_IMPORTS = {"soft_timeout": 200, "hard_timeout": 230, "barrier_timeout": 300}
+SLOW_IMPORTS = {"soft_timeout": 200, "hard_timeout": 230, "barrier_timeout": 300, "forming_timeout": 300}
 
 
 @pytest.fixture
