@@ -1,10 +1,17 @@
 """A real job says what a fault would cost, and why."""
 
 import json
+import os
+import shutil
+import signal
+
+import pytest
 
 from perdure.cli.main import main
 
+from ...lost_work import unexpected_losses
 from ...mentions import Mentions
+from ..processes import kill_all_with, processes_with
 
 TRAINER = """
 import os, signal, time
@@ -45,3 +52,50 @@ def test_the_log_and_the_status_name_the_entries_that_prevent_a_rescue(launch, t
     assert job.wait_end() == 0, job.output()
     assert [line["reason"] for line in job.log("no_rescue")] == [Mentions("rank 1", "average.0")]
     assert job.output().count("AT_RISK") == 2
+
+
+HELD_TRAINER = """
+import os, time
+import perdure, torch
+
+model = torch.nn.Linear(2, 2)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for step, _ in perdure.steps(16, model=model, optimizer=optimizer):
+    while step == int(os.environ["HELD_STEP"]):
+        time.sleep(0.01)
+    model(torch.ones(2)).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+"""
+
+
+@pytest.mark.loses_work("missing_checkpoint")
+def test_the_launch_after_a_killed_job_compares_its_loss_with_the_stated_risk(launch, tmp_path, capsys):
+    def output_of(*words):
+        main([*words, str(first.run_dir)])
+        return capsys.readouterr().out
+
+    def has_published():
+        statuses = [json.loads(path.read_bytes()) for path in first.run_dir.glob("history/*.live.json")]
+        setbacks = [status["setback"] for status in statuses if status["setback"]]
+        return any((setback["finished_step"], setback["kept_step"]) == (14, 12) for setback in setbacks)
+
+    options = {"nproc": 1, "head": "", "save": tmp_path / "save", "save_interval": 6, "standby_interval": "off"}
+    options["async_save"] = False
+    first = launch(HELD_TRAINER, env={"PERDURE_JOB": "held", "HELD_STEP": "15"}, **options)
+    first.wait_for(has_published, "the status after step 14")
+    os.kill(first.controller_pid(), signal.SIGSTOP)  # it must not see its ranks die
+    while processes_with(first.mark):
+        kill_all_with(first.mark)
+    for process in first.processes():
+        process.wait(120)
+    (newest,) = (tmp_path / "save").glob("*012")
+    shutil.rmtree(newest)
+
+    second = launch(HELD_TRAINER, env={"PERDURE_JOB": "held", "HELD_STEP": "0"}, run_dir=first.run_dir, **options)
+    assert second.wait_end() == 0, second.output()
+    (line,) = second.log("lost_work")
+    assert (line["finished_step"], line["resume_step"], line["reason"]) == (14, 6, "missing_checkpoint")
+    assert len(unexpected_losses(tmp_path, ())) == 1
+    assert output_of("inspect") == Mentions("8 finished steps", "stated risk", "6 steps")
+    assert json.loads(output_of("inspect", "--json").splitlines()[-1])["lost_work"]["lost_steps"] == 8
