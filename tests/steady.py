@@ -31,6 +31,7 @@ does one of a module that is started with `-m`, which executes the module again.
 
 PRECAUTIONS = "perdure.checkpoint_io.saving.precautions"
 STANDBY_INTERVAL = "perdure.checkpoint_io.saving.standby_interval"
+STANDBY = "perdure.checkpoint_io.saving.standby"
 CHANGED_MODULES = {*LIMITS, PRECAUTIONS, STANDBY_INTERVAL}
 
 
@@ -66,8 +67,27 @@ def _ignore_measured_times(module):
         module.Agreement.has_elapsed = lambda self, step, interval: (
             step == 1 if interval == "auto" else has_elapsed(self, step, interval)
         )
+    if module.__name__ == STANDBY:
+        _state_no_automatic_interval(module.Standbys)
     if module.__name__ == PRECAUTIONS:
         module.pays = lambda stakes: stakes.work_s is None and not stakes.is_in_every_step
+
+
+def _state_no_automatic_interval(standbys_class):
+    """Keep the stated risk true, although the interval of `auto` never elapses. The local tier's wish still counts."""
+    from msgspec.structs import replace
+
+    real_outlook = standbys_class.outlook.fget
+
+    def outlook(self):
+        real = real_outlook(self)
+        if not real.steps or self._interval != "auto" or self._agreement is None:
+            return real
+        if self._agreement.has_elapsed.__globals__ is not globals():  # the test has chosen its own interval
+            return real
+        return replace(real, steps=self._agreement.votes.local_steps or max(real.steps, 10_000))
+
+    standbys_class.outlook = property(outlook)
 
 
 class SteadyFinder:

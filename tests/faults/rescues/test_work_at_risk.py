@@ -75,27 +75,31 @@ def test_the_launch_after_a_killed_job_compares_its_loss_with_the_stated_risk(la
         main([*words, str(first.run_dir)])
         return capsys.readouterr().out
 
-    def has_published():
+    def last_setback():
         statuses = [json.loads(path.read_bytes()) for path in first.run_dir.glob("history/*.live.json")]
         setbacks = [status["setback"] for status in statuses if status["setback"]]
-        return any((setback["finished_step"], setback["kept_step"]) == (14, 12) for setback in setbacks)
+        return next((each for each in setbacks if (each["finished_step"], each["kept_step"]) == (14, 12)), None)
 
     options = {"nproc": 1, "head": "", "save": tmp_path / "save", "save_interval": 6, "standby_interval": "off"}
     options["async_save"] = False
     first = launch(HELD_TRAINER, env={"PERDURE_JOB": "held", "HELD_STEP": "15"}, **options)
-    first.wait_for(has_published, "the status after step 14")
+    first.wait_for(last_setback, "the status after step 14")
     os.kill(first.controller_pid(), signal.SIGSTOP)  # it must not see its ranks die
     while processes_with(first.mark):
         kill_all_with(first.mark)
     for process in first.processes():
         process.wait(120)
+    stated_steps = last_setback()["stated_steps"]
     (newest,) = (tmp_path / "save").glob("*012")
     shutil.rmtree(newest)
 
     second = launch(HELD_TRAINER, env={"PERDURE_JOB": "held", "HELD_STEP": "0"}, run_dir=first.run_dir, **options)
     assert second.wait_end() == 0, second.output()
+    if stated_steps >= 8:  # a write has stalled for seconds, which the stated risk includes
+        assert not second.log("lost_work")
+        return
     (line,) = second.log("lost_work")
     assert (line["finished_step"], line["resume_step"], line["reason"]) == (14, 6, "missing_checkpoint")
     assert len(unexpected_losses(tmp_path, ())) == 1
-    assert output_of("inspect") == Mentions("8 finished steps", "stated risk", "6 steps")
+    assert output_of("inspect") == Mentions("8 finished steps", "stated risk", f"{stated_steps} steps")
     assert json.loads(output_of("inspect", "--json").splitlines()[-1])["lost_work"]["lost_steps"] == 8
