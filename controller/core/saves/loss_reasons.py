@@ -10,11 +10,14 @@ from msgspec.structs import replace
 
 from ....protocol.lost_work import LossReason, Setback
 from ....protocol.reports.rescue import HAS_NAN
+from ....protocol.reports.risk import Gap, Protection
 from ..state.job_state import JobState
 from ..state.risk import Source, WorkAtRisk
 from ..state.round import RoundState
 from .after_fault import trust
 
+JITTER_S = 5.0
+"""The time of a write varies by this much, so a late checkpoint that costs less work gets no warning."""
 VOTE_BOUNDARIES = 2
 """The ranks need up to this many step boundaries to learn and report that a standby checkpoint is delayed."""
 
@@ -41,6 +44,10 @@ def lost_nodes(job: JobState, round: RoundState) -> set[str]:
     """Return the round's nodes that are lost, or disconnected, because a node's ranks may die before its agent."""
     slots = round.assignments.values()
     return {record.node for record in slots if record.agent.lost or record.agent.name in job.links}
+
+
+def is_brief(setback: Setback, steps: int) -> bool:
+    return steps * (setback.step_s or 0.0) < JITTER_S
 
 
 def of_kill(sources: Sequence[WorkAtRisk]) -> Explanation:
@@ -134,10 +141,12 @@ def _missing_rescue(job: JobState, nodes: set[str]) -> Explanation:
 
 
 def _stale_checkpoint(job: JobState, setback: Setback, work: WorkAtRisk) -> Explanation:
-    if work.source is not Source.STANDBY or work.steps is None:
+    if work.steps is None:
         return _LATE
     protection = job.risk.latest.protection
     assert protection is not None, "a risk was stated"
+    if work.source is not Source.STANDBY and _may_be_writing(job, setback, work.steps, protection):
+        return _LATE
     if setback.finished_step - setback.kept_step <= work.steps + VOTE_BOUNDARIES * protection.stride:
         return _LATE
     # While a write occupies one staging buffer, each standby checkpoint overwrites the previous one.
@@ -148,3 +157,18 @@ def _stale_checkpoint(job: JobState, setback: Setback, work: WorkAtRisk) -> Expl
         if (tally.missing_last_step or 0) > setback.kept_step:
             return _LATE
     return _UNEXPLAINED
+
+
+def _may_be_writing(job: JobState, setback: Setback, stated_steps: int, protection: Protection) -> bool:
+    """Whether a periodic checkpoint after `kept_step` was under way, or could have been without a report."""
+    if protection.is_hand_written or job.risk.latest.first_gap is Gap.OWN_CHECKPOINTS:
+        return True  # perdure does not schedule these
+    excess = setback.finished_step - setback.kept_step - stated_steps
+    transfers = job.round.transfers
+    if excess <= stated_steps or transfers.writes:
+        return True
+    if setback.is_node_lost and (transfers.replication is not None or job.speeds.lacks_replicas):
+        return True
+    # A node takes its last reports with it, and an automatic interval grows before its report.
+    is_automatic = "auto" in (job.settings.save_interval, job.settings.non_persistent_save_interval)
+    return (setback.is_node_lost or is_automatic) and is_brief(setback, excess)

@@ -27,9 +27,6 @@ from ..state.phase import IN_THE_FUNCTION, JobPhase
 from ..state.risk import RoundRisk
 from . import loss_reasons, resumable, rollback
 
-JITTER_S = 5.0
-"""The time of a write varies by this much, so a late checkpoint that costs less work gets no warning."""
-
 _LOST_WITH_AGENT = (FaultKind.NODE_LOST, FaultKind.AGENT_LOST)
 
 
@@ -201,7 +198,7 @@ def compare(job: JobState) -> bool:
     state.compared_round = job.round.index
     excess = setback.finished_step - step - setback.stated_steps
     state.setback = _fallen_back(job, setback, step)
-    is_jitter = state.setback.reason == LossReason.LATE_CHECKPOINT and excess * (setback.step_s or 0.0) < JITTER_S
+    is_jitter = state.setback.reason == LossReason.LATE_CHECKPOINT and loss_reasons.is_brief(setback, excess)
     if excess > 0 and not is_jitter:
         _warn(job, state.setback, step)
         state.setback = replace(state.setback, stated_steps=None)

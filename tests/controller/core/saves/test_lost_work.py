@@ -58,6 +58,7 @@ def following(core, step, *, found=None, **knobs):
         (Protection(), 300, 2.0, []),
         (Protection(), 340, 2.0, [(140, 100, "late_checkpoint")]),
         (Protection(), 340, 0.01, []),
+        (Protection(), 450, 0.01, [(250, 100, "unexplained")]),
         (Protection(ReplicaReach.OTHER_NODE), 201, 2.0, [(1, 0, "unexplained")]),
         (Protection(ReplicaReach.OTHER_NODE, is_hand_written=True), 201, 2.0, []),
         (Protection(ReplicaReach.OTHER_NODE, stride=4), 203, 2.0, []),
