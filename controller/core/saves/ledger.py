@@ -324,6 +324,8 @@ def _written_late(job: JobState, report: SaveReport) -> None:
         if report.tier is Tier.LOCAL and 0 <= report.rank < record.world_size:
             _add_holder(job, record, report)
     elif is_dropped or retention.is_over(job, report.save):
+        if record is not None:  # a scan that finds the same files must not order their commit
+            record.on[report.tier].drop()
         job.saves.note_dropped(report.save, report.tier, job.attempt_id)
         retention.drop_again(job, report)
 

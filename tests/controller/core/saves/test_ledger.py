@@ -587,3 +587,13 @@ def test_per_rank_data_is_freed_once_a_checkpoint_is_committed_and_locally_delet
     record = core.job.state.saves.records[save]
     assert record.durable_is_good
     assert (record.durable.digests, record.local.digests, record.local.holders) == ({}, {}, {})
+
+
+def test_a_scan_does_not_commit_late_shards_whose_deletion_is_ordered():
+    core = SavingHarness((1, 1)).open()
+    save = core.written(40, LOCAL)
+    core.restart()
+    core.written(40, DURABLE, round=0)
+    core.stock["n0"] = [core.save_report(save, SaveEvent.WRITTEN, DURABLE, rank) for rank in (0, 1)]
+    core.take_stock("n0")
+    assert (core.pruned("n0", DURABLE), core.orders("n0").commit) == ([40], ())
