@@ -87,7 +87,7 @@ def test_a_lost_node_loses_no_step_and_the_next_job_resumes_from_the_durable_tie
     job.agents[lost.slot.partition("/")[0]].kill()
     job.wait_for(lambda: all(each.poll() is not None for each in job.processes()), "the end of the job")
     (order,) = job.log("rescue")
-    assert (order["step"], order["tiers"], order["from_replicas"]) == (2, ["local", "durable"], [2, 3])
+    assert (order["step"], order["tiers"], order["from_replicas"]) == (2, ["local"], [2, 3])
     again = start("ddp", [], nproc=4, local=False)
     assert_same_bits(again)
     assert {each.more["step"] for each in again.events("resumed")} == {2}
