@@ -37,6 +37,9 @@ from .journal.leadership import read_heartbeats
 from .journal.replay import replay, require_own_journal
 from .journal.run_directory import RunDirectory
 
+RECONNECT_S = 5.0
+"""The time for an agent to find the new endpoint and connect to it."""
+
 
 class Launch(NamedTuple):
     """The values of a new launch's command.
@@ -132,7 +135,8 @@ async def _call_roll(directory: RunDirectory, earlier: JobState, launch: Launch,
         await router.close()
         raise
     async with router.running():
-        with trio.move_on_after(settings.heartbeat_timeout):
+        # If the controller's host has gone silent, its agents notice that only after their own timeout.
+        with trio.move_on_after(earlier.settings.heartbeat_timeout + RECONNECT_S):
             return await _has_survivor(router, launch.job, awaited)
     return False
 

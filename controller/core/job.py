@@ -119,7 +119,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     Silent: links.silent,
     Orphaned: links.orphaned,
     SavesReported: training.on_saves,
-    InventoryReceived: training.on_inventory,
+    InventoryReceived: script_requests.on_inventory,
     DirectoriesUnwritable: script_requests.on_unwritable,
     ProgressReported: output_timeout.on_heartbeat,
     Planned: chaos.on_plan,

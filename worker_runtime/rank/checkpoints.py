@@ -217,6 +217,9 @@ class Checkpoints:
 
     # ---- during a round ---------------------------------------------------------------------------------------
 
+    def is_given(self, setting: str) -> bool:
+        return self._enter is not None and setting in self._enter.given
+
     @property
     def attempt_id(self) -> int:
         return 0 if self._enter is None else self._enter.original_attempt_id

@@ -820,8 +820,7 @@ def declare_boundaries(round: Round) -> None:
 
 def is_given(round: Round, setting: str) -> bool:
     """Return whether the user has set `setting`, even if to its default."""
-    enter = round._checkpoints._enter  # pyright: ignore[reportPrivateUsage]
-    return enter is not None and setting in enter.given
+    return round._checkpoints.is_given(setting)  # pyright: ignore[reportPrivateUsage]
 
 
 def risk_of(round: Round) -> RiskReporter:

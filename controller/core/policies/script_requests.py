@@ -26,8 +26,9 @@ from ....protocol.control.script_requests import MEGATRON_BLOCKS, STANDBY_SAVE, 
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import PlannedEvent, SettingsEvent
 from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
+from ..saves import training
 from ..saves.directories import unwritable
-from ..state.events import DirectoriesUnwritable, RestartRestricted, ScriptConfigured
+from ..state.events import DirectoriesUnwritable, InventoryReceived, RestartRestricted, ScriptConfigured
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
 from ..state.script import SCRIPT
@@ -95,6 +96,18 @@ def on_unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
         others = tuple(failed for failed in event.directories if failed not in durable)
         event = DirectoriesUnwritable(event.agent, others)
     unwritable(job, event)
+
+
+def on_inventory(job: JobState, event: InventoryReceived) -> None:
+    """Drop a `save` that serves only standby checkpoints if its training's record is unusable. Apply the inventory."""
+    problem = event.training.problem if event.training is not None else ""
+    is_dispensable = STANDBY_SAVE in job.script.asked and not job.has_local_tier and not job.round.assignments
+    if problem and is_dispensable and job.script.has_optional_save:
+        optional_save.decline(job, f"agent {event.agent} reports: {problem}")
+        _apply(job, ScriptConfigured(job.script.asked))
+    if problem and is_dispensable and job.settings.save is None:
+        event = replace(event, reports=(), training=None)
+    training.on_inventory(job, event)
 
 
 def _apply(job: JobState, event: ScriptConfigured) -> None:

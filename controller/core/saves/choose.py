@@ -56,7 +56,8 @@ def choose(job: JobState, assignments: Mapping[int, SlotRecord], *, first: bool)
         plan = _plan_for(job, record, assignments)
         if plan is None:
             continue
-        if rollback_step is not None:
+        # The framework's tracker file, and not the training's record, decides whether such a checkpoint is abandoned.
+        if rollback_step is not None and not (record.is_untracked and record.is_extra):
             rollback.begin(job, record.save)
         plan.resume = replace(plan.resume, is_untracked=record.is_untracked)
         return plan
@@ -101,6 +102,8 @@ def _describe_missing_step(job: JobState, wanted: int) -> str:
 
 def _refusal_to_start_over(job: JobState, allowed: list[CheckpointRecord]) -> str | None:
     """Return why a job that can use none of `allowed` must not start from step 0, or None."""
+    if _has_only_standbys(job):
+        return None
     regular = [record for record in allowed if not record.is_extra]  # without the others, the job would start over too
     spent = [record for record in regular if record.spent and not _has_frameworks_fallback(job, record)]
     if not spent:
@@ -118,6 +121,13 @@ def _refusal_to_start_over(job: JobState, allowed: list[CheckpointRecord]) -> st
     if job.script.has_optional_save:
         text += "; to resume from an older checkpoint that the trainer has written itself, pass --save off"
     return text
+
+
+def _has_only_standbys(job: JobState) -> bool:
+    """Whether the framework writes and chooses all other checkpoints, so that the job never depends on perdure's."""
+    if STANDBY_SAVE not in job.script.asked or not job.script.has_optional_save:
+        return False
+    return not isinstance(job.settings.non_persistent_save_interval, int)
 
 
 def _has_frameworks_fallback(job: JobState, record: CheckpointRecord) -> bool:
