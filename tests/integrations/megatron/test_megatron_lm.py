@@ -128,6 +128,12 @@ def test_a_version_that_saves_more_keeps_its_own_writer(pretrain):
 
 
 @pytest.mark.release
+def test_a_version_that_loads_through_another_module_resumes(pretrain):
+    job = run(pretrain, {"arguments": f"{SAVES} --train-iters 4", "faults": ["raise:0:3"], "moves_load": True}, nproc=1)
+    assert resumed_from(job) == [0, 2]
+
+
+@pytest.mark.release
 def test_a_script_that_wraps_the_save_keeps_megatrons_writer(pretrain):
     job = run(pretrain, {"arguments": f"{SAVES} --train-iters 5", "wraps_save": True}, nproc=1)
     [line] = lines(job, "Megatron-LM writes the checkpoints itself")

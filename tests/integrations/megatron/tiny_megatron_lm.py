@@ -5,9 +5,11 @@ The options are those of tiny_bridge.py, with more command-line `arguments` in p
 reports_saves: register a callback for saved checkpoints
 new_entry: pretend to be a version of Megatron-LM whose checkpoints have this further entry
 wraps_save: wrap `save_checkpoint`, and write a file of the script's own after it
+moves_load: pretend to be a version whose loop looks `load_checkpoint` up in the module that defines it
 dies_at_end: once, die between the local checkpoint of the last step and the final save
 """
 
+import builtins
 import json
 import os
 import shlex
@@ -95,6 +97,11 @@ def wrap_save():
     training.save_checkpoint = save_checkpoint
 
 
+def move_load():
+    del training.load_checkpoint
+    builtins.load_checkpoint = lambda *args, **kwargs: checkpointing.load_checkpoint(*args, **kwargs)
+
+
 def die_once(context):
     if not os.path.exists("died"):
         tiny_bridge.wait_for_local_save(context.train_state.iteration)
@@ -122,6 +129,8 @@ if __name__ == "__main__":
         add_entry(name)
     if options.get("wraps_save"):
         wrap_save()
+    if options.get("moves_load"):
+        move_load()
     if options.get("dies_at_end"):
         callbacks.register("on_train_end", die_once)
 
