@@ -87,9 +87,9 @@ def has_updated(loop: LoopArguments) -> bool:
 def find_unsaved(loop: LoopArguments) -> str | None:
     """Describe what a local save would miss of this rank's training, or return None."""
     optimizer = loop["optimizer"]
-    iterators: Any = loop.get("train_data_iterator")
-    if type(iterators) is not list:
-        iterators = [iterators]
+    iterators: list[Any] = [loop["train_data_iterator"]]
+    if isinstance(iterators[0], list):  # each virtual stage has its own
+        iterators = loop["train_data_iterator"]
     if any(hasattr(getattr(iterator, "iterable", None), "save_state") for iterator in iterators):
         return "the data loader has a state of its own"
     if any(hasattr(module, "_modelopt_state") for module in loop["model"][0].modules()):
@@ -150,7 +150,8 @@ def _model_tensors(model: list[Any]) -> Iterator[tuple[str, object]]:
         yield from chunk.named_parameters(prefix)
         yield from chunk.named_buffers(prefix)
         for name, module in chunk.named_modules(prefix=prefix):
-            for kind, scaling in vars(module).get("fp8_meta", {}).items():
+            scalings: dict[str, object] = getattr(module, "fp8_meta", {})
+            for kind, scaling in scalings.items():
                 for field in ("scale", "amax_history"):
                     yield f"{name}.fp8_meta.{kind}.{field}", getattr(scaling, field, None)
 

@@ -95,7 +95,7 @@ class _Serialized:
         return partial(torch.load, map_location="cpu", weights_only=False), (self._file,)
 
 
-def _is_tensor(piece: object) -> bool:
+def _is_tensor(piece: Any) -> bool:
     return isinstance(piece, core_module("mapping").ShardedTensor)
 
 
