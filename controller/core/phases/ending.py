@@ -112,6 +112,9 @@ def _log_resume_step(job: JobState, safe_step: int) -> None:
     if job.settings.save is None and local is not None and local.local.sound and local.step > safe_step:
         kept = local.step
         text = f"step {kept} is on the local tier: a later attempt resumes from it if it runs on the same nodes"
+    uncopied = job.final_copy.record
+    if uncopied is not None and uncopied.step > safe_step:
+        text += f"; on the same nodes, the local tier still has step {uncopied.step}"
     is_all_kept = step == kept
     if 0 < step != kept and _have_returned_by_themselves(job):
         reached = job.round.highest_step()

@@ -19,6 +19,7 @@ def order_all(job: JobState, record: CheckpointRecord) -> None:
     copy.follows_writers = was_begun or (job.is_of_round(record.save) and record.alone is not Tier.LOCAL)
     copy.stage = CopyStage.COPYING
     retention.reopen(job, record.save, Tier.DURABLE)
+    job.saves.tallies[Tier.DURABLE].note(record.function, record.step, tried=record.ours)
     job.round.checkpoints.awaited.pop(record.save, None)
     if not record.is_extra and not record.is_last:
         record.kind = CheckpointKind.FINAL_COPY

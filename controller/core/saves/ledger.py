@@ -115,7 +115,6 @@ def _take_shard(job: JobState, report: SaveReport, agent: AgentRecord, *, from_s
     """Apply a report that one shard has advanced, is written or has failed."""
     if final_copy.concerns(job, report):
         if record := final_copy.take(job, report, agent):
-            job.saves.tallies[Tier.DURABLE].note(record.function, record.step, tried=record.ours)
             _complete(job, record, Tier.DURABLE, None, agent)
         return
     if _round_of(job, report) is not None and lower_steps.is_below_resume(job, report.save.step):

@@ -98,6 +98,8 @@ def test_a_stop_whose_copy_fails_gives_the_agents_code_99():
     job.stop(0, "perdure stop")
     answer(job, "n1", SaveEvent.FAILED, "ENOSPC")
     assert (job.order("n0").code, job.order("n0").awaits_copy) == (ExitCode.NOT_STORED, False)
+    assert finish(job).saves == Mentions("1 of 2")
+    assert job.logged("stopped") == [Mentions("step 10", "same nodes", "step 18")]
 
 
 def test_a_failed_copy_keeps_the_code_and_names_the_nodes():
