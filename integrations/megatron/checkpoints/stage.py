@@ -25,7 +25,7 @@ from .option import AS_DEFAULT, WriterChoice, has_foreign_manager
 from .origin import is_evaluation, is_same_directory, omitted_state
 from .records import note_load
 from .saves import MegatronSaves
-from .standby_rules import StandbySupport
+from .standby_rules import StandbySupport, starts_elsewhere
 from .standbys import MegatronStandbys
 from .writer import PerdureWriter, describe_delegation
 
@@ -58,6 +58,7 @@ class RoundCheckpoints:
         note_load(self._round, self._framework.step, self.load.own_checkpoint, self._framework.config)
         if chosen is None:
             return
+        self.standbys.note_resume(chosen)
         if chosen.root:
             is_in_save = chosen.root == str(self.saves.root)
         else:
@@ -159,7 +160,8 @@ class StageCheckpoints:
         is_offered = self._choice is WriterChoice.DEFAULT and not self._objection
         needs_save_for_standbys = not is_offered and self._job_save is None and self._support.obstacle is None
         if needs_save_for_standbys:
-            settings |= {STANDBY_SAVE: True, STANDBY_ON_REQUEST: self._support.needs_request}
+            needs_request = self._support.needs_request or starts_elsewhere(checkpoint)
+            settings |= {STANDBY_SAVE: True, STANDBY_ON_REQUEST: needs_request}
         if is_offered or needs_save_for_standbys:
             settings |= AS_DEFAULT
             if self._save and not is_url(self._save):

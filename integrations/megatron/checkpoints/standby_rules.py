@@ -1,6 +1,7 @@
 """Decides which jobs with Megatron's writer keep standby checkpoints, and whether a round may resume from one."""
 
 import hashlib
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from importlib import import_module
@@ -10,9 +11,9 @@ from typing import Any
 from ....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ....checkpoint_io.format.names import TRACKER, committed_name
 from ....worker_runtime.training.boundary.files import is_url
-from .directory import has_trackers, read_origin, tracked_step
+from .directory import read_origin, tracked_step
 from .option import REQUIRED, TESTED, has_foreign_manager, other_value
-from .origin import PACKED, Origin, is_evaluation
+from .origin import PACKED, Origin, is_evaluation, is_same_directory
 from .state import layout_of
 
 PACKED_FORMAT = 1
@@ -33,6 +34,8 @@ RESUMED: dict[str, tuple[object, ...]] = {
     **{name: values for name, values in (REQUIRED | TESTED).items() if name not in HARMLESS},
     "model.cuda_graph_impl": (None, "none", "full_iteration"),
     "optimizer.optimizer": ("adam", "dist_muon"),
+    # A round has one candidate of perdure, so a standby checkpoint that it declines would hide Megatron's local ones.
+    "checkpoint.non_persistent_ckpt_type": (None,),
 }
 """The values with which a job has resumed exactly from such a checkpoint. Other values need `standby_interval`."""
 
@@ -72,6 +75,27 @@ def standby_support(config: Any, *, callback: str | None = None, is_tested: bool
     return StandbySupport(needs_request=not is_default)
 
 
+def starts_elsewhere(checkpoint: Any) -> bool:
+    """Whether the job loads its weights only from another directory than `save`.
+
+    A batch script may choose that by whether `save` exists, so perdure must not create it unasked.
+    """
+    has_source = checkpoint.load or checkpoint.pretrained_checkpoint
+    return bool(has_source) and not is_same_directory(checkpoint.load, checkpoint.save)
+
+
+def awaits_commit(step: int, uncommitted: Sequence[int], retain_interval: int | None, *, is_requested: bool) -> bool:
+    """Whether `step` gets no standby checkpoint, because a resume from it would skip one of Megatron's saves.
+
+    uncommitted: the steps of the asynchronous saves that are under way.
+    """
+    if not is_requested:
+        return bool(uncommitted)
+    if retain_interval and any(saving % retain_interval == 0 for saving in uncommitted):
+        return True
+    return step in uncommitted
+
+
 def packed_layout(config: Any) -> str:
     """Return `Origin.layout` for a packed state. Earlier releases take it for a layout that they cannot restore."""
     version = import_module("megatron.core.package_info")
@@ -92,12 +116,12 @@ def why_outdated(saved: Origin, current: Origin, root: Path) -> str | None:
     """Return why a checkpoint outside the tracker files in `root` does not continue the training, or None."""
     if saved.attempt == current.attempt:
         return None
-    if saved.options != current.options:
+    if current.options and saved.options != current.options:
         return "it was saved with other options for the load"
     if saved.tracker != tracker_digest(root) and not _tracks_awaited_save(saved, root):
         return f"{root / TRACKER} has changed since it was saved"
-    if saved.recipe != current.recipe and not has_trackers(root):  # without perdure, this would be a new training
-        return "it belongs to a training with another model, optimizer, dataset or seed"
+    if saved.recipe != current.recipe:  # the user may have changed it to avoid what the last steps have done
+        return "it was saved with another model, optimizer, dataset or seed"
     return None
 
 

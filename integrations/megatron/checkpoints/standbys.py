@@ -10,6 +10,7 @@ import gc
 import inspect
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from ....checkpoint_io.state.kinds import UnsavableState
@@ -20,15 +21,17 @@ from ....worker_runtime import Round
 from ....worker_runtime.training.checkpointer import checkpointer_of
 from ....worker_runtime.training.job_requests import report_detail
 from ....worker_runtime.training.runtime_notes import cycle_of, is_given, risk_of
+from ..commands import SAVE_NOW
 from ..settings import has_automatic_local_interval, needs_of_replication, warn_once
+from .directory import tracked_step
 from .framework import Framework
 from .local_save import LoopArguments, find_unsaved, gather_weights, has_updated, run_local_save, try_local_save
 from .option import other_value
-from .origin import ORIGIN, Origin
+from .origin import ORIGIN, Origin, ResumeCandidate
 from .packing import PACKING_INTERNALS, Packer
-from .ranks import first_of_any_rank, gathered
+from .ranks import first_of_any_rank, from_rank_zero, gathered
 from .saves import MegatronSaves
-from .standby_rules import StandbySupport, packed_layout, standby_support
+from .standby_rules import StandbySupport, awaits_commit, packed_layout, standby_support, starts_elsewhere
 
 OVERLAPPING: dict[str, tuple[object, ...]] = {
     "model.cuda_graph_impl": (None, "none"),
@@ -61,11 +64,19 @@ class MegatronStandbys:
         """None until the trial has passed."""
         self._patches = Patches()
         self._has_garbage = False
+        self._has_lost_save = False
 
     def connect(self, loop: Any, patches: Patches) -> None:
         """Follow the step boundaries in Megatron's module `loop`, until `patches` ends."""
-        patches.wrap(loop, "checkpoint_and_decide_exit", self._decide_exit)
+        patches.wrap(loop, "checkpoint_and_decide_exit", partial(self._decide_exit, loop))
         patches.enter_context(self._patches)
+
+    def note_resume(self, chosen: ResumeCandidate) -> None:
+        """Find out whether the round resumes beyond a save that a fault has interrupted. This is a collective call."""
+        saved = chosen.origin
+        if saved is not None and saved.is_packed and saved.uncommitted:
+            tracked = from_rank_zero(partial(tracked_step, Path(self._saves.root)))
+            self._has_lost_save = max(saved.uncommitted) > tracked
 
     # ---- whether the round has any --------------------------------------------------------------------------------
 
@@ -81,7 +92,9 @@ class MegatronStandbys:
             checkpointer_of(round).saver.pipeline.is_untracked = True
         if not self._passes(StandbySupport(self._support.obstacle, self._support.needs_request or not is_foreseen)):
             return
-        if not self._is_requested and (round.settings.standby_interval is None or round.settings.rescue == "off"):
+        is_turned_off = round.settings.standby_interval is None or round.settings.rescue == "off"
+        leaves_save_alone = round.settings.save is None and starts_elsewhere(self._framework.config.checkpoint)
+        if not self._is_requested and (is_turned_off or leaves_save_alone):
             self._turn_off("to lose less, add --standby-interval auto")
         elif round.settings.save is None:
             self._refuse("perdure has no directory for them")
@@ -141,17 +154,25 @@ class MegatronStandbys:
 
     # ---- at a step boundary ---------------------------------------------------------------------------------------
 
-    def _decide_exit(self, original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
+    def _decide_exit(self, module: Any, original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
         """Replace Megatron's `checkpoint_and_decide_exit`. Megatron's own save comes first."""
         exits = original(*args, **kwargs)
         if self._cause and not exits:
             loop = inspect.signature(original).bind(*args, **kwargs).arguments
             step = loop.get("iteration", self._framework.step)
             is_last = step == self._framework.config.train.train_iters  # Megatron saves it after its loop
+            if self._has_lost_save:
+                self._make_up_for_save(getattr(module, SAVE_NOW), loop)
             if self.is_on and not is_last:
                 self._protect_step(step, loop)
             risk_of(self._round).note_boundary(step)
         return exits
+
+    def _make_up_for_save(self, save: Callable[..., None], loop: LoopArguments) -> None:
+        """Let Megatron save now. Its newest checkpoint would otherwise become two intervals old."""
+        self._has_lost_save = False
+        parameters = inspect.signature(save).parameters
+        save(**{name: value for name, value in loop.items() if name in parameters})
 
     @STANDBYS.shared()
     def _protect_step(self, step: int, loop: LoopArguments) -> None:
@@ -169,14 +190,16 @@ class MegatronStandbys:
     def _save_if_due(self, step: int, build_state: Callable[[], dict[str, Any]]) -> None:
         round = self._round
         checkpointer = checkpointer_of(round)
+        retain_interval = getattr(self._framework.config.checkpoint, "save_retain_interval", None)
+        is_held_back = awaits_commit(step, self._origin.uncommitted, retain_interval, is_requested=self._is_requested)
         if has_automatic_local_interval(round) and not round.must_save(step):
             is_due = checkpointer.is_scheduled(step)  # this call also times the steps
-            if is_due and step != self._saves.saved_step:
+            if is_due and step != self._saves.saved_step and not is_held_back:
                 with round.pause(max=round.settings.save_timeout), without_side_effects():
                     state = build_state()
                 checkpointer.save(step, state)
-        # Megatron's own save of this step does not count, because a fault would end its write.
-        checkpointer.stand_by(step, build_state)
+        if not is_held_back:
+            checkpointer.stand_by(step, build_state)
 
     def _build_state(self, packer: Packer, loop: LoopArguments) -> dict[str, Any]:
         self._has_garbage = True

@@ -210,6 +210,16 @@ def failing_local_load():
     checkpointing._load_non_persistent_base_checkpoint = lambda *args, **kwargs: checkpoint_job.fail()
 
 
+def endless_write_in_first_round():
+    finalize = checkpointing.maybe_finalize_async_save
+
+    def finalize_in_later_rounds(*args, **kwargs):
+        if os.environ["PERDURE_ROUND"] != "0":
+            finalize(*args, **kwargs)
+
+    checkpointing.maybe_finalize_async_save = finalize_in_later_rounds
+
+
 def fp16():
     precision = fp16_mixed()
     precision.initial_loss_scale = 1024

@@ -12,7 +12,12 @@ from perdure.checkpoint_io.format.names import TRACKER, committed_name
 from perdure.integrations.megatron.checkpoints import loads, standbys
 from perdure.integrations.megatron.checkpoints.origin import ORIGIN_FILE, Origin, ResumeCandidate
 from perdure.integrations.megatron.checkpoints.packing import divide
-from perdure.integrations.megatron.checkpoints.standby_rules import standby_support, tracker_digest, why_outdated
+from perdure.integrations.megatron.checkpoints.standby_rules import (
+    awaits_commit,
+    standby_support,
+    tracker_digest,
+    why_outdated,
+)
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.training.job_requests import ScriptRefused
 
@@ -26,7 +31,7 @@ NEXT_JOB = Origin(attempt="2/0")
 def take_over(monkeypatch, blocks, *, callback=None, save="/save", **given):
     """Return whether a round keeps standby checkpoints, its warnings, and its advice for `AT_RISK`."""
     checkpoint = dict.fromkeys(("non_persistent_local_ckpt_dir", "non_persistent_save_interval", "replication"))
-    checkpoint |= {"save": "/save", "save_interval": 500} | blocks.get("checkpoint", {})
+    checkpoint |= {"save": "/save", "load": "/save", "save_interval": 500} | blocks.get("checkpoint", {})
     blocks = blocks | {"checkpoint": checkpoint}
     config = SimpleNamespace(**{name: SimpleNamespace(**fields) for name, fields in blocks.items()})
     warnings = []
@@ -56,7 +61,14 @@ def test_they_are_on_for_tested_kinds_and_on_request(monkeypatch, blocks, given)
 
 
 @pytest.mark.parametrize(
-    ("blocks", "given"), [(FP8, {}), ({"model": {"bf16": False}}, {}), ({}, {"standby_interval": None})]
+    ("blocks", "given"),
+    [
+        (FP8, {}),
+        ({"checkpoint": {"non_persistent_ckpt_type": "local"}}, {}),
+        ({"checkpoint": {"load": "/base"}}, {"save": None}),
+        ({"model": {"bf16": False}}, {}),
+        ({}, {"standby_interval": None}),
+    ],
 )
 def test_otherwise_the_risk_offers_the_option(monkeypatch, blocks, given):
     assert take_over(monkeypatch, blocks, **given) == (False, [], Mentions("--standby-interval auto"))
@@ -112,8 +124,8 @@ def test_any_other_change_of_the_tracker_outdates_it(tmp_path, saved, step, atte
     assert why_outdated(saved, NEXT_JOB, tmp_path) == Mentions(TRACKER, "changed")
 
 
-def test_other_options_and_another_experiment_do_not_use_it(tmp_path):
-    saved = Origin(attempt="1/0", tracker=tracker_digest(tmp_path))
+def test_other_options_and_another_experiment_do_not_use_it(tmp_path, saved):
+    saved = replace(saved, options={"finetune": True})
     assert why_outdated(saved, NEXT_JOB, tmp_path) is None
     assert why_outdated(saved, replace(NEXT_JOB, options={"ckpt_step": 4}), tmp_path) == Mentions("options")
     assert why_outdated(saved, replace(NEXT_JOB, recipe="other"), tmp_path) == Mentions("another model")
@@ -126,3 +138,12 @@ def test_a_checkpoint_that_never_reached_perdures_wrapper_is_not_blamed(monkeypa
     load.is_pending = True
     with pytest.raises(ScriptRefused, match="has not called its load_checkpoint"):
         load.finish()
+
+
+@pytest.mark.parametrize(
+    ("step", "uncommitted", "by_default", "on_request"),
+    [(101, (), False, False), (100, (100,), True, True), (101, (100,), True, False), (1001, (1000,), True, True)],
+)
+def test_a_resume_never_skips_a_milestone_and_by_default_no_save(step, uncommitted, by_default, on_request):
+    assert awaits_commit(step, uncommitted, 1000, is_requested=False) is by_default
+    assert awaits_commit(step, uncommitted, 1000, is_requested=True) is on_request

@@ -192,5 +192,17 @@ def test_the_copy_in_save_serves_only_the_same_training(pretrain, plain, undistu
 def test_a_stored_copy_still_resumes(pretrain, undisturbed, tmp_path):
     with tarfile.open(HERE.parents[1] / "stored" / "megatron-standby-1.tar.xz") as archive:
         archive.extractall(tmp_path / "home" / "checkpoints", filter="data")
-    job = run(pretrain, options(train=SHORT, checkpoint=TUNED), nproc=1)
+    # The sample's data had another path, so it counts as another recipe's unless the job names its step.
+    named = {"save": tmp_path / "home" / "checkpoints", "ckpt_step": 7}
+    job = run(pretrain, options(train=SHORT, checkpoint=TUNED), nproc=1, **named)
     assert (resumed_from(job), weights(job)) == ([7], undisturbed(nproc=1, train=SHORT))
+
+
+@release
+@pytest.mark.loses_work("unexplained")
+@pytest.mark.parametrize(("retain_interval", "resumed", "saved"), [(None, 7, [8, 10]), (5, 4, [5, 10])])
+def test_an_interrupted_save_is_made_up_for(pretrain, retain_interval, resumed, saved):
+    checkpoint = TUNED | {"async_save": True, "save_interval": 5, "save_retain_interval": retain_interval}
+    given = options("dp", KILL, train=SHORT, checkpoint=checkpoint) | needing("endless_write_in_first_round")
+    job = run_features(pretrain, given, nproc=1, standby_interval=1)
+    assert (resumed_from(job), steps(job)) == ([0, resumed], saved)
