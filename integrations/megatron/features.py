@@ -25,6 +25,7 @@ def log_features(blocks: Blocks, round: Round, checkpoints: RoundCheckpoints | N
         _restart_name(blocks, round): True,
         "asynchronous checkpoints": settings.async_save and has_save,
         "local checkpoints": _writes_local_checkpoints(blocks, round, checkpoints),
+        "standby checkpoints with Megatron's writer": checkpoints is not None and checkpoints.standbys.is_on,
     }
     round.log(f"resiliency features: {', '.join(name for name, is_on in features.items() if is_on)}")
 
