@@ -192,6 +192,7 @@ class MegatronStandbys:
         checkpointer = checkpointer_of(round)
         retain_interval = getattr(self._framework.config.checkpoint, "save_retain_interval", None)
         is_held_back = awaits_commit(step, self._origin.uncommitted, retain_interval, is_requested=self._is_requested)
+        risk_of(round).are_standbys_paused = is_held_back
         if has_automatic_local_interval(round) and not round.must_save(step):
             is_due = checkpointer.is_scheduled(step)  # this call also times the steps
             if is_due and step != self._saves.saved_step and not is_held_back:

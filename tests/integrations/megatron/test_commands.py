@@ -99,7 +99,7 @@ def test_bridges_writer_spares_a_kept_checkpoint(tmp_path, monkeypatch):
     saves = checkpoint_saves.MegatronSaves(MagicMock(rank=0), MagicMock(), Origin())
     for step in (8, 3):
         write(tmp_path, step, OWN, kept=True)
-    save = checkpoint_saves._DurableSave(8, True, tmp_path, Origin(), 16, print)
+    save = checkpoint_saves._DurableSave(8, True, tmp_path, Origin(), 16, keeps_one=False, fire=print)
     saves._clear_leftovers(save)
     (tmp_path / committed_name(8)).mkdir()
     (tmp_path / (TRAIN_STATE_TRACKER + checkpoint_saves.UNCOMMITTED)).touch()

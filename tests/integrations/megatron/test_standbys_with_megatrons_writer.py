@@ -199,7 +199,6 @@ def test_a_stored_copy_still_resumes(pretrain, undisturbed, tmp_path):
 
 
 @release
-@pytest.mark.loses_work("unexplained")
 @pytest.mark.parametrize(("retain_interval", "resumed", "saved"), [(None, 7, [8, 10]), (5, 4, [5, 10])])
 def test_an_interrupted_save_is_made_up_for(pretrain, retain_interval, resumed, saved):
     checkpoint = TUNED | {"async_save": True, "save_interval": 5, "save_retain_interval": retain_interval}

@@ -38,6 +38,7 @@ class RiskReporter:
         has_no_replicas: An integration has ruled replicas out, so the ranks' differences need no explanation.
         has_own_checkpoints: A framework writes the checkpoints.
         has_framework_standbys: Its adapter keeps standby checkpoints anyway. Set this before `note_own_checkpoints`.
+        are_standbys_paused: That adapter keeps none at present, so the newest one grows older.
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class RiskReporter:
         self.has_no_replicas = False
         self.has_own_checkpoints = False
         self.has_framework_standbys = False
+        self.are_standbys_paused = False
         self._round = round
         self._rank = rank
         self._is_rescue_off = settings.rescue == "off"
@@ -190,7 +192,7 @@ class RiskReporter:
         has_grown = self._stride > sent.stride
         if self._is_measured and self._may_stand_by:
             outlook = self._checkpoints.standby_outlook()
-            if outlook.is_delayed:
+            if outlook.is_delayed or self.are_standbys_paused:
                 self._delayed_steps += self._stride
             else:
                 self._delayed_steps = 0
