@@ -1,7 +1,7 @@
 """Lets DataLoader workers with the start method `forkserver` survive the scheduler's SIGTERM.
 
 That method is the default from Python 3.14 on. Its workers inherit neither the rank's patches nor its shared memory, so
-they cannot tell who has sent a SIGTERM. They ignore all of them, and their rank terminates them with SIGKILL instead.
+they cannot identify the sender of a SIGTERM. They ignore each one, and their rank terminates them with SIGKILL instead.
 The server must survive too (`forkserver_preload.py`), because torch's workers exit when their parent has died.
 """
 

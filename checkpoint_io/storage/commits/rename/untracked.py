@@ -4,7 +4,7 @@ Megatron could not load them, and it deletes its old checkpoints by counting all
 those in subdirectories. So an untracked checkpoint has another name, which earlier releases ignore too. That name has
 its whole ID, so it never replaces another checkpoint.
 
-Whoever writes the shards chooses the name. All later operations follow the name that exists.
+The process that writes the shards chooses the name. All later operations follow the name that exists.
 """
 
 import os
