@@ -280,6 +280,7 @@ def test_a_smaller_world_resumes_from_the_shards_of_a_larger_one(launch: Callabl
     assert job.log("bad_save") == []
 
 
+@pytest.mark.loses_work("damaged_checkpoint", "missing_checkpoint")
 def test_atomic_shards_are_restored_from_the_own_node_only(launch: Callable[..., Job], tmp_path: Path) -> None:
     """Each rank reads its own node's shard. Another rank's shard never substitutes for a lost one."""
     job = train(launch, tmp_path, nodes=("n0", "n1"), nproc=1, non_persistent_local_ckpt_algo="atomic")

@@ -108,7 +108,10 @@ def train(round):
     if round.checkpointer.restore(state) is None:
         state = {"shared": torch.ones(100_000), "own": torch.ones(3) * round.rank, "sealed": Fraction(1, 3)}
         obstruct(round, 5)
-        round.checkpointer.save(5, state, last=True)
+        round.checkpointer.save(5, state, last=True).wait(60)
+        if "HIDES_SHARD" in os.environ:  # from the final copy
+            (sidecar,) = Path(round.settings.non_persistent_local_ckpt_dir).rglob(f"__{round.rank}.shard")
+            sidecar.rename(sidecar.with_suffix(".hidden"))
     emit("state", round, sums=[state["shared"].sum().item(), state["own"].sum().item(), str(state["sealed"])])
     state["shared"].zero_()
 
@@ -116,13 +119,29 @@ train()
 """
 
 
+def end_locally(launch, folder, *, has_local_tier=True, env=None):
+    """Run ENDS_LOCALLY, check its state, and return the exit code."""
+    local = {}
+    if has_local_tier:
+        local = {"non_persistent_local_ckpt_dir": folder / "local", "non_persistent_local_ckpt_algo": "atomic"}
+        local["non_persistent_save_interval"] = 100
+    job = launch(KIT + ENDS_LOCALLY, nproc=2, save=folder / "saves", env=env or {}, **local)
+    code = job.wait_end()
+    assert job.events("state", rank=1)[0].more["sums"] == [100_000, 3, "1/3"]
+    return code
+
+
+def test_the_final_copy_makes_up_for_a_failed_last_write(launch, tmp_path):
+    assert end_locally(launch, tmp_path) == 0
+    assert end_locally(launch, tmp_path, has_local_tier=False) == 0
+
+
 def test_a_job_with_no_step_left_copies_its_local_checkpoint_to_the_durable_tier(launch, tmp_path):
-    local = {"non_persistent_local_ckpt_dir": tmp_path / "local", "non_persistent_local_ckpt_algo": "atomic"}
-    local["non_persistent_save_interval"] = 100
-    for settings, code in ((local, 99), (local, 0), ({}, 0)):
-        job = launch(KIT + ENDS_LOCALLY, nproc=2, save=tmp_path / "saves", **settings)
-        assert job.wait_end() == code
-        assert job.events("state", rank=1)[0].more["sums"] == [100_000, 3, "1/3"]
+    assert end_locally(launch, tmp_path, env={"HIDES_SHARD": "1"}) == 99
+    for hidden in tmp_path.rglob("*.hidden"):
+        hidden.rename(hidden.with_suffix(".shard"))
+    assert end_locally(launch, tmp_path) == 0
+    assert end_locally(launch, tmp_path, has_local_tier=False) == 0
 
 
 def test_a_failed_drop_in_save_that_the_script_ignores_is_no_success(launch, tmp_path):
