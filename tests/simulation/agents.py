@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from perdure.protocol.checkpoints import SaveReport, SaveReports
 from perdure.protocol.host.process_id import ProcessId
 from perdure.protocol.messages.agent_rank import FromRank
@@ -313,6 +315,10 @@ class SimAgent:
     def _obey(self, incarnation: int, directive: Directive) -> None:
         before = self.machine.directive, self.machine.incarnation
         self.clock.say(self, f"is told {directive.phase.value} {directive.round}")
+        if directive.from_script and incarnation == self.machine.incarnation:  # as `Agent._directed` does
+            settings = replace(self.machine.job.settings, **directive.from_script)
+            if settings != self.machine.job.settings:
+                self._do(self.machine.welcomed(incarnation, settings))
         self._do(self.machine.directed(incarnation, directive, self.clock.now))
         if incarnation < before[1]:
             assert self.machine.directive is before[0], f"{self} obeyed incarnation {incarnation} after {before[1]}"
