@@ -239,7 +239,7 @@ FAULTS = {
         [(rescue, "_preferred_tiers", best_tier_only), (spills, "note_failed", returns(None))],
     ),
     "a replaced node is taken to have its shards": (
-        Rule.VERIFIED, "a replica had the state", 6_000_042,
+        Rule.VERIFIED, "the stated risk for a lost node", 6_000_042,
         [(writes, "written_ranks", reported_ranks)],
     ),
     "a failed save prevents the rescue of its step": (
