@@ -23,6 +23,7 @@ class OptionalPart(StrEnum):
     STANDBYS = "standby_checkpoints"
     PRECAUTIONS = "precautions"
     STATE_SEARCH = "state_search"
+    COMPILED_CODE = "compiled_code"
     RESUME_CHECK = "resume_check"
     STRAGGLER_TIMING = "straggler_timing"
     RISK_REPORT = "risk_report"
@@ -59,6 +60,10 @@ PARTS = {
     OptionalPart.STATE_SEARCH: PartFacts(
         "the search for changed or forgotten state",
         "new checkpoints lack what training changes outside the state dicts, so a resume may not be exact",
+    ),
+    OptionalPart.COMPILED_CODE: PartFacts(
+        "the copying of compiled code",
+        "a restart takes longer if a rank moves to another node, because it compiles again",
     ),
     OptionalPart.RESUME_CHECK: PartFacts(
         "the check of resumes",
