@@ -8,9 +8,10 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from ..protocol.host.process_id import ProcessId, is_alive
-from ..protocol.messages.controller_agent import Directive
+from ..protocol.messages.controller_agent import Directive, Phase
 from ..protocol.names import AgentName
 from ..protocol.transport.delivery import LatestQueue, ReceiveWindow
+from .core.state.events import AbortIgnored
 
 RESEND_AFTER_S = 1.0
 """Seconds after which an unacknowledged order is resent."""
@@ -42,6 +43,18 @@ class Peer:
     """The agent's process, as given in its Hello."""
     process: ProcessId | None = None
     """Equal to `identity` if the process was seen alive in this pid namespace, so that its death is detectable."""
+    abort_sent_at: float | None = None
+    """When the first order to abort was sent after the last message from this peer, if one was."""
+
+    def note_directive(self, directive: Directive, now: float) -> None:
+        """Record that `directive` is being sent, in place of any unacknowledged one."""
+        self.orders.sent(directive, now)
+        if directive.phase is Phase.ABORT and self.abort_sent_at is None:
+            self.abort_sent_at = now
+
+    def note_message(self, now: float) -> None:
+        self.last_received_at = now
+        self.abort_sent_at = None
 
     def watch_process(self, process: ProcessId) -> None:
         self.identity = process
@@ -86,7 +99,7 @@ class Peers:
         peer = self.of(routing_id, session)
         if peer is None or peer.agent != agent:
             peer = self._by_id[routing_id] = Peer(routing_id, session, agent, now)
-        peer.last_received_at = now
+        peer.note_message(now)
         self._pending_hellos.setdefault(agent, deque()).append(peer)
         return peer
 
@@ -129,6 +142,10 @@ class Peers:
             del self._pending_hellos[agent]
         return peer if self.of(peer.routing_id, peer.session) is peer else None
 
+    def is_greeting(self, agent: AgentName) -> bool:
+        """Whether a Hello with this name awaits its answer."""
+        return agent in self._pending_hellos
+
     def is_accepted(self, peer: Peer) -> bool:
         return self._by_agent.get(peer.agent) is peer
 
@@ -151,6 +168,22 @@ class Peers:
         for peer in overdue:
             self.drop(peer.routing_id)
         return sorted(overdue, key=lambda peer: peer.last_received_at)
+
+    def ignored_abort(self, now: float, limit_s: float, step: int = -1) -> AbortIgnored | None:
+        """Return the event for the agents that have ignored an order to abort for `limit_s`, if there are any.
+
+        It waits for those that are halfway there, so that the core does not take a silent node for a spare.
+        """
+        ages = {peer.agent: now - peer.abort_sent_at for peer in self.all() if peer.abort_sent_at is not None}
+        late = {agent: age_s for agent, age_s in ages.items() if age_s >= limit_s / 2}
+        if not late or min(late.values()) < limit_s:
+            return None
+        return AbortIgnored(tuple(late), min(late.values()), step)
+
+    def end_session(self, agent: AgentName) -> None:
+        peer = self._by_agent.get(agent)
+        if peer is not None:
+            self.drop(peer.routing_id)
 
     def is_dead(self, routing_id: bytes) -> bool:
         """Whether the agent process on this connection is known to be dead, and so will not reconnect."""

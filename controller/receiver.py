@@ -34,6 +34,7 @@ from ..protocol.reports.round_progress import RanksStopped, RoundProgress
 from ..protocol.reports.stacks import AgentStacks
 from ..protocol.transport.wire import Disconnected, Received
 from .clock import Clock
+from .core.agents import early_loss
 from .core.replicas.comparison import ReplicaComparison
 from .core.state.commands import Answer, Log
 from .core.state.events import (
@@ -56,6 +57,8 @@ from .refusals import Refusals
 from .sender import MessageSender
 from .stack_requests import StackRequests
 
+ABORT_CHECK_S = 1.0
+"""The interval at which a failed round looks for agents that ignore its abort."""
 ONCE_LINES_KEPT = 10_000
 """How many once-only lines are remembered. An older one is logged again if it recurs."""
 
@@ -98,6 +101,7 @@ class MessageReceiver:
         """The routing id and session that await the answer to each request, by the request's name."""
         self._timeout_s = options.settings.heartbeat_timeout
         self.next_silence_check = clock.now() + options.settings.heartbeat_timeout
+        self._abort_checked_at = clock.now()
 
     def receive(self, item: Received | Disconnected) -> list[Event]:
         """Return the events that a received message or a closed connection stands for."""
@@ -136,7 +140,7 @@ class MessageReceiver:
             return []
         if not self._peers.is_accepted(peer):
             return []  # its Hello was refused, or is not answered yet
-        peer.last_received_at = now
+        peer.note_message(now)
         peer.orders.acknowledge(envelope.ack)
         if envelope.seq:
             self._peers.owe(peer, now)
@@ -294,6 +298,25 @@ class MessageReceiver:
             last = silent[-1]
             return [*(LinkLost(peer.agent) for peer in silent), Silent(last.agent, now - last.last_received_at, step)]
         return [Silent(peer.agent, now - peer.last_received_at, step) for peer in silent]
+
+    @property
+    def next_abort_check(self) -> float | None:
+        """When `detect_ignored_abort` is due, or None if the core has no use for its event."""
+        if early_loss.limit_s(self._memory.job.state) is None:
+            return None
+        return self._abort_checked_at + ABORT_CHECK_S
+
+    def detect_ignored_abort(self, now: float) -> list[Event]:
+        """Return the event for the agents that ignore the abort of a failed round, if there are any."""
+        limit_s = early_loss.limit_s(self._memory.job.state)
+        if limit_s is None or now < self._abort_checked_at + ABORT_CHECK_S:
+            return []
+        self._abort_checked_at = now
+        event = self._peers.ignored_abort(now, limit_s, self._monitor.step)
+        # A Hello of this batch replaces its agent's session only after the core has accepted it.
+        if event is None or any(map(self._peers.is_greeting, event.agents)):
+            return []
+        return [event]
 
 
 def _is_unnamed_request(envelope: Envelope) -> bool:

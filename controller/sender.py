@@ -61,7 +61,7 @@ class MessageSender:
         peer = self._peers.agent(agent)
         if peer is None:
             return  # the agent gets the newest directive when it reconnects
-        peer.orders.sent(directive, self._clock.now())
+        peer.note_directive(directive, self._clock.now())
         self._peers.expect(peer)
         self._send_order(peer)
 

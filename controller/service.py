@@ -61,6 +61,7 @@ from .core.state.commands import (
     Answer,
     AskSlurm,
     Command,
+    EndSession,
     Finished,
     KeepLimits,
     KeepSettings,
@@ -354,6 +355,7 @@ class Controller:
             now = self._woke_at  # a later reading of the clock could include a suspension
             events = self._with_case_searches(self._drain_inbox(), nursery)
             events += self._receiver.detect_silence(now)
+            events += self._receiver.detect_ignored_abort(now)
             await self._decide(events, now)
             self._sender.send_due()
             self._refusals.connections(self._wire.refusals)
@@ -409,7 +411,7 @@ class Controller:
         # The process may also have been suspended while working, for example during a journal sync.
         suspended = self._detect_suspension(self._woke_at)
         now = self._clock.checked_at
-        deadlines = (self._memory.job.deadline(), self._peers.deadline())
+        deadlines = (self._memory.job.deadline(), self._peers.deadline(), self._receiver.next_abort_check)
         until = min(now + IDLE_S, self._receiver.next_silence_check, *(at for at in deadlines if at is not None))
         await wait_for(self._inbox.nonempty, until - now)
         if self._detect_suspension(max(until, now)):
@@ -529,6 +531,8 @@ class Controller:
                 self._sender.welcome(command.agent, state.settings, state.origin)
             case Refuse():
                 self._sender.refuse(command.agent, command.reason)
+            case EndSession():
+                self._peers.end_session(command.agent)
             case Answer():
                 self._receiver.answer_request(command)
             case SendFault():

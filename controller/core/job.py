@@ -22,7 +22,7 @@ from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.node_health import NodeHealth
 from ...protocol.reports.observation import ResumeEvidence, StallPositions, StallReport, TrainingSpan
 from ...protocol.reports.standby import StandbyCost
-from .agents import directives, intake, links, losses
+from .agents import directives, early_loss, intake, links, losses
 from .phases import (
     aborting,
     ending,
@@ -82,6 +82,7 @@ from .saves import (
 from .saves.after_fault import standbys, write_policy
 from .state.commands import Command
 from .state.events import (
+    AbortIgnored,
     AllocationEnds,
     Attached,
     CasesRead,
@@ -117,6 +118,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     Reported: intake.on_report,
     LinkLost: links.lost,
     Silent: links.silent,
+    AbortIgnored: early_loss.on_abort_ignored,
     Orphaned: links.orphaned,
     SavesReported: training.on_saves,
     InventoryReceived: script_requests.on_inventory,

@@ -49,6 +49,8 @@ def advice_for(message: str) -> str:
         return ""
     if "no optimizer step" in message:  # an unmodified script cannot declare its work
         return "if the job was healthy, raise --soft-timeout above the time of its longest save or export"
+    if "no answer to the abort" in message:
+        return "if the node was only slow or briefly unreachable, set --heartbeat-timeout, which then applies in full"
     advice = _ADVICE[named["setting"]].format(section=named["section"] or "NAME")
     if "after a pause of" in message:
         return f"{advice}; {_LONGER_EVALUATION}"

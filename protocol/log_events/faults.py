@@ -147,6 +147,13 @@ class LingersEvent(LogEvent, tag="lingers", frozen=True):
     """
 
 
+class NodeBackEvent(LogEvent, tag="node_back", frozen=True, kw_only=True):
+    """A node that was given up early has returned, and is not blamed."""
+
+    node: str
+    """The node's name."""
+
+
 class AgentLostEvent(LogEvent, tag="agent_lost", frozen=True):
     """An agent is lost with its ranks. For a whole node, the console shows `NODE_LOST`.
 

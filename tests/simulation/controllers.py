@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from perdure.controller.core.agents import early_loss
 from perdure.controller.core.job import Job
-from perdure.controller.core.state.commands import Accept, Command, Finished, Log, Refuse, SendDirective
+from perdure.controller.core.state.commands import Accept, Command, EndSession, Finished, Log, Refuse, SendDirective
 from perdure.controller.core.state.events import (
     Attached,
     Event,
@@ -126,6 +127,8 @@ class SimController:
         self.journal.append(msgspec.msgpack.encode(JournalEntry(self.now, event)))
         commands = self.job.on(event, self.now)
         self.said.append(commands)
+        if any(type(command) is Log and command.event == "node_back" for command in commands):
+            self.world.rank_faults = self.job.state.budget.rank_faults  # the only event that may lower the count
         return commands
 
     def _set_alarms(self) -> None:
@@ -146,8 +149,8 @@ class SimController:
             case SendDirective():
                 peer = self._peers.agent(command.agent)
                 if peer is not None:
-                    seq = peer.orders.sent(command.directive, self.clock.now)
-                    self._send(peer, seq, encode_body(command.directive))
+                    peer.note_directive(command.directive, self.clock.now)
+                    self._send(peer, peer.orders.seq, encode_body(command.directive))
             case Accept():
                 peer = self._peers.newcomer(command.agent)
                 if peer is not None:
@@ -157,6 +160,8 @@ class SimController:
                 peer = self._peers.newcomer(command.agent)
                 if peer is not None:
                     self._send(peer, 0, encode_body(Refused(command.reason)))
+            case EndSession():
+                self._end_session(self._peers.agent(command.agent))
             case Log():
                 self.log.append(command)
                 self.clock.say("LOG", f"{command.event}: {command.text}")
@@ -191,7 +196,7 @@ class SimController:
         peer = self._peers.of(_id(agent), envelope.session)
         if peer is None:
             return
-        peer.last_received_at = self.clock.now
+        peer.note_message(self.clock.now)
         peer.orders.acknowledge(envelope.ack)
         if envelope.seq:
             peer.owes_ack = True
@@ -227,12 +232,18 @@ class SimController:
         for peer in self._peers.all():
             age = self.clock.now - peer.last_received_at
             if age >= limit:
-                agent, connection = self._behind.pop(peer.routing_id)
-                self._peers.drop(peer.routing_id)
-                connection.open = False
-                self.clock.after(0.01, lambda a=agent, c=connection: a.disconnect() if a.connection is c else None)
+                self._end_session(peer)
                 self.decide(Silent(peer.agent, age))
+        abort_s = early_loss.limit_s(self.job.state)
+        if self.up and abort_s is not None and (event := self._peers.ignored_abort(self.clock.now, abort_s)):
+            self.decide(event)
         self.clock.after(limit / 10, lambda: self._look_for_silence(incarnation))
+
+    def _end_session(self, peer: Peer) -> None:
+        agent, connection = self._behind.pop(peer.routing_id)
+        self._peers.drop(peer.routing_id)
+        connection.open = False
+        self.clock.after(0.01, lambda: agent.disconnect() if agent.connection is connection else None)
 
 
 def _id(agent: SimAgent) -> bytes:

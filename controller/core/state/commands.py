@@ -29,6 +29,12 @@ class Refuse(msgspec.Struct, frozen=True, tag="refuse"):
     reason: str
 
 
+class EndSession(msgspec.Struct, frozen=True, tag="end_session"):
+    """Forget the session of an agent that was declared lost while connected. If it is alive, it joins again."""
+
+    agent: AgentName
+
+
 class SendDirective(msgspec.Struct, frozen=True, tag="direct", gc=False):
     """Send an agent its desired state. This replaces any directive that has not been delivered yet."""
 
@@ -130,7 +136,19 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
     remarks: Remarks = {}
 
 
-Command = Accept | Refuse | SendDirective | Answer | SendFault | Log | KeepLimits | KeepSettings | AskSlurm | Finished
+Command = (
+    Accept
+    | Refuse
+    | EndSession
+    | SendDirective
+    | Answer
+    | SendFault
+    | Log
+    | KeepLimits
+    | KeepSettings
+    | AskSlurm
+    | Finished
+)
 
 
 def need_sync(commands: Iterable[Command]) -> bool:

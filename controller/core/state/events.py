@@ -91,6 +91,14 @@ class Silent(msgspec.Struct, frozen=True, tag="silent"):
     step: int = -1
 
 
+class AbortIgnored(msgspec.Struct, frozen=True, tag="abort_ignored"):
+    """These agents have sent nothing since they were ordered to abort, at least `age_s` ago. step: see `LinkLost`"""
+
+    agents: tuple[AgentName, ...]
+    age_s: float
+    step: int = -1
+
+
 class Orphaned(msgspec.Struct, frozen=True, tag="orphaned"):
     """The job's only agent, which started this controller, has died. No other agent can join."""
 
@@ -262,6 +270,7 @@ Event = (
     | Reported
     | LinkLost
     | Silent
+    | AbortIgnored
     | Orphaned
     | StopAsked
     | SlurmAnswered

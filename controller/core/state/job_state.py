@@ -82,6 +82,16 @@ class AgentLoss:
     """The last step that the round was known to have reached, or -1."""
 
 
+@dataclass(frozen=True, slots=True)
+class EarlyLoss:
+    """An agent that was given up before `heartbeat_timeout`; see `agents/early_loss.py`."""
+
+    agent: AgentRecord
+    round: int
+    rank_count: int
+    """How many ranks have counted as failed only because of that."""
+
+
 @dataclass(frozen=True, order=True, slots=True)
 class Claim:
     """A process death that ends the job. If there are several, the smallest determines the exit code."""
@@ -190,6 +200,8 @@ class JobState(msgspec.Struct):
     """Agents that have joined but have not been logged yet."""
     unlogged_losses: dict[str, list[AgentLoss]] = {}
     """The lost agents that have not been logged yet, by node."""
+    early_losses: dict[AgentName, EarlyLoss] = {}
+    """The agents that were given up early, and have not connected since."""
     _daemons: CheckpointDaemons | None = None
     round: RoundState = field(default_factory=before_the_first)
     """The current round, or the last one while no round runs."""
