@@ -275,10 +275,21 @@ class Timeline:
             return
         function, reached = self._position or (round.function, step)
         lost = max(reached - step, 0) if function == round.function else 0
-        if self._unresumed is not None and (self._position is not None or is_certain):
+        if self._unresumed is not None and lost and _is_chosen_step(self._unresumed, attempt, step):
+            # The user has given up these steps. What the fault alone would have cost is unknown.
+            self._charge(at)
+            self._open = [each for each in self._open if each is not self._unresumed]
+        elif self._unresumed is not None and (self._position is not None or is_certain):
             self._unresumed.lost_steps = lost
         if lost and (is_certain or round.step >= 0):
             self.rollbacks.append(Rollback(at, attempt.header.attempt, round.index, reached, step))
+
+
+def _is_chosen_step(setback: IncidentCost, attempt: AttemptHistory, step: int) -> bool:
+    """Whether `attempt` follows the attempt of `setback`, and resumes from `step` because of its `ckpt_step`."""
+    if setback.attempt is attempt:
+        return False
+    return any(line.fields["step"] == step for line in attempt.forming.logged("rollback"))
 
 
 def _losses(samples: Sequence[ProgressSample]) -> list[dict[Part, float]]:

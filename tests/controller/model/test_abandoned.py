@@ -151,3 +151,16 @@ def test_only_a_completed_training_is_left_out_of_the_next_job(reason, completes
     job.attempts[0].add(AttemptEnded(job.at, 0, reason, completes_training))
     job.train(10, 12)
     assert (job.model().began == START) == is_continued
+
+
+@pytest.mark.parametrize(("ckpt_step", "lost_steps"), [(20, None), (10, 30)])
+def test_the_steps_that_ckpt_step_gives_up_are_not_charged_to_an_earlier_kill(tmp_path, ckpt_step, lost_steps):
+    killed = running(tmp_path / "attempt-1")
+    killed.trained(0, range(1, 51))
+    killed.read()
+    past = running(tmp_path, killed.wall + 100, attempt=2)
+    past.store([LoggedLine(past.wall, "rollback", "", fields={"step": ckpt_step})])
+    past.trained(0, range(21, 61))
+    (incident,) = past.model().incidents
+    assert incident.lost_steps == lost_steps
+    assert incident.is_open == (lost_steps is None)
