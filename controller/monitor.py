@@ -19,6 +19,7 @@ from ..protocol.host.text import USER_TEXT_LIMIT, shortened
 from ..protocol.log_events.base import LogEvent
 from ..protocol.log_events.processes import HistoryEvent
 from ..protocol.names import NO_ROUND, AgentName
+from ..protocol.reports.restart_times import RanksStarted
 from ..protocol.reports.round_progress import RanksStopped, RoundProgress
 from ..protocol.reports.stacks import AgentStacks, RequestStacks
 from .core.job import Job
@@ -30,7 +31,7 @@ from .core.state.phase import IN_THE_FUNCTION
 from .core.stragglers.search import StragglerDetector
 from .history.progress import AGE_SHARE, ProgressTracker, rank_times
 from .history.reader import HistoryReader
-from .history.recorder import HistoryRecorder
+from .history.recorder import HistoryRecorder, line_record
 from .history.records import (
     STATUS_INTERVAL_S,
     ControllerReplaced,
@@ -40,6 +41,7 @@ from .history.records import (
     RoundFailed,
     SlowRank,
 )
+from .history.restart_meter import RestartMeter
 from .history.risk import read_setback, setback_if_killed, work_at_risk
 from .history.waits import NAMED, waiting_for
 from .history.writer import HistoryWriter
@@ -74,6 +76,7 @@ class JobMonitor:
         self._log = logbook
         self._recorder = HistoryRecorder(job)
         self._progress = ProgressTracker()
+        self._restarts = RestartMeter(job.state)
         self._writer = HistoryWriter(run_dir, lambda text: logbook.line(HistoryEvent(text, level="warning")))
         self._booted_at = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
         self._began = self._rank_times_at = self._waiting_since = self.now()
@@ -109,11 +112,18 @@ class JobMonitor:
         if not events and not commands:
             return
         with self._contained():
+            self._time_restart(at)
             records = self._recorder.decided(events, commands, at)
             self._writer.append(records)
             for record in records:
                 if type(record) is RoundFailed:
                     self._lines.note_fault(record.round, record.at)
+
+    def _time_restart(self, at: float) -> None:
+        line = self._restarts.follow(self._job.state, at)
+        if line is not None:
+            self._log.write(line)
+            self._writer.append([line_record(line, at)])
 
     def log(self, event: LogEvent) -> None:
         """Write a line that does not come from the core to the log and to the history."""
@@ -121,10 +131,14 @@ class JobMonitor:
         self._log.write(line := Log.of(event, round.index if round.assignments else None))
         self.decided((), [line], self.now())
 
-    def progressed(self, agent: AgentName, report: RoundProgress | RanksStopped) -> None:
+    def progressed(self, agent: AgentName, report: RoundProgress | RanksStopped | RanksStarted) -> None:
         at = self.now()
         if isinstance(report, RanksStopped):
             self._stopped[agent] = at, report.slots
+        elif isinstance(report, RanksStarted):
+            with self._contained():
+                self._restarts.receive(report, at)
+                self._time_restart(at)
         elif 0 <= report.round <= self._job.state.round.index:
             with self._contained():
                 if report.activity:
@@ -171,6 +185,8 @@ class JobMonitor:
                 self._recorder.start_over()
                 self._writer.append(self._recorder.decided((), (), at))
             self._writer.append(self._recorder.tick(at))
+            self._restarts.sample_stop(self._job.state, at)
+            self._time_restart(at)
             self._compare_ranks(at)
             status = self._status(at)
             self._writer.publish(status)

@@ -67,9 +67,10 @@ class Checkpointer:
         if context is None:
             raise RuntimeError("no round has begun: restore inside the function that perdure.resilient runs")
         self.saver.pipeline.writer.serves_readers = True
-        restored = self.restorer.restore(state, trust=trust)
-        if self._keeps:
-            self._prepare_after_restore(state, restored, context)
+        with self._calls.restoring():
+            restored = self.restorer.restore(state, trust=trust)
+            if self._keeps:
+                self._prepare_after_restore(state, restored, context)
         self._calls.note_restore(state, self.restorer.differing_values)
         if context.resume is None:
             return None

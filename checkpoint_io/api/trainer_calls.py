@@ -1,6 +1,7 @@
 """The interface through which the runtime follows a trainer's calls of the checkpointer, and times its saves."""
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
@@ -12,6 +13,10 @@ SaveNow = Callable[[Mapping[str, Any]], "Saving | None"]
 
 class TrainerCalls(Protocol):
     """Receives the calls of `restore`, `due` and `save`, in the thread that makes them."""
+
+    def restoring(self) -> AbstractContextManager[None]:
+        """Return the context manager in which `restore` does its work."""
+        return nullcontext()
 
     def note_restore(self, state: Mapping[str, Any], differing: Sequence[str]) -> None:
         """Note that `restore` has filled `state`, or has found no checkpoint.

@@ -7,6 +7,7 @@ from typing import Literal
 import msgspec
 
 from ...controller.core.state import wording
+from ...controller.model.types import Restart
 from ...worker_runtime.selftest.cases import InjectedKind, SelftestCase
 from ...worker_runtime.selftest.records import LoggedEvent, RankObservation, RoundRecord
 
@@ -48,6 +49,8 @@ class CaseResult(msgspec.Struct):
     """The last lines of the job's log, if the case has failed."""
     recovery_parts_s: dict[str, float] = {}
     """In a default job, the stages from the detection of the fault to the end of the next step."""
+    restart: Restart | None = None
+    """In a default job, the restart after the case's fault, as `perdure inspect` shows it."""
 
 
 def judge_case(

@@ -5,9 +5,13 @@ Cases share a job until one fails. The remaining ones then get a new job, so tha
 
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from ...controller.history.reader import HistoryReader
+from ...controller.history.records import HistoryError
+from ...controller.model.restarts import restarts_of
 from ...protocol.host.notes import Warn
 from ...protocol.run_files.verdict import JobEnd
 from ...worker_runtime.selftest.cases import SelftestCase, SelftestJob
@@ -75,10 +79,13 @@ class Leader:
             job = SelftestJob(str(run_dir), self.nodes[0].backend, names, self._timeout_s, self._state_bytes)
             show(f"starting job {number}")
             self._directory.publish(LeaderOrder(job, self.world_size))
+            results: list[CaseResult] = []
             with NodeJob(job, self._place, self.world_size) as running:
                 for result in self._watch(chosen, running, job):
                     del pending[0]
+                    results.append(result)
                     yield result
+            _add_restarts(chosen, results, run_dir)
 
     def dismiss(self, exit_code: int) -> None:
         """Order the self-test's other nodes to exit, and wait until they have ended their processes."""
@@ -133,6 +140,17 @@ class Leader:
                 return
             yield result
             first_round += case.rounds
+
+
+def _add_restarts(cases: Sequence[SelftestCase], results: Sequence[CaseResult], run_dir: Path) -> None:
+    """Complete the results of a job that has ended, because only then does its history have all restarts."""
+    with suppress(HistoryError):
+        by_round = {restart.round: restart for restart in restarts_of(HistoryReader(run_dir).read())}
+        round = 0
+        for case, result in zip(cases, results, strict=False):
+            round += case.rounds
+            if case.is_default_job and result.status == "pass":  # the other jobs run checks between their steps
+                result.restart = by_round.get(round)
 
 
 def _log_tail(events: Sequence[LoggedEvent]) -> list[str]:

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from ...controller.views.restarts import table_of
 from ...protocol.host.text import size
 from ...worker_runtime.selftest.cases import BY_NAME, DEFAULT_STATE_BYTES
 from .advice import TimeoutAdvice
@@ -61,13 +62,24 @@ def figures(results: Sequence[CaseResult]) -> Iterator[str]:
     by_parallelism = {BY_NAME[result.name].scenario: result.measurements for result in measured}
     for parallelism, numbers in by_parallelism.items():
         yield from _costs(parallelism, numbers)
+    yield from _restarts(measured)
+
+
+def _restarts(results: Sequence[CaseResult]) -> Iterator[str]:
+    restarts = {result.name: result.restart for result in results if result.restart is not None}
+    if not restarts:
+        return
     yield ""
-    columns = [f"{name:>6}" for name in (*measured[0].recovery_parts_s, "total")]
-    yield "  ".join([f"{'seconds to recover':<{_NAME_WIDTH}}", *columns])
-    for result in measured:
-        parts = result.recovery_parts_s.values()
-        cells = [f"{seconds:{len(column)}.2f}" for seconds, column in zip((*parts, sum(parts)), columns, strict=True)]
-        yield "  ".join([f"{result.name:<{_NAME_WIDTH}}", *cells])
+    headers, rows = table_of(list(restarts.values()))
+    widths = [max(len(header), 6) for header in headers[:-1]]
+    for name, (*seconds, slowest) in zip(("seconds to recover", *restarts), (headers, *rows), strict=True):
+        cells = [cell.rjust(width) for cell, width in zip(seconds, widths, strict=True)]
+        yield "  ".join([name.ljust(_NAME_WIDTH), *cells, slowest])
+    for name, restart in restarts.items():
+        if restart.note:
+            yield f"{name}: {restart.note}"
+    for advice in dict.fromkeys(text for restart in restarts.values() for text in restart.advice):
+        yield f"advice for your own jobs: {advice}"
 
 
 def _costs(parallelism: str, numbers: dict[str, float]) -> Iterator[str]:

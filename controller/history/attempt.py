@@ -113,6 +113,7 @@ class AttemptHistory:
         self.damage = ""
         """Why a part of the stored history is unreadable; empty if all is readable."""
         self._by_index: dict[int, RoundHistory] = {}
+        self._previous: dict[RoundHistory, RoundHistory | None] = {}
         self._exits: dict[tuple[str, int, int], ProcessEnd] = {}
         self._assignments: tuple[RoundHistory | None, dict[int, AssignmentRecord]] = None, {}
         if header.incarnation > 1:
@@ -139,6 +140,10 @@ class AttemptHistory:
 
     def round(self, index: int) -> RoundHistory | None:
         return self._by_index.get(index)
+
+    def previous(self, round: RoundHistory) -> RoundHistory | None:
+        """Return the round directly before `round`, if it is recorded."""
+        return self._previous.get(round)
 
     def exit_of(self, failure: RankFailure) -> ProcessEnd | None:
         """Return how the failed process ended, in its round or later."""
@@ -215,6 +220,7 @@ class AttemptHistory:
         round = self._by_index.get(index)
         if round is None:
             round = self._by_index[index] = RoundHistory(index, at)
+            self._previous[round] = self._by_index.get(index - 1)
             self.rounds.append(round)
             self.latest = round
         return round

@@ -123,7 +123,7 @@ class HistoryRecorder:
         end = None
         for command in commands:
             if type(command) is Log and self._admits(command, at):
-                records.append(_line(command, at))
+                records.append(line_record(command, at))
             elif type(command) is Finished:
                 end = AttemptEnded(at, command.code, command.reason, command.completes_training, command.remarks)
         records += self._update_rounds(at, is_last=end is not None)
@@ -312,7 +312,8 @@ def _end(exit: ExitRecord) -> ProcessEnd:
     return ProcessEnd(exit.code, exit.oom, exit.killed_by, exit.stderr, exit.error)
 
 
-def _line(log: Log, at: float) -> LoggedLine:
+def line_record(log: Log, at: float) -> LoggedLine:
+    """Return the history's record of a log line."""
     fields = {name: value for name, value in log.fields.items() if (log.event, name) != (_FAULT, "detail")}
     return LoggedLine(at, log.event, log.text, log.level, log.round, log.rank, log.slot, log.host, fields)
 

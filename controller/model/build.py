@@ -10,11 +10,12 @@ from msgspec.structs import replace
 from ...protocol.exactness import NO_EVIDENCE, Exactness, ResumeResult
 from ...protocol.host.text import shell_word
 from ..history.attempt import AttemptHistory, RoundHistory
-from ..history.records import RankTimes
+from ..history.records import LoggedLine, RankTimes
 from .abandoned import SAVE_TIERS, AbandonedSteps, saving_round
 from .failed_saves import failed_saves
 from .health import health_of
 from .incidents import describe_incidents
+from .restarts import restarts_of
 from .timeline import Timeline
 from .types import MAX_COLUMNS, MAX_POINTS, BudgetUse, CheckedResume, JobModel, SavedStep, StepPoint
 
@@ -38,7 +39,8 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
     failed = failed_saves(attempts)
     periods = [period for attempt in attempts for period in attempt.periods]
     # A round has a further line only if late evidence has corrected the first.
-    resumes = [line for period in periods for line in period.logged("resume_check")[-1:]]
+    checks = {period: line for period in periods for line in period.logged("resume_check")}
+    resumes = [line for period, line in checks.items() if not _is_failed_resume(period, line)]
     return JobModel(
         job=header.job,
         attempt=header.attempt,
@@ -66,6 +68,7 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         progress=tuple(_thinned(timeline.points)),
         rollbacks=tuple(timeline.rollbacks),
         incidents=incidents,
+        restarts=restarts_of(attempts),
         repeated_nodes=repeated_nodes,
         checkpoints=checkpoints,
         newest_checkpoints=newest,
@@ -73,13 +76,26 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         heat_map=tuple(_heat_map(attempts)),
         requests=tuple((line.at, line.text) for period in periods for line in period.logged("operator", "stacks")),
         resumes=tuple(CheckedResume(line.at, ResumeResult(line.fields["result"]), line.text) for line in resumes),
-        exactness=msgspec.convert(resumes[-1].fields["exactness"], Exactness) if resumes else NO_EVIDENCE,
+        exactness=_exactness(list(checks.values())),
         at_risk=live and live.at_risk,
         lost_work=tuple((line.at, line.text) for period in periods for line in period.logged("lost_work")),
         remarks=_remarks(current),
         quoted_run_dir=run_dir,
         gaps=tuple(gap for attempt in attempts for gap in attempt.gaps),
     )
+
+
+def _is_failed_resume(round: RoundHistory, check: LoggedLine) -> bool:
+    """Whether the round failed before its first step, as in its restore, so that there was nothing to verify."""
+    if round.failure is None or round.reached >= 0:
+        return False
+    return check.fields["result"] == ResumeResult.UNVERIFIED and check.at >= round.failure.at
+
+
+def _exactness(checks: Sequence[LoggedLine]) -> Exactness:
+    if not checks:
+        return NO_EVIDENCE
+    return msgspec.convert(checks[-1].fields["exactness"], Exactness)
 
 
 def _remarks(attempt: AttemptHistory) -> dict[str, str]:

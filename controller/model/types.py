@@ -11,6 +11,7 @@ job, so it never runs on the controller's loop. The model covers all attempts si
       progress     [StepPoint]     step against time; at most MAX_POINTS, plus two per round
       rollbacks    [Rollback]      each time that steps had to be repeated
       incidents    [Incident]      root cause, stacks, cost and recommended action
+      restarts     [Restart]       the parts of each restart, its slowest rank and advice
       checkpoints  [SavedStep]     each complete checkpoint on each tier; see also `newest_checkpoints`
       resumes      [CheckedResume] the result of each resume; see also `exactness`
       goodput      Goodput         the wall time by `Part`, in total and as a timeline
@@ -27,6 +28,7 @@ from enum import Enum
 import msgspec
 
 from ...protocol.exactness import NO_EVIDENCE, Exactness, ResumeResult
+from ...protocol.reports.restart_times import RestartPart
 from ..history.records import AttemptEnded, RankTimes, RecordsLost, SlowRank, WorkAtRisk
 
 MAX_POINTS = 2000
@@ -137,6 +139,48 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     def facts(self) -> dict[str, object]:
         """Return the fields except for the tracebacks and stacks, whose size has no bound."""
         return {name: getattr(self, name) for name in self.__struct_fields__ if name not in ("detail", "stacks")}
+
+
+class RestartOutcome(str, Enum):
+    """How far a restart has come. The values are JSON values."""
+
+    TRAINED = "trained"
+    FAILED = "failed"
+    """Another fault came before the end of the first step."""
+    OPEN = "open"
+    """The round runs, and has reported no step."""
+    NO_STEP = "no_step"
+    """The round has ended without a sign of a step."""
+
+
+class LateRank(msgspec.Struct, frozen=True):
+    """A rank that took `late_s` longer than the others in `part`, which is None if the restart is not divided there."""
+
+    rank: int
+    node: str
+    part: RestartPart | None
+    late_s: float
+
+
+class Restart(msgspec.Struct, frozen=True, kw_only=True):
+    """The restart that began `round`. The fields are keys of `perdure inspect --json`."""
+
+    attempt: int
+    round: int
+    began: float
+    """The detection of the fault, or the end of the last step before a planned restart."""
+    is_planned: bool
+    outcome: RestartOutcome
+    total_s: float
+    """Until the end of the first step, or the fault that came first. Without either, until all ranks had started."""
+    parts_s: dict[RestartPart, float | None]
+    unknown_s: float
+    """The rest of `total_s`, which belongs to the parts that are None."""
+    slowest: LateRank | None
+    """None if no rank stands out."""
+    note: str
+    """What is unknown, and why."""
+    advice: tuple[str, ...]
 
 
 class SavedStep(msgspec.Struct, frozen=True, gc=False):
@@ -254,6 +298,7 @@ class JobModel(msgspec.Struct, frozen=True, kw_only=True):
     """The absolute run directory as a shell word, for the commands that a view recommends."""
     failed_saves: dict[str, FailedSaves] = {}
     """By tier, for the tiers that have had a failure."""
+    restarts: tuple[Restart, ...] = ()
     resumes: tuple[CheckedResume, ...] = ()
     exactness: Exactness = NO_EVIDENCE
     """What the resumes of the whole training have found, including those of earlier jobs."""

@@ -18,7 +18,7 @@ from ...protocol.host.text import clip, counted, shortened
 from ..core.state import wording
 from ..log.lines import one_line
 from ..model.types import PART_LABELS, Incident, JobModel, Part
-from ..views import words
+from ..views import restarts, words
 from ..views.frames import without_own_frames
 from ..views.terminal import incident_cost
 from . import charts
@@ -27,6 +27,9 @@ FILES = Path(__file__).parent
 
 MAX_STACKS, MAX_GROUPS = 4, 6
 """The most distinct stacks of one incident, and the most rows in the tables of causes and nodes."""
+
+MAX_RESTARTS = 20
+"""The table of restarts has the last this many."""
 
 STACK_BUDGET, STACK_LIMITS = 3_000_000, (1200, 20_000)
 """The characters that all stacks share, and the least and most that one stack gets."""
@@ -77,6 +80,8 @@ def render_page(model: JobModel, version: str, *, all_frames: bool = False) -> s
         counted=counted,
         shortened=shortened,
         words=words,
+        restarts=restarts,
+        last_restarts=model.restarts[-MAX_RESTARTS:],
     )
 
 

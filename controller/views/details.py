@@ -19,7 +19,9 @@ from ..history.attempt import AttemptHistory, RoundHistory
 from ..history.records import AssignmentRecord, LoggedLine, ProcessEnd, RankFailure, ResumedFrom, RoundFailed
 from ..log.lines import one_line
 from ..model.incidents import as_fault
+from ..model.restarts import restart_into
 from .frames import without_own_frames
+from .restarts import describe_parts, describe_slowest
 from .words import duration, exit_code_name
 
 EVENTS_WITH_OWN_ROW = frozenset({"fault", "hang", "killed", "running", "recovered", "complete", "ending", "checkpoint"})
@@ -75,6 +77,7 @@ class _Blocks:
             yield f"ROUND {round.index:<3} {_clock(round.began)}   {self._run(round)}"
             if self._full or round is self._history.rounds[0]:
                 yield _row("ranks", _assigning(self._history.assignments(round).values()) or "not recorded")
+            yield from _rows("restart", self._restart(round))
             if round.resume is not None:
                 yield _row("resumed", f"from {_describe_resume(round.resume)}")
             yield from _rows("saved", self._timed(round.logged("checkpoint"), CHECKPOINTS, round))
@@ -110,6 +113,17 @@ class _Blocks:
         else:
             parts.append(f"ran {duration(until - round.entered)}{reached}")
         return " ".join(parts)
+
+    def _restart(self, round: RoundHistory) -> Iterator[str]:
+        restart = restart_into(self._history, round)
+        if restart is None or not self._full:  # the summary has a table of all restarts
+            return
+        yield describe_parts(restart)
+        if restart.slowest is not None:
+            yield f"the slowest rank was {describe_slowest(restart)}"
+        if restart.note:
+            yield restart.note
+        yield from restart.advice
 
     def _result(self, round: RoundHistory) -> tuple[str, str]:
         history = self._history

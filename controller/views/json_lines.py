@@ -10,6 +10,7 @@ from ..core.state import wording
 from ..history.attempt import AttemptHistory, RoundHistory
 from ..history.records import RankFailure
 from ..model.incidents import as_fault
+from ..model.restarts import restart_into
 from ..model.types import Incident
 
 
@@ -39,6 +40,7 @@ def encode_round(history: AttemptHistory, round: RoundHistory, incident: Inciden
         },
         "story": round.story,
         "phases": _with_plan_ms(round.phases),
+        "restart": restart_into(history, round),
         "resume": round.resume,
         "resume_check": next((line.fields for line in reversed(round.logged("resume_check"))), None),
         "lost_work": next((line.fields for line in round.logged("lost_work")), None),

@@ -9,12 +9,13 @@ from rich.text import Text
 from ...protocol.config.timeout_advice import with_advice
 from ...protocol.host.text import counted
 from ..core.state import wording
-from ..model.types import PART_LABELS, Goodput, Incident, JobModel
+from ..model.types import PART_LABELS, Goodput, Incident, JobModel, Restart
+from . import restarts
 from .terminal import incident_cause, incident_cost, incident_time, labelled, literal, state_style, table
 from .words import date_and_time, describe_gap, describe_goodput, describe_resumes, duration, exit_code_name
 
-INCIDENTS, RESUMES, REQUESTS, GAPS = 40, 5, 10, 5
-"""The summary shows at most the last this many incidents, resumes, requests and gaps, unless it is complete."""
+INCIDENTS, RESTARTS, RESUMES, REQUESTS, GAPS = 40, 10, 5, 10, 5
+"""The summary shows at most the last this many of each, unless it is complete."""
 
 
 T = TypeVar("T")
@@ -29,6 +30,8 @@ def summary(model: JobModel, *, is_complete: bool = False) -> RenderableType:
         parts += _section(_count(incidents, model.incidents, "incident"), *_incidents(model, incidents))
     else:
         parts += _section("no incidents")
+    if shown := last(model.restarts, RESTARTS):
+        parts += _section(f"{_count(shown, model.restarts, 'restart')}, in seconds", *_restarts(model, shown))
     if losses := last(model.lost_work, INCIDENTS):
         rows = labelled((date_and_time(at), text) for at, text in losses)
         parts += _section("more work was lost than stated", rows, is_warning=True)
@@ -88,6 +91,18 @@ def _incidents(model: JobModel, shown: Sequence[Incident]) -> Iterator[Renderabl
         nodes = wording.listing(f"{node} ({count} times)" for node, count in model.repeated_nodes.items())
         yield ""
         yield Text.assemble(("nodes that failed repeatedly: ", "bold red"), literal(nodes))
+
+
+def _restarts(model: JobModel, shown: Sequence[Restart]) -> Iterator[RenderableType]:
+    headers, rows = restarts.table_of(shown)
+    named = ([restarts.name_of(restart, model.attempt), *row] for restart, row in zip(shown, rows, strict=True))
+    # Headers of two lines let the table fit a narrow terminal.
+    yield table([header.replace(" ", "\n") for header in ("into round", *headers)], named)
+    remarks = restarts.remarks_on(shown, model.attempt)
+    if mean := restarts.describe_mean(model.restarts):
+        remarks.insert(0, ("mean", mean))
+    if remarks:
+        yield labelled(remarks)
 
 
 def _shares(goodput: Goodput) -> RenderableType:

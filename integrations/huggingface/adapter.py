@@ -33,6 +33,7 @@ from .export import export_entry
 from .generations import generations_of, restore_generations
 from .level import further_state, obstacle_to_restore
 from .native import TrainerCheckpoints
+from .restart_times import time_restart
 
 _module: Any = import_module("transformers.trainer")
 
@@ -91,6 +92,7 @@ def attach(training: FrameworkRound, *, is_function: bool = False) -> None:
     patches.inside(kind, "save_model", phases.saving)
     for name in ("on_prediction_step", "on_substep_end"):
         patches.before(_module.CallbackHandler, name, phases.progress)
+    time_restart(patches, _module)
 
 
 class _TrainCalls:

@@ -47,6 +47,7 @@ from .devices import allow_spare_devices
 from .fallback import LightningSaves, fallback_reason, fit_with_callback, has_known_loops, has_known_state
 from .long_work import FitForecast
 from .metrics import EpochSums
+from .restart_times import time_restart
 from .schedule import FitSchedule
 from .search import Searches, is_tuning
 
@@ -91,6 +92,7 @@ def attach_package(training: FrameworkRound, package: Any) -> None:
     phases = training.phases
     searches = Searches(training, package)
     allow_spare_devices(patches, package)
+    time_restart(patches, package)
     can_wrap_loops = has_known_loops(package)
 
     def fit(original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:

@@ -19,7 +19,7 @@ from typing import Any
 from ...protocol.patching.patches import Patches, ignored
 from ...worker_runtime import Round, RoundInterrupted
 from ...worker_runtime.rank.process_hooks import current_round
-from ...worker_runtime.training.runtime_notes import cycle_of, declare_boundaries
+from ...worker_runtime.training.runtime_notes import cycle_of, declare_boundaries, note_steps_begin
 from .checkpoints.records import follow_passes
 
 SCHEDULES = "megatron.core.pipeline_parallel.schedules"
@@ -71,6 +71,8 @@ class LoopProgress:
             self._open.popitem()[1].__exit__(*error)
 
     def on_training_step_start(self) -> None:
+        if self._step is None:
+            note_steps_begin()
         self._report_activity()
         self._is_evaluating = False
         if "setup" in self._open:  # a round's first step warms up, so it has the timeout of setup for itself

@@ -18,6 +18,7 @@ from ...worker_runtime.training.boundary.training import FrameworkRound, Main, r
 from ...worker_runtime.training.boundary.updates import LongWork, RecordedState, StateParts
 from ...worker_runtime.training.data.resizing import GlobalBatch, WorldSizeMismatch, read_entry
 from ...worker_runtime.training.job_requests import report_detail
+from ...worker_runtime.training.runtime_notes import timed_restore
 from ...worker_runtime.training.state.framework_changes import ENTRY, FrameworkChanges, LocalFields
 from ...worker_runtime.training.state.random_state import RandomSnapshot, preserved_random
 from ...worker_runtime.training.state.state import ADDED, state_with
@@ -310,8 +311,12 @@ class _TitanAdapter:
         if training.resumes:
             if step != -1:
                 training.note_ignored(f"load_step={step}")
-            self._restore()
-        loaded = training.resumes or self._own.load(original, step)
+            with timed_restore():
+                self._restore()
+            loaded = True
+        else:
+            with timed_restore():
+                loaded = self._own.load(original, step)
         training.begin_steps(self._step)
         if training.saves:
             training.save_hooks.watch([*self._engine.model_parts, *self._optim.optimizers])

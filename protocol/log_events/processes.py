@@ -169,3 +169,20 @@ class ExporterEvent(LogEvent, tag="exporter", frozen=True):
 
     Action: After a warning, check `metrics_port`, `notify_webhook` or `notify_command`, as the message advises.
     """
+
+
+class RestartTimesEvent(LogEvent, tag="restart_times", frozen=True, kw_only=True):
+    """The measurements from which `perdure inspect` derives the parts of a restart."""
+
+    timed_ranks: int
+    """The number of ranks that have reported."""
+    ready_s: float | None
+    """The seconds from the end of the previous round until the last new process was ready."""
+    trained_s: float
+    """The seconds from the start of all ranks to the end of the first step."""
+    parts_s: dict[str, float]
+    """The known parts of `trained_s`."""
+    slowest: list[dict[str, object]]
+    """For each part, the rank that took longest."""
+    unused: list[str]
+    """The settings that can shorten a restart, and that the job does not use."""

@@ -55,6 +55,7 @@ from ..reports.node_health import NodeHealth
 from ..reports.observation import Observation, TrainingSpan
 from ..reports.position import Position
 from ..reports.rescue import RescueOffer, RescueOrder
+from ..reports.restart_times import RanksStarted
 from ..reports.resume_check import ResumeCheck
 from ..reports.reuse import Reuse
 from ..reports.risk import RiskReport
@@ -606,6 +607,7 @@ FromAgent = (
     | LogLine
     | RoundProgress
     | RanksStopped
+    | RanksStarted
     | ModelHash
     | HashedParameters
     | AgentStacks

@@ -26,6 +26,7 @@ class OptionalPart(StrEnum):
     COMPILED_CODE = "compiled_code"
     RESUME_CHECK = "resume_check"
     STRAGGLER_TIMING = "straggler_timing"
+    RESTART_TIMING = "restart_timing"
     RISK_REPORT = "risk_report"
     FORK_SERVER = "fork_server"
 
@@ -72,6 +73,10 @@ PARTS = {
     OptionalPart.STRAGGLER_TIMING: PartFacts(
         "straggler timing",
         "slow ranks and stalls go unnoticed",
+    ),
+    OptionalPart.RESTART_TIMING: PartFacts(
+        "restart timing",
+        "`perdure inspect` shows fewer parts of each restart, and no slowest rank",
     ),
     OptionalPart.RISK_REPORT: PartFacts(
         "the risk report",

@@ -245,6 +245,7 @@ CUDA = Internals(
 
 OPTIONAL_INTERNALS = (
     # `TorchHooks` reports each of these that it cannot patch.
+    "_verify_params_across_processes",
     *("_broadcast_coalesced", "_create_c10d_store", "_engine_run_backward", "_new_process_group_helper"),
     *("_end_coalescing", "_register_process_group"),
     # Only some versions or builds have these, and the code that uses them has a fallback.

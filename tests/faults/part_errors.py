@@ -39,6 +39,7 @@ FILES = {
         "worker_runtime/collectives": ("bucket_waits", "device_waits"),
         "worker_runtime/rank/heartbeats": ("stall_meter",),
     },
+    "restart_timing": {"worker_runtime/shared": ("start_times",)},
     "risk_report": {"worker_runtime/rank/rescue": ("risk_reporter",)},
 }
 """The fork server runs in the agent, and has its tests in tests/worker_runtime/agent/."""
@@ -52,6 +53,7 @@ PART_OF = {
 
 EXEMPT = {
     *("__init__", "_guarded", "note_fork"),  # these only store fields, or are the guard
+    *("timed_groups", "timed_restore"),  # these only create an object
     *("_add_batch", "hash_batch", "_is_double", "_values_in", "_sample"),  # any error means an unknown kind of batch
     *("_synchronize", "decode"),  # any error counts as one of the storage
     "_flatten",  # any error counts as a refusal by the user's hooks or state dicts

@@ -34,6 +34,7 @@ from ..shared.beat_page import (
 from ..shared.step_times import section_seconds
 from .context import AgentContext
 from .processes.rank_process import Processes, RankProcess
+from .start_reports import StartReporter
 
 INTERVAL_S = 1.0
 EVALUATION_S = 10.0
@@ -48,6 +49,7 @@ class ProgressReporter:
         self._machine = context.machine
         self._link = context.link
         self._processes = processes
+        self._starts = StartReporter(context, processes)
         self._reports = False
         self._loading = 0
         self._last = (NO_ROUND, -1)
@@ -59,6 +61,7 @@ class ProgressReporter:
         while True:
             await trio.sleep(INTERVAL_S)
             self._report_stopped()
+            self._starts.poll(is_leaving=False)
             if self._is_reporter() and (pages := self._pages()):
                 self._link.send_unreliable(self._with_evaluation(_progress(pages, is_last=False), pages))
             elif count := self._count():
@@ -66,9 +69,9 @@ class ProgressReporter:
 
     def slots_changed(self, report: Report) -> None:
         """Report at once if a rank has failed or left the round, because the next round resets the pages."""
-        if not self._is_reporter() or all(
-            state.stage is Stage.RUNNING and state.fault is None for state in report.slots
-        ):
+        is_leaving = any(state.stage is not Stage.RUNNING or state.fault is not None for state in report.slots)
+        self._starts.poll(is_leaving=is_leaving)
+        if not self._is_reporter() or not is_leaving:
             return
         if pages := self._pages():
             position = round_of(pages[0].words), max(page.words[W_STEP] for page in pages)

@@ -31,10 +31,11 @@ from typing import Any, cast
 
 from ...protocol.optional import switches
 from ...protocol.patching.patches import Call, Decorator, Makers, Patches
+from ..shared.start_times import timed_groups
 from .compatibility import Compatibility
 from .devices import devices_with_context
 from .gloo import GlooConnections
-from .method_hooks import after_method, before_method
+from .method_hooks import after_method
 from .nccl_watchdog import NcclWatchdog
 from .store import await_ranks
 from .teardown import note_group
@@ -113,7 +114,7 @@ class TorchHooks:
         """Called if `torch.distributed` is imported during the current round."""
         self._makers = {
             HELPER: self._around_helper,
-            SPLIT: before_method(self._await_split),
+            SPLIT: self._around_split,
             STORE: self._around_store,
             DDP: after_method(_release_group_last),
             **(makers or {}),
@@ -169,9 +170,10 @@ class TorchHooks:
             call = Call(original, list(args), kwargs)
             if may_create_nccl(call):
                 self.watchdog.correct_variables()
-            self._await_ranks(call)
-            with connections.opening():
-                made = original(*args, **kwargs)
+            with timed_groups():
+                self._await_ranks(call)
+                with connections.opening():
+                    made = original(*args, **kwargs)
             if timeout_s := self.watchdog.correct_timeout(_group_in(made)):
                 self._note_nccl(timeout_s)
                 self.nccl_backend = _cuda_backend_of(_group_in(made))
@@ -191,6 +193,16 @@ class TorchHooks:
                 await_ranks(helper.get(4, "store"), helper.get(0, "group_size"))
         elif may_use_nccl and not getattr(helper.get(6, "backend_options"), "lazy_init", False):
             self._await_split(distributed.group.WORLD)
+
+    def _around_split(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        # For a subclass in Python, pybind11 calls the Python method again unless the calling frame has its name.
+        @functools.wraps(original)
+        def split_group(parent: Any, /, *args: Any, **kwargs: Any) -> Any:
+            with timed_groups():
+                self._await_split(parent)
+                return original(parent, *args, **kwargs)
+
+        return split_group
 
     def _await_split(self, parent: Any) -> None:
         """Wait for the ranks of `parent` if it is bound to a GPU, as every NCCL group is from torch 2.15 on.
@@ -218,7 +230,6 @@ class TorchHooks:
                 self._note_stage(group.rank())
 
     def _around_store(self, original: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(original)
         def create(
             hostname: str, port: int, rank: int, world_size: int, timeout: timedelta, *args: Any, **kwargs: Any
         ) -> Any:
@@ -244,7 +255,12 @@ class TorchHooks:
                 store.set_timeout(timeout)
                 return store
 
-        return create
+        @functools.wraps(original)
+        def timed_create(*args: Any, **kwargs: Any) -> Any:
+            with timed_groups():
+                return create(*args, **kwargs)
+
+        return timed_create
 
 
 def _group_in(made: Any) -> Any:

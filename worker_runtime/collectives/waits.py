@@ -7,6 +7,7 @@ These functions of torch are wrapped to measure that:
 - The collectives of `ProcessGroup`: NCCL runs a synchronous one on the current stream and returns no `Work`.
 - `Stream.wait_event` and `Stream.wait_stream`, when FSDP calls them: it communicates on streams of its own.
 - `_broadcast_coalesced`: DistributedDataParallel begins each step with it if the model has buffers, and waits in C++.
+- `_verify_params_across_processes`: its constructor waits there for the rank with the longest set-up.
 - `AsyncCollectiveTensor`: a collective of DTensors is waited for at the first use of its result.
 - `_engine_run_backward`: DistributedDataParallel waits in C++ for its last buckets, in a callback that autograd runs
   when all gradients are computed. perdure queues a callback before it, to record that time.
@@ -81,6 +82,7 @@ class Waits:
             ("torch.cuda", "Stream.wait_event"): self._around_stream_wait,
             ("torch.cuda", "Stream.wait_stream"): self._around_stream_wait,
             ("torch.distributed", "_broadcast_coalesced"): self._around_wait,
+            ("torch.distributed", "_verify_params_across_processes"): self._around_wait,
             (FUNCTIONAL, "AsyncCollectiveTensor.wait"): self._around_wait,
             (FUNCTIONAL, "AsyncCollectiveTensor.trigger_wait"): self._around_first_use,
             ("torch.autograd", "_engine_run_backward"): self._around_backward,

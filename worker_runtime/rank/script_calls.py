@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from ...checkpoint_io.api.trainer_calls import SaveNow
 from ...protocol.checkpoints import Resume
 from ..resume_check.check import RoundCheck
+from ..shared.start_times import TimedBlock, timed_restore
 from .checkpoints import Checkpoints
 from .rescue.step_state import State, StepState, state_of_script
 from .step_boundary import StepBoundary
@@ -92,6 +93,9 @@ class ScriptCalls:
         return Update(boundary, step, state)
 
     # ---- the checkpointer -----------------------------------------------------------------------------------------
+
+    def restoring(self) -> TimedBlock:
+        return timed_restore()
 
     def note_restore(self, state: Mapping[str, Any], differing: Sequence[str]) -> None:
         if self.cycle.boundaries is Boundaries.INFERRED and self._checkpoints.keeps:

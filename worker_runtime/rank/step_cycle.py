@@ -33,6 +33,7 @@ from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.optional.switches import RESCUES
 from ...protocol.settings import Settings
 from ..resume_check.check import RoundCheck
+from ..shared.start_times import note_steps_begin
 from ..shared.threads import is_main_thread
 from .checkpoints import Checkpoints
 from .interrupts.safe_points import runs_whole
@@ -481,6 +482,7 @@ class StepCycle:
     def begin(self, step: int, checkpoint: SaveId | None) -> None:
         """Note that the training continues after `step`. checkpoint: the restored one, if this job's ranks know it."""
         self._check.begin(step, checkpoint)
+        note_steps_begin(starts_over=step == 0)
 
     def finish(self) -> None:
         """Note that the training has no further step in this round."""

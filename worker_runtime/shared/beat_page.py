@@ -182,6 +182,19 @@ SPENT_WORDS = 8 + MAX_SECTIONS
 W_SPENT_THEN = W_SPENT + SPENT_WORDS
 """The start of a copy of the W_SPENT words, made at the last ping."""
 
+W_IN_GROUPS = W_SPENT_THEN + SPENT_WORDS
+"""Time spent creating process groups. The words up to START_END time a round's start; see `start_times.py`."""
+W_IN_RESTORE = W_IN_GROUPS + 1
+W_WAITED_IN_RESTORE = W_IN_GROUPS + 2
+W_RESTORE_BEGAN = W_IN_GROUPS + 3
+W_STEPS_BEGAN = W_IN_GROUPS + 4
+W_WAITED_BEFORE_STEPS = W_IN_GROUPS + 5
+W_WAITED_IN_START = W_IN_GROUPS + 6
+"""W_WAITED at the end of the first step."""
+W_STARTS_OVER = W_IN_GROUPS + 7
+"""1 if the training begins at step 0, so that it has had nothing to restore."""
+START_END = W_IN_GROUPS + 8
+
 W_TIMES = 512
 """The start of one duration histogram per name, with TIME_STEPS buckets each; see `section_times.py`."""
 TIME_STEPS = 28
@@ -267,8 +280,11 @@ def note_early_ping(words: "memoryview[int]", now: int) -> None:
     """Record the round's first or second ping, whose step is already in the heartbeat page."""
     if not words[W_FIRST_PING]:
         words[W_FIRST_STEP] = words[W_STEP]
+        words[W_WAITED_IN_START] = words[W_WAITED]
         words[W_FIRST_PING] = now
     elif words[W_STEP] != words[W_FIRST_STEP]:
+        if words[W_USES_NCCL]:  # a GPU's waits become known one step late
+            words[W_WAITED_IN_START] = words[W_WAITED]
         words[W_STRIDE] = min(max(words[W_STEP] - words[W_FIRST_STEP], 1), STEP_MAX)
 
 
@@ -391,7 +407,7 @@ class BeatPage:
         pauses = W_PAUSE_UNTIL, W_RESUMED, W_PAUSE_MAX, W_SAMPLING
         deferrals = W_ATOMIC, W_SHIELDED, W_ROUND_OVER
         activities = W_IN_COLLECTIVE, W_ACTIVE, W_HAS_TRAINED, W_IN_LOADER, W_COMPILING, W_COMPILED, W_SAVES
-        for at in (*pauses, *deferrals, *activities, *range(W_SPENT, W_SPENT_THEN + SPENT_WORDS)):
+        for at in (*pauses, *deferrals, *activities, *range(W_SPENT, START_END)):
             words[at] = 0
         words[W_STEP] = -1
         words[W_PING] = words[W_FIRST_PING] = words[W_STRIDE] = words[W_STALLED] = 0

@@ -7,6 +7,7 @@ from ..identity.record import current as current_run
 from ..rank.entry import restartable
 from ..rank.failure import is_device_failure, is_peer_error
 from ..rank.round import cycle_of, declare_boundaries, is_given, request_relaunch, risk_of
+from ..shared.start_times import note_steps_begin, timed_restore
 from .job_requests import (
     report_added_checkpoint,
     report_last_step,
@@ -24,6 +25,7 @@ __all__ = [
     "is_iterator",
     "is_peer_error",
     "is_placeholder",
+    "note_steps_begin",
     "note_training",
     "refusal_in",
     "report_added_checkpoint",
@@ -33,4 +35,5 @@ __all__ = [
     "request_relaunch",
     "restartable",
     "risk_of",
+    "timed_restore",
 ]

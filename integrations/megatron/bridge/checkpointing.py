@@ -14,6 +14,7 @@ from ....protocol.patching.internals import Internals
 from ....protocol.patching.patches import Patches, argument, ignored
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
+from ....worker_runtime.training.runtime_notes import timed_restore
 from ..checkpoints.directory import RUN_CONFIG, save_roots
 from ..checkpoints.earlier_bridge import version_obstacle
 from ..checkpoints.framework import Framework
@@ -270,7 +271,8 @@ class Bridge(Framework):
             return original(*args, **kwargs)
         model = argument(original, "model", args, kwargs)
         scheduler = argument(original, "opt_param_scheduler", args, kwargs)
-        result = load.run(partial(original, *args, **kwargs), model, scheduler)
+        with timed_restore():
+            result = load.run(partial(original, *args, **kwargs), model, scheduler)
         context: dict[str, Any] = argument(original, "checkpointing_context", args, kwargs) or {}
         if loader_states := context.get("dataloader_state_dir"):  # those of all kinds of checkpoints are in `save`
             context["dataloader_state_dir"] = os.path.join(self.config.checkpoint.save, os.path.basename(loader_states))

@@ -15,6 +15,7 @@ from ....protocol.patching.internals import Internals
 from ....protocol.patching.patches import Patches, argument, ignored
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
+from ....worker_runtime.training.runtime_notes import timed_restore
 from ..checkpoints.framework import Framework
 from ..checkpoints.loads import LOCAL_MANAGER, WITHOUT_FILES
 from ..checkpoints.option import WriterChoice, objection_to_default
@@ -320,7 +321,8 @@ class MegatronLM(Framework):
             return original(*args, **kwargs)
         model = argument(original, "ddp_model", args, kwargs)
         scheduler = argument(original, "opt_param_scheduler", args, kwargs)
-        return checkpoints.load.run(partial(original, *args, **kwargs), model, scheduler)
+        with timed_restore():
+            return checkpoints.load.run(partial(original, *args, **kwargs), model, scheduler)
 
     def _repeat_last_save(self, checkpoints: RoundCheckpoints, context: Any) -> None:
         """Save the last step if the round has resumed from a non-persistent checkpoint of it.

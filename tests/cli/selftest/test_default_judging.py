@@ -83,9 +83,8 @@ def test_the_figures_count_each_delay_once():
         "FSDP2 with 100 MB of state per rank and 97 % of the GPU's memory in use:",
         "a step takes 20.0 ms in a plain loop, and 21.5 ms in perdure's (+1.5 ms)",
         "a standby checkpoint stalls the training for 7.0 ms",
-        "seconds to recover abort respawn backoff checkpoint enter connect setup restore first_step total",
-        "default-fsdp2-sticky 1.50 0.40 0.00 0.00 0.10 3.00 0.50 1.00 0.25 6.75",
     ]
+    assert list(result.recovery_parts_s.values()) == [1.5, 0.4, 0.0, 0.0, 0.1, 3.0, 0.5, 1.0, 0.25]
 
 
 def test_the_stall_of_a_standby_includes_the_next_step_but_no_warm_up_or_outlier():

@@ -123,6 +123,7 @@ def test_all_cases_pass_on_gloo(start, work):
     assert code == 0, output
     assert "same bits after the rescue of step 34" in output
     assert "seconds to recover" in output
+    assert "slowest rank" in output
 
 
 @pytest.mark.release

@@ -39,3 +39,15 @@ def test_all_views_show_the_counts_and_the_doubt_as_text(tmp_path):
     found = samples(model)
     assert [found["perdure_resumes_total", result] for result in ("verified", "not_exact")] == [2, 0]
     assert [found[(f"perdure_training_{name}",)] for name in ("may_not_be_exact", "not_exact")] == [1, 0]
+
+
+def test_a_round_that_fails_in_its_restore_is_no_unverified_resume(tmp_path):
+    past = running(tmp_path)
+    past.recover(0)
+    for round, step in ((1, -1), (2, 9)):
+        past.failed(round, 1, step=step, after=60)
+        fields = {"result": "unverified", "exactness": {}}
+        past.store([LoggedLine(past.wall, "resume_check", f"round {round}", round=round, fields=fields)])
+        past.gathered(round, 0, 1, 2)
+        past.entered(round + 1, 0, 1, 2)
+    assert [resume.text for resume in past.model().resumes] == ["round 2"]

@@ -21,6 +21,7 @@ from ..decorated_trainers import _preload as _preload
 from ..decorated_trainers import script as script
 from ..framework_scripts import DEADLINE_S, OFFLINE
 from ..operator_commands import ask, begin, committed_step, outcome, steps_in
+from ..restart_parts import assert_divided, restarts_in
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
 
@@ -54,6 +55,7 @@ def test_faults_and_a_preemption_change_no_bit(script, framework, ranks):
     stopped = run.last_step()
     first = run.first_steps()
     assert len(first) == 5
+    assert_divided(restarts_in(job)[-1])
     assert (first[:2], first[4]) == ([1, 5], 14), "the exception and the hang repeat no finished step"
     assert first[2] == 8 or framework == "torchtitan", "with DDP, a replica has the state of the killed rank"
     assert first[3] <= 10, "a step is finished only after its save"
@@ -194,6 +196,7 @@ def test_without_a_directory_restarts_and_stops_use_the_frameworks_checkpoints(s
     job = run.run_job(faults, ExitCode.TERMINATED, save=False, rank_section_timeouts="step=5")
     assert "in section 'step'" in job.output()
     assert run.first_steps() == [1, 11]
+    assert_divided(restarts_in(job)[-1])
     assert [*run.work.glob("out/*1[56]"), *run.work.glob("stopped.ckpt")]
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from ...faults.restart_parts import assert_divided, restarts_in
 from .jobs import (
     BRIDGES,
     DEADLINE_S,
@@ -104,6 +105,7 @@ def test_synchronous_checkpoints_survive_a_kill_in_a_save(pretrain, undisturbed,
     job = pretrain(given, nproc=size_of(layout))
     assert job.wait_end(DEADLINE_S) == 0
     assert resumed_from(job) == [0, 2, 4]
+    assert_divided(restarts_in(job)[-1])
     assert weights(job) == undisturbed(layout, train=SHORT)
 
 

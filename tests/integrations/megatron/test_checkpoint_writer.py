@@ -8,6 +8,7 @@ import pytest
 from perdure.checkpoint_io.directory.verify import verify_save
 from perdure.cli.checkpoints.copying import copy, open_source
 
+from ...faults.restart_parts import assert_divided, restarts_in
 from ...suites import in_release
 from .jobs import (
     BRIDGES,
@@ -37,6 +38,7 @@ def test_an_exception_a_hang_and_a_kill_lose_no_step_and_plain_bridge_continues(
     job = run(pretrain, given | {"reports_saves": True}, 128 + signal.SIGTERM, soft_timeout=10, standby_interval=1)
     assert resumed_from(job) == [0, 2, 3, 5]
     assert tracked_in_callbacks(job) == [4, 8, 9]
+    assert_divided(restarts_in(job)[-1])
     assert steps(job, having="manifest.json") == [8, 9]
 
     copied = copy(open_source(job.home / "checkpoints/iter_0000008"), tmp_path / "copy", lambda nbytes: None)

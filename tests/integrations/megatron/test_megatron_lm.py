@@ -8,6 +8,7 @@ import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from ...faults.operator_commands import ask, steps_in
+from ...faults.restart_parts import assert_divided, restarts_in
 from ...suites import in_release
 from .held_jobs import holds, release, save, saved, wait_before
 from .jobs import DEADLINE_S, processes, reports, resume_results, resumed_from, tracked_step, weights
@@ -159,6 +160,7 @@ def test_a_feature_that_cannot_be_reset_gets_new_processes_and_the_save_at_a_fau
     job = run(pretrain, given, nproc=1)
     assert (resumed_from(job), processes(job)) == ([0, 2], 2)
     assert lines(job, "moe_routing_trace_path, which cannot be reset")
+    assert_divided(restarts_in(job)[-1])
 
 
 @pytest.mark.release
