@@ -30,6 +30,7 @@ from ..protocol.names import AgentName, Slot
 from ..protocol.optional.parts import OptionalPart, PartFailure
 from ..protocol.optional.switches import STRAGGLER_TIMING, Handler, reset_switches
 from ..protocol.reports.model_hash import HashedParameters, ModelHash
+from ..protocol.reports.restart_times import RanksStarted
 from ..protocol.reports.round_progress import RanksStopped, RoundProgress
 from ..protocol.reports.stacks import AgentStacks
 from ..protocol.transport.wire import Disconnected, Received
@@ -165,7 +166,7 @@ class MessageReceiver:
             case AgentStacks():
                 self.stacks.receive(agent, message)
                 self._monitor.note_stacks(agent, message)
-            case RoundProgress() | RanksStopped():
+            case RoundProgress() | RanksStopped() | RanksStarted():
                 self._monitor.progressed(agent, message)
             case LogLine():
                 self._log_line(agent, message)

@@ -70,6 +70,7 @@ from ..rehearsal import PLAN_VARIABLE
 from ..results.validation import Results
 from ..resume_check.check import Doubt, RoundCheck
 from ..shared import beat_page as beats
+from ..shared import start_times
 from ..shared.beat_page import W_STEP, note_save
 from ..shared.torchrun_variables import SPARE, round_variables
 from .checkpoints import Checkpoints
@@ -402,6 +403,7 @@ class RoundRun:
         reset_switches(self._parts, enter.parts_off)
         runtime.link.interrupter.ensure()
         runtime.page.begin_round(enter.round, enter.settings, enter.world_size)
+        start_times.begin_round(runtime.page.words)
         runtime.sampling.begin()
         RESUME_WATCH.begin(enter.resume, runtime.page.note_before_restore)
         RESUME_WATCH.follow(enter.rank, enter.world_size, runtime.page.note_progress, runtime.link.note)
