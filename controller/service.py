@@ -9,6 +9,7 @@ Other tasks fill the inbox:
          ├─ _watch_owner              the death of the agent that started this controller -> inbox, or exit
          ├─ enforce_time_limits       the time at which the job must save and exit -> inbox
          ├─ ask_slurm                 why Slurm has sent a signal -> inbox
+         ├─ watch_drained_nodes       the nodes that Slurm has drained -> inbox
          ├─ _read_cases               the rejected results of earlier jobs -> inbox
          ├─ _maintain                 checks the leadership and repairs the run directory, once per second
          ├─ JobMonitor.run            publishes the live status, once per second
@@ -76,6 +77,7 @@ from .core.state.events import (
     CasesRead,
     CasesSought,
     Event,
+    NodesDrained,
     Opened,
     Orphaned,
     ScriptConfigured,
@@ -84,6 +86,7 @@ from .core.state.events import (
     Tick,
 )
 from .core.state.phase import JobPhase
+from .drained_nodes import watch_drained_nodes
 from .exporter.keeper import ExporterKeeper
 from .garbage import collect_garbage
 from .journal.cases_file import CasesFile
@@ -122,7 +125,16 @@ many seconds. Batching matters then, because each iteration with a Hello syncs t
 
 
 Item = (
-    Received | Disconnected | StopAsked | SlurmAnswered | AllocationEnds | Orphaned | InjectionFailed | CasesRead | Tick
+    Received
+    | Disconnected
+    | StopAsked
+    | SlurmAnswered
+    | NodesDrained
+    | AllocationEnds
+    | Orphaned
+    | InjectionFailed
+    | CasesRead
+    | Tick
 )
 """An entry in the main loop's inbox."""
 
@@ -392,6 +404,8 @@ class Controller:
         put = self._inbox.put
         timing = StopTiming(lambda: lead_time.needed_s(state), lambda: state.stop.request is not None, put)
         nursery.start_soon(enforce_time_limits, state.settings, began, put, self._warn_of_time_limit, timing)
+        if state.is_in_slurm:
+            nursery.start_soon(watch_drained_nodes, state, put)
 
     def _warn_of_time_limit(self, text: str) -> None:
         self._log.line(TimeLimitEvent(text, level="warning"))

@@ -17,6 +17,7 @@ class Topic(StrEnum):
     EARLIER_MODEL = "earlier_model"
     SWITCHED_OFF = "switched_off"
     ONLY_LOCAL = "only_local"
+    FAILING_GPU = "failing_gpu"
 
 
 Remarks = dict[str, str]

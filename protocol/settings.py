@@ -497,8 +497,19 @@ class Settings(msgspec.Struct, frozen=True):
     ] = 10.0
     gpu_health_check: Annotated[
         bool,
-        Knob("Check each node's GPUs, NVLinks and NICs before it gets ranks, and after faults.", Settable.AT_LAUNCH),
+        Knob(
+            "Check each node's GPUs, NVLinks and NICs at the start, during training and after faults.",
+            Settable.AT_LAUNCH,
+        ),
     ] = True
+    preventive_moves: Annotated[
+        Literal["off", "defects", "all"],
+        Knob(
+            "Move ranks to hot spares before a fault: never, for defects of a GPU, or also for lesser findings such as "
+            "Slurm's DRAIN state.",
+            Settable.WHILE_RUNNING,
+        ),
+    ] = "defects"
     node_health_command: Annotated[
         str | None,
         Knob(

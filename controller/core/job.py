@@ -19,7 +19,7 @@ from ...protocol.divergence import LossReport
 from ...protocol.messages.controller_agent import InjectionFailed, SectionTimes
 from ...protocol.optional.parts import OptionalPart, PartFailure
 from ...protocol.reports.loaded_code import LoadedCode
-from ...protocol.reports.node_health import NodeHealth
+from ...protocol.reports.node_health import HealthUpdate, NodeHealth
 from ...protocol.reports.observation import ResumeEvidence, StallPositions, StallReport, TrainingSpan
 from ...protocol.reports.standby import StandbyCost
 from .agents import directives, early_loss, intake, links, losses
@@ -36,6 +36,7 @@ from .phases import (
     operator_rollback,
     planned_restart,
     planning,
+    preventive_moves,
     released,
     running,
     straggler_actions,
@@ -47,6 +48,7 @@ from .policies import (
     deaths,
     debuggers,
     directory_move,
+    early_findings,
     edited_code,
     hangs,
     learned_limits,
@@ -91,6 +93,7 @@ from .state.events import (
     Event,
     InventoryReceived,
     LinkLost,
+    NodesDrained,
     Opened,
     OperatorAsked,
     Orphaned,
@@ -154,6 +157,8 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     TrainingSpan: overwrite_guard.on_span,
     ResumeEvidence: overwrite_guard.on_evidence,
     NodeHealth: node_health.on_report,
+    HealthUpdate: preventive_moves.on_update,
+    NodesDrained: early_findings.on_drained,
     Tick: links.tick,
 }
 """The function that records each type of event in the state."""
@@ -201,6 +206,7 @@ _IN_EVERY_PHASE = (
     Rule(overwrite_guard.decide, when=lambda job: _OVERWRITE in job.timers),
     Rule(resume_checks.decide, when=lambda job: job.round.resume.is_open),
     Rule(unreliable_devices.decide, when=lambda job: job.verdicts.counts.uncounted),
+    Rule(preventive_moves.review, when=preventive_moves.is_needed),
     # 4. Further work on checkpoints, on which requests and stops depend.
     Rule(shard_replication.order_missing_replicas, when=lambda job: job.settings.replication),
     Rule(repeated_save.decide, when=lambda job: job.round.checkpoints.repeating),

@@ -13,7 +13,7 @@ from ..log.lines import one_line
 from ..model.health import shown_reason
 from ..model.incidents import ATTEMPT_LOST
 from ..model.types import HealthState, Incident, JobModel
-from ..views.words import describe_goodput, duration
+from ..views.words import describe_goodput, describe_move, duration
 
 SETTLE_S = 10.0
 """An incident is reported once the ranks have restarted, when its root cause is final, or else after this time."""
@@ -43,6 +43,7 @@ class NotificationFinder:
 
     def __init__(self, since: float, *, is_first: bool) -> None:
         self._incidents_after = self._failovers_after = since
+        self._moves_after = since
         self._awaits_start = self._awaits_lost_attempt = is_first
         self._problem: HealthState | None = None
         """The problem that was reported last, until the job is healthy again."""
@@ -55,11 +56,12 @@ class NotificationFinder:
     def news(self, model: JobModel) -> list[JobEvent]:
         found = [*self._start(model), *self._failovers(model)]
         found += self._incidents(model, inf, is_last=model.end is not None)
+        found += self._moves(model, inf, is_last=model.end is not None)
         return [*found, *self._health(model)]
 
     def last_news(self, model: JobModel, until: float) -> list[JobEvent]:
-        """Return the incidents before `until` that are still unreported. A later exporter reports everything else."""
-        return list(self._incidents(model, until, is_last=True))
+        """Return the unreported incidents and moves before `until`. A later exporter reports everything else."""
+        return [*self._incidents(model, until, is_last=True), *self._moves(model, until, is_last=True)]
 
     def _start(self, model: JobModel) -> Iterator[JobEvent]:
         if self._awaits_lost_attempt:  # the exporter of that attempt was lost with it
@@ -83,6 +85,13 @@ class NotificationFinder:
             if is_due and self._incidents_after < each.detected < until and each.attempt == model.attempt:
                 self._incidents_after = each.detected
                 yield _incident_event(each)
+
+    def _moves(self, model: JobModel, until: float, *, is_last: bool) -> Iterator[JobEvent]:
+        for move in model.moves:
+            is_settled = move.cost_s is not None or move.step is None or move.round != model.round
+            if (is_last or is_settled) and self._moves_after < move.at < until and move.attempt == model.attempt:
+                self._moves_after = move.at
+                yield JobEvent("moved", move.at, describe_move(move))
 
     def _health(self, model: JobModel) -> Iterator[JobEvent]:
         state = model.health.state

@@ -15,6 +15,7 @@ from .abandoned import SAVE_TIERS, AbandonedSteps, saving_round
 from .failed_saves import failed_saves
 from .health import health_of
 from .incidents import describe_incidents
+from .moves import count_rounds, list_moves
 from .restarts import restarts_of
 from .timeline import Timeline
 from .types import MAX_COLUMNS, MAX_POINTS, BudgetUse, CheckedResume, JobModel, SavedStep, StepPoint
@@ -62,13 +63,14 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         budgets=(
             BudgetUse("num_in_job_restarts", live and live.restarts, header.num_in_job_restarts),
             BudgetUse("max_rank_faults", current.rank_faults, header.max_rank_faults),
-            BudgetUse("max_iterations", 0 if round.index is None else round.index + 1, header.max_iterations),
+            BudgetUse("max_iterations", count_rounds(current), header.max_iterations),
         ),
         failovers=tuple(at for attempt in attempts for at in attempt.failovers),
         progress=tuple(_thinned(timeline.points)),
         rollbacks=tuple(timeline.rollbacks),
         incidents=incidents,
         restarts=restarts_of(attempts),
+        moves=tuple(list_moves(attempts)),
         repeated_nodes=repeated_nodes,
         checkpoints=checkpoints,
         newest_checkpoints=newest,

@@ -143,6 +143,8 @@ def _problems(
     """Yield the kind and the description of each problem of a job that trains."""
     if Topic.DIVERGED in live.remarks:
         yield "diverged", "the training has diverged"
+    if Topic.FAILING_GPU in live.remarks:
+        yield "gpu", "a GPU may fail soon"
     if live.disconnected_agents:
         yield "agents", f"{counted(live.disconnected_agents, 'agent')} disconnected"
     if live.stragglers:

@@ -325,6 +325,8 @@ def _undetected_s(round: RoundHistory) -> float:
     # After a hang, a health check may find the broken GPU, which then takes its place as the root cause.
     if failure.hang or (failure.cause.kind == FaultKind.HEALTH_CHECK and round.logged("hang")):
         return max(each.stale_s for each in failures_of(failure)) or inf
+    if failure.cause.kind == FaultKind.HEALTH_CHECK:
+        return failure.cause.stale_s  # the rank has stalled after a fatal error of its GPU
     return 0.0
 
 

@@ -12,6 +12,7 @@ job, so it never runs on the controller's loop. The model covers all attempts si
       rollbacks    [Rollback]      each time that steps had to be repeated
       incidents    [Incident]      root cause, stacks, cost and recommended action
       restarts     [Restart]       the parts of each restart, its slowest rank and advice
+      moves        [Move]          each preventive move, with its reason and cost
       checkpoints  [SavedStep]     each complete checkpoint on each tier; see also `newest_checkpoints`
       resumes      [CheckedResume] the result of each resume; see also `exactness`
       goodput      Goodput         the wall time by `Part`, in total and as a timeline
@@ -183,6 +184,21 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True):
     advice: tuple[str, ...]
 
 
+class Move(msgspec.Struct, frozen=True, kw_only=True):
+    """Hot spares have taken the ranks of `nodes` before a fault. `round` is the first one without those nodes."""
+
+    at: float
+    attempt: int
+    round: int
+    nodes: tuple[str, ...]
+    reason: str
+    step: int | None
+    """The step after which the ranks have stopped. None if a fault has come first, whose incident has the cost."""
+    cost_s: float | None = None
+    """The training time lost, including the checkpoint. None until the next step has finished."""
+    lost_steps: int | None = None
+
+
 class SavedStep(msgspec.Struct, frozen=True, gc=False):
     """A complete checkpoint on the tier `local` or `durable`. `at` is None if an earlier job saved it."""
 
@@ -292,6 +308,7 @@ class JobModel(msgspec.Struct, frozen=True, kw_only=True):
     goodput: Goodput
     heat_map: tuple[RankTimes, ...]
     gaps: tuple[RecordsLost, ...]
+    moves: tuple[Move, ...] = ()
     requests: tuple[tuple[float, str], ...] = ()
     """The time and the outcome of the operators' requests, except for stops and planned restarts."""
     quoted_run_dir: str = ""

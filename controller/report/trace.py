@@ -67,6 +67,8 @@ def _instants(model: JobModel) -> Iterator[TraceEvent]:
         yield _event("i", "rollbacks", f"step {back.from_step} to {back.to_step}", back.at, round=back.round)
     for each in model.checkpoints:
         yield _event("i", f"{each.tier} checkpoints", f"step {each.step}", each.at or model.began, bytes=each.nbytes)
+    for move in model.moves:
+        yield _event("i", "controller", "preventive move", move.at, reason=move.reason, cost_s=move.cost_s)
     for at in model.failovers:
         yield _event("i", "controller", "failover", at)
     for gap in model.gaps:

@@ -19,6 +19,7 @@ from ..history.attempt import AttemptHistory, RoundHistory
 from ..history.records import AssignmentRecord, LoggedLine, ProcessEnd, RankFailure, ResumedFrom, RoundFailed
 from ..log.lines import one_line
 from ..model.incidents import as_fault
+from ..model.moves import count_rounds
 from ..model.restarts import restart_into
 from .frames import without_own_frames
 from .restarts import describe_parts, describe_slowest
@@ -230,7 +231,7 @@ class _Blocks:
 def _budget_used(history: AttemptHistory) -> str:
     """Describe how many of its allowed rounds and rank faults the attempt has used, and its controllers if several."""
     header = history.header
-    rounds = _of(len(history.rounds), header.max_iterations, "round", "max_iterations")
+    rounds = _of(count_rounds(history), header.max_iterations, "round", "max_iterations")
     faults = _of(history.rank_faults, header.max_rank_faults, "rank fault", "max_rank_faults")
     controllers = "" if header.incarnation == 1 else f", {header.incarnation} controller incarnations"
     return f"{rounds}, {faults}{controllers}"

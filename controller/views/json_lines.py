@@ -10,6 +10,7 @@ from ..core.state import wording
 from ..history.attempt import AttemptHistory, RoundHistory
 from ..history.records import RankFailure
 from ..model.incidents import as_fault
+from ..model.moves import move_before
 from ..model.restarts import restart_into
 from ..model.types import Incident
 
@@ -63,6 +64,7 @@ def encode_round(history: AttemptHistory, round: RoundHistory, incident: Inciden
             if gap.at < until and gap.until >= since
         ],
         "incident": incident and {name: getattr(incident, name) for name in _INCIDENT_KEYS},
+        "move": move_before(history, round),
         "budget": {
             "rounds": 0 if round.index is None else round.index + 1,
             "max_iterations": header.max_iterations,

@@ -11,7 +11,7 @@ from ...protocol.host.text import counted, shortened
 from ..model.health import SEE_INSPECT, shown_reason
 from ..model.types import PART_LABELS, HealthState, JobModel, Part, SavedStep
 from .terminal import incident_cause, incident_cost, incident_time, labelled, literal, state_style, table, unwrapped
-from .words import describe_resumes, duration
+from .words import describe_move, describe_resumes, duration
 
 RECENT_INCIDENTS = 3
 NODES = 3
@@ -69,6 +69,8 @@ def _rows(model: JobModel) -> Iterator[tuple[str, str]]:
     yield "goodput", _goodput(model)
     nodes = [f"{node} ({count} times)" for node, count in list(model.repeated_nodes.items())[:NODES]]
     yield "incidents", str(len(model.incidents)) + (f"; repeatedly on {', '.join(nodes)}" if nodes else "")
+    if model.moves:
+        yield "moves", f"{len(model.moves)}; the last from {describe_move(model.moves[-1])}"
     if model.gaps:
         yield "history", counted(len(model.gaps), "gap")
 
@@ -137,6 +139,8 @@ def status_record(model: JobModel) -> dict[str, Any]:
         "goodput": {"ratio": goodput.ratio, "wall_s": goodput.wall_s, "seconds": goodput.seconds},
         "incident_count": len(model.incidents),
         "incidents": [incident.facts() for incident in model.incidents[-RECENT_INCIDENTS:]],
+        "move_count": len(model.moves),
+        "moves": model.moves[-RECENT_INCIDENTS:],
         "repeated_nodes": dict(list(model.repeated_nodes.items())[:NODES]),
         "gap_count": len(model.gaps),
     }

@@ -12,7 +12,15 @@ from ..core.state import wording
 from ..model.types import PART_LABELS, Goodput, Incident, JobModel, Restart
 from . import restarts
 from .terminal import incident_cause, incident_cost, incident_time, labelled, literal, state_style, table
-from .words import date_and_time, describe_gap, describe_goodput, describe_resumes, duration, exit_code_name
+from .words import (
+    date_and_time,
+    describe_gap,
+    describe_goodput,
+    describe_move,
+    describe_resumes,
+    duration,
+    exit_code_name,
+)
 
 INCIDENTS, RESTARTS, RESUMES, REQUESTS, GAPS = 40, 10, 5, 10, 5
 """The summary shows at most the last this many of each, unless it is complete."""
@@ -32,6 +40,9 @@ def summary(model: JobModel, *, is_complete: bool = False) -> RenderableType:
         parts += _section("no incidents")
     if shown := last(model.restarts, RESTARTS):
         parts += _section(f"{_count(shown, model.restarts, 'restart')}, in seconds", *_restarts(model, shown))
+    if moves := last(model.moves, INCIDENTS):
+        rows = labelled((date_and_time(move.at), describe_move(move)) for move in moves)
+        parts += _section(_count(moves, model.moves, "preventive move"), rows)
     if losses := last(model.lost_work, INCIDENTS):
         rows = labelled((date_and_time(at), text) for at, text in losses)
         parts += _section("more work was lost than stated", rows, is_warning=True)

@@ -3,8 +3,9 @@
 import time
 
 from ...protocol.exit_codes import ExitCode
+from ...protocol.host.text import counted
 from ..history.records import AttemptEnded, RecordsLost
-from ..model.types import PART_LABELS, Goodput, JobModel, Part
+from ..model.types import PART_LABELS, Goodput, JobModel, Move, Part
 
 UNKNOWN_SHARE = 0.005
 """A smaller share of unknown time is not mentioned beside the goodput."""
@@ -22,6 +23,16 @@ def describe_goodput(goodput: Goodput | None) -> str:
     if seconds[Part.UNKNOWN] > UNKNOWN_SHARE * goodput.wall_s:
         notes.append(f"unknown: {duration(seconds[Part.UNKNOWN])}")
     return f"{goodput.ratio * 100:.1f} % of {duration(goodput.wall_s)} ({', '.join(notes)})"
+
+
+def describe_move(move: Move) -> str:
+    """Format `node n1: GPU 0 needs a reset; the move after step 20 cost 4.1 s and 0 steps`."""
+    if move.step is None:
+        return f"{move.reason}; a fault came during the move, and its incident has the cost"
+    if move.cost_s is None or move.lost_steps is None:
+        return f"{move.reason}; the cost of the move after step {move.step} is unknown until a step has followed"
+    cost = f"{duration(move.cost_s)} and {counted(move.lost_steps, 'step')}"
+    return f"{move.reason}; the move after step {move.step} cost {cost}"
 
 
 def describe_gap(gap: RecordsLost) -> str:

@@ -13,7 +13,7 @@ from typing import cast
 from .values import PathContext, Unusable, directory_of
 
 EVENTS = (
-    "started", "incident", "failover", "degraded", "stalled", "unresponsive", "healthy",
+    "started", "incident", "moved", "failover", "degraded", "stalled", "unresponsive", "healthy",
     "completed", "stopped", "failed",
 )  # fmt: skip
 """The events that `notify_on` can select."""

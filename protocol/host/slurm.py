@@ -16,8 +16,9 @@ def slurm_job(environ: Mapping[str, str]) -> str:
 
 
 def query_environment(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return `environ` without the user's preferences for `squeue`, which may hide the job or reformat its times."""
-    return {name: text for name, text in environ.items() if not name.startswith(("SQUEUE_", "SLURM_TIME_FORMAT"))}
+    """Return `environ` without the user's preferences, which may hide the job or reformat Slurm's answers."""
+    preferences = "SQUEUE_", "SCONTROL_", "SLURM_TIME_FORMAT"
+    return {name: text for name, text in environ.items() if not name.startswith(preferences)}
 
 
 def runs_in_turn(environ: Mapping[str, str]) -> bool | None:

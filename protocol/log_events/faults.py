@@ -118,9 +118,30 @@ class SlotEmptyEvent(LogEvent, tag="slot_empty", frozen=True):
 
 
 class NodeHealthEvent(LogEvent, tag="node_health", frozen=True):
-    """A node's health check has found something that does not exclude the node, or has not finished.
+    """A health check or Slurm has a finding about a node that is not excluded, or a check has not finished.
 
     Action: Xids such as 13, 31 and 43 usually come from a bug in the program. For other findings, check the node.
+    """
+
+
+class MovedEvent(LogEvent, tag="moved", frozen=True, kw_only=True):
+    """Hot spares have taken the ranks of a node before it has failed (`preventive_moves`).
+
+    Action: Have the node checked.
+    """
+
+    nodes: list[str]
+    """The nodes that the ranks have left."""
+    reason: str
+    """What was found there."""
+    step: int | None
+    """The step after which the ranks have stopped; null if a fault has come first."""
+
+
+class NotMovedEvent(LogEvent, tag="not_moved", frozen=True):
+    """Ranks stay on a node that may fail soon, for the given reason.
+
+    Action: Remove that reason, or use `perdure drain` or `perdure stop`.
     """
 
 

@@ -102,6 +102,7 @@ class Passed(msgspec.Struct, frozen=True, tag="passed"):
     own_handler: The trainer has installed its own handler for the stop signal.
     called_off: The number of `TrainOn` messages that the rank has received in `round`.
     unwritable, uncompilable: Why a checkpoint, or a new process, would fail. Only a tentative stop checks these.
+    ignores_stop: The trainer has not called `should_stop` in `round`. Only a tentative stop checks this.
     """
 
     round: int
@@ -111,6 +112,7 @@ class Passed(msgspec.Struct, frozen=True, tag="passed"):
     called_off: int = 0
     unwritable: str = ""
     uncompilable: str = ""
+    ignores_stop: bool = False
 
 
 class AwaitsSave(msgspec.Struct, frozen=True, tag="awaits_save"):

@@ -51,7 +51,7 @@ from ..reports.checked_step import CheckedStep
 from ..reports.debugger import DebuggerState
 from ..reports.loaded_code import LoadedCode
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
-from ..reports.node_health import NodeHealth
+from ..reports.node_health import HealthUpdate, NodeHealth
 from ..reports.observation import Observation, TrainingSpan
 from ..reports.position import Position
 from ..reports.rescue import RescueOffer, RescueOrder
@@ -146,7 +146,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     change: A counter of state changes; the state with the higher value is newer.
     exit_code: At stage RETURNED, the code of the `sys.exit` that left the function, or the negated signal that ended an
         unmodified script during a stop; None otherwise.
-    repeats, own_handler, called_off, unwritable, uncompilable: See `Passed`; valid when `passed` is set.
+    repeats, own_handler, called_off, unwritable, uncompilable, ignores_stop: See `Passed`; valid when `passed` is set.
     awaits_stop, awaits_repeat: The step of the last `AwaitsSave` of each kind in `round`, or -1.
     parked: See `Parked.repeat`; 0 if the rank has not waited in a repeated call in `round`.
     can_rescue: The trainer marks its updates in `round`; see `CanRescue`.
@@ -198,6 +198,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     resume_check: ResumeCheck | None = None
     debugger: DebuggerState = DebuggerState.NONE
     has_own_group: bool = False
+    ignores_stop: bool = False
 
 
 # ---- agent -> controller --------------------------------------------------------------------------------------
@@ -593,6 +594,7 @@ Notice = (
     | StandbyCost
     | TrainingStage
     | NodeHealth
+    | HealthUpdate
     | Observation
 )
 """The messages that are events of the controller's core as they are, because it need not know their sender."""

@@ -1,6 +1,10 @@
-"""What an agent's health check has found. `controller/core/policies/node_health.py` acts on it."""
+"""What an agent's health check has found.
 
-from enum import Enum
+`controller/core/policies/node_health.py` acts on a `NodeHealth`, and `controller/core/phases/preventive_moves.py` on a
+`HealthUpdate`.
+"""
+
+from enum import Enum, IntEnum
 
 import msgspec
 
@@ -22,10 +26,23 @@ class Problem(str, Enum):
     """`node_health_command` has failed."""
     DOUBT = "doubt"
     """The hardware may work, but a hot spare is the better choice."""
+    MINOR = "minor"
+    """The hardware works and keeps its rank, but as a hot spare it is chosen after the others."""
     LINK_FLAP = "link_flap"
     """A network link went down, which can explain a fault but corrupts no data."""
     NOTE = "note"
     """An event that helps to understand a fault, such as an Xid that the application has caused."""
+
+
+class Damage(IntEnum):
+    """What a broken GPU means for the work that runs on it."""
+
+    NONE = 0
+    """The GPU needs service, but may continue its work."""
+    FATAL = 1
+    """The GPU has had an error that usually stops its work."""
+    MEMORY = 2
+    """The GPU has had an uncorrectable memory error, so its data may be wrong."""
 
 
 class HealthFinding(msgspec.Struct, frozen=True, array_like=True):
@@ -34,6 +51,11 @@ class HealthFinding(msgspec.Struct, frozen=True, array_like=True):
     problem: Problem
     text: str
     index: int | None = None
+    damage: Damage = Damage.NONE
+
+
+LASTING = (Problem.BROKEN_GPU, Problem.SUSPECT_GPU, Problem.MINOR)
+"""The kinds of finding that matter during training, worst first."""
 
 
 class NodeHealth(msgspec.Struct, frozen=True, tag="node_health"):
@@ -47,6 +69,20 @@ class NodeHealth(msgspec.Struct, frozen=True, tag="node_health"):
     round: int
     findings: tuple[HealthFinding, ...] = ()
     domain: str = ""
+
+
+class HealthUpdate(msgspec.Struct, frozen=True, tag="health_update"):
+    """All of an agent's `LASTING` findings. The agent sends this when they change between two faults.
+
+    round, step: The agent's current round, and the last step of its ranks in that round.
+    stalled: For each local rank that has made no progress since a fatal error of its GPU, the seconds of that stall.
+    """
+
+    agent: AgentName
+    round: int
+    findings: tuple[HealthFinding, ...] = ()
+    step: int = -1
+    stalled: dict[int, float] = {}
 
 
 def asks_nvml(settings: Settings) -> bool:

@@ -72,6 +72,7 @@ def test_broken_gpus_are_found_through_nvml(run_on_gpus):
             (1, "note", "GPU 1 had Xid 31"),
             (2, "note", "GPU 2 had Xid 94"),
             (2, "doubt", "GPU 2 has had uncorrectable ECC errors since its last reset"),
+            (2, "minor", "GPU 2 had a contained ECC error"),
             uncontained,
         ]
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from . import figures, oracle
 from .history import History
 from .sandbox import missing_requirement, run_seed, runnable_seeds
-from .schedule import STANDBY_SEEDS, Setup, draw_setup
+from .schedule import MOVE_SEEDS, STANDBY_SEEDS, Setup, draw_setup
 
 
 def judge(history: History, folder: Path) -> bool:
@@ -110,7 +110,7 @@ def main() -> int:
         "--first",
         type=int,
         nargs="+",
-        default=[secrets.randbelow(10**9), secrets.choice(STANDBY_SEEDS)],
+        default=[secrets.randbelow(10**9), secrets.choice(STANDBY_SEEDS), secrets.choice(MOVE_SEEDS)],
         help="the first seeds of series that take turns; default: a random one, and a random sharded one",
     )
     campaign.add_argument("--jobs", type=int, default=1, help="the seeds that run side by side")

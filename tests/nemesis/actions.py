@@ -8,11 +8,12 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from random import Random
 
+from ..stubcuda.machine import NEW_RECOVERY_ACTION
 from . import waiting
 from .cluster import Cluster
-from .history import Action
+from .history import Action, Point
 from .node import Node, Process
-from .schedule import TIMEOUT_S, Kind, Planned
+from .schedule import STEP_S, TIMEOUT_S, Kind, Planned
 from .storage import DataFile, Disk, NoTarget
 from .waiting import Stuck, wait_until
 
@@ -103,6 +104,46 @@ class Injection:
         notes = self.cluster.read_trace()
         pids = {note.pid for note in notes[-100:] if note.round == notes[-1].round}
         return [process for process in self._trainers() if process.pid in pids]
+
+    # ---- preventive moves -----------------------------------------------------------------------------------------
+
+    def gpu_needs_reset(self) -> None:
+        self._announce_failure(during_move=lambda: None)
+
+    def fault_during_move(self) -> None:
+        def strike():
+            time.sleep(self.random.uniform(0, STEP_S))
+            self.random.choice([self.kill_rank, self.raise_error, self.kill_writer, self.kill_controller])()
+
+        self._announce_failure(during_move=strike)
+
+    def _announce_failure(self, during_move) -> None:
+        """Let the GPUs of a training node ask for a reset. Once the job has responded, repair the node."""
+        cluster = self.cluster
+        name = self._choose(self._ranks()).node
+        (node,) = (node for node in cluster.nodes if node.name == name)
+        with _holding([node]):
+            with self._recorded(nodes=(name,)) as action:
+                self._ask_for_reset(name, on=True)
+                wait_until(lambda: cluster.has_logged({"planned", "not_moved"}, action.start), "the plan of a move")
+                with suppress(NoTarget):
+                    during_move()
+                wait_until(lambda: cluster.has_logged({"moved", "not_moved"}, action.start), "the outcome of a move")
+                self._await_step(after=time.time())
+                self._ask_for_reset(name, on=False)
+            self._replace_agent(node)
+
+    def _ask_for_reset(self, node: str, *, on: bool) -> None:
+        indices = range(self.cluster.setup.ranks_per_node)
+        for index in indices:
+            self.cluster.gpus.needs_reset(index, on, node=node)
+        self.cluster.gpus.xid(0, NEW_RECOVERY_ACTION, on, node=node)
+
+    def _await_step(self, *, after: float) -> None:
+        def has_finished():
+            return any(note.point is Point.FINISH and note.at > after for note in self.cluster.read_trace()[-100:])
+
+        wait_until(has_finished, "a step after the move")
 
     # ---- single processes -----------------------------------------------------------------------------------------
 

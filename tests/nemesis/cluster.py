@@ -210,6 +210,14 @@ class Cluster:
         for lines in (self.history.commits, self.history.local_saves):
             lines.sort(key=lambda logged: logged.at)
 
+    def has_logged(self, events: set[str], since: float) -> bool:
+        for line in reversed((self.run_dir.files / "perdure.jsonl").read_bytes().splitlines()):
+            with suppress(ValueError):  # it is being written, or a full disk has torn it
+                entry = json.loads(line)
+                if entry["event"] in events:
+                    return datetime.fromisoformat(entry["time"]).timestamp() >= since
+        return False
+
     def _record(self, line: bytes) -> None:
         try:
             entry = json.loads(line)
@@ -230,6 +238,8 @@ class Cluster:
             self.history.standbys.append(logged)
         elif entry["event"] == "final_copy" and entry["text"].startswith("copying"):
             self.history.final_copies.append(logged)
+        elif entry["event"] == "moved":
+            self.history.moves.append(Logged(logged.at, logged.step or 0))
         elif entry["event"] == "lost_work":
             self.history.lost_work.append(LostWork(logged.at, entry["reason"], entry["text"]))
         elif entry["event"] == "write_wait" or TOO_SLOW in entry["text"]:

@@ -31,6 +31,7 @@ def describe(histories: list[History]) -> str:
         f"resumes from a standby checkpoint: {_verified([resume for resume, _ in of_standbys])}",
         f"of those that repeat a loss: {_verified([resume for resume, repeats in of_standbys if repeats])}",
         f"ends before new nodes: {sum(len(history.ends) for history in histories)}",
+        f"preventive moves: {sum(len(history.moves) for history in histories)}",
         f"final copies: {sum(len(history.final_copies) for history in histories)}",
         f"losses beyond the stated risk: {', '.join(f'{count} {reason}' for reason, count in losses.items()) or 0}",
     ]

@@ -13,7 +13,17 @@ from math import inf
 from typing import NamedTuple
 
 from .history import Action, History, Note, Point, Round
-from .schedule import BUCKET_OUTAGES, DIRECTORY_OUTAGES, ENDS, LOCAL_OUTAGES, RUN_DIR_FAULTS, STOPS, TIMEOUT_S, Kind
+from .schedule import (
+    BUCKET_OUTAGES,
+    DIRECTORY_OUTAGES,
+    ENDS,
+    LOCAL_OUTAGES,
+    PREVENTIVE_MOVES,
+    RUN_DIR_FAULTS,
+    STOPS,
+    TIMEOUT_S,
+    Kind,
+)
 
 DURABLE_OUTAGES = DIRECTORY_OUTAGES | BUCKET_OUTAGES
 NODE_FAULTS = {Kind.KILL_AGENT, Kind.FREEZE_AGENT, Kind.LOSE_NODE, Kind.PARTITION}
@@ -24,7 +34,9 @@ INTERRUPTIONS = {Kind.RAISE, Kind.HANG, Kind.GPU_NETWORK_ERROR, *STOPS}
 """These end a round, but destroy no rank's state."""
 RESCUE_SURVIVES = {Kind.RAISE, Kind.HANG, Kind.KILL_RANK, Kind.KILL_SPARE, *ENDS}
 """A rescue survives any combination of these. Other faults may cut it off from a rank or from a written shard."""
-STANDBY_SURVIVES = RESCUE_SURVIVES | INTERRUPTIONS | {Kind.GPU_ERROR, Kind.KILL_CONTROLLER, Kind.KILL_FORK_SERVER}
+STANDBY_SURVIVES = (
+    RESCUE_SURVIVES | INTERRUPTIONS | {Kind.GPU_ERROR, Kind.KILL_CONTROLLER, Kind.KILL_FORK_SERVER, *PREVENTIVE_MOVES}
+)
 """A standby checkpoint survives any combination of these, because they spare the writers and the storage."""
 FREEZES = {Kind.FREEZE_RANK, Kind.FREEZE_AGENT, Kind.FREEZE_WRITER, Kind.FREEZE_DAEMON}
 SHORT_FREEZE_S = TIMEOUT_S / 2
@@ -115,6 +127,8 @@ class Restart:
         """Whether the manual promises to save the step, provided that its state has survived."""
         step = boundaries[0].step
         kinds = {action.kind for action in self.actions}
+        if Kind.FAULT_DURING_MOVE in kinds and kinds & {Kind.RAISE, Kind.KILL_RANK}:
+            return False  # after a fault, nothing is read from a GPU that needs a reset
         if Kind.GPU_ERROR in kinds:
             return False  # the state may be wrong
         furthest = max((round.highest_step(Point.UPDATE) for round in self.earlier[:-1]), default=-inf)

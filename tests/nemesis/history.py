@@ -171,6 +171,8 @@ class History(msgspec.Struct, kw_only=True, omit_defaults=True):
     costly_rescues: list[Logged] = []
     """When `rescue = auto` has ended a round's rescues, because recording the steps took too long."""
     standbys: list[Logged] = []
+    moves: list[Logged] = []
+    """The preventive moves. The step is 0 if a fault has come first."""
     final_copies: list[Logged] = []
     resumes: list[Resumed] = []
     lost_work: list[LostWork] = []

@@ -22,6 +22,8 @@ TIMEOUT_S = 10
 """After this time, the job treats a rank as hung or a node as lost. A busy machine stalls a process for less."""
 STANDBY_SEEDS = range(2_000_000_000, 3_000_000_000)
 """These seeds have sharded state, and half of their episodes aim a second fault at a standby checkpoint's write."""
+MOVE_SEEDS = range(3_000_000_000, 4_000_000_000)
+"""These seeds have stub GPUs and a spare node, and half of their episodes are a preventive move."""
 DEFAULT_SEEDS = (0, 3, 7)
 """The seeds with these remainders modulo 9 have no setting beyond the README's command."""
 END_SHARE = 0.4
@@ -39,6 +41,8 @@ class Kind(enum.Enum):
     HANG = "hang"
     GPU_ERROR = "gpu_error"
     GPU_NETWORK_ERROR = "gpu_network_error"
+    GPU_NEEDS_RESET = "gpu_needs_reset"
+    FAULT_DURING_MOVE = "fault_during_move"
 
     KILL_RANK = "kill_rank"
     KILL_SPARE = "kill_spare"
@@ -118,6 +122,7 @@ WEIGHTS = {
 """How much more often than the others a kind is drawn."""
 
 NEEDS_GPUS = {Kind.GPU_ERROR, Kind.GPU_NETWORK_ERROR}
+PREVENTIVE_MOVES = (Kind.GPU_NEEDS_RESET, Kind.FAULT_DURING_MOVE)
 LOCAL_OUTAGES = {Kind.FILL_LOCAL, Kind.READ_ONLY_LOCAL}
 DIRECTORY_OUTAGES = {Kind.FILL_DURABLE, Kind.READ_ONLY_DURABLE}
 BUCKET_OUTAGES = {Kind.BUCKET_REFUSES, Kind.BUCKET_HANGS, Kind.BUCKET_LOSES_REPLIES, Kind.BUCKET_DOWN}
@@ -228,6 +233,9 @@ def draw_setup(seed: int) -> Setup:
         has_gpus=extra == "gpus",
         script=script,
     )
+    if seed in MOVE_SEEDS:
+        setup = replace(setup, training_nodes=2, spare_nodes=1, has_gpus=True, has_bucket=False)
+        return replace(setup, model=random.choice(["ddp", "fsdp", "fsdp"]))
     if seed in STANDBY_SEEDS:
         setup = _with_standbys(setup, seed)
     if seed % 9 in DEFAULT_SEEDS:
@@ -266,6 +274,8 @@ def possible_kinds(setup: Setup) -> list[Kind]:
     impossible = set()
     if not setup.has_gpus:
         impossible |= NEEDS_GPUS
+    if not (setup.has_gpus and setup.spare_nodes):
+        impossible.update(PREVENTIVE_MOVES)
     if setup.has_defaults:
         impossible |= {Kind.SET, Kind.MOVE, Kind.FAIL_LAST_ROUND}
     if setup.spare_nodes:
@@ -286,12 +296,14 @@ def draw_episodes(seed: int, actions: int) -> Iterator[Episode]:
     random = Random(f"episodes {seed}")
     for_ends = Random(f"ends {seed}")
     kinds = possible_kinds(draw_setup(seed))
-    ordinary = [kind for kind in kinds if kind not in ENDS]
+    ordinary = [kind for kind in kinds if kind not in ENDS and kind not in PREVENTIVE_MOVES]
     number = 0
     may_end = False
     while number < actions:
         if may_end and for_ends.random() < END_SHARE:
             episode = _draw_end(for_ends, kinds, number)
+        elif seed in MOVE_SEEDS and random.random() < 0.5:
+            episode = _draw_overlapping(random, 0.0, [random.choice(PREVENTIVE_MOVES)], number)
         elif seed in STANDBY_SEEDS and random.random() < 0.5:
             episode = _draw_double_fault(random, ordinary, number)
         else:

@@ -10,5 +10,6 @@ FIXED_SEEDS = {
     "epochs": (28221, 3, {Kind.LOSE_NODE, Kind.KILL_RANK, Kind.STOP_IN_SETUP}),
     "defaults": (51762, 3, {Kind.KILL_RANK, Kind.RAISE, Kind.STOP_IN_SETUP}),
     "standbys": (2_000_000_101, 3, {Kind.FREEZE_WRITER, Kind.GPU_ERROR, Kind.KILL_RANK}),
+    "moves": (3_000_000_246, 2, {Kind.GPU_NEEDS_RESET, Kind.FAULT_DURING_MOVE}),
 }
 """The fixed seeds, each with its number of actions and the kinds that it was chosen for."""

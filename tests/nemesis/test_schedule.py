@@ -3,7 +3,7 @@
 import pytest
 
 from .ends import Ending
-from .schedule import STANDBY_SEEDS, Kind, draw_episodes, draw_setup, possible_kinds
+from .schedule import MOVE_SEEDS, STANDBY_SEEDS, Kind, draw_episodes, draw_setup, possible_kinds
 from .seeds import FIXED_SEEDS
 
 
@@ -47,7 +47,7 @@ def test_a_longer_schedule_begins_with_the_shorter_one():
 
 def test_seeds_reach_every_kind_but_only_where_it_is_possible():
     reached = set()
-    for seed in range(120):
+    for seed in (*range(120), *MOVE_SEEDS[:3]):
         kinds = set(kinds_of(seed, 80))
         assert kinds <= set(possible_kinds(draw_setup(seed)))
         reached |= kinds

@@ -6,7 +6,7 @@ import pytest
 
 from . import oracle
 from .sandbox import missing_requirement, run_seed, runnable_seeds
-from .schedule import Setup, draw_setup
+from .schedule import MOVE_SEEDS, Setup, draw_setup
 from .seeds import FIXED_SEEDS
 
 pytestmark = [
@@ -30,6 +30,7 @@ def check(seed, actions, folder):
         command = f"python -m tests.nemesis seed {seed} --actions {actions}"
         pytest.fail(f"{report}\nThe logs are in {folder}. To run these actions again: {command}", pytrace=False)
     assert history.action_count > 0
+    assert history.moves or seed not in MOVE_SEEDS
 
 
 @pytest.mark.parametrize("name", FIXED_SEEDS)

@@ -17,6 +17,8 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 BUILT = Path(os.environ.get("STUBCUDA_BUILD") or HERE.parents[1] / "build" / "stubcuda")
 """The directory of the libraries. They work only with the torch that they were built for."""
+NEW_RECOVERY_ACTION = 154
+"""The Xid with which the driver announces a change of a GPU's recovery action."""
 
 
 def unbuildable_reason():
@@ -113,9 +115,9 @@ class StubMachine:
         """NVML reports this NVLink as inactive. Each GPU has four."""
         self._set_for_gpu(gpu, f"nvlink{link}", on, node)
 
-    def xid(self, gpu, code, *, node=None):
+    def xid(self, gpu, code, on=True, *, node=None):
         """NVML delivers this Xid event once. CUDA calls are not affected; `lost` makes them fail."""
-        self._set_for_gpu(gpu, f"xid{code}", True, node)
+        self._set_for_gpu(gpu, f"xid{code}", on, node)
 
     def ecc_error(self, gpu, on=True, *, node=None):
         """NVML counts one uncorrectable ECC error."""

@@ -691,6 +691,7 @@ class Round:
         if self._scope.is_in_step():
             return False
         boundary = self._calls.boundary
+        self._stop.is_checked = True
         if self._stop.passes(number):
             if self._observed_stop_calls < _OBSERVED_STOP_CALLS:
                 self._observed_stop_calls += 1

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from ....protocol.exit_codes import POLICY_CODES
-from ....protocol.faults import DYING, Fault, FaultKind
+from ....protocol.faults import DEVICE_FAULT, DYING, Fault, FaultKind
 from ....protocol.log_events.faults import FaultEvent, KilledEvent, SlotGoneEvent
 from ....protocol.log_events.job import ProgramEvent
 from ....protocol.log_events.processes import AgentStatusEvent
@@ -494,6 +494,14 @@ def give_up(job: JobState, ranks: Iterable[int], why: str, *, kill: bool = True)
         if job.phase in IN_THE_FUNCTION:
             level = _level_of(round, fault)
         _add_finding(job, round, record, fault, level=level)
+
+
+def blame_device(job: JobState, record: SlotRecord, why: str, *, step: int, stale_s: float) -> None:
+    """Record that the GPU of a rank is broken, although the rank has reported no fault."""
+    round = job.round
+    rank = round.rank_of[record]
+    fault = round.new_fault(rank, FaultKind.HEALTH_CHECK, why, error=DEVICE_FAULT, step=step, stale_s=stale_s)
+    _add_finding(job, round, record, fault)
 
 
 def blame_exits(job: JobState, others: str) -> None:

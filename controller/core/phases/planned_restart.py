@@ -195,6 +195,7 @@ def leave_round(job: JobState) -> None:
         record.rank = None  # a later death of the process is not a fault of this round
     stragglers.conclude(job)
     planning.await_ranks(job)
+    job.arm(Timer.RENEWAL, job.settings.recovery_timeout)
     job.move(JobPhase.PLANNING)
 
 

@@ -12,7 +12,15 @@ from ....protocol.log_events.processes import RelaysEvent, WarmUpEvent
 from ....protocol.reports.reuse import Reuse
 from ..agents import sizing
 from ..agents.intake import exit_status
-from ..policies import learned_limits, node_replacement, own_group, process_replacement, resizing
+from ..policies import (
+    early_findings,
+    learned_limits,
+    move_outcome,
+    node_replacement,
+    own_group,
+    process_replacement,
+    resizing,
+)
 from ..policies.placement import CannotPlace, world_size
 from ..policies.round_summary import NO_CHECKPOINT, framework_resumes
 from ..policies.segments import avoid, by_domain, count_usable, place_in_segments
@@ -40,11 +48,15 @@ def start_next_round(job: JobState) -> bool:
     # A rank that stays on its node finds its local checkpoint and its compiled code there.
     if may_wait_for_renewal and job.roster.has_any(is_being_renewed):
         return False
+    if may_wait_for_renewal and job.stop.planned and job.roster.has_any(_is_returning):
+        return False
     job.disarm(Timer.RENEWAL)  # so that later events need no scan
     # Thousands of reports may arrive during a wait, so scan for candidates only if that can change the result.
     if is_backing_off and (job.closed is None or job.closed.times.staffed is not None):
         return False
     target = sizing.largest(job) or job.roster.size
+    if move_outcome.is_only_move(job):
+        target = job.round.size
     # After the deadline for new processes, the round starts with those that are ready.
     wanted = 0
     if may_wait_for_processes:
@@ -60,6 +72,11 @@ def start_next_round(job: JobState) -> bool:
     if is_backing_off:
         return False
     return _plan(job, ready, target)
+
+
+def _is_returning(record: SlotRecord) -> bool:
+    """Whether the process has yet to reach the restart barrier after its round, and may then keep its rank."""
+    return is_inside(record) and not record.suspect
 
 
 def _awaits_checkpoint(job: JobState) -> bool:
@@ -88,12 +105,14 @@ def _plan(job: JobState, ready: list[SlotRecord], target: int) -> bool:
     job.disarm(Timer.RESPAWN)
     resizing.forget_earlier_function(job)
     usable = count_usable(ready, job.settings.segment_size)
+    if move_outcome.keep_world_size(job, usable):
+        await_ranks(job)
+        return True
     try:
         size = world_size(usable, target, job.settings.min_world_size, *job.script.size_rules(job.settings))
     except CannotPlace as error:
         return _handle_too_few(job, ready, resizing.explained(job, error, usable))
-    if job.roster.doubted:
-        ready = avoid(job, ready, size, job.roster.doubted)
+    ready = early_findings.prefer_healthy(job, ready, size)
     if len(ready) > size and job.budget.recovery.restarts_processes(job.settings):
         ready = avoid(job, ready, size, _slots_of_dead_ranks(job))
     assignments = place_in_segments(ready, job.round.assignments, size, job.settings.segment_size)
@@ -218,7 +237,7 @@ def _refusal(job: JobState, index: int) -> str:
     if refusal := _charge_late_failures(job):
         return refusal
     limit = job.settings.max_iterations
-    if limit is not None and index >= limit:
+    if limit is not None and index - job.preventive.free_rounds >= limit:
         return f"round {index} would exceed the limit of {counted(limit, 'round')} (max_iterations)"
     return ""
 
@@ -262,6 +281,8 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
     reuses_processes = is_restart and any(record.has_run_function for record in assignments.values())
     moved, generations = _assign_ranks(previous, assignments)
     fault_rate.note_round(job)
+    if move_outcome.is_only_move(job):
+        job.preventive.free_rounds += 1
     job.round = RoundState(
         index=index,
         assignments=assignments,
@@ -281,6 +302,8 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
     if job.round.follows:
         job.round.planned_moves = wording.moves(previous, job.round)
     sizing.warn_if_smaller(job, previous.size)
+    if job.stop.move is not None:
+        move_outcome.conclude(job, job.stop.move, previous)
     job.stop = StopState()  # any planned restart has now happened
     process_replacement.end_drained(job)
     node_replacement.end_wait(job)

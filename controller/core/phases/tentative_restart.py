@@ -10,12 +10,13 @@ Rules:
 4. After a stop step is agreed, the restart is called off only while all ranks wait. Otherwise some ranks would save or
    return while others train on.
 5. An operator's command receives the outcome.
+6. No user has asked for a preventive move, so that is also called off if the loop may not save its last step.
 """
 
 from ....protocol.checkpoints import Tier
 from ....protocol.log_events.job import CalledOffEvent
 from ..agents import sizing
-from ..policies import stopping
+from ..policies import move_outcome, stopping
 from ..saves import outcomes
 from ..state import wording
 from ..state.commands import Answer
@@ -76,12 +77,19 @@ def _can_resume_from(job: JobState, step: int) -> bool:
     return outcomes.is_stored(job, step) or (record is not None and record.alone is Tier.LOCAL and record.local.sound)
 
 
+def _must_have_saved(job: JobState) -> bool:
+    """Whether the ranks may leave only after their checkpoint. A framework is known to save when it stops."""
+    return move_outcome.is_only_move(job) and not job.command_limits.saves_itself
+
+
 def _objection(job: JobState) -> str:
     """Return the first reason against the restart that a rank has reported, or an empty string."""
     starts_processes = job.stop.renews or job.budget.recovery.restarts_processes(job.settings)
     for rank, record in job.round.assignments.items():
         if record.state.unwritable:
             return f"rank {rank} on {record.node} cannot save a checkpoint: {record.state.unwritable}"
+        if record.state.ignores_stop and _must_have_saved(job):
+            return "the loop does not call round.should_stop"
         # Processes that are reused keep the code that they have loaded.
         if record.state.uncompilable and starts_processes:
             return f"the new code does not compile on {record.node}: {record.state.uncompilable}"
@@ -119,6 +127,8 @@ def _follow_checkpoint(job: JobState, tentative: TentativeRestart) -> bool:
 
 def _error_of(job: JobState, step: int) -> str:
     """Return why the checkpoint of `step` has failed or, for step 0, why the next one probably will."""
+    if not step and _must_have_saved(job):
+        return "the loop has not saved the step before it has called round.should_stop"
     if not step:
         known = outcomes.current(job)
         # A refusal is known to be over, because every rank has just written a small file.
@@ -145,6 +155,8 @@ def _call_off(job: JobState, tentative: TentativeRestart, why: str) -> bool:
         # Otherwise the next search for stragglers would plan the same restart again.
         if record.rank is not None and job.swapped.pop(record.rank, None):
             job.round.stragglers.staying.add(record.rank)
+    if job.stop.move is not None:
+        job.preventive.called_off += 1
     job.max_size = tentative.max_size
     job.stop = StopState()
     # Ranks echo this count, so their replies to this stop are not taken for replies to a later one.

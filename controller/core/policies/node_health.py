@@ -21,6 +21,7 @@ from ..state.job_state import JobState
 from ..state.node_checks import is_unchecked
 from ..state.phase import JobPhase
 from ..state.roster import ALIVE, SlotRecord, SlotStatus
+from . import early_findings
 
 _EXCLUDING = (Problem.BROKEN_GPU, Problem.BAD_NODE)
 _DOUBTS = (Problem.DOUBT, Problem.SUSPECT_GPU)
@@ -36,8 +37,11 @@ def on_report(job: JobState, report: NodeHealth) -> None:
         return
     known = agent.health.findings if agent.health is not None else ()
     agent.health = report
+    early_findings.record(job, agent, report.findings)
     for finding in {each.text: each for each in report.findings}.values():  # several slots may share a finding
-        if finding.problem not in _EXCLUDING and finding not in known:
+        if finding.problem is Problem.MINOR:
+            early_findings.log_once(job, agent, finding)
+        elif finding.problem not in _EXCLUDING and finding not in known:
             text = f"node {agent.node}: {finding.text}"
             if finding.problem in _DOUBTS:
                 text += "; a hot spare is preferred if there is one"
@@ -49,9 +53,11 @@ def on_report(job: JobState, report: NodeHealth) -> None:
     roster.doubted.difference_update(slots)
     for health in filter(None, (each.health for each in agents)):
         for finding in health.findings:
+            if finding.problem is Problem.MINOR:
+                continue
             concerned = [record for record in slots if finding.index in (None, record.index)]
             if finding.problem in _EXCLUDING:
-                _exclude(job, concerned, finding)
+                exclude(job, concerned, finding)
             elif finding.problem in _DOUBTS:
                 roster.doubted.update(concerned)
                 continue
@@ -59,7 +65,8 @@ def on_report(job: JobState, report: NodeHealth) -> None:
                 _explain_fault(job, concerned, finding)
 
 
-def _exclude(job: JobState, records: list[SlotRecord], finding: HealthFinding) -> None:
+def exclude(job: JobState, records: list[SlotRecord], finding: HealthFinding) -> None:
+    """Keep the slots empty for the rest of the job."""
     records = [record for record in records if record.defect is None]
     if not records:
         return
@@ -112,7 +119,7 @@ def confirm_suspects(job: JobState) -> None:
         for finding in record.agent.health.findings:
             if finding.problem is Problem.SUSPECT_GPU and finding.index == record.index:
                 broken = replace(finding, problem=Problem.BROKEN_GPU)
-                _exclude(job, [record], broken)
+                exclude(job, [record], broken)
                 _explain_fault(job, [record], broken)
 
 

@@ -31,6 +31,7 @@ from ..state.phase import Timer
 from ..state.roster import SlotRecord, SlotStatus
 from ..state.round import RoundState
 from ..state.round_records import Times
+from .early_findings import prefer_healthy
 from .placement import CannotPlace, place, world_size
 from .segments import avoid, count_usable, place_in_segments
 
@@ -99,7 +100,7 @@ def _announce(job: JobState) -> bool:
     except CannotPlace:  # planning ends the job for that, unless more agents come
         assignments = place(slots, {}, len(slots))
     else:
-        slots = avoid(job, slots, size, job.roster.doubted)
+        slots = prefer_healthy(job, slots, size)
         assignments = place_in_segments(slots, {}, size, settings.segment_size)
     generations = {rank: record.state.generation for rank, record in assignments.items()}
     job.preview = RoundState(NO_ROUND, assignments, generations, Times(job.now), master_port=assignments[0].agent.port)

@@ -165,7 +165,7 @@ def _budget_use(job: JobState, index: int) -> str:
     if settings.max_rank_faults is not None:
         details.append(f"rank fault {job.budget.rank_faults} of {settings.max_rank_faults}")
     if settings.max_iterations is not None:
-        details.append(f"round {index + 1} of {settings.max_iterations}")
+        details.append(f"round {index + 1 - job.preventive.free_rounds} of {settings.max_iterations}")
     return ", ".join(details)
 
 

@@ -134,6 +134,12 @@ class SlurmAnswered(msgspec.Struct, frozen=True, tag="slurm_answered"):
     job: SlurmJobState | None
 
 
+class NodesDrained(msgspec.Struct, frozen=True, tag="nodes_drained"):
+    """All nodes of the job that Slurm has in the state DRAIN or FAIL, each with a description."""
+
+    nodes: dict[str, str]
+
+
 class AllocationEnds(msgspec.Struct, frozen=True, tag="allocation_ends"):
     """The scheduler kills the job in `left_s` seconds; None if the job no longer has a known time limit."""
 
@@ -274,6 +280,7 @@ Event = (
     | Orphaned
     | StopAsked
     | SlurmAnswered
+    | NodesDrained
     | AllocationEnds
     | SavesReported
     | InventoryReceived

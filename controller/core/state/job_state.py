@@ -17,7 +17,7 @@ from ....protocol.control.script_requests import CommandLimits
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.faults import Fault
 from ....protocol.log_events.base import LogEvent
-from ....protocol.log_events.faults import SuspectEvent
+from ....protocol.log_events.faults import NodeHealthEvent, SuspectEvent
 from ....protocol.log_events.job import EndingEvent, OperatorEvent, StopStepEvent
 from ....protocol.messages.controller_agent import Directive, ExplicitSetting
 from ....protocol.names import AgentName, Slot
@@ -34,6 +34,7 @@ from .learning import Learning
 from .operator import OperatorState, PendingRequest
 from .optional_parts import PartsState
 from .phase import ENDING, IN_THE_FUNCTION, TRANSITIONS, IllegalTransition, JobPhase, Timer
+from .preventive_moves import PlannedMove, PreventiveMoves
 from .resume_checks import JobResumes
 from .retries import AttemptCarryover, Retries
 from .risk import RiskState
@@ -117,6 +118,8 @@ class StopState(msgspec.Struct):
     """The line that follows it."""
     planned: str = ""
     """The reason for a planned restart; empty if none is planned."""
+    move: PlannedMove | None = None
+    """The preventive move that the planned restart carries out, if any."""
     renews: bool = False
     """Whether the planned restart replaces all processes."""
     saved_before: int = -1
@@ -246,6 +249,7 @@ class JobState(msgspec.Struct):
     """Whether the log has already mentioned that `on_straggler=log` replaces no rank."""
     swapped: dict[int, Slot] = {}
     """For each rank that was moved off a straggling slot, that slot."""
+    preventive: PreventiveMoves = field(default_factory=PreventiveMoves)
     late_codes: dict[SlotRecord, int] = {}
     """Non-zero exit codes of processes that exited after they had left the training function."""
     parts: PartsState = field(default_factory=PartsState)
@@ -362,7 +366,7 @@ class JobState(msgspec.Struct):
     def is_last_round(self) -> bool:
         """Whether `max_iterations` allows no round after the current one."""
         limit = self.settings.max_iterations
-        return limit is not None and self.round.index + 1 >= limit
+        return limit is not None and self.round.index + 1 - self.preventive.free_rounds >= limit
 
     def save_id(self, step: int) -> SaveId:
         """Return the ID of the current round's checkpoint of `step`."""
@@ -463,6 +467,9 @@ class JobState(msgspec.Struct):
         else:
             line = f"{pending.title}: {text}"
             level = "info"
+        if pending.is_automatic:
+            self.log(NodeHealthEvent(line, level=level))
+            return True
         self.log(OperatorEvent(line, level=level, command=request.action.value, user=request.who))
         self.answer(Answer(request.name, error, text=text))
         return True

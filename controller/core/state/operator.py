@@ -55,6 +55,8 @@ class PendingRequest:
     request: OperatorRequest
     title: str
     """The command and its user, for the log."""
+    is_automatic: bool = False
+    """Whether the job has made the request itself, for a failing GPU, so that no command waits for the outcome."""
     stage: RequestStage = RequestStage.QUEUED
     """Change it only with `move_to`."""
     limit_s: float = 0.0

@@ -132,6 +132,8 @@ class Attempt(World):
                 promises.check_loss(self, command)
             elif isinstance(command, Log) and command.event == "switched_off":
                 raise AssertionError(command.text)
+            elif isinstance(command, Log) and command.event in ("moved", "not_moved"):
+                self.covers(command.event)
             elif isinstance(command, Answer):
                 self._take_answer(command)
             elif isinstance(command, Finished):

@@ -16,6 +16,7 @@ from ..world import settings_with
 from .attempt import Attempt
 from .disks import Disks
 from .incidents import INCIDENTS, OPERATED_INCIDENTS, SITUATIONS, Incident, injector, preempt, repair
+from .moves import MOVE_INCIDENTS
 from .rules import Rule, require
 from .sharded import SHARDED_INCIDENTS, ShardedAttempt
 from .training import Training
@@ -35,6 +36,8 @@ SPENT_SEEDS = range(7_000_000, 8_000_000)
 """With these seeds, each round gets new processes. The even ones have the incidents of OPERATED_SEEDS."""
 SHARDED_SEEDS = range(8_000_000, 9_000_000)
 """With these seeds, the state is sharded, GPUs fail, and second faults hit the writes of standby checkpoints."""
+MOVE_SEEDS = range(8_500_000, 9_000_000)
+"""With these sharded seeds, the job has spare nodes, moves to them before a fault, and has faults during the moves."""
 
 FAULTY_ATTEMPTS = 4
 """The number of attempts that get new faults. After them, requeued jobs run until they end."""
@@ -49,6 +52,8 @@ class Scenario:
         self._chance = chance = Random(f"trainings {seed}")
         self._favored = PAIRS[seed % len(PAIRS)]
         self._layout = chance.choice(([1], [2], [2], [3], [1, 1], [1, 1], [1, 1, 1], [2, 2]))
+        if seed in MOVE_SEEDS:
+            self._layout = chance.choice(([1, 1, 1], [1, 1, 1, 1], [2, 2, 2]))
         self._disks = Disks(len(self._layout) + 1)
         self._trainings: list[Training] = []
         self.attempts: list[Attempt] = []
@@ -95,6 +100,9 @@ class Scenario:
         )
         if self._seed in SLOW_SEEDS:
             settings = msgspec.structs.replace(settings, save_timeout=6.0, save_timeout_mode="stall", preempt_time=60.0)
+        if self._seed in MOVE_SEEDS:
+            moves = chance.choice(("defects", "all", "all"))
+            settings = msgspec.structs.replace(settings, active_world_size=2, preventive_moves=moves)
         if self._seed in SPENT_SEEDS:
             settings = msgspec.structs.replace(settings, respawn=chance.random() < 0.8)
         steps, marks_updates, saves_after_loop = (
@@ -144,7 +152,8 @@ class Scenario:
     def _draw_incidents(self) -> list[tuple[int, Incident]]:
         """Return the incidents of an attempt, each with the number of steps that precede it."""
         if self._seed in SHARDED_SEEDS:
-            kinds, weights = zip(*SHARDED_INCIDENTS, strict=True)
+            table = MOVE_INCIDENTS if self._seed in MOVE_SEEDS else SHARDED_INCIDENTS
+            kinds, weights = zip(*table, strict=True)
             return [(self._chance.randint(1, 30), kind) for kind in self._chance.choices(kinds, weights, k=4)]
         if self._seed in OPERATED_SEEDS or self._seed in SPENT_SEEDS[::2]:
             kinds, weights = zip(*OPERATED_INCIDENTS, strict=True)

@@ -24,8 +24,9 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol import training
 from perdure.protocol.checkpoints import Tier
 
+from .moves import FAULTS_DURING_MOVES
 from .rules import Rule, Violation
-from .scenario import OPERATED_SEEDS, PAIRS, SEARCHING_SEEDS, SHARDED_SEEDS, SPENT_SEEDS, Scenario
+from .scenario import MOVE_SEEDS, OPERATED_SEEDS, PAIRS, SEARCHING_SEEDS, SHARDED_SEEDS, SPENT_SEEDS, Scenario
 from .sharded import SECOND_FAULTS
 
 pytestmark = pytest.mark.slow
@@ -76,6 +77,15 @@ def test_rules_hold_with_sharded_state_and_faults_during_the_writes_of_standbys(
     wanted |= {f"{name} during a standby's write" for name in SECOND_FAULTS}
     for seed in SHARDED_SEEDS[:SEARCHED_SEEDS]:
         if seed in SHARDED_SEEDS[:30] or wanted:
+            for attempt in Scenario(seed).run().attempts:
+                wanted -= attempt.covered
+    assert not wanted
+
+
+def test_rules_hold_with_preventive_moves_and_faults_during_them() -> None:
+    wanted = {"moved", "not_moved", *(f"{name} during a move" for name in FAULTS_DURING_MOVES)}
+    for seed in MOVE_SEEDS[:SEARCHED_SEEDS]:
+        if seed in MOVE_SEEDS[:15] or wanted:
             for attempt in Scenario(seed).run().attempts:
                 wanted -= attempt.covered
     assert not wanted

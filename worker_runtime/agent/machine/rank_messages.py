@@ -202,6 +202,7 @@ def _passed(local: LocalSlot, message: Passed) -> list[Action]:
         called_off=message.called_off,
         unwritable=message.unwritable,
         uncompilable=message.uncompilable,
+        ignores_stop=message.ignores_stop,
         parked=0,
         awaits_stop=-1,
     )

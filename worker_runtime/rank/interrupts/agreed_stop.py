@@ -167,6 +167,8 @@ class AgreedStop:
         self.exit_step = 0
         """The step at which the trainer has learned that it has reached `limit`, or 0."""
         self.passed = -1
+        self.is_checked = False
+        """Whether the trainer has called `should_stop`."""
         self.began_after = -1
         """The step after which the trainer has said that it begins, or -1. It counts as passed."""
         self.left = False

@@ -68,7 +68,8 @@ class StopOrders:
     def _answer_checked(self, answer: Passed, order: HoldSteps) -> None:
         """Send `answer` with the reasons why a restart would fail. The checks may block."""
         unwritable, uncompilable = self._checkpoints.check_restart(order.needed_bytes)
-        self._send(replace(answer, unwritable=unwritable, uncompilable=uncompilable))
+        ignores_stop = not self._call.stop.is_checked
+        self._send(replace(answer, unwritable=unwritable, uncompilable=uncompilable, ignores_stop=ignores_stop))
 
     def must_repeat(self, step: int, limit_s: float) -> bool:
         """Ask the controller whether all ranks write `step` again. Return False without an answer within `limit_s`."""

@@ -48,7 +48,7 @@ def ranks_with_failed_device(round: RoundState) -> set[int]:
 def objection_to_rescue(job: JobState, step: int) -> str | None:
     """Return why the survivors' state after `step` must not be saved, or None."""
     round = job.round
-    if why := _wrong_results(job) or failed_health_check(job):
+    if why := wrong_results(job) or failed_health_check(job):
         return why
     failed = ranks_with_failed_device(round)
     for rank, offer in sorted(round.rescue.offers.items()):
@@ -67,7 +67,7 @@ def objection_to_standbys(job: JobState) -> str | None:
     # Closing the round adds its own failure to the streak.
     if round.standbys.is_checked:
         return round.standbys.objection
-    if why := _wrong_results(job):
+    if why := wrong_results(job):
         return why
     # A node's check may yet find a broken GPU, which the state cannot have caused.
     if not round.faults.findings or (Timer.BARRIER in job.timers and node_checks.awaits_checks(job)):
@@ -124,7 +124,7 @@ def _is_unhealthy(fault: Fault | None) -> bool:
     return fault is not None and fault.kind is FaultKind.HEALTH_CHECK and fault.error != LINK_FLAP
 
 
-def _wrong_results(job: JobState) -> str | None:
+def wrong_results(job: JobState) -> str | None:
     """Return the evidence that the round has computed a wrong state."""
     for finding in job.round.faults.findings.values():
         fault = finding.fault

@@ -1,6 +1,7 @@
 """When an agent checks its node, and what it remembers between two faults. Time is simulated."""
 
 import sys
+from collections import defaultdict
 from types import SimpleNamespace
 
 import pytest
@@ -13,8 +14,8 @@ from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent.health import checks
 from perdure.worker_runtime.shared.beat_page import W_STEP
 
+from .fake_nvml import NVMLError, nvml
 from .fake_nvml import counters as counters
-from .fake_nvml import nvml
 
 
 class Node:
@@ -24,7 +25,9 @@ class Node:
         self.hangs = False
         self.cluster = 1
         self.fabric_state = 3
-        self.words = {W_STEP: 0}
+        self.xids = []
+        self.action = 0
+        self.words = defaultdict(int)
         self.directive = SimpleNamespace(has_failed=False, round=NO_ROUND)
         sender, self.reports = trio.open_memory_channel(10)
         self.link = SimpleNamespace(deliver=sender.send_nowait)
@@ -35,10 +38,18 @@ class Node:
         self.node_checked = trio.Event()
         self.changed = trio.Event()
 
-    async def call_driver(self, function, limiter):
-        if self.hangs:
+    async def call_driver(self, function, *arguments, limiter=None):
+        if self.hangs and limiter is not None:  # events arrive even while queries hang
             await trio.sleep_forever()
-        return function()
+        return function(*arguments)
+
+    def take_event(self, events, timeout_ms):
+        if not self.xids:
+            raise NVMLError
+        return SimpleNamespace(eventData=self.xids.pop())
+
+    def read_action(self, gpu, fields):
+        return [SimpleNamespace(nvmlReturn=0, value=SimpleNamespace(uiVal=self.action))]
 
     def read_fabric(self, gpu, info):
         info.contents.cluster[0] = self.cluster
@@ -66,7 +77,12 @@ class Node:
 @pytest.fixture
 def node(monkeypatch):
     node = Node()
-    monkeypatch.setitem(sys.modules, "pynvml", nvml(nvmlDeviceGetGpuFabricInfo=node.read_fabric))
+    driver = nvml(
+        nvmlDeviceGetGpuFabricInfo=node.read_fabric,
+        nvmlDeviceGetFieldValues=node.read_action,
+        nvmlEventSetWait=node.take_event,
+    )
+    monkeypatch.setitem(sys.modules, "pynvml", driver)
     monkeypatch.setattr(checks, "run_abandonable", node.call_driver)
     return node
 
@@ -103,5 +119,31 @@ def test_a_link_flap_is_forgotten_only_if_the_training_outlasts_it(node, counter
         await trio.sleep(5 * checks.EVENT_AGE_S)
         assert problems(await node.fail_round()) == expected
         assert problems(await node.fail_round()) == []
+
+    node.run(scenario)
+
+
+@pytest.mark.parametrize(("xids", "within_s"), [([], checks.CHECK_INTERVAL_S), ([154], checks.EVENT_INTERVAL_S)])
+def test_each_change_during_training_is_reported_once(node, xids, within_s):
+    async def scenario(first):
+        node.action = 1
+        node.xids += xids
+        assert problems(await node.reports.receive()) == [Problem.BROKEN_GPU]
+        assert trio.current_time() <= within_s + checks.EVENT_INTERVAL_S
+        await trio.sleep(5 * checks.CHECK_INTERVAL_S)
+        node.action = 0
+        assert problems(await node.reports.receive()) == []
+
+    node.run(scenario)
+
+
+def test_a_fatal_xid_is_reported_and_delays_no_restart_although_the_driver_hangs(node):
+    async def scenario(first):
+        node.hangs = True
+        await trio.sleep(checks.CHECK_INTERVAL_S + 1)
+        node.xids.append(119)
+        with trio.fail_after(checks.EVENT_INTERVAL_S + checks.AFTER_FATAL_S):
+            assert problems(await node.reports.receive()) == [Problem.BROKEN_GPU]
+            assert problems(await node.fail_round()) == [Problem.BROKEN_GPU, Problem.DOUBT]
 
     node.run(scenario)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pynvml
 import pytest
 
-from perdure.protocol.reports.node_health import UNKNOWN_DOMAIN, HealthFinding, Problem
+from perdure.protocol.reports.node_health import UNKNOWN_DOMAIN, Damage, HealthFinding, Problem
 from perdure.worker_runtime.agent.health.gpus import GpuMonitor
 
 from .fake_nvml import NVMLError, nvml, unsupported
@@ -85,3 +85,63 @@ def test_whom_a_broken_gpu_1_concerns(visible, local_ranks, used, broken, suspec
     driver = nvml(nvmlDeviceGetRemappedRows=lambda gpu: (0, 8, 0, gpu))
     found = {each.index: each.problem for each in GpuMonitor(driver, environ, local_ranks).check(used)}
     assert found == dict.fromkeys(broken, Problem.BROKEN_GPU) | dict.fromkeys(suspects, Problem.SUSPECT_GPU)
+
+
+def test_only_a_link_that_was_active_counts_as_down(counters):
+    state = counters[0].parents[1] / "state"
+    state.write_text("1: DOWN\n")
+    assert list(GpuMonitor(nvml(), {}, range(2)).check({})) == []
+    state.write_text("4: ACTIVE\n")
+    monitor = GpuMonitor(nvml(), {}, range(2))
+    state.write_text("1: DOWN\n")
+    assert list(monitor.check({})) == [HealthFinding(Problem.MINOR, "the link of mlx5_0 port 1 is down", 0)]
+
+
+def test_a_pending_row_remapping_is_a_lesser_finding():
+    monitor = GpuMonitor(nvml(nvmlDeviceGetRemappedRows=lambda gpu: (1, 0, gpu, 0)), {}, range(2))
+    assert [(each.problem, each.index) for each in monitor.check({})] == [(Problem.MINOR, 1)]
+
+
+@pytest.mark.parametrize(
+    ("state", "status", "if_unused", "if_used"),
+    [
+        (3, 999, [Problem.SUSPECT_GPU], [Problem.DOUBT]),
+        (2, 0, [Problem.SUSPECT_GPU], []),
+        (3, 0, [], []),
+        (0, 3, [], []),
+    ],
+)
+def test_a_gpu_that_has_not_registered_with_the_fabric(state, status, if_unused, if_used):
+    def read_fabric(gpu, pointer):
+        struct.pack_into("16sIIB", pointer.contents, 4, CLUSTER, status, 7, state)
+
+    monitor = GpuMonitor(nvml(nvmlDeviceGetGpuFabricInfoV=read_fabric), {"CUDA_VISIBLE_DEVICES": "0"}, range(1))
+    assert [each.problem for each in monitor.check({})] == if_unused
+    assert [each.problem for each in monitor.check({0: "GPU-aaaa"})] == if_used
+
+
+@pytest.mark.parametrize(
+    ("xid", "action", "ecc_errors", "damage"),
+    [
+        (13, 0, 0, []),
+        (13, 0, 1, [Damage.MEMORY]),
+        (94, 0, 1, []),
+        (95, 0, 0, [Damage.MEMORY]),
+        (119, 0, 0, [Damage.FATAL]),
+        (145, 0, 0, []),
+        (149, 1, 0, [Damage.FATAL]),
+        (154, 1, 0, [Damage.NONE]),
+    ],
+)
+def test_the_damage_after_an_xid_whose_ecc_errors_are_counted_late(xid, action, ecc_errors, damage):
+    events = [SimpleNamespace(eventData=xid)]
+    driver = nvml(
+        nvmlEventSetWait=lambda *arguments: events.pop() if events else unsupported(),
+        nvmlDeviceGetFieldValues=lambda *arguments: [
+            SimpleNamespace(nvmlReturn=0, value=SimpleNamespace(uiVal=action))
+        ],
+        nvmlDeviceGetTotalEccErrors=lambda *arguments: 0 if events else ecc_errors,
+    )
+    monitor = GpuMonitor(driver, {}, range(1))
+    list(monitor.check({0: "GPU-aaaa"}))
+    assert [each.damage for each in monitor.check({0: "GPU-aaaa"}) if each.problem is Problem.BROKEN_GPU] == damage

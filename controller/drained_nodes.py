@@ -1,0 +1,91 @@
+"""Asks Slurm which nodes of the job it has in the state DRAIN or FAIL; see `core/policies/early_findings.py`.
+
+Only the controller asks, and rarely, because `scontrol` fetches the records of all nodes of the cluster. A failed or
+late answer changes nothing, and doubles the interval.
+"""
+
+import os
+import re
+import signal
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+
+import trio
+
+from ..protocol.host.host_lists import compress, is_plain_name
+from ..protocol.host.slurm import query_environment
+from ..protocol.host.text import excerpt
+from .core.state.events import NodesDrained
+from .core.state.job_state import JobState
+
+FIRST_QUERY_S = 10.0
+INTERVAL_S = 60.0
+INTERVAL_WITHOUT_SPARES_S = 300.0
+"""Without a hot spare, the answer is only logged."""
+LONGEST_INTERVAL_S = 3600.0
+TIMEOUT_S = 30.0
+
+_STATE = re.compile(r"\sState=(\S+)")
+_BAD_STATE = re.compile("DRAIN|FAIL")
+_REASON = re.compile(r"\sReason=(.*)")
+_USER_AND_TIME = re.compile(r" \[[^\[\]]*@[^\[\]]*\]\s*$")
+
+
+async def watch_drained_nodes(job: JobState, report: Callable[[NodesDrained], None]) -> None:
+    """Call `report` whenever Slurm's answer differs from what the job knows."""
+    interval_s = FIRST_QUERY_S
+    while True:
+        await trio.sleep(interval_s)
+        nodes = {agent.node for agent in job.roster.attached if is_plain_name(agent.node)}
+        if not nodes:
+            continue
+        drained = parse_drained(await _show_nodes(nodes))
+        if drained is None:
+            interval_s = min(2 * max(interval_s, INTERVAL_S), LONGEST_INTERVAL_S)
+            continue
+        drained = {node: text for node, text in drained.items() if node in nodes}
+        if drained != job.preventive.drained:
+            report(NodesDrained(drained))
+        has_spares = job.roster.not_lost() > job.round.size
+        interval_s = INTERVAL_S if has_spares else INTERVAL_WITHOUT_SPARES_S
+
+
+def parse_drained(output: str) -> dict[str, str] | None:
+    """Describe each drained or failing node in the output of `scontrol show node`. Return None if it has no node."""
+    _, *records = re.split(r"^NodeName=(?=\S)", output, flags=re.MULTILINE)
+    if not records:
+        return None
+    drained: dict[str, str] = {}
+    for record in records:
+        state = _STATE.search(record)
+        bad_state = state and _BAD_STATE.search(state[1])
+        if not bad_state:
+            continue
+        text = f"Slurm has set the state {bad_state[0]}"
+        if reason := _REASON.search(record):
+            text += f' for the reason "{excerpt(_USER_AND_TIME.sub("", reason[1]))}"'
+        drained[record.split(maxsplit=1)[0]] = text
+    return drained
+
+
+async def _show_nodes(nodes: Iterable[str]) -> str:
+    """Return what `scontrol` prints about the nodes, or an empty string if it is missing, killed or too slow."""
+    with suppress(OSError), trio.move_on_after(TIMEOUT_S):
+        done = await trio.run_process(
+            ["scontrol", "show", "node", compress(nodes)],
+            capture_stdout=True,
+            capture_stderr=True,
+            check=False,
+            env=query_environment(os.environ),
+            start_new_session=True,
+            deliver_cancel=_kill_group,
+        )
+        if done.returncode >= 0:  # it exits with 1 if Slurm knows only some of the nodes
+            return done.stdout.decode(errors="replace")
+    return ""
+
+
+async def _kill_group(process: trio.Process) -> None:
+    """End the command at once, so that it never delays the end of the job. A site may have wrapped it in a script."""
+    with suppress(OSError):
+        os.killpg(process.pid, signal.SIGKILL)
