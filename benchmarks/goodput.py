@@ -26,7 +26,7 @@ from harness import BenchmarkFailed, argument_parser, isolate_network, machine, 
 from peer_packages import Revision, install_all
 
 ROOT = Path(__file__).resolve().parents[1]
-DEFAULT_SYSTEMS = ["perdure", "nvrx", "perdure-large", "torchrun", "torchft", "lm-resiliency"]
+DEFAULT_SYSTEMS = ["perdure", "nvrx", "perdure-tuned", "perdure-large", "torchrun", "torchft", "lm-resiliency"]
 
 
 def plan(options: argparse.Namespace, results: Results) -> list[Case]:
