@@ -58,9 +58,9 @@ class ImportWatch:
         self._agent = int(os.environ.get("PERDURE_RANK_FD", -1))
         self._socket = self._identity()
         directories = [os.path.dirname(os.__file__), *site.getsitepackages(), site.USER_SITE or ""]
-        directories += [
-            each for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) for each in _installed(entry)
-        ]
+        # `.pth` files have added their entries to `sys.path` by now, whereas the script's directory comes later.
+        entries = {*self._base, *os.environ.get("PYTHONPATH", "").split(os.pathsep)}
+        directories += [place for entry in entries for place in _installed(entry)]
         # perdure's adapters and loops are libraries in an editable install too.
         runtime = os.path.join(os.path.dirname(__file__), os.pardir)
         directories += [os.path.join(runtime, os.pardir, "integrations"), os.path.join(runtime, "training")]
@@ -208,9 +208,10 @@ def _added_ahead(path: list[str], base: list[str]) -> list[str] | None:
 
 
 def _installed(entry: str) -> list[str]:
-    """Return the library directories and files in a PYTHONPATH entry, such as one added by a cluster's `module load`.
+    """Return the library directories and files in an entry of `sys.path`, such as one from a cluster's `module load`.
 
     A `pip install --target` directory may also hold the user's modules, so only its installed packages count.
+    torch and numpy count even in their source trees.
     """
     if os.path.basename(os.path.normpath(entry)) in ("site-packages", "dist-packages"):
         return [entry]
@@ -219,7 +220,9 @@ def _installed(entry: str) -> list[str]:
     except OSError:
         return []
     infos = [os.path.join(entry, name) for name in names if name.endswith(".dist-info")]
-    return [os.path.join(entry, name) for info in infos for name in _top_level_names(info)]
+    libraries = [name for info in infos for name in _top_level_names(info)]
+    libraries += [name for name in ALWAYS if name in names]
+    return [os.path.join(entry, name) for name in libraries]
 
 
 def _top_level_names(info: str) -> set[str]:

@@ -1,5 +1,6 @@
 """Which modules count as libraries, and so are imported once for all later processes."""
 
+import site
 import sys
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
@@ -21,6 +22,21 @@ def test_packages_installed_on_pythonpath_count_as_libraries(
     (folder / "__init__.py").touch()
     (tmp_path / "target/models-1.0.dist-info").mkdir(parents=True)
     monkeypatch.setenv("PYTHONPATH", f"{tmp_path}/site-packages/::{tmp_path}/target:{tmp_path}/missing")
+    assert ImportWatch().is_from_library(PathFinder.find_spec(folder.name, [str(folder.parent)])) is is_library
+
+
+@pytest.mark.parametrize(
+    ("package", "is_library"),
+    [("site-packages/loaded", True), ("target/models", True), ("pytorch/torch", True), ("project/own", False)],
+)
+def test_a_pth_file_may_add_libraries_or_the_users_project(tmp_path, monkeypatch, package, is_library):
+    folder = tmp_path / package
+    folder.mkdir(parents=True)
+    (folder / "__init__.py").touch()
+    (tmp_path / "target/models-1.0.dist-info").mkdir(parents=True)
+    (tmp_path / "added.pth").write_text(str(folder.parent))
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    site.addsitedir(str(tmp_path))
     assert ImportWatch().is_from_library(PathFinder.find_spec(folder.name, [str(folder.parent)])) is is_library
 
 
