@@ -13,7 +13,8 @@ from statistics import median
 
 from ...protocol.checkpoints import FaultRate, SaveId
 from ...protocol.host.notes import Note
-from .interval import FIRST_STEPS, Cost, next_interval, next_local_intervals
+from ...protocol.reports.standby import StandbyCost
+from .interval import FIRST_STEPS, Cost, LocalIntervals, next_interval, next_local_intervals
 
 SAVES_REMEMBERED = 5
 STEPS_REMEMBERED = 99
@@ -85,6 +86,9 @@ class Cadence:
         self._step = self._saved_at = self._first_step = step
         self._since = self._last = now
         self._saving_s = 0.0
+
+    def inherit(self, cost: StandbyCost) -> None:
+        """Start from an earlier round's measurement of standby checkpoints, which only the local tier can use."""
 
     def passed(self, now: float) -> None:
         """Record the end of a step."""
@@ -171,20 +175,40 @@ class LocalCadence(Cadence):
     """Chooses the intervals of written and of standby checkpoints, and keeps every step until their cost is known.
 
     It uses medians, because one slow checkpoint, such as the first of a process, must not leave steps unsaved.
+    A new process inherits the cost of a copy, so that a restart does not begin with a copy in every step.
     """
 
     setting = "non_persistent_save_interval"
     first_steps = 1
 
+    def __init__(self, note: Note) -> None:
+        super().__init__(note)
+        self._inherited: StandbyCost | None = None
+        """An earlier round's measurement, until this process has derived its first interval of writes."""
+
+    def inherit(self, cost: StandbyCost) -> None:
+        missing = SAVES_REMEMBERED - len(self._held)
+        if missing and cost.stall_s:
+            self._held.extendleft([cost.stall_s] * missing)
+            self._inherited = cost
+
     def _next(self, due: DueStep, step_s: float, rate: FaultRate, ranks: int) -> DueStep:
-        if len(self._held) < SAVES_REMEMBERED or due.step == self._first_step:
+        is_first_step = due.step == self._first_step
+        if is_first_step and self._inherited is not None:
+            intervals, _ = self._intervals(self._inherited.step_s, rate, ranks)
+            self.standby_steps = intervals.staged
+        if len(self._held) < SAVES_REMEMBERED or is_first_step:
             if self.can_stand_by:
                 return DueStep(due.step + 1, saved=False)
             return self._adopt(due, self.steps, why=None)
-        assumed_s = min(WRITE_COPIES * self._stall_s, MOST_ASSUMED_S)
-        cost = self._cost(step_s, median(self._durable or [assumed_s]), assumed_s)
-        cost = replace(cost, replication_s=self.replication_s)
-        copy_s = self._stall_s if self.can_stand_by else None
-        intervals, why = next_local_intervals(self.steps, cost, copy_s, rate, ranks)
+        intervals, why = self._intervals(step_s, rate, ranks)
+        self._inherited = None
         self.standby_steps = intervals.staged
         return self._adopt(due, intervals.written, why)
+
+    def _intervals(self, step_s: float, rate: FaultRate, ranks: int) -> tuple[LocalIntervals, str | None]:
+        assumed_s = min(WRITE_COPIES * self._stall_s, MOST_ASSUMED_S)
+        cost = self._cost(step_s, median(self._durable or [assumed_s]), assumed_s)
+        cost = replace(cost, replication_s=self.replication_s, is_inherited=self._inherited is not None)
+        copy_s = self._stall_s if self.can_stand_by else None
+        return next_local_intervals(self.steps, cost, copy_s, rate, ranks)

@@ -92,6 +92,7 @@ class DueSteps:
             self._next = DueStep(step + self._cadence.first_steps - 1)
             if self._cadence.can_stand_by:  # the first round finds out early whether the tier works
                 self._next = DueStep(step, saved=self._context.round == 0)
+                self._inherit_cost()
             if self._context.world_size > 1:
                 self._threads.start(Thread(target=self._run, name="perdure-due-steps", daemon=True))
         elif step > self._reached.step:
@@ -109,6 +110,11 @@ class DueSteps:
             self._next, self._answer = None, _Answer(step)
             self._submit(partial(self._poll_announcement, self._answer))
         return due.saved
+
+    def _inherit_cost(self) -> None:
+        history = self._context.standby_history
+        if history is not None and history.cost is not None:
+            self._cadence.inherit(history.cost)
 
     def is_saved(self, step: int) -> bool:
         """Whether `step` is the last step that was found due for a checkpoint, and is to be saved."""

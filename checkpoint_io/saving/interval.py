@@ -56,12 +56,14 @@ class Cost:
     held_s: the training time that one checkpoint costs.
     durable_s: the time from the call of `save` until the checkpoint is durable.
     replication_s: the further time until other nodes have its replicas.
+    is_inherited: an earlier round has established the cost, so the interval need not grow gradually again.
     """
 
     step_s: float
     held_s: float
     durable_s: float
     replication_s: float = 0.0
+    is_inherited: bool = False
 
     @property
     def least_steps(self) -> int:
@@ -108,6 +110,8 @@ def _risk(cost: Cost, rate: FaultRate, between_s: float, *, fault: str = "a faul
 def _approach(steps: int, wanted: int, cost: Cost, risk: str) -> tuple[int, str | None]:
     least = cost.least_steps
     most = max(steps * GROWTH, FIRST_STEPS)
+    if cost.is_inherited:
+        most = wanted
     new = max(min(wanted, most), least)
     # An interval at which the writes do not keep up is changed however small the difference is.
     if least <= steps and abs(new - steps) <= TOLERANCE * steps:

@@ -10,11 +10,13 @@ from time import monotonic
 import pytest
 from torch.distributed import HashStore, Store, TCPStore
 
-from perdure.checkpoint_io.saving.cadence import Cadence
+from perdure.checkpoint_io.saving import due_steps
+from perdure.checkpoint_io.saving.cadence import Cadence, LocalCadence
 from perdure.checkpoint_io.saving.due_steps import DueSteps
 from perdure.checkpoint_io.saving.interval import FIRST_STEPS
 from perdure.checkpoint_io.state.round_context import NoControl, RoundContext
-from perdure.protocol.checkpoints import SaveId
+from perdure.protocol.checkpoints import FaultRate, SaveId
+from perdure.protocol.reports.standby import StandbyCost, StandbyHistory
 
 DEADLINE_S = 60.0
 Make = Callable[..., tuple[DueSteps, Cadence]]
@@ -107,3 +109,17 @@ def test_no_rank_reconnects_to_a_dead_store(make: Make) -> None:
 def test_calls_on_rank_0_alone_are_harmless(make: Make) -> None:
     steps, _ = make(0, 2, HashStore)
     assert next(step for step in range(1, 30) if steps.due(step)) == FIRST_STEPS
+
+
+@pytest.mark.parametrize("stall_s", [0.0, 0.5])
+def test_a_new_process_does_not_measure_its_local_copies_again(monkeypatch, stall_s):
+    history = StandbyHistory(1, cost=StandbyCost(0, stall_s, step_s=1.0))
+    context = RoundContext(0, 1, 7, 1, faults=FaultRate(1, 1e5, 0.0), standby_history=history)
+    cadence = LocalCadence(lambda level, text: None)
+    steps = DueSteps(context, cadence, patience_s=DEADLINE_S, save_s=DEADLINE_S)
+    cadence.can_stand_by = True
+    for step in range(1, 3 * FIRST_STEPS):
+        monkeypatch.setattr(due_steps, "monotonic", lambda now=step: now)
+        assert not steps.due(step)
+        is_measuring = cadence.standby_steps == 1
+        assert is_measuring == (stall_s == 0)
