@@ -4,7 +4,6 @@ After a rescue no step is repeated, so that output would be lost for good. An or
 files too. But it takes a second with torch, and may wait forever for a thread or an aborted process group.
 """
 
-import gc
 import io
 import sys
 import threading
@@ -13,6 +12,7 @@ from time import monotonic, sleep
 from typing import Any
 
 from ....protocol.host.background import start_thread
+from .frozen_heap import FROZEN_HEAP
 from .thread_activity import THREAD_POOLS, Activity, State, observe_threads, written_bytes
 
 _EVENT_WRITERS = ("tensorboard.summary.writer.event_file_writer", "tensorboardX.event_file_writer")
@@ -89,13 +89,16 @@ def _end_pools(module: str) -> None:
         start_thread("perdure-pools", end)
 
 
+def flushed_classes() -> set[Any]:
+    writers = {getattr(sys.modules.get(name), "EventFileWriter", None) for name in _EVENT_WRITERS}
+    return {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, *writers}
+
+
 def flush_files() -> None:
     """Flush all open files and TensorBoard writers. This may block, as on a file server that does not answer."""
-    kinds: set[Any] = {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom}
-    kinds.update(getattr(sys.modules.get(name), "EventFileWriter", None) for name in _EVENT_WRITERS)
     # The script may have replaced the standard streams by objects of any class.
     files: list[Any] = [sys.stdout, sys.stderr]
-    files += [each for each in gc.get_objects() if type(each) in kinds]
+    files += FROZEN_HEAP.instances(flushed_classes())
     for file in files:
         with suppress(Exception):  # the file is closed, or its disk is full
             file.flush()

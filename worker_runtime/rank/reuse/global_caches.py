@@ -37,6 +37,9 @@ from ...collectives.method_hooks import before_method
 from ...collectives.teardown import collect_garbage, release
 from .compiled_code import DYNAMO, CompiledCode
 from .deepspeed_state import destroy_engines, reset_module_numbers, reset_parameter_numbers
+from .flushing import flushed_classes
+from .frozen_heap import FROZEN_HEAP
+from .temporary_files import FILE_CLOSER
 
 OPTIONAL_INTERNALS = ("_forkserver", "_forkserver_alive_fd", "_forkserver_pid", "_lock")
 
@@ -311,7 +314,8 @@ class GlobalCaches:
         self._meshes.watch(module)
 
     def install(self) -> None:
-        """Start tracking process groups and `gc.freeze`, at the beginning of a resilient function."""
+        """At the start of a resilient function, freeze the libraries, and track process groups and `gc.freeze`."""
+        FROZEN_HEAP.freeze(searched={*flushed_classes(), FILE_CLOSER})
         self._compiled.watch()
         self._patches.after(gc, "freeze", self._note_freeze)
 
@@ -319,6 +323,8 @@ class GlobalCaches:
         """Undo all patches at the end of a resilient function."""
         self._meshes.unwatch()
         self._compiled.unwatch()
+        if not self._has_frozen:  # the script's own freeze stays
+            FROZEN_HEAP.thaw()
         self._patches.close()
 
     def _note_freeze(self) -> None:

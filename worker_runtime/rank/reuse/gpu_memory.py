@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 from ....protocol.host.text import size
 from ....protocol.host.versions import numbers
 from ...collectives.devices import has_memory_statistics, used_devices, uses_cuda
+from .frozen_heap import FROZEN_HEAP
 
 OPTIONAL_INTERNALS = ("_cuda_clearCublasWorkspaces", "_get_work_registry_size", "_c10d_functional")
 
@@ -54,6 +55,11 @@ class Usage(NamedTuple):
     needed: int | None
     capacity: int
 
+    @property
+    def has_grown(self) -> bool:
+        """Whether notably more is kept than the known caches."""
+        return self.kept > (self.cached or 0) + IGNORED_SHARE * self.capacity
+
 
 def judge(usage: Usage) -> str:
     """Return why a process with this `usage` must be replaced, or an empty string."""
@@ -62,8 +68,7 @@ def judge(usage: Usage) -> str:
         return ""
     kept = f"it keeps {size(usage.kept)} of GPU memory from earlier rounds"
     if usage.cached is not None:
-        has_grown = usage.kept > usage.cached + ignored
-        return f"{kept}, and that has grown from {size(usage.cached)}" if has_grown else ""
+        return f"{kept}, and that has grown from {size(usage.cached)}" if usage.has_grown else ""
     if usage.needed is None:
         return f"{kept}, and how much the next round needs is not known"
     if usage.kept > HEADROOM_SHARE * (usage.capacity - usage.needed):
@@ -108,6 +113,9 @@ class GpuMemory:
             if self._has_leftovers(devices):
                 _clear_frames(entry)
                 self._collect(has_graphs=has_graphs)  # the first has also freed autograd's nodes, which hold cycles
+            if FROZEN_HEAP.is_frozen and any(self._usage(device).has_grown for device in devices):
+                FROZEN_HEAP.thaw()  # a frozen cycle may hold the memory
+                self.release(devices, entry, empty_cache=False, has_graphs=has_graphs)
             if empty_cache:
                 cuda.empty_cache()
 

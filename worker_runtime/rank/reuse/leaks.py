@@ -23,6 +23,7 @@ from ....protocol.host.memory import room
 from ....protocol.host.text import size
 from ....protocol.patching.patches import Patches
 from ...shared.watched_memory import LEAKED_COPIES, KeptMemory, WatchedMemory, storages_of
+from .frozen_heap import FROZEN_HEAP
 
 MODULES = "torch.nn.modules.module"
 OPTIMIZER = ("torch.optim.optimizer", "Optimizer.add_param_group")
@@ -87,6 +88,9 @@ class RoundLeaks:
             if not (reason := self._reason(LEAKED_COPIES, node_ranks)):
                 self._copies = GARBAGE_COPIES
                 break
+        if reason and FROZEN_HEAP.is_frozen:
+            FROZEN_HEAP.thaw()  # a frozen cycle may hold the memory
+            return self.find(node_ranks, collect)
         return reason
 
     def outside_bytes(self, gpu: int) -> int:

@@ -7,7 +7,6 @@ A directory that a library has created in the fork server stays, because the nex
 no temporary file, because it preloads no library that keeps a writable file open.
 """
 
-import gc
 import os
 import tempfile
 import weakref
@@ -18,8 +17,11 @@ from time import monotonic
 from typing import Any
 
 from ....protocol.host.background import start_thread
+from .frozen_heap import FROZEN_HEAP
 
 OPTIONAL_INTERNALS = ("_TemporaryFileCloser", "_registry", "_index_iter", "_finalizer")
+FILE_CLOSER = getattr(tempfile, "_TemporaryFileCloser", None)
+"""The class whose destructor deletes the file of a `NamedTemporaryFile`."""
 MIN_WAIT_S = 1.0
 """The time for the removal even if the script's threads have used up all that the restart had."""
 
@@ -49,7 +51,7 @@ def remove_temporary_files(until: float, *, kept: Sequence[str | None]) -> bool:
 
 
 def _remove(kept: Sequence[str | None]) -> None:
-    for closer in _file_closers():
+    for closer in FROZEN_HEAP.instances({FILE_CLOSER}):
         with suppress(Exception):  # the script has moved the file
             closer.__del__()  # respects `delete=False`
     checkpoints = [Path(directory).resolve() for directory in kept if directory]
@@ -57,12 +59,6 @@ def _remove(kept: Sequence[str | None]) -> None:
         if not any(directory.is_relative_to(path) for directory in checkpoints):
             with suppress(Exception):  # also the ResourceWarning, if warnings are errors
                 finalizer()
-
-
-def _file_closers() -> list[Any]:
-    """Return the objects whose destructors delete the files of `NamedTemporaryFile`."""
-    kind = getattr(tempfile, "_TemporaryFileCloser", None)
-    return [referrer for referrer in gc.get_referrers(kind) if type(referrer) is kind]
 
 
 def _own_directories() -> dict[Path, Any]:
