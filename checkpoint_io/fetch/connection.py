@@ -34,8 +34,8 @@ from ...protocol.messages.shard_transfer import (
     framed,
 )
 from ...protocol.run_files.keys import JobKeys
+from ...protocol.transport.addresses import WireError, split_address
 from ...protocol.transport.tls import TlsUnavailable, tls_context
-from ...protocol.transport.wire import WireError, split_address
 from ..format.sidecar import CHUNK, DataFile
 
 SILENCE_S = 20.0

@@ -3,6 +3,8 @@
 The controller has one key pair, and all agents share another. Both are stored in `keys.json` in the run directory,
 readable only by its owner. Any process that can read the file can join the job. Hosts without a shared file system
 receive keys that `perdure keys` has made, in PERDURE_KEYS or in the file that PERDURE_KEYS_FILE names.
+
+A restoring rank imports this module while the whole job waits, so only the functions that need zmq import it.
 """
 
 import base64
@@ -14,8 +16,6 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
-import zmq
-from zmq.utils import z85
 
 from ..host.files import write_atomic
 from ..host.ownership import is_own, others_access
@@ -56,6 +56,8 @@ def store_secret(keys: JobKeys | None) -> str:
 
 
 def new_keys() -> JobKeys:
+    import zmq
+
     server_public, server_secret = zmq.curve_keypair()
     client_public, client_secret = zmq.curve_keypair()
     return JobKeys(server_public.decode(), server_secret.decode(), client_public.decode(), client_secret.decode())
@@ -78,6 +80,15 @@ def create_keys(path: Path) -> JobKeys:
 
 def load_keys(path: Path) -> JobKeys:
     """Return the job's CURVE keys in `path`. Raises KeysError if they are invalid or another user could access them."""
+    return _checked(_read_keys(path), str(path))
+
+
+def keys_for_rank(path: Path, environment: Mapping[str, str]) -> JobKeys:
+    """Return the keys in `environment` or else in `path`, whose pairs the agent has checked. Raises KeysError."""
+    return _given_keys(environment) or _read_keys(path)
+
+
+def _read_keys(path: Path) -> JobKeys:
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
             _check_private(path, os.fstat(file.fileno()))
@@ -89,6 +100,13 @@ def load_keys(path: Path) -> JobKeys:
 
 def keys_from_environment(environment: Mapping[str, str]) -> JobKeys | None:
     """Return the CURVE keys that PERDURE_KEYS or PERDURE_KEYS_FILE gives; None if neither is set. Raises KeysError."""
+    keys = _given_keys(environment)
+    if keys is None:
+        return None
+    return _checked(keys, given_source(environment))
+
+
+def _given_keys(environment: Mapping[str, str]) -> JobKeys | None:
     text = environment.get(ENVIRONMENT, "").strip()
     path = environment.get(FILE_VARIABLE, "")
     if text and path:
@@ -153,11 +171,16 @@ def _parsed(data: bytes, source: str) -> JobKeys:
     if len(data) > _LIMIT:
         raise KeysError(f"{source} is longer than {_LIMIT} bytes; these are not a job's keys")
     try:
-        keys = decode_versioned(data, JobKeys, source)
+        return decode_versioned(data, JobKeys, source)
     except NewerFormat as error:
         raise KeysError(str(error)) from None
     except msgspec.MsgspecError as error:
         raise KeysError(f"{source} does not hold a job's keys: {error}") from None
+
+
+def _checked(keys: JobKeys, source: str) -> JobKeys:
+    import zmq
+
     for name in ("server_public", "server_secret", "client_public", "client_secret"):
         _check_key(source, name, getattr(keys, name))
     for side, public, secret in (
@@ -172,6 +195,8 @@ def _parsed(data: bytes, source: str) -> JobKeys:
 
 
 def _check_key(source: str, name: str, key: str) -> None:
+    from zmq.utils import z85
+
     try:
         valid = len(key) == 40 and len(z85.decode(key.encode("ascii"))) == 32
     except (ValueError, KeyError):

@@ -24,6 +24,7 @@ from ..host.interfaces import NoSuchInterface, address_of_interface, interface_a
 from ..host.sockets import is_loopback_alias
 from ..messages.codec import MESSAGE_LIMIT
 from ..run_files.keys import JobKeys
+from .addresses import WireError, split_address, tcp_address
 
 QUEUE_LIMIT = 1000
 """Capacity of libzmq's queues, in frames per peer and direction."""
@@ -35,10 +36,6 @@ RESOLVE_TIMEOUT_S = 4.0
 """Timeout for a DNS lookup."""
 TERM_TIMEOUT_S = 2.0
 """Timeout for libzmq's threads to exit."""
-
-
-class WireError(Exception):
-    """A socket cannot be set up. The message names the value, the rule and the fix."""
 
 
 class Received(NamedTuple):
@@ -118,20 +115,6 @@ def probe_peers(raw: "zmq.Socket[bytes]", timeout_s: float) -> None:
 
 
 # ---- addresses ------------------------------------------------------------------------------------------------
-
-
-def tcp_address(host: str, port: int) -> str:
-    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
-
-
-def split_address(address: str) -> tuple[str, int]:
-    """Return the host and port of `tcp://host:port`. Raises WireError if the address is malformed."""
-    scheme, _, rest = address.partition("://")
-    host, _, port = rest.rpartition(":")
-    host = host.removeprefix("[").removesuffix("]")
-    if scheme != "tcp" or not host or not port.isascii() or not port.isdigit() or not 0 < int(port) < 65_536:
-        raise WireError(f"address {address!r}: it must look like tcp://host:port, with a port from 1 to 65535")
-    return host, int(port)
 
 
 async def resolve(host: str) -> str:

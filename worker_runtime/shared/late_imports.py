@@ -2,6 +2,7 @@
 
 LATE_MODULES = (
     "perdure.checkpoint_io.api.checkpointer",
+    "perdure.checkpoint_io.restore.fetch_client",
     "perdure.worker_runtime.own_loop.inferred_boundary",
     "perdure.worker_runtime.training.loop.steps",
 )
