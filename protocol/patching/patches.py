@@ -281,7 +281,8 @@ def with_parameters(function: Callable[..., Any], name: str) -> Callable[..., An
     """
     if isinstance(function, MethodType):
         return MethodType(with_parameters(function.__func__, name), function.__self__)
-    if not _hides_parameters(function):
+    # A function in C wraps nothing, and parsing its signature would cost each new process 20 ms.
+    if inspect.isbuiltin(function) or not _hides_parameters(function):
         return function
     signatures = _defined_signatures(function, name)
     if len(signatures) != 1:

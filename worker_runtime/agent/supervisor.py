@@ -57,7 +57,7 @@ from .rank_environment import RankEnvironment
 from .rank_receiver import RankReceiver
 from .script_watch import training_span
 
-GIVE_WAY_S = 0.05
+GIVE_WAY_S = 0.5
 """The delay before a new hot spare is started while a round is running."""
 PROLOGUE_SHARE = 0.8
 """After this share of the start's timeouts, a script that has not called the expected function runs unmodified."""
@@ -264,7 +264,7 @@ class RankSupervisor:
             )
 
     async def _give_way(self) -> None:
-        """Briefly leave the CPUs to a round that has started without the new process, while its ranks connect."""
+        """Briefly leave the CPUs to a round that has started without the new process, while its ranks set up."""
         with trio.move_on_after(GIVE_WAY_S):
             while self._job.directive.phase is Phase.RUN:
                 await self._context.changed.wait()

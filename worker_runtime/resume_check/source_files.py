@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from itertools import islice
 from types import ModuleType
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 from zlib import crc32
 
@@ -43,8 +43,17 @@ class SourceFiles:
     def __init__(self) -> None:
         self._seen = WeakValueDictionary[str, ModuleType]()
         self._module_count = 0
+        self._preloaded_count = 0
+        self._last_preloaded: str | None = None
+        """The number of the fork server's modules, and the name of the newest one."""
         self._unreported: dict[str, _Loaded] = {}
         self._scanned_at = time.time()
+
+    def scan_preloaded(self) -> None:
+        """Examine the fork server's modules there. A fork that touched them all would copy thousands of pages."""
+        self.scan()
+        self._preloaded_count = len(sys.modules)
+        self._last_preloaded = next(reversed(sys.modules))
 
     def note_fork(self) -> None:
         self._scanned_at = time.time()
@@ -69,12 +78,23 @@ class SourceFiles:
         if len(sys.modules) == self._module_count and self._seen.get("__main__") is sys.modules.get("__main__"):
             return
         self._module_count = len(sys.modules)
-        for name, module in cast("dict[str, Any]", sys.modules.copy()).items():
+        for name in self._names_since_preloading():
+            module: Any = sys.modules.get(name)
             is_alias = name == "__mp_main__"
             if not is_alias and self._seen.get(name) is not module and issubclass(type(module), ModuleType):
                 self._seen[name] = module
                 # Not `vars`, which makes a lazy module import its contents.
                 yield name, object.__getattribute__(module, "__dict__")
+
+    def _names_since_preloading(self) -> list[str]:
+        """Return the names of the modules that the fork server has not examined, or of all if the order has changed."""
+        added = len(sys.modules) - self._preloaded_count
+        if self._last_preloaded is not None and added >= 0:
+            with suppress(RuntimeError):  # another thread is importing
+                *newer, boundary = islice(reversed(sys.modules), added + 1)
+                if boundary == self._last_preloaded:
+                    return ["__main__", *reversed(newer)]
+        return list(sys.modules.copy())
 
     @RESUME_CHECK.local()
     def report_all(self, round: int, send: Callable[[LoadedCode], object], preloaded: Collection[str] = ()) -> None:

@@ -71,3 +71,17 @@ def test_other_ranks_report_only_what_has_changed_since_the_job_began(path):
 
 def test_a_preloaded_module_is_not_reported(path):
     assert digest(process_with(path, "a = 1"), path, settings=Settings(preload="numpy,own_losses")) is None
+
+
+@pytest.mark.parametrize("removes_a_module", [False, True])
+def test_a_fork_examines_only_its_own_modules_and_misses_none(path, monkeypatch, removes_a_module):
+    monkeypatch.setitem(sys.modules, "preloaded_alias", os)
+    monkeypatch.setitem(sys.modules, "last_preloaded_alias", os)
+    files = SourceFiles()
+    files.scan_preloaded()
+    if removes_a_module:
+        monkeypatch.delitem(sys.modules, "preloaded_alias")
+    process_with(path, "a = 1")
+    monkeypatch.setitem(sys.modules, "later_alias", os)
+    assert digest(files, path)
+    assert ("os" in files._names_since_preloading()) == removes_a_module

@@ -71,6 +71,7 @@ all its locks across a fork and switch the thread off in the child, whose own th
 THREAD_NAME_S = 0.2
 """How long a new thread may take to set its name."""
 MODULE_SUFFIXES = tuple(importlib.machinery.all_suffixes())
+SOURCE_FILES_MODULE = "perdure.worker_runtime.resume_check.source_files"
 RANK_NAMES = ("PERDURE_SLOT", "PERDURE_GENERATION")
 
 
@@ -192,6 +193,8 @@ class Imports:
         with _discard_stdout(), _infrequent_gc():
             self._gpus.has_answered = False
             rejection = self._import_base(step["module"]) if step["base"] else self._import_checked(step)
+            if SOURCE_FILES_MODULE in sys.modules:
+                sys.modules[SOURCE_FILES_MODULE].SOURCE_FILES.scan_preloaded()
             # Exclude the new objects from future collections, which would write to their pages and so make every fork
             # copy them. A collection before that would free almost nothing.
             gc.freeze()

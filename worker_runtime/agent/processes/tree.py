@@ -27,6 +27,9 @@ ENVIRON_LIMIT = 1 << 20
 COMMAND_LIMIT = 40
 """How many bytes of a child's command line a log message quotes."""
 
+UNKNOWN_INODE = 1
+"""The inode number that /proc lists for a process if it could not create an inode."""
+
 SWEEP_LIMIT = 50
 """The maximum number of scans in `kill_all`. Each scan stops what it finds, so only a fork bomb needs more than two."""
 
@@ -75,6 +78,34 @@ def snapshot() -> Table:
     """Return all processes in this pid namespace."""
     found = (read_entry(int(name)) for name in os.listdir("/proc") if name.isdigit())
     return {entry.pid: entry for entry in found if entry is not None}
+
+
+class _StartTimes:
+    """The start time of each process in the latest scan, by the name and the inode number of its directory in /proc."""
+
+    known: dict[tuple[str, int], int] = {}  # `typing` is too large for the guard process
+
+
+def snapshot_since(start: int) -> Table:
+    """Return at least the processes that have started at the clock tick `start` or later.
+
+    A large node has thousands of kernel threads, and a restart scans /proc several times for each rank. So an older
+    process is read only once. A process that reuses its pid gets a directory with another inode number.
+    """
+    table: Table = {}
+    starts: dict[tuple[str, int], int] = {}
+    with os.scandir("/proc") as listing:
+        directories = [(item.name, item.inode()) for item in listing if item.name.isdigit()]
+    for directory in directories:
+        name, inode = directory
+        known_start = _StartTimes.known.get(directory, start)
+        if known_start < start and inode > UNKNOWN_INODE:
+            starts[directory] = known_start
+        elif (entry := read_entry(int(name))) is not None:
+            starts[directory] = entry.start
+            table[entry.pid] = entry
+    _StartTimes.known = starts
+    return table
 
 
 def is_exiting(pid: int) -> bool:
@@ -152,8 +183,9 @@ def family(root: ProcessKey, marks: tuple[bytes, ...]) -> list[ProcessEntry]:
     Orphans are searched only among the descendants of this process, which must be a subreaper. After `root` has been
     reaped its pid may be reused, so only the marks are used.
     """
-    table = snapshot()
     pid, start = root
+    subreaper = read_entry(os.getpid())
+    table = snapshot_since(min(start, subreaper.start if subreaper else 0))
     leader = table.get(pid)
     ours = leader is not None and leader.start == start
     own = {pid, *descendants(table, pid)} if ours else set[int]()

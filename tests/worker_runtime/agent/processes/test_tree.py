@@ -5,6 +5,7 @@ import signal
 import subprocess
 import time
 
+from perdure.worker_runtime.agent.processes import tree
 from perdure.worker_runtime.agent.processes.tree import (
     ProcessEntry,
     descendants,
@@ -71,3 +72,13 @@ def test_descendants_survive_a_loop_in_the_table() -> None:
     line = b"1 (x) S %d 1 1 0 0 0 0 0 0 0 0 0 0 0 20 0 1 0 99 0"
     table = {2: ProcessEntry(2, line % 3), 3: ProcessEntry(3, line % 2), 4: ProcessEntry(4, line % 9)}
     assert descendants(table, 2) == {2, 3}
+
+
+def test_a_scan_skips_an_old_process_but_not_one_that_reuses_its_pid(monkeypatch) -> None:
+    pid = os.getpid()
+    started = read_entry(pid).start
+    assert pid in tree.snapshot_since(started)
+    assert pid not in tree.snapshot_since(started + 1)
+    former_directory = (str(pid), os.stat(f"/proc/{pid}").st_ino - 1)
+    monkeypatch.setattr(tree._StartTimes, "known", {former_directory: 0})
+    assert pid in tree.snapshot_since(started)
