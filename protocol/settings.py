@@ -529,6 +529,10 @@ class Settings(msgspec.Struct, frozen=True):
             off="preload only torch",
         ),
     ] = "auto"
+    copy_compiled_code: Annotated[
+        bool,
+        Knob("Copy each rank's code from torch.compile to new nodes, through the run directory.", Settable.AT_LAUNCH),
+    ] = True
     empty_cuda_cache: Annotated[bool, Knob("Release cached CUDA memory between rounds.", Settable.BY_SCRIPT)] = True
     monitor_process_logdir: Annotated[
         str | None,

@@ -6,10 +6,21 @@ CUDA graph. They may run in autograd's thread. Overlapping compilations count as
 
 from contextlib import suppress
 from time import monotonic_ns
-from typing import Any
+from typing import Any, Protocol
 
 from ...protocol.patching.patches import PERMANENT
 from ..shared.beat_page import W_COMPILED, W_COMPILING
+
+
+class CompilationListener(Protocol):
+    """Work that belongs to each compilation, and therefore has its timeout."""
+
+    def begin_compilation(self) -> None: ...
+
+    def end_compilation(self) -> None: ...
+
+
+LISTENERS: set[CompilationListener] = set()
 
 
 def report_compilations(words: "memoryview[int]") -> None:
@@ -17,8 +28,14 @@ def report_compilations(words: "memoryview[int]") -> None:
 
     def on_start(*details: object) -> None:
         words[W_COMPILING] = monotonic_ns()
+        for listener in tuple(LISTENERS):
+            listener.begin_compilation()
 
     def on_end(*details: object) -> None:
+        # An exception would leave torch's count of the running compilations too high. torch calls this in an
+        # `__exit__`, where an interrupt is deferred for a while, so the listeners must be brief.
+        for listener in tuple(LISTENERS):
+            listener.end_compilation()
         words[W_COMPILED] = monotonic_ns()  # first, so that the agent never counts the compilation as idle time
         words[W_COMPILING] = 0
 

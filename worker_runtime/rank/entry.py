@@ -36,6 +36,7 @@ from .observer import process as observer
 from .preloading.imports import end_recording
 from .preloading.preparation import Preparation
 from .process_hooks import set_current_round
+from .reuse.compiled_code import CODE_COPYING
 from .reuse.initial_random import InitialRandom
 from .reuse.leftover_groups import LeftoverGroups
 from .round import Round, RoundFunction, end_round, scope_of
@@ -320,6 +321,7 @@ class _SupervisedCall:
         setup = self._runtime.setup
         with scope_of(round) as scope:
             scope.enter_context(same_run(enter, self._link.warn_once))
+            scope.enter_context(CODE_COPYING.during(enter, self._link.warn_once))
             scope.callback(self._random.end)
             self._random.begin(enter)
             scope.kept = self._kept

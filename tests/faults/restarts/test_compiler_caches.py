@@ -1,22 +1,22 @@
-"""A new process finds what Inductor has compiled for its rank in torch's caches on disk."""
+"""What Inductor has compiled for a rank follows it to other nodes, each of which has its own cache."""
 
 import shutil
-import tempfile
 
 import pytest
 
 pytestmark = [pytest.mark.fault, pytest.mark.skipif(not shutil.which("g++"), reason="Inductor needs g++")]
 
 TRAINER = """
-import os
+import os, threading
 import torch, perdure
 from torch._dynamo.utils import compilation_time_metrics as timed, counters
 from events_and_flags import append
 
-# These options only save time: no probing of the CPU's vector instructions, and no precompiled header.
-OPTIONS = {"cpp.vec_isa_ok": False, "cpp_cache_precompile_headers": False, "compile_threads": 1}
+NODE = os.environ["PERDURE_NODE"]
+os.environ["TORCHINDUCTOR_CACHE_DIR"] = os.path.join(os.environ["FAULTS_FOLDER"], f"cache-{NODE}")
 
 torch.distributed.init_process_group("gloo")
+torch.manual_seed(0)
 model = torch.nn.Linear(4, 4)
 optimizer = torch.optim.SGD(model.parameters())
 loss_of = torch.compile(lambda batch: model(batch).relu().sum())
@@ -29,22 +29,103 @@ for _ in perdure.steps(1, model=model, optimizer=optimizer):
         "generated": len(timed.get("Scheduler.codegen", ())),
         "built": len(timed.get("compile_file", ())),
     }
-    round = perdure.current_round()
-    append("compiled", work=work, on=os.environ["PERDURE_NODE"])
-    if round.index < 2:
+    append("compiled", work=work, on=NODE, gradient=model.weight.grad.tolist())
+    for thread in threading.enumerate():
+        if thread.name == "perdure-code-writer":
+            thread.join()
+    if perdure.current_round().index == 0:
         os.kill(os.getpid(), 9)
     optimizer.step()
 """
 
+CHEAP = {"cpp.vec_isa_ok": False, "cpp_cache_precompile_headers": False, "compile_threads": 1}
+"""These options only save time: no probing of the CPU's vector instructions, and no precompiled header."""
 
-def test_neither_a_spare_on_another_node_nor_a_replacement_generates_code(launch):
-    """The harness gives all nodes one TORCHINDUCTOR_CACHE_DIR."""
-    with tempfile.TemporaryDirectory(prefix="perdure-") as other:
-        nodes = {"nodes": ("n0", "n1"), "nproc": 1, "node_env": {"n1": {"TMPDIR": other}}}
-        job = launch(TRAINER, head="", active_world_size=1, **nodes)
-        assert job.wait_end(300) == 0, job.output()
-    cold, spare, replacement = (event.more for event in job.events("compiled"))
+
+def test_neither_a_spare_nor_the_next_attempt_compiles(launch):
+    source = TRAINER.replace("OPTIONS", repr(CHEAP))
+    job = launch(source, head="", active_world_size=1, nodes=("n0", "n1"), nproc=1)
+    assert job.wait_end(300) == 0, job.output()
+    cold, spare = (event.more for event in job.events("compiled"))
     assert spare["on"] != cold["on"]
     assert cold["work"].pop("built") >= 2
     assert cold["work"] == {"hits": 0, "misses": 2, "generated": 2}
-    assert spare["work"] == replacement["work"] == {"hits": 2, "misses": 0, "generated": 0, "built": 0}
+
+    later = launch(source.replace("index == 0", "index < 0"), head="", nproc=1, run_dir=job.run_dir)
+    assert later.wait_end(300) == 0, later.output()
+    for warm in (spare, later.events("compiled")[0].more):
+        assert warm["work"] == {"hits": 2, "misses": 0, "generated": 0, "built": 0}
+        assert warm["gradient"] == cold["gradient"]
+
+
+RECORDER = """
+import os, sys, tempfile, threading
+from pathlib import Path
+import torch, perdure
+from events_and_flags import append
+
+def is_imported():
+    return "perdure.worker_runtime.rank.compile_cache" in sys.modules
+
+@perdure.resilient
+def train(round):
+    was_imported = is_imported()
+    cache = tempfile.mkdtemp(dir=os.environ["FAULTS_FOLDER"])
+    os.environ["TORCHINDUCTOR_CACHE_DIR"] = cache
+    torch.compile(lambda x: x + 1, backend="eager")(torch.ones(1))
+    found = [path.suffix for path in Path(cache).rglob("*") if path.is_file()]
+
+    # What a kernel's tuning and a profile of shapes do on a GPU.
+    from torch._inductor.compile_worker import subproc_pool
+    from torch._inductor.runtime.autotune_cache import AutotuneCache
+    from torch.compiler._cache import CacheArtifactManager
+    from types import SimpleNamespace
+    tuning = AutotuneCache.create({}, f"{cache}/ab/kernel.py", "configs")
+    warps = (tuning._read() or {}).get("num_warps")
+    tuning.save(SimpleNamespace(kwargs={}, num_warps=4, num_stages=1), 0)
+    CacheArtifactManager.record_artifact("pgo", "shapes", b"profile")
+    tag = subproc_pool.python_subprocess_env().get("TORCH_COMPILE_CACHE_KEY_TAG")
+    append("seen", imported=[was_imported, is_imported()], found=found, warps=warps, tag=tag)
+    for thread in threading.enumerate():
+        if thread.name == "perdure-code-writer":
+            thread.join()
+    if round.index == 0:
+        os.kill(os.getpid(), 9)
+
+train()
+"""
+
+
+def run_recorder(launch, **options):
+    job = launch(RECORDER, head="", nproc=1, **options)
+    assert job.wait_end(120) == 0, job.output()
+    return job, job.events("seen")[-1].more
+
+
+def test_the_tuning_follows_a_resilient_function_but_no_profile_of_shapes(launch):
+    _, seen = run_recorder(launch)
+    assert seen == {"imported": [False, True], "found": [".best_config"], "warps": 4, "tag": " rank 0 of 1"}
+
+
+def test_the_setting_turns_it_off(launch):
+    job, seen = run_recorder(launch, copy_compiled_code=False)
+    assert seen == {"imported": [False, False], "found": [], "warps": None, "tag": None}
+    assert not (job.run_dir / "compiled").exists()
+
+
+@pytest.mark.release
+def test_nothing_is_copied_if_the_user_disables_the_caches(launch):
+    source = RECORDER.replace("\ntrain()", "\ntorch.compiler.config.force_disable_caches = True\ntrain()")
+    job = launch(source, head="", nproc=1)
+    assert job.wait_end(120) == 0, job.output()
+    assert not (job.run_dir / "compiled").exists()
+
+
+@pytest.mark.release
+@pytest.mark.switches_off
+@pytest.mark.parametrize("method", ["entries", "add", "__init__"])
+def test_a_bug_only_switches_the_part_off(launch, method):
+    bug = f"from perdure.worker_runtime.rank.compile_cache.store import Store\nStore.{method} = None\n"
+    job = launch(bug + RECORDER, head="", nproc=1)
+    assert job.wait_end(120) == 0, job.output()
+    assert [line["part"] for line in job.log("switched_off")] == ["compiled_code"]

@@ -7,15 +7,28 @@ same, and the last round had no mesh. A round's groups are not known in advance,
 The code is also discarded where keeping it could do harm for another reason: see `_is_safe_to_keep`.
 
 The keys of torch's on-disk caches lack the rank, so it is added, together with the world size. Nothing else is added,
-and thus a new process with the same rank finds what its predecessor has compiled.
+and thus a new process with the same rank finds what its predecessor has compiled. `CodeCopying` extends that to other
+nodes.
 """
 
+import os
 import sys
-from typing import Any
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from pkgutil import resolve_name
+from typing import TYPE_CHECKING, Any
 
 from ....protocol.host.versions import untested_torch
-from ....protocol.patching.patches import Call, Patches
+from ....protocol.messages.agent_rank import Enter
+from ....protocol.optional.switches import COMPILED_CODE
+from ....protocol.patching.patches import Call, Patches, ignored
 from ...collectives.backends import C10D
+from ...collectives.compilations import LISTENERS
+
+if TYPE_CHECKING:
+    from ..compile_cache.copier import Copier
+
+COPIER = "perdure.worker_runtime.rank.compile_cache.copier:Copier"
 
 DYNAMO = "torch._dynamo"
 COMPILER_CONFIG = "torch.compiler.config"
@@ -75,6 +88,55 @@ class CompiledCode:
         if self._groups.get(name, place) != place:
             _discard()
         self._groups[name] = place
+
+
+class CodeCopying:
+    """The entry into `compile_cache/`, which a process that never compiles does not import."""
+
+    def __init__(self) -> None:
+        self._copier: Copier | None = None
+        self._pid = 0
+        self._place: tuple[str, int, int] | None = None
+        """The run directory, the rank and the world size. None if no code is copied."""
+        self._warn: Callable[[str], None] = ignored
+
+    @contextmanager
+    def during(self, enter: Enter, warn: Callable[[str], None]) -> Generator[None]:
+        """Load and store the code of the compilations in a round."""
+        run_dir = os.environ.get("PERDURE_RUN_DIR")
+        place = None
+        if run_dir and enter.settings.copy_compiled_code:
+            place = (run_dir, enter.rank, enter.world_size)
+        if self._copier is not None and place != self._place:
+            with COMPILED_CODE:
+                self._copier.leave_rank()
+        self._place = place
+        self._pid = os.getpid()
+        self._warn = warn
+        try:
+            LISTENERS.add(self)
+            yield
+        finally:
+            LISTENERS.discard(self)
+
+    @COMPILED_CODE.local()
+    def begin_compilation(self) -> None:
+        if self._place is None or os.getpid() != self._pid:
+            return
+        copier: Copier = self._copier or resolve_name(COPIER)(self._send_warning)
+        self._copier = copier
+        copier.begin_compilation(*self._place)
+
+    @COMPILED_CODE.local()
+    def end_compilation(self) -> None:
+        if self._copier is not None and os.getpid() == self._pid:
+            self._copier.end_compilation()
+
+    def _send_warning(self, text: str) -> None:
+        self._warn(text)  # each resilient function has its own link to the agent
+
+
+CODE_COPYING = CodeCopying()
 
 
 def _most_compilations() -> int:
