@@ -39,6 +39,12 @@ def compiler_counts() -> dict[str, int]:
     }
 
 
+def cpu_seconds() -> float:
+    """Return the CPU time of this process and of the compilers that it has run."""
+    times = os.times()
+    return times.user + times.system + times.children_user + times.children_system
+
+
 events = Events(Path(sys.argv[1]))
 dist.init_process_group("gloo")
 torch.manual_seed(0)
@@ -46,13 +52,15 @@ block = Block()
 model = torch.compile(nn.parallel.DistributedDataParallel(block))
 optimizer = torch.optim.AdamW(model.parameters())
 for step, _ in perdure.steps(STEPS, model=block, optimizer=optimizer):
-    round = perdure.current_round()
-    if (round.index, round.rank, step) == (0, 1, STEPS):
+    current = perdure.current_round()
+    if (current.index, current.rank, step) == (0, 1, STEPS):
         os.kill(os.getpid(), signal.SIGKILL)
     began = time.monotonic()
+    began_cpu_s = cpu_seconds()
     optimizer.zero_grad()
     model(torch.randn(8, 64, WIDTH)).square().mean().backward()
     optimizer.step()
-    place = {"round": round.index, "rank": round.rank, "node": os.environ["PERDURE_NODE"]}
-    events.emit("step", seconds=time.monotonic() - began, **place, **compiler_counts())
+    place = {"round": current.index, "rank": current.rank, "node": os.environ["PERDURE_NODE"]}
+    cpu_s = round(cpu_seconds() - began_cpu_s, 1)
+    events.emit("step", seconds=time.monotonic() - began, cpu_s=cpu_s, **place, **compiler_counts())
 dist.destroy_process_group()

@@ -17,7 +17,7 @@ from .store import Owner, Store
 from .transfer import Transfer
 
 FLUSH_SHARE = 0.1
-FLUSH_LIMIT_S = 0.5
+FLUSH_LIMIT_S = 1.0
 """A compilation waits for its code to be stored, so that this work does not compete with later steps. It waits for at
 most this share of its own duration, and this limit, which is below the UNWIND_GRACE_S of an interrupt."""
 
