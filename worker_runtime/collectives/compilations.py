@@ -32,8 +32,8 @@ def report_compilations(words: "memoryview[int]") -> None:
             listener.begin_compilation()
 
     def on_end(*details: object) -> None:
-        # An exception would leave torch's count of the running compilations too high. torch calls this in an
-        # `__exit__`, where an interrupt is deferred for a while, so the listeners must be brief.
+        # An exception would leave torch's count of the running compilations too high. torch calls this in a
+        # `finally` block, where an interrupt is deferred for a while, so the listeners must be brief.
         for listener in tuple(LISTENERS):
             listener.end_compilation()
         words[W_COMPILED] = monotonic_ns()  # first, so that the agent never counts the compilation as idle time
