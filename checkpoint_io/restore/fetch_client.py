@@ -24,7 +24,7 @@ from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardPlace, T
 from ...protocol.host.background import start_thread
 from ...protocol.messages.shard_transfer import ReadLocations, ReadSidecar, ShardName
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
-from ...protocol.run_files.keys import JobKeys, KeysError, keys_from_environment, load_keys
+from ...protocol.run_files.keys import JobKeys, KeysError, keys_for_rank
 from ..fetch.connection import POLL_S, Connection, ConnectionFailed, FetchError, NoReply
 from ..fetch.shard_copy import StoreError, copy_shard
 from ..format.sidecar import DataFile, Sidecar
@@ -183,7 +183,7 @@ class Fetching:
             endpoint = Endpoint.read(path.with_name("endpoint.json"))
             if endpoint is not None and not endpoint.server_public:
                 return None
-            return keys_from_environment(os.environ) or load_keys(path)
+            return keys_for_rank(path, os.environ)
         except (EndpointError, KeysError) as error:
             raise OSError(f"cannot load the keys for connecting to checkpoint daemons: {error}") from None
 
