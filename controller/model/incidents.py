@@ -55,7 +55,8 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
     Injected faults and the script's own errors do not count against a node. Neither does anything in a single-node job,
     where one node has all faults. `run_dir` is a shell word, and is empty if the job has ended and cannot drain a node.
     """
-    real = [cause for setback in setbacks if (cause := _cause(setback)) and not _is_injected(setback, cause)]
+    blamed = [setback for setback in setbacks if not _has_node_returned(setback)]
+    real = [cause for setback in blamed if (cause := _cause(setback)) and not _is_injected(setback, cause)]
     own = [cause for cause in real if not cause.peer_error and not cause.of_job]
     excused = _script_errors(own)
     by_node = Counter(cause.node for cause in own if cause not in excused)
@@ -73,6 +74,8 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
             return "find out why the scheduler ended all processes"
         if _is_injected(setback, cause):
             return "none: the fault was injected"
+        if _has_node_returned(setback):
+            return "check the network, because the node has returned"
         if cause.kind == FaultKind.EXIT and cause.code == ExitCode.REQUEUE:
             return "none: the rank asked for a requeue"
         kind = FaultKind(cause.kind)
@@ -119,6 +122,14 @@ def _cause(setback: IncidentCost) -> RankFailure | None:
     if round.failure is None or started_again_at(setback.attempt, round):
         return None
     return round.failure.cause
+
+
+def _has_node_returned(setback: IncidentCost) -> bool:
+    """Whether the root cause is the loss of a node that was given up early, and has turned out to be alive."""
+    cause = _cause(setback)
+    if cause is None or cause.kind not in (FaultKind.NODE_LOST, FaultKind.AGENT_LOST):
+        return False
+    return any(line.fields.get("node") == cause.node for line in setback.round.logged("node_back"))
 
 
 def _is_injected(setback: IncidentCost, cause: RankFailure) -> bool:
