@@ -128,7 +128,7 @@ def _line(job: JobState, timed: _TimedRound) -> Log | None:
         trained_s=totals.trained_s,
         parts_s={part.value: seconds for part, seconds in parts_s.items()},
         slowest=slowest,
-        unused=list(_unused_settings(job.settings, round)),
+        unused=list(_unused_settings(job.settings, timed)),
     )
     return Log.of(event, round.index)
 
@@ -137,10 +137,12 @@ def _slow_rank(round: RoundState, rank: int, part: RestartPart, late_s: float) -
     return {"rank": rank, "node": round.assignments[rank].node, "part": part.value, "late_s": late_s}
 
 
-def _unused_settings(settings: Settings, round: RoundState) -> Iterator[str]:
+def _unused_settings(settings: Settings, timed: _TimedRound) -> Iterator[str]:
     """The history's header lacks the settings that a script or an operator has changed, so the line lists these."""
-    if round.is_unmodified_script:
+    if timed.state.is_unmodified_script:
         return
+    if timed.totals.has_compiled and not settings.copy_compiled_code:
+        yield "copy_compiled_code"
     if settings.preload is None:
         yield "preload"
     if settings.active_world_size is None:

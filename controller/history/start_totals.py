@@ -41,6 +41,7 @@ class StartTotals:
     def __init__(self) -> None:
         self.count = 0
         self.trained_s = 0.0
+        self.has_compiled = False
         self.own = {part: OwnTimes() for part in RestartPart}
         self._steps_began_s = 0.0
         self._restore_began_s = 0.0
@@ -54,6 +55,7 @@ class StartTotals:
         if start.entered_age_s is not None:  # no rank has entered after 0, which limits the error of a late report
             sent_s = min(received_s, start.entered_age_s)
         self.count += 1
+        self.has_compiled |= start.has_compiled
         self.trained_s = max(self.trained_s, sent_s - start.trained_age_s)
         for part, seconds in start.own_s.items():
             self.own[part].add(start.rank, seconds)

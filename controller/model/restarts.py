@@ -64,7 +64,7 @@ def restart_into(attempt: AttemptHistory, round: RoundHistory) -> Restart | None
     if measured is not None:
         slowest = _slowest(measured.slowest, parts, total_s)
         long_parts = {part for part, seconds in parts.items() if seconds >= max(ADVICE_SHARE * total_s, ADVICE_S)}
-        advice = tuple(_advice(before, round, long_parts, measured.unused))
+        advice = tuple(_advice(attempt, before, round, long_parts, measured.unused))
     return Restart(
         attempt=attempt.header.attempt,
         round=round.index,
@@ -173,7 +173,7 @@ def _note(round: RoundHistory, outcome: RestartOutcome, parts: Parts, measured: 
     if measured.timed_ranks < round.world_size:
         return f"only {measured.timed_ranks} of {round.world_size} ranks have reported their times"
     if RestartPart.SETUP not in parts:
-        return "the script resumes by itself, so perdure cannot tell all parts apart"
+        return "the script resumes by itself, so perdure cannot separate all parts"
     if RestartPart.GROUPS not in parts:
         return "the script creates its process group before its resilient function, which counts as new processes"
     if RestartPart.STOP not in parts:
@@ -182,7 +182,11 @@ def _note(round: RoundHistory, outcome: RestartOutcome, parts: Parts, measured: 
 
 
 def _advice(
-    before: RoundHistory, round: RoundHistory, long_parts: set[RestartPart], unused: Sequence[str]
+    attempt: AttemptHistory,
+    before: RoundHistory,
+    round: RoundHistory,
+    long_parts: set[RestartPart],
+    unused: Sequence[str],
 ) -> Iterator[str]:
     has_lost_node = before.failure is not None and before.failure.cause.kind == FaultKind.NODE_LOST
     if RestartPart.PROCESSES in long_parts:
@@ -194,9 +198,16 @@ def _advice(
     if RestartPart.RESTORE in long_parts and round.resume is not None and not round.resume.local:
         is_rollback = bool(before.logged("rollback"))
         if "non_persistent_local_ckpt_dir" in unused and not is_rollback:
-            fix = "set non_persistent_local_ckpt_dir to a fast local disk"
+            fix = "set non_persistent_local_ckpt_dir to a fast local disk, with non_persistent_save_interval=auto"
             if has_lost_node:
-                fix += ", and replication=1"
+                fix += " and replication=1"
             yield f"the restore read from the durable tier: {fix}"
         elif "replication" in unused and has_lost_node:
             yield "the lost node had the only copy of its local checkpoint: set replication=1"
+    may_be_cold = RestartPart.FIRST_STEP in long_parts and "copy_compiled_code" in unused
+    if may_be_cold and not _hosts(attempt, before).issuperset(_hosts(attempt, round)):
+        yield "a new node had to compile the model: set copy_compiled_code=true"
+
+
+def _hosts(attempt: AttemptHistory, round: RoundHistory) -> set[str]:
+    return {assignment.host for assignment in attempt.assignments(round).values()}

@@ -121,7 +121,7 @@ class _Blocks:
             return
         yield describe_parts(restart)
         if restart.slowest is not None:
-            yield f"the slowest rank was {describe_slowest(restart)}"
+            yield f"the slowest was {describe_slowest(restart)}"
         if restart.note:
             yield restart.note
         yield from restart.advice

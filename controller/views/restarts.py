@@ -46,11 +46,11 @@ def name_of(restart: Restart, attempt: int) -> str:
 
 
 def describe_slowest(restart: Restart) -> str:
-    """Format `3 on n1: +2.10 s (restore)`."""
+    """Format `rank 3 on n1: +2.10 s (restore)`."""
     slowest = restart.slowest
     if slowest is None:
-        return "?" if restart.note else "none stands out"
-    text = f"{slowest.rank} on {slowest.node}: +{slowest.late_s:.2f} s"
+        return "?" if restart.note else "no rank stands out"
+    text = f"rank {slowest.rank} on {slowest.node}: +{slowest.late_s:.2f} s"
     return text if slowest.part is None else f"{text} ({LABELS[slowest.part]})"
 
 

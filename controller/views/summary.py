@@ -106,10 +106,15 @@ def _incidents(model: JobModel, shown: Sequence[Incident]) -> Iterator[Renderabl
 
 def _restarts(model: JobModel, shown: Sequence[Restart]) -> Iterator[RenderableType]:
     headers, rows = restarts.table_of(shown)
-    named = ([restarts.name_of(restart, model.attempt), *row] for restart, row in zip(shown, rows, strict=True))
-    # Headers of two lines let the table fit a narrow terminal.
-    yield table([header.replace(" ", "\n") for header in ("into round", *headers)], named)
-    remarks = restarts.remarks_on(shown, model.attempt)
+    named = ([restarts.name_of(restart, model.attempt), *row[:-1]] for restart, row in zip(shown, rows, strict=True))
+    # For a narrow terminal, the headers have two lines, and the slowest ranks follow the table.
+    yield table([header.replace(" ", "\n") for header in ("into round", *headers[:-1])], named)
+    remarks = [
+        ("slowest", f"round {restarts.name_of(restart, model.attempt)}: {restarts.describe_slowest(restart)}")
+        for restart in shown
+        if restart.slowest is not None or not restart.note
+    ]
+    remarks += restarts.remarks_on(shown, model.attempt)
     if mean := restarts.describe_mean(model.restarts):
         remarks.insert(0, ("mean", mean))
     if remarks:

@@ -28,6 +28,7 @@ class RankStart(msgspec.Struct, frozen=True, array_like=True, gc=False):
     restore_age_s: The age of the restore's beginning.
     groups_s, restore_s: The total time in the creation of process groups, and in the restore.
     own_s: The time in each part without the measured waits for other ranks.
+    has_compiled: Whether `torch.compile` has run in the round.
     """
 
     rank: int
@@ -38,6 +39,7 @@ class RankStart(msgspec.Struct, frozen=True, array_like=True, gc=False):
     groups_s: float | None = None
     restore_s: float | None = None
     own_s: dict[RestartPart, float] = {}
+    has_compiled: bool = False
 
 
 class RanksStarted(msgspec.Struct, frozen=True, tag="ranks_started"):

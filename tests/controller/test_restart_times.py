@@ -45,6 +45,8 @@ def start_of(rank, timeline):
             now += int(seconds) * SECOND
             if action == "wait":
                 words[beat_page.W_WAITED] += int(seconds) * SECOND
+            elif action == "compile":
+                words[beat_page.W_COMPILED] = now
             elif action == "steps":
                 start_times.note_steps_begin()
     beat_page.note_early_ping(words, now)
@@ -140,6 +142,22 @@ def test_only_a_restore_from_the_durable_tier_gets_advice(failed, local, advice)
     job = restarted(failed())
     job.monitor._writer.append([RoundBegan(job.wall, 1, 3, resume=ResumedFrom(7, 1, 0, 3, local, True, ""))])
     report(job, USUAL, USUAL, USUAL)
+    assert restart_of(job).advice == advice
+
+
+@pytest.mark.parametrize(
+    ("copies", "work", "advice"),
+    [(False, "compile", (Mentions("copy_compiled_code"),)), (True, "compile", ()), (False, "work", ())],
+)
+def test_only_a_cold_spare_gets_the_advice_to_copy_compiled_code(failed, copies, work, advice):
+    job = failed(copy_compiled_code=copies, active_world_size=3, respawn=False)
+    job.attached("n1", slots=1, pid=200)
+    job.died(0, 1)
+    job.gathered(0, 0, 2)
+    job.entered(1, 0, 2)
+    job.entered(1, 0, agent="n1")
+    report(job, f"{USUAL}, wait 9", f"{USUAL}, {work} 9", f"{USUAL}, wait 9")
+    assert restart_of(job).slowest == LateRank(1, "n1", "first_step", 9)
     assert restart_of(job).advice == advice
 
 

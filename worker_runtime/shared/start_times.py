@@ -14,6 +14,7 @@ from typing import ClassVar
 from ...protocol.optional.switches import RESTART_TIMING
 from ...protocol.reports.restart_times import RankStart, RestartPart
 from .beat_page import (
+    W_COMPILED,
     W_ENTERED,
     W_FIRST_PING,
     W_IN_GROUPS,
@@ -144,6 +145,7 @@ def read_start(words: "memoryview[int]", rank: int, now: int) -> RankStart:
         groups_s=words[W_IN_GROUPS] / 1e9,
         restore_s=restore_s,
         own_s={part: max(spent, 0) / 1e9 for part, spent in _own_times(words).items()},
+        has_compiled=bool(words[W_COMPILED]),
     )
 
 
