@@ -83,23 +83,34 @@ class DeviceError(str, Enum):
 
     OUT_OF_MEMORY = "out_of_memory"
     POSSIBLE = "possible"
-    """The error names CUDA or cuDNN, but the GPU may still work."""
+    """The error names CUDA or one of its libraries, but the GPU may still work."""
     FAILED = "failed"
-    """CUDA has returned an error, or a health check has found the GPU broken. Nothing may be read from it any more."""
+    """CUDA has a sticky error, or a health check has found the GPU broken. Nothing may be read from it any more."""
 
 
-_GPU_LIBRARY = re.compile(r"cudnn|cuda(?![:.]\w)", re.IGNORECASE)
+_GPU_LIBRARY = re.compile(r"cudnn|cublas|cuda(?![:.]\w)", re.IGNORECASE)
 """Matches neither a device name such as `cuda:0` nor a name in `torch.cuda`."""
+_STICKY = re.compile(
+    "illegal (memory access|instruction)|misaligned address|device-side assert triggered|launch (failure|timed out)"
+    "|uncorrectable|access of peer GPU memory"
+)
+"""CUDA's texts for its sticky errors, which each library quotes after a prefix of its own."""
+MEMORY_TEXT = re.compile("out of memory|(can't|cannot) allocate memory|_STATUS_ALLOC_FAILED", re.IGNORECASE)
+"""A lack of GPU or host memory. torch's CPU allocator, cuBLAS, cuDNN and NCCL raise general errors for it."""
+WAIT_TIMEOUT_TEXT = re.compile("DeepEP error: (CPU recv )?timeout|Dispatch CPU wait")
+"""DeepEP has given up waiting for another rank. Its timeout is often shorter than `soft_timeout`."""
 
 
 def device_error_of(error: str, message: str) -> DeviceError | None:
-    """Classify an error by the name of its type and its text, because torch has no types for most errors of CUDA."""
+    """Classify an error by the name of its type and its text, for where the GPU cannot be asked."""
     if error == DEVICE_FAULT:
         return DeviceError.FAILED
     is_from_driver = error == "AcceleratorError" or "CUDA error" in message
     if not is_from_driver and not _GPU_LIBRARY.search(message):
         return None
-    if "out of memory" in message:
+    if _STICKY.search(message):
+        return DeviceError.FAILED
+    if MEMORY_TEXT.search(message):
         return DeviceError.OUT_OF_MEMORY
     if is_from_driver:
         return DeviceError.FAILED
@@ -125,7 +136,8 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     of_job: The evidence concerns the whole job. The slot only files the fault, and must not be reported as its cause.
     before_restore: The round has a checkpoint to resume from, and the rank had not begun to read it.
     origin: Where an exception or an exit has come from, if that is known.
-    device_error: What the fault shows about the rank's GPU. It is derived from `error` and `message`.
+    device_error: What the fault shows about the rank's GPU. By default, it is derived from `error` and `message`.
+    is_wait_timeout: The peer error is the timeout of a library's own collective, and is diagnosed like a hang.
     """
 
     slot: Slot
@@ -148,10 +160,13 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     before_restore: bool = False
     origin: ErrorOrigin | None = None
     device_error: DeviceError | None = None
+    is_wait_timeout: bool = False
 
     def __post_init__(self) -> None:
         if self.device_error is None:
             msgspec.structs.force_setattr(self, "device_error", device_error_of(self.error, self.message))
+        if self.peer_error and not self.is_wait_timeout:
+            msgspec.structs.force_setattr(self, "is_wait_timeout", bool(WAIT_TIMEOUT_TEXT.search(self.message)))
 
     @property
     def has_failed_device(self) -> bool:

@@ -24,12 +24,13 @@ NODE_ADVICE = ("drain the node", "check the node")
 """How `Incident.action` begins if the node is at fault, and not the program or an injected fault."""
 
 
-def bad_nodes(slots: Iterable[SlotRecord], incidents: Iterable[Incident]) -> list[str]:
-    """Return the bad nodes, given an attempt's slots at its end and its incidents."""
+def bad_nodes(slots: Iterable[SlotRecord], incidents: Iterable[Incident], avoided: Iterable[str]) -> list[str]:
+    """Return the bad nodes, given an attempt's slots at its end, its incidents, and the nodes for which it ends."""
     slots = list(slots)
     broken = {each.node for each in slots if each.has_broken_gpu}
     suspect = {each.node for each in slots if each.suspect or each.failed_starts > START_FAILURES_LIMIT}
     suspect |= {each.node for each in incidents if each.action.startswith(NODE_ADVICE)}
+    suspect.update(avoided)
     # What fails on every node is the program, the network or the whole step.
     is_general = suspect >= {each.node for each in slots}
     return sorted(broken) + ([] if is_general else sorted(suspect - broken - {""}))
@@ -42,7 +43,8 @@ def write_bad_nodes(run_dir: Path, state: JobState, attempt: int) -> str:
         incidents: Iterable[Incident] = ()
         with suppress(HistoryError):
             incidents = build_model(HistoryReader(run_dir).read(), time.time()).incidents
-        nodes = bad_nodes(state.roster.slots(), (each for each in incidents if each.attempt == attempt))
+        incidents = [incident for incident in incidents if incident.attempt == attempt]
+        nodes = bad_nodes(state.roster.slots(), incidents, state.retries.avoided_nodes)
         remove_file(run_dir / FILE_NAME)
         try:
             if nodes:

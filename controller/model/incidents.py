@@ -13,7 +13,8 @@ from ...protocol.faults import DYING, Fault, FaultKind
 from ...protocol.host.text import shell_word
 from ...protocol.reports.position import STOPPED
 from ..core.state import wording
-from ..core.state.script_errors import may_come_from_node
+from ..core.state.blame import symptom_of
+from ..core.state.script_errors import lacks_memory, may_come_from_node
 from ..history.attempt import AttemptHistory
 from ..history.records import RankFailure
 from .timeline import IncidentCost, started_again_at
@@ -58,7 +59,7 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
     blamed = [setback for setback in setbacks if not _has_node_returned(setback)]
     real = [cause for setback in blamed if (cause := _cause(setback)) and not _is_injected(setback, cause)]
     own = [cause for cause in real if not cause.peer_error and not cause.of_job]
-    excused = _script_errors(own)
+    excused = _script_errors(own) | _failures_of_any_node(setbacks)
     by_node = Counter(cause.node for cause in own if cause not in excused)
     places = Counter((cause.kind, cause.error, cause.place) for cause in real if cause.place)
     attempts = {setback.attempt for setback in setbacks}
@@ -114,6 +115,29 @@ def _script_errors(causes: Sequence[RankFailure]) -> set[RankFailure]:
         if len(failures) == 1 or len({failure.node for failure in failures}) > 1:
             errors.update(failures)
     return errors
+
+
+def _failures_of_any_node(setbacks: Sequence[IncidentCost]) -> set[RankFailure]:
+    """Return the root causes that are a lack of memory, or that other nodes have had at once or in the node's place."""
+    failures: set[RankFailure] = set()
+    causes = [(cause, setback) for setback in setbacks if (cause := _cause(setback))]
+    clearing = [cause for cause, setback in causes if setback.round.logged("node_cleared")]
+    refuted = {(symptom_of(as_fault(cause)), cause.step) for cause in clearing}
+    for cause, setback in causes:
+        fault = as_fault(cause)
+        if fault.kind in _NODE_KINDS:
+            continue
+        symptom = symptom_of(fault)
+        # Ranks that fail for one reason may be a step apart.
+        is_refuted = any((symptom, cause.step + offset) in refuted for offset in (-1, 0, 1))
+        companions = setback.round.failure.companions if setback.round.failure else ()
+        is_shared = any(
+            other.node != cause.node and as_fault(other).signature == fault.signature for other in companions
+        )
+        exit = setback.attempt.exit_of(cause)  # the kernel may report its kill after the restart
+        if is_refuted or is_shared or lacks_memory(fault) or (exit is not None and exit.oom):
+            failures.add(cause)
+    return failures
 
 
 def _cause(setback: IncidentCost) -> RankFailure | None:

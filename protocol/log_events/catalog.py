@@ -1,11 +1,12 @@
 """All declared log events. Only these can be logged."""
 
-from . import checkpoints, faults, job, processes
+from . import blame, checkpoints, faults, job, processes
 from .base import LogEvent
 
 SUBJECTS = {
     "The job": job,
     "Faults": faults,
+    "Root causes": blame,
     "Checkpoints": checkpoints,
     "Controller and agents": processes,
 }

@@ -101,13 +101,3 @@ def has_queued_work() -> bool:
     """Return whether a default stream has unfinished work. This would invalidate the capture of a CUDA graph."""
     torch: Any = sys.modules.get("torch")
     return not all(torch.cuda.default_stream(index).query() for index in devices_with_context())
-
-
-def sticky_error() -> RuntimeError | None:
-    """Return the sticky CUDA error of this process, if it has one. This ends any capture of a CUDA graph."""
-    try:
-        has_queued_work()
-    except RuntimeError as error:
-        if "capturing" not in str(error):
-            return error.with_traceback(None)  # perdure's query is not where the error happened
-    return None

@@ -5,14 +5,12 @@ import traceback
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ...protocol.faults import ErrorOrigin
+from ...protocol.faults import MEMORY_TEXT, ErrorOrigin
 from ...protocol.user_code import is_library
 
 _LOADER_FILE = re.compile("/torch/utils/data/|/torchdata/|/worker_runtime/training/data/")
 
 _MEMORY_TYPES = frozenset({"MemoryError", "OutOfMemoryError"})
-_MEMORY_TEXT = re.compile("out of memory|(can't|cannot) allocate memory|_STATUS_ALLOC_FAILED", re.IGNORECASE)
-"""torch's CPU allocator, cuBLAS, cuDNN and NCCL raise general errors."""
 
 _WRITE_TEXT = re.compile(
     "No space left on device|quota exceeded|File too large|Read-only file system"
@@ -68,6 +66,6 @@ def origin_of(errors: Sequence[BaseException], message: str) -> ErrorOrigin | No
             return ErrorOrigin.LOADER
         if any(base.__name__ in _MEMORY_TYPES for base in type(error).__mro__):
             return ErrorOrigin.MEMORY
-    if _MEMORY_TEXT.search(message):
+    if MEMORY_TEXT.search(message):
         return ErrorOrigin.MEMORY
     return None

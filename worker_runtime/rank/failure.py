@@ -7,15 +7,24 @@ from functools import partial
 from types import CodeType, FrameType
 
 from ...protocol.errors import PerdureError
-from ...protocol.faults import DETAIL_LIMIT, NO_RESTORE, DeviceError, Fault, FaultKind, device_error_of
+from ...protocol.faults import (
+    DETAIL_LIMIT,
+    NO_RESTORE,
+    WAIT_TIMEOUT_TEXT,
+    DeviceError,
+    Fault,
+    FaultKind,
+    device_error_of,
+)
 from ...protocol.host.notes import described
 from ...protocol.host.text import USER_TEXT_LIMIT, clean, clip
 from ...protocol.names import Slot
 from ...protocol.optional.parts import PARTS, OptionalPart
 from ...protocol.user_code import OURS, is_library
+from ..collectives.sticky_errors import DeviceAnswer, ask_devices
 from ..collectives.teardown import ProcessUnusable
 from ..cpython.frames import callers
-from ..shared.peer_errors import blames_a_peer
+from ..shared.peer_errors import blames_a_peer, names_peer_gpu, with_nccl_reason
 from .error_origin import origin_of, worker_error_in
 
 CHAIN_LIMIT = 32
@@ -87,7 +96,7 @@ def _error_before_cleanup(error: BaseException) -> BaseException:
     return error
 
 
-def _place_of_error(error: BaseException) -> str:
+def place_of_error(error: BaseException) -> str:
     """Like `user_place`, for the frames in the traceback."""
     lines = dict(traceback.walk_tb(error.__traceback__))
     if not lines:
@@ -109,7 +118,32 @@ def explains_itself(error: BaseException) -> bool:
 
 def is_device_failure(error: BaseException) -> bool:
     """Whether `error` shows that the rank's GPU has failed."""
-    return device_error_of(type(error).__name__, _message(error)) is DeviceError.FAILED
+    name = type(error).__name__
+    text = _message(error)
+    if device_error_of(name, text) is None:
+        return False  # the training may go on, and the query would end its capture of a CUDA graph
+    return _device_error(name, text, ask_devices()) is DeviceError.FAILED
+
+
+def _device_error(name: str, text: str, answer: DeviceAnswer | None) -> DeviceError | None:
+    """Return what an error shows about the GPU. The GPU's own answer outweighs the error's text."""
+    by_text = device_error_of(name, text)
+    if answer is None:
+        return by_text
+    if answer.sticky_error is not None:
+        return DeviceError.FAILED
+    # A working context does not show that its memory is intact.
+    if by_text is DeviceError.FAILED and "uncorrectable" not in text:
+        return DeviceError.POSSIBLE
+    return by_text
+
+
+def _with_sticky_error(message: str, answer: DeviceAnswer | None) -> str:
+    """Add the GPU's sticky error to the first line of a message that does not quote it."""
+    if answer is None or answer.sticky_error is None or answer.sticky_error.partition(": ")[2] in message:
+        return message
+    first_line, newline, rest = message.partition("\n")
+    return f"{first_line} ({answer.sticky_error}){newline}{rest}"
 
 
 def is_peer_error(error: BaseException) -> bool:
@@ -159,12 +193,14 @@ class FaultFactory:
         underlying = _underlying_error(error)
         name = type(underlying).__name__
         text = _message(underlying)
-        place = _place_of_error(original)
+        place = place_of_error(original)
         if in_worker := worker_error_in(text):
             name = in_worker.name
             text = in_worker.message
             place = in_worker.place or place
-        message = f"{name}: {text}".removesuffix(": ")
+        message = f"{name}: {with_nccl_reason(text)}".removesuffix(": ")
+        answer = ask_devices()
+        message = _with_sticky_error(message, answer)
         if name in NO_RESTORE:  # the console shows only the first line, so move the first few problems there
             message = re.sub(r":?\n\s*", "; ", message, count=3)
         return self._fault(
@@ -176,7 +212,9 @@ class FaultFactory:
             place=place,
             origin=origin_of(list(chain(error)), text),
             step=step,
-            peer_error=any(map(is_peer_error, chain(error))),
+            peer_error=any(map(is_peer_error, chain(error))) or names_peer_gpu(message),
+            device_error=_device_error(name, text, answer),
+            is_wait_timeout=any(WAIT_TIMEOUT_TEXT.search(_message(chained)) for chained in chain(error)),
             in_collective=any(_COLLECTIVE in frame.f_code.co_filename for frame, _ in frames),
         )
 
@@ -188,7 +226,7 @@ class FaultFactory:
             message=clip(f"{type(error).__name__}: the process exits with code {code}", USER_TEXT_LIMIT),
             code=code,
             error=type(error).__name__,
-            place=_place_of_error(error),
+            place=place_of_error(error),
             step=step,
         )
 
@@ -216,6 +254,7 @@ class FaultFactory:
             message=clip(clean(text), USER_TEXT_LIMIT),
             detail=clip(clean(str(error.__cause__ or "")), DETAIL_LIMIT),
             error=kind,
+            peer_error=names_peer_gpu(text),
             step=step,
         )
 

@@ -11,7 +11,6 @@ from ...protocol.faults import Fault
 from ...protocol.messages.agent_rank import Raised
 from ...protocol.optional.parts import OptionalPart, PartFailure
 from ...protocol.optional.switches import SWITCHES, Handler
-from ..collectives.devices import devices_with_context, sticky_error
 from ..shared.threads import is_main_thread
 from .failure import FaultFactory, is_device_failure, is_peer_error
 from .interrupts.interrupt import FunctionCall, RoundInterrupted
@@ -88,8 +87,4 @@ def _is_interruption(error: Exception) -> bool:
 
 
 def _has_outside_cause(error: Exception) -> bool:
-    if is_peer_error(error):
-        return True
-    if not devices_with_context():
-        return is_device_failure(error)
-    return is_device_failure(error) and sticky_error() is not None
+    return is_peer_error(error) or is_device_failure(error)

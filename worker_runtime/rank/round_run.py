@@ -17,7 +17,7 @@ from functools import partial
 from inspect import currentframe
 from math import inf
 from pkgutil import resolve_name
-from time import monotonic
+from time import monotonic, sleep
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -76,7 +76,7 @@ from ..shared.torchrun_variables import SPARE, round_variables
 from .checkpoints import Checkpoints
 from .commands.rollback_check import verify_share
 from .commands.step_orders import StepOrders
-from .failure import FaultFactory, exit_status, explains_itself, forget, user_place
+from .failure import FaultFactory, exit_status, explains_itself, forget, place_of_error, user_place
 from .heartbeats.sampling import SamplingWatch
 from .interrupts.blocked import BlockedWatch
 from .interrupts.interrupt import AllLeave, FunctionCall, RoundInterrupted
@@ -107,6 +107,10 @@ from .stopping.stop_orders import StopOrders
 from .stopping.stop_signal import LOADER_SIGNALS, LoaderWorkers, StopSignal
 from .stopping.stop_waits import RoundStopWaits
 from .tracebacks import Tracebacks
+
+DIAGNOSIS_S = 10.0
+"""How long a rank waits for the controller's diagnosis of a hang, which takes at most 3 s."""
+DIAGNOSIS_POLL_S = 0.02
 
 
 def last_step_of(enter: Enter) -> float:
@@ -505,8 +509,9 @@ class RoundRun:
             runtime.page.record_ending(beats.RAISED, 0)
             if self._has_own_fault:  # no rank aborts yet, so the GPU may still deliver the step's loss
                 self._check.freeze(wait_s=peer_aborts.TRUSTED_S)
+            self._await_diagnosis(self.fault)
         elif not isinstance(error, RoundInterrupted) and not self.call.where:
-            self.call.where = self._fault_of(error).place
+            self.call.where = place_of_error(error)
         self._abort_communicators()
         if self._has_own_fault and not explains_itself(error):
             runtime.tracebacks.print_if_new(error, self.enter)
@@ -539,6 +544,19 @@ class RoundRun:
             fault = replace(self._fault_of(error), place=user_place(currentframe()))
             self._runtime.link.send(Raised(fault))
         self._abort_communicators()
+
+    def _await_diagnosis(self, fault: Fault) -> None:
+        """After a timeout in a library's collective, wait until the controller ends the round.
+
+        The controller first asks all ranks where they are. An earlier abort would destroy that evidence, and could end
+        the collectives of ranks that have no interrupt yet (`peer_aborts.py`).
+        """
+        if not fault.is_wait_timeout:
+            return
+        until = monotonic() + DIAGNOSIS_S
+        # The function has exited, so the interrupt is queued for the restart barrier.
+        while self._runtime.link.orders.empty() and monotonic() < until:
+            sleep(DIAGNOSIS_POLL_S)
 
     def _abort_communicators(self) -> None:
         self._check.freeze()

@@ -1,7 +1,9 @@
-"""How torch, gloo and NCCL say that the other side is gone: a rank that fails with such an error is a victim."""
+"""Recognises the errors that report another rank's failure. A rank that fails with such an error is a victim."""
 
+import re
 from collections.abc import Collection
 
+from ...protocol.faults import WAIT_TIMEOUT_TEXT
 from ...protocol.reports.checked_step import PEER_REJECTED
 
 PEER_TYPES = frozenset({"DistStoreError", "DistNetworkError", PEER_REJECTED})
@@ -38,15 +40,42 @@ _OWN_WORDS = (
 )
 """NCCL's errors that are the rank's own, by name and by the text of `ncclGetErrorString`, and CUDA's."""
 
+_OWN_RESOURCE = re.compile(
+    "no space left|cannot allocate memory|too many open files|creating shared memory|failed to extend /dev/shm"
+    r"|no socket interface found|ibv_\w+ failed(?!.*(timed out|unreachable))"
+)
+"""The reasons for which NCCL's system error is the rank's own. Otherwise that error usually means a lost connection."""
+
+_NCCL_REASON = re.compile(r"\n(?:.*\n){0,4}?.*Last error: *\n?(?!Exception raised from)(?P<reason>\S.*)", re.IGNORECASE)
+"""torch quotes NCCL's last warning, which may be empty, a few lines below the first line of its message."""
+
+
+def with_nccl_reason(message: str) -> str:
+    """Repeat NCCL's own reason for an error in the first line of `message`, which is all that the console shows."""
+    first_line = message.partition("\n")[0]
+    found = _NCCL_REASON.match(message, len(first_line))
+    if found is None or "NCCL" not in first_line:
+        return message
+    return f"{first_line.rstrip()}: {found['reason'].rstrip()}{message.removeprefix(first_line)}"
+
+
+def names_peer_gpu(message: str) -> bool:
+    """Whether `message` quotes `cudaErrorContained`, which all GPUs get that access a failed one over NVLink."""
+    return "invalid access of peer gpu memory" in message.lower()
+
 
 def blames_a_peer(types: Collection[str], message: str) -> bool:
-    """Return whether an exception means that another rank is gone.
+    """Return whether an exception means that another rank has failed.
 
     Args:
         types: The names of the exception's class and, as far as they are known, of its base classes.
         message: The exception's text.
     """
+    if names_peer_gpu(message) or WAIT_TIMEOUT_TEXT.search(message):
+        return True
     text = message.lower()
+    if "unhandled system error" in text and _OWN_RESOURCE.search(text):
+        return False
     names_a_peer = any(words in text for words in _PEER_WORDS)
     if "DistBackendError" in types:
         return names_a_peer or not any(words in text for words in _OWN_WORDS)

@@ -2,6 +2,7 @@
 
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.faults import REFUSAL, FaultKind
+from ....protocol.log_events.blame import TracebackEvent
 from ....protocol.log_events.faults import RestartModeEvent
 from ..agents import intake
 from ..policies import (
@@ -27,6 +28,9 @@ from ..state.roster import LEAVING, SlotStatus
 from ..state.round import RoundState
 from ..state.script_errors import cannot_restore, is_bug, is_deterministic_error
 from . import operator_rollback, planning
+
+TRACEBACK_LINES = 100
+"""The most lines of a traceback that the console gets. `perdure inspect` shows all."""
 
 
 def on_barrier_timeout(job: JobState) -> bool:
@@ -100,14 +104,15 @@ def _choose_processes(job: JobState, round: RoundState) -> None:
 def _needs_exit_status(job: JobState, round: RoundState) -> bool:
     """Whether to wait for the signal or exit code of a dying rank.
 
-    That can decide whether the job ends, with which code, and whether a repeated failure counts against a checkpoint.
-    Otherwise there is no wait if the next round can begin at once.
+    That can decide whether the job ends, with which code, and whether a repeated failure counts against a checkpoint
+    or a node. Otherwise there is no wait if the next round can begin at once.
     """
     census = job.roster.census
     if not any(record in round.rank_of for standing in LEAVING for record in census.of[standing]):
         return False
     is_repeated = job.budget.restarts > 0 and not job.budget.has_progressed
-    if is_repeated and round.resumes_from is not None and is_bare_death(round.faults.attribute().cause.fault):
+    has_suspect = round.resumes_from is not None or job.budget.node_streak.node is not None
+    if is_repeated and has_suspect and is_bare_death(round.faults.attribute().cause.fault):
         return True
     # With `respawn`, the next round waits for the dead process's successor. Without it, the world may shrink at once.
     needed = round.size
@@ -151,11 +156,25 @@ def _charge_failure(job: JobState, round: RoundState) -> bool:
         restored_step = round.resumed_step
     quarantine.note_progress(job)
     worked_s = job.budget.spend(round, job.settings, restored=restored_step)
+    _log_victims_traceback(job, blame)
     job.retries.failed(cause.step, worked_s)
     learned_limits.discard_after_hang(job, cause)
     too_many_faults = job.budget.spend_more(blame.culprit_count, job.settings)
     round.faults.charged = blame.culprit_count
     return _end_or_choose_remedy(job, blame, too_many_faults)
+
+
+def _log_victims_traceback(job: JobState, blame: RootCause) -> None:
+    """Log the traceback of a root cause that looks like a victim, because such a rank prints none itself."""
+    cause = blame.cause.fault
+    if not cause.peer_error or cause.kind is not FaultKind.EXCEPTION or job.round.is_unmodified_script:
+        return
+    if "Traceback" not in cause.detail or job.budget.has_recurred(cause):
+        return
+    # The console shows only the first line of an event. torch's native frames would displace those of the script.
+    lines = [line for line in cause.detail.splitlines() if line.strip() and not line.startswith("frame #")]
+    for line in lines[-TRACEBACK_LINES:]:
+        job.log(TracebackEvent(line, level="warning", rank=blame.cause.rank, slot=cause.slot))
 
 
 def _end_or_choose_remedy(job: JobState, blame: RootCause, too_many_faults: str) -> bool:

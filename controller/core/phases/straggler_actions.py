@@ -6,7 +6,7 @@ the optimum, however long the rank would have stayed slow. The swap needs enough
 would be slower still. A rank that is also slow in its new slot has more work, not a worse device, and is not moved
 again.
 
-`stop`: all ranks stop after a common step, and the job ends.
+`stop`: all ranks stop after a common step, and the job ends. The next attempt should avoid the straggler's node.
 """
 
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import lasting
 from ....protocol.log_events.faults import StragglerEvent
-from ..policies import stopping
+from ..policies import stopping, suspect_nodes
 from ..policies.placement import CannotPlace
 from ..policies.stragglers import is_severe
 from ..state.events import StopAsked
@@ -37,6 +37,8 @@ def act_on_stragglers(job: JobState) -> bool:
         record = job.round.assignments[straggler.rank]
         why = f"rank {straggler.rank} ({record.slot}) is a straggler and cost {lasting(straggler.lost_s)}"
         if job.settings.on_straggler == "stop":
+            if not suspect_nodes.has_one_node(job):
+                suspect_nodes.avoid_node(job, record.node, why)
             stopping.on_request(job, StopAsked(ExitCode.STRAGGLER, f"{why} (on_straggler=stop)"))
             return True
         return _swap(job, straggler, record, why)

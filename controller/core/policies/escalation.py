@@ -6,7 +6,7 @@ The remedies, from the least harmful on:
    rounds can fail many times within a second. So the later remedies also wait until the failure has lasted some time.
 2. *New processes*, because an in-process restart may have left something behind. One process that fails alone is
    replaced earlier, and alone (`process_replacement.py`).
-3. *A hot spare*, if the failure always comes from one slot.
+3. *A hot spare*, if the failure always comes from one node or slot (`suspect_nodes.py`).
 4. *The checkpoint's other tier, then one older checkpoint*, if the failure followed a restore (`saves/quarantine.py`).
 
 If the older checkpoint fails in the same way, the program is the cause. No remedy resets `num_in_job_restarts`. Instead
@@ -28,9 +28,9 @@ from ..state import script_errors, wording
 from ..state.blame import RootCause
 from ..state.budget import SAME_FAILURE_LIMIT
 from ..state.job_state import JobState
+from . import suspect_nodes
 from .code_errors import is_code_error
 from .process_replacement import may_replace_processes
-from .segments import keeps_segments
 
 RETRY_S = 5.0
 """How long a possible outage is retried before the processes are replaced."""
@@ -57,6 +57,7 @@ def escalate(job: JobState, blame: RootCause) -> bool:
     if not streak.is_continued_by(cause):  # the first loss of an agent is not part of the earlier failures
         return end_if_out_of_restarts(job, blame)
     quarantine.note_error(job, cause)
+    suspect_nodes.note_failure(job, blame)
     if (step := quarantine.refuted_at(job, cause)) is not None:
         quarantine.lift_refuted(job)
         is_reproduced = step == streak.step and not script_errors.may_come_from_node(cause)
@@ -75,6 +76,8 @@ def escalate(job: JobState, blame: RootCause) -> bool:
         left <= 0 or quarantine.is_damaged(job) or UNLOADABLE in cause.message
     ):
         _skip_unreadable(job, blame)
+    elif left > 0 and _has_varying_failures(job) and suspect_nodes.replaceable_slots(job, blame):
+        suspect_nodes.replace_suspects(job, blame)
     elif streak.count > 1 and left > 0 and (remedies := _remedies(job, blame)):
         is_repeated = _is_loop(job, cause) or (streak.count >= SAME_FAILURE_LIMIT and quarantine.is_suspect(job, cause))
         # Each remedy needs a restart of its own, so further retries would leave one untried.
@@ -103,6 +106,12 @@ def _is_loop(job: JobState, cause: Fault) -> bool:
     return job.budget.streak.count >= SAME_FAILURE_LIMIT and quarantine.predates_restore(job, cause)
 
 
+def _has_varying_failures(job: JobState) -> bool:
+    """Whether a symptom has recurred too often, although the failures differ in their details."""
+    count = job.budget.node_streak.count
+    return count >= SAME_FAILURE_LIMIT and count > job.budget.streak.count
+
+
 def _has_outlasted(job: JobState, cause: Fault, outage_s: float) -> bool:
     """Whether the failure does not look like an outage, or has lasted for longer than one of `outage_s`.
 
@@ -124,8 +133,8 @@ def _remedies(job: JobState, blame: RootCause) -> list[_Remedy]:
     remedies = [_Remedy(RETRY_S, _renew_processes)] if _may_need_new_processes(job) else []
     if quarantine.is_unreadable(job, cause):
         return [*remedies, _Remedy(OUTAGE_S, _skip_unreadable)]
-    if _may_need_spare(job, blame):
-        remedies.append(_Remedy(OUTAGE_S, _exclude_slot))
+    if suspect_nodes.replaceable_slots(job, blame):
+        remedies.append(_Remedy(OUTAGE_S, suspect_nodes.replace_suspects))
     if quarantine.is_suspect(job, cause):
         remedies += [_Remedy(OUTAGE_S, _fall_back)] * quarantine.count_fallbacks(job)
     return remedies
@@ -142,18 +151,6 @@ def _may_need_new_processes(job: JobState) -> bool:
     return not repeats_first_round and job.budget.recovery.renewed_after < streak.first_round
 
 
-def _may_need_spare(job: JobState, blame: RootCause) -> bool:
-    """Whether the failure always comes from one slot that a hot spare can replace, and no remaining rank has it too."""
-    cause = blame.cause.fault
-    record = None if cause.of_job else job.round.assignments.get(blame.cause.rank)
-    if record is None or record.suspect or not job.budget.streak.same_slot:
-        return False
-    if not keeps_segments(job, job.excluded_with(record)):
-        return False
-    alike = {finding.fault.slot for finding in blame.companions if finding.fault.signature == cause.signature}
-    return alike <= {excluded.slot for excluded in job.excluded_with(record)} and job.has_spare_for(record)
-
-
 def _renew_processes(job: JobState, _: RootCause) -> None:
     job.budget.recovery.renew_after(job.round.index)
     times = counted(job.budget.streak.count, "time")
@@ -168,16 +165,6 @@ def _retry_in_new_processes(job: JobState, blame: RootCause) -> bool:
     text = f"{blame.cause.fault.error} points to an error in the code: retrying once, in new processes"
     job.log(RestartModeEvent(text, level="warning"))
     return False
-
-
-def _exclude_slot(job: JobState, blame: RootCause) -> None:
-    streak = job.budget.streak
-    record = job.round.assignments[blame.cause.rank]
-    why = f"{counted(streak.count, 'identical failure')} in {record.slot} without progress"
-    job.leave_out(job.excluded_with(record), why)
-    # The hot spare has not failed yet, so it gets its own retries.
-    streak.count = 0
-    job.budget.skip_backoff()
 
 
 def _fall_back(job: JobState, blame: RootCause) -> None:
@@ -213,7 +200,10 @@ def _end_loop(job: JobState, blame: RootCause) -> bool:
 
 def _end(job: JobState, reason: str, *, retry: bool) -> bool:
     """End a job that makes no progress. retry: as in `JobState.end`."""
-    is_error = job.round.faults.attribute().cause.fault.kind in (FaultKind.EXCEPTION, FaultKind.EXIT)
+    blame = job.round.faults.attribute()
+    if retry:
+        suspect_nodes.avoid_suspect(job, blame)
+    is_error = blame.cause.fault.kind in (FaultKind.EXCEPTION, FaultKind.EXIT)
     has_checkpoint = job.round.resumes_from is not None or resumable.last_step(job) >= 0
     if is_error and has_checkpoint:
         reason += "; after a fix, the same command continues from the latest checkpoint"
@@ -221,8 +211,11 @@ def _end(job: JobState, reason: str, *, retry: bool) -> bool:
 
 
 def _may_be_one_node(job: JobState, blame: RootCause) -> bool:
-    """Whether a faulty node may explain a repeated failure. If several slots fail, the program is the cause."""
-    return job.budget.streak.same_slot and not blame.companions and not _is_script_error(job, blame)
+    """Whether a faulty node may explain a repeated failure. If several nodes fail, the program is the cause."""
+    if _is_script_error(job, blame):
+        return False
+    is_one_slot = job.budget.streak.same_slot and not blame.companions
+    return is_one_slot or suspect_nodes.node_to_avoid(job, blame) is not None
 
 
 def _is_script_error(job: JobState, blame: RootCause) -> bool:
@@ -235,5 +228,6 @@ def _is_script_error(job: JobState, blame: RootCause) -> bool:
         return True
     if streak.count < 2 or cause.kind is not FaultKind.EXCEPTION or cause.peer_error:
         return False
-    is_reproduced = bool(blame.companions) or (streak.same_step and streak.after_restore > 0)
+    is_widespread = bool(blame.companions) and suspect_nodes.node_to_avoid(job, blame) is None
+    is_reproduced = is_widespread or (streak.same_step and streak.after_restore > 0)
     return is_reproduced and not script_errors.may_come_from_node(cause)

@@ -2,7 +2,7 @@
 
 The abort breaks all connections, which destroys the evidence of which rank waited for which. So if the only faults are
 hangs, the abort waits up to `LOCATE_S` for the positions. Any other fault aborts the round at once, because it is the
-root cause.
+root cause. A timeout in a library's own collective counts as a hang.
 """
 
 from ....protocol.config.timeout_advice import advice_for
@@ -20,6 +20,7 @@ from ..state.phase import Timer
 from ..state.roster import SlotRecord
 from ..state.silent_ranks import RETURNED, diagnose
 from ..state.uneven_data import advise_on_join, explain_uneven_data
+from ..state.wait_timeouts import explain_wait_timeout
 from . import output_timeout
 
 LOCATE_S = 3.0
@@ -52,7 +53,8 @@ def on_locate_timeout(job: JobState) -> bool:
 def log_diagnosis(job: JobState) -> None:
     """Log which rank blocks the round and where, and record that for root-cause attribution."""
     round = job.round
-    timed_out = round.faults.attribute().cause
+    first_fault = round.faults.attribute().cause.fault
+    timed_out = round.faults.findings[first_fault.slot, first_fault.generation]  # `attribute` may return a copy
     if timed_out.fault.of_job:  # a timeout of the whole job singles out no rank
         hanging = round.assignments
     else:
@@ -62,7 +64,10 @@ def log_diagnosis(job: JobState) -> None:
     if round.hang.part is not None:
         _log_undecided(job, _explain_deadlock(positions, round.hang.part), timed_out, timeout="")
         return
-    found = diagnose(positions, hanging, round.assignments)
+    if round.faults.has_wait_timeout:
+        found = explain_wait_timeout(round, positions)
+    else:
+        found = diagnose(positions, hanging, round.assignments)
     timeout = _expired_timeout(timed_out) if found is not None else ""
     timeout += advise_on_join(positions)
     if uneven := explain_uneven_data(positions, len(round.assignments)):

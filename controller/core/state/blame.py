@@ -4,7 +4,7 @@ Each fault has one of four strengths:
 
     culprit   a process died, a node was lost, a health check failed, or a rank raised an exception of its own
     hang      no progress outside a collective
-    waiting   no progress inside a collective, so the rank is probably waiting for the culprit
+    waiting   no progress inside a collective, or a timeout there, so the rank is probably waiting for the culprit
     victim    an exception that only reports the loss of another rank, or a rank that cannot recover in process
 
 A stronger fault wins however late it arrives, because the kernel reports a death only after it has freed the process's
@@ -26,7 +26,7 @@ from enum import IntEnum
 
 import msgspec
 
-from ....protocol.faults import DEVICE_FAULT, GIL_HELD, LINK_FLAP, RECOVERY_FAILED, Fault, FaultKind
+from ....protocol.faults import DEVICE_FAULT, GIL_HELD, LINK_FLAP, RECOVERY_FAILED, DeviceError, Fault, FaultKind
 from .script_errors import cannot_restore
 
 HANGS = frozenset({FaultKind.SOFT_HANG, FaultKind.HARD_HANG, FaultKind.BARRIER_LATE})
@@ -72,6 +72,8 @@ class Finding:
 
     @property
     def strength(self) -> Strength:
+        if self.fault.is_wait_timeout:
+            return Strength.WAITING
         if self.fault.peer_error:
             return Strength.VICTIM
         if self.fault.kind not in HANGS:
@@ -103,6 +105,35 @@ class RootCause:
         """The number of ranks that failed independently."""
         return 1 + len(self.companions)
 
+    def ranks_like_cause(self) -> set[int]:
+        """Return the ranks that could equally be the root cause, including its own."""
+        evidence = _evidence(self.cause)
+        findings = (self.cause, *self.companions, *self.victims)
+        return {finding.rank for finding in findings if _evidence(finding) == evidence}
+
+
+def symptom_of(fault: Fault) -> str:
+    """Return a key like `Fault.signature`, but without the details that vary between the failures of one bad node.
+
+    CUDA reports an error at whichever call comes next, and a hung rank is not always found at the same line.
+    """
+    if fault.device_error in (DeviceError.POSSIBLE, DeviceError.FAILED):
+        return "gpu"
+    if fault.kind in HANGS:
+        return "hang"
+    if fault.kind is FaultKind.SIGNAL:
+        return "signal"
+    if fault.peer_error:
+        return "peer"
+    return fault.signature
+
+
+def _evidence(finding: Finding) -> tuple[object, ...]:
+    """Return what distinguishes a finding from others, apart from its timing."""
+    if finding.fault.kind in HANGS and not finding.accused:
+        return finding.strength, finding.answered, finding.fault.interpreter_runs
+    return finding.strength, symptom_of(finding.fault)
+
 
 def find_root_cause(findings: Sequence[Finding], notes: Mapping[int, set[str]] | None = None) -> RootCause:
     """Find the root cause among the faults of one round. `findings` must not be empty.
@@ -115,9 +146,10 @@ def find_root_cause(findings: Sequence[Finding], notes: Mapping[int, set[str]] |
     # Culprits sort first, so the companions are a prefix of `others`.
     victims = tuple(others[len(companions) :])
     common_cause = next((finding.common_cause for finding in findings if finding.common_cause), None)
+    is_undecided = cause.fault.is_wait_timeout or any(finding.is_undecided for finding in findings)
     if cause.strength is not Strength.CULPRIT and common_cause is not None:
         cause = _of_job(cause, common_cause)
-    elif cause.strength is not Strength.CULPRIT and any(finding.is_undecided for finding in findings):
+    elif cause.strength is not Strength.CULPRIT and is_undecided:
         cause = _of_job(cause, f"a hang of an unknown rank: {cause.fault.message}")
     elif cause.strength is Strength.VICTIM and any(finding.fault.error == GIL_HELD for finding in findings):
         cause = _of_job(cause, cause.fault.message)

@@ -29,6 +29,7 @@ from .blame import Finding, is_bare_death
 from .recovery import RecoveryHistory
 from .round import RoundState
 from .script_errors import is_bug, is_likely_bug
+from .suspect_nodes import NodeStreak
 
 SAME_FAILURE_LIMIT = 3
 """Consecutive rounds that end with the same fault signature, without progress, before more than a retry is tried."""
@@ -121,6 +122,7 @@ class Budget:
         self.saves = 0
         """The number of complete checkpoints that had a higher step than all before them."""
         self.streak = Streak()
+        self.node_streak = NodeStreak()
         self.restarts = 0
         """Restarts after a fault since the last progress, including the upcoming one."""
         self.rounds_without_progress = 0
@@ -170,6 +172,7 @@ class Budget:
         self._furthest_at_last_failure = step
         self._saves_at_last_failure = self.saves
         self.streak = Streak()
+        self.node_streak = NodeStreak()
         self._failed_steps.clear()
 
     def _is_new(self, step: int) -> bool:
@@ -250,6 +253,8 @@ class Budget:
             # After a fallback, a job that saves and fails ever later is not looping, although no step is new.
             is_catching_up = round.checkpoints.saved_step >= 0 and 0 <= self.streak.step < step
             has_advanced = (has_new_step or is_long or is_catching_up) and not self.repeats_bug(cause)
+            if has_advanced:
+                self.node_streak = NodeStreak()
             if has_advanced or not self.streak.is_continued_by(cause):
                 self.streak = Streak(round.index)
             self.streak.add(cause, step, restored, round.times.ran_s)

@@ -13,6 +13,7 @@ import msgspec
 
 from ....protocol.host.text import counted
 from .budget import LONG_ROUND_S
+from .suspect_nodes import Exclusion
 from .verdicts import Cases
 
 ERRORS_KEPT = 16
@@ -33,6 +34,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
         attempt continues this count, because a slow crash loop may never use up its restarts in one allocation.
     stop_s: the measured time that a stop needs; 0 if `preempt_time` is enough.
     first_errors: the signatures of recent errors, each with the step that was restored before its first occurrence.
+    exclusions: the exclusions of nodes that no progress has confirmed yet.
     """
 
     retries: int = 0
@@ -47,6 +49,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     carried_restarts: int = 0
     stop_s: float = 0.0
     first_errors: tuple[tuple[str, int | None], ...] = ()
+    exclusions: tuple[Exclusion, ...] = ()
 
 
 class Retries:
@@ -58,12 +61,17 @@ class Retries:
         self._worked_long = False
         self._is_asked_for = False
         self._first_errors: dict[str, int | None] = {}
+        self.exclusions: list[Exclusion] = []
+        """See `AttemptCarryover.exclusions`."""
+        self.avoided_nodes: set[str] = set()
+        """The nodes for which this attempt ends, and which the next one should avoid."""
 
     def follow(self, past: AttemptCarryover) -> None:
         """Start the attempt with the history of earlier ones."""
         self._past = past
         self._failed_at = past.failed_at
         self._first_errors = dict(past.first_errors)
+        self.exclusions = list(past.exclusions)
 
     def note_error(self, signature: str, restored: int | None) -> None:
         """Record an error of a rank that had restored the step `restored`, unless it has occurred before."""
@@ -123,6 +131,7 @@ class Retries:
             rolled_back_to=rollback,
             carried_restarts=carried,
             first_errors=tuple(self._first_errors.items()),
+            exclusions=tuple(exclusion for exclusion in self.exclusions if reached <= exclusion.reached),
         )
 
     def _row(self, reached: tuple[int, int]) -> int:

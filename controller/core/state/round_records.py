@@ -64,7 +64,9 @@ class RoundFaults(msgspec.Struct):
     are_nodes_checked: bool = False
     """Whether the health checks after the fault are complete, so that later events need no scan."""
     has_failure: bool = False
-    """Whether any finding is something other than a hang."""
+    """Whether any finding is something other than a hang or the timeout of a wait."""
+    has_wait_timeout: bool = False
+    """Whether a rank has timed out in a library's collective; see `wait_timeouts.py`."""
     charged: int = 0
     """How many failed ranks have been counted against `max_rank_faults`."""
     blame: RootCause | None = None
@@ -77,14 +79,26 @@ class RoundFaults(msgspec.Struct):
         detail. The signal or exit code of a process that was only known to be dying counts as new.
         """
         self.blame = None
-        self.has_failure = self.has_failure or fault.kind not in HANGS
         key = (fault.slot, fault.generation)
+        if self._is_kernel_timeout(key, fault):
+            fault = replace(fault, peer_error=True, is_wait_timeout=True)
+        if fault.is_wait_timeout:
+            self.has_wait_timeout = True
+        elif fault.kind not in HANGS:
+            self.has_failure = True
         is_new = self._merge(key, Finding(at, rank, fault, answered))
         if self.findings[key].fault.peer_error:
             self.peer_errors.add(key)
         else:
             self.peer_errors.discard(key)
         return is_new
+
+    def _is_kernel_timeout(self, key: tuple[str, int], fault: Fault) -> bool:
+        """Whether a CUDA error follows a timeout in DeepEP, whose kernels end their own waits with a trap."""
+        if not self.has_wait_timeout or "unspecified launch failure" not in fault.message:
+            return False
+        known = self.findings.get(key)
+        return known is None or known.fault.peer_error or is_bare_death(known.fault)
 
     def _merge(self, key: tuple[str, int], finding: Finding) -> bool:
         known = self.findings.get(key)
@@ -101,6 +115,10 @@ class RoundFaults(msgspec.Struct):
             step = max(fault.step, known.fault.step)
             known.fault = replace(fault, detail=known.fault.detail, step=step, stale_s=known.fault.stale_s)
             return True
+        if _follows_from(fault, known.fault):
+            if fault.has_failed_device:
+                known.fault = replace(known.fault, device_error=fault.device_error)
+            return False
         # A flap must not hide the rank's own fault.
         if fault.error != LINK_FLAP and (known.fault.kind is fault.kind or was_bare):
             known.fault = fault
@@ -131,6 +149,12 @@ class RoundFaults(msgspec.Struct):
         if self.blame is None:
             self.blame = find_root_cause(list(self.findings.values()), self.notes)
         return self.blame
+
+
+def _follows_from(fault: Fault, earlier: Fault) -> bool:
+    """Whether `fault` is only the end of a victim, whose CUDA context another rank's failure may have destroyed."""
+    may_have_lost_context = earlier.is_wait_timeout or (earlier.peer_error and earlier.has_failed_device)
+    return may_have_lost_context and fault.kind not in (FaultKind.NODE_LOST, FaultKind.AGENT_LOST)
 
 
 class RoundHang(msgspec.Struct):

@@ -1,6 +1,6 @@
 """Recognises the faults that are errors in the user's script, which no restart or requeue can fix."""
 
-from ....protocol.faults import NO_RESTORE, Fault, FaultKind
+from ....protocol.faults import MEMORY_TEXT, NO_RESTORE, ErrorOrigin, Fault, FaultKind
 
 _IMPORT_ERRORS = frozenset({"ImportError", "ModuleNotFoundError"})
 """These also occur on a node that lacks a mount or a library."""
@@ -20,8 +20,8 @@ _FILE_ERRORS = frozenset({"OSError", "FileNotFoundError", "FileExistsError", "Pe
 _GENERAL_ERRORS = frozenset({"RuntimeError", "ValueError", "AssertionError"})
 """Exceptions that usually, but not always, indicate a bug: a faulty device may fail a script's check for NaN."""
 
-_NODE_ERRORS = ("NCCL", "[Errno", "OSError", "DistNetwork", "DistBackend")
-"""Parts of the messages of errors from files and networks."""
+_NODE_ERRORS = ("NCCL", "NVIDIA driver", "[Errno", "OSError", "DistNetwork", "DistBackend")
+"""Parts of the messages of errors from drivers, files and networks."""
 
 
 def cannot_restore(cause: Fault) -> bool:
@@ -58,6 +58,16 @@ def may_come_from_node(cause: Fault) -> bool:
     if cause.kind is FaultKind.HEALTH_CHECK or cause.device_error is not None:
         return True
     return any(part in cause.message for part in _NODE_ERRORS)
+
+
+def lacks_memory(cause: Fault) -> bool:
+    """Whether a rank or its loader has run out of GPU or host memory, as it would on another node."""
+    if "ibv_" in cause.message:
+        return False  # InfiniBand reports the node's limit on locked memory in the same words
+    if cause.kind is FaultKind.OOM or cause.origin is ErrorOrigin.MEMORY or cause.error.endswith("MemoryError"):
+        return True
+    is_worker_killed = "is killed by signal: Killed" in cause.message
+    return is_worker_killed or MEMORY_TEXT.search(cause.message) is not None
 
 
 def is_own_error(cause: Fault) -> bool:

@@ -58,3 +58,8 @@ def test_the_advice_does_not_blame_the_program_for_a_failing_disk(tmp_path, mess
         past.failed(round, 1, error=message.partition(":")[0], message=message)
         past.gathered(round, 0, 1, 2)
     assert [action in incident.action for incident in build_model([past.read()], 0.0).incidents] == [True, True]
+
+
+def test_a_lack_of_memory_counts_against_no_node(tmp_path):
+    fault = {"error": "OutOfMemoryError", "message": "OutOfMemoryError: CUDA out of memory"}
+    assert model_of(tmp_path, (fault, fault)).repeated_nodes == {}

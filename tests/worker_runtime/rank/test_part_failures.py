@@ -9,6 +9,7 @@ import pytest
 from perdure.protocol.errors import PerdureError, deliberate
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.optional.switches import RESCUES, reset_switches
+from perdure.worker_runtime.collectives.sticky_errors import DeviceAnswer
 from perdure.worker_runtime.rank import part_failures
 from perdure.worker_runtime.rank.failure import FaultFactory
 from perdure.worker_runtime.rank.interrupts.interrupt import FunctionCall, NoAbort, RoundInterrupted
@@ -81,7 +82,7 @@ def test_the_error_of_a_signal_handler_reaches_the_script(sent):
 
 
 def test_a_cuda_error_is_the_parts_own_if_the_device_still_works(sent, monkeypatch):
-    monkeypatch.setattr(part_failures, "devices_with_context", lambda: [0])
+    monkeypatch.setattr("perdure.worker_runtime.rank.failure.ask_devices", lambda: DeviceAnswer(None))
     with RESCUES:
         raise RuntimeError("CUDA error: invalid argument")
     assert len(sent) == 1

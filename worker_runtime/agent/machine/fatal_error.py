@@ -10,7 +10,7 @@ import signal
 from typing import NamedTuple
 
 from ....protocol.host.text import USER_TEXT_LIMIT, clean, clip
-from ...shared.peer_errors import blames_a_peer
+from ...shared.peer_errors import blames_a_peer, with_nccl_reason
 
 CRASHES = frozenset({-signal.SIGABRT, -signal.SIGSEGV, -signal.SIGBUS, -signal.SIGILL, -signal.SIGFPE})
 """The exit codes of the signals that a process causes itself. Its output says nothing about any other signal."""
@@ -69,7 +69,8 @@ def _uncaught(type_name: str, what: re.Match[str] | None) -> FatalError:
         return _fatal_error(type_name)
     if not type_name.startswith(_COMMUNICATION_LIBRARIES):
         return _fatal_error(what["text"])
-    return _fatal_error(what["text"], type_name.rpartition("::")[2], "RuntimeError")
+    text = with_nccl_reason(what.string[what.start("text") :]).partition("\n")[0]
+    return _fatal_error(text, type_name.rpartition("::")[2], "RuntimeError")
 
 
 def _fatal_error(text: str, *types: str) -> FatalError:

@@ -4,7 +4,7 @@ import re
 from typing import NamedTuple
 
 from ....protocol.user_code import is_library
-from ...shared.peer_errors import blames_a_peer
+from ...shared.peer_errors import blames_a_peer, with_nccl_reason
 
 _PREFIX = re.compile(r"^\[(?:\w+ )?rank ?\d+\]:? ?", re.MULTILINE)
 """torch puts `[rank3]: ` before each line of a traceback once there is a process group."""
@@ -60,12 +60,19 @@ def exception_of(stderr: str) -> LastException | None:
     own = [frame for frame in frames if not _LIBRARY.search(frame[0]) and not is_library(frame[0])]
     place = ":".join((own or frames or [("",)])[-1])
     name = error["name"].rpartition(".")[2]
-    detail = error["text"] or ""
+    detail = _text_of(error)
     # Chained exceptions are printed first, and any of them may be the peer error.
     chained = _ERROR.finditer(text, text.find(_HEAD))
-    errors = [(match["name"].rpartition(".")[2], match["text"] or "") for match in chained]
+    errors = [(match["name"].rpartition(".")[2], _text_of(match)) for match in chained]
     peer_error = any(blames_a_peer((kind,), what) for kind, what in errors)
     return LastException(name, f"{name}: {detail}" if detail else name, place, peer_error)
+
+
+def _text_of(error: re.Match[str]) -> str:
+    """Return the message of a match of `_ERROR`, in one line."""
+    if not error["text"]:
+        return ""
+    return with_nccl_reason(error.string[error.start("text") :]).partition("\n")[0]
 
 
 def ends_with_exception(stderr: str) -> bool:

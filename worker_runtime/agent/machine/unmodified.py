@@ -256,7 +256,9 @@ def exited(local: LocalSlot, record: ExitRecord, directive: Directive) -> list[A
             peer_error=raised.peer_error,
         )
         if local.unwinding is not None:
-            fault = replace(fault, origin=local.unwinding.origin)
+            fault = replace(
+                fault, origin=local.unwinding.origin, device_error=local.unwinding.device_error or fault.device_error
+            )
         local.change(fault=fault)
     record = replace(record, killed_by="" if by_itself else local.killing)
     return local.report_change(stage=Stage.GONE, round=current, exit=record)

@@ -13,7 +13,8 @@ from collections.abc import Callable
 from ....checkpoint_io.collective_errors import recorded_errors
 from ....protocol.messages.agent_rank import Raised
 from ....protocol.names import NO_ROUND
-from ...collectives.devices import sticky_error, uses_cuda
+from ...collectives.devices import uses_cuda
+from ...collectives.sticky_errors import ask_devices
 from ..failure import FaultFactory
 from .interrupt import FunctionCall
 
@@ -33,5 +34,9 @@ class NetworkErrorWatch:
         if uses_cuda() and (groups := [name for name, error in recorded_errors() if error == "COMM_ERROR"]):
             self._reported_round = call.index
             text = f"NCCL reports COMM_ERROR in process group {groups[0]!r}: a network link or a peer has failed"
-            error = sticky_error() or sys.modules["torch.distributed"].DistBackendError(text)
+            error = sys.modules["torch.distributed"].DistBackendError(text)
+            answer = ask_devices()
+            if answer is not None and answer.sticky_error is not None:
+                error_type = getattr(sys.modules["torch"], "AcceleratorError", RuntimeError)
+                error = error_type(answer.sticky_error)
             self._send(Raised(self._faults.exception(error, call.index, step)))

@@ -121,8 +121,8 @@ def test_a_replaceable_slot_is_suspected_before_the_last_tier_of_a_checkpoint(dr
     assert len(core.logged("suspect")) == 1
     assert core.logged("struck") == []
     assert core.resumed == (100, "durable")
-    fail(core, 3, slot="n0/0")
-    assert core.resumed == (50, "durable"), "another slot fails in the same way"
+    fail(core, 3, slot="n1/0")
+    assert core.resumed == (50, "durable"), "another node fails in the same way"
 
 
 # ---- a node that cannot read -------------------------------------------------------------------------------------

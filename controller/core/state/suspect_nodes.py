@@ -1,0 +1,33 @@
+"""The evidence against nodes on which failures recur; see `policies/suspect_nodes.py`."""
+
+from dataclasses import dataclass
+
+import msgspec
+
+
+@dataclass(slots=True)
+class NodeStreak:
+    """Consecutive failures without progress that have the same symptom (`blame.symptom_of`)."""
+
+    node: str | None = None
+    """The node to which all of them point; None if there is no such node."""
+    symptom: str = ""
+    count: int = 0
+
+
+class Exclusion(msgspec.Struct, frozen=True):
+    """The exclusion of a node or of some of its slots, until the job's progress confirms it.
+
+    ranks: the ranks that have left the slots.
+    symptom, failures: as in the `NodeStreak` that has led to the exclusion.
+    reached: the resilient function and the step beyond which the exclusion is confirmed.
+    is_refuted: the failure has recurred without the node.
+    """
+
+    node: str
+    slots: tuple[str, ...]
+    ranks: tuple[int, ...]
+    symptom: str
+    failures: int
+    reached: tuple[int, int]
+    is_refuted: bool = False

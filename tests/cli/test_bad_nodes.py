@@ -1,0 +1,40 @@
+"""The nodes that a requeue and the advice of `perdure inspect` avoid, from the core's decisions and their history."""
+
+import pytest
+
+from perdure.cli.launch.bad_nodes import FILE_NAME, write_bad_nodes
+from perdure.cli.main import main
+from perdure.controller.history.recorder import HistoryRecorder
+from perdure.controller.journal.run_directory import RunDirectory
+from perdure.protocol.faults import FaultKind
+
+from ..controller.core.phases.test_straggler_actions import find, running
+from ..controller.core.policies.failing_nodes import fail_to_the_end, started
+from ..controller.synthetic_history import Past
+
+
+def assert_avoided(core, run_dir, capsys, nodes):
+    past = Past(run_dir)
+    past.recorder = HistoryRecorder(past.job)
+    past.now = 0.0
+    for at, event in core.journal:
+        past.write(event, at - past.now)
+    RunDirectory(run_dir).write_exit_status(93, "ended")
+    assert write_bad_nodes(run_dir, core.state, 1) == ""
+    file = run_dir / FILE_NAME
+    assert (file.read_text().split() if file.exists() else []) == nodes
+    assert main(["inspect", str(run_dir)]) == 0
+    assert capsys.readouterr().out.partition("sbatch: --exclude=")[2].split()[:1] == nodes
+
+
+def test_a_straggler_that_has_stopped_the_job_is_avoided(tmp_path, capsys):
+    core = running(on_straggler="stop")
+    find(core)
+    assert_avoided(core, tmp_path, capsys, ["host1"])
+
+
+@pytest.mark.parametrize(("spares", "ranks", "nodes"), [(0, [2, 3], ["host1"]), (1, [2, 3], []), (1, [2, 0, 3], [])])
+def test_a_node_is_avoided_unless_another_has_had_the_same_crash(tmp_path, capsys, spares, ranks, nodes):
+    core = started(spares)
+    fail_to_the_end(core, ranks, kind=FaultKind.SIGNAL, code=11)
+    assert_avoided(core, tmp_path, capsys, nodes)
