@@ -3,7 +3,7 @@
 import os
 import sys
 from pathlib import Path
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from types import SimpleNamespace
 
 import msgspec
@@ -11,6 +11,8 @@ import pytest
 
 from perdure.checkpoint_io.saving.writer_client import EarlyWriter
 from perdure.protocol.host.children import has_ended, kill
+from perdure.protocol.messages.agent_rank import Enter
+from perdure.protocol.names import RESERVE
 from perdure.worker_runtime.rank.preloading import first_uses, preparation
 from perdure.worker_runtime.rank.preloading.first_uses import FirstUses, surroundings
 from perdure.worker_runtime.shared.late_imports import LATE_MODULES
@@ -36,6 +38,28 @@ def test_a_spare_imports_until_it_gets_an_order(monkeypatch, count, fails):
     monkeypatch.delenv("PERDURE_RUN_DIR", raising=False)
     assert preparation.Preparation(-1).await_order(orders) == "enter"
     assert imported == list(LATE_MODULES[:count])
+
+
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_the_replacement_of_a_rank_prepares_once_it_is_a_spare(monkeypatch, has_trained):
+    monkeypatch.setitem(sys.modules, "torch", sys.modules.get("torch"))
+    monkeypatch.delenv(SPARE, raising=False)
+    monkeypatch.delenv("PERDURE_RUN_DIR", raising=False)
+    imported = []
+    monkeypatch.setattr(preparation, "import_module", imported.append)
+    answers = [Enter(1, RESERVE, 2, 0, 1, "", 0, "job"), "enter"]
+
+    def get(timeout=None):
+        if timeout is not None and not imported:
+            raise Empty
+        return answers.pop(0)
+
+    process = preparation.Preparation(-1)
+    if has_trained:
+        process.end()
+    while answers:
+        process.await_order(SimpleNamespace(get=get))
+    assert bool(imported) != has_trained
 
 
 def test_a_spare_imports_none_of_the_users_modules(monkeypatch, tmp_path):

@@ -84,6 +84,7 @@ class EarlyVariables:
         # A node without ranks must not be mistaken for an active node either.
         if not latest.assignments:
             directive = replace(directive, group_rank=max(nodes, latest.group_world_size))
+        local.expects_rank = SPARE not in more
         self._started_as[local.slot] = assignment.rank, size
         return torchrun_variables(enter_message(local, assignment, directive, terms)) | more
 

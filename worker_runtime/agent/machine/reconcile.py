@@ -20,6 +20,7 @@ from ....protocol.messages.agent_rank import (
     TrainOn,
 )
 from ....protocol.messages.controller_agent import Directive, Phase, Report, SlotAssignment, Stage
+from ....protocol.names import RESERVE
 from ....protocol.reports.rescue import AskRescuable, RescueOffer, RescueOrder
 from ....protocol.settings import Settings
 from .actions import Action, LocateRank, SendToRank
@@ -58,6 +59,7 @@ def reconcile_slot(local: LocalSlot, directive: Directive, terms: JobTerms) -> l
             cause = "the round is over and this process has no rank in the next one"
             actions += _leave_round(local, directive.round - 1, cause)
             actions += _enter_round(local, directive, terms)
+            actions += _notify_spare(local, directive, terms)
             actions += _steer_round(local, directive)
         case Phase.ABORT:
             actions += _leave_round(local, directive.round, directive.cause)
@@ -141,6 +143,16 @@ def _enter_round(local: LocalSlot, directive: Directive, terms: JobTerms) -> lis
         return []
     local.entering = directive.round
     local.sent.clear()
+    return [_send(local, enter_message(local, assignment, directive, terms))]
+
+
+def _notify_spare(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Action]:
+    """Notify a new process that another has taken its rank, so that it prepares as a hot spare does."""
+    is_waiting = local.expects_rank and local.is_at_barrier and not local.rounds
+    if not is_waiting or assignment_of(local, directive) is not None:
+        return []
+    local.expects_rank = False
+    assignment = SlotAssignment(local.slot, local.generation, RESERVE)
     return [_send(local, enter_message(local, assignment, directive, terms))]
 
 

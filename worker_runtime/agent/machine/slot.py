@@ -62,6 +62,8 @@ class LocalSlot:
     """How many rounds the process has entered."""
     began_single_use: bool = False
     """The script's first function has asked for new processes. A later one is reused nevertheless."""
+    expects_rank: bool = False
+    """Whether the process was started with a rank's variables, and has not been notified that it is a hot spare."""
     late_start: LateStart | None = None
     """None if the process was started ahead of its round, or has reached that round's function."""
     functions_to_skip: int = 0

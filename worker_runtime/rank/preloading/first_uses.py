@@ -26,7 +26,6 @@ from ....protocol.messages.agent_rank import Enter
 from ...collectives.devices import devices_with_context, has_memory_statistics, uses_cuda
 from ...shared.environment_rules import NVLS
 from ...shared.late_imports import is_late
-from ...shared.torchrun_variables import SPARE
 
 FIRST_STEPS = 2
 """How many steps of a round precede its first report."""
@@ -36,6 +35,9 @@ INTERVAL_S = 2.0
 SET_BY_TORCH = frozenset({"CUDA_MODULE_LOADING", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"})
 NEVER_IGNORED = frozenset({"CUDA_VISIBLE_DEVICES", SIGNING_KEY})
 INHERITED_STATUS = (b"Umask:", b"Uid:", b"Gid:", b"Cpus_allowed:")
+
+IMPORTED_AHEAD: dict[str, None] = {}
+"""The modules of the reports that this process has followed as a hot spare. As the last rank, it reports them too."""
 
 
 class FirstUses(msgspec.Struct, frozen=True):
@@ -95,8 +97,6 @@ class FirstUsesReporter:
         """The step from which this process reports in the current round."""
         self._due = 0.0
         self._writing: threading.Thread | None = None
-        if SPARE in os.environ:  # it may become the last rank, and must then report what it has imported ahead
-            self._install()
 
     def _install(self) -> None:
         if self not in sys.meta_path:
@@ -130,7 +130,7 @@ class FirstUsesReporter:
             return
         self._due = monotonic() + INTERVAL_S
         with suppress(Exception):  # hot spares then prepare less
-            modules = tuple(name for name in list(self._modules) if sys.modules.get(name) is not None)
+            modules = tuple(name for name in IMPORTED_AHEAD | self._modules if sys.modules.get(name) is not None)
             report = FirstUses(modules=modules, has_writer=has_writer, gpu=self._gpu())
             self._writing = start_thread("perdure-first-uses", _write, report)
 

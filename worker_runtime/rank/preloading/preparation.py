@@ -21,10 +21,12 @@ from typing import Any, TypeVar
 import msgspec
 
 from ....protocol.host.background import start_thread
+from ....protocol.messages.agent_rank import Enter
+from ....protocol.names import RESERVE
 from ...collectives.devices import uses_cuda
 from ...shared.late_imports import LATE_MODULES
 from ...shared.torchrun_variables import SPARE
-from .first_uses import FirstUses, report_path, surroundings
+from .first_uses import IMPORTED_AHEAD, FirstUses, report_path, surroundings
 
 T = TypeVar("T")
 Task = Callable[[], object]
@@ -36,18 +38,25 @@ POLL_S = 0.5
 
 
 class Preparation:
-    """The preparation of this process, if it was started as a hot spare and its script has imported torch."""
+    """The preparation of this process, if it is a hot spare that has imported torch and has not run a round."""
 
     def __init__(self, agent: int) -> None:
         """agent: the file descriptor of the socket to the agent."""
         self._agent = agent
-        self._is_wanted = SPARE in os.environ and "torch" in sys.modules
+        self._is_wanted = False
         self._tasks: deque[Task] = deque(partial(import_module, name) for name in LATE_MODULES)
         self._reports: deque[FirstUses] = deque(maxlen=1)
         self._over = threading.Event()
         self._discard_writer: Task = lambda: None
+        if SPARE in os.environ:
+            self._begin()
+
+    def _begin(self) -> None:
+        if self._is_wanted or self._over.is_set() or "torch" not in sys.modules:
+            return
+        self._is_wanted = True
         path = report_path()
-        if self._is_wanted and path is not None:
+        if path is not None:
             # In a thread, because the run directory may be frozen.
             with suppress(RuntimeError):  # out of threads
                 start_thread("perdure-spare", self._read_reports, path)
@@ -66,7 +75,11 @@ class Preparation:
             except Exception:
                 self.end()
             timeout_s = 0 if self._tasks else POLL_S
-        return orders.get()
+        order = orders.get()
+        # A failed rank's replacement starts with that rank's variables, and learns only now that a spare has the rank.
+        if isinstance(order, Enter) and order.rank == RESERVE:
+            self._begin()
+        return order
 
     def end(self) -> None:
         """Prepare nothing more. Call this before the process's first round."""
@@ -79,6 +92,7 @@ class Preparation:
     def _tasks_for(self, report: FirstUses) -> Iterator[Task]:
         if report.has_writer:
             yield self._start_writer
+        IMPORTED_AHEAD.update(dict.fromkeys(report.modules))
         for name in report.modules:
             if name not in sys.modules:
                 yield partial(_import_library, name)
