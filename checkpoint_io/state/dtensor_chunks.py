@@ -5,6 +5,8 @@ Importing this module loads torch's DTensor, which takes a second, so import it 
 
 import functools
 import itertools
+import weakref
+from contextlib import suppress
 from dataclasses import replace
 from typing import cast
 
@@ -19,6 +21,11 @@ from torch.distributed.tensor._utils import (
 
 from .kinds import UnsavableState
 from .ownership import Chunk
+
+CHUNKS_REMEMBERED = 4096
+
+_chunks: dict[int, dict[object, Chunk | None]] = {}
+"""The known chunks, by the `id` of their mesh. Finding one searches all ranks, and a model has few distinct shapes."""
 
 
 def chunk_to_save(fqn: str, tensor: DTensor, rank: int, group: tuple[int, ...]) -> Chunk | None:
@@ -61,6 +68,25 @@ def chunk_of(fqn: str, tensor: DTensor, rank: int | None = None) -> Chunk | None
 
     A tensor without elements is one chunk that all ranks of its mesh hold, so that one of them writes it.
     """
+    if rank is None:
+        rank = torch.distributed.get_rank()
+    known = _chunks_on(tensor.device_mesh)
+    key = (rank, tuple(tensor.shape), tensor.placements, tuple(map(type, tensor.placements)))
+    with suppress(KeyError):
+        return known[key]
+    chunk = _find_chunk(fqn, tensor, rank)
+    if len(known) < CHUNKS_REMEMBERED:
+        known[key] = chunk
+    return chunk
+
+
+def _chunks_on(mesh: object) -> dict[object, Chunk | None]:
+    if id(mesh) not in _chunks:
+        weakref.finalize(mesh, _chunks.pop, id(mesh), None)
+    return _chunks.setdefault(id(mesh), {})
+
+
+def _find_chunk(fqn: str, tensor: DTensor, rank: int) -> Chunk | None:
     mesh = tensor.device_mesh
     placements = tensor.placements
     for placement in placements:
@@ -71,8 +97,6 @@ def chunk_of(fqn: str, tensor: DTensor, rank: int | None = None) -> Chunk | None
             )
     shape = tuple(tensor.shape)
     everyone = mesh.mesh
-    if rank is None:
-        rank = torch.distributed.get_rank()
     places = cast("list[list[int]]", (everyone == rank).nonzero().tolist())  # pyright: ignore[reportUnknownMemberType]
     if not places:
         return None

@@ -102,6 +102,18 @@ def test_a_mesh_of_an_earlier_round_does_not_determine_the_rank() -> None:
     assert chunk_of("w", old, 1) == Chunk((2,), (2,), (1,))
 
 
+def test_tensors_of_one_shape_share_the_search_of_their_mesh() -> None:
+    def look(rank: int) -> None:
+        mesh = init_device_mesh("cpu", (2,))
+        first, second = (DTensor.from_local(torch.ones(2), mesh, [Shard(0)]) for _ in range(2))
+        replicated = DTensor.from_local(torch.ones(4), mesh, [Replicate()])
+        assert chunk_of("a", first) is chunk_of("b", second)
+        assert chunk_of("a", first) != chunk_of("a", first, 1 - rank)
+        assert chunk_of("a", first) != chunk_of("c", replicated)
+
+    on_all_ranks(2, look)
+
+
 def test_partial_values_are_refused() -> None:
     with pytest.raises(ValueError, match=r"'w' has the placement P.*Redistribute"):
         chunks((4,), (2,), [Partial()])
