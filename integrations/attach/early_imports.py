@@ -87,7 +87,7 @@ class EarlyImports:
 
     def _import(self, name: str, line: str) -> bool:
         modules = with_parents(name)
-        if not self._program.is_users(locate(modules[0])):
+        if self._program.locate_own(modules[0]) is None:
             exec(line, {})
             return True
         for module in modules:

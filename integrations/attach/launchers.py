@@ -19,7 +19,7 @@ from ...protocol.host.source_cache import SourceCache
 from ...protocol.patching.patches import PERMANENT, Call
 from .early_imports import imported_by, with_parents
 from .execs import Exec, ExecCarrier, before_trainer, warn
-from .program import Program, is_main_block, locate, source_of
+from .program import Program, is_main_block, source_of
 
 _EXECS = {f"exec{kind}{more}" for kind in "lv" for more in ("", "e", "p", "pe")}
 _NAMES_EXEC = re.compile(rb"\bexec[lv]p?e?\b")
@@ -92,8 +92,8 @@ def _sources(program: Program, framework: str) -> list[bytes]:
             imported = cache.get(source, package, framework) or set()
             for name in imported - seen:
                 seen.add(name)
-                spec = locate(name)
-                if spec is not None and program.is_users(spec):
+                spec = program.locate_own(name)
+                if spec is not None:
                     modules.append((source_of(spec), spec.parent or ""))
     return [source for source, _ in modules]
 

@@ -32,6 +32,8 @@ class Program:
             sys.path[:has_entry] = [first]
         given = [entry for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
         self._roots = [Path(each).resolve() for each in (first, self._cwd, *given)]
+        self._directories: dict[Path, bool] = {}
+        """Whether each directory that was examined holds the user's modules."""
         sys.argv = [self._option or self._name, *rest]
         sys.orig_argv = [*split_python_command(sys.orig_argv)[0], *arguments]
 
@@ -62,11 +64,22 @@ class Program:
             return False
         depth = spec.name.count(".") + (os.path.basename(place) == "__init__.py")
         directory = Path(place).absolute().parents[depth : depth + 1]
-        return any(
-            each.resolve().is_relative_to(root) and not has_libraries(each)
-            for each in directory
-            for root in self._roots
-        )
+        return any(map(self._is_users_directory, directory))
+
+    def _is_users_directory(self, directory: Path) -> bool:
+        if directory not in self._directories:
+            is_inside = any(map(directory.resolve().is_relative_to, self._roots))
+            self._directories[directory] = is_inside and not has_libraries(directory)
+        return self._directories[directory]
+
+    def locate_own(self, name: str) -> ModuleSpec | None:
+        """Find a module if it is the user's. Each restart calls this for every import, perhaps on a file server."""
+        if name.partition(".")[0] in LIBRARIES:
+            return None
+        spec = locate(name)
+        if not self.is_users(spec):
+            return None
+        return spec
 
     def run(self, library: str | None = None) -> None:
         """Run the program.

@@ -108,6 +108,9 @@ def refusal_in(error: BaseException) -> str:
 def _is_check_of_directory(record: RunRecord, error: BaseException) -> bool:
     """Return whether `error` comes from a statement whose condition inspects the output directory."""
     *_, (frame, line) = traceback.walk_tb(error.__traceback__)
+    # After a fault, most survivors fail in a collective. Parsing that large file would delay the restart.
+    if module_of(frame).startswith(("torch.", "perdure.")):
+        return False
     tests = [test for test, statement in _guarded_errors(_source_of(frame)) if statement.lineno == line]
     for node in (part for test in tests for part in ast.walk(test)):
         if not isinstance(node, ast.Call) or ast.unparse(node.func).rpartition(".")[2] not in _INSPECTIONS:
