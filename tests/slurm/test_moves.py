@@ -82,11 +82,14 @@ def check_views(job):
         assert "and 0 steps" in text
 
 
-def test_a_sharded_job_moves_twice_repeats_no_step_and_ends_with_torchruns_bits(gpus, tmp_path, temporary):
+def test_a_sharded_job_moves_twice_repeats_no_step_and_ends_with_torchruns_bits(gpus, tmp_path):
     if node_daemon("n1") is None:
         pytest.skip("the nodes of this cluster are not daemons on this machine")
     env = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM_JOB"))}
-    env |= gpus.environment() | {"PATH": f"{PYTHON.parent}:{env['PATH']}", "TMPDIR": temporary}
+    env |= gpus.environment() | {
+        "PATH": f"{PYTHON.parent}:{env['PATH']}",
+        "TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "cache"),
+    }
     env |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     job = SlurmJob(tmp_path / "job")
     job.folder.mkdir()
@@ -107,5 +110,5 @@ def test_a_sharded_job_moves_twice_repeats_no_step_and_ends_with_torchruns_bits(
 
     (tmp_path / "last-step").write_text(str(last_step))
     torchrun = [PYTHON, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=4"]
-    subprocess.run([*torchrun, TRAINER], cwd=tmp_path, env=env, check=True, timeout=WITHIN_S)
+    subprocess.run([*torchrun, "--log-dir=torchrun", TRAINER], cwd=tmp_path, env=env, check=True, timeout=WITHIN_S)
     assert (job.folder / "bits").read_text() == (tmp_path / "bits").read_text()

@@ -3,6 +3,7 @@
 import pytest
 
 from ...faults.operator_commands import ask, steps_in
+from ...stubcuda.machine import NEW_RECOVERY_ACTION
 from ...suites import in_release
 from .held_jobs import holds, release, save, saved, wait_before
 from .jobs import BRIDGES, DEADLINE_S, SHORT, options, resumed_from, weights
@@ -95,3 +96,18 @@ def test_a_rollback_that_bridge_would_not_follow_is_refused(pretrain, undisturbe
     ask(job, "rollback", 6)
     assert job.wait_end(DEADLINE_S) == 0, job.output()
     assert (resumed_from(job), weights(job)) == ([0, 2, 4, 6, 6], undisturbed(train=SHORT))
+
+
+@pytest.mark.stub
+@pytest.mark.parametrize("writer", [in_release({}), BRIDGES], ids=["perdure", "bridge"])
+def test_bridge_leaves_a_gpu_that_needs_a_reset_and_repeats_no_step(pretrain, undisturbed, gpus, writer):
+    job = pretrain(options("dp", holds(13), checkpoint=writer), nproc=3, active_world_size=2)
+    wait_before(job, 13)
+    gpus.needs_reset(1)
+    gpus.xid(1, NEW_RECOVERY_ACTION)
+    job.wait_log("stop_step", deadline_s=DEADLINE_S)
+    release(job, 13)
+    assert job.wait_end(DEADLINE_S) == 0, job.output()
+    gpus.needs_reset(1, on=False)
+    assert [line["step"] for line in job.log("moved")] == [13]
+    assert (resumed_from(job), weights(job)) == ([0, 13], undisturbed())
