@@ -30,7 +30,7 @@ def is_last(step):
     return bool(flag.item())
 
 
-for step in perdure.steps(100_000, model=model, optimizer=optimizer):
+for step, _ in perdure.steps(100_000, model=model, optimizer=optimizer):
     model(torch.randn(4, 8, device=device)).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
