@@ -85,7 +85,7 @@ def _is_after_training(job: JobState) -> bool:
     if job.phase is JobPhase.RELEASED:
         return not job.gathered  # the wait for another resilient function has its own deadline
     stage = job.script.stage
-    return job.phase in IN_THE_FUNCTION and stage.has_ended and stage.round == job.round.index
+    return job.phase in IN_THE_FUNCTION and stage.is_after_loop and stage.round == job.round.index
 
 
 def _is_awaited(job: JobState, group: StackGroup) -> bool:

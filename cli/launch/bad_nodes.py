@@ -10,13 +10,13 @@ from pathlib import Path
 
 from ...controller.core.policies.deaths import START_FAILURES_LIMIT
 from ...controller.core.state.job_state import JobState
-from ...controller.core.state.roster import SlotRecord
 from ...controller.history.reader import HistoryReader
 from ...controller.history.records import HistoryError
 from ...controller.model.build import build_model
 from ...controller.model.types import Incident
 from ...protocol.host.directory_trial import within
 from ...protocol.host.files import remove_file, write_atomic
+from ...protocol.reports.node_health import Problem
 
 FILE_NAME = "bad-nodes"
 TIMEOUT_S = 5.0
@@ -24,13 +24,14 @@ NODE_ADVICE = ("drain the node", "check the node")
 """How `Incident.action` begins if the node is at fault, and not the program or an injected fault."""
 
 
-def bad_nodes(slots: Iterable[SlotRecord], incidents: Iterable[Incident], avoided: Iterable[str]) -> list[str]:
-    """Return the bad nodes, given an attempt's slots at its end, its incidents, and the nodes for which it ends."""
-    slots = list(slots)
+def bad_nodes(state: JobState, incidents: Iterable[Incident]) -> list[str]:
+    """Return the bad nodes, given an attempt's state at its end and its incidents."""
+    slots = list(state.roster.slots())
     broken = {each.node for each in slots if each.has_broken_gpu}
+    broken |= {each.node for each, found in state.preventive.by_slot.items() if found.problem is Problem.BROKEN_GPU}
     suspect = {each.node for each in slots if each.suspect or each.failed_starts > START_FAILURES_LIMIT}
     suspect |= {each.node for each in incidents if each.action.startswith(NODE_ADVICE)}
-    suspect.update(avoided)
+    suspect.update(state.retries.avoided_nodes)
     # What fails on every node is the program, the network or the whole step.
     is_general = suspect >= {each.node for each in slots}
     return sorted(broken) + ([] if is_general else sorted(suspect - broken - {""}))
@@ -44,7 +45,7 @@ def write_bad_nodes(run_dir: Path, state: JobState, attempt: int) -> str:
         with suppress(HistoryError):
             incidents = build_model(HistoryReader(run_dir).read(), time.time()).incidents
         incidents = [incident for incident in incidents if incident.attempt == attempt]
-        nodes = bad_nodes(state.roster.slots(), incidents, state.retries.avoided_nodes)
+        nodes = bad_nodes(state, incidents)
         remove_file(run_dir / FILE_NAME)
         try:
             if nodes:

@@ -52,6 +52,7 @@ from .policies import (
     edited_code,
     hangs,
     learned_limits,
+    move_conditions,
     node_health,
     node_replacement,
     optional_parts,
@@ -158,6 +159,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     ResumeEvidence: overwrite_guard.on_evidence,
     NodeHealth: node_health.on_report,
     HealthUpdate: preventive_moves.on_update,
+    move_conditions.InexactResumes: move_conditions.on_inexact_resumes,
     NodesDrained: early_findings.on_drained,
     Tick: links.tick,
 }

@@ -19,7 +19,12 @@ from typing import Any
 from ...protocol.patching.patches import Patches, ignored
 from ...worker_runtime import Round, RoundInterrupted
 from ...worker_runtime.rank.process_hooks import current_round
-from ...worker_runtime.training.runtime_notes import cycle_of, declare_boundaries, note_steps_begin
+from ...worker_runtime.training.runtime_notes import (
+    cycle_of,
+    declare_boundaries,
+    note_steps_begin,
+    report_training_stage,
+)
 from .checkpoints.records import follow_passes
 
 SCHEDULES = "megatron.core.pipeline_parallel.schedules"
@@ -115,6 +120,8 @@ class LoopProgress:
 
     def on_train_end(self) -> None:
         """Megatron has left its loop. Callbacks may now export the model, and the last evaluations follow."""
+        if self._step is not None and not self._has_trained and self.round.rank == 0:
+            report_training_stage(has_ended=True)
         self._has_trained = True
         self._report_activity()
         self._leave("setup")

@@ -16,7 +16,7 @@ from ...protocol.patching.patches import fields_of
 from ...worker_runtime import Round, resilient
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.job_requests import LEFT_AT_DEFAULT, refuse_script
-from ...worker_runtime.training.runtime_notes import current_run, report_warning, restartable
+from ...worker_runtime.training.runtime_notes import current_run, report_inexact_resumes, report_warning, restartable
 from ...worker_runtime.training.script_group import ScriptGroup
 from .checkpoints.option import is_scripts_save
 from .rehearsal import redirect_in_rehearsal
@@ -174,6 +174,13 @@ def warn_once(round: Round, text: str) -> None:
     """Log a warning about the configuration from rank 0, unless an earlier round has logged it."""
     if round.rank == 0:
         report_warning(text)
+
+
+def warn_of_failing_resumes(round: Round, text: str) -> None:
+    """Like `warn_once`, for a configuration whose resume would end the job."""
+    warn_once(round, text)
+    if round.rank == 0:
+        report_inexact_resumes("Megatron's configuration allows none, as an earlier warning explains")
 
 
 def first_start_time(round: Round, train: Any, own: float) -> float:

@@ -109,16 +109,29 @@ class PlannedSteps(msgspec.Struct, frozen=True, tag="planned_steps"):
     last_step: int = 0
 
 
+class InexactResumes(msgspec.Struct, frozen=True, tag="inexact_resumes"):
+    """A resume from a checkpoint of `round` would differ or be refused."""
+
+    round: int = -1
+    reason: str = ""
+
+
 class TrainingStage(msgspec.Struct, frozen=True, tag="training_stage"):
     """perdure's loop or a framework has begun to train in `round`, or has ended its training.
 
     step: The step at which it has begun or finished. -1 if further steps may follow its end.
+    may_be_training: A framework that reports no beginning has loaded its state, and trains unless it `is_finished`.
     """
 
     round: int = -1
     has_ended: bool = True
     step: int = -1
+    may_be_training: bool = False
 
     @property
     def is_finished(self) -> bool:
         return self.has_ended and self.step >= 0
+
+    @property
+    def is_after_loop(self) -> bool:
+        return self.is_finished or (self.has_ended and not self.may_be_training)

@@ -12,6 +12,7 @@ from ..control.rank_orders import RankOrders, StepAnswer
 from ..control.script_requests import (
     CommandLimits,
     FrameworkCheckpoint,
+    InexactResumes,
     OwnCheckpointsDeclared,
     PlannedSteps,
     RestartRequest,
@@ -420,6 +421,7 @@ FromRank = (
     | RiskReport
     | StandbyCost
     | TrainingStage
+    | InexactResumes
     | CanRescue
     | Rescuable
     | RescueOffer

@@ -36,6 +36,7 @@ from ..control.rank_orders import RankOrders, StepAnswer
 from ..control.script_requests import (
     CommandLimits,
     FrameworkCheckpoint,
+    InexactResumes,
     OwnCheckpointsDeclared,
     PlannedSteps,
     RestartRequest,
@@ -593,6 +594,7 @@ Notice = (
     | RiskReport
     | StandbyCost
     | TrainingStage
+    | InexactResumes
     | NodeHealth
     | HealthUpdate
     | Observation

@@ -2,12 +2,13 @@
 
 import pytest
 
-from perdure.cli.launch.bad_nodes import FILE_NAME, write_bad_nodes
+from perdure.cli.launch.bad_nodes import FILE_NAME, bad_nodes, write_bad_nodes
 from perdure.cli.main import main
 from perdure.controller.history.recorder import HistoryRecorder
 from perdure.controller.journal.run_directory import RunDirectory
 from perdure.protocol.faults import FaultKind
 
+from ..controller.core.phases import test_preventive_moves as moves
 from ..controller.core.phases.test_straggler_actions import find, running
 from ..controller.core.policies.failing_nodes import fail_to_the_end, started
 from ..controller.synthetic_history import Past
@@ -38,3 +39,10 @@ def test_a_node_is_avoided_unless_another_has_had_the_same_crash(tmp_path, capsy
     core = started(spares)
     fail_to_the_end(core, ranks, kind=FaultKind.SIGNAL, code=11)
     assert_avoided(core, tmp_path, capsys, nodes)
+
+
+def test_a_requeue_avoids_a_failing_gpu_on_which_the_ranks_have_stayed():
+    core = moves.training(spares=0)
+    moves.find(core, "n0", moves.ROW)
+    moves.find(core, "n1", moves.RESET)
+    assert bad_nodes(core.state, ()) == ["host1"]

@@ -11,6 +11,7 @@ from ...protocol.control.chaos import StepFaultReport
 from ...protocol.control.script_requests import (
     CommandLimits,
     FrameworkCheckpoint,
+    InexactResumes,
     OwnCheckpointsDeclared,
     PlannedSteps,
     RestartRequest,
@@ -128,6 +129,7 @@ class RankReceiver:
                 | RiskReport()
                 | StandbyCost()
                 | TrainingStage()
+                | InexactResumes()
                 | ResumeEvidence()
             ):
                 self._deliver(process, message)

@@ -15,6 +15,7 @@ from ...protocol.control.script_requests import (
     MARKS,
     CommandLimits,
     FrameworkCheckpoint,
+    InexactResumes,
     OwnCheckpointsDeclared,
     PlannedSteps,
     RestartRequest,
@@ -23,7 +24,7 @@ from ...protocol.control.script_requests import (
 )
 from ...protocol.errors import PerdureError
 from ...protocol.host.files import free_space
-from ...protocol.host.text import USER_TEXT_LIMIT, shortened
+from ...protocol.host.text import USER_TEXT_LIMIT, clean, shortened
 from ...protocol.log_events.processes import RankEvent
 from ...protocol.messages.codec import encode_rank
 from ...protocol.messages.log_line import LogLine
@@ -39,6 +40,7 @@ _Request = (
     | CommandLimits
     | PlannedSteps
     | TrainingStage
+    | InexactResumes
     | LogLine
 )
 
@@ -163,9 +165,14 @@ def report_last_step(step: int) -> None:
     _send_if_supervised(PlannedSteps(_round(), step))
 
 
-def report_training_stage(*, has_ended: bool, step: int = -1) -> None:
+def report_training_stage(*, has_ended: bool, step: int = -1, may_be_training: bool = False) -> None:
     """Report that the training has begun or ended, so that the job notices a restart that skips the rest of it."""
-    _send_if_supervised(TrainingStage(_round(), has_ended, index(step)))
+    _send_if_supervised(TrainingStage(_round(), has_ended, index(step), may_be_training))
+
+
+def report_inexact_resumes(reason: str) -> None:
+    """Report that a resume would differ or be refused, so that the job makes no preventive move."""
+    _send_if_supervised(InexactResumes(_round(), shortened(clean(reason), USER_TEXT_LIMIT)))
 
 
 def report_warning(text: str) -> None:

@@ -10,6 +10,7 @@ from ..rank.round import cycle_of, declare_boundaries, is_given, request_relaunc
 from ..shared.start_times import note_steps_begin, timed_restore
 from .job_requests import (
     report_added_checkpoint,
+    report_inexact_resumes,
     report_last_step,
     report_training_stage,
     report_warning,
@@ -29,6 +30,7 @@ __all__ = [
     "note_training",
     "refusal_in",
     "report_added_checkpoint",
+    "report_inexact_resumes",
     "report_last_step",
     "report_training_stage",
     "report_warning",

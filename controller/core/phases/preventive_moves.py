@@ -104,7 +104,7 @@ def _update_remark(job: JobState, findings: Findings) -> None:
 
 def _is_training(job: JobState) -> bool:
     stage = job.script.stage
-    has_finished = stage.round == job.round.index and stage.is_finished
+    has_finished = stage.round == job.round.index and stage.is_after_loop
     return job.phase is JobPhase.RUNNING and job.round.times.entered is not None and not has_finished
 
 

@@ -16,7 +16,7 @@ Rules:
 from ....protocol.checkpoints import Tier
 from ....protocol.log_events.job import CalledOffEvent
 from ..agents import sizing
-from ..policies import move_outcome, stopping
+from ..policies import move_conditions, move_outcome, stopping
 from ..saves import outcomes
 from ..state import wording
 from ..state.commands import Answer
@@ -82,6 +82,13 @@ def _must_have_saved(job: JobState) -> bool:
     return move_outcome.is_only_move(job) and not job.command_limits.saves_itself
 
 
+def _objection_to_move(job: JobState) -> str | None:
+    """The checkpoint of a move may be the first to find a change that it cannot hold."""
+    if not move_outcome.is_only_move(job):
+        return None
+    return move_conditions.why_inexact(job)
+
+
 def _objection(job: JobState) -> str:
     """Return the first reason against the restart that a rank has reported, or an empty string."""
     starts_processes = job.stop.renews or job.budget.recovery.restarts_processes(job.settings)
@@ -102,6 +109,10 @@ def _follow_checkpoint(job: JobState, tentative: TentativeRestart) -> bool:
     all_wait = len(tentative.waiting) == job.round.size
     # Step 0 stands for a loop that saves only after `should_stop`, so there is no checkpoint to wait for.
     may_leave = _can_resume_from(job, step) if step else not _error_of(job, step)
+    if why := _objection_to_move(job):
+        if all_wait:
+            return _call_off(job, tentative, why)
+        may_leave = False
     if may_leave:
         make_final(job)
         stopping.start_deadline(job)

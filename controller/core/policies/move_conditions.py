@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from ....protocol.control.script_requests import InexactResumes
 from ....protocol.optional.parts import OptionalPart
 from ....protocol.remarks import Topic
 from ....protocol.reports.node_health import Damage, HealthFinding, Problem
@@ -17,6 +18,11 @@ FIRST_RETRY_S = 300.0
 """The wait after a move was called off. It doubles with each further one."""
 
 Findings = Mapping[SlotRecord, HealthFinding]
+
+
+def on_inexact_resumes(job: JobState, report: InexactResumes) -> None:
+    if report.round > job.script.inexact.round:
+        job.script.inexact = report
 
 
 def why_no_restart(job: JobState) -> str | None:
@@ -45,6 +51,8 @@ def why_inexact(job: JobState) -> str | None:
     inexact_step = job.resumes.exactness.inexact_step
     if inexact_step is not None:
         return f"the resume from step {inexact_step} was not exact"
+    if job.script.inexact.round >= job.budget.first_round:
+        return f"no exact resume is certain: {job.script.inexact.reason}"
     if job.script.own_saves_round >= job.budget.first_round:
         return "the trainer resumes from its own checkpoints, which may change the result"
     if OptionalPart.STATE_SEARCH in job.parts.off:

@@ -5,7 +5,7 @@ import math
 import msgspec
 
 from ....protocol.config.knobs import Value
-from ....protocol.control.script_requests import CommandLimits, PlannedSteps, TrainingStage
+from ....protocol.control.script_requests import CommandLimits, InexactResumes, PlannedSteps, TrainingStage
 from ....protocol.reports.observation import TrainingSpan
 from ....protocol.settings import Settings
 
@@ -54,6 +54,8 @@ class ScriptState(msgspec.Struct):
     """The latest length that a trainer has reported for its training."""
     stage: TrainingStage = msgspec.field(default_factory=TrainingStage)
     """The latest report of a training's beginning or end."""
+    inexact: InexactResumes = msgspec.field(default_factory=InexactResumes)
+    """The latest such report."""
     first_steps: dict[int, int] = {}
     """The step in each resilient function's first such report."""
     idle_functions: set[int] = set()

@@ -13,7 +13,7 @@ from ....protocol.reports.resume_check import Comparison
 from ....worker_runtime import Round
 from ....worker_runtime.resume_check.check import current_check
 from ....worker_runtime.resume_check.records import native_id
-from ....worker_runtime.training.runtime_notes import cycle_of
+from ....worker_runtime.training.runtime_notes import cycle_of, report_inexact_resumes
 from .directory import save_roots
 from .divergence import inherit_divergence
 from .origin import ResumeCandidate, is_same_directory
@@ -45,9 +45,12 @@ def note_load(round: Round, step: int, chosen: ResumeCandidate | None, config: A
     model = config.model
     # The check cannot find this by itself, because a replayed graph runs no Python that could record a step.
     is_one_graph = getattr(model, "cuda_graph_impl", None) == "full_iteration"
-    if step and is_one_graph and (model.hidden_dropout or model.attention_dropout):
+    if is_one_graph and (model.hidden_dropout or model.attention_dropout):
         why = "with cuda_graph_impl = full_iteration, Megatron's dropout draws other random numbers after a load"
-        current_check().note_inexact(why, Comparison.OTHER_RANDOM)
+        if round.rank == 0:
+            report_inexact_resumes(why)
+        if step:
+            current_check().note_inexact(why, Comparison.OTHER_RANDOM)
 
 
 def _recorded_as(round: Round, chosen: ResumeCandidate | None, config: Any) -> SaveId | None:

@@ -17,7 +17,7 @@ from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.runtime_notes import report_training_stage
 from ..commands import OWN_ROLLBACK, declare_limits
-from ..settings import has_automatic_local_interval, warn_once
+from ..settings import has_automatic_local_interval, warn_of_failing_resumes, warn_once
 from ..training_fields import jobs_path
 from .framework import Framework
 from .loads import CheckpointLoad
@@ -54,7 +54,7 @@ class RoundCheckpoints:
         self.saves.follow_tracker()
         chosen = self.load.chosen
         if self._round.rank == 0:
-            report_training_stage(has_ended=True, step=self.load.finished_step())
+            report_training_stage(has_ended=True, step=self.load.finished_step(), may_be_training=True)
         note_load(self._round, self._framework.step, self.load.own_checkpoint, self._framework.config)
         if chosen is None:
             return
@@ -211,7 +211,7 @@ class StageCheckpoints:
             for part in omitted_state(checkpoint):
                 option = framework.option(f"save_{part}", value=False)
                 text = "no exact resume is possible, so a fault after the first save ends the job"
-                warn_once(round, f"{option}: {text}; remove that option, or use local checkpoints")
+                warn_of_failing_resumes(round, f"{option}: {text}; remove that option, or use local checkpoints")
         return RoundCheckpoints(round, framework, load, saves, writer, standbys)
 
     def _why_no_writer(self, round: Round, framework: Framework) -> str | None:
@@ -238,7 +238,7 @@ def warn_of_unloadable_state(round: Round, model: Any) -> None:
     """Recent versions of Transformer Engine save the state of delayed scaling, but load it only with consent."""
     is_allowed = imported_value("transformer_engine.pytorch._extra_state", "unsafe_pickle_extra_state_enabled")
     if is_allowed and not is_allowed() and getattr(model, "fp8", None) and model.fp8_recipe == "delayed":
-        warn_once(
+        warn_of_failing_resumes(
             round,
             "fp8_recipe = delayed: Transformer Engine refuses to load this state, so the first resume ends the job; "
             "export NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE=1 if you trust the checkpoints, or use another recipe",

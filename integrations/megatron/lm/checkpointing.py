@@ -36,7 +36,7 @@ from ..checkpoints.standby_rules import StandbySupport, standby_support
 from ..checkpoints.state import WrittenState
 from ..checkpoints.versions import unknown_option
 from ..commands import SAVE_NOW
-from ..settings import warn_once
+from ..settings import warn_of_failing_resumes, warn_once
 from .options import NEGATED, TRAINING, global_variable
 from .state import CHECKPOINTING, GLU, STATE_SEAMS, MegatronLMState, lm_release, saved_configuration
 
@@ -205,7 +205,7 @@ class MegatronLM(Framework):
             why = f"a restart would apply {given} again: start a job with only --load {save}"
             if self._round.index:
                 raise refuse_resume(why)
-            warn_once(self._round, f"the first fault ends the job, because {why}")
+            warn_of_failing_resumes(self._round, f"the first fault ends the job, because {why}")
         return []
 
     def written_state(self, round: Round, origin: Origin, model: list[Any]) -> WrittenState:

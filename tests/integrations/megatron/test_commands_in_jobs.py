@@ -101,7 +101,7 @@ def test_a_rollback_that_bridge_would_not_follow_is_refused(pretrain, undisturbe
 @pytest.mark.stub
 @pytest.mark.parametrize("writer", [in_release({}), BRIDGES], ids=["perdure", "bridge"])
 def test_bridge_leaves_a_gpu_that_needs_a_reset_and_repeats_no_step(pretrain, undisturbed, gpus, writer):
-    job = pretrain(options("dp", holds(13), checkpoint=writer), nproc=3, active_world_size=2)
+    job = pretrain(options("dp", holds(13), checkpoint=writer), nproc=3, active_world_size=2, granularity="rank")
     wait_before(job, 13)
     gpus.needs_reset(1)
     gpus.xid(1, NEW_RECOVERY_ACTION)

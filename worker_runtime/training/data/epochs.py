@@ -44,6 +44,7 @@ from .resizing import (
     note_other_batches,
     refuse_unless_allowed,
     seeds_of_new_rank,
+    warn_of_inexact_resumes,
 )
 from .seeking import Indices, SeekingLoader, is_torchdata_loader, iterates_like_dataloader, pickled_states
 from .shortcuts import Shortcut, WrapperPass, can_skip
@@ -127,7 +128,7 @@ class EpochReader:
     def begin(self) -> None:
         """Begin the epoch with the number `at.epoch`."""
         if self._is_unordered and not self.at.epoch:
-            log_once(f"{_UNORDERED}, so a resume within an epoch cannot be exact: train with in_order=True", "warning")
+            warn_of_inexact_resumes(_UNORDERED, "train with in_order=True")
         self.parts.find_generators()
         if not self._keeps_workers():
             self._seeking.workers = {}

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from ...rank.process_hooks import current_round
 from ...shared.beat_page import W_STEP
 from ...shared.threads import is_main_thread
-from .resizing import log_once, note_other_batches
+from .resizing import note_other_batches, warn_of_inexact_resumes
 
 OPTIONAL_INTERNALS = ("_words",)
 
@@ -65,7 +65,7 @@ class PrefetchWatch:
             return
         if not is_main_thread():
             self.habits = self.habits._replace(in_thread=True)
-            log_once(f"{_AHEAD}, so a resume within an epoch cannot be exact: {_FIX}", "warning")
+            warn_of_inexact_resumes(_AHEAD, _FIX)
 
     def note_nested(self) -> None:
         """Note that an older iterator continues, so it has not merely inspected a batch."""

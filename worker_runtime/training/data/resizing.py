@@ -14,6 +14,7 @@ from ...rank.process_hooks import current_round
 from ...rank.round import scope_of
 from ...resume_check.check import Doubt, current_check
 from ..checkpointer import checkpointer_of, context_of
+from ..job_requests import report_inexact_resumes
 from .dealing import division_of
 
 
@@ -51,6 +52,13 @@ def log_once(text: str, level: Literal["info", "warning"] = "info") -> None:
     """Log on rank 0 what all ranks find alike."""
     if (round := current_round()) is not None and round.rank == 0:
         round.log(text, level)
+
+
+def warn_of_inexact_resumes(problem: str, fix: str) -> None:
+    """Report on rank 0 what keeps the loader from resuming exactly."""
+    if (round := current_round()) is not None and round.rank == 0:
+        round.log(f"{problem}, so a resume within an epoch cannot be exact: {fix}", "warning")
+        report_inexact_resumes(problem)
 
 
 def refuse_unless_allowed(problem: str, fix: str, outcome: str, saved_size: int) -> None:

@@ -37,6 +37,7 @@ from ...resume_check.check import Doubt, current_check
 from ...resume_check.lost_changes import LostChange, describe_outcome, refuses_doubts
 from ..checkpointer import checkpointer_of
 from ..data.resizing import is_later_job, is_resized
+from ..job_requests import report_inexact_resumes
 from ..walk.failures import empty_record
 from ..walk.lazy_setup import without_lazy_setup
 from ..walk.presence import Presence, presence_of
@@ -202,6 +203,7 @@ class Changes(LateState):
         outcome = "may not be exact"
         if new[0].severity > Severity.WARNING:
             outcome = describe_outcome(self._settings)
+            report_inexact_resumes(f"no checkpoint holds the change of {new[0].name}")
         _warn(f"{_listed(new)}. A resume that does not repeat such a change {outcome}. To avoid that, {new[0].fix}")
 
     def find_obstacle(self) -> str | None:

@@ -9,7 +9,12 @@ from perdure.controller.core.state.events import NodesDrained, Opened, OperatorA
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.control.operator_request import Action, OperatorRequest
 from perdure.protocol.control.rank_orders import StepAnswer
-from perdure.protocol.control.script_requests import CommandLimits, OwnCheckpointsDeclared, TrainingStage
+from perdure.protocol.control.script_requests import (
+    CommandLimits,
+    InexactResumes,
+    OwnCheckpointsDeclared,
+    TrainingStage,
+)
 from perdure.protocol.exactness import Exactness
 from perdure.protocol.reports.node_health import Damage, HealthFinding, HealthUpdate, Problem
 from perdure.protocol.reports.risk import Protection, RiskReport
@@ -145,12 +150,21 @@ def test_a_setting_forbids_the_move(name, value, finding):
     [
         (lambda core: core.do(RestartRestricted("n0", ends_job=True, reason="no")), True),
         (lambda core: setattr(core.state.resumes, "exactness", Exactness(inexact_step=3)), True),
+        (lambda core: core.do(InexactResumes(0, "the loader is unordered")), True),
         (lambda core: find(core, "n2", RESET), True),
         (lambda core: setattr(core.state.saves, "doubted", True), False),
         (lambda core: core.do(OwnCheckpointsDeclared(0, new_processes=True)), False),
         (lambda core: core.do(CommandLimits(0, {"checkpoint": "it has no directory"})), False),
     ],
-    ids=["forbidden", "inexact", "broken spare", "wrong results", "fallback level", "cannot save"],
+    ids=[
+        "forbidden",
+        "was inexact",
+        "would be inexact",
+        "broken spare",
+        "wrong results",
+        "fallback level",
+        "cannot save",
+    ],
 )
 def test_other_reasons_to_stay(prepare, saves):
     core = training()
@@ -180,6 +194,16 @@ def test_a_move_that_may_lose_steps_is_called_off_and_tried_later(reply):
     assert (is_moving(core), len(core.logged("called_off"))) == (False, 1)
     core.do(Tick(), FIRST_RETRY_S / 2)
     assert is_moving(core)
+
+
+def test_a_move_is_called_off_if_its_checkpoint_lacks_a_change():
+    core = training()
+    find(core, "n1", RESET)
+    all_report(core, passed=4)
+    core.do(InexactResumes(0, "no checkpoint holds the change of model.hook"))
+    core.published(5)
+    all_report(core, awaits_stop=5)
+    assert "model.hook" in core.logged("called_off")[0]
 
 
 def test_the_ranks_move_once_a_spare_is_ready():
