@@ -6,6 +6,7 @@ Both are charged to the job's cgroup, and the kernel cannot reclaim them. Memory
 2. One staging buffer per rank. Without it, the state is streamed while training waits.
 3. A local tier on tmpfs, with other nodes' replicas. Without room, it fails like a full disk.
 4. A second staging buffer per rank. Without it, saves cannot overlap.
+5. The shards that a spare fetches during the set-up. Without room, its restore fetches them.
 
 The ranks keep no common account. Each measures the free memory again while it allocates, and so sees the others' use.
 """
@@ -25,6 +26,12 @@ LEAST_FREE = 128 << 20
 """Bytes that always stay free, because the kernel kills a process before the last byte is allocated."""
 TIER_COPIES = 3
 """The local tier keeps two checkpoints while it receives a third."""
+PREFETCH_RESERVE = 2
+PREFETCH_LEAST_RESERVE = 1
+"""A prefetch grows while this multiple of its size stays free, and is dropped below the least multiple.
+
+That leaves room for a copy on tmpfs and a staging buffer, and time to free the memory before the set-up runs out of it.
+"""
 SHARED_MEMORY = "/dev/shm"
 LOADER_BYTES = 16 << 30
 """DataLoader workers pass batches through SHARED_MEMORY. Half of it is left to them, up to this many bytes."""
@@ -79,3 +86,12 @@ def tmpfs_shortage(file: int, size: int, missing: int, *, is_optional: bool) -> 
         if space.f_blocks and space.f_bavail * space.f_frsize < missing + kept:
             return f"{kept:,} bytes of {SHARED_MEMORY} are kept for data loaders; enlarge it, or use another directory"
     return None
+
+
+def prefetch_shortage(nbytes: int, reserve: int) -> str | None:
+    """Return why a prefetch of `nbytes` does not leave the headroom and `reserve` times its size free, or None."""
+    found = room()
+    kept = max(LEAST_FREE, headroom(found, nbytes)) + reserve * nbytes
+    if found.nbytes >= kept:
+        return None
+    return f"{found.nbytes:,} bytes of memory are left according to {found.where}, and {kept:,} are kept for training"

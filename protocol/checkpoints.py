@@ -389,6 +389,16 @@ class FaultRate(msgspec.Struct, frozen=True, array_like=True):
 NO_FAULTS = FaultRate()
 
 
+class Prefetch(msgspec.Struct, frozen=True, array_like=True):
+    """The ranks of one agent whose shards its checkpoint daemon fetches during the script's set-up.
+
+    address: The name of the Unix socket at which the daemon hands them over. Each round has a new one.
+    """
+
+    address: str
+    ranks: tuple[int, ...]
+
+
 class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
     """The checkpoint from which all ranks of a round resume.
 
@@ -422,6 +432,7 @@ class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
     stagers: tuple[ShardHolder, ...] = ()
     is_untracked: bool = False
     """On the durable tier, the checkpoint stays outside the tracker file, which belongs to a framework."""
+    prefetch: Prefetch | None = None
 
     @property
     def step(self) -> int:
@@ -541,6 +552,7 @@ class DaemonOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     search: The number of a search and its step. A daemon that scans the durable tier scans it again, and includes
         that step however old it is.
     moved_from: The directories that the training has left, in which the daemon notes where it has gone.
+    prefetch: The running round's checkpoint, if it has a `Resume.prefetch`. The agent adds this.
     """
 
     commit: tuple[CommitOrder, ...] = msgspec.field(default=(), name="publish")
@@ -554,6 +566,7 @@ class DaemonOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     search: tuple[int, int] | None = None
     moved_from: tuple[str, ...] = ()
     copy: tuple[CopyShard, ...] = ()
+    prefetch: Resume | None = None
 
 
 NO_ORDERS = DaemonOrders()

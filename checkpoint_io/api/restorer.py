@@ -25,6 +25,7 @@ from ..storage.location import location_of
 from ..writer.transfer import OnReport
 
 if TYPE_CHECKING:
+    from ..fetch.prefetched import Prefetched
     from ..restore.fetch_client import Fetching
 
 
@@ -43,6 +44,7 @@ class Restorer:
         self._log = log
         self._round_context: RoundContext | None = None
         self._fetching: Fetching | None = None
+        self._prefetched: Prefetched | None = None
         self._known = KnownObjects()
         self._noted_options: dict[str, Attribute] | None = None
         self.wrappers: Wrappers = {}
@@ -61,7 +63,9 @@ class Restorer:
 
     def begin(self, context: RoundContext) -> None:
         self._end_fetching()
+        self._end_prefetch()
         self._round_context = context
+        self._begin_prefetch(context)
         self.entries = ()
         self.differing_values = ()
         self._initial = InitialValues()
@@ -71,6 +75,7 @@ class Restorer:
 
     def end_round(self) -> None:
         self._end_fetching()
+        self._end_prefetch()
         self.wrappers.clear()
         self._checks = []
         self._noted_options = None
@@ -107,6 +112,7 @@ class Restorer:
                     state[INITIAL] = self._initial
                     added.callback(state.pop, INITIAL)
                 flat = self.read(state, trust=trust, wrappers=self.wrappers)
+            self._release_prefetch()
             self._warn(self._keep_options(state, options, context.resume))
         return flat
 
@@ -148,7 +154,7 @@ class Restorer:
         if resume.holders or resume.locators or resume.stagers:
             from ..restore.fetch_client import Fetching  # most ranks never need its imports
 
-            self._fetching = Fetching(self.settings, context, self._send_report)
+            self._fetching = Fetching(self.settings, context, self._send_report, self._prefetched)
         where = self._locations(resume, context.rank if rank is None else rank)
         same_job = resume.save.attempt_id == context.attempt_id
         try:
@@ -200,6 +206,25 @@ class Restorer:
             for text in texts:
                 self._log("warning", f"restore: {text}")
 
+    # ---- the shards that the checkpoint daemon fetches ahead --------------------------------------------------
+
+    def _begin_prefetch(self, context: RoundContext) -> None:
+        order = context.resume and context.resume.prefetch
+        if order is not None and context.rank in order.ranks:
+            from ..fetch.prefetched import Prefetched  # most ranks never need its imports
+
+            self._prefetched = Prefetched(order.address, context.rank)
+
+    def _release_prefetch(self) -> None:
+        """Let the daemon free its memory. An integration reads in several passes, until its first step or save."""
+        if self._prefetched is not None:
+            self._prefetched.release()
+
+    def _end_prefetch(self) -> None:
+        if self._prefetched is not None:
+            self._prefetched.close()
+            self._prefetched = None
+
     # ---- once training continues ------------------------------------------------------------------------------
 
     def after_first_step(self, check: Callable[[], None]) -> None:
@@ -210,6 +235,7 @@ class Restorer:
         """Run the checks of `after_first_step` if `step` is later than the resumed one. Raises StateMismatch."""
         resume = self._context.resume
         self.latest_step = step
+        self._release_prefetch()
         while self._checks and (resume is None or step != resume.step):
             self._checks[0]()
             del self._checks[0]  # only if it has passed, because the trainer may catch the error
@@ -224,6 +250,7 @@ class Restorer:
     def start_at(self, step: int) -> None:
         """Note that the trainer has started from a lower step by itself, instead of from the round's checkpoint."""
         self._own_start = step
+        self._release_prefetch()
 
     def check_rollback(self, step: int) -> None:
         """Refuse to save a step below the resumed one, because the controller would discard the trainer's work.
@@ -250,6 +277,8 @@ class Restorer:
     @collection_paused()
     def flatten(self, state: Mapping[str, Any], rank: int) -> Flat:
         """Flatten a state for saving. Restored entries stay sharded, and the options' initial values are added."""
+        if self._has_restored:  # the staging buffers are allocated next
+            self._release_prefetch()
         sharded = ShardedState(state, self.wrappers)
         is_new_training = self._context.resume is None and not sharded.entries
         initial = self._initial.entry_for(state, is_new_training=is_new_training)

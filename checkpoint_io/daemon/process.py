@@ -6,6 +6,7 @@
                  ├─ Ownership       refreshes this job's claims on the directories
                  ├─ TrainingKeeper  stores the training's record
                  ├─ Work            runs a thread for each order
+                 ├─ Prefetcher      fetches the shards of ranks that have moved here, in threads
                  └─ Scanner         scans the directories for each new controller session
 
 A hung file system blocks only threads of this process: the agent keeps running, and so does all work that does not need
@@ -42,6 +43,7 @@ from ...protocol.messages.log_line import LogLine
 from ...protocol.transport.wire import WireError
 from .orders import Work
 from .ownership import Ownership
+from .prefetch import Prefetcher
 from .scanning import MarkerKeeper, Scanner
 from .server import DaemonServer
 from .stream import Frames, send_frame
@@ -65,6 +67,7 @@ class _Outbox:
         self._stream = stream
         self._sender, self._receiver = trio.open_memory_channel[FromDaemon | trio.Event](inf)
         self._last_line = ""
+        self._token = trio.lowlevel.current_trio_token()
 
     def send(self, message: FromDaemon) -> None:
         self._sender.send_nowait(message)
@@ -80,6 +83,10 @@ class _Outbox:
         if text != self._last_line:
             self._last_line = text
             self.send(LogLine.of(DaemonEvent(text, level=level)))
+
+    def log_from_thread(self, level: str, text: str) -> None:
+        with suppress(trio.RunFinishedError):
+            self._token.run_sync_soon(self.log, level, text)
 
     async def run(self) -> None:
         with suppress(trio.BrokenResourceError):  # the agent is gone, which `_listen` notices
@@ -118,6 +125,7 @@ class CheckpointDaemon:
         )
         address = "" if server is None else server.address
         self._scanner = Scanner(ownership, marker, address, outbox.send, outbox.log)
+        self._prefetcher = Prefetcher(begin, outbox.log_from_thread)
         self._session = 0
         self._search: tuple[int, int] | None = None
         """The controller's latest request to search for a step; see `DaemonOrders.search`."""
@@ -146,6 +154,7 @@ class CheckpointDaemon:
         self._ownership.term = message.term
         if self._server is not None:
             self._server.shards.set_table(orders.table)
+        self._prefetcher.order(orders.prefetch)
         self._scan_if_due(message)
         if orders.confirmed and not self._marker.is_confirmed:
             self._marker.is_confirmed = True

@@ -100,7 +100,7 @@ def copy_shard(
 
     data = connection.read(ReadSidecar(shard))
     try:
-        sidecar = _checked(data, shard.save, shard.rank)
+        sidecar = checked_sidecar(data, shard.save, shard.rank)
         with _Temporaries(into / local_name(shard.save)) as files:
             for number, file in enumerate(sidecar.files):
                 copy_file(number, file, files.new(data_name(shard.rank, number)))
@@ -130,7 +130,8 @@ def sweep(directory: Path) -> int:
     return count
 
 
-def _checked(data: bytes, save: SaveId, rank: int) -> Sidecar:
+def checked_sidecar(data: bytes, save: SaveId, rank: int) -> Sidecar:
+    """Decode a sidecar that another node has sent for this shard. Raises BadFormat."""
     sidecar = decode_sidecar(data)
     if (sidecar.save, sidecar.rank) != (save, rank):
         raise BadFormat(f"its sidecar is that of shard {sidecar.rank} of {sidecar.save}")

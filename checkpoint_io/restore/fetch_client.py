@@ -26,6 +26,7 @@ from ...protocol.messages.shard_transfer import ReadLocations, ReadSidecar, Shar
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import JobKeys, KeysError, keys_for_rank
 from ..fetch.connection import POLL_S, Connection, ConnectionFailed, FetchError, NoReply
+from ..fetch.prefetched import Prefetched, PrefetchedConnection
 from ..fetch.shard_copy import StoreError, copy_shard
 from ..format.sidecar import DataFile, Sidecar
 from ..settings import CheckpointSettings
@@ -48,10 +49,17 @@ class CannotStore(OSError):
 class Fetching:
     """Reads remote shards for one restore. Thread-safe. Its methods raise OSError. Always call `close`."""
 
-    def __init__(self, settings: CheckpointSettings, context: RoundContext, report: OnReport) -> None:
+    def __init__(
+        self,
+        settings: CheckpointSettings,
+        context: RoundContext,
+        report: OnReport,
+        prefetched: Prefetched | None = None,
+    ) -> None:
         self._settings = settings
         self._context = context
         self._report = report
+        self._prefetched = prefetched
         self._lock = threading.Lock()
         self._idle: list[Connection] = []
         """The open connections that no thread uses, oldest first."""
@@ -141,7 +149,7 @@ class Fetching:
     @contextmanager
     def connection(self, address: str, ended: threading.Event | None = None) -> Generator[Connection]:
         """Lend a connection to this thread, and convert its errors to OSError. ended: cancels its requests."""
-        connection = self._take_idle(address) or Connection(address, self._keys)
+        connection = self._take_idle(address) or self._new_connection(address)
         connection.check = partial(self._check, ended)
         try:
             yield connection
@@ -159,6 +167,11 @@ class Fetching:
                 self._idle.append(connection)
                 if self._is_closed or len(self._idle) > IDLE_CONNECTIONS:
                     self._idle.pop(0).close()
+
+    def _new_connection(self, address: str) -> Connection:
+        if self._prefetched is None:
+            return Connection(address, self._keys)
+        return PrefetchedConnection(address, self._keys, self._prefetched)
 
     def _take_idle(self, address: str) -> Connection | None:
         with self._lock:

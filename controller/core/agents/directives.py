@@ -23,7 +23,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Directive, Kill, Phase, Stage
 from ....protocol.names import NO_ROUND
 from ....protocol.training import TrainingRecord
-from ..saves import launches, shard_replication, standby_history
+from ..saves import launches, prefetch, shard_replication, standby_history
 from ..saves.orders import first_rank
 from ..state.commands import SendDirective
 from ..state.job_state import JobState
@@ -238,16 +238,12 @@ def _training_record(job: JobState) -> TrainingRecord | None:
 def _with_ranks(directive: Directive, round: RoundState, agent: AgentRecord) -> Directive:
     """Add the agent's rank assignments, and the checkpoint that those ranks resume from."""
     node = agent.node
-    assignments = round.assignments_of[agent.name]
-    resume = None
-    if round.resumes_from is not None:
-        resume = round.resumes_from.for_node(node, tuple(assignment.rank for assignment in assignments))
     return replace(
         directive,
-        assignments=assignments,
+        assignments=round.assignments_of[agent.name],
         local_world_size=round.ranks_on[node],
         group_rank=round.groups[node],
-        resume=resume,
+        resume=prefetch.resume_for(round, agent),
     )
 
 

@@ -86,9 +86,13 @@ def train(round):
         torch.cuda.set_device(round.local_rank)
     dist.init_process_group("nccl" if DEVICE == "cuda" else "gloo")
     model, optimizer = build(round)
+    if round.index and "LONG_SETUP" in os.environ:
+        wait_flag("set up", round)
     loop = round.steps(model=model, optimizer=optimizer, loader=iter(range(STEPS)))  # its end follows a boundary
     emit("resumed", round, step=loop.step)
     for step, _ in loop:
+        if round.index and "LONG_SETUP" in os.environ:
+            wait_flag("freed", round)
         optimizer.zero_grad()
         for _ in round.replayable(step, iter(()), model):
             round.validate("loss", backward(round, model, step))
@@ -153,12 +157,21 @@ def test_a_spare_node_reads_the_memory_of_an_excluded_one_before_anything_is_wri
     job = start(
         {6: ("kill", 1)},
         steps=8,
-        env={"FAULTS_SLOW": json.dumps([[999, 999]] * 2), "PYTHONPATH": f"{KITS / 'injected'}{os.pathsep}{KITS}"},
+        env={
+            "FAULTS_SLOW": json.dumps([[999, 999]] * 2),
+            "PYTHONPATH": f"{KITS / 'injected'}{os.pathsep}{KITS}",
+            "LONG_SETUP": "1",
+        },
         nodes=("n0", "n1"),
         active_world_size=2,
         node_health_command="test $PERDURE_NODE = n1 || test ! -e failed",
         **knobs,
     )
+    for rank in (0, 1):
+        job.wait_log("depot", f"prefetch for rank {rank}")
+    job.set_flag("set up")
+    job.wait_log("depot", "released the prefetched")
+    job.set_flag("freed")
     assert_same_bits(job)
     assert resumed(job) == [0, 5]
     assert {each.slot for each in job.events("finished")} == {"n1/0", "n1/1"}

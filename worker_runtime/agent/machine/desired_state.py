@@ -1,5 +1,7 @@
 """The agent's view of the job: the latest desired state, the settings, and the timeouts that follow from both. Pure."""
 
+from msgspec.structs import replace
+
 from ....protocol.checkpoints import NO_ORDERS, DaemonOrders
 from ....protocol.config.section_limits import LearnedLimits
 from ....protocol.messages.controller_agent import Directive, Phase
@@ -57,7 +59,10 @@ class DesiredState:
         # Learned timeouts last until the next round replaces them, so they also apply while a round is aborted.
         if directive.phase is Phase.RUN:
             self._learned = directive.limits
-        return self._order_daemon(directive.daemon_orders)
+        orders = directive.daemon_orders
+        if directive.resume is not None and directive.resume.prefetch is not None:
+            orders = replace(orders, prefetch=directive.resume)
+        return self._order_daemon(orders)
 
     def update_limits(self) -> None:
         configured = self._configured

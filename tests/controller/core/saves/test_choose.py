@@ -181,7 +181,8 @@ def test_in_a_large_job_a_node_receives_only_the_locations_for_its_own_ranks() -
     seated = [rank for rank, seat in enumerate(core.seats) if seat.startswith("n1/")]
     assert [place.rank for place in resume.places] == [rank for rank in seated if first <= rank < 2 * slots]
     assert {place.node for place in resume.places} == {"host2"}
-    assert len(msgspec.msgpack.encode(resume)) < 200
+    assert set(resume.prefetch.ranks) <= set(seated)
+    assert len(msgspec.msgpack.encode(msgspec.structs.replace(resume, prefetch=None))) < 200
 
 
 @pytest.mark.parametrize("copies", [1, 2])

@@ -1,0 +1,21 @@
+"""Only the daemon of a rank that has moved away from its shard is ordered to fetch ahead."""
+
+import pytest
+from msgspec.structs import replace
+
+from ..harness_with_saves import BOTH, LOCAL, SavingHarness
+
+
+@pytest.mark.parametrize(
+    ("size", "is_local", "expected"), [(2, True, {"n2": (1,)}), (2, False, {}), (3, True, {})], ids=str
+)
+def test_a_spare_prefetches_from_other_nodes_in_a_world_of_the_same_size(size, is_local, expected):
+    job = SavingHarness((1, 1, 1), replace(BOTH, active_world_size=size, min_world_size=2)).open()
+    if is_local:
+        job.written(5, LOCAL)
+    else:
+        job.published(5)
+    job.gone("n1/0")
+    job.settle()
+    orders = {agent: job.resume(agent).prefetch for agent in ("n0", "n2")}
+    assert {agent: order.ranks for agent, order in orders.items() if order} == expected
