@@ -5,24 +5,29 @@ result is stored in `fault_matrix.json`. For the peers, that follows from their 
 weighed by its share in a published mix of faults. All times are assumptions, which the options change.
 
 Every system gets the same detection, restart, storage, spare nodes and interval of durable checkpoints, so the
-differences come only from the state that each keeps. perdure's intervals are those that its `auto` chooses for the job.
+differences come only from the state that each keeps. perdure's `auto` learns its intervals from the job's faults,
+so its loss is the mean over a whole training. The peers get the best interval from the start.
+
+What shortens perdure's detection or restart is not credited, because no such saving was measured in a job of this size.
 """
 
 import argparse
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields
+from itertools import pairwise
 from pathlib import Path
+from statistics import fmean
 from typing import Any, NamedTuple
 
 import harness
 from fault_mix import Source
 from published_faults import MIXES, UPDATE_SHARE, shares_of
 
-from perdure.checkpoint_io.saving.interval import ASSUMED_FAULTS, Cost, best_local_intervals, standby_steps
+from perdure.checkpoint_io.saving.interval import Cost, LocalIntervals, next_local_intervals, standby_steps
 from perdure.protocol.checkpoints import FaultRate
-from perdure.protocol.reports.standby import StandbyFaults
+from perdure.protocol.reports.standby import StandbyFaults, StandbyHistory
 
 MATRIX = Path(__file__).with_name("fault_matrix.json")
 LAYOUTS = {"hsdp": "with replicas", "fsdp2": "fully sharded"}
@@ -30,10 +35,11 @@ NEEDS_TIMEOUT = {"node", "hang", "network"}
 """The faults that may show only as a lack of progress."""
 KEEPS_NODES = {"oom", "hang", "network"}
 """The faults after which every rank restarts on its own node. After the others, a spare node needs the state."""
-FAULTS_SO_FAR = 100
-"""The training is old enough that `auto` knows its rate of faults."""
-RANKS = 8192
-"""`auto` expects about the default rate of faults from this many, even before the first one."""
+DAY_S = 86_400
+LOCAL_CYCLES = 20
+"""The two intervals drift against each other, so their copies are counted over this many local checkpoints."""
+LONG_INTERVAL = 10**9
+"""From this many steps, the local tier goes straight to the interval that it wants. Its first minutes are left out."""
 
 
 def assumption(default: float, meaning: str) -> Any:
@@ -46,6 +52,9 @@ class Job:
 
     step_s: float = assumption(10, "a step")
     between_faults_s: float = assumption(3 * 3600, "the mean time between two faults")
+    ranks: float = assumption(8192, "the number of GPUs, from which auto expects the first fault")
+    training_s: float = assumption(30 * DAY_S, "the whole training")
+    attempt_s: float = assumption(DAY_S, "the time between two requeues")
     save_interval_s: float = assumption(1800, "the time between two durable checkpoints")
     timeout_s: float = assumption(60, "until a hang, a broken network or a lost node is noticed")
     restart_s: float = assumption(200, "stopping the ranks, connecting NCCL, the set-up and the warm-up")
@@ -60,13 +69,16 @@ class Job:
         """Return the mean finished work that a state lacks if it is saved every `steps`, and ready after `write_s`."""
         return (steps - 1) * self.step_s / 2 + write_s
 
-    def copies_s(self, steps: int) -> float:
+    def copies_s(self, steps: float) -> float:
         """Return what a copy every `steps` costs between two faults."""
         return self.stall_s * self.between_faults_s / (steps * self.step_s)
 
     @property
     def save_interval(self) -> int:
         return max(round(self.save_interval_s / self.step_s), 1)
+
+    def faults_in(self, seconds: float) -> int:
+        return max(round(seconds / self.between_faults_s), 1)
 
     def restore_s(self, kind: str) -> float:
         """Return the time to restore a state that the nodes hold."""
@@ -95,7 +107,7 @@ class Way(NamedTuple):
     behind_s: float
 
 
-def weighted(job: Job, shares: Mapping[str, float], ways: Mapping[str, Way], *, copy_steps: int) -> Loss:
+def weighted(job: Job, shares: Mapping[str, float], ways: Mapping[str, Way], *, copy_steps: float) -> Loss:
     idle_s = job.restart_s + detection_s(job, shares)
     idle_s += sum(share * ways[kind].restore_s for kind, share in shares.items())
     repeated_s = job.step_s / 2 + sum(share * ways[kind].behind_s for kind, share in shares.items())
@@ -136,50 +148,83 @@ def torchft(job: Job, shares: Mapping[str, float]) -> Loss:
 
 
 class Intervals(NamedTuple):
-    """The steps between the copies to host memory, and between the local checkpoints if there are any."""
+    """The steps between standby checkpoints, and the intervals of the local tier if there is one."""
 
-    staged: int
-    local: int | None
+    standby: int
+    local: LocalIntervals | None
+
+    @property
+    def gaps(self) -> list[int]:
+        """The steps from each copy to the next. A written local checkpoint does not restart the standby interval."""
+        local = self.local
+        if local is None:
+            return [self.standby]
+        copied = [0]
+        last_standby = 0
+        for step in range(1, LOCAL_CYCLES * local.written + 1):
+            if step % local.written == 0:
+                copied.append(step)
+            elif step % local.staged == 0 or step >= last_standby + self.standby:
+                copied.append(step)
+                last_standby = step
+        return [later - earlier for earlier, later in pairwise(copied)]
 
 
-def automatic_intervals(job: Job, *, rescued: float, lost_nodes: float, has_local_tier: bool) -> Intervals:
-    """Return what `auto` chooses if these shares of the faults were rescued, and have lost a node without a rescue."""
-    worked_s = FAULTS_SO_FAR * job.between_faults_s
-    rate = FaultRate(
-        FAULTS_SO_FAR, worked_s, job.restart_s, round(lost_nodes * FAULTS_SO_FAR), round(rescued * FAULTS_SO_FAR)
-    )
-    if not has_local_tier:
-        faults = StandbyFaults(rate.faults, worked_s, rate.faults - rate.rescued - rate.memory_losses)
-        return Intervals(min(standby_steps(job.stall_s, job.step_s, faults, RANKS), job.save_interval), None)
-    rate = rate.without_rescued()
-    cycle_s = worked_s / max(rate.faults, 1) + job.restart_s
-    memory_loss_share = (rate.memory_losses + 1) / (rate.faults + ASSUMED_FAULTS)
+def automatic_intervals(job: Job, *, rescued: float, lost_nodes: float, has_local_tier: bool) -> Iterator[Intervals]:
+    """Yield what `auto` has chosen at each fault of a training.
+
+    The history behind the standby interval outlives an attempt, but the local tier's rate of faults starts anew.
+
+    Args:
+        rescued, lost_nodes: The shares of the faults that are rescued, and that lose a node without a rescue.
+    """
+    ranks = math.ceil(job.ranks)
+    needing = 1 - rescued - lost_nodes
+    history = StandbyHistory(ranks)
     cost = Cost(job.step_s, job.stall_s, job.local_s, job.transfer_s)
-    best = best_local_intervals(cost, job.stall_s, cycle_s, memory_loss_share)
-    return Intervals(best.staged, best.written)
+    for earlier in range(job.faults_in(job.training_s)):
+        history = history.plus(StandbyFaults(worked_s=job.between_faults_s))
+        standby = min(standby_steps(job.stall_s, job.step_s, history.rate, ranks), job.save_interval)
+        local = None
+        if has_local_tier:
+            known = earlier % job.faults_in(job.attempt_s)
+            worked_s = (known + 1) * job.between_faults_s
+            rate = FaultRate(known, worked_s, job.restart_s, round(lost_nodes * known), round(rescued * known))
+            local, _ = next_local_intervals(LONG_INTERVAL, cost, job.stall_s, rate, ranks)
+        yield Intervals(standby, local)
+        newly_needing = round(needing * (earlier + 1)) - round(needing * earlier)
+        history = history.plus(StandbyFaults(faults=1, needing=newly_needing))
 
 
 def perdure(job: Job, shares: Mapping[str, float], sources: Mapping[str, Source], *, has_local_tier: bool) -> Loss:
-    """Return the loss if each kind of fault resumes from its entry in `sources`.
+    """Return the mean loss of a training in which each kind of fault resumes from its entry in `sources`."""
+    rescued = {kind: share * (1 - UPDATE_SHARE) for kind, share in shares.items() if sources[kind] is Source.RESCUE}
+    lost_nodes = shares["node"] - rescued.get("node", 0.0)
+    chosen = automatic_intervals(
+        job, rescued=sum(rescued.values()), lost_nodes=lost_nodes, has_local_tier=has_local_tier
+    )
+    losses = [loss_at(intervals, job, shares, sources) for intervals in chosen]
+    return Loss(*map(fmean, zip(*losses, strict=True)))
+
+
+def loss_at(intervals: Intervals, job: Job, shares: Mapping[str, float], sources: Mapping[str, Source]) -> Loss:
+    """Return perdure's loss with these intervals.
 
     A fault that arrives during the update has no rescue. It resumes as the kind `update` does, or from a written
     checkpoint if it takes the node's memory with it.
     """
-    rescued = {kind: share * (1 - UPDATE_SHARE) for kind, share in shares.items() if sources[kind] is Source.RESCUE}
-    lost_nodes = shares["node"] - rescued.get("node", 0.0)
-    intervals = automatic_intervals(
-        job, rescued=sum(rescued.values()), lost_nodes=lost_nodes, has_local_tier=has_local_tier
-    )
+    gaps = intervals.gaps
+    staged_behind_s = fmean(map(job.behind_s, gaps), weights=gaps)
 
     def without_rescue(kind: str, source: Source) -> Way:
         if source is Source.EARLIER:
             return from_durable(job)
         # A local checkpoint is a staged step too, and is usable from memory before it is written.
         if kind != "node":
-            return Way(job.restore_s(kind), job.behind_s(intervals.staged))
+            return Way(job.restore_s(kind), staged_behind_s)
         if intervals.local is None:
             return from_durable(job)
-        return Way(job.transfer_s, job.behind_s(intervals.local, job.local_s + job.transfer_s))
+        return Way(job.transfer_s, job.behind_s(intervals.local.written, job.local_s + job.transfer_s))
 
     def way_of(kind: str) -> Way:
         if sources[kind] is not Source.RESCUE:
@@ -189,7 +234,7 @@ def perdure(job: Job, shares: Mapping[str, float], sources: Mapping[str, Source]
         restore_s = (1 - UPDATE_SHARE) * rescue_s + UPDATE_SHARE * in_update.restore_s
         return Way(restore_s, UPDATE_SHARE * in_update.behind_s)
 
-    return weighted(job, shares, {kind: way_of(kind) for kind in shares}, copy_steps=intervals.staged)
+    return weighted(job, shares, {kind: way_of(kind) for kind in shares}, copy_steps=fmean(gaps))
 
 
 def sources_of(matrix: Mapping[str, Any], layout: str, settings: str) -> dict[str, Source]:

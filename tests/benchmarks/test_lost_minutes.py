@@ -62,6 +62,16 @@ def test_a_node_that_is_lost_during_the_update_takes_the_standby_checkpoint_with
     assert loss.repeated_s == pytest.approx(5 + 0.03 * (895 + 60))
 
 
+def test_the_first_interval_follows_the_gpus_and_only_the_local_tier_forgets_at_a_requeue(model):
+    def intervals(*, has_local_tier=False, **job):
+        return [*model.automatic_intervals(model.Job(**job), rescued=0.97, lost_nodes=0, has_local_tier=has_local_tier)]
+
+    assert intervals()[0].standby < intervals(ranks=8)[0].standby
+    assert intervals()[0].standby < intervals()[8].standby
+    local = [each.local.written for each in intervals(has_local_tier=True)]
+    assert local[8] == local[0] < local[7]
+
+
 def test_the_manual_has_the_stored_matrix(model):
     columns = [["oom", "hang"], ["network"], ["xid79", "ecc", "sigkill"], ["update"], ["node"]]
     rows = table_after("What faults lose", MANUAL)
