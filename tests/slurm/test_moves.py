@@ -72,7 +72,7 @@ def check_views(job):
     assert all(move["cost_s"] > 0 for move in status["moves"])
     rounds = map(json.loads, perdure(job, "inspect", "--json").splitlines())
     assert [round["move"] for round in rounds] == [None, *status["moves"]]
-    perdure(job, "report")
+    perdure(job, "report", "--output", job.run_dir / "report.html")
     report = (job.run_dir / "report.html").read_text()
     assert REASON not in report
     assert REASON in perdure(job, "status")

@@ -160,7 +160,8 @@ def _move_or_stay(job: JobState, findings: Findings) -> bool:
 
 def _plan_move(job: JobState, findings: dict[SlotRecord, HealthFinding]) -> str:
     """Plan the restart. Return an empty string, or why it is refused."""
-    why = f"a preventive move from {early_findings.describe(findings)}"
+    nodes = list(dict.fromkeys(record.node for record in findings))
+    why = f"a preventive move from {early_findings.name_nodes(nodes)}"
     if refusal := planned_restart.plan_restart(job, why, findings):
         return refusal
     tentative = job.stop.tentative

@@ -53,7 +53,7 @@ def on_drained(job: JobState, event: NodesDrained) -> None:
     state.drained = event.nodes
     state.reviewed = ()
     for text, nodes in added.items():
-        line = f"{_name_nodes(nodes)}: {text}{_consequence_of_minor(job, nodes)}"
+        line = f"{name_nodes(nodes)}: {text}{_consequence_of_minor(job, nodes)}"
         job.log(NodeHealthEvent(line, level="warning"))
 
 
@@ -65,7 +65,7 @@ def _consequence_of_minor(job: JobState, nodes: Iterable[str]) -> str:
     return f"; the ranks stay, unless you run {job.recommended('set preventive_moves=all')} and have a hot spare"
 
 
-def _name_nodes(nodes: list[str]) -> str:
+def name_nodes(nodes: list[str]) -> str:
     noun = "node" if len(nodes) == 1 else "nodes"
     return f"{noun} {wording.listing(nodes)}"
 
@@ -73,7 +73,7 @@ def _name_nodes(nodes: list[str]) -> str:
 def describe(findings: Mapping[SlotRecord, HealthFinding]) -> str:
     """Format `node n1: GPU 0 needs a reset`, for the first few findings."""
     distinct = dict.fromkeys((finding.text, slot.node) for slot, finding in findings.items())
-    return first_few([f"{_name_nodes(nodes)}: {text}" for text, nodes in grouped(distinct).items()], FINDINGS_NAMED)
+    return first_few([f"{name_nodes(nodes)}: {text}" for text, nodes in grouped(distinct).items()], FINDINGS_NAMED)
 
 
 # ---- the order of the hot spares ------------------------------------------------------------------------------
