@@ -8,18 +8,21 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from perdure.checkpoint_io.format.directory_key import SIGNING_KEY, path_of
 from perdure.protocol.patching.patches import Patches
-from perdure.worker_runtime.rank.compile_cache import inductor, store, transfer
+from perdure.protocol.settings import Settings
+from perdure.worker_runtime.rank.compile_cache import copier, inductor, store, transfer
 from perdure.worker_runtime.rank.compile_cache.copier import FLUSH_LIMIT_S
 from perdure.worker_runtime.rank.compile_cache.entries import CacheFile, Kind, divide, join
 from perdure.worker_runtime.rank.compile_cache.store import Owner, Store
 from perdure.worker_runtime.rank.compile_cache.transfer import Transfer
 from perdure.worker_runtime.rank.interrupts.interrupt import UNWIND_GRACE_S
+from perdure.worker_runtime.rank.reuse.compiled_code import CodeCopying
 
 DEADLINE_S = 60
 OWNER = Owner(rank=1, world_size=2, software="torch 2", machine="x86")
@@ -273,3 +276,21 @@ def test_the_header_is_precompiled_only_before_a_library_is_built(tmp_path, monk
         build("new.so")
         build("next.so")
     assert built == ["prefix.h.gch", "new.so", "next.so"]
+
+
+def test_a_process_stores_its_code_for_the_rank_that_it_has_in_each_round(cluster, monkeypatch):
+    fake = Mock(cache_dir=lambda: cluster.folder, are_caches_disabled=lambda: False, INTERNALS=Mock(missing=list))
+    monkeypatch.setattr(copier, "inductor", fake)
+    monkeypatch.setattr(copier, "_software", lambda: OWNER.software)
+    monkeypatch.setattr(copier, "_machine", lambda: OWNER.machine)
+    monkeypatch.setenv("PERDURE_RUN_DIR", str(cluster.run_dir))
+    copying = CodeCopying()
+    for rank, key in ((0, "first"), (0, "second"), (1, "moved")):
+        with copying.during(SimpleNamespace(rank=rank, world_size=2, settings=Settings()), cluster.warnings.append):
+            copying.begin_compilation()
+            (on_file,) = fake.CacheObserver.call_args.args
+            on_file(graph(key))
+            copying.end_compilation()
+            join_transfers()
+    assert cluster.load("spare", rank=0) == contents(graph("first"), graph("second"))
+    assert cluster.load("other", rank=1) == contents(graph("moved"))
