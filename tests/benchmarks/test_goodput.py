@@ -213,3 +213,9 @@ def test_a_short_training_under_perdure_ends_with_the_undisturbed_weights(tmp_pa
     assert row["is_exact"], row
     assert [fault["builds"] for fault in row["faults"]] == [2, 2]
     assert row["measured_s"] >= 20
+
+
+def test_the_tuned_row_is_published_and_has_the_peers_formula(goodput: ModuleType) -> None:
+    assert "perdure-tuned" in goodput.DEFAULT_SYSTEMS
+    tuned = goodput.SYSTEMS["perdure-tuned"]
+    assert [tuned.interval(goodput.WORKLOADS[name], goodput.Fault.DEATH) for name in ("ddp", "fsdp")] == [7, 1]

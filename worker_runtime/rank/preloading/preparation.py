@@ -61,6 +61,9 @@ class Preparation:
             with suppress(RuntimeError):  # out of threads
                 start_thread("perdure-spare", self._read_reports, path)
 
+    def add(self, task: Task) -> None:
+        self._tasks.append(task)
+
     def await_order(self, orders: SimpleQueue[T]) -> T:
         """Wait for an order, and prepare meanwhile."""
         timeout_s = IDLE_S

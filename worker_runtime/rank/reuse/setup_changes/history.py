@@ -46,6 +46,9 @@ class SetupHistory:
         self._known: dict[Key, Change] = {}
         self._earlier_seed: int | None = None
 
+    def find_own_modules(self) -> None:
+        self._own.modules()
+
     def begin_round(self, place: Place, given: Container[str]) -> list[Variable]:
         """Put values back, and return the variables for which the script may not expect that.
 

@@ -66,6 +66,10 @@ class SetupWatch:
         self._doubt = ""
         """Why only a new process is known to have the right values."""
 
+    def prepare(self) -> None:
+        """Sort the imported modules into the user's and the libraries', which the first round would otherwise do."""
+        self._history.find_own_modules()
+
     def begin_round(self, place: Place, given: Container[str], report_doubt: Warn, *, is_replaceable: bool) -> None:
         """Prepare the variables for a round.
 
