@@ -226,6 +226,8 @@ class _SupervisedCall:
         self._link = self._runtime.link
         self._port: Port | None = None
         self._preparation = Preparation(supervised.socket_fd)
+        if not self._runtime.is_single_use:
+            self._preparation.add(self._runtime.setup.prepare)
         self._random = InitialRandom(self._link.warn_once)
         self._kept: dict[str, Any] = {}
         """The `kept` of each round's `FunctionScope`."""
