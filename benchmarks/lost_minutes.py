@@ -173,7 +173,7 @@ class Intervals(NamedTuple):
 def automatic_intervals(job: Job, *, rescued: float, lost_nodes: float, has_local_tier: bool) -> Iterator[Intervals]:
     """Yield what `auto` has chosen at each fault of a training.
 
-    The history behind the standby interval outlives an attempt, but the local tier's rate of faults starts anew.
+    The history behind the standby interval outlives an attempt, but the local tier's rate of faults is reset.
 
     Args:
         rescued, lost_nodes: The shares of the faults that are rescued, and that lose a node without a rescue.

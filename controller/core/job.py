@@ -22,7 +22,7 @@ from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.node_health import HealthUpdate, NodeHealth
 from ...protocol.reports.observation import ResumeEvidence, StallPositions, StallReport, TrainingSpan
 from ...protocol.reports.standby import StandbyCost
-from .agents import directives, early_loss, intake, links, losses
+from .agents import directives, intake, links, losses
 from .phases import (
     aborting,
     ending,
@@ -49,6 +49,7 @@ from .policies import (
     debuggers,
     directory_move,
     early_findings,
+    early_loss,
     edited_code,
     hangs,
     learned_limits,

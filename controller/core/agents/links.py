@@ -17,7 +17,7 @@ from ..state.events import Attached, LinkLost, Orphaned, Silent, Tick
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase, Timer
 from ..state.roster import AgentRecord
-from . import configuration, early_loss, intake, losses, sizing
+from . import configuration, intake, losses, sizing
 
 RETURN_S = 3.0
 """How long agents on the failed controller's node may take to find the new controller."""
@@ -62,7 +62,6 @@ def attached(job: JobState, event: Attached) -> None:
         text = f"agent {agent.name} {word} with {counted(len(hello.slots), 'slot')}"
         is_expected = job.phase is JobPhase.FORMING  # `still_waiting` reports those that do not come
         job.log(AgentStatusEvent(text, host=hello.host, brief="" if is_expected else None))
-    early_loss.clear_if_back(job, agent)
     configuration.compare(job, hello)
     if known is not agent:
         configuration.compare_layout(job, hello)

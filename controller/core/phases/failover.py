@@ -7,6 +7,7 @@ from ....protocol.names import NO_ROUND
 from ..agents import configuration, links
 from ..policies import (
     chaos,
+    early_loss,
     hangs,
     operator_settings,
     overwrite_guard,
@@ -115,6 +116,7 @@ def on_attached(job: JobState, event: Attached) -> None:
         why = "the previous controller died while the run directory was frozen or full, or its files were missing"
         job.end(ExitCode.CONTROLLER_LOST, f"{text}: {why}", retry=True)
     links.attached(job, event)
+    early_loss.clear_if_back(job, hello.agent)
 
 
 def _restart_waits_for_reports(job: JobState) -> None:

@@ -85,7 +85,7 @@ class AgentLoss:
 
 @dataclass(frozen=True, slots=True)
 class EarlyLoss:
-    """An agent that was given up before `heartbeat_timeout`; see `agents/early_loss.py`."""
+    """An agent that was given up before `heartbeat_timeout`; see `policies/early_loss.py`."""
 
     agent: AgentRecord
     round: int

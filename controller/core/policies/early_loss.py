@@ -20,8 +20,9 @@ from msgspec.structs import replace
 
 from ....protocol.faults import FaultKind
 from ....protocol.log_events.faults import NodeBackEvent
+from ....protocol.names import AgentName
 from ....protocol.reports.rescue import RescueOffer
-from ..policies.segments import count_usable
+from ..agents import intake
 from ..saves import orders
 from ..saves.after_fault import trust
 from ..state.blame import Finding
@@ -31,7 +32,7 @@ from ..state.job_state import EarlyLoss, JobState
 from ..state.node_checks import is_unchecked
 from ..state.phase import JobPhase
 from ..state.roster import ALIVE, COMING, LEAVING, AgentRecord
-from . import intake
+from .segments import count_usable
 
 TIMEOUT_SHARE = 0.2
 """The share of `heartbeat_timeout` for which an agent may ignore the abort. By default, that covers three resends."""
@@ -67,9 +68,12 @@ def on_abort_ignored(job: JobState, event: AbortIgnored) -> None:
         job.commands.append(EndSession(agent.name))
 
 
-def clear_if_back(job: JobState, agent: AgentRecord) -> None:
+def clear_if_back(job: JobState, name: AgentName) -> None:
     """Withdraw the blame from an agent that has just connected, if the same process was given up early."""
-    loss = job.early_losses.pop(agent.name, None)
+    agent = job.roster.agents.get(name)
+    if agent is None or not agent.attached:
+        return  # it was refused
+    loss = job.early_losses.pop(name, None)
     if loss is None or loss.agent is not agent:
         return
     if job.round.index == loss.round and job.closed is not job.round:
