@@ -5,6 +5,7 @@ its import. Rank 0 hashes all files. Another rank may have a newer process, so i
 the job began.
 """
 
+import functools
 import os
 import sys
 import time
@@ -48,6 +49,11 @@ class SourceFiles:
         """The number of the fork server's modules, and the name of the newest one."""
         self._unreported: dict[str, _Loaded] = {}
         self._scanned_at = time.time()
+        self._by_module: dict[str, _Loaded] = {}
+
+    def versions(self) -> dict[str, int]:
+        """Return the checksum of each module that a scan has found. Any thread may call this, and it reads files."""
+        return {name: _version_of(file) for name, file in self._by_module.copy().items()}
 
     def scan_preloaded(self) -> None:
         """Examine the fork server's modules there. A fork that touched them all would copy thousands of pages."""
@@ -72,6 +78,7 @@ class SourceFiles:
                 status = os.stat(path)
                 is_replaced = since < status.st_mtime <= self._scanned_at and _was_loaded_before(attributes, status)
                 self._unreported[path] = _Loaded(package, path, status, is_replaced)
+                self._by_module[name] = self._unreported[path]
 
     def _new_modules(self) -> Iterator[tuple[str, dict[str, Any]]]:
         # A round that runs the script again has a new `__main__`.
@@ -135,6 +142,11 @@ def _was_loaded_before(attributes: dict[str, Any], status: os.stat_result) -> bo
     with suppress(OSError):
         return os.stat(str(attributes.get("__cached__"))).st_mtime < int(status.st_mtime)
     return False
+
+
+@functools.cache
+def _version_of(file: _Loaded) -> int:
+    return _report_of(0, [file]).digests.get(file.path, REPLACED)
 
 
 def _report_of(round: int, files: list[_Loaded]) -> LoadedCode:

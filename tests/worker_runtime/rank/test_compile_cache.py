@@ -19,7 +19,7 @@ from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank.compile_cache import copier, inductor, store, transfer
 from perdure.worker_runtime.rank.compile_cache.copier import FLUSH_LIMIT_S
 from perdure.worker_runtime.rank.compile_cache.entries import CacheFile, Kind, divide, join
-from perdure.worker_runtime.rank.compile_cache.store import Owner, Store
+from perdure.worker_runtime.rank.compile_cache.store import Owner, Store, Unusable
 from perdure.worker_runtime.rank.compile_cache.transfer import Transfer
 from perdure.worker_runtime.rank.interrupts.interrupt import UNWIND_GRACE_S
 from perdure.worker_runtime.rank.reuse.compiled_code import CodeCopying
@@ -294,3 +294,19 @@ def test_a_process_stores_its_code_for_the_rank_that_it_has_in_each_round(cluste
             join_transfers()
     assert cluster.load("spare", rank=0) == contents(graph("first"), graph("second"))
     assert cluster.load("other", rank=1) == contents(graph("moved"))
+
+
+def test_a_graph_from_before_an_edit_is_neither_loaded_nor_stored_again(tmp_path):
+    def store(**versions):
+        return Store(tmp_path, OWNER, lambda: versions)
+
+    old = CacheFile(Kind.GRAPH, "key/old", b"old")
+    new = CacheFile(Kind.GRAPH, "key/new", b"new")
+    store(model=1, only_at_start=1).add([old])
+    assert len(store(model=1, only_at_resume=1).entries()) == 1
+    edited = store(model=2)
+    with pytest.raises(Unusable, match="has changed"):
+        edited.entries()
+    for _ in range(2):
+        edited.add([old, new])
+        assert [entry.path for entry in edited.entries()] == [new.path]

@@ -11,6 +11,7 @@ from pathlib import Path
 from time import monotonic
 
 from ....protocol.patching.patches import PERMANENT
+from ...resume_check.source_files import SOURCE_FILES
 from . import inductor
 from .entries import CacheFile
 from .store import Owner, Store
@@ -45,8 +46,9 @@ class Copier:
 
     def begin_compilation(self, run_dir: str, rank: int, world_size: int) -> None:
         """Load the rank's code, if this is its first compilation in this process."""
+        SOURCE_FILES.scan()
         if self._transfer is None and self._is_supported and not inductor.are_caches_disabled():
-            store = Store(Path(run_dir), Owner(rank, world_size, _software(), _machine()))
+            store = Store(Path(run_dir), Owner(rank, world_size, _software(), _machine()), SOURCE_FILES.versions)
             transfer = Transfer(store, inductor.cache_dir(), self._warn)
             transfer.load()
             self._transfer = transfer
@@ -86,4 +88,8 @@ def _machine() -> str:
                 digest.update(line)
     with suppress(OSError):
         digest.update(Path("/etc/os-release").read_bytes())
+    # Another version of a package may have other custom operators.
+    packages = Path(str(sys.modules["torch"].__file__)).parents[1]
+    for path in sorted(packages.glob("*.dist-info")):
+        digest.update(os.fsencode(path.name))
     return digest.hexdigest()

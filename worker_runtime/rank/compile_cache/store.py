@@ -12,13 +12,15 @@ Rules:
    evaluation. They are the first to go if the rank's file is full.
 5. The limits need no coordination, and no scan of the ranks. Each rank has an equal share of `ALL_RANKS_BYTES`. One
    listing gives the size of the shared parts, whose limit only simultaneous writes can exceed.
+6. torch's keys miss some edits, such as that of a custom operator's backward pass, and users then clear their cache.
+   So nothing is loaded after an edit of the user's modules, and the graphs from before it are never stored again.
 """
 
 import errno
 import hashlib
 import os
 import zlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Literal
 
@@ -26,7 +28,7 @@ import msgspec
 
 from ....checkpoint_io.format.directory_key import is_seal, make_key, read_keys, seal
 from ....protocol.host.files import delete_tree, free_space, remove_file, write_atomic
-from .entries import CacheFile, Entry, divide, join, name_of, size_in
+from .entries import CacheFile, Entry, Kind, divide, join, name_of, size_in
 
 IN_RUN_DIRECTORY = "compiled"
 RANKS_PER_DIRECTORY = 1000
@@ -36,6 +38,7 @@ ALL_RANKS_BYTES = 4 << 30
 ONE_RANK_BYTES = 64 << 20
 SHARED_BYTES = 4 << 30
 SHARED_FILES = 8192
+OUTDATED_GRAPHS = 256
 LEFT_FREE_BYTES = 256 << 20
 """The space that the set leaves for the journal and the logs."""
 
@@ -44,7 +47,7 @@ class Owner(msgspec.Struct, frozen=True):
     """The rank for which code was compiled.
 
     software: The versions of torch and Python.
-    machine: The CPU and the operating system.
+    machine: The CPU, the operating system and the installed packages.
     """
 
     rank: int
@@ -54,11 +57,17 @@ class Owner(msgspec.Struct, frozen=True):
 
 
 class RankFile(msgspec.Struct, frozen=True):
-    """A rank's entries, with the most recently used first."""
+    """A rank's entries, with the most recently used first.
+
+    sources: The checksum of each of the user's modules, by that of its name.
+    outdated: The names of the latest graphs that an edit has followed.
+    """
 
     format: Literal[1]
     owner: Owner
     entries: tuple[Entry, ...]
+    sources: dict[int, int] = {}
+    outdated: tuple[str, ...] = ()
 
 
 class Unusable(Exception):
@@ -68,7 +77,9 @@ class Unusable(Exception):
 class Store:
     """One rank's access to the set. Its methods may block, and raise OSError or NoKey."""
 
-    def __init__(self, run_dir: Path, owner: Owner) -> None:
+    def __init__(self, run_dir: Path, owner: Owner, versions: Callable[[], Mapping[str, int]] = dict) -> None:
+        """versions: returns the checksum of each of the user's modules that this process has loaded"""
+        self._versions = versions
         self.owner = owner
         self.root = run_dir / IN_RUN_DIRECTORY
         identity = hashlib.sha256(f"{owner.world_size} {owner.software}".encode()).hexdigest()
@@ -78,19 +89,44 @@ class Store:
 
     def entries(self) -> tuple[Entry, ...]:
         """Return the rank's entries. Raises Unusable."""
+        stored = self._read()
+        if self._is_edited_since(stored):
+            raise Unusable("the script or one of its modules has changed")
+        return stored.entries
+
+    def _sources(self) -> dict[int, int]:
+        return {zlib.crc32(os.fsencode(name)): version for name, version in self._versions().items()}
+
+    def _is_edited_since(self, stored: RankFile) -> bool:
+        if not stored.sources:
+            return False
+        return any(stored.sources.get(name, version) != version for name, version in self._sources().items())
+
+    def _read_for_update(self) -> RankFile:
+        """Return what remains valid of the rank's file."""
+        try:
+            stored = self._read()
+        except Unusable:
+            return RankFile(1, self.owner, ())
+        if not self._is_edited_since(stored):
+            return stored
+        graphs = [entry.name for entry in stored.entries if entry.kind is Kind.GRAPH]
+        return RankFile(1, self.owner, (), outdated=(*graphs, *stored.outdated)[:OUTDATED_GRAPHS])
+
+    def _read(self) -> RankFile:
         try:
             data = self.path.read_bytes()
         except FileNotFoundError:
-            return ()
+            return RankFile(1, self.owner, ())
         body = data[SEAL_BYTES:]
         if not is_seal(read_keys(self.root), _digest(body), data[:SEAL_BYTES]):
             raise Unusable("it is damaged, or not signed with your key")
         stored = msgspec.msgpack.decode(body, type=RankFile)
         if stored.owner.machine != self.owner.machine:
-            raise Unusable("it was compiled for another CPU or operating system")
+            raise Unusable("it was compiled for another CPU, operating system or set of packages")
         if stored.owner != self.owner:
             raise Unusable("it belongs to another rank")
-        return stored.entries
+        return stored
 
     def content(self, entry: Entry) -> bytes | None:
         """Return the content of an entry's file, or None if its shared part is missing or damaged."""
@@ -112,15 +148,15 @@ class Store:
         """Store the files that are new or have changed. Return whether all files fit within the limits."""
         self._create()
         key = make_key(self.root)
-        try:
-            earlier = {entry.path: entry for entry in self.entries()}
-        except Unusable:
-            earlier = {}
+        stored = self._read_for_update()
+        earlier = {entry.path: entry for entry in stored.entries}
         shared_parts = _SharedParts(self._shared)
         kept = _Selection(min(ONE_RANK_BYTES, ALL_RANKS_BYTES // self.owner.world_size))
         unused = dict(earlier)
         is_complete = True
         for file in files:
+            if stored.outdated and name_of(file.content) in stored.outdated:
+                continue
             entry = unused.pop(file.path, None)
             if entry is None or entry.name != name_of(file.content) or not shared_parts.has(entry):
                 entry, shared = divide(file)
@@ -134,7 +170,9 @@ class Store:
             if kept.has_room(entry):
                 kept.add(entry)
         if kept.entries != earlier:
-            body = msgspec.msgpack.encode(RankFile(1, self.owner, tuple(kept.entries.values())))
+            sources = stored.sources | self._sources()
+            updated = RankFile(1, self.owner, tuple(kept.entries.values()), sources, stored.outdated)
+            body = msgspec.msgpack.encode(updated)
             _write(self.path, seal(key, _digest(body)) + body, alone=True)
         return is_complete
 
