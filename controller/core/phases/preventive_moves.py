@@ -143,7 +143,7 @@ def _move_or_stay(job: JobState, findings: Findings) -> bool:
         return False
     why = (
         move_conditions.why_no_restart(job)
-        or move_conditions.why_no_save(job, findings)
+        or move_conditions.why_no_save(job)
         or requested_steps.checkpoint_refusal(job, keeps=False)
         or move_conditions.why_inexact(job)
         or move_conditions.why_too_soon(job)
@@ -180,7 +180,7 @@ def _stay(job: JobState, findings: Findings, why: str) -> bool:
         return False
     state.explained.update(news)
     text = f"{early_findings.describe(news)}; the ranks stay, because {why}"
-    saves = bool(_broken(news)) and _perdure_saves(job) and move_conditions.why_no_save(job, findings) is None
+    saves = bool(_broken(news)) and _perdure_saves(job) and move_conditions.why_no_save(job) is None
     if saves:
         text += "; saving a checkpoint"
     job.log(NotMovedEvent(text, level="warning"))

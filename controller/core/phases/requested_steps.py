@@ -16,7 +16,7 @@ from ....protocol.config.knobs import Value
 from ....protocol.control.operator_request import Action
 from ....protocol.control.rank_orders import StepAnswer, StepOrder, StepQuestion
 from ....protocol.settings import SAVE
-from ..policies import directory_move, operator_settings
+from ..policies import directory_move, move_conditions, operator_settings
 from ..saves import outcomes, progress, retention
 from ..state import wording
 from ..state.job_state import JobState
@@ -94,6 +94,8 @@ def _leave_queue(job: JobState, pending: PendingRequest) -> bool:
 
 
 def _refusal(job: JobState, pending: PendingRequest) -> str:
+    if pending.is_automatic and (why := move_conditions.why_no_save(job)):
+        return why
     if pending.request.action is not Action.SET:
         return checkpoint_refusal(job, keeps=pending.request.keeps)
     if pending.is_applied:

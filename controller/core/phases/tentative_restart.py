@@ -51,7 +51,7 @@ def decide(job: JobState) -> bool:
     if stop.request is not None or job.phase is not JobPhase.RUNNING:
         make_final(job)
     elif stop.step < 0:
-        if stopping.have_all_answered(job) and (why := _objection(job)):
+        if stopping.have_all_answered(job) and (why := _objection(job) or _objection_to_move(job)):
             return _call_off(job, tentative, why)
     elif tentative.waiting:
         return _follow_checkpoint(job, tentative)
@@ -83,10 +83,10 @@ def _must_have_saved(job: JobState) -> bool:
 
 
 def _objection_to_move(job: JobState) -> str | None:
-    """The checkpoint of a move may be the first to find a change that it cannot hold."""
+    """Return a reason that has appeared since the move was planned, such as a change that its checkpoint lacks."""
     if not move_outcome.is_only_move(job):
         return None
-    return move_conditions.why_inexact(job)
+    return move_conditions.why_no_save(job) or move_conditions.why_inexact(job)
 
 
 def _objection(job: JobState) -> str:

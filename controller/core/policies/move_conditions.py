@@ -38,9 +38,10 @@ def why_no_restart(job: JobState) -> str | None:
     return None
 
 
-def why_no_save(job: JobState, findings: Findings) -> str | None:
+def why_no_save(job: JobState) -> str | None:
     """Return why the training's state may be wrong."""
-    if any(finding.damage is Damage.MEMORY for finding in findings.values()):
+    of_ranks = (finding for record, finding in job.preventive.by_slot.items() if record.rank is not None)
+    if any(finding.problem is Problem.BROKEN_GPU and finding.damage is Damage.MEMORY for finding in of_ranks):
         return "the data on a GPU with an uncorrectable memory error may be wrong"
     if Topic.DIVERGED in job.training.remarks:
         return "the training has diverged"
@@ -88,14 +89,14 @@ def replaceable(job: JobState, findings: Findings) -> dict[SlotRecord, HealthFin
 
 
 def _find_spares(job: JobState) -> tuple[set[SlotRecord], set[SlotRecord]]:
-    """Return the ready hot spares without any finding, and those without a broken GPU."""
+    """Return the ready hot spares without any finding, and those with at most lesser ones."""
     state = job.preventive
     ready = job.roster.candidates(job.completed, job.settings.granularity)
     acceptable = {each for each in ready if each.rank is None and each.agent.attached and not each.agent.evicted}
     acceptable -= state.left
-    healthy = set(acceptable)
     for record in job.roster.doubted:
-        healthy.difference_update(job.excluded_with(record))
+        acceptable.difference_update(job.excluded_with(record))
+    healthy = set(acceptable)
     for record, finding in state.findings(job.roster).items():
         healthy.difference_update(job.excluded_with(record))
         if finding.problem is not Problem.MINOR:

@@ -7,13 +7,14 @@
 3. An exclusion is an experiment, because an error in the code or the data can also hit only one node's ranks. Progress
    confirms it. It is refuted if the failure follows the ranks to another node, in this attempt or after a requeue.
    Until the job makes progress, that failure then makes no further node suspect.
-4. A job with only one node has no other to compare it with. It can only suspect a slot that always fails first.
+4. A slot that always fails first is suspect even if other nodes fail similarly. A job of one node has only this rule.
 """
 
 import re
 
 from msgspec.structs import replace
 
+from ....protocol.faults import Fault, FaultKind
 from ....protocol.host.text import counted
 from ....protocol.log_events.blame import BadNodeEvent, NodeClearedEvent
 from ..state.blame import RootCause, symptom_of
@@ -28,6 +29,8 @@ EXCLUSIONS_KEPT = 8
 """How many unconfirmed exclusions are remembered."""
 
 _TIMEOUT = re.compile("timeout|timed out|monitoredBarrier", re.IGNORECASE)
+_MODEL_ERROR = re.compile(r"\bshapes?\b|size of tensor|size mismatch|dimension|dtype|same device|device-side assert")
+"""torch's words for mistakes in a model or its data, which often hit only one stage of a pipeline."""
 
 
 def has_one_node(job: JobState) -> bool:
@@ -63,11 +66,24 @@ def suspect_node(job: JobState) -> str | None:
 
 def _node_of(job: JobState, blame: RootCause) -> str | None:
     """Return the node to which the round's failure points."""
-    cause = blame.cause.fault
-    if cause.of_job or lacks_memory(cause) or (cause.peer_error and _TIMEOUT.search(cause.message)):
+    if _points_nowhere(blame.cause.fault):
         return None
     nodes = {job.round.assignments[rank].node for rank in blame.ranks_like_cause()}
     return nodes.pop() if len(nodes) == 1 else None
+
+
+def _points_nowhere(cause: Fault) -> bool:
+    # A call of InfiniBand's library that times out is no wait for another rank.
+    has_waited = cause.peer_error and _TIMEOUT.search(cause.message) is not None and "ibv_" not in cause.message
+    return cause.of_job or lacks_memory(cause) or has_waited
+
+
+def _may_suspect_slot(job: JobState, cause: Fault) -> bool:
+    if has_one_node(job):
+        return True
+    symptom = symptom_of(cause)
+    is_refuted = any(exclusion.is_refuted and exclusion.symptom == symptom for exclusion in job.retries.exclusions)
+    return not is_refuted and not _points_nowhere(cause)
 
 
 def _extend_streak(job: JobState, node: str | None, symptom: str) -> None:
@@ -123,7 +139,7 @@ def replaceable_slots(job: JobState, blame: RootCause) -> list[SlotRecord]:
     if record is None or record.suspect or blame.cause.fault.of_job:
         return []
     node = suspect_node(job)
-    if _is_one_slot(job, blame) and (node is not None or has_one_node(job)):
+    if _is_one_slot(job, blame) and _may_suspect_slot(job, blame.cause.fault):
         slots = job.excluded_with(record)
         has_spares = job.has_spare_for(record)
     elif node is not None:
@@ -157,7 +173,16 @@ def node_to_avoid(job: JobState, blame: RootCause) -> str | None:
     is_lost_connection = cause.peer_error and not cause.has_failed_device
     if is_lost_connection or len(job.round.ranks_on) == 1:
         return None
+    if _MODEL_ERROR.search(cause.message) or _is_work_of_rank_0(job, blame):
+        return None
     return suspect_node(job)
+
+
+def _is_work_of_rank_0(job: JobState, blame: RootCause) -> bool:
+    """Whether only rank 0 raises, and not for its GPU. It alone writes files and logs in to trackers."""
+    cause = blame.cause.fault
+    is_alone = blame.cause.rank == 0 and job.budget.streak.same_slot and not blame.companions
+    return is_alone and cause.kind in (FaultKind.EXCEPTION, FaultKind.EXIT) and cause.device_error is None
 
 
 def avoid_suspect(job: JobState, blame: RootCause) -> None:

@@ -224,8 +224,8 @@ class Gpu:
             # Where CUDA has worked anyway, an error of the program must not confirm the suspicion.
             problem = Problem.DOUBT if is_used else Problem.SUSPECT_GPU
             yield GpuFinding(problem, f"{self._name} has failed to register with the NVLink fabric")
-        elif info.state in FABRIC_PENDING_STATES and not is_used:
-            yield GpuFinding(Problem.SUSPECT_GPU, f"{self._name} has yet to register with the NVLink fabric")
+        elif info.state in FABRIC_PENDING_STATES and not is_used:  # the node may just have booted
+            yield GpuFinding(Problem.DOUBT, f"{self._name} has yet to register with the NVLink fabric")
 
     def read_domain(self) -> str:
         """Return the cluster and clique within which the GPU's NVLinks reach other nodes.

@@ -15,6 +15,8 @@ from ...shared.beat_page import W_FIRST_PING, W_FIRST_STEP, W_STRIDE, BeatPage
 STALL_FACTOR = 1.5
 SHORTEST_STALL_S = 5.0
 """A rank has stalled after STALL_FACTOR times its mean time between two pings, but not before this many seconds."""
+BUSY_STALL_S = 15.0
+"""The least time if the rank keeps running Python code, which may be undeclared work or only a loop that polls."""
 UNTIMED_STALL_S = 30.0
 """The limit where there is no such time, as in the set-up or a pause. Any Python code then counts as progress."""
 
@@ -43,6 +45,8 @@ def read_progress(page: BeatPage, now: float) -> Progress | None:
     if words[W_STRIDE] and steps > 0 and not is_long_work:
         step_s = (beat.ping_ns - words[W_FIRST_PING]) / 1e9 / steps
         limit_s = max(STALL_FACTOR * words[W_STRIDE] * step_s, SHORTEST_STALL_S)
+        busy_s = (beat.auto_ns - at_ns) / 1e9
+        limit_s = max(limit_s, min(busy_s + SHORTEST_STALL_S, BUSY_STALL_S))
     elif beat.auto_ns:
         at_ns = max(at_ns, beat.auto_ns)
         limit_s = UNTIMED_STALL_S

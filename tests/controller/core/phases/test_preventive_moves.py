@@ -206,6 +206,22 @@ def test_a_move_is_called_off_if_its_checkpoint_lacks_a_change():
     assert "model.hook" in core.logged("called_off")[0]
 
 
+@pytest.mark.parametrize("spares", [0, 1])
+def test_a_later_memory_error_withdraws_the_checkpoint_or_the_move(spares):
+    core = training(spares, observe_only=True)
+    find(core, "n1", RESET)
+    find(core, "n1", MEMORY)
+    all_report(core, passed=4, answer=StepAnswer(1, 4))
+    assert (is_moving(core), core.state.round.orders.order) == (False, None)
+
+
+def test_a_spare_with_a_doubt_gets_no_ranks_in_a_move():
+    core = training()
+    core.checked("n2", HealthFinding(Problem.DOUBT, "NVML has not answered"))
+    find(core, "n1", RESET)
+    assert not is_moving(core)
+
+
 def test_the_ranks_move_once_a_spare_is_ready():
     core = training()
     core.gone("n2/0")

@@ -110,6 +110,35 @@ def test_a_lack_of_memory_a_timeout_and_a_bug_exclude_no_node(spares, fault):
     assert core.index <= 2
 
 
+@pytest.mark.parametrize(
+    ("first", "other"),
+    [
+        ({"kind": FaultKind.SIGNAL, "code": 11}, {"kind": FaultKind.SIGNAL, "code": 6}),
+        ({"message": "ibv_modify_qp timed out", "peer_error": True}, {"message": "closed", "peer_error": True}),
+        ({"message": "CUDA error: NVLink", "place": "a.py:1"}, {"message": "unhandled cuda error", "place": "a.py:2"}),
+    ],
+)
+def test_a_slot_that_is_always_first_is_replaced_although_another_node_fails_similarly(first, other):
+    core = started()
+    for _ in range(3):
+        core.fault("n1/0", step=5, **first)
+        fail(core, [0], **other)
+    assert excluded(core) == {"n1"}
+
+
+@pytest.mark.parametrize("message", ["mat1 and mat2 shapes cannot be multiplied", "CUDA error: device-side assert"])
+def test_a_mistake_in_one_stage_of_a_model_causes_no_requeue(message):
+    core = started(spares=0)
+    fail_on(core, "n1", error="RuntimeError", message=message)
+    assert (core.ending[0], excluded(core)) == (ExitCode.NO_PROGRESS, set())
+
+
+def test_an_error_in_the_own_work_of_rank_0_names_no_bad_node():
+    core = started(spares=0)
+    fail_to_the_end(core, [0], error="OSError", message="OSError: [Errno 122] Disk quota exceeded")
+    assert excluded(core) == set()
+
+
 def test_a_job_of_one_node_is_not_requeued_for_a_failure_of_several_ranks():
     core = CoreHarness((2, 2), SETTINGS, per_node=2).form()
     fail_to_the_end(core, [2, 3], **FABRIC)

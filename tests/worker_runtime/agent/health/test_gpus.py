@@ -106,7 +106,7 @@ def test_a_pending_row_remapping_is_a_lesser_finding():
     ("state", "status", "if_unused", "if_used"),
     [
         (3, 999, [Problem.SUSPECT_GPU], [Problem.DOUBT]),
-        (2, 0, [Problem.SUSPECT_GPU], []),
+        (2, 0, [Problem.DOUBT], []),
         (3, 0, [], []),
         (0, 3, [], []),
     ],

@@ -41,7 +41,8 @@ def test_a_memory_error_and_the_error_of_a_spare_are_reported_at_once(finding, r
     ("words", "stalls_at"),
     [
         ({}, 130),
-        ({"W_STEP": 1001}, 105),
+        ({"W_STEP": 1001}, 115),
+        ({"W_STEP": 1001, "W_AUTO": 100 * S}, 105),
         ({"W_ACTIVE": 110 * S}, 140),
         ({"W_STRIDE": 0}, 145),
         ({"W_PAUSE_UNTIL": 900 * S}, 145),
