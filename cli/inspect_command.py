@@ -100,7 +100,10 @@ def node_advice(model: JobModel, attempt: AttemptHistory, run_dir: Path) -> str:
     A running job can drain only the nodes that it still has, and not all of them.
     """
     nodes = {each.node for each in model.incidents if each.action.startswith(DRAIN_ADVICE)}
-    nodes.update(line.fields["node"] for round in attempt.rounds for line in round.logged("bad_node"))
+    for round in attempt.rounds:
+        nodes.update(line.fields["node"] for line in round.logged("bad_node"))
+        for line in (*round.logged("moved"), *round.logged("not_moved")):
+            nodes.update(line.fields["nodes"])
     nodes = set(filter(is_plain_name, nodes))
     if model.end is not None:
         return f"to avoid bad nodes, pass to sbatch: --exclude={shell_word(compress(nodes))}" if nodes else ""

@@ -86,6 +86,8 @@ class JobMonitor:
         self._slowest: tuple[SlowRank, ...] = ()
         self._sample = 0
         self._round_seen = (NO_ROUND, 0.0)
+        self._spares = 0
+        self._spares_counted_for: tuple[int, ...] = ()
         self._counts = ProgressTracker()
         """Follows a trainer without pings. Its samples have no step numbers, so they are not recorded."""
         self._activity = ""
@@ -238,6 +240,17 @@ class JobMonitor:
             self._rank_times_at = at
             self._writer.append([rank_times(at, round.index, [work.get(rank) for rank in range(round.size)])])
 
+    def _count_spares(self) -> int | None:
+        """Return the number of hot spares that are not excluded, or None between rounds."""
+        job = self._job.state
+        if job.phase not in IN_THE_FUNCTION or job.round.to_enter:
+            return None
+        circumstances = job.round.index, job.roster.census.ready, len(job.roster.defective)
+        if circumstances != self._spares_counted_for:  # counting scans all slots
+            self._spares_counted_for = circumstances
+            self._spares = sum(not reserve.suspect for reserve in job.reserves)
+        return self._spares
+
     def _status(self, at: float) -> LiveStatus:
         job = self._job.state
         latest = self._progress.latest
@@ -259,7 +272,7 @@ class JobMonitor:
             at=at,
             controller=self._process,
             phase=job.phase.value,
-            spares=job.roster.census.ready if job.phase in IN_THE_FUNCTION and not job.round.to_enter else None,
+            spares=self._count_spares(),
             agents=job.roster.agents_not_lost(),
             disconnected_agents=len(job.links),
             restarts=job.budget.restarts_at(

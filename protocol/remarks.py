@@ -18,6 +18,7 @@ class Topic(StrEnum):
     SWITCHED_OFF = "switched_off"
     ONLY_LOCAL = "only_local"
     FAILING_GPU = "failing_gpu"
+    MEMORY_ERROR = "memory_error"
 
 
 Remarks = dict[str, str]

@@ -44,7 +44,9 @@ def waiting_for(job: JobState, *, awaits_first_step: bool) -> str:
 def _after_a_fault(job: JobState) -> str:
     round = job.round
     if round.to_settle:
-        return f"{_ranks(round.to_settle)} to leave the training code"
+        # A rank that has offered its state only waits for the others.
+        missing = round.to_settle.difference(round.rescue.offers) or round.to_settle
+        return f"{_ranks(missing)} to leave the training code"
     if Timer.WRITE in job.timers:
         return "a checkpoint that is being written"
     if not round.faults.are_nodes_checked:

@@ -25,7 +25,9 @@ ATTEMPT_LOST = "attempt_lost"
 _NODE_KINDS = frozenset({FaultKind.NODE_LOST, FaultKind.AGENT_LOST, FaultKind.HEALTH_CHECK, FaultKind.WRONG_PARAMETERS})
 """The faults that point to the node rather than to the program."""
 
-_IO_ERROR = re.compile(r"\[Errno |\(os error \d|\b(OS|\w*Connection\w*|\w*HTTP|Restore)Error\b|Input/output error")
+_IO_ERROR = re.compile(
+    r"\[Errno |\(os error \d|\b(OS|\w*Connection\w*|\w*HTTP|Restore)Error\b|Input/output error|No space left on device"
+)
 """Matches the message of an error from a disk, a file server or a service, also if a library has wrapped it."""
 
 _ACTIONS = {

@@ -4,6 +4,7 @@ Every cell goes through `literal`, so neither rich's markup nor a control charac
 """
 
 import os
+import re
 from collections.abc import Iterable
 from typing import TextIO
 
@@ -21,6 +22,13 @@ PIPE_WIDTH = 1000
 CAUSE_WIDTH = 160
 
 _COLOURS = ("green", "yellow", "red")
+_BEFORE_THE_REASON = re.compile(
+    r"NCCL error in: \S+, "
+    r"| \(run with NCCL_DEBUG=\w+ for details\)"
+    r"|, NCCL version [\d.]+"
+    r"|Did you run some cuda functions [^?]*\? "
+)
+"""Matches torch's fixed phrases that would push the reason of a CUDA or NCCL error out of its cell."""
 
 
 def console_for(stream: TextIO) -> Console:
@@ -93,7 +101,8 @@ def incident_time(model: JobModel, incident: Incident) -> str:
 
 def incident_cause(incident: Incident) -> str:
     rank = "" if incident.rank is None else f"rank {incident.rank}: "
-    return rank + shortened(incident.summary, CAUSE_WIDTH)
+    summary = _BEFORE_THE_REASON.sub("", incident.summary)
+    return rank + shortened(summary, CAUSE_WIDTH)
 
 
 def incident_cost(incident: Incident) -> str:

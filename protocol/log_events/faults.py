@@ -138,11 +138,14 @@ class MovedEvent(LogEvent, tag="moved", frozen=True, kw_only=True):
     """The step after which the ranks have stopped; null if a fault has come first."""
 
 
-class NotMovedEvent(LogEvent, tag="not_moved", frozen=True):
+class NotMovedEvent(LogEvent, tag="not_moved", frozen=True, kw_only=True):
     """Ranks stay on a node that may fail soon, for the given reason.
 
     Action: Remove that reason, or use `perdure drain` or `perdure stop`.
     """
+
+    nodes: list[str]
+    """The nodes' names."""
 
 
 class SlowEvent(LogEvent, tag="slow", frozen=True):

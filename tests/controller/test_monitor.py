@@ -96,6 +96,17 @@ def screen(content, width=None):
     return render(console, content)
 
 
+@pytest.mark.parametrize(("is_excluded", "spares"), [(False, 1), (True, 0)])
+def test_an_excluded_process_is_not_a_hot_spare(watch, is_excluded, spares):
+    job = watch(active_world_size=2)
+    job.opened()
+    job.attached()
+    if is_excluded:
+        job.job.state.leave_out(job.job.state.reserves, "it keeps failing")
+    job.entered(0, 0, 1)
+    assert job.model().spares == spares
+
+
 def test_health_follows_the_job_and_names_what_it_waits_for(watch):
     job = watch(save="/saves")
     job.opened()

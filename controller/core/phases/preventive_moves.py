@@ -9,6 +9,7 @@ Rules:
 4. A move uses no restart budget, and `policies/move_outcome.py` keeps the world's size.
 5. A rank fails at once if it has stalled after a fatal error of its GPU. So does one whose GPU has an uncorrectable
    memory error, if a hot spare can take over.
+6. If ranks train on after such an error, the attempt keeps its newest durable checkpoint, and its verdict says so.
 """
 
 from ....protocol.control.operator_request import Action, OperatorRequest
@@ -77,6 +78,8 @@ def review(job: JobState) -> bool:
         if _may_interrupt(job) and _fails_for_memory(job, record, finding):
             _fail(job, record, finding, step=record.state.step, stale_s=0.0)
             return True
+    if move_conditions.has_memory_error(job):
+        _keep_earlier_checkpoint(job)
     return _move_or_stay(job, findings)
 
 
@@ -100,6 +103,21 @@ def _update_remark(job: JobState, findings: Findings) -> None:
     remarks.pop(Topic.FAILING_GPU, None)
     if broken := _broken(findings):
         remarks[Topic.FAILING_GPU] = f"the job uses a failing GPU on {early_findings.describe(broken)}"
+
+
+def _keep_earlier_checkpoint(job: JobState) -> None:
+    """Keep the checkpoints that follow a memory error from displacing the last one before it."""
+    remarks = job.training.remarks
+    if Topic.MEMORY_ERROR in remarks:
+        return
+    text = "the training has continued after an uncorrectable memory error, so its weights may be wrong"
+    good = (record for record in job.saves.records.values() if record.durable_is_good)
+    on_branch = (record for record in good if not job.training.abandons(record))
+    newest = max(on_branch, key=lambda record: record.age, default=None)
+    if newest is not None:
+        job.preventive.before_memory_error = newest.save
+        text += f", and the checkpoint of step {newest.step} is kept"
+    remarks[Topic.MEMORY_ERROR] = text
 
 
 def _is_training(job: JobState) -> bool:
@@ -141,18 +159,19 @@ def _move_or_stay(job: JobState, findings: Findings) -> bool:
     is_settled = job.round.is_unmodified_script or _is_loop_known(job)
     if not is_settled or job.operator.tentative_rollback is not None:
         return False
+    if why := move_conditions.why_no_restart(job):
+        return _stay(job, findings, why)
+    leaving = move_conditions.replaceable(job, findings)
+    if not leaving:
+        return _stay(job, findings, "no healthy hot spare can take them")
     why = (
-        move_conditions.why_no_restart(job)
-        or move_conditions.why_no_save(job)
+        move_conditions.why_no_save(job)
         or requested_steps.checkpoint_refusal(job, keeps=False)
         or move_conditions.why_inexact(job)
         or move_conditions.why_too_soon(job)
     )
     if why:
         return _stay(job, findings, why)
-    leaving = move_conditions.replaceable(job, findings)
-    if not leaving:
-        return _stay(job, findings, "no healthy hot spare can take them")
     if refusal := _plan_move(job, leaving):
         return _stay(job, findings, refusal)
     return True
@@ -160,7 +179,7 @@ def _move_or_stay(job: JobState, findings: Findings) -> bool:
 
 def _plan_move(job: JobState, findings: dict[SlotRecord, HealthFinding]) -> str:
     """Plan the restart. Return an empty string, or why it is refused."""
-    nodes = list(dict.fromkeys(record.node for record in findings))
+    nodes = early_findings.nodes_of(findings)
     why = f"a preventive move from {early_findings.name_nodes(nodes)}"
     if refusal := planned_restart.plan_restart(job, why, findings):
         return refusal
@@ -183,7 +202,9 @@ def _stay(job: JobState, findings: Findings, why: str) -> bool:
     saves = bool(_broken(news)) and _perdure_saves(job) and move_conditions.why_no_save(job) is None
     if saves:
         text += "; saving a checkpoint"
-    job.log(NotMovedEvent(text, level="warning"))
+    if remark := job.training.remarks.get(Topic.MEMORY_ERROR):
+        text += f"; {remark}"
+    job.log(NotMovedEvent(text, level="warning", nodes=early_findings.nodes_of(news)))
     if not saves or any(pending.is_automatic for pending in job.operator.pending):
         return False
     request = OperatorRequest(name="", action=Action.CHECKPOINT, who="")

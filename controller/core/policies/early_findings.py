@@ -65,6 +65,10 @@ def _consequence_of_minor(job: JobState, nodes: Iterable[str]) -> str:
     return f"; the ranks stay, unless you run {job.recommended('set preventive_moves=all')} and have a hot spare"
 
 
+def nodes_of(slots: Iterable[SlotRecord]) -> list[str]:
+    return list(dict.fromkeys(slot.node for slot in slots))
+
+
 def name_nodes(nodes: list[str]) -> str:
     noun = "node" if len(nodes) == 1 else "nodes"
     return f"{noun} {wording.listing(nodes)}"

@@ -38,10 +38,15 @@ def why_no_restart(job: JobState) -> str | None:
     return None
 
 
+def has_memory_error(job: JobState) -> bool:
+    """Whether a rank uses a GPU with an uncorrectable memory error."""
+    of_ranks = (finding for record, finding in job.preventive.by_slot.items() if record.rank is not None)
+    return any(finding.problem is Problem.BROKEN_GPU and finding.damage is Damage.MEMORY for finding in of_ranks)
+
+
 def why_no_save(job: JobState) -> str | None:
     """Return why the training's state may be wrong."""
-    of_ranks = (finding for record, finding in job.preventive.by_slot.items() if record.rank is not None)
-    if any(finding.problem is Problem.BROKEN_GPU and finding.damage is Damage.MEMORY for finding in of_ranks):
+    if has_memory_error(job):
         return "the data on a GPU with an uncorrectable memory error may be wrong"
     if Topic.DIVERGED in job.training.remarks:
         return "the training has diverged"

@@ -37,7 +37,7 @@ def conclude(job: JobState, move: PlannedMove, previous: RoundState) -> None:
     left = {record: finding for record, finding in move.findings.items() if record not in job.round.rank_of}
     if not left:
         text = f"{early_findings.describe(move.findings)}; the ranks stay, because the hot spare is no longer available"
-        job.log(NotMovedEvent(text, level="warning"))
+        job.log(NotMovedEvent(text, level="warning", nodes=early_findings.nodes_of(move.findings)))
         return
 
     step = None
@@ -46,7 +46,7 @@ def conclude(job: JobState, move: PlannedMove, previous: RoundState) -> None:
         step = max(job.stop.step, job.round.resumed_step or 0)
         text = f"the ranks have left after step {step}, before a fault"
     reason = early_findings.describe(left)
-    nodes = list(dict.fromkeys(record.node for record in left))
+    nodes = early_findings.nodes_of(left)
     text = f"{reason}; {text}: {wording.moves(previous, job.round)}"
     job.log(MovedEvent(text, level="warning", nodes=nodes, reason=reason, step=step))
 

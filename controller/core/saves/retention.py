@@ -12,7 +12,8 @@ There are thus more than two only while replication is in progress.
 An extra checkpoint, such as a rescue (`CheckpointKind`), is kept in addition to these, until there is a newer one. A
 newer rescue counts only once the ranks have passed their health checks. Checkpoints of `perdure checkpoint --keep`, and
 those in a directory that the job has left (`policies/directory_move.py`), always stay. So does one that an array
-element has inherited from a killed sibling (`inherited.py`).
+element has inherited from a killed sibling (`inherited.py`), and the last one before a GPU's memory error
+(`phases/preventive_moves.py`).
 
 While the loss is not finite, the last good checkpoint stays too, whatever its kind (`divergence.py`). On the local
 tier, it takes the place of the second newest. With `most_recent_k = 1`, the previous durable checkpoint may yet turn
@@ -180,7 +181,7 @@ def drop_postponed(job: JobState) -> bool:
 
 def _durable_surplus(job: JobState) -> list[CheckpointRecord]:
     """Return the superseded checkpoints on the durable tier."""
-    exempt = inherited.exempt(job, Tier.DURABLE)
+    exempt = {*inherited.exempt(job, Tier.DURABLE), job.preventive.before_memory_error}
     present: list[CheckpointRecord] = []
     for record in job.saves.records.values():
         always_stays = record.is_committed and (record.is_kept or job.former_directory(record.save))

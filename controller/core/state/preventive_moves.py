@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from ....protocol.checkpoints import SaveId
 from ....protocol.reports.node_health import LASTING, HealthFinding, Problem
 from .roster import Roster, SlotRecord
 
@@ -42,6 +43,8 @@ class PreventiveMoves(msgspec.Struct):
     """How many moves in a row were called off."""
     free_rounds: int = 0
     """The rounds that only a move has caused. They do not count against `max_iterations`."""
+    before_memory_error: SaveId | None = None
+    """The newest durable checkpoint when the job first trained on after an uncorrectable memory error."""
 
     def forget(self, records: Iterable[SlotRecord]) -> None:
         """Forget the slots of an agent that another process has replaced."""

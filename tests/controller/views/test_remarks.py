@@ -6,6 +6,7 @@ from perdure.controller.core.state import wording
 from perdure.controller.exporter.notifications import DEGRADED_S, NotificationFinder
 from perdure.controller.history.records import LiveStatus
 from perdure.controller.model.build import build_model
+from perdure.controller.report.page import render_page
 from perdure.controller.views.status import status_record, status_screen
 from perdure.controller.views.summary import summary
 from perdure.protocol.remarks import Topic
@@ -36,6 +37,7 @@ def test_the_views_and_the_last_notification_show_the_remarks_of_an_ended_job(tm
         with console.capture() as captured:
             console.print(view(model))
         assert REMARK in captured.get()
+    assert REMARK in render_page(model, "1")
     assert status_record(model)["remarks"] == {"edited_code": REMARK}
     (end,) = NotificationFinder(START - 1, is_first=False).news(model)
     assert REMARK in end.text

@@ -1,10 +1,13 @@
-"""The cost of an incident is shown only if it is known."""
+"""How the cost and the cause of an incident are shown."""
+
+import pytest
+from msgspec.structs import replace
 
 from perdure.controller.exporter.metrics import job_metrics
 from perdure.controller.exporter.notifications import NotificationFinder
 from perdure.controller.report.page import render_page
 from perdure.controller.views.status import status_record
-from perdure.controller.views.terminal import incident_cost
+from perdure.controller.views.terminal import incident_cause, incident_cost
 
 from ..synthetic_history import START, running
 
@@ -62,3 +65,21 @@ def test_the_cost_stays_unknown_if_the_job_ends_before_the_lost_steps_have_run_a
     assert model.end is not None
     assert [incident_cost(each) for each in model.incidents] == ["not caught up, 550 steps", "not caught up"]
     assert [each["is_open"] for each in status_record(model)["incidents"]] == [True, True]
+
+
+@pytest.mark.parametrize(
+    "summary",
+    [
+        "DistBackendError: NCCL error in: /pytorch/torch/csrc/distributed/c10d/NCCLUtils.cpp:77, unhandled system "
+        "error (run with NCCL_DEBUG=INFO for details), NCCL version 2.26.2: Error while creating shared memory "
+        "segment /dev/shm/nccl-Ab12 (size 9637888), error: No space left on device (28)",
+        "RuntimeError: Unexpected error from cudaGetDeviceCount(). Did you run some cuda functions before calling "
+        "NumCudaDevices() that might have already set an error? Error 802: system not yet initialized",
+    ],
+    ids=["nccl", "cuda"],
+)
+def test_the_reason_at_the_end_of_a_long_error_is_shown(tmp_path, summary):
+    past = running(tmp_path)
+    past.recover(step=5)
+    incident = replace(past.model().incidents[0], summary=summary)
+    assert incident_cause(incident).endswith(summary[-60:].rpartition("? ")[2])

@@ -215,6 +215,21 @@ def test_a_later_memory_error_withdraws_the_checkpoint_or_the_move(spares):
     assert (is_moving(core), core.state.round.orders.order) == (False, None)
 
 
+def test_checkpoints_after_a_memory_error_do_not_displace_the_last_one_before_it():
+    core = training(spares=0, most_recent_k=2)
+    for step in (5, 10):
+        core.published(step)
+    find(core, "n1", MEMORY)
+    for step in (15, 20, 25):
+        core.published(step)
+        core.wait()
+    kept = [record.step for record in core.state.saves.records.values() if record.durable_is_good]
+    assert sorted(kept) == [10, 20, 25]
+    (line,) = core.logged("not_moved")
+    assert "hot spare" in line
+    assert "step 10" in line
+
+
 def test_a_spare_with_a_doubt_gets_no_ranks_in_a_move():
     core = training()
     core.checked("n2", HealthFinding(Problem.DOUBT, "NVML has not answered"))
