@@ -200,6 +200,8 @@ def example_of(knob: Knob, word: str) -> Value:
 
 
 def off_value(knob: Knob) -> Value:
+    if "off" in knob.choices:
+        return "off"
     if knob.off:
         return OFF if knob.kind is KnobKind.DURATION else None
     why = "every wait needs a timeout" if knob.kind is KnobKind.DURATION else "it always needs a value"
