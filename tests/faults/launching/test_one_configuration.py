@@ -66,6 +66,7 @@ SET: dict[str, Any] = {
     "gpu_relative_perf_threshold": "0.6",
     "gpu_individual_perf_threshold": "0.5",
     "on_straggler": "stop",
+    "preventive_moves": "off",
     "straggler_report_time_interval": 299.0,
     "num_gpu_perf_scores_to_print": 4,
     "rerun_mode": "report_determinism_stats",
