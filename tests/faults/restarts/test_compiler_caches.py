@@ -33,7 +33,7 @@ for _ in perdure.steps(1, model=model, optimizer=optimizer):
     for thread in threading.enumerate():
         if thread.name == "perdure-code-writer":
             thread.join()
-    if perdure.current_round().index == 0:
+    if perdure.current_round().index == 0 and work["misses"]:
         os.kill(os.getpid(), 9)
     optimizer.step()
 """
@@ -51,7 +51,7 @@ def test_neither_a_spare_nor_the_next_attempt_compiles(launch):
     assert cold["work"].pop("built") >= 2
     assert cold["work"] == {"hits": 0, "misses": 2, "generated": 2}
 
-    later = launch(source.replace("index == 0", "index < 0"), head="", nproc=1, run_dir=job.run_dir)
+    later = launch(source, head="", nproc=1, run_dir=job.run_dir)
     assert later.wait_end(300) == 0, later.output()
     for warm in (spare, later.events("compiled")[0].more):
         assert warm["work"] == {"hits": 2, "misses": 0, "generated": 0, "built": 0}
