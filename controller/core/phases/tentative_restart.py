@@ -96,7 +96,7 @@ def _objection(job: JobState) -> str:
         if record.state.unwritable:
             return f"rank {rank} on {record.node} cannot save a checkpoint: {record.state.unwritable}"
         if record.state.ignores_stop and _must_have_saved(job):
-            return "the loop does not call round.should_stop"
+            return "the loop never checks for a stop"
         # Processes that are reused keep the code that they have loaded.
         if record.state.uncompilable and starts_processes:
             return f"the new code does not compile on {record.node}: {record.state.uncompilable}"
@@ -139,7 +139,7 @@ def _follow_checkpoint(job: JobState, tentative: TentativeRestart) -> bool:
 def _error_of(job: JobState, step: int) -> str:
     """Return why the checkpoint of `step` has failed or, for step 0, why the next one probably will."""
     if not step and _must_have_saved(job):
-        return "the loop has not saved the step before it has called round.should_stop"
+        return "the loop has not saved the step before it has checked for a stop"
     if not step:
         known = outcomes.current(job)
         # A refusal is known to be over, because every rank has just written a small file.
