@@ -119,6 +119,16 @@ def test_another_world_or_torch_replaces_the_set(cluster, other):
     assert cluster.load(**other) == contents(TUNING)
 
 
+def test_a_new_set_deletes_only_sets_and_their_remains(cluster):
+    root = cluster.run_dir / "compiled"
+    users = {"dataset-v1", "set-a", "subset-1-0123456789abcdef"}
+    for name in (*users, "set-1-0123456789abcdef", ".trash-0a1b2c3d-set-1-0123456789abcdef"):
+        (root / name).mkdir(parents=True)
+    cluster.compile(*FILES)
+    own_set = cluster.store().path.parents[1]
+    assert {path.name for path in root.iterdir() if path.is_dir()} == {*users, own_set.name}
+
+
 def test_another_cpu_loads_nothing(cluster):
     cluster.compile(*FILES)
     assert cluster.load(machine="arm") == {}

@@ -19,6 +19,7 @@ Rules:
 import errno
 import hashlib
 import os
+import re
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
@@ -27,7 +28,7 @@ from typing import Literal
 import msgspec
 
 from ....checkpoint_io.format.directory_key import is_seal, make_key, read_keys, seal
-from ....protocol.host.files import delete_tree, free_space, remove_file, write_atomic
+from ....protocol.host.files import TRASH, delete_tree, free_space, remove_file, write_atomic
 from .entries import CacheFile, Entry, Kind, divide, join, name_of, size_in
 
 IN_RUN_DIRECTORY = "compiled"
@@ -41,6 +42,9 @@ SHARED_FILES = 8192
 OUTDATED_GRAPHS = 256
 LEFT_FREE_BYTES = 256 << 20
 """The space that the set leaves for the journal and the logs."""
+
+_SET_NAME = re.compile(rf"({re.escape(TRASH)}\w+-)?set-\d+-[0-9a-f]{{16}}")
+"""A set, or what its interrupted deletion has left. The run directory may also hold the user's own `compiled/`."""
 
 
 class Owner(msgspec.Struct, frozen=True):
@@ -183,11 +187,14 @@ class Store:
         except FileExistsError:
             pass
         else:
-            # The pattern also matches what an interrupted deletion has left.
-            for other in set(self.root.glob("*set-*")) - {self._set}:
-                delete_tree(other)
+            self._delete_other_sets()
         self._shared.mkdir(0o755, exist_ok=True)
         self.path.parent.mkdir(0o755, exist_ok=True)
+
+    def _delete_other_sets(self) -> None:
+        for path in list(self.root.iterdir()):
+            if path != self._set and _SET_NAME.fullmatch(path.name):
+                delete_tree(path)
 
 
 class _Selection:
