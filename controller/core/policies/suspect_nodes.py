@@ -29,6 +29,8 @@ EXCLUSIONS_KEPT = 8
 """How many unconfirmed exclusions are remembered."""
 
 _TIMEOUT = re.compile("timeout|timed out|monitoredBarrier", re.IGNORECASE)
+_CONNECTION_TIMEOUT = re.compile("ibv_|client socket has timed out")
+"""A timeout in InfiniBand's library or in connecting to the store, which a node with a bad network reports itself."""
 _MODEL_ERROR = re.compile(r"\bshapes?\b|size of tensor|size mismatch|dimension|dtype|same device|device-side assert")
 """torch's words for mistakes in a model or its data, which often hit only one stage of a pipeline."""
 
@@ -73,9 +75,14 @@ def _node_of(job: JobState, blame: RootCause) -> str | None:
 
 
 def _points_nowhere(cause: Fault) -> bool:
-    # A call of InfiniBand's library that times out is no wait for another rank.
-    has_waited = cause.peer_error and _TIMEOUT.search(cause.message) is not None and "ibv_" not in cause.message
-    return cause.of_job or lacks_memory(cause) or has_waited
+    return cause.of_job or lacks_memory(cause) or _has_waited(cause)
+
+
+def _has_waited(cause: Fault) -> bool:
+    """Whether the rank has only given up waiting for another one."""
+    if not cause.peer_error or _CONNECTION_TIMEOUT.search(cause.message):
+        return False
+    return _TIMEOUT.search(cause.message) is not None
 
 
 def _may_suspect_slot(job: JobState, cause: Fault) -> bool:

@@ -115,6 +115,7 @@ def test_a_lack_of_memory_a_timeout_and_a_bug_exclude_no_node(spares, fault):
     [
         ({"kind": FaultKind.SIGNAL, "code": 11}, {"kind": FaultKind.SIGNAL, "code": 6}),
         ({"message": "ibv_modify_qp timed out", "peer_error": True}, {"message": "closed", "peer_error": True}),
+        ({"message": "The client socket has timed out", "peer_error": True}, {"message": "closed", "peer_error": True}),
         ({"message": "CUDA error: NVLink", "place": "a.py:1"}, {"message": "unhandled cuda error", "place": "a.py:2"}),
     ],
 )
