@@ -104,12 +104,13 @@ class DirectoryStorage:
     def write(self, data: bytes, *, replace: bool = True, guard: Guard | None = None) -> None:
         write_atomic(self._path, data, replace=replace, guard=guard)
 
-    def write_own(self, data: bytes) -> None:
+    def write_own(self, data: bytes, *, sync: bool = True) -> None:
         self._path.parent.mkdir(parents=True, exist_ok=True)
         with open(self._path.with_suffix(".new"), "wb") as file:
             file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
+            if sync:
+                file.flush()
+                os.fsync(file.fileno())
         os.replace(file.name, self._path)
 
     def write_note(self, text: str) -> None:

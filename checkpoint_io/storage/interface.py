@@ -178,8 +178,11 @@ class Storage(Protocol):
         """
         ...
 
-    def write_own(self, data: bytes) -> None:
-        """Like `write`, for a file that has only one writer, which a cleanup never disturbs. Creates its directory."""
+    def write_own(self, data: bytes, *, sync: bool = True) -> None:
+        """Like `write`, for a file that has only one writer, which a cleanup never disturbs. Creates its directory.
+
+        sync: Wait for the disk. Otherwise a crash of the machine may damage the file.
+        """
         ...
 
     def write_note(self, text: str) -> None:

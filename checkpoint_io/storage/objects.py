@@ -210,7 +210,7 @@ class ObjectPath:
             guard()
         self._put(data, Purpose.REQUEST, use_multipart=False)
 
-    def write_own(self, data: bytes) -> None:
+    def write_own(self, data: bytes, *, sync: bool = True) -> None:
         self.write(data)
 
     def write_note(self, text: str) -> None:

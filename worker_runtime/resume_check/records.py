@@ -252,5 +252,7 @@ class RecordFile:
                 except FileNotFoundError:
                     self._earlier = []
             if added is not self._written:
-                storage(path).write_own(msgspec.json.encode(_Contents(FORMAT, _latest([*self._earlier, *added]))))
+                content = msgspec.json.encode(_Contents(FORMAT, _latest([*self._earlier, *added])))
+                # A restart waits for the last write, and its sync would queue behind the rescue's shards.
+                storage(path).write_own(content, sync=not self._closing.is_set())
                 self._written = added

@@ -1,6 +1,7 @@
 """What a rank reports about a resume. Each round trains a real model, and passes its records on through the file."""
 
 import copy
+import os
 import random
 import shutil
 import threading
@@ -239,6 +240,19 @@ def test_an_unreadable_file_is_no_evidence_and_is_replaced(trainer, tmp_path, co
     assert trainer.resume() == ["NO_RECORD"]
     trainer.train()
     assert trainer.resume() == ["SAME_LOSS"] * 2
+
+
+def test_the_end_of_a_round_stores_its_records_without_waiting_for_the_disk(trainer, tmp_path, monkeypatch):
+    synced = []
+    monkeypatch.setattr(os, "fsync", synced.append)
+    with trainer.round() as check:
+        check.begin(2, None)
+        trainer.step(3)
+        check.follow_checkpoint(SAVED, "standby")
+        trainer.step(4)
+    (file,) = (tmp_path / ".perdure-steps").iterdir()
+    assert [entry.checkpoint for entry in records.decode(file.read_bytes())] == [SAVED]
+    assert synced == []
 
 
 def test_steps_go_on_while_the_storage_hangs(trainer, monkeypatch):
