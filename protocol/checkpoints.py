@@ -258,6 +258,13 @@ class SaveReports(msgspec.Struct, frozen=True, tag="save_reports"):
     reports: tuple[SaveReport, ...]
 
 
+class HeldShards(msgspec.Struct, frozen=True, tag="held_shards"):
+    """Lists for the agent all checkpoints that a dead rank's writer process has yet to finish. writer: its pid."""
+
+    writer: int
+    saves: tuple[SaveId, ...]
+
+
 class ControllerTerm(msgspec.Struct, frozen=True, array_like=True):
     """Identifies one controller among those of a job.
 

@@ -49,6 +49,7 @@ from ...protocol.checkpoints import (
     GIVEN_UP,
     RANK_IS_DYING,
     REPLACED,
+    HeldShards,
     SaveEvent,
     SaveId,
     SaveReport,
@@ -219,6 +220,7 @@ class ShardWriter:
             for task in [task for task in self._tasks if not task.dropped]:
                 for tier in task.unanswered:
                     self._report_to_agent(task.order.report(SaveEvent.PROGRESS, tier))
+            self._send_to_agent(HeldShards(os.getpid(), tuple(task.order.save for task in self._tasks)))
         self._buffers.clear()
         if has_shards and self._deferred is not None and self._deferred.content:
             write_deferred(self._deferred)
@@ -376,11 +378,14 @@ class ShardWriter:
         self._reply(LogLine.of(CheckpointsEvent(clip(text, WHY_LIMIT), level="warning")))
 
     def _report_to_agent(self, report: SaveReport) -> bool:
-        """Send a report to the agent without blocking. Return False if it was not sent."""
+        return self._send_to_agent(SaveReports((report,)))
+
+    def _send_to_agent(self, message: SaveReports | HeldShards) -> bool:
+        """Send a message to the agent without blocking. Return False if it was not sent."""
         if self._agent is None:
             return False
         try:
-            self._agent.send(msgspec.msgpack.encode(SaveReports((report,))), socket.MSG_DONTWAIT)
+            self._agent.send(msgspec.msgpack.encode(message), socket.MSG_DONTWAIT)
         except OSError:
             return False
         return True

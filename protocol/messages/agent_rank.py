@@ -6,7 +6,7 @@ ordered and reliable, and each side sees at once when the other exits.
 
 import msgspec
 
-from ..checkpoints import NO_FAULTS, FaultRate, Resume, SaveId, SaveReports
+from ..checkpoints import NO_FAULTS, FaultRate, HeldShards, Resume, SaveId, SaveReports
 from ..control.chaos import PlannedFault, StepFaultReport
 from ..control.rank_orders import RankOrders, StepAnswer
 from ..control.script_requests import (
@@ -405,6 +405,7 @@ FromRank = (
     | Exiting
     | StillRunning
     | SaveReports
+    | HeldShards
     | LogLine
     | Importing
     | Signalled

@@ -6,7 +6,7 @@ import time
 import trio
 from msgspec.structs import replace
 
-from ...protocol.checkpoints import SaveReport, SaveReports
+from ...protocol.checkpoints import HeldShards, SaveReport, SaveReports
 from ...protocol.control.chaos import StepFaultReport
 from ...protocol.control.script_requests import (
     CommandLimits,
@@ -107,6 +107,8 @@ class RankReceiver:
                 process.question.set_answer(message)
             case DumpedStacks():
                 process.set_stacks(message)
+            case HeldShards():
+                self.report_saves(process.staged.give_up_missing(message))
             case Importing():
                 self._forks.importing(
                     process.slot, process.generation, message, is_unmodified=machine.table.is_unmodified

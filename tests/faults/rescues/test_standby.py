@@ -2,9 +2,11 @@
 
 import json
 import os
+from datetime import datetime
 
 import pytest
 
+from perdure.controller.core.saves.after_fault.write_policy import SETTLE_S
 from perdure.protocol.exit_codes import ExitCode
 
 from ...suites import in_release
@@ -112,10 +114,12 @@ train()
 
 @pytest.fixture
 def start(launch, tmp_path):
-    def launch_with(faults, *, launch=launch, steps=24, device="cpu", is_sharded=True, clips_from=99, **knobs):
+    def launch_with(
+        faults, *, launch=launch, steps=24, device="cpu", is_sharded=True, clips_from=99, prelude="", **knobs
+    ):
         values = f"FAULTS, STEPS, DEVICE, IS_SHARDED, CLIPS_FROM = {faults, steps, device, is_sharded, clips_from}"
         usual = {"nproc": 2, "save": tmp_path / "save", "save_interval": 500, "standby_interval": 1}
-        return launch(values + TRAINER, **usual | knobs)
+        return launch(values + prelude + TRAINER, **usual | knobs)
 
     return launch_with
 
@@ -138,6 +142,30 @@ def test_a_training_without_rescues_keeps_every_fourth_step_and_displaces_no_che
     assert_same_bits(job)
     assert resumed(job) == [0, 4, 8, 16]
     assert sorted(each.name for each in tmp_path.glob("save/iter_*")) == ["iter_0000014", "iter_0000024"]
+
+
+DIES_BEFORE_SENDING = """
+from perdure.checkpoint_io.saving import writer_client
+from trainer_kit import has_flag, set_flag
+encode = writer_client.encode
+
+def encode_or_die(order):
+    is_due = isinstance(order, writer_client.WriteSave) and order.save.step == 6 and order.rank == 1
+    if is_due and not has_flag("died"):
+        set_flag("died")
+        os.kill(os.getpid(), signal.SIGKILL)
+    return encode(order)
+
+writer_client.encode = encode_or_die
+"""
+
+
+def test_a_rescue_does_not_wait_for_a_shard_that_a_rank_has_announced_but_not_sent(start):
+    job = start({}, is_sharded=False, prelude=DIES_BEFORE_SENDING)
+    assert_same_bits(job)
+    assert resumed(job) == [0, 6]
+    fault, rescue = (datetime.fromisoformat(job.log(event)[0]["time"]) for event in ("fault", "rescue"))
+    assert (rescue - fault).total_seconds() < SETTLE_S - 1, "the wait for the shard has timed out"
 
 
 def test_a_resume_is_verified_although_no_rank_has_survived_even_in_the_next_job(start):

@@ -6,7 +6,7 @@ the controller if the rank dies. The writer then runs until the controller has n
 
 from msgspec.structs import replace
 
-from ....protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, ShardFailure, Tier
+from ....protocol.checkpoints import GIVEN_UP, HeldShards, SaveEvent, SaveId, SaveReport, ShardFailure, Tier
 from ....protocol.messages.controller_agent import Directive, Phase
 
 
@@ -45,15 +45,32 @@ class StagedShards:
     def are_wanted(self, directive: Directive) -> bool:
         return any(_is_wanted(save, directive) for save in self._orphaned)
 
+    def give_up_missing(self, held: HeldShards) -> tuple[SaveReport, ...]:
+        """Forget the shards that the rank has announced, but has not lived to send. Return their failures.
+
+        A rescue would otherwise wait for them, because the writer may stay for its readers.
+        """
+        failures: list[SaveReport] = []
+        for key, report in list(self._unwritten.items()):
+            is_of_writer = report.staged is not None and report.staged.writer == held.writer
+            if not is_of_writer or report.save in held.saves:
+                continue
+            del self._unwritten[key]
+            # The controller hears of a standby checkpoint only through `orphan`.
+            if report.save in self._orphaned or not report.is_standby:
+                failures.append(_failure_of(report))
+        return tuple(failures)
+
     def give_up(self) -> tuple[SaveReport, ...]:
         """Record that the writer ends. Return the failures of its unwritten shards."""
         unwritten = self._unwritten
         self._unwritten = {}
         self._orphaned = set()
-        return tuple(
-            replace(each, event=SaveEvent.FAILED, failure=ShardFailure.GIVEN_UP, why=GIVEN_UP, staged=None)
-            for each in unwritten.values()
-        )
+        return tuple(map(_failure_of, unwritten.values()))
+
+
+def _failure_of(report: SaveReport) -> SaveReport:
+    return replace(report, event=SaveEvent.FAILED, failure=ShardFailure.GIVEN_UP, why=GIVEN_UP, staged=None)
 
 
 def _is_wanted(save: SaveId, directive: Directive) -> bool:
