@@ -114,4 +114,6 @@ def node_advice(model: JobModel, attempt: AttemptHistory, run_dir: Path) -> str:
     if not nodes & present or (present <= nodes and not model.spares):
         return ""
     command = f"perdure drain {shell_word(compress(nodes & present))} --run-dir {shell_word(str(run_dir.absolute()))}"
+    if not model.spares:
+        return f"to continue without bad nodes, once a spare has joined or if the job may shrink: {command}"
     return f"to continue without bad nodes: {command}"

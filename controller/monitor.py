@@ -248,7 +248,7 @@ class JobMonitor:
         circumstances = job.round.index, job.roster.census.ready, len(job.roster.defective)
         if circumstances != self._spares_counted_for:  # counting scans all slots
             self._spares_counted_for = circumstances
-            self._spares = sum(not reserve.suspect for reserve in job.reserves)
+            self._spares = job.count_usable_spares()
         return self._spares
 
     def _status(self, at: float) -> LiveStatus:

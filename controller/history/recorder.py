@@ -214,7 +214,7 @@ class HistoryRecorder:
                     yield from self._failure(each, is_final=False)
             if not each.is_entered and round.times.entered is not None:
                 each.is_entered = True
-                yield RoundEntered(at, round.index, len(state.reserves))
+                yield RoundEntered(at, round.index, state.count_usable_spares())
             is_over = is_last or (round is not state.round and round is not state.closed)
             if not each.has_assignments and (each.is_entered or is_over):
                 each.has_assignments = True

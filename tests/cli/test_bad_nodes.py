@@ -1,5 +1,7 @@
 """The nodes that a requeue and the advice of `perdure inspect` avoid, from the core's decisions and their history."""
 
+import json
+
 import pytest
 
 from perdure.cli.launch.bad_nodes import FILE_NAME, bad_nodes, write_bad_nodes
@@ -8,18 +10,23 @@ from perdure.controller.history.recorder import HistoryRecorder
 from perdure.controller.journal.run_directory import RunDirectory
 from perdure.protocol.faults import FaultKind
 
+from ..controller.core.harness_with_saves import SavingHarness
 from ..controller.core.phases import test_preventive_moves as moves
 from ..controller.core.phases.test_straggler_actions import find, running
-from ..controller.core.policies.failing_nodes import fail_to_the_end, started
+from ..controller.core.policies.failing_nodes import fail_on, fail_to_the_end, started
 from ..controller.synthetic_history import Past
 
 
-def assert_avoided(core, run_dir, capsys, nodes):
+def write_history(core, run_dir):
     past = Past(run_dir)
     past.recorder = HistoryRecorder(past.job)
     past.now = 0.0
     for at, event in core.journal:
         past.write(event, at - past.now)
+
+
+def assert_avoided(core, run_dir, capsys, nodes):
+    write_history(core, run_dir)
     RunDirectory(run_dir).write_exit_status(93, "ended")
     assert write_bad_nodes(run_dir, core.state, 1) == ""
     file = run_dir / FILE_NAME
@@ -46,3 +53,21 @@ def test_a_requeue_avoids_a_failing_gpu_on_which_the_ranks_have_stayed():
     moves.find(core, "n0", moves.ROW)
     moves.find(core, "n1", moves.RESET)
     assert bad_nodes(core.state, ()) == ["host1"]
+
+
+def test_the_history_counts_no_excluded_node_as_hot_spares(tmp_path, capsys):
+    core = started()
+    fail_on(core, "n1", error="ValueError")
+    write_history(core, tmp_path)
+    assert main(["inspect", "--json", str(tmp_path)]) == 0
+    assert [json.loads(line)["reserves"] for line in capsys.readouterr().out.splitlines()] == [2, 2, 2, 0]
+
+
+def test_the_advice_to_drain_a_node_says_that_no_spare_is_left(tmp_path, capsys):
+    core = SavingHarness((2, 2), moves.SAVING)
+    core.nodes["n1"] = "n1"
+    moves.measure(core.open())
+    moves.find(core, "n1", moves.RESET)
+    write_history(core, tmp_path)
+    assert main(["inspect", str(tmp_path)]) == 0
+    assert "once a spare has joined" in capsys.readouterr().out

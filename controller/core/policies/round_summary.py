@@ -29,7 +29,7 @@ _STAGES = {
 def log_running(job: JobState) -> None:
     """Log the start of the round, and the recovery that led to it if there was one."""
     round = job.round
-    reserves = sum(not reserve.suspect for reserve in job.reserves)
+    reserves = job.count_usable_spares()
     if job.closed is not None:
         _log_recovered(job, job.closed, round, reserves)
         job.closed = None

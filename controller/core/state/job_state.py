@@ -320,6 +320,10 @@ class JobState(msgspec.Struct):
         """The hot spares: slots that have no rank in the current round, and wait at the restart barrier."""
         return [record for record in self.roster.slots() if record.rank is None and record.standing is SlotStatus.READY]
 
+    def count_usable_spares(self) -> int:
+        """Return the number of hot spares that are not excluded. This scans all slots."""
+        return sum(not reserve.suspect for reserve in self.reserves)
+
     @property
     def keeps_saves(self) -> bool:
         """Whether a checkpoint directory is configured on either tier."""
