@@ -28,7 +28,7 @@ FILES = Path(__file__).parent
 MAX_STACKS, MAX_GROUPS = 4, 6
 """The most distinct stacks of one incident, and the most rows in the tables of causes and nodes."""
 
-MAX_RESTARTS = 20
+MAX_RESTARTS = 5
 """The table of restarts has the last this many."""
 
 STACK_BUDGET, STACK_LIMITS = 3_000_000, (1200, 20_000)
