@@ -46,9 +46,7 @@ def start_next_round(job: JobState) -> bool:
     if job.awaits_reconnection or _awaits_checkpoint(job) or has_abandoned_ranks(job):
         return False
     # A rank that stays on its node finds its local checkpoint and its compiled code there.
-    if may_wait_for_renewal and job.roster.has_any(is_being_renewed):
-        return False
-    if may_wait_for_renewal and job.stop.planned and job.roster.has_any(_is_returning):
+    if may_wait_for_renewal and job.roster.has_any(_may_keep_rank, job):
         return False
     job.disarm(Timer.RENEWAL)  # so that later events need no scan
     # Thousands of reports may arrive during a wait, so scan for candidates only if that can change the result.
@@ -74,9 +72,14 @@ def start_next_round(job: JobState) -> bool:
     return _plan(job, ready, target)
 
 
-def _is_returning(record: SlotRecord) -> bool:
-    """Whether the process has yet to reach the restart barrier after its round, and may then keep its rank."""
-    return is_inside(record) and not record.suspect
+def _may_keep_rank(record: SlotRecord, job: JobState) -> bool:
+    """Whether the slot gets a new process, or its process has yet to reach the barrier of a planned restart.
+
+    One function covers both, because `has_any` scans all slots whenever it finds none.
+    """
+    if is_being_renewed(record):
+        return True
+    return bool(job.stop.planned) and is_inside(record) and not record.suspect
 
 
 def _awaits_checkpoint(job: JobState) -> bool:
