@@ -27,6 +27,7 @@ from perdure.controller.core.state.events import (
     SavesReported,
     StopAsked,
 )
+from perdure.controller.core.state.final_copy import CopyStage
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.faults import Fault, FaultKind
@@ -73,6 +74,15 @@ def daemons_finish(crowd: Crowd) -> list[Event]:
         done = [(each.save, SaveEvent.WRITTEN, each.place.rank) for each in directive.daemon_orders.replicate]
         done += [(each.save, SaveEvent.PRUNED, -1) for each in directive.daemon_orders.prune]
         events.append(SavesReported(name, tuple(SaveReport(s, what, Tier.LOCAL, rank, name) for s, what, rank in done)))
+    return events
+
+
+def final_copies(crowd: Crowd) -> list[Event]:
+    """Return reports that the checkpoint daemons have copied their shards of the last local checkpoint to `save`."""
+    events: list[Event] = []
+    for name, orders in crowd.job.state.final_copy.orders.items():
+        written = (SaveReport(order.save, SaveEvent.WRITTEN, Tier.DURABLE, rank) for rank, order in orders.items())
+        events.append(SavesReported(name, tuple(replace(each, digest=b"x" * 16, is_copy=True) for each in written)))
     return events
 
 
@@ -195,7 +205,8 @@ def end_with_a_last_save(agents: int) -> Storm:
     yield crowd, [*shards(crowd, 1, Tier.LOCAL), *crowd.change(stage=Stage.RETURNED)]
     yield crowd, [*crowd.change(stage=Stage.OUTSIDE, functions=1), *crowd.change(stage=Stage.GONE, exit=ExitRecord(0))]
     yield crowd, daemons_finish(crowd)
-    assert crowd.job.state.phase is JobPhase.ENDED
+    yield crowd, final_copies(crowd)
+    assert crowd.job.state.final_copy.stage is CopyStage.COMMITTING
 
 
 STORMS: tuple[Callable[[int], Storm], ...] = (
