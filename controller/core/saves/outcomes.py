@@ -122,7 +122,10 @@ def is_stored(job: JobState, step: int) -> bool:
 def uses_checkpointer(job: JobState) -> bool:
     """Whether the trainer is known to rely on the checkpoints that the controller tracks."""
     round = job.round
-    return current(job).begun != NO_SAVE or round.resumes_from is not None or bool(round.checkpoints.shard_steps)
+    outcomes = current(job)
+    if outcomes.is_attempted or outcomes.begun != NO_SAVE:
+        return True
+    return round.resumes_from is not None or bool(round.checkpoints.shard_steps)
 
 
 def may_be_writing(job: JobState) -> bool:

@@ -25,6 +25,8 @@ class SaveOutcomes(msgspec.Struct):
     """Why a process group's latest save by a drop-in function has failed, by the group's first rank."""
     required: RoundAndStep = NO_SAVE
     """The checkpoint of `last=True` or of a stop."""
+    is_attempted: bool = False
+    """Whether a rank has reported a shard on any tier, even one that it could not write."""
 
     @property
     def drop_in_error(self) -> str:
