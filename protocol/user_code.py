@@ -24,6 +24,19 @@ def is_library(file: str) -> bool:
     return file.startswith(_LIBRARY_PREFIXES) or is_installed(file)
 
 
+def is_generated(file: str, function: str) -> bool:
+    """Whether a frame is a constructor that `dataclass` or `namedtuple` has compiled, which has no line to show.
+
+    The name of the file does not suffice, because a script of `python -c` has the same.
+    """
+    return file == "<string>" and function in ("__init__", "<lambda>")
+
+
+def is_user_frame(file: str, function: str) -> bool:
+    """Whether a frame is at a line that the user has written."""
+    return not is_library(file) and not is_generated(file, function)
+
+
 def is_installed(path: str | Path) -> bool:
     """Whether `path` is among the packages of any environment. One may use those of another, such as a container's."""
     enclosed = f"/{path}/"

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ...protocol.faults import MEMORY_TEXT, ErrorOrigin
-from ...protocol.user_code import is_library
+from ...protocol.user_code import is_user_frame
 
 _LOADER_FILE = re.compile("/torch/utils/data/|/torchdata/|/worker_runtime/training/data/")
 
@@ -25,7 +25,7 @@ _WRITE_TEXT = re.compile(
 _FORWARDED = re.compile(r"Caught (?P<name>\w+) in .*\nOriginal Traceback")
 """The start of the message with which `torch._utils.ExceptionWrapper` raises a worker's exception again."""
 _TRACEBACK = "Traceback (most recent call last):\n"
-_FRAME = re.compile(r'^  File "(.+)", line (\d+)', re.MULTILINE)
+_FRAME = re.compile(r'^  File "(.+)", line (\d+)(?:, in (\S+))?', re.MULTILINE)
 
 
 class WorkerError(NamedTuple):
@@ -50,8 +50,8 @@ def worker_error_in(message: str) -> WorkerError | None:
     if last_line is None:
         return None
     place = None
-    for file, line in _FRAME.findall(last_traceback[: last_line.start()]):
-        if not is_library(file):
+    for file, line, function in _FRAME.findall(last_traceback[: last_line.start()]):
+        if is_user_frame(file, function):
             place = f"{file}:{line}"
     return WorkerError(name, last_traceback[last_line.end() :].rstrip(), place)
 

@@ -20,7 +20,7 @@ from ...protocol.host.notes import described
 from ...protocol.host.text import USER_TEXT_LIMIT, clean, clip
 from ...protocol.names import Slot
 from ...protocol.optional.parts import PARTS, OptionalPart
-from ...protocol.user_code import OURS, is_library
+from ...protocol.user_code import OURS, is_generated, is_library
 from ..collectives.sticky_errors import DeviceAnswer, ask_devices
 from ..collectives.teardown import ProcessUnusable
 from ..cpython.frames import callers
@@ -47,6 +47,8 @@ def is_user_code(code: CodeType) -> bool:
 def _relevance(frame: FrameType) -> tuple[bool, bool, bool]:
     """Order frames by what they tell the user: the user's code, a finalizer, another library, and last perdure."""
     code = frame.f_code
+    if is_generated(code.co_filename, code.co_name):
+        return False, False, False
     return is_user_code(code), code.co_name == "__del__", not code.co_filename.startswith(OURS)
 
 

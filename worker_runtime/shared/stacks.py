@@ -16,7 +16,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from ...protocol.host.syscalls import memfd_create
-from ...protocol.user_code import OURS, is_library
+from ...protocol.user_code import OURS, is_library, is_user_frame
 
 _FILE_NAME = "perdure-stacks"
 
@@ -79,7 +79,7 @@ def main_thread_of(printed: str) -> MainFrame:
     frames: list[tuple[str, str, str]] = _FRAME.findall(threads[-1])
     if not frames:
         return MainFrame()
-    file, line, function = next((each for each in frames if not is_library(each[0])), frames[0])
+    file, line, function = next((each for each in frames if is_user_frame(each[0], each[2])), frames[0])
     return MainFrame(f"{file}:{line}", function)
 
 

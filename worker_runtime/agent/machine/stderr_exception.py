@@ -3,14 +3,14 @@
 import re
 from typing import NamedTuple
 
-from ....protocol.user_code import is_library
+from ....protocol.user_code import is_user_frame
 from ...shared.peer_errors import blames_a_peer, with_nccl_reason
 
 _PREFIX = re.compile(r"^\[(?:\w+ )?rank ?\d+\]:? ?", re.MULTILINE)
 """torch puts `[rank3]: ` before each line of a traceback once there is a process group."""
 
 _HEAD = "Traceback (most recent call last):\n"
-_FRAME = re.compile(r'^  File "(?P<file>.+)", line (?P<line>\d+)', re.MULTILINE)
+_FRAME = re.compile(r'^  File "(?P<file>.+)", line (?P<line>\d+)(?:, in (?P<function>\S+))?', re.MULTILINE)
 _ERROR = re.compile(r"^(?P<name>[A-Za-z_][\w.]*)(?:: (?P<text>.*))?$", re.MULTILINE)
 _NO_MODULE = re.compile(r"\A\S*python\S*: (No module named .+)\Z")
 """The entire output of `python -m` for a missing module."""
@@ -53,12 +53,15 @@ def exception_of(stderr: str) -> LastException | None:
     error = _ERROR.search(last, start)
     if error is None:
         return None
-    frames = [(match["file"], match["line"]) for match in _FRAME.finditer(last[: error.start()])]
+    frames = list(_FRAME.finditer(last[: error.start()]))
     if not head and not frames:  # a SyntaxError in the main script has a frame but no header
         return None
     # The user's own line says more than the library's line that has raised the exception.
-    own = [frame for frame in frames if not _LIBRARY.search(frame[0]) and not is_library(frame[0])]
-    place = ":".join((own or frames or [("",)])[-1])
+    own = [frame for frame in frames if _is_users(frame)]
+    place = ""
+    if frames:
+        innermost = (own or frames)[-1]
+        place = f"{innermost['file']}:{innermost['line']}"
     name = error["name"].rpartition(".")[2]
     detail = _text_of(error)
     # Chained exceptions are printed first, and any of them may be the peer error.
@@ -66,6 +69,10 @@ def exception_of(stderr: str) -> LastException | None:
     errors = [(match["name"].rpartition(".")[2], _text_of(match)) for match in chained]
     peer_error = any(blames_a_peer((kind,), what) for kind, what in errors)
     return LastException(name, f"{name}: {detail}" if detail else name, place, peer_error)
+
+
+def _is_users(frame: re.Match[str]) -> bool:
+    return not _LIBRARY.search(frame["file"]) and is_user_frame(frame["file"], frame["function"] or "")
 
 
 def _text_of(error: re.Match[str]) -> str:
