@@ -180,3 +180,19 @@ def test_a_function_returns_whose_ddp_has_outlived_its_group(tmp_path: Path) -> 
     """
     ranks = run_ranks(2, source, str(tmp_path))
     assert [rank.code for rank in ranks] == [0, 0], ranks
+
+
+def test_the_ranks_meet_before_a_split_without_the_method_that_torch_2_8_lacks(monkeypatch):
+    monkeypatch.delattr(torch.distributed.ProcessGroup, "get_group_store", raising=False)
+    store = torch.distributed.HashStore()
+    torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
+    try:
+        world = torch.distributed.group.WORLD
+        world.bound_device_id = torch.device("cuda", 0)
+        hooks = TorchHooks()
+        hooks.connections = object()
+        hooks._guards_splits = True
+        hooks._await_split(world)
+        assert torch.distributed.distributed_c10d._get_default_store().check(["perdure/arrived/0"])
+    finally:
+        torch.distributed.destroy_process_group()

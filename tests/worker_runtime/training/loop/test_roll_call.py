@@ -33,3 +33,14 @@ def test_a_rank_cannot_give_up_once_all_have_answered(store):
         assert ranks[1].attend(str(number), [0, 7], patience_s=0) == (True, (number, 7))
         assert ranks[0].give_up(str(number), [0, 0]) == (True, (number, 7))
     assert store.num_keys() <= 6
+
+
+def test_a_roll_call_works_without_the_method_that_torch_2_8_lacks(monkeypatch):
+    monkeypatch.delattr(dist.ProcessGroup, "get_group_store", raising=False)
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        calls_of(0).answer("setup", [3])
+        outcome = calls_of(1).attend("setup", [5], patience_s=10)
+    finally:
+        dist.destroy_process_group()
+    assert outcome == (True, (5,))

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import msgspec
 import torch.distributed as dist
 
+from ....collectives.store import store_of
 from ....rank.heartbeats.sampling import evaluation_timeout_s
 from ....rank.link.supervision import supervision
 from ....rank.round import Round
@@ -58,8 +59,7 @@ class RollCalls:
 
     @property
     def _store(self) -> Any:
-        group: Any = dist.group.WORLD
-        return group.get_group_store()
+        return store_of(dist.group.WORLD)
 
     def _key(self, name: str, key: str) -> str:
         return f"perdure/roll-call/{self._round.index}/{name}/{key}"
