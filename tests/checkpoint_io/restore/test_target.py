@@ -42,6 +42,7 @@ def test_a_fresh_optimizer_gets_its_moments(saved, tmp_path, form, writer):
     equal(fresh[1].state_dict()["state"], trained[1].state_dict()["state"])
 
 
+@pytest.mark.filterwarnings("ignore:Validating sparse tensor invariants")  # from torch.load of torch 2.14
 def test_sparse_tensors_keep_their_duplicates_and_are_filled_in_place(saved):
     def state_with(rows):
         def sparse():
