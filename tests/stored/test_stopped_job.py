@@ -21,9 +21,10 @@ UNDISTURBED = {
     "job-056f9a7": ("rank 0 ends with 59813975c8137011", "rank 1 ends with cef6d65b148111c2"),
     "job-c926813d": ("rank 0 ends with ece16da21aa48726", "rank 1 ends with c330bb2338f614f1"),
     "job-b7e95cd0": ("rank 0 ends with 11cf47f7aa2bcb14", "rank 1 ends with e66d8b80597b0dcd"),
+    "job-3eb456e3": ("rank 0 ends with 393badc4137dccba", "rank 1 ends with b0c1361f7512f59f"),
 }
 """What the script of each sample prints in a run without a stop."""
-NEWEST_STEP = dict.fromkeys(UNDISTURBED, 13) | {"job-b7e95cd0": 22}
+NEWEST_STEP = dict.fromkeys(UNDISTURBED, 13) | {"job-b7e95cd0": 22, "job-3eb456e3": 26}
 ARGUMENTS = {"job-c926813d": ("--fold", "0")}
 SIGNING_KEY = "00112233445566778899aabbccddeeff" * 2
 """The made-up key with which the samples after job-3a87bab have signed objects of their scripts' own classes."""
@@ -36,9 +37,14 @@ def sample(request):
 
 
 @pytest.fixture
-def job(sample, tmp_path, monkeypatch):
+def archive_name():
+    return "stored.tar.xz"
+
+
+@pytest.fixture
+def job(sample, archive_name, tmp_path, monkeypatch):
     """Unpack the sample into the working directory."""
-    with tarfile.open(sample / "stored.tar.xz") as archive:
+    with tarfile.open(sample / archive_name) as archive:
         archive.extractall(tmp_path, filter="data")
     for name in ("train.py", "perdure.toml"):
         shutil.copy(sample / name, tmp_path)
@@ -82,6 +88,8 @@ def run_job(sample, job, *arguments, flags=()):
         env["PERDURE_SIGNING_KEY"] = SIGNING_KEY
     if sample.name == "job-b7e95cd0":
         env["SLURM_RESTART_COUNT"] = "1"  # the killed attempt would continue in its original directories
+    if sample.name == "job-3eb456e3":
+        env["TORCHDYNAMO_DISABLE"] = "1"  # the compilation takes long, and changes no bit
     done = run_warm([*command, *arguments], cwd=job, env=env | {"PERDURE_NODE": "node0", "GLOO_SOCKET_IFNAME": "lo"})
     output = done.stdout + done.stderr
     assert done.returncode == 0, output
@@ -104,6 +112,14 @@ def test_the_job_continues_from_either_tier(sample, job, tier):
     step = NEWEST_STEP[sample.name]
     assert f"resumes from step {step}" in output
     assert (f"step {step} (local tier)" in output) == (tier == "local")
+    if sample.name == "job-3eb456e3":  # rank 1 had died, so this needs the records that its writer has stored
+        assert f"the resume from step {step} is verified" in output
+
+
+@pytest.mark.fault
+@pytest.mark.parametrize(("sample", "archive_name"), [("job-3eb456e3", "final-copy.tar.xz")], indirect=["sample"])
+def test_the_job_continues_from_its_final_copy(sample, job):
+    assert "the resume from step 25 is verified" in continue_job(sample, job)
 
 
 @pytest.mark.fault
