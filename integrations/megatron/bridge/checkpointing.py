@@ -191,6 +191,13 @@ class Bridge(Framework):
             non_persistent_ckpt=True,
         )
 
+    @property
+    def save_queue(self) -> Any:
+        return getattr(self._state, "async_calls_queue", None)
+
+    def drop_save_queue(self) -> None:
+        self._state._async_calls_queue = None
+
     def start_workers(self) -> None:
         if self.config.checkpoint.async_save and self._state.async_calls_queue is None:
             self._state.initialize_async_checkpoint_worker()

@@ -75,6 +75,15 @@ class Framework(ABC):
         loop: the arguments of `checkpoint_and_decide_exit`, by name.
         """
 
+    @property
+    @abstractmethod
+    def save_queue(self) -> Any:
+        """The `AsyncCallsQueue` of the framework's own asynchronous saves, or None."""
+
+    @abstractmethod
+    def drop_save_queue(self) -> None:
+        """Make `start_workers`, or the next save, begin with a new `save_queue`."""
+
     @abstractmethod
     def start_workers(self) -> None:
         """Start the processes of the framework's own asynchronous saves, if it uses any and they do not run yet."""

@@ -4,6 +4,7 @@
 - A worker that outlived its round would write into a directory that the next round is about to write again. So it is
   killed at once. Its checkpoint has not been committed, and no round would commit it.
 - A killed worker does not release the rank's GPU memory, so the rank does that (see `shared_tensors.py`).
+- A worker that has died stays recorded, so that `worker_watch.py` finds it.
 """
 
 import multiprocessing
@@ -12,6 +13,7 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from multiprocessing import resource_tracker
 from multiprocessing.process import BaseProcess
 from multiprocessing.queues import Queue
@@ -19,19 +21,53 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from ....protocol.patching.patches import fields_of
+from ....protocol.host.text import signal_name
+from ....protocol.patching.patches import fields_of, imported_value
 from .save_lines import print_scheduling
 from .shared_tensors import record_shared_tensors, release_shared_tensors
 
+OPTIONAL_INTERNALS = ("_persistent_process",)
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 RESULT_QUEUES = (
     "megatron.core.dist_checkpointing.strategies.filesystem_async",
     "nvidia_resiliency_ext.checkpointing.async_ckpt.filesystem_async",
 )
 """The modules whose global `_results_queue` lives in one of the workers."""
+CORE_QUEUES = "megatron.core.dist_checkpointing.strategies.async_utils"
 KILL_LIMIT_S = 5.0
 
 _workers: set[BaseProcess] = set()
+
+
+@dataclass(frozen=True)
+class Death:
+    """The end of a worker. `code` is its exit code, or the negative number of a signal."""
+
+    pid: int | None
+    code: int
+
+    @property
+    def is_by_signal(self) -> bool:
+        return self.code < 0
+
+    def __str__(self) -> str:
+        worker = f"Megatron's save worker (pid {self.pid})"
+        if self.is_by_signal:
+            return f"{worker} was killed by {signal_name(-self.code)}"
+        return f"{worker} has exited with code {self.code}"
+
+
+def first_death() -> Death | None:
+    """Return the end of a failed worker. A signal comes first, because it makes the other workers fail."""
+    deaths = [Death(worker.pid, worker.exitcode) for worker in _workers if worker.exitcode]
+    return min(deaths, key=lambda death: death.code, default=None)
+
+
+def track_persistent_worker(queue: Any) -> None:
+    """Record the worker of Megatron's `AsyncCallsQueue`, if it has one."""
+    caller = getattr(queue, "persistent_caller", None)
+    if (worker := getattr(caller, "process", None)) is not None:
+        _workers.add(worker)
 
 
 def tracking_workers(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -43,9 +79,8 @@ def tracking_workers(function: Callable[..., Any], *args: Any, **kwargs: Any) ->
         return function(*args, **kwargs)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-        alive = set(multiprocessing.active_children())
-        _workers.intersection_update(alive)
-        _workers.update(alive - before)
+        _workers.difference_update([worker for worker in _workers if worker.exitcode == 0])
+        _workers.update(set(multiprocessing.active_children()) - before)
 
 
 def schedule_async_save(original: Callable[..., Any], *args: Any) -> None:
@@ -99,6 +134,9 @@ def _abandon(queue: Any) -> None:
     with mock.patch("torch.distributed.get_rank", return_value=int(os.environ.get("RANK", 0))):  # for a log line
         queue.close(abort=True)
     getattr(queue, "async_calls", []).clear()  # the queue's destructor would finalize these unfinished saves
+    if imported_value(CORE_QUEUES, "PersistentAsyncCaller._persistent_process") is not None:
+        # megatron-core 0.19 forgets its worker only if that has had a request.
+        imported_value(CORE_QUEUES, "PersistentAsyncCaller")._persistent_process = None
     if caller is None:
         return
     caller.close = mock.Mock()  # its destructor calls this again

@@ -6,6 +6,8 @@ Megatron has three windows in which a fault destroys the only checkpoint that it
    under temporary names, and `MegatronFormat.commit` renames them last.
 2. It can delete older checkpoints before the new one is complete. Here deletions and callbacks follow the commit.
 3. At the end of training it can write the last step a second time, in place. Here that save is skipped.
+
+`unfinished.py` deals with what an interrupted save leaves behind, and `worker_watch.py` with a worker that dies.
 """
 
 import sys
@@ -32,6 +34,7 @@ from .directory import (
     is_kept,
     is_perdures,
     non_persistent_root,
+    save_roots,
     set_aside,
     size_of,
     tracked_step,
@@ -45,6 +48,8 @@ from .records import note_own_save
 from .save_lines import SaveLines
 from .save_workers import schedule_async_save, tracking_workers
 from .standby_rules import tracker_digest
+from .unfinished import read_uncommitted, record_uncommitted, set_aside_unfinished, unfinished_in
+from .worker_watch import WorkerWatch
 
 
 @dataclass(slots=True)
@@ -83,6 +88,8 @@ class MegatronSaves:
         config = framework.config
         self._round = round
         self._origin = origin
+        self._config = config.checkpoint
+        self._workers = WorkerWatch(round, framework, self._give_up_saves)
         self._format = MegatronFormat(round, config.checkpoint, origin)
         self.root = config.checkpoint.save
         self.saved_step: int | None = None
@@ -103,11 +110,50 @@ class MegatronSaves:
             patches.wrap(serialization, "verify_integrity_manifest", partial(verify_integrity, self._round))
         if hasattr(checkpointing, "print_rank_0"):
             patches.wrap(checkpointing, "print_rank_0", self.lines.print_rank_0)
+        self._workers.connect(patches)
+
+    @property
+    def _records(self) -> bool:
+        """Whether this rank keeps the records in `save`."""
+        return self._round.rank == 0 and bool(self.root) and not is_url(self.root)
 
     def follow_tracker(self) -> None:
         """Record the tracker files in the origin, for the checkpoints outside of them."""
-        if self._round.rank == 0 and self.root and not is_url(self.root):
+        if self._records:
             self._origin.tracker = tracker_digest(Path(self.root))
+
+    def note_boundary(self, step: int, save_now: Callable[[], None]) -> None:
+        """Remember how Megatron can save `step`, in case a worker dies before the next step begins."""
+        if step not in self._origin.uncommitted:  # otherwise that save is repeated
+            self._workers.save_again = save_now
+
+    def clear_interrupted(self, chosen: ResumeCandidate | None) -> None:
+        """Set aside the saves that an earlier round or job has not finished. `chosen` is the round's checkpoint."""
+        if not self._records:
+            return
+        if (recorded := read_uncommitted(Path(self.root))) is not None:
+            self._set_aside(recorded.uncommitted)
+            record_uncommitted(Path(self.root), self._origin)
+        elif chosen is not None and chosen.origin is not None:  # an earlier release has kept no record
+            self._set_aside(chosen.origin.uncommitted)
+
+    def _give_up_saves(self) -> tuple[int, ...]:
+        """Set aside the pending saves, whose workers are gone, and return their steps."""
+        lost = self._origin.uncommitted
+        self._origin.uncommitted = ()
+        if self.saved_step in lost:
+            self.saved_step = None
+        if self._records:
+            self._set_aside(lost)
+            record_uncommitted(Path(self.root), self._origin)
+        return lost
+
+    def _set_aside(self, steps: tuple[int, ...]) -> None:
+        for root in save_roots(self._config):
+            if is_url(root):
+                continue
+            for step, path in set_aside_unfinished(Path(root), steps).items():
+                self._round.log(f"the checkpoint of step {step} was never finished, and is moved to {path}", "warning")
 
     def save_durably(
         self,
@@ -146,8 +192,20 @@ class MegatronSaves:
         if is_trainings:
             note_own_save(step)
             self._origin.uncommitted += (step,)
+            self._workers.save_again = partial(
+                self.save_durably,
+                write,
+                config,
+                step,
+                is_persistent=is_persistent,
+                is_trainings=True,
+                after_commit=after_commit,
+            )
         self.lines.hold(step)
+        self._workers.replace_idle_workers(starts_now=True)
         with self._round.section("checkpointing"):
+            if self._records:
+                record_uncommitted(Path(self.root), self._origin)
             self._clear_leftovers(save)
         with self._during(save):
             tracking_workers(write)
@@ -251,6 +309,8 @@ class MegatronSaves:
         if save.is_trainings:
             self._origin.uncommitted = tuple(step for step in self._origin.uncommitted if step > save.step)
             self.follow_tracker()
+            if self._records:
+                record_uncommitted(Path(self.root), self._origin)
         self.lines.release(save.step)
         distributed.barrier()
         if save.root is not None:
@@ -269,6 +329,8 @@ class MegatronSaves:
         if is_passing and not is_kept(root / committed_name(previous)):
             old.append(root / committed_name(previous))
         old = without_last_good(old, bad_step)
+        if old:  # the user limits the space for checkpoints
+            old += unfinished_in(root)
         if old and in_background:
             threading.Thread(target=delete_checkpoints, args=(old,)).start()
         else:

@@ -53,6 +53,8 @@ class RoundCheckpoints:
         warn_of_unloadable_state(self._round, self._framework.config.model)  # Bridge has now applied `mixed_precision`
         self.saves.follow_tracker()
         chosen = self.load.chosen
+        if not is_evaluation(self._framework.config):  # the training may be writing at this moment
+            self.saves.clear_interrupted(chosen)
         if self._round.rank == 0:
             report_training_stage(has_ended=True, step=self.load.finished_step(), may_be_training=True)
         note_load(self._round, self._framework.step, self.load.own_checkpoint, self._framework.config)

@@ -161,18 +161,16 @@ class MegatronStandbys:
             loop = inspect.signature(original).bind(*args, **kwargs).arguments
             step = loop.get("iteration", self._framework.step)
             is_last = step == self._framework.config.train.train_iters  # Megatron saves it after its loop
-            if self._has_lost_save:
-                self._make_up_for_save(getattr(module, SAVE_NOW), loop)
+            save_now = partial(_save_now, module, loop)
+            if self._has_lost_save:  # Megatron's newest checkpoint would otherwise become two intervals old
+                self._has_lost_save = False
+                save_now()
+            if not is_last:
+                self._saves.note_boundary(step, save_now)
             if self.is_on and not is_last:
                 self._protect_step(step, loop)
             risk_of(self._round).note_boundary(step)
         return exits
-
-    def _make_up_for_save(self, save: Callable[..., None], loop: LoopArguments) -> None:
-        """Let Megatron save now. Its newest checkpoint would otherwise become two intervals old."""
-        self._has_lost_save = False
-        parameters = inspect.signature(save).parameters
-        save(**{name: value for name, value in loop.items() if name in parameters})
 
     @STANDBYS.shared()
     def _protect_step(self, step: int, loop: LoopArguments) -> None:
@@ -235,6 +233,13 @@ class MegatronStandbys:
         cycle_of(self._round).end_barriers(step)  # perdure's writer may have marked the first updates
         if not other_value(config, OVERLAPPING):
             self._patches.before(loop["optimizer"], "step", checkpointer.before_update)
+
+
+def _save_now(module: Any, loop: LoopArguments) -> None:
+    """Let Megatron's `module` save a durable checkpoint of the current step."""
+    save = getattr(module, SAVE_NOW)
+    parameters = inspect.signature(save).parameters
+    save(**{name: value for name, value in loop.items() if name in parameters})
 
 
 def _on_all_ranks(function: Callable[[], Any]) -> Any:

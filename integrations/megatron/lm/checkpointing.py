@@ -12,7 +12,7 @@ from importlib import import_module
 from typing import Any
 
 from ....protocol.patching.internals import Internals
-from ....protocol.patching.patches import Patches, argument, ignored
+from ....protocol.patching.patches import Patches, argument, ignored, imported_value
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.runtime_notes import timed_restore
@@ -73,7 +73,7 @@ WRITER_INTERNALS = Internals(
     },
     "It is tested with 0.21.0",
 )
-OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE",)
+OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE", "_get_async_calls_queue")
 MORE_FULL_LOAD = {"override_ckpt_iteration": None, "moe_use_upcycling": False, "load_main_params_from_ckpt": False}
 """Like `FULL_LOAD`, for options that only some versions have."""
 RECIPE = (
@@ -240,6 +240,17 @@ class MegatronLM(Framework):
             checkpointing_context=dict(WITHOUT_FILES),
             non_persistent_ckpt=True,
         )
+
+    @property
+    def save_queue(self) -> Any:
+        return imported_value(ASYNC_SAVES, "_async_calls_queue")
+
+    def drop_save_queue(self) -> None:
+        saves: Any = import_module(ASYNC_SAVES)
+        if hasattr(saves, "_get_async_calls_queue"):
+            saves._async_calls_queue = None
+        else:  # an older version cannot do without a queue, whose first save starts the worker
+            saves._async_calls_queue = type(self.save_queue)(persistent=self.save_queue.persistent)
 
     def start_workers(self) -> None:
         saves: Any = import_module(ASYNC_SAVES)

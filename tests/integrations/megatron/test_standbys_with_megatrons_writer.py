@@ -205,3 +205,4 @@ def test_an_interrupted_save_is_made_up_for(pretrain, retain_interval, resumed, 
     given = options("dp", KILL, train=SHORT, checkpoint=checkpoint) | needing("endless_write_in_first_round")
     job = run_features(pretrain, given, nproc=1, standby_interval=1)
     assert (resumed_from(job), steps(job)) == ([0, resumed], saved)
+    assert len(list(job.home.glob("checkpoints/iter_*"))) == len(saved), "the unfinished one is set aside"

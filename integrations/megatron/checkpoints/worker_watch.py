@@ -1,0 +1,162 @@
+"""Notices the death of a worker of Megatron's asynchronous saves, for which Megatron would wait forever.
+
+A worker holds the copy of a checkpoint, so it is a likely victim when the host runs out of memory. The check runs
+wherever Megatron finalizes its saves: before each step, and while it waits for them.
+
+- If no save is pending, the rank replaces its workers, and the other ranks take no part.
+- Otherwise all ranks give the pending saves up, and save the current step synchronously, which needs no worker. The
+  rank then fails, so that a worker which keeps dying counts against the job's budget. A loop that has ended, as after a
+  preemption, does not restart.
+"""
+
+import time
+from collections.abc import Callable
+from functools import partial
+from multiprocessing.queues import JoinableQueue
+from typing import Any
+
+import torch
+
+from ....protocol.patching.patches import Patches, ignored
+from ....worker_runtime import Round
+from .framework import Framework
+from .ranks import distributed
+from .save_workers import CORE_QUEUES, Death, first_death, kill_workers, track_persistent_worker
+
+OPTIONAL_INTERNALS = ("_cond", "_unfinished_tasks")
+QUEUE_MODULES = (CORE_QUEUES, "nvidia_resiliency_ext.checkpointing.async_ckpt.core")
+"""The modules that define an `AsyncCallsQueue`. The version of Megatron decides which one is used."""
+POLL_S = 0.1
+
+
+class WorkerWatch:
+    """The workers of one round. A `queue` is an `AsyncCallsQueue`. Those that the script has built are left alone.
+
+    Args:
+        give_up_saves: Forgets the training's pending saves, and returns their steps. All ranks call it.
+
+    Attributes:
+        save_again: Saves the current state. None once the next step has begun.
+    """
+
+    def __init__(self, round: Round, framework: Framework, give_up_saves: Callable[[], tuple[int, ...]]) -> None:
+        self.save_again: Callable[[], None] | None = None
+        self._round = round
+        self._framework = framework
+        self._give_up_saves = give_up_saves
+        self._last_number = -1
+        """The number that the queue has given to the latest request."""
+
+    def connect(self, patches: Patches) -> None:
+        """Follow Megatron's queue until `patches` ends."""
+
+        def follow(module: Any) -> None:
+            patches.wrap(module.AsyncCallsQueue, "schedule_async_request", partial(self._if_own, self._schedule))
+            patches.wrap(module.AsyncCallsQueue, "maybe_finalize_async_calls", partial(self._if_own, self._finalize))
+            patches.wrap(module.AsyncCallsQueue, "close", partial(self._if_own, _call_without_hanging))
+
+        for name in QUEUE_MODULES:
+            patches.when_imported(name, follow)
+        patches.callback(self._forget_state)
+
+    def _forget_state(self) -> None:
+        self.save_again = None
+
+    def _if_own(
+        self, around: Callable[..., Any], original: Callable[..., Any], queue: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        if queue is self._framework.save_queue:
+            return around(original, queue, *args, **kwargs)
+        return original(queue, *args, **kwargs)
+
+    def _schedule(self, original: Callable[..., Any], queue: Any, *args: Any, **kwargs: Any) -> Any:
+        queue.call_idx = self._last_number  # all ranks must have the same numbers, including one with a new queue
+        result = _call_without_hanging(original, queue, *args, **kwargs)
+        self._last_number = queue.call_idx
+        return result
+
+    def _finalize(
+        self, original: Callable[..., list[int]], queue: Any, blocking: bool = False, no_dist: bool = False
+    ) -> list[int]:
+        """Replace `maybe_finalize_async_calls`. A blocking call polls, so that it checks the workers meanwhile."""
+        finalized: list[int] = []
+        if (death := first_death()) is not None:
+            # A worker that fails by itself would do so in every step.
+            self.replace_idle_workers(starts_now=death.is_by_signal and not blocking)
+        while queue.async_calls:
+            death = first_death()
+            if no_dist and death is not None:  # the other ranks may not be here
+                raise RuntimeError(f"{death} during a save")
+            if not no_dist and _on_any_rank(is_true=death is not None):
+                self._recover(death, restarts=not blocking)
+                break
+            finalized += original(queue, blocking=False, no_dist=no_dist)
+            if not blocking:
+                break
+            if queue.async_calls:
+                time.sleep(POLL_S)
+        if not blocking:
+            self._forget_state()
+        return finalized
+
+    def replace_idle_workers(self, *, starts_now: bool) -> None:
+        """Replace this rank's workers if one has died and no save is pending.
+
+        starts_now: False leaves their start to the next save.
+        """
+        death = first_death()
+        if death is None or getattr(self._framework.save_queue, "async_calls", None):
+            return
+        self._round.log(f"{death}; no save was pending, and a new worker takes its place", "warning")
+        self._discard_workers()
+        if starts_now:
+            with self._round.pause(max=self._round.settings.save_timeout):
+                self._framework.start_workers()
+
+    def _discard_workers(self) -> None:
+        queue = self._framework.save_queue
+        kill_workers(queue)
+        if queue is not None:
+            queue.close = ignored  # its destructor would close the next queue's worker
+            self._framework.drop_save_queue()
+
+    def _recover(self, death: Death | None, *, restarts: bool) -> None:
+        """Give up the pending saves, and keep the finished steps. All ranks call this. `death` is this rank's."""
+        round = self._round
+        save = self.save_again
+        if death is not None:
+            round.log(f"{death}; the saves that were pending are lost", "warning")
+        with round.pause(max=round.settings.save_timeout):
+            self._discard_workers()
+            distributed.barrier()  # no worker writes any more
+            lost = self._give_up_saves()
+        if not lost or save is None:  # only an export was pending, or Megatron's next save is the earliest one
+            return
+        with round.pause(max=round.settings.save_timeout), Patches() as patches:
+            checkpoint = self._framework.config.checkpoint
+            patches.callback(setattr, checkpoint, "async_save", checkpoint.async_save)
+            checkpoint.async_save = False
+            save()
+            distributed.barrier()  # all ranks have run the callbacks of that checkpoint
+        if restarts and death is not None:
+            raise RuntimeError(f"{death} during the save of step {lost[0]}")
+
+
+def _on_any_rank(*, is_true: bool) -> bool:
+    flag = torch.tensor([int(is_true)], dtype=torch.int, device=torch.cuda.current_device())
+    distributed.all_reduce(flag)
+    return bool(flag.item())
+
+
+def _call_without_hanging(method: Callable[..., Any], queue: Any, *args: Any, **kwargs: Any) -> Any:
+    """Call a method that waits for the worker's answer, and end that wait if a worker dies."""
+
+    def join(channel: Any) -> None:
+        track_persistent_worker(queue)  # `method` may just have started it
+        with channel._cond:
+            while channel._unfinished_tasks.get_value() and first_death() is None:
+                channel._cond.wait(POLL_S)
+
+    with Patches() as patches:
+        patches.replace(JoinableQueue, "join", join)
+        return method(queue, *args, **kwargs)

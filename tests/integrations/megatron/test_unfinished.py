@@ -1,0 +1,74 @@
+"""What becomes of the checkpoints that Megatron has begun and never finished."""
+
+import os
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+import pytest
+
+from perdure.checkpoint_io.format.names import TRACKER, committed_name
+from perdure.integrations.megatron.checkpoints import saves as checkpoint_saves
+from perdure.integrations.megatron.checkpoints.directory import SUPERSEDED, steps_in
+from perdure.integrations.megatron.checkpoints.origin import Origin, ResumeCandidate
+from perdure.integrations.megatron.checkpoints.unfinished import RECORD, unfinished_in
+
+STORED_RECORD = '{"attempt":"1/0","uncommitted":[5],"format":1}'
+
+
+class Megatron:
+    """Rank 0 of a round, with a stand-in for Megatron's write."""
+
+    def __init__(self, root):
+        self.root = root
+        self.options = SimpleNamespace(save=str(root), save_optim=True, save_rng=True, non_persistent_ckpt_type=None)
+        framework = SimpleNamespace(config=SimpleNamespace(checkpoint=self.options))
+        self.saves = checkpoint_saves.MegatronSaves(MagicMock(rank=0), framework, Origin())
+
+    def save(self, step, *, finishes):
+        self.options.async_save = not finishes
+        write = (self.root / committed_name(step)).mkdir
+        self.saves.save_durably(write, self.options, step, is_persistent=True, is_trainings=True, after_commit=list)
+
+
+@pytest.fixture(autouse=True)
+def without_ranks(monkeypatch):
+    monkeypatch.setattr(checkpoint_saves, "distributed", MagicMock())
+    monkeypatch.setattr(checkpoint_saves, "tracking_workers", lambda write: write())
+
+
+def test_the_next_round_sets_aside_only_what_the_training_has_begun(tmp_path):
+    first = Megatron(tmp_path)
+    first.save(4, finishes=True)
+    assert not (tmp_path / RECORD).exists()
+    first.save(5, finishes=False)
+    first.save(8, finishes=False)
+    (tmp_path / committed_name(6)).mkdir()  # somebody else's
+    Megatron(tmp_path).saves.clear_interrupted(None)
+    assert steps_in(tmp_path) == [6, 4]
+    assert sorted(os.listdir(tmp_path / SUPERSEDED)) == ["unfinished_0000005", "unfinished_0000008"]
+    assert not (tmp_path / RECORD).exists()
+
+
+def test_a_step_that_megatron_alone_has_completed_since_stays(tmp_path):
+    Megatron(tmp_path).save(4, finishes=False)
+    (tmp_path / TRACKER).write_text("4")
+    Megatron(tmp_path).saves.clear_interrupted(None)
+    assert steps_in(tmp_path) == [4]
+
+
+def test_a_standby_checkpoint_of_an_earlier_release_names_the_steps(tmp_path):
+    (tmp_path / committed_name(4)).mkdir()
+    Megatron(tmp_path).saves.clear_interrupted(ResumeCandidate(6, Origin(uncommitted=(4,))))
+    assert steps_in(tmp_path) == []
+
+
+def test_retention_deletes_what_a_stored_record_has_set_aside(tmp_path):
+    (tmp_path / RECORD).write_text(STORED_RECORD)
+    (tmp_path / committed_name(5)).mkdir()
+    megatron = Megatron(tmp_path)
+    megatron.saves.clear_interrupted(None)
+    megatron.saves.keep_most_recent(str(tmp_path), 1)
+    megatron.save(8, finishes=True)
+    assert len(unfinished_in(tmp_path)) == 1
+    megatron.save(12, finishes=True)
+    assert (steps_in(tmp_path), unfinished_in(tmp_path)) == ([12], [])

@@ -1,0 +1,69 @@
+"""Real jobs in which a worker of Megatron's asynchronous saves dies."""
+
+import os
+
+import pytest
+
+from ...mentions import Mentions
+from .jobs import DEADLINE_S, IN_PROCESS, SHORT, options, resumed_from, tracked_step, weights
+from .lm_jobs import OVERLAPS
+from .lm_jobs import SCRIPT as MEGATRON_LM
+from .writer_jobs import lines, steps
+
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
+release = pytest.mark.release
+
+ASYNC = {"fully_parallel_save": False, "async_save": True}
+"""Checkpoint options that keep Bridge's writer."""
+
+
+def run(pretrain, given, code=0, **settings):
+    job = pretrain(given, script="worker_job.py", **settings)
+    assert job.wait_end(DEADLINE_S) == code, job.output()[-6000:]
+    assert steps(job) == sorted(int(each.name[5:]) for each in job.home.glob("checkpoints/iter_*"))
+    return job
+
+
+def set_aside(job):
+    return sorted(os.listdir(job.home / "checkpoints" / "superseded"))
+
+
+@pytest.mark.parametrize("old", [False, pytest.param("0.6", marks=release), pytest.param(True, marks=release)])
+def test_an_idle_worker_is_replaced_and_a_busy_one_costs_no_step(pretrain, undisturbed, old):
+    # Only the second rank gets a new queue. The first save of an old Bridge starts its worker.
+    idle = [] if old is True else ["kill_worker:1:2"]
+    given = options("dp", [*idle, "block_write:0:8", "kill_worker:0:9"], train=SHORT, checkpoint=ASYNC)
+    if old is True:
+        given["blocks"]["checkpoint"] = ASYNC | {"save_interval": 4, "use_persistent_ckpt_worker": True}
+    job = run(pretrain, given, standby_interval="off", old=old)
+    assert lines(job, "no save was pending") == [Mentions("SIGKILL")] * len(idle)
+    assert lines(job, "are lost") == [Mentions("save worker", "SIGKILL")]
+    assert (resumed_from(job), weights(job)) == ([0, 9], undisturbed(train=SHORT, old=old))
+    assert (steps(job), set_aside(job)) == ([4, 9, 10], ["unfinished_0000008"])
+
+
+@release
+@pytest.mark.parametrize("restart", [{}, {"inprocess_restart": IN_PROCESS}])
+def test_a_save_is_repeated_if_its_worker_dies_in_the_copy(pretrain, undisturbed, restart):
+    faults = ["kill_manager:0:2", "kill_in_copy:1:4", "kill_in_copy:0:10"]
+    job = run(pretrain, options("dp", faults, train=SHORT, checkpoint=ASYNC, **restart))
+    assert (resumed_from(job), weights(job)) == ([0, 4], undisturbed(train=SHORT))
+    assert (steps(job), tracked_step(job)) == ([4, 8, 10], 10)
+
+
+@release
+@pytest.mark.parametrize("faults", [["kill_worker:0:3"], ["block_write:0:2", "kill_worker:0:3"]])
+def test_a_preemption_still_saves(pretrain, faults):
+    given = options("dp", ["preempt:0:3", *faults], train=SHORT, checkpoint=ASYNC | {"save_interval": 2})
+    job = run(pretrain, given, code=143, nproc=1, standby_interval="off")
+    assert tracked_step(job) >= 3
+    assert lines(job, "SIGKILL")
+
+
+@release
+def test_megatron_lm_does_the_same(pretrain, plain):
+    saves = "--save checkpoints --save-interval 4 --save-retain-interval 4 --async-save --use-persistent-ckpt-worker"
+    faults = ["kill_worker:1:2", "block_write:0:8", "kill_worker:0:9", "kill_in_copy:1:12"]
+    job = run(pretrain, {"arguments": f"{OVERLAPS} {saves}", "faults": faults}, standby_interval="off")
+    assert (resumed_from(job), tracked_step(job)) == ([0, 9], 12)
+    assert weights(job) == weights(plain({"arguments": OVERLAPS}, script=MEGATRON_LM))
