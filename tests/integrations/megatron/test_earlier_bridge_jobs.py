@@ -1,4 +1,4 @@
-"""perdure's writer with Megatron Bridge 0.6, the series of the NeMo container 26.08."""
+"""Megatron Bridge 0.6, the series of the NeMo container 26.08, and 0.7."""
 
 import shutil
 import signal
@@ -11,17 +11,29 @@ from .writer_jobs import lines, release, run, steps
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 
 SERIES = "0.6"
+FURTHER_SERIES = ("0.6.0", "0.7")
 STOPPED = 128 + signal.SIGTERM
 STRICT_LOAD = {"save": None, "dist_ckpt_strictness": "raise_all"}
 
 
-def test_an_exception_and_a_kill_lose_no_step_and_plain_bridge_continues(pretrain, plain, undisturbed):
+@pytest.mark.parametrize("series", [SERIES, *(pytest.param(series, marks=release) for series in FURTHER_SERIES)])
+def test_an_exception_and_a_kill_lose_no_step_and_plain_bridge_continues(pretrain, plain, undisturbed, series):
     given = options("dp", ("raise:1:3", "barrier:6", "kill:1:6", "preempt:0:7"), train=SHORT)
-    job = run(pretrain, given, STOPPED, old=SERIES, standby_interval=1)
+    job = run(pretrain, given, STOPPED, old=series, standby_interval=1)
     assert steps(job, having="manifest.json")[-1] == 7
-    continued = plain(options(train=SHORT, checkpoint=STRICT_LOAD), home="home", old=SERIES)
+    continued = plain(options(train=SHORT, checkpoint=STRICT_LOAD), home="home", old=series)
     assert resumed_from(continued) == [0, 2, 5, 7]
-    assert weights(continued) == undisturbed(train=SHORT, old=SERIES)
+    assert weights(continued) == undisturbed(train=SHORT, old=series)
+
+
+@release
+@pytest.mark.parametrize("series", FURTHER_SERIES)
+def test_a_kill_with_bridges_writer_resumes_from_a_standby_checkpoint(pretrain, undisturbed, series):
+    checkpoint = {"dist_ckpt_optim_fully_reshardable": True, "async_save": False}
+    given = options("dp", ("barrier:7", "kill:1:7"), train=SHORT, checkpoint=checkpoint)
+    job = run(pretrain, given, old=series, standby_interval=1)
+    assert (steps(job), steps(job, having="manifest.json")) == ([4, 8, 10], [])
+    assert (resumed_from(job), weights(job)) == ([0, 6], undisturbed(train=SHORT, old=series))
 
 
 @release
