@@ -9,13 +9,15 @@ import sys
 from ...protocol.patching.internals import UnsupportedVersion
 from ...protocol.patching.patches import PERMANENT
 from ...worker_runtime import NotSupervised, require
+from ...worker_runtime.training.rank_reads import watch_rank_reads
 from ...worker_runtime.training.script_group import watch_script_group
 from .checkpoints.option import CheckpointManager, allow_manager
 
 __all__ = ["CheckpointManager", "UnsupportedVersion", "enable"]
 
-if "PERDURE_JOB" in os.environ:  # a script may create its process group before it calls `enable`
+if "PERDURE_JOB" in os.environ:  # a script may create its process group or read RANK before it calls `enable`
     watch_script_group()
+    watch_rank_reads()
 
 
 def enable() -> None:
@@ -50,6 +52,7 @@ def install_when_imported() -> None:
     """Replace `pretrain()` once Megatron is imported. Until that is called, the process does not act as a rank."""
     allow_manager()
     watch_script_group()
+    watch_rank_reads()
     PERMANENT.when_imported("megatron.bridge.training.pretrain", _install_bridge)
     PERMANENT.when_imported("megatron.training", _install_megatron_lm)
 

@@ -9,14 +9,23 @@ A *block* is an object with the fields of one of Bridge's configuration classes,
 import os
 import signal
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from typing import Any
 
 from ...protocol.control.script_requests import MEGATRON_BLOCKS
 from ...protocol.patching.patches import fields_of
-from ...worker_runtime import Round, resilient
+from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.job_requests import LEFT_AT_DEFAULT, refuse_script
-from ...worker_runtime.training.runtime_notes import current_run, report_inexact_resumes, report_warning, restartable
+from ...worker_runtime.training.rank_reads import RankReads
+from ...worker_runtime.training.runtime_notes import (
+    Caller,
+    SpareMode,
+    current_run,
+    report_inexact_resumes,
+    report_warning,
+    run_in_rounds,
+)
 from ...worker_runtime.training.script_group import ScriptGroup
 from .checkpoints.option import is_scripts_save
 from .rehearsal import redirect_in_rehearsal
@@ -54,10 +63,24 @@ def in_rounds(function: Callable[[Round], None], blocks: Blocks, finalize: Seque
         report_warning(
             "restarts use new processes despite inprocess_restart, because the script calls init_process_group"
         )
-    if is_in_process and not has_own_group:
-        resilient(finalize=finalize)(function)()
-    else:
-        restartable(function, finalize=finalize)()
+    caller = Caller(spare_mode(blocks, _started_world_size()), RankReads.has_read)
+    run_in_rounds(function, caller, finalize=finalize, reuses_process=is_in_process and not has_own_group)
+
+
+def spare_mode(blocks: Blocks, world_size: int) -> SpareMode:
+    """Only a script that leaves some of its `world_size` ranks in reserve expects `pretrain()` to return on those."""
+    if not is_enabled(blocks, "inprocess_restart"):
+        return SpareMode.WAITS
+    active_size = getattr(blocks["inprocess_restart"], "active_world_size", None)
+    if active_size and active_size < world_size:  # Megatron-LM's default is the whole world
+        return SpareMode.RETURNS
+    return SpareMode.WAITS
+
+
+@cache
+def _started_world_size() -> int:
+    """Return WORLD_SIZE as it was before the first round of this process."""
+    return int(os.environ.get("WORLD_SIZE") or 1)
 
 
 def script_settings(blocks: Blocks) -> dict[str, Any]:

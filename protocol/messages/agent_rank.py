@@ -33,6 +33,7 @@ from ..reports.rescue import AskRescuable, CanRescue, Rescuable, RescueOffer, Re
 from ..reports.resume_check import ResumeCheck
 from ..reports.reuse import Reuse
 from ..reports.risk import RiskReport
+from ..reports.spares import SpareMode
 from ..reports.stacks import DumpedStacks, DumpStacks
 from ..reports.standby import StandbyCost, StandbyHistory
 from ..settings import Settings
@@ -55,6 +56,7 @@ class Ready(msgspec.Struct, frozen=True, tag="ready", omit_defaults=True):
     swallowed: Each `file:line` that caught the interrupt and continued.
     timings: Seconds spent in abort, unwind, finalize and the health check.
     has_own_group: The script has created its process group outside of the function. `port` is that of its store.
+    has_read_rank: The script's own code has read RANK outside of the function.
     """
 
     round: int = NO_ROUND
@@ -66,6 +68,8 @@ class Ready(msgspec.Struct, frozen=True, tag="ready", omit_defaults=True):
     timings: dict[str, float] = {}
     reuse: Reuse = Reuse.REUSABLE
     has_own_group: bool = False
+    spare_mode: SpareMode = SpareMode.RETURNS_NONE
+    has_read_rank: bool = False
 
 
 class Entered(msgspec.Struct, frozen=True, tag="entered"):
@@ -376,12 +380,16 @@ class Finish(msgspec.Struct, frozen=True, tag="finish"):
     exit with `code`. With `exits`, all ranks have called `sys.exit`, so hot spares exit too.
 
     world: the numbers of ranks and of nodes in the last round of the function that is complete.
+    spare_rank: the RANK beyond the world that a hot spare takes, because its present one belongs to another process.
+    dismisses: a process at the restart barrier must not run the rest of its script, if it has `SpareMode.WAITS`.
     """
 
     code: int
     reason: str
     exits: bool = False
     world: tuple[int, int] | None = None
+    spare_rank: int | None = None
+    dismisses: bool = False
 
 
 FromRank = (

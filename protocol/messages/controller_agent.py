@@ -61,6 +61,7 @@ from ..reports.resume_check import ResumeCheck
 from ..reports.reuse import Reuse
 from ..reports.risk import RiskReport
 from ..reports.round_progress import RanksStopped, RoundProgress
+from ..reports.spares import SpareMode
 from ..reports.stacks import AgentStacks, RequestStacks
 from ..reports.standby import StandbyCost, StandbyHistory
 from ..reports.step_times import StepTimes
@@ -159,7 +160,8 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     reuse: As of the process's latest arrival at the restart barrier.
     resume_check: The rank's latest comparison of a repeated step in `round`.
     debugger: What the process has last reported about a debugger.
-    has_own_group: See `Ready`.
+    has_own_group, spare_mode: See `Ready`.
+    fixed_rank: The rank that the script has read from RANK, or RESERVE for a hot spare's; None if it has read none.
     """
 
     slot: Slot
@@ -200,6 +202,8 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     debugger: DebuggerState = DebuggerState.NONE
     has_own_group: bool = False
     ignores_stop: bool = False
+    spare_mode: SpareMode = SpareMode.RETURNS_NONE
+    fixed_rank: int | None = None
 
 
 # ---- agent -> controller --------------------------------------------------------------------------------------
@@ -428,7 +432,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     waiting: A rank of `round` has waited long for other ranks, so agents must report long work.
     work: The strongest kind of long work that a rank of `round` has reported.
     stop_repeats: Ranks pass this many repeated calls of `should_stop(stop_step - 1)`, and wait in the next one.
-    exits: All ranks left the completed function by `sys.exit`, so hot spares exit too.
+    exits: All ranks left the latest completed function by `sys.exit`, so hot spares exit too.
     plain: The script turned out to call no resilient function (True), or to call one (False); None if as assumed.
     """
 
@@ -526,6 +530,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """A fault has ended `round`, so each node must check its health."""
     has_own_group: bool = False
     """The script creates its own process group, so new processes start only with their round."""
+    start_ranks: dict[Slot, int] = {}
+    """The RANK with which to start the processes of these slots, which get it in the next round."""
 
 
 class InjectFault(msgspec.Struct, frozen=True, tag="harm"):

@@ -6,9 +6,10 @@ to the barrier. Otherwise it sends `Returned` and waits for `Finish`. All per-ro
 
 import functools
 import os
+import sys
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
-from typing import Any, Concatenate, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, NamedTuple, NoReturn, ParamSpec, TypeVar, overload
 
 from msgspec.structs import replace
 
@@ -16,8 +17,10 @@ from ...protocol.exit_codes import ExitCode
 from ...protocol.faults import FaultKind
 from ...protocol.messages.agent_rank import Enter, Finish, Leaving, Ready
 from ...protocol.names import LISTEN_ADDRESS
+from ...protocol.patching.patches import PERMANENT
 from ...protocol.reports.checked_step import CheckedStep
 from ...protocol.reports.reuse import Reuse
+from ...protocol.reports.spares import SpareMode
 from ...protocol.settings import Settings
 from ..collectives.store import Port
 from ..collectives.teardown import await_released
@@ -28,7 +31,7 @@ from ..resume_check.source_files import SOURCE_FILES
 from ..shared import beat_page as beats
 from ..shared.stderr import print_line
 from ..shared.threads import is_main_thread
-from ..shared.torchrun_variables import FIRST_PORT, size_variables
+from ..shared.torchrun_variables import FIRST_PORT, size_variables, spare_variables
 from .checkpoints import Checkpoints
 from .interrupts.interrupt import FunctionCall, NoAbort
 from .link.supervision import NotSupervised, Supervision, refuse_thread, report_early_exit, supervision
@@ -46,6 +49,20 @@ from .training_function import TrainingFunction
 P = ParamSpec("P")
 S = TypeVar("S")
 T = TypeVar("T")
+
+
+class Caller(NamedTuple):
+    """What the script around a resilient function assumes. See `Ready` for the fields."""
+
+    spare_mode: SpareMode = SpareMode.RETURNS_NONE
+    has_read_rank: bool = False
+
+
+class SpareDismissed(BaseException):
+    """Ends a process that has waited in a function until the end of the job.
+
+    It is no SystemExit, because scripts catch that to continue after Megatron's own `sys.exit`.
+    """
 
 
 @overload
@@ -115,16 +132,21 @@ def resilient(
     if isinstance(given, staticmethod | classmethod):
         # @resilient was applied on top of @staticmethod or @classmethod, so decorate the underlying function.
         kind: Any = type(given)  # pyright: ignore[reportUnknownVariableType, reportUnknownArgumentType]
-        return kind(_resilient(given.__func__, hooks))  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
-    return _resilient(given, hooks)
+        return kind(_resilient(given.__func__, hooks, Caller()))  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
+    return _resilient(given, hooks, Caller())
 
 
-def restartable(function: Callable[..., T], *, finalize: Sequence[Hook] = ()) -> Callable[..., T | None]:
+def restartable(function: Callable[..., T]) -> Callable[..., T | None]:
     """Like `resilient`, for code that was not written to run twice in a process: each round gets new processes."""
-    return _resilient(function, Hooks((), tuple(finalize), (), reuses_process=False))
+    return _resilient(function, Hooks((), (), (), reuses_process=False), Caller())
 
 
-def _resilient(function: Callable[..., Any], hooks: Hooks) -> Callable[..., Any]:
+def run_in_rounds(function: RoundFunction, caller: Caller, *, finalize: Sequence[Hook], reuses_process: bool) -> None:
+    """Run a framework's training function for a script that was not written for perdure."""
+    _resilient(function, Hooks((), tuple(finalize), (), reuses_process), caller)()
+
+
+def _resilient(function: Callable[..., Any], hooks: Hooks, caller: Caller) -> Callable[..., Any]:
     training_function = TrainingFunction(function)
     report_early_exit()
 
@@ -137,7 +159,7 @@ def _resilient(function: Callable[..., Any], hooks: Hooks) -> Callable[..., Any]
             supervised = _supervised()
             if supervised is None:
                 return _run_once(bound)
-            return _SupervisedCall(supervised, hooks, training_function.inputs(args, kwargs)).serve(bound)
+            return _SupervisedCall(supervised, hooks, caller, training_function.inputs(args, kwargs)).serve(bound)
 
     return call
 
@@ -212,11 +234,23 @@ def _print_rejected(checked: CheckedStep) -> None:
         print_line(f"step {checked.step} ran again: {value.check} was {outcomes}")
 
 
+def _dismiss(reason: str) -> NoReturn:
+    """End the process without a traceback, through the script's `finally` blocks and exit handlers."""
+
+    def report(original: Callable[..., None], kind: type[BaseException], *more: Any) -> None:
+        if kind is not SpareDismissed:
+            original(kind, *more)
+
+    PERMANENT.wrap(sys, "excepthook", report)
+    raise SpareDismissed(f"this process has no rank, and the job is over: {reason}")
+
+
 class _SupervisedCall:
     """One call of a decorated function under an agent."""
 
-    def __init__(self, supervised: Supervision, hooks: Hooks, inputs: functools.partial[Any]) -> None:
+    def __init__(self, supervised: Supervision, hooks: Hooks, caller: Caller, inputs: functools.partial[Any]) -> None:
         observer.stop()
+        self._caller = caller
         self._exit_watch = supervised.exit_watch
         self._runtime = RankRuntime(supervised, hooks, inputs)
         if LeftoverGroups.belong_to_script:
@@ -282,7 +316,8 @@ class _SupervisedCall:
         runtime.setup.close()
 
     def _run_rounds(self, function: RoundFunction) -> Any:
-        order = self._wait_at_barrier(self._runtime.first_ready())
+        first_ready = replace(self._runtime.first_ready(), has_read_rank=self._caller.has_read_rank)
+        order = self._wait_at_barrier(first_ready)
         while isinstance(order, RoundRun):
             round_run = order
             round_run.run(functools.partial(self._call, function, round_run.enter), self._port)
@@ -302,6 +337,11 @@ class _SupervisedCall:
                 order = self._wait_at_barrier(ready)
             else:  # a planned round follows without the barrier
                 order = next_order
+        if order.spare_rank is not None:
+            nodes = order.world[1] if order.world else order.spare_rank
+            os.environ.update(spare_variables(order.spare_rank, nodes))
+        if order.dismisses and self._caller.spare_mode is SpareMode.WAITS:
+            _dismiss(order.reason)
         if order.exits or order.code != 0:
             raise SystemExit(order.code)  # no rank runs the rest of the script, so a hot spare must not either
         if order.world is not None:  # the script may derive the next function's configuration from these
@@ -342,6 +382,7 @@ class _SupervisedCall:
     def _wait_at_barrier(self, ready: Ready) -> RoundRun | Finish:
         """Report that this process is at the restart barrier, and wait for a rank assignment or the end of the job."""
         self._close_port()
+        ready = replace(ready, spare_mode=self._caller.spare_mode)
         first_port = int(os.environ.pop(FIRST_PORT, 0))
         if LeftoverGroups.belong_to_script:
             self._link.send(replace(ready, port=int(os.environ["MASTER_PORT"]), has_own_group=True))

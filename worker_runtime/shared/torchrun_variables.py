@@ -41,6 +41,11 @@ def size_variables(ranks: int, nodes: int) -> dict[str, str]:
     return {"WORLD_SIZE": str(ranks), "ROLE_WORLD_SIZE": str(ranks), "GROUP_WORLD_SIZE": str(nodes)}
 
 
+def spare_variables(rank: int, nodes: int) -> dict[str, str]:
+    """Return the variables that keep a hot spare from passing for a rank. `rank` is beyond the world."""
+    return {"RANK": str(rank), "ROLE_RANK": str(rank), "GROUP_RANK": str(nodes), SPARE: "1"}
+
+
 def round_variables(enter: Enter) -> dict[str, str]:
     """Return the variables of a process that takes part in a round."""
     secret = {STORE_SECRET: enter.store_secret} if enter.store_secret else {}

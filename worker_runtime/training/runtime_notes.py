@@ -2,9 +2,10 @@
 
 from ...checkpoint_io.state.kinds import ResizingState
 from ...checkpoint_io.state.objects.iterators import is_iterator
+from ...protocol.reports.spares import SpareMode
 from ..identity.output_directory import is_placeholder, note_training, refusal_in
 from ..identity.record import current as current_run
-from ..rank.entry import restartable
+from ..rank.entry import Caller, restartable, run_in_rounds
 from ..rank.failure import is_device_failure, is_peer_error
 from ..rank.round import cycle_of, declare_boundaries, is_given, request_relaunch, risk_of
 from ..shared.start_times import note_steps_begin, timed_restore
@@ -17,7 +18,9 @@ from .job_requests import (
 )
 
 __all__ = [
+    "Caller",
     "ResizingState",
+    "SpareMode",
     "current_run",
     "cycle_of",
     "declare_boundaries",
@@ -37,5 +40,6 @@ __all__ = [
     "request_relaunch",
     "restartable",
     "risk_of",
+    "run_in_rounds",
     "timed_restore",
 ]

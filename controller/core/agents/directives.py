@@ -88,6 +88,7 @@ def _shared(job: JobState) -> Directive:
         cause=job.reason,
         code=job.code,
         completed=job.completed,
+        exits=job.script.has_exited,
         attempt_id=job.attempt_id,
         daemon_orders=_shared_daemon_orders(job),
         from_script=job.script.changed,
@@ -108,8 +109,6 @@ def _shared(job: JobState) -> Directive:
     if phase is Phase.ABORT:
         messages = (finding.fault.message for finding in round.faults.findings.values())
         return replace(directive, cause=next(messages, job.stop.planned), has_failed=bool(round.faults.findings))
-    if phase is Phase.RELEASE:
-        return replace(directive, exits=len(round.exited) == round.size)
     return directive
 
 
@@ -256,11 +255,12 @@ def _with_slot_orders(directive: Directive, round: RoundState, agent: AgentRecor
         if record.condemned and record.state.stage is not Stage.GONE
     )
     generations = {record.slot: record.wanted for record in slots if record.wanted > record.state.generation}
+    ranks = {record.slot: record.start_rank for record in slots if record.start_rank is not None}
     show = tuple(slot for slot in round.hang.shown if slot in agent.slots)
     drained = any(record.dismissed for record in slots) and agent.drained
-    if not (kill or generations or show or drained):
+    if not (kill or generations or ranks or show or drained):
         return directive
-    return replace(directive, kill=kill, generations=generations, show=show, drained=drained)
+    return replace(directive, kill=kill, generations=generations, start_ranks=ranks, show=show, drained=drained)
 
 
 def _with_daemon_orders(directive: Directive, job: JobState, agent: AgentRecord) -> Directive:

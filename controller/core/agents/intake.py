@@ -318,6 +318,11 @@ def _level_of(round: RoundState, fault: Fault) -> str:
 
 def _record_exit(job: JobState, record: SlotRecord, exit: ExitRecord) -> None:
     """Record that a slot's process has ended: as a death, and as a fault if it had a rank."""
+    if record.outside and record.rank is None and job.script.spares_wait:
+        # The script was not written for a process that skips a training, so its failure does not concern the job.
+        if exit.code and not exit.killed_by:
+            _log_exit(job, record, _fault_of_exit(record.state, exit))
+        return
     # An exit without a rank in the last round is a late report of a death in an earlier round.
     if record.outside or (job.phase is JobPhase.RELEASED and record.rank is not None):
         # A process that perdure killed earlier does not affect the job's exit code.

@@ -14,6 +14,7 @@ from ..agents import sizing
 from ..agents.intake import exit_status
 from ..policies import (
     early_findings,
+    fixed_ranks,
     learned_limits,
     move_outcome,
     node_replacement,
@@ -118,8 +119,9 @@ def _plan(job: JobState, ready: list[SlotRecord], target: int) -> bool:
     ready = early_findings.prefer_healthy(job, ready, size)
     if len(ready) > size and job.budget.recovery.restarts_processes(job.settings):
         ready = avoid(job, ready, size, _slots_of_dead_ranks(job))
-    assignments = place_in_segments(ready, job.round.assignments, size, job.settings.segment_size)
-    if own_group.replace_unfit_group(job, assignments):
+    previous = job.script.intended or job.round.assignments
+    assignments = place_in_segments(ready, previous, size, job.settings.segment_size)
+    if own_group.replace_unfit_group(job, assignments) or fixed_ranks.restart_misfits(job, assignments):
         return True
     if write_policy.begin_wait_for_write(job, assignments):
         return False
@@ -309,6 +311,7 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
         move_outcome.conclude(job, job.stop.move, previous)
     job.stop = StopState()  # any planned restart has now happened
     process_replacement.end_drained(job)
+    fixed_ranks.forget_plan(job)
     node_replacement.end_wait(job)
     if job.learning.known:
         learned_limits.apply(job, previous.limits)

@@ -1,4 +1,8 @@
-"""The RELEASED phase: the training function has completed, and the trainers exit or call another one."""
+"""The RELEASED phase: the training function has completed, and the trainers exit or call another one.
+
+If the hot spares wait in that function (`SpareMode.WAITS`), only the ranks count here. The spares leave it when this
+phase ends.
+"""
 
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import LastCommitLateEvent
@@ -69,7 +73,7 @@ def start_next_function(job: JobState) -> bool:
     """Plan a round once all live processes wait in the next resilient function."""
     if job.saves.carried or (job.stop.request is not None and shard_replication.are_awaited(job)):
         return False
-    if not _is_another_called(job) or job.roster.has_any(_is_elsewhere, job.completed):
+    if not _is_another_called(job) or job.roster.has_any(_is_elsewhere, job):
         return False
     if job.stop.request is not None:
         return stopping.end(job)
@@ -77,21 +81,22 @@ def start_next_function(job: JobState) -> bool:
         return False
     directory_move.undo(job)
     job.disarm(Timer.COMMIT, Timer.REGATHER)
-    job.arm(Timer.RESPAWN, 0.0)
+    # Hot spares that have waited follow only now. The round waits for them only if it can use more ranks.
+    job.arm(Timer.RESPAWN, job.settings.forming_timeout if job.script.spares_wait else 0.0)
     job.move(JobPhase.PLANNING)
     return True
 
 
 def await_next_function(job: JobState) -> bool:
     """End the job if only some processes have called the next resilient function within `forming_timeout`."""
-    is_moving = job.saves.moves.home and not job.roster.has_any(_is_elsewhere, job.completed)
+    is_moving = job.saves.moves.home and not job.roster.has_any(_is_elsewhere, job)
     # While the job itself holds back the next function, the processes are not late.
     if job.saves.carried or is_moving or not _is_another_called(job):
         job.disarm(Timer.REGATHER)
         return False
     if not job.has_waited(Timer.REGATHER, job.settings.forming_timeout):
         return False
-    rest = [record for record in job.roster.slots() if _is_elsewhere(record, job.completed)]
+    rest = [record for record in job.roster.slots() if _is_elsewhere(record, job)]
     why = "some ranks called another resilient function, but these did not"
     return job.end(ExitCode.NOT_FORMED, f"{why}: {wording.missing(rest)}")
 
@@ -102,8 +107,17 @@ def _is_another_called(job: JobState) -> bool:
 
 def _has_live_process(job: JobState) -> bool:
     """Whether any process is alive, or is dying with an unknown exit status."""
+    if job.script.spares_wait:
+        return job.roster.has_any(_is_live_rank)
     return sum(len(job.roster.census.of[standing]) for standing in _ABSENT) < job.roster.size
 
 
-def _is_elsewhere(record: SlotRecord, function: int) -> bool:
-    return record.standing in ALIVE and not record.waits_for(function)
+def _is_live_rank(record: SlotRecord) -> bool:
+    return record.rank is not None and record.standing not in _ABSENT
+
+
+def _is_elsewhere(record: SlotRecord, job: JobState) -> bool:
+    """Whether the next function has to wait for the slot's process."""
+    if record.rank is None and job.script.spares_wait:
+        return False
+    return record.standing in ALIVE and not record.waits_for(job.completed)

@@ -6,6 +6,7 @@ COMPLETING begins when the first rank returns.
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import CompleteEvent, StopLateEvent, TerminatedEvent, WaitingEvent
 from ....protocol.messages.controller_agent import Activity
+from ....protocol.reports.spares import SpareMode
 from ..agents import intake
 from ..policies import (
     code_errors,
@@ -183,8 +184,10 @@ def _complete_function(job: JobState) -> None:
     assert not job.round.to_return, "a function is complete only when all ranks have returned"
     job.disarm(Timer.COMPLETION)
     _log_outcome(job)
+    job.script.spares_wait = job.round.assignments[0].state.spare_mode is SpareMode.WAITS
+    job.script.has_exited = len(job.round.exited) == job.round.size
     starting = [record.slot for record in job.roster.slots() if record.standing is SlotStatus.STARTING]
-    if starting:
+    if starting and not job.script.spares_wait:
         text = f"waiting for hot spares that are still starting (startup_timeout): {wording.listing(starting)}"
         job.log(WaitingEvent(text))
     outcomes.note_returned(job)

@@ -201,6 +201,8 @@ class SlotRecord:
         """Whether the process is healthy and is being killed only for a planned restart or a drain."""
         self.renewed_by = 0
         """The generation that was last requested in place of a healthy process; 0 if none was."""
+        self.start_rank: int | None = None
+        """The RANK with which the slot's next process must start; see `policies/fixed_ranks.py`."""
         self.ready_since: float | None = None
         """When the process first reached the restart barrier."""
         self.failed_starts = 0

@@ -8,6 +8,7 @@ from ....protocol.config.knobs import Value
 from ....protocol.control.script_requests import CommandLimits, InexactResumes, PlannedSteps, TrainingStage
 from ....protocol.reports.observation import TrainingSpan
 from ....protocol.settings import Settings
+from .roster import SlotRecord
 
 SCRIPT = "script"
 """The source of a setting that the script has set."""
@@ -76,6 +77,12 @@ class ScriptState(msgspec.Struct):
     """Whether the script creates its process group before its resilient function; see `policies/own_group.py`."""
     awaits_settings: bool = False
     """Whether such a script was reloaded, so that its settings arrive only after the next round has begun."""
+    intended: dict[int, SlotRecord] = {}
+    """The plan of the next round, while processes start again for it; see `policies/fixed_ranks.py`."""
+    spares_wait: bool = False
+    """Whether hot spares stay in the latest completed function; see `SpareMode.WAITS`."""
+    has_exited: bool = False
+    """Whether all ranks have left that function by `sys.exit`."""
 
     def entry_timeout(self, settings: Settings) -> tuple[float, str]:
         """Return the seconds within which a rank must enter its round, and the name of that setting."""

@@ -13,6 +13,7 @@ other patches last for one round.
 """
 
 import functools
+import os
 import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
@@ -104,6 +105,7 @@ def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -
         in_rounds(pretrain, call.blocks, [call.forget_round, RoundGraphs().release])
     finally:
         _forget_saves()
+        call.adopt_rank_variable()
 
 
 class _Pretraining:
@@ -171,6 +173,11 @@ class _Pretraining:
     def forget_round(self) -> None:
         _forget_saves()
         self._restore()
+
+    def adopt_rank_variable(self) -> None:
+        """Keep a hot spare from passing for the rank with which it has parsed its arguments."""
+        if self._parsed is not None and "RANK" in os.environ:
+            as_bridge_config(self._parsed, self._container).dist.rank = int(os.environ["RANK"])
 
     def _restore(self) -> None:
         """Drop the last round's model, to which the configuration and the callbacks' context refer."""

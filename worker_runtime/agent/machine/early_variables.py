@@ -4,6 +4,7 @@
 - Every later process gets the same sizes, whatever the world has become, because a script may derive its
   configuration from them.
 - A replacement gets the rank that its slot had in the latest round, if that is a rank of the first world.
+- A process that the controller starts again for a rank gets that rank (`controller/core/policies/fixed_ranks.py`).
 - Any other process is a hot spare. It gets a RANK beyond the world, and a MASTER_PORT on which no store is served. So
   it cannot be mistaken for an active rank, and cannot join their rendezvous.
 """
@@ -13,7 +14,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from ....protocol.messages.controller_agent import Directive, Phase, SlotAssignment, Stage
-from ....protocol.names import NO_ROUND, Slot
+from ....protocol.names import NO_ROUND, RESERVE, Slot
 from ...shared.torchrun_variables import FIRST_PORT, SPARE, torchrun_variables
 from . import unmodified
 from .actions import Action
@@ -37,6 +38,7 @@ class EarlyVariables:
         """The latest desired state that describes a world, whether or not this agent has ranks in it."""
         self._first_local_size = 0
         """The number of ranks on this node when the agent first learned of a world; 0 if the agent had none."""
+        self._start_ranks: dict[Slot, int] = {}
         self._started_as: dict[Slot, tuple[int, int]] = {}
         """The rank and the world size with which the latest process of each slot was started."""
 
@@ -51,6 +53,7 @@ class EarlyVariables:
         return self.ports is not None and self._directive is None
 
     def follow(self, directive: Directive) -> None:
+        self._start_ranks = directive.start_ranks
         if not directive.world_size:
             return
         if self._directive is None:
@@ -75,7 +78,9 @@ class EarlyVariables:
         if self._has_first_store(local):
             more[FIRST_PORT] = str(latest.master_port)
         assignment = next((assignment for assignment in latest.assignments if assignment.slot == local.slot), None)
-        if assignment is None or assignment.rank >= size:
+        if local.slot in self._start_ranks:
+            assignment = SlotAssignment(local.slot, local.generation, self._start_ranks[local.slot])
+        elif assignment is None or assignment.rank >= size or local.is_spare:
             # Beyond both the first and the present world, and different for each slot of the node.
             unused_rank = max(size, latest.world_size) + local.state.index
             assignment = SlotAssignment(local.slot, local.generation, unused_rank)
@@ -84,7 +89,9 @@ class EarlyVariables:
         # A node without ranks must not be mistaken for an active node either.
         if not latest.assignments:
             directive = replace(directive, group_rank=max(nodes, latest.group_world_size))
-        local.expects_rank = SPARE not in more
+        local.is_spare = SPARE in more
+        local.expects_rank = not local.is_spare
+        local.rank_variable = RESERVE if local.is_spare else assignment.rank
         self._started_as[local.slot] = assignment.rank, size
         return torchrun_variables(enter_message(local, assignment, directive, terms)) | more
 

@@ -155,7 +155,10 @@ class AgentMachine:
         if isinstance(message, Ready):
             if local.killing:
                 return []  # the process reached the restart barrier too late, and must not get a rank
-            local.change(reuse=message.reuse, has_own_group=message.has_own_group)
+            local.change(reuse=message.reuse, has_own_group=message.has_own_group, spare_mode=message.spare_mode)
+            # The other kinds of process are started only with their round.
+            if message.has_read_rank and not (message.has_own_group or local.is_unmodified):
+                local.change(fixed_rank=local.rank_variable)
             if message.reuse is Reuse.SINGLE_USE:
                 local.began_single_use = True
             if local.is_unmodified:

@@ -22,6 +22,7 @@ from ....protocol.messages.agent_rank import (
 from ....protocol.messages.controller_agent import Directive, Phase, Report, SlotAssignment, Stage
 from ....protocol.names import RESERVE
 from ....protocol.reports.rescue import AskRescuable, RescueOffer, RescueOrder
+from ....protocol.reports.spares import SpareMode
 from ....protocol.settings import Settings
 from .actions import Action, LocateRank, SendToRank
 from .slot import LocalSlot
@@ -52,7 +53,7 @@ def reconcile_slot(local: LocalSlot, directive: Directive, terms: JobTerms) -> l
         actions += _answer_offer(local, local.state.rescue, directive)
     if directive.phase is Phase.END:
         return [*actions, *_finish(local, directive)]
-    if _may_leave_function(local, directive):
+    if may_leave_function(local, directive):
         return [*actions, *_release(local, directive)]
     match directive.phase:
         case Phase.RUN:
@@ -69,6 +70,19 @@ def reconcile_slot(local: LocalSlot, directive: Directive, terms: JobTerms) -> l
         case Phase.HOLD:
             pass
     return actions
+
+
+def note_role(local: LocalSlot, directive: Directive) -> None:
+    """Record whether the slot's process is a hot spare. Between two rounds, it keeps its role."""
+    if directive.phase is Phase.RUN:
+        local.is_spare = all(assignment.slot != local.slot for assignment in directive.assignments)
+    elif directive.phase is Phase.RELEASE and local.is_at_barrier and local.state.functions < directive.completed:
+        local.is_spare = True
+
+
+def has_read_others_rank(local: LocalSlot, directive: Directive) -> bool:
+    """Whether the script of a hot spare would act as another process, because it has read the RANK of that one."""
+    return local.state.fixed_rank is not None and local.poses_as_rank(directive.world_size)
 
 
 def position_actions(local: LocalSlot, directive: Directive) -> list[Action]:
@@ -97,13 +111,15 @@ def _answer_offer(local: LocalSlot, offer: RescueOffer, directive: Directive) ->
     return [_send(local, order)]
 
 
-def _may_leave_function(local: LocalSlot, directive: Directive) -> bool:
+def may_leave_function(local: LocalSlot, directive: Directive) -> bool:
     """Whether the process may leave its resilient function because the job has completed that function."""
     if local.state.functions >= directive.completed:
         return False
     # A return counts only in the round that has completed the function. An earlier round was aborted.
     if local.stage is Stage.RETURNED:
         return directive.phase is Phase.RELEASE and local.state.round == directive.round
+    if local.state.spare_mode is SpareMode.WAITS and directive.phase is Phase.RELEASE:
+        return False  # the ranks may be running the end of the script
     # A hot spare, or a process that has started late, skips the function.
     return local.is_at_barrier
 
@@ -114,9 +130,20 @@ def _release(local: LocalSlot, directive: Directive) -> list[Action]:
     for function, size, nodes in directive.last_worlds:
         if function <= local.state.functions:
             world = size, nodes
+    is_latest = local.state.functions + 1 == directive.completed
+    exits = directive.exits and (is_latest or directive.phase is Phase.RELEASE)
+    order = Finish(0, "complete", exits, world, _take_rank_back(local, directive))
     local.check_at = None
     local.change(stage=Stage.OUTSIDE, functions=local.state.functions + 1)
-    return [_send(local, Finish(0, "complete", directive.exits, world)), Report((local.state,))]
+    return [_send(local, order), Report((local.state,))]
+
+
+def _take_rank_back(local: LocalSlot, directive: Directive) -> int | None:
+    """Return the new RANK of a hot spare that leaves its function; None if the process keeps its value."""
+    if local.state.spare_mode is SpareMode.RETURNS_NONE or not local.poses_as_rank(directive.world_size):
+        return None
+    local.rank_variable = RESERVE
+    return directive.world_size + local.state.index
 
 
 def _leave_round(local: LocalSlot, last: int, cause: str) -> list[Action]:
@@ -142,6 +169,7 @@ def _enter_round(local: LocalSlot, directive: Directive, terms: JobTerms) -> lis
     if assignment is None or not local.is_at_barrier or local.state.round >= directive.round:
         return []
     local.entering = directive.round
+    local.rank_variable = assignment.rank
     local.sent.clear()
     return [_send(local, enter_message(local, assignment, directive, terms))]
 
@@ -262,4 +290,11 @@ def _finish(local: LocalSlot, directive: Directive) -> list[Action]:
         return []  # a process that is still being spawned is notified later
     local.finish_sent = True
     local.check_at = None
-    return [_send(local, Finish(directive.code, directive.cause))]
+    if has_read_others_rank(local, directive):  # even its `finally` blocks would act as that rank
+        return local.kill("the job is over", hangs=False, logs=False)
+    order = Finish(directive.code, directive.cause, spare_rank=_take_rank_back(local, directive))
+    # At code 0, a process at the restart barrier would otherwise return from its function.
+    may_wait = local.state.spare_mode is SpareMode.WAITS or local.stage is Stage.STARTING
+    if may_wait and (local.is_spare or directive.code == 0):
+        order = replace(order, dismisses=True)
+    return [_send(local, order)]

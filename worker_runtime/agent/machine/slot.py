@@ -64,6 +64,10 @@ class LocalSlot:
     """The script's first function has asked for new processes. A later one is reused nevertheless."""
     expects_rank: bool = False
     """Whether the process was started with a rank's variables, and has not been notified that it is a hot spare."""
+    rank_variable: int | None = None
+    """The value of RANK in the process, RESERVE if that is a hot spare's, or None if it is unknown."""
+    is_spare: bool = False
+    """Whether the slot has no rank in the latest round, and the process was not started for one in the next."""
     late_start: LateStart | None = None
     """None if the process was started ahead of its round, or has reached that round's function."""
     functions_to_skip: int = 0
@@ -173,6 +177,10 @@ class LocalSlot:
     def is_at_barrier(self) -> bool:
         """Whether the slot waits at the restart barrier, and was not ordered to enter a round."""
         return self.state.stage is Stage.GATE and self.entering is None
+
+    def poses_as_rank(self, world_size: int) -> bool:
+        """Whether this is a hot spare whose RANK belongs to another process."""
+        return self.is_spare and self.rank_variable in range(world_size)
 
     def change(self, **fields: Any) -> None:
         """Update fields of `state` and increment its change counter."""

@@ -9,15 +9,19 @@ from ....protocol.messages.controller_agent import ExitRecord, Phase, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND, AgentName, Slot, slot_name
 from ....protocol.reports.reuse import Reuse
+from ....protocol.reports.spares import SpareMode
 from . import late_start, unmodified
 from .actions import HoldPort, KillProcess, Spawn
 from .desired_state import DesiredState
 from .early_variables import EarlyVariables
 from .gathering import Outbox
 from .pending_exits import track_lingering
-from .reconcile import position_actions, reconcile_slot
+from .reconcile import has_read_others_rank, may_leave_function, note_role, position_actions, reconcile_slot
 from .slot import LateStart, LocalSlot
 from .successors import SuccessorOrders
+
+SPARE_EXIT_S = 5.0
+"""The least time for the `finally` blocks and exit handlers of hot spares that have waited until the job's end."""
 
 
 class SlotTable:
@@ -101,6 +105,7 @@ class SlotTable:
         job = self._job
         directive = job.directive
         over = job.is_over
+        note_role(local, directive)
         generation = directive.generations.get(local.slot, 0)
         # After the function has completed, the job also waits for every process that is not going to be replaced.
         is_awaited = over or (directive.phase is Phase.RELEASE and generation <= local.generation)
@@ -119,6 +124,8 @@ class SlotTable:
             self._outbox.add(*late_start.vacate(local))
         elif local.alive and local.late_start is not None:
             self._outbox.add(*late_start.reconcile_slot(local, directive, job.terms))
+        elif not over and has_read_others_rank(local, directive) and may_leave_function(local, directive):
+            self._outbox.add(*late_start.vacate(local))  # its successor starts as a hot spare
         elif local.alive:
             interrupted = local.interrupted
             self._outbox.add(*position_actions(local, directive))
@@ -128,12 +135,20 @@ class SlotTable:
                 local.interrupted_at = now
             track_lingering(local, now)
             if over and self.kill_at is None:
-                self.kill_at = now + job.settings.termination_grace_time
+                self.kill_at = now + self._grace_s()
+
+    def _grace_s(self) -> float:
+        """Return the time in which the processes have to exit after the end of the job."""
+        grace_s = self._job.settings.termination_grace_time
+        if all(_is_waiting_spare(local) for local in self.slots.values() if local.alive):
+            return max(grace_s, SPARE_EXIT_S)
+        return grace_s
 
     def finish_vacating(self, local: LocalSlot, now: float) -> None:
         """Handle the exit of a process that `late_start.vacate` has killed."""
         local.change(stage=Stage.GONE)
         self._replace(local, local.generation + 1, now)
+        self.slots[local.slot].is_spare = local.is_spare
 
     def kill_remaining(self, now: float) -> None:
         """Kill all live processes if the grace period after the end of the job has expired."""
@@ -143,7 +158,7 @@ class SlotTable:
         for local in self.slots.values():
             if not local.alive:
                 continue
-            self._outbox.add(*local.kill("the job is over", hangs=False))
+            self._outbox.add(*local.kill("the job is over", hangs=False, logs=not _is_waiting_spare(local)))
             if local.is_unmodified and local.stopped == local.state.round != NO_ROUND:
                 # The script already got SIGTERM for an orderly stop, whose longer grace period ends with the job.
                 self._outbox.add(KillProcess(local.slot, local.generation, local.killing, at_once=True, logs=False))
@@ -200,3 +215,7 @@ class SlotTable:
                 local.killing = why
         local.change(stage=Stage.GONE, exit=local.exit_record(ExitRecord(-signal.SIGKILL)))
         self._outbox.report(local)
+
+
+def _is_waiting_spare(local: LocalSlot) -> bool:
+    return local.is_spare and local.state.spare_mode is SpareMode.WAITS
