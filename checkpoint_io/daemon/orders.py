@@ -241,6 +241,9 @@ class Work:
         attempt.timeout.deadline = self._deadlines[order]
         with attempt.timeout:
             await attempt.done.wait()
+        # A long transfer may fail late. The progress of further attempts that fail allows no more retries.
+        if is_first:
+            self._deadlines[order] = attempt.timeout.deadline
 
         if attempt.timeout.cancelled_caught:
             attempt.is_abandoned = True

@@ -11,6 +11,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from ...protocol.checkpoints import CopyShard, SaveEvent, SaveReport, Tier
+from ...protocol.host.files import TRANSIENT
 from ...protocol.messages.agent_daemon import Begin, failures
 from ..directory.catalog import saving_directory
 from ..format.names import local_name, untracked_saving_name
@@ -32,7 +33,10 @@ def copy_shard(
     check: Callable[[], None],
     advance: Callable[[int], None],
 ) -> tuple[SaveReport, ...]:
-    """Copy one shard, and return the reports for the controller. `check` raises to cancel the copy."""
+    """Copy one shard, and return the reports for the controller. `check` raises to cancel the copy.
+
+    Raises OSError if `save` has an error that may pass, so that `orders.py` retries the copy.
+    """
     started = time.monotonic()
     target = saving_directory(durable_root, order.save)
     if order.is_untracked:
@@ -45,6 +49,8 @@ def copy_shard(
         if written is None:
             written = shard.copy_to(target, shard.share, check, advance)
     except ShardUnwritable as error:
+        if error.code in TRANSIENT:
+            raise OSError(error.code, str(error)) from error
         return failures((order,), begin.node, str(error))
     except (OSError, BadFormat, DamagedCopy) as error:
         damage = SaveReport(order.save, SaveEvent.BAD, Tier.LOCAL, order.rank, begin.node, why=str(error))

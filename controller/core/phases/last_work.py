@@ -4,7 +4,7 @@ Rules:
 1. The writer processes first finish the checkpoints that can still complete, also those of dead ranks.
 2. If the local tier then has a newer checkpoint than `save` (`saves/final_choice.py`), the checkpoint daemons copy it.
    That *final copy* needs no rank. The agents stop their ranks meanwhile, and stay until it is committed.
-3. The copy is tried once, within `save_timeout` and the deadline of a stop. A second signal ends it.
+3. The daemons retry transient errors, within `save_timeout` and the deadline of a stop. A second signal ends the copy.
 4. A failed copy does not change the exit code. The job's last line names the step and the nodes that have it.
 """
 

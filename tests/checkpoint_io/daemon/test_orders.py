@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 from msgspec.structs import replace
 
 from perdure.checkpoint_io.daemon import orders
@@ -15,9 +16,12 @@ from perdure.checkpoint_io.daemon.inventory import durable_inventory
 from perdure.checkpoint_io.daemon.orders import Work
 from perdure.checkpoint_io.directory.commit import commit
 from perdure.checkpoint_io.format.names import saving_name
+from perdure.checkpoint_io.writer.local_shard import LocalShard
+from perdure.checkpoint_io.writer.shard_file import ShardUnwritable
 from perdure.protocol.checkpoints import (
     RESUME_CANDIDATES,
     CommitOrder,
+    CopyShard,
     DaemonOrders,
     Prune,
     SaveEvent,
@@ -28,7 +32,7 @@ from perdure.protocol.checkpoints import (
 )
 from perdure.protocol.messages.agent_daemon import Begin
 
-from ..sample_checkpoints import written_save
+from ..sample_checkpoints import local_save_of, written_save
 
 ORDER = CommitOrder(SaveId(200, 0xAB, 2), 1, b"")
 WITHIN_S = 20.0
@@ -85,6 +89,40 @@ def test_a_node_local_error_is_reported_as_a_delay_during_retries(
             nursery.cancel_scope.cancel()
 
     trio.run(main)
+
+
+@pytest.mark.parametrize(
+    ("error", "copied_s", "outcome"),
+    [(errno.ESTALE, 0, SaveEvent.WRITTEN), (errno.ENOSPC, 900, SaveEvent.WRITTEN), (errno.EACCES, 0, SaveEvent.FAILED)],
+)
+def test_the_final_copy_retries_an_error_that_may_pass(monkeypatch, tmp_path, error, copied_s, outcome):
+    local_save_of(tmp_path / "local", "n0", ORDER.save, [0], 1)
+    begin = Begin("n0", "", str(tmp_path), str(tmp_path / "local"), 600.0, None, True)
+    clock = trio.testing.MockClock(rate=1)
+    copy_to = LocalShard.copy_to
+
+    def fail_once(shard, directory, sidecar, check, advance):
+        monkeypatch.setattr(LocalShard, "copy_to", copy_to)
+        for _ in range(copied_s // 300):  # the copy advances for longer than `save_timeout`
+            trio.from_thread.run_sync(clock.jump, 300, trio_token=tokens[0])
+            advance(1)
+        raise ShardUnwritable(os.strerror(error), error)
+
+    async def main():
+        tokens.append(trio.lowlevel.current_trio_token())
+        send, receive = trio.open_memory_channel(10)
+        async with trio.open_nursery() as nursery:
+            work = Work(begin, nursery, send.send_nowait, lambda level, text: None)
+            work.order(1, DaemonOrders(copy=(CopyShard(ORDER.save, 0, 1),)))
+            while (event := (await receive.receive())[0].event) is SaveEvent.PROGRESS:
+                pass
+        return event
+
+    tokens = []
+    monkeypatch.setattr(LocalShard, "copy_to", fail_once)
+    monkeypatch.setattr(orders, "report_interval_s", lambda *_: 0.0)
+    monkeypatch.setattr(orders, "FIRST_PAUSE_S", 0.01)
+    assert trio.run(main, clock=clock) is outcome
 
 
 def test_finish_reports_failures_and_sweeps(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
