@@ -56,6 +56,39 @@ def test_neither_a_spare_nor_the_next_attempt_compiles(launch):
     for warm in (spare, later.events("compiled")[0].more):
         assert warm["work"] == {"hits": 2, "misses": 0, "generated": 0, "built": 0}
         assert warm["gradient"] == cold["gradient"]
+    assert [line["level"] for line in later.log("rank") if str(job.run_dir / "compiled") in line["text"]] == ["debug"]
+
+
+SCALED = """
+@torch.library.custom_op("test::scale", mutates_args=())
+def scale(x: torch.Tensor) -> torch.Tensor:
+    return x.clone()
+
+FACTOR = float(os.environ["FACTOR"])
+scale.register_fake(torch.empty_like)
+"""
+IN_BACKWARD = "scale.register_autograd(lambda context, gradient: FACTOR * gradient)\n"
+IN_LOWERING = """
+from torch._inductor import lowering
+scale.register_autograd(lambda context, gradient: scale(gradient))
+lowering.register_lowering(torch.ops.test.scale)(lambda x: lowering.lowerings[torch.ops.aten.mul](x, FACTOR))
+"""
+
+
+@pytest.mark.parametrize(
+    "use",
+    [pytest.param(IN_BACKWARD, id="backward"), pytest.param(IN_LOWERING, id="lowering", marks=pytest.mark.release)],
+)
+def test_a_value_that_torchs_keys_lack_does_not_outlive_its_job(launch, use):
+    source = TRAINER.replace("OPTIONS", repr(CHEAP)).replace("os.kill(os.getpid(), 9)", "pass")
+    source = source.replace("loss_of = ", SCALED + use + "loss_of = ").replace(
+        "model(batch).relu()", "scale(model(batch))"
+    )
+    first = launch(source, head="", nproc=1, env={"FACTOR": "1"})
+    assert first.wait_end(300) == 0, first.output()
+    second = launch(source, head="", nproc=1, env={"FACTOR": "3"}, run_dir=first.run_dir)
+    assert second.wait_end(300) == 0, second.output()
+    assert [job.events("compiled")[0].more["gradient"][0][0] for job in (first, second)] == [2, 6]
 
 
 RECORDER = """

@@ -99,6 +99,24 @@ def test_the_stored_sample_loads(cluster, monkeypatch):
     assert cluster.load() == contents(*FILES)
 
 
+def test_the_graphs_of_aot_autograd_that_an_earlier_release_has_stored_are_not_loaded(cluster):
+    cluster.compile(*FILES, CacheFile(Kind.GRAPH, "aotautograd/key/entry", b"traced with an earlier argument"))
+    assert cluster.load() == contents(*FILES)
+
+
+def test_a_load_tells_whether_it_has_copied_anything(cluster):
+    assert not cluster.process("spare").load()
+    cluster.compile(*FILES)
+    assert [cluster.process("spare").load() for _ in range(2)] == [True, False]
+
+
+def test_a_process_with_its_own_lowering_loads_no_graph(cluster, monkeypatch):
+    cluster.compile(*FILES)
+    monkeypatch.setitem(sys.modules, inductor.LOWERING, SimpleNamespace(lowerings={"operator": lambda x: x}))
+    cluster.process("spare").load(with_graphs=inductor.are_graph_keys_complete())
+    assert cluster.cache("spare") == contents(TUNING, LIBRARY)
+
+
 def test_the_ranks_of_a_node_store_and_load_at_once_and_share_their_binaries(cluster):
     graphs = [graph(f"rank {rank}") for rank in range(8)]
     with ThreadPoolExecutor(8) as pool:

@@ -12,6 +12,7 @@ from time import monotonic
 
 from ....protocol.patching.patches import PERMANENT
 from ...resume_check.source_files import SOURCE_FILES
+from ...training.job_requests import report_detail
 from . import inductor
 from .entries import CacheFile
 from .store import Owner, Store
@@ -50,7 +51,9 @@ class Copier:
         if self._transfer is None and self._is_supported and not inductor.are_caches_disabled():
             store = Store(Path(run_dir), Owner(rank, world_size, _software(), _machine()), SOURCE_FILES.versions)
             transfer = Transfer(store, inductor.cache_dir(), self._warn)
-            transfer.load()
+            has_loaded = transfer.load(with_graphs=inductor.are_graph_keys_complete())
+            if has_loaded:
+                report_detail(f"a rank has loaded its compiled code from {store.root} (copy_compiled_code)")
             self._transfer = transfer
             self._observer.repeat_libraries()
         self._began = monotonic()

@@ -2,9 +2,12 @@
 
 The directory cannot show that, because other ranks and jobs use it too. torch records its *cache artifacts* in each
 process, and this module takes those of graphs and of their tuning. It leaves out the profiles of shapes, which change
-the code that Dynamo generates. The public `save_cache_artifacts` and `load_cache_artifacts` do not serve:
+the code that Dynamo generates. It also leaves out AOTAutograd's graphs, whose keys lack what is traced after Dynamo,
+such as an argument that a custom operator's backward pass reads. Inductor's keys include that trace.
 
-- They include those profiles, and a load overwrites the cache's own tuning.
+The public `save_cache_artifacts` and `load_cache_artifacts` do not serve:
+
+- They include those profiles and graphs, and a load overwrites the cache's own tuning.
 - After a second save, a load yields only the newer artifacts of each type. So a save would break the script's own.
 - They lack the C++ libraries, which take most of the time on CPUs: the kernels, and the probes of vector instructions.
 
@@ -29,6 +32,7 @@ from .entries import CacheFile, Kind
 
 ARTIFACTS = "torch.compiler._cache"
 CODE_CACHE = "torch._inductor.codecache"
+LOWERING = "torch._inductor.lowering"
 VECTOR_PROBES = "torch._inductor.cpu_vec_isa"
 WORKER_POOL = "torch._inductor.compile_worker.subproc_pool"
 
@@ -51,13 +55,6 @@ INTERNALS = Internals(
     "A rank on a new node compiles again, unless TORCHINDUCTOR_CACHE_DIR is a shared directory",
 )
 
-GRAPH_CACHES = {
-    "inductor": (CODE_CACHE, "FxGraphCache"),
-    "aot_autograd": ("torch._functorch._aot_autograd.autograd_cache", "AOTAutogradCache"),
-}
-"""The module and the class of each cache of graphs, by the type of its artifacts."""
-OPTIONAL_INTERNALS = ("_functorch", "_aot_autograd")
-
 PRECOMPILED_HEADERS = (".gch", ".pch")
 
 
@@ -67,6 +64,14 @@ def cache_dir() -> Path:
 
 def are_caches_disabled() -> bool:
     return sys.modules[CODE_CACHE].config.force_disable_caches
+
+
+def are_graph_keys_complete() -> bool:
+    """Whether Inductor's key of a graph determines its code. The key lacks the lowerings that others have added."""
+    lowerings: dict[object, object] = getattr(sys.modules.get(LOWERING), "lowerings", {})
+    modules = {str(getattr(lowering, "__module__", "torch")) for lowering in list(lowerings.values())}
+    packages = {module.partition(".")[0] for module in modules}
+    return packages <= {"torch", "sympy", *sys.stdlib_module_names}  # torch also registers partials and operators
 
 
 def tag_workers(patches: Patches) -> None:
@@ -123,10 +128,10 @@ class CacheObserver:
         content = call.get(2, "content")
         if artifact_type == "autotune":
             self._note(Kind.TUNING, cache_dir() / key, json.dumps(content).encode())
-        elif artifact_type in GRAPH_CACHES:
-            module, name = GRAPH_CACHES[artifact_type]
-            directory = getattr(sys.modules[module], name)._get_tmp_dir_for_key(key)
-            self._note(Kind.GRAPH, Path(directory, sys.modules[CODE_CACHE].sha256_hash(content)), content)
+        elif artifact_type == "inductor" and are_graph_keys_complete():
+            code_cache = sys.modules[CODE_CACHE]
+            directory = code_cache.FxGraphCache._get_tmp_dir_for_key(key)
+            self._note(Kind.GRAPH, Path(directory, code_cache.sha256_hash(content)), content)
 
     def _around_target(self, original: Any, /, *args: Any, **kwargs: Any) -> Any:
         self._thread.target = original(*args, **kwargs)

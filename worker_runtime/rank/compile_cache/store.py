@@ -12,7 +12,7 @@ Rules:
    evaluation. They are the first to go if the rank's file is full.
 5. The limits need no coordination, and no scan of the ranks. Each rank has an equal share of `ALL_RANKS_BYTES`. One
    listing gives the size of the shared parts, whose limit only simultaneous writes can exceed.
-6. torch's keys miss some edits, such as that of a custom operator's backward pass, and users then clear their cache.
+6. torch's keys miss some edits, such as that of a custom operator's fake kernel, and users then clear their cache.
    So nothing is loaded after an edit of the user's modules, and the graphs from before it are never stored again.
 """
 
@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from ....checkpoint_io.format.directory_key import is_seal, make_key, read_keys, seal
 from ....protocol.host.files import TRASH, delete_tree, free_space, remove_file, write_atomic
@@ -42,6 +43,9 @@ SHARED_FILES = 8192
 OUTDATED_GRAPHS = 256
 LEFT_FREE_BYTES = 256 << 20
 """The space that the set leaves for the journal and the logs."""
+
+AOT_AUTOGRAD = "aotautograd/"
+"""Release 0.7.0 has stored graphs from this directory of the cache. They are unsafe to load; see `inductor.py`."""
 
 _SET_NAME = re.compile(rf"({re.escape(TRASH)}\w+-)?set-\d+-[0-9a-f]{{16}}")
 """A set, or what its interrupted deletion has left. The run directory may also hold the user's own `compiled/`."""
@@ -130,7 +134,8 @@ class Store:
             raise Unusable("it was compiled for another CPU, operating system or set of packages")
         if stored.owner != self.owner:
             raise Unusable("it belongs to another rank")
-        return stored
+        entries = tuple(entry for entry in stored.entries if not entry.path.startswith(AOT_AUTOGRAD))
+        return replace(stored, entries=entries)
 
     def content(self, entry: Entry) -> bytes | None:
         """Return the content of an entry's file, or None if its shared part is missing or damaged."""

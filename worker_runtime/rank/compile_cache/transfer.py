@@ -14,6 +14,7 @@ import os
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from ....checkpoint_io.format.directory_key import NoKey
@@ -41,6 +42,7 @@ class Transfer:
         self._mark = cache_dir / "perdure" / f"rank-{owner.rank}-of-{owner.world_size}"
         self._delay_s = GATHER_S + (owner.world_size + owner.rank) / WRITES_PER_S
         self._is_load_abandoned = False
+        self._has_loaded = False
         self._is_closed = False
         self._is_urgent = threading.Event()
         self._lock = threading.Lock()
@@ -55,26 +57,29 @@ class Transfer:
 
     # ---- into the cache -------------------------------------------------------------------------------------
 
-    def load(self) -> None:
-        """Copy the rank's stored code into the cache, unless that has it already."""
+    def load(self, *, with_graphs: bool = True) -> bool:
+        """Copy the rank's stored code into the cache, unless that has it already. Return whether any was copied."""
         if self._is_marked():
-            return
-        loader = start_thread("perdure-code-loader", self._load)
+            return False
+        loader = start_thread("perdure-code-loader", partial(self._load, with_graphs=with_graphs))
         loader.join(LOAD_LIMIT_S)
         if loader.is_alive():
             self._is_load_abandoned = True
             self._warn_of_load(f"reading it takes more than {LOAD_LIMIT_S:g} s")
+        return self._has_loaded
 
     @COMPILED_CODE.local()
-    def _load(self) -> None:
+    def _load(self, *, with_graphs: bool) -> None:
         try:
-            missing = [entry for entry in self._store.entries() if not self._is_cached(entry)]
+            wanted = [entry for entry in self._store.entries() if with_graphs or entry.kind is not Kind.GRAPH]
+            missing = [entry for entry in wanted if not self._is_cached(entry)]
             for entry in missing:
                 content = self._store.content(entry)
                 if self._is_load_abandoned:
                     return
                 if content is not None:
                     self._put(entry, content)
+                    self._has_loaded = True
         except (OSError, NoKey, Unusable) as error:
             self._warn_of_load(_reason(error))
 
