@@ -250,6 +250,8 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """A checkpoint daemon reports on a `CopyShard`."""
     is_untracked: bool = False
     """A scan found the checkpoint outside the directory's tracker file, which belongs to a framework."""
+    is_extra: bool = False
+    """The committed checkpoint is marked as one that was saved in addition to the regular ones."""
 
 
 class SaveReports(msgspec.Struct, frozen=True, tag="save_reports"):
@@ -491,6 +493,8 @@ class CommitOrder(msgspec.Struct, frozen=True, array_like=True):
     quarantined: `over` is quarantined or damaged, so it counts against the limit on such data.
     keeps: Mark the checkpoint to be kept.
     directory: See `Resume.directory`. The orders below have the same field.
+    extra_kind: Mark the checkpoint as an extra one of this kind, such as `rescue`. None for a regular checkpoint.
+    is_resume_only: Mark it as one that leaves the tracker file at the script's own checkpoint.
     """
 
     save: SaveId
@@ -500,6 +504,8 @@ class CommitOrder(msgspec.Struct, frozen=True, array_like=True):
     quarantined: bool = False
     keeps: bool = False
     directory: str = ""
+    extra_kind: str | None = None
+    is_resume_only: bool = False
 
 
 class Prune(msgspec.Struct, frozen=True, array_like=True):
@@ -542,11 +548,15 @@ class CopyShard(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Sweep(msgspec.Struct, frozen=True, array_like=True):
-    """At the end of the job, delete an attempt's checkpoints from a tier that are neither committed nor in `keep`."""
+    """At the end of the job, delete an attempt's checkpoints from a tier that are neither committed nor in `keep`.
+
+    adopted: Durable checkpoints that are marked as extra ones, but have become regular. Their marks are removed.
+    """
 
     attempt_id: int
     tier: Tier
     keep: tuple[SaveId, ...] = ()
+    adopted: tuple[SaveId, ...] = ()
 
 
 class DaemonOrders(msgspec.Struct, frozen=True, omit_defaults=True):

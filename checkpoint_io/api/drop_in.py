@@ -309,7 +309,8 @@ def load(path: Any = None, state: Any = None, *, state_dict: Any = None, **optio
     Args:
         path: One checkpoint (`iter_0000100`), or the directory that contains the checkpoints. Either may be a URL.
         state: A dict like the one that was saved.
-        step: The step to load from a directory of checkpoints. Default: the newest good one.
+        step: The step to load from a directory of checkpoints. Default: the newest good one, but in a job's `save`
+            without `save_interval`, the newest that the script has chosen.
         rank: Load what this rank of the saving job saved. Default: the caller's rank.
         trust: Unpickle whatever the checkpoint contains, which runs code chosen by its writer. Both forms accept it.
         state_dict: The state, in torch's form.

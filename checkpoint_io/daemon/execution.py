@@ -25,12 +25,12 @@ from ...protocol.checkpoints import (
 from ...protocol.host.files import remove_file
 from ...protocol.host.notes import Warn
 from ...protocol.messages.agent_daemon import AnOrder, Begin, failures
-from ..directory.catalog import committed_directory
-from ..directory.commit import commit, mark_certified, mark_to_keep
+from ..directory.catalog import committed_directory, saving_directory
+from ..directory.commit import commit, mark_certified, mark_extra, mark_to_keep, unmark_extra
 from ..directory.prune import prune
 from ..fetch.shard_copy import fetch_shard
 from ..format.commit_files import OnDiffering
-from ..format.marks import BAD, KEEP
+from ..format.marks import BAD, EXTRA, KEEP
 from ..format.names import local_name, local_save
 from ..format.shards import read_sidecar
 from ..storage.commits.rename.delete import delete_unwanted
@@ -90,7 +90,10 @@ def carry_out_sweep(order: Sweep, begin: Begin, guard: Guard = unguarded) -> Non
         if order.tier is Tier.LOCAL and begin.local is not None:
             delete_unwanted(Path(begin.local, begin.node), local_save, is_unwanted, guard)
         elif order.tier is Tier.DURABLE and begin.save is not None:
-            checkpoint_store(location_of(begin.save)).delete_uncommitted(is_unwanted, guard)
+            root = location_of(begin.save)
+            for save in order.adopted:
+                unmark_extra(root, save, guard)
+            checkpoint_store(root).delete_uncommitted(is_unwanted, guard)
 
 
 def _commit(
@@ -100,6 +103,9 @@ def _commit(
     root = _durable_root(order, begin)
     if order.keeps:
         mark_to_keep(root, order.save)
+    if order.extra_kind is not None:
+        mark_extra(root, order.save, order.extra_kind, is_resume_only=order.is_resume_only)
+    is_extra = (saving_directory(root, order.save) / EXTRA).exists()  # an earlier job may have begun this commit
     # The controller may have forgotten the checkpoint that has this name, and decides which of the two to delete.
     manifest = commit(
         root, order, created=time.time(), on_differing=on_differing, warn=warn, guard=guard, discards=False
@@ -113,11 +119,13 @@ def _commit(
         digest=bytes.fromhex(manifest.digest),
         seconds=time.monotonic() - started,
         free_bytes=storage(root).free_space(),
+        is_extra=is_extra,
     )
     if manifest.save == order.save:
         return (committed,)
-    is_kept = (committed_directory(root, manifest.save) / KEEP).exists()
-    other = replace(committed, function=manifest.function or 0, is_kept=is_kept)
+    directory = committed_directory(root, manifest.save)
+    is_kept = (directory / KEEP).exists()
+    other = replace(committed, function=manifest.function or 0, is_kept=is_kept, is_extra=(directory / EXTRA).exists())
     return (other, *failures((order,), begin.node, f"{manifest.save} was committed first"))
 
 

@@ -26,7 +26,7 @@ def inspect_committed(name: Location) -> FoundSave | None:
 
 
 def newest_usable(root: Location) -> int | None:
-    """Return the step of the checkpoint in `root` that a new job would resume from. Raises OSError."""
+    """Return the step of the checkpoint in `root` that the tracker file should name. Raises OSError."""
     return newest_usable_step(checkpoint_store(root))
 
 
@@ -75,6 +75,7 @@ def _reports_about(found: FoundSave, save: SaveId, tier: Tier, if_usable: SaveEv
         function=found.function,
         set_aside=found.set_aside,
         is_kept=found.is_kept,
+        is_extra=found.is_extra,
     )
     if not found.usable:
         return [bad]

@@ -21,9 +21,9 @@ from ...protocol.checkpoints import CommitOrder, SaveId
 from ...protocol.host.files import TRANSIENT
 from ...protocol.host.notes import Warn
 from ..format.commit_files import OnDiffering, ignore
-from ..format.marks import CERTIFIED, KEEP
+from ..format.marks import CERTIFIED, EXTRA, KEEP, RESUME_ONLY
 from ..format.names import TRACKER
-from ..format.shards import read_manifest, read_sidecar
+from ..format.shards import read_manifest, read_sidecar, save_id_in
 from ..format.side_files import CHANGES, INITIAL_RANDOM, mirror_all_changes, names_in, write_initial_random
 from ..format.sidecar import BadFormat, Manifest
 from ..storage.commits.interface import CommitFailed as CommitFailed  # programs catch it under this path
@@ -92,6 +92,27 @@ def mark_to_keep(root: Location, save: SaveId) -> None:
     directory = checkpoint_store(root).saving_directory(save)
     with suppress(FileNotFoundError):  # an earlier attempt has marked and committed it
         storage(directory / KEEP).write(b"")
+
+
+def mark_extra(root: Location, save: SaveId, kind: str, *, is_resume_only: bool) -> None:
+    """Mark an extra checkpoint before its commit, so that it never looks like a regular one. Raises OSError."""
+    directory = checkpoint_store(root).saving_directory(save)
+    with suppress(FileNotFoundError):  # an earlier attempt has marked and committed it
+        storage(directory / EXTRA).write(f"{kind}\n".encode())
+        if is_resume_only:
+            storage(directory / RESUME_ONLY).write(b"")
+
+
+def unmark_extra(root: Location, save: SaveId, guard: Guard = unguarded) -> None:
+    """Turn a committed extra checkpoint into a regular one. Raises OSError."""
+    store = checkpoint_store(root)
+    directory = store.committed_directory(save)
+    if save_id_in(directory) != save:
+        return  # another round's checkpoint has taken its place
+    for name in (RESUME_ONLY, EXTRA):
+        guard()
+        storage(directory / name).remove()
+    point_tracker(store, guard=guard)
 
 
 def mark_certified(root: Location, save: SaveId) -> None:

@@ -13,8 +13,17 @@ from typing import NamedTuple
 from ...protocol.checkpoints import SaveId
 from ...protocol.host.files import delete_tree, remove_file
 from ...protocol.training import TrainingRecord, may_evict
-from ..format.marks import bad_mark
-from ..format.names import MANIFEST, TRACKER, committed_name, data_name, local_name, local_save, sidecar_name
+from ..format.marks import RESUME_ONLY, bad_mark
+from ..format.names import (
+    MANIFEST,
+    TRACKER,
+    committed_name,
+    committed_steps,
+    data_name,
+    local_name,
+    local_save,
+    sidecar_name,
+)
 from ..format.overwritten import has_own_manifest
 from ..format.shards import read_manifest
 from ..storage.commits.found import FoundSave
@@ -58,7 +67,7 @@ def evict(directory: Path, own: TrainingRecord, guard: Guard) -> EvictionResult:
 
 def _evictable(home: Location, shards: list[FoundSave]) -> set[SaveId]:
     file = read_training(home / IN_HOME)
-    step = read_tracker(home)
+    step = _newest_step(home)
     if file is None or step is None or not _is_usable(directory := home / committed_name(step)) or live_owner(home):
         return set()
     manifest = read_manifest(directory) if has_own_manifest(directory) else None
@@ -69,6 +78,16 @@ def _evictable(home: Location, shards: list[FoundSave]) -> set[SaveId]:
     return {
         save for save in saves if may_evict(save.step, save.attempt_id, file.training, step, attempt_id, idle_s=idle_s)
     }
+
+
+def _newest_step(home: Location) -> int | None:
+    """Return the step in the tracker file, or the newest one that the tracker file passes over."""
+    tracked = read_tracker(home)
+    if tracked is None:
+        return None
+    later = (step for step in committed_steps(storage(home).names()) if step > tracked)
+    passed_over = (step for step in later if (files_of(home / committed_name(step)) / RESUME_ONLY).exists())
+    return max(passed_over, default=tracked)
 
 
 def _is_usable(directory: Location) -> bool:

@@ -13,6 +13,13 @@ CERTIFIED = "CERTIFIED"
 """The mark of a certified checkpoint."""
 KEEP = "KEEP"
 """The mark of a checkpoint that is exempt from retention."""
+EXTRA = "EXTRA"
+"""The mark of a checkpoint that displaces no regular one. It contains the kind, such as `final_copy`, for users."""
+RESUME_ONLY = "RESUME_ONLY"
+"""The mark of an extra checkpoint in a job whose script alone chooses the regular ones, such as its best models.
+
+The tracker file, `load` and an export pass over it if the script has a checkpoint.
+"""
 
 _ANY_BAD = re.compile(BAD + r"(-\d{1,9})?")
 _REASON_LIMIT = 1000
@@ -27,8 +34,8 @@ def mark_bad(directory: Location, why: str, rank: int = -1) -> None:
 
 
 def verdicts_among(names: Iterable[str]) -> list[str]:
-    """Return the file names that mark a checkpoint or a shard as bad or as certified."""
-    return [name for name in names if name == CERTIFIED or _ANY_BAD.fullmatch(name)]
+    """Return the file names that mark a checkpoint or a shard as bad, as certified or as extra."""
+    return [name for name in names if name in (CERTIFIED, EXTRA, RESUME_ONLY) or _ANY_BAD.fullmatch(name)]
 
 
 def bad_mark(directory: Location, rank: int = -1) -> str | None:

@@ -365,7 +365,13 @@ def checkpoint_to_export(
             )
         return nullcontext(exporting.committed(directory))
     rows = select_rows(directories, step)
-    if (row := exporting.newest_row(rows)) is None:
+    newest = exporting.newest_row(rows)
+    if step is None:
+        rows = exporting.default_rows(rows)
+    row = exporting.newest_row(rows)
+    if newest is not None and newest is not row:
+        print_lines(f"step {newest.step} was saved only for a resume; to export it, pass --step {newest.step}")
+    if row is None:
         reasons = "".join(f"; {each.name}: {each.why}" for each in rows[-3:] if each.why)
         raise CommandError(
             f"no complete checkpoint{'' if step is None else f' of step {step}'} is in {directories}{reasons}"

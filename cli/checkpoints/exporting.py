@@ -9,6 +9,8 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from ...checkpoint_io.format.overwritten import has_own_manifest
 from ...checkpoint_io.format.shards import read_manifest
 from ...checkpoint_io.storage.commits.copy_source import Progress
@@ -25,7 +27,13 @@ DTYPES = {"float32": "fp32", "bfloat16": "bf16", "float16": "fp16", "float64": "
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("to", metavar="TO", help="The directory or URL to write. It must be new or empty.")
-    add("--step", type=int, metavar="N", help="Export the checkpoint of step N. (default: the newest complete one)")
+    add(
+        "--step",
+        type=int,
+        metavar="N",
+        help="Export the checkpoint of step N. (default: the newest complete one, or without save_interval the "
+        "newest that the script has chosen)",
+    )
     add(
         "--entry",
         metavar="NAME",
@@ -59,6 +67,18 @@ def newest_row(rows: Sequence[Row]) -> Row | None:
         key=lambda row: (not row.is_abandoned, row.save not in left, row.step, row.tier is Tier.DURABLE),
         default=None,
     )
+
+
+def default_rows(rows: Sequence[Row]) -> Sequence[Row]:
+    """Return the script's own checkpoints if it has any and a newer one in `save` only serves resumes, or else all."""
+    in_save = [row for row in rows if row.tier is Tier.DURABLE and row.kind is FoundKind.COMMITTED]
+    newest = newest_row([replace(row, complete=True) for row in in_save])  # a damaged one has its marks too
+    if newest is None or not newest.is_resume_only:
+        return rows
+    of_function = [row for row in in_save if row.found[0].function == newest.found[0].function]
+    left = abandoned_by_rollback(row.save for row in of_function if row.save is not None)
+    on_branch = [row for row in of_function if not row.is_abandoned and row.save not in left]
+    return [row for row in on_branch if not row.is_resume_only] or rows
 
 
 def committed(directory: Location) -> tuple[Location, Resume | None]:

@@ -72,6 +72,16 @@ class Row(msgspec.Struct, kw_only=True):
         return any(each.is_kept for each in self.found)
 
     @property
+    def is_extra(self) -> bool:
+        """Whether the checkpoint is marked as one that displaces no regular one."""
+        return any(each.is_extra for each in self.found)
+
+    @property
+    def is_resume_only(self) -> bool:
+        """Whether the checkpoint is marked as an extra one beside those that the script alone chooses."""
+        return any(each.is_resume_only for each in self.found)
+
+    @property
     def good(self) -> bool:
         return not self.damaged and self.verified is not False
 

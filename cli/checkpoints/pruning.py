@@ -9,6 +9,7 @@ Rules:
 4. A checkpoint that is marked as bad, or to be kept, is deleted only if its step is given explicitly.
 5. Files that perdure did not write are never deleted.
 6. On the local tier these rules apply to each training. If `save` is given, only its own training is pruned.
+7. An extra checkpoint, such as a rescue or a final copy, never displaces a regular one.
 """
 
 from collections.abc import Sequence
@@ -32,6 +33,7 @@ def outdated(rows: Sequence[Row], keep: int) -> list[Row]:
     for tier in Tier:
         mine = [row for row in rows if row.tier is tier and not row.is_foreign]
         kept = newest([row for row in mine if not row.is_kept], keep)
+        kept |= newest([row for row in mine if not row.is_kept and not row.is_extra], keep)
         to_delete += [row for row in mine if resumable(row) and row.step not in kept and not row.is_kept]
         to_delete += [row for row in mine if unfinished(row) and row.age > UNDER_WAY_S and not awaits_commit(row)]
     return to_delete

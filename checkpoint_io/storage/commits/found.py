@@ -60,7 +60,7 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
     digest: the digest of the shard's sidecar, or of all the checkpoint's sidecars.
     complete: no file is missing.
     bad, certified: it has that mark; see `controller/core/saves/certification.py`.
-    is_kept: it has the mark KEEP.
+    is_kept, is_extra, is_resume_only: it has the mark KEEP, EXTRA or RESUME_ONLY.
     set_aside: it is committed, and another checkpoint has taken its name.
     is_uploaded: another tool has copied it into an object store as a plain directory.
     unsure: it counts as incomplete only because something could not be read.
@@ -84,6 +84,8 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
     bad: bool = False
     certified: bool = False
     is_kept: bool = False
+    is_extra: bool = False
+    is_resume_only: bool = False
     set_aside: bool = False
     is_uploaded: bool = False
     unsure: bool = False

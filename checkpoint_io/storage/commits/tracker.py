@@ -2,10 +2,12 @@
 
 from ....protocol.checkpoints import SaveId, abandoned_by_rollback
 from ...format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
+from ...format.marks import RESUME_ONLY
 from ...format.names import TRACKER, committed_name, committed_steps
 from ...format.shards import save_id_in
 from ..interface import Guard, unguarded
 from ..location import Location, storage
+from .found import FoundSave
 from .interface import CheckpointStore
 
 _WRITES = 10
@@ -77,7 +79,8 @@ def copy_train_state(root: Location, step: int, guard: Guard = unguarded) -> boo
 def newest_usable_step(store: CheckpointStore, *, good: SaveId | None = None, tracked: int | None = None) -> int | None:
     """Return the highest usable committed step, passing over checkpoints that a later job has rolled back from.
 
-    Checkpoints of `dcp.save` count. Only as many checkpoints as necessary are inspected.
+    One with the mark RESUME_ONLY counts only if the branch has no other. Checkpoints of `dcp.save` count. Only as many
+    checkpoints as necessary are inspected.
 
     good: a committed checkpoint that is known to be usable, and is not read again.
     tracked: the step that was the newest before `good` was committed.
@@ -86,23 +89,36 @@ def newest_usable_step(store: CheckpointStore, *, good: SaveId | None = None, tr
     """
     steps = committed_steps(storage(store.root).names())
     known: dict[int, SaveId] = {}
-    if good is not None:
+    if good is not None and (store.committed_directory(good) / RESUME_ONLY).exists():
+        # The script's checkpoint is older. If the tracker file names it, the earlier ones need not be read.
+        if tracked is not None and tracked < good.step and tracked in steps:
+            steps = [step for step in steps if step >= tracked]
+    elif good is not None:
         if good.step == max(steps, default=None) and tracked in (None, good.step):
             return good.step  # there is no other to compare it with
         steps = [step for step in steps if step >= good.step or step == tracked]
         known[good.step] = good
     saves = {step: known.get(step) or save_id_in(store.root / committed_name(step)) for step in steps}
     abandoned = abandoned_by_rollback(save for save in saves.values() if save is not None)
+    passed_over: list[int] = []
     for step in sorted(steps, key=lambda step: (saves[step] not in abandoned, step), reverse=True):
-        if step in known or _is_usable(store, step):
+        if passed_over and saves[step] in abandoned:
+            break
+        if step in known:
             return step
-    return None
+        found = _inspect_usable(store, step)
+        if found is None:
+            continue
+        if not found.is_resume_only:
+            return step
+        passed_over.append(step)
+    return max(passed_over, default=None)
 
 
-def _is_usable(store: CheckpointStore, step: int) -> bool:
-    """Whether the checkpoint of `step` is usable. Raises OSError if that is unknown."""
+def _inspect_usable(store: CheckpointStore, step: int) -> FoundSave | None:
+    """Return the checkpoint of `step` if it is usable. Raises OSError if that is unknown."""
     found = store.inspect(step)
     if found is None:
-        return False
+        return None
     found.require_readable()
-    return found.usable
+    return found if found.usable else None

@@ -9,7 +9,7 @@ from ..state.final_copy import CopyStage
 from ..state.job_state import JobState
 from ..state.roster import AgentRecord
 from ..state.saves import CheckpointKind, CheckpointRecord
-from . import retention
+from . import extras, retention
 
 
 def order_all(job: JobState, record: CheckpointRecord) -> None:
@@ -23,6 +23,9 @@ def order_all(job: JobState, record: CheckpointRecord) -> None:
     job.round.checkpoints.awaited.pop(record.save, None)
     if not record.is_extra and not record.is_last:
         record.kind = CheckpointKind.FINAL_COPY
+        # The copy may make up for the failed write of a checkpoint that the script has chosen.
+        is_local_only = record.alone is Tier.LOCAL or record.step in job.round.transfers.spills
+        record.is_adopted = extras.is_left_to_script(job) and copy.follows_writers and not is_local_only
     for rank in range(record.world_size):
         _assign(job, record, rank, f"no remaining node has the shard of rank {rank}")
 

@@ -15,6 +15,7 @@ from ....protocol.remarks import Topic
 from ....protocol.training import TrainingRecord
 from ..state import wording
 from ..state.job_state import JobState
+from . import extras
 
 
 def note_changes(job: JobState, record: TrainingRecord) -> None:
@@ -44,6 +45,8 @@ def on_stage(job: JobState, event: TrainingStage) -> None:
     function = job.function_of(SaveId(event.step, job.attempt_id, event.round))
     first_step = script.first_steps.setdefault(function, event.step)
     script.idle_functions.discard(function)
+    if event.is_finished:
+        extras.adopt_last_step(job, function, event.step)
     if event.is_finished and event.step == first_step:
         script.idle_functions.add(function)
     if _has_earlier_model(job):

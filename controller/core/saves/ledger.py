@@ -39,6 +39,7 @@ from . import (
     carried_writes,
     certification,
     disk_space,
+    extras,
     final_copy,
     lead_time,
     local_log,
@@ -533,7 +534,7 @@ def _commit_if_wanted(job: JobState, record: CheckpointRecord, agent: AgentRecor
     if replaced is not None:
         _log_if_last_of_function(job, record, replaced)
         order = replace(order, over=replaced.save, quarantined=not replaced.durable_is_good)
-    orders.commit(job, order, agent)
+    orders.commit(job, extras.with_marks(job, record, order), agent)
 
 
 def _committed_among(records: list[CheckpointRecord]) -> CheckpointRecord | None:
@@ -590,6 +591,8 @@ def _drop_duplicate(job: JobState, record: CheckpointRecord, kept: CheckpointRec
     text = f"deleting the duplicate checkpoint of {record.save}: {kept.save} is already committed and usable"
     job.log(SuperfluousEvent(text, step=record.step))
     job.saves.tallies[Tier.DURABLE].note(record.function, record.step, saved=kept.function == record.function)
+    if record.ours and not record.is_extra and kept.function == record.function:
+        extras.adopt(kept)
     outcomes.note_stored(job, record.save)
     retention.drop(job, record, Tier.DURABLE)
 
@@ -612,6 +615,7 @@ def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, from_sc
     record = _record_of(job, report)
     record.set_aside |= report.set_aside
     record.is_kept |= report.is_kept
+    record.is_marked_extra |= report.is_extra
     rivals = _rivals(job, record)
     if any(rival.is_committed and rival.age > record.age for rival in rivals):
         return  # a stale report: a newer checkpoint has taken the name since

@@ -22,6 +22,7 @@ def decide(job: JobState) -> bool:
     record = job.saves.records.get(save)
     if record is not None and record.kind is CheckpointKind.PRECAUTION:  # the trainer now asks for that very step
         record.kind = CheckpointKind.REGULAR
+        record.is_adopted = True
         record.is_last = True
     if job.phase is not JobPhase.RUNNING or outcomes.is_stored(job, save.step):
         _answer(job, again=False)

@@ -13,7 +13,8 @@ An extra checkpoint, such as a rescue (`CheckpointKind`), is kept in addition to
 newer rescue counts only once the ranks have passed their health checks. Checkpoints of `perdure checkpoint --keep`, and
 those in a directory that the job has left (`policies/directory_move.py`), always stay. So does one that an array
 element has inherited from a killed sibling (`inherited.py`), and the last one before a GPU's memory error
-(`phases/preventive_moves.py`).
+(`phases/preventive_moves.py`). An earlier job's extra checkpoint is retained like a regular one, but it displaces only
+its like (`extras.py`).
 
 While the loss is not finite, the last good checkpoint stays too, whatever its kind (`divergence.py`). On the local
 tier, it takes the place of the second newest. With `most_recent_k = 1`, the previous durable checkpoint may yet turn
@@ -26,7 +27,7 @@ from ....protocol.checkpoints import SaveId, SaveReport, Tier
 from ..state.job_state import JobState
 from ..state.phase import ENDING
 from ..state.saves import Age, CheckpointRecord, OnTier, TierState
-from . import divergence, inherited, orders, partial_checkpoints, record_limits, shard_replication
+from . import divergence, extras, inherited, orders, partial_checkpoints, record_limits, shard_replication
 
 LOCAL_KEPT = 2
 """Complete checkpoints kept on the local tier. Two, because the newest may turn out to be bad."""
@@ -203,7 +204,7 @@ def _surplus_of_function(job: JobState, present: list[CheckpointRecord]) -> list
     if not regular:
         return old_extras
     kept = regular[: job.settings.most_recent_k]  # None: all of them
-    is_at_limit = len(kept) == job.settings.most_recent_k
+    displacing = [record for record in regular if extras.displaces_regular(record)]
     kept_saves = {record.save for record in kept}
     fallback = _mismatch_fallback(job, regular)
     committing_steps = {save.step for save in job.saves.commits}
@@ -217,11 +218,17 @@ def _surplus_of_function(job: JobState, present: list[CheckpointRecord]) -> list
         if record.step in committing_steps and not record.is_committed:
             return False
         if record.durable.complete and record.durable.state is not TierState.COMMIT_FAILED:
-            return is_at_limit and _worth(job, record) < _worth(job, kept[-1])
+            return _is_displaced(job, record, by=displacing if extras.displaces_regular(record) else regular)
         # It is unfinished or could not be committed, so it does not count towards `most_recent_k`.
         return record.age < regular[0].age and not _is_in_flight(job, record, record.durable)
 
     return old_extras + [record for record in present if is_surplus(record)]
+
+
+def _is_displaced(job: JobState, record: CheckpointRecord, *, by: list[CheckpointRecord]) -> bool:
+    """Whether `most_recent_k` of the checkpoints `by`, which are sorted newest first, are newer than `record`."""
+    count = job.settings.most_recent_k
+    return count is not None and len(by) >= count and _worth(job, record) < _worth(job, by[count - 1])
 
 
 def _worth(job: JobState, record: CheckpointRecord) -> tuple[bool, Age]:

@@ -184,7 +184,7 @@ class OnTier(msgspec.Struct):
 
 
 class CheckpointKind(str, Enum):
-    """Why a checkpoint was saved. The files do not show it, so every checkpoint of an earlier job is REGULAR."""
+    """Why a checkpoint was saved. Those of an earlier job count as REGULAR, except in `saves/extras.py`."""
 
     REGULAR = "regular"
     """It was due, the trainer or an operator asked for it, or it replaces one that a fault has prevented."""
@@ -231,6 +231,10 @@ class CheckpointRecord:
     """Whether a round could not resume from the local shards. If some are still missing, deletion is logged."""
     is_kept: bool = False
     """Whether it is exempt from retention, because `perdure checkpoint --keep` has saved it."""
+    is_marked_extra: bool = False
+    """Whether this job or an earlier one has stored it as an extra checkpoint; see `saves/extras.py`."""
+    is_adopted: bool = False
+    """Whether it was saved as an extra checkpoint, but stands for one that the script has asked for."""
     is_last: bool = False
     """Whether the trainer has passed `last=True`."""
     alone: Tier | None = None

@@ -4,9 +4,12 @@ import shutil
 import signal
 
 import pytest
+from safetensors.torch import load_file
 
+from perdure.checkpoint_io.storage.commits.tracker import read_tracker
 from perdure.protocol.exit_codes import ExitCode
 
+from ...cli.checkpoint_directories import call
 from ..cluster import lose_node
 from .test_local_tier import FIRST, STANDS, assert_resumed, train, wait_committed, wait_replicated
 
@@ -43,3 +46,35 @@ def test_a_job_is_stopped_during_its_set_up_after_a_fault(launch, tmp_path):
     assert job.wait_end() == ExitCode.TERMINATED
     assert job.wait_log("stopped")["step"] == FIRST
     continue_elsewhere(launch, tmp_path, nproc=2)
+
+
+BEST_MODEL = """
+import os
+import torch, perdure
+
+@perdure.resilient
+def train(round):
+    state = {"model": {"weight": torch.zeros(1)}}
+    for step in range((round.checkpointer.restore(state) or 0) + 1, int(os.environ["STEPS"]) + 1):
+        state["model"]["weight"] += 1
+        round.ping(step)
+        if round.checkpointer.due(step) or step == 7:
+            round.checkpointer.save(step, state)
+
+train()
+"""
+
+
+def test_a_best_model_outlives_the_copies_and_is_what_an_export_takes(launch, tmp_path, capsys):
+    saves = tmp_path / "saves"
+    options = {"save": saves, "most_recent_k": 1, "on_busy": "wait", "non_persistent_save_interval": 4}
+    for steps in ("20", "32"):
+        local = tmp_path / f"local-{steps}"
+        job = launch(BEST_MODEL, head="", nproc=1, env={"STEPS": steps}, non_persistent_local_ckpt_dir=local, **options)
+        assert job.wait_end() == 0, job.output()
+    assert sorted(path.name for path in saves.glob("iter_*")) == ["iter_0000007", "iter_0000020", "iter_0000032"]
+    assert read_tracker(saves) == 7
+    for step, choice in ((7, ()), (32, ("--step", 32))):
+        code, output, _ = call(capsys, "export", "--save", saves, tmp_path / f"model-{step}", *choice)
+        assert (code, "--step 32" in output) == (0, not choice)
+        assert load_file(tmp_path / f"model-{step}" / "model.safetensors")["weight"].item() == step

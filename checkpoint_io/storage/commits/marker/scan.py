@@ -7,7 +7,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from .....protocol.host.threads import InlineFallbackExecutor
-from ....format.marks import BAD, CERTIFIED, KEEP, bad_mark
+from ....format.marks import BAD, CERTIFIED, EXTRA, KEEP, RESUME_ONLY, bad_mark
 from ....format.names import DCP_METADATA, MANIFEST, committed_name, committed_step, committed_steps, sidecar_name
 from ....format.shards import save_id_in
 from ...interface import FileInfo
@@ -166,6 +166,8 @@ def _from_listing(directory: ObjectPath, step: int, files: Listing) -> FoundSave
         age=age_s(max(times, default=time.time())),
         certified=prefix + CERTIFIED in files,
         is_kept=prefix + KEEP in files,
+        is_extra=prefix + EXTRA in files,
+        is_resume_only=prefix + RESUME_ONLY in files,
     )
 
 

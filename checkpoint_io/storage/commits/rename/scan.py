@@ -7,7 +7,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from .....protocol.host.files import TRASH
-from ....format.marks import CERTIFIED, KEEP, bad_mark
+from ....format.marks import CERTIFIED, EXTRA, KEEP, RESUME_ONLY, bad_mark
 from ....format.names import (
     DCP_METADATA,
     MANIFEST,
@@ -117,7 +117,7 @@ def inspect(directory: Path, *, reads_shards: bool = True) -> FoundSave | None:
     found = replace(found, age=age, is_kept=KEEP in names)
     if has_other_writer:  # the other marks are verdicts on the overwritten checkpoint
         return replace(found, kind=FoundKind.FOREIGN, complete=True, why=OVERWRITTEN)
-    found = replace(found, certified=CERTIFIED in names)
+    found = replace(found, certified=CERTIFIED in names, is_extra=EXTRA in names, is_resume_only=RESUME_ONLY in names)
     if MANIFEST in names or sidecar_ranks(names):
         found = check_committed(replace(found, kind=FoundKind.COMMITTED), reads_shards=reads_shards)
     elif DCP_METADATA in names:

@@ -21,7 +21,7 @@ from .....protocol.reports.rescue import RescueOffer, RescueOrder
 from ...state import wording
 from ...state.job_state import JobState
 from ...state.transfers import WriteKey
-from .. import lower_steps, record_limits, resumable, retention, risk, speeds
+from .. import extras, lower_steps, record_limits, resumable, retention, risk, speeds
 from . import costs, trust, writes
 
 STAGED_BYTES = 8 << 20
@@ -80,8 +80,8 @@ def plan(job: JobState, step: int, *, may_wait: bool) -> RescuePlan | None:
     else:
         joins = _has_trainer_begun(job, save, offers.values())
         is_overdue = _is_durable_overdue(job, step) and costs.durable_rescue_pays(job, step)
-        is_periodic = joins or is_overdue
         needs_durable = job.settings.save is not None and (is_overdue or costs.is_leaving_nodes(job))
+        is_periodic = is_overdue or (joins and not _strays_into_save(job, save, needs_durable=needs_durable))
     if resumable.usable_step(job, durable=needs_durable) >= step or lower_steps.is_below_resume(job, step):
         return None
     finished = [tier for tier in Tier if _is_finished(job, (save, tier), offers)]
@@ -164,6 +164,14 @@ def _has_trainer_begun(job: JobState, save: SaveId, offers: Collection[RescueOff
     if save in job.saves.records or any(writes.staged_ranks(job, (save, tier)) for tier in Tier):
         return True
     return any(offer.saving and offer.step == save.step for offer in offers)
+
+
+def _strays_into_save(job: JobState, save: SaveId, *, needs_durable: bool) -> bool:
+    """Whether the rescue would put a checkpoint that was meant for the local tier among the script's own."""
+    record = job.saves.records.get(save)
+    if record is None or record.alone is not Tier.LOCAL or not extras.is_left_to_script(job):
+        return False
+    return needs_durable or Tier.LOCAL in job.speeds.failing
 
 
 def _stand_ins(
