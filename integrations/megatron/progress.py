@@ -19,12 +19,14 @@ from typing import Any
 from ...protocol.patching.patches import Patches, ignored
 from ...worker_runtime import Round, RoundInterrupted
 from ...worker_runtime.rank.process_hooks import current_round
+from ...worker_runtime.training.boundary.phases import relaxed_setup
 from ...worker_runtime.training.runtime_notes import (
     cycle_of,
     declare_boundaries,
     note_steps_begin,
     report_training_stage,
 )
+from ...worker_runtime.training.script_group import ScriptGroup
 from .checkpoints.records import follow_passes
 
 SCHEDULES = "megatron.core.pipeline_parallel.schedules"
@@ -75,7 +77,18 @@ class LoopProgress:
         while self._open:
             self._open.popitem()[1].__exit__(*error)
 
+    def relax_setup(self, dist: Any) -> None:
+        """Let the set-up pack data for as long as it could under torchrun, unless the user has asked for a timeout.
+
+        dist: Megatron's block with the options of torch.distributed.
+        """
+        if self._uses_sections or self.round.settings.is_section_given("setup"):
+            return
+        collective_s = max(60 * dist.distributed_timeout_minutes, ScriptGroup.timeout_s)
+        self._enter("relaxed setup", relaxed_setup(self.round, collective_s))
+
     def on_training_step_start(self) -> None:
+        self._leave("relaxed setup")
         if self._step is None:
             note_steps_begin()
         self._report_activity()
@@ -91,6 +104,7 @@ class LoopProgress:
         self._has_unreported_step = True
 
     def on_eval_step_start(self) -> None:
+        self._leave("relaxed setup")
         self._is_in_eval_step = True
         self._report_activity()
         if self._has_unreported_step:  # a fault in the evaluation must not hide the progress
@@ -124,7 +138,7 @@ class LoopProgress:
             report_training_stage(has_ended=True)
         self._has_trained = True
         self._report_activity()
-        self._leave("setup")
+        self._leave("relaxed setup", "setup")
 
     def shutdown(self) -> None:
         """Megatron now closes its loggers, which may upload data."""

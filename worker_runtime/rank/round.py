@@ -25,6 +25,7 @@ from ..shared.beat_page import (
     STEP_MAX,
     W_ACTIVE,
     W_ATOMIC,
+    W_COLLECTIVE_LIMIT,
     W_HAS_TRAINED,
     W_IRREGULAR,
     W_PAUSE_MAX,
@@ -817,6 +818,11 @@ def declare_boundaries(round: Round) -> None:
         calls.cycle.declare()
     else:  # the script has called `restore` itself, and that resume is checked at the first update
         calls.cycle.declare(on_update=calls.boundary.note_update)
+
+
+def limit_collectives(round: Round, limit_s: float) -> None:
+    """Limit each wait of this rank in a collective, even in a pause. 0 removes that timeout."""
+    round._words[W_COLLECTIVE_LIMIT] = int(limit_s * 1e9)  # pyright: ignore[reportPrivateUsage]
 
 
 def is_given(round: Round, setting: str) -> bool:

@@ -86,6 +86,8 @@ W_COMPILED = 20
 W_SAMPLING = 21
 W_SAMPLING_MAX = 22
 """When a pause for undeclared sampling began, and its `max` in nanoseconds. A ping ends it. See `sampling.py`."""
+W_COLLECTIVE_LIMIT = 23
+"""The nanoseconds for which the rank may wait in one collective, even in a pause; 0 for no such timeout."""
 W_PAUSE_UNTIL = 24
 W_RESUMED = 25
 """When a pause last ended, or the rank last shadowed an iteration in torch's `Join`."""
@@ -264,6 +266,7 @@ class BeatReading(NamedTuple):
     active_ns: int
     in_loader: bool
     compiling_ns: int
+    collective_limit_ns: int
 
 
 def _nanoseconds(limit_s: float) -> int:
@@ -404,7 +407,7 @@ class BeatPage:
         words[W_DEPTH] = words[W_LEFT] = words[W_USED] = 0
         words[W_HEARTBEAT] = words[W_WATCHED] = 0
         self.write_timeouts(settings, world_size)
-        pauses = W_PAUSE_UNTIL, W_RESUMED, W_PAUSE_MAX, W_SAMPLING
+        pauses = W_PAUSE_UNTIL, W_RESUMED, W_PAUSE_MAX, W_SAMPLING, W_COLLECTIVE_LIMIT
         deferrals = W_ATOMIC, W_SHIELDED, W_ROUND_OVER
         activities = W_IN_COLLECTIVE, W_ACTIVE, W_HAS_TRAINED, W_IN_LOADER, W_COMPILING, W_COMPILED, W_SAVES
         for at in (*pauses, *deferrals, *activities, *range(W_SPENT, START_END)):
@@ -509,6 +512,7 @@ class BeatPage:
             has_trained=bool(words[W_HAS_TRAINED]),  # before W_ACTIVE, which the rank writes first
             active_ns=words[W_ACTIVE],
             in_loader=bool(words[W_IN_LOADER]),
+            collective_limit_ns=words[W_COLLECTIVE_LIMIT],
             compiling_ns=compiling_ns,
         )
 

@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 from functools import cache
 from importlib import import_module
 from typing import Any
@@ -28,6 +29,8 @@ class ScriptGroup:
 
     has_joined = False
     """Whether the script has joined the job's rendezvous outside of a round. It may have destroyed that group since."""
+    timeout_s = 0.0
+    """The longest timeout of the groups that the script has created."""
     _step_hook: Any = None
 
     @classmethod
@@ -92,6 +95,8 @@ def _create_group(original: Callable[..., Any], /, *args: Any, **kwargs: Any) ->
     """Create a group so that the abort of a later round finds its gloo connections, and precedes NCCL's watchdog."""
     if current_round() is not None:
         return original(*args, **kwargs)
+    if isinstance(timeout := kwargs.get("timeout"), timedelta):
+        ScriptGroup.timeout_s = max(ScriptGroup.timeout_s, timeout.total_seconds())
     if ScriptGroup.has_joined and may_create_nccl(Call(original, list(args), kwargs)):
         NcclWatchdog(_print_on_rank_zero).correct_variables()
     with GlooConnections(store_port=0, world_size=0).opening():

@@ -147,6 +147,7 @@ def _run_resiliently(
         callbacks = _callbacks_before(given.get("callback_manager"))
         progress = LoopProgress(round, lambda: latest.train_state.step, uses_sections=is_enabled(blocks, "ft"))
         with progress, Patches() as patches:
+            progress.relax_setup(config.dist)
             _follow_loop(patches, progress, commands, latest, callbacks)
             _serve_features(patches, config, latest)
             _leave_faults_to_perdure(patches)

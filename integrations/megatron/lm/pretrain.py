@@ -194,6 +194,7 @@ class _Pretraining:
         commands = LoopCommands(round, config.checkpoint)
         was_async = config.checkpoint.async_save
         adopt_job_settings(blocks, round)
+        progress.relax_setup(config.dist)
         _follow_loop(patches, progress, commands, config)
         if getattr(config.train, "step_batch_size_schedule", None):
             patches.enter_context(_relaunching(patches, round))

@@ -1,6 +1,7 @@
 """The steps that Megatron's hooks report."""
 
 import logging
+from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
@@ -9,6 +10,8 @@ from perdure import RoundInterrupted
 from perdure.integrations.megatron.progress import LoopProgress
 from perdure.protocol.config.given_sections import SECTIONS, as_fields
 from perdure.protocol.settings import Settings
+from perdure.worker_runtime.rank.heartbeats.sampling import LONGEST_S
+from perdure.worker_runtime.shared.beat_page import W_COLLECTIVE_LIMIT
 
 from ...worker_runtime.mock_rounds import mock_round
 
@@ -77,3 +80,31 @@ def test_without_fault_tolerance_only_a_step_timeout_puts_steps_into_sections(ti
             progress.on_training_step_end()
             progress.finish_step(step)
     assert [call.args[0] for call in round.section.call_args_list] == sections
+
+
+def with_setup(given=None, *, resume=None, uses_sections=False):
+    round = mock_round(settings=Settings(**as_fields({SECTIONS: given} if given else {})), resume=resume)
+    round._scope.longest_setup_s = 0.0
+    round._words = {W_COLLECTIVE_LIMIT: 0}
+    return round, LoopProgress(round, lambda: 4, uses_sections=uses_sections)
+
+
+@pytest.mark.parametrize("end", ["on_training_step_start", "on_eval_step_start", "on_train_end"])
+@pytest.mark.parametrize(
+    ("resume", "minutes", "limit_s"), [(None, 10, LONGEST_S), ("step 4", 10, 1800), ("step 4", 120, 7200)]
+)
+def test_the_setup_may_take_as_long_as_under_torchrun(resume, minutes, limit_s, end):
+    round, progress = with_setup(resume=resume)
+    progress.relax_setup(SimpleNamespace(distributed_timeout_minutes=minutes))
+    round.pause.assert_called_once_with(max=limit_s)
+    assert round._words[W_COLLECTIVE_LIMIT] == minutes * 60 * 10**9
+    getattr(progress, end)()
+    round.pause.return_value.__exit__.assert_called_once()
+    assert round._words[W_COLLECTIVE_LIMIT] == 0
+
+
+@pytest.mark.parametrize(("given", "uses_sections"), [("setup=600", False), ("setup=90", False), (None, True)])
+def test_a_given_timeout_and_fault_tolerance_still_limit_the_setup(given, uses_sections):
+    round, progress = with_setup(given, uses_sections=uses_sections)
+    progress.relax_setup(SimpleNamespace(distributed_timeout_minutes=10))
+    round.pause.assert_not_called()

@@ -37,3 +37,33 @@ def test_megatron_lm_has_the_same_rule(pretrain):
     assert (job.home / "worked").exists()
     assert not job.log("hang")
     assert resumed_from(job) == [0]
+
+
+ENDLESS_PACKING = """
+import json, os, sys, time, perdure.megatron
+from perdure.tests.integrations.megatron import tiny_bridge
+import torch.distributed as dist
+from megatron.bridge.training import pretrain
+
+def set_up_and_pack(*args, set_up=pretrain.setup, **kwargs):
+    result = set_up(*args, **kwargs)
+    while dist.get_rank() == 0 and os.environ["PERDURE_ROUND"] == "0":
+        time.sleep(0.05)
+    dist.barrier()
+    return result
+
+pretrain.setup = set_up_and_pack
+tiny_bridge.main(json.loads(sys.argv[1]))
+"""
+
+
+@pytest.mark.release
+def test_a_rank_waits_in_the_setup_for_megatrons_own_timeout(pretrain, tmp_path):
+    script = tmp_path / "packing.py"
+    script.write_text(ENDLESS_PACKING)
+    given = options("dp", train={"train_iters": 1}, dist={"distributed_timeout_minutes": 1})
+    job = pretrain(given, script=script, soft_timeout=20, hard_timeout=30)
+    assert job.wait_end(DEADLINE_S) == 0
+    (hang,) = logged(job, "hang")
+    assert hang.startswith("rank 0 ")
+    assert "(distributed_timeout_minutes=1)" in hang

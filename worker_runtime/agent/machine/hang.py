@@ -27,6 +27,8 @@ to the automatic timestamp alone, so a step may take any length of time.
 
 A compilation of `torch.compile` is a pause with the `setup` timeout as its `max`, wherever it occurs.
 
+Megatron's set-up is a pause, in which a wait in one collective has the timeout that torch's watchdog would apply.
+
 Every timeout leads to an interrupt, and to a kill if the interrupt has no effect. `long_work.py` extends the timeouts
 of ranks that wait for another rank's long work.
 """
@@ -98,6 +100,10 @@ class RankProgress:
     """That activity follows the training."""
     in_loader: bool = False
     """The last probe of the main thread found it waiting for a DataLoader."""
+    collective_limit_s: float = 0.0
+    """The timeout of a wait in one collective, which no pause extends; 0 if there is none."""
+    watched_since: float = 0.0
+    """When the agent last resumed its checks, after a suspension or a debugger."""
 
     def is_runtime_silent(self, now: float) -> bool:
         """Whether perdure's runtime thread does not run, because the GIL is held or the process is stopped."""
@@ -188,6 +194,7 @@ def progress_of(beat: BeatReading, *, compile_s: float = 0.0) -> RankProgress:
         active=beat.active_ns / 1e9 or None,
         has_trained=beat.has_trained,
         in_loader=beat.in_loader,
+        collective_limit_s=beat.collective_limit_ns / 1e9,
     )
 
 
@@ -314,6 +321,14 @@ def _interpreter_timeouts(progress: RankProgress, limits: Limits) -> list[Runnin
     return [_general_timeout(max(progress.last(with_ping=False), progress.ping or 0.0), limits)]
 
 
+def _collective_timeout(progress: RankProgress, limits: Limits) -> RunningTimeout:
+    """Return the timeout of a rank that is in a collective, which it has entered when it last executed Python."""
+    since = max(progress.auto or 0.0, progress.watched_since)
+    limit_s = progress.collective_limit_s
+    setting = f"distributed_timeout_minutes={limit_s / 60:g}"
+    return RunningTimeout(since, *limits.escalation_s(limit_s), "in a collective of the set-up", setting, setting)
+
+
 def _activity_timeout(progress: RankProgress, limits: Limits, what: str) -> RunningTimeout:
     since = max(progress.active or 0.0, progress.ping or 0.0, progress.pause_until, progress.left)
     return _timeout(since, limits.activity_s, limits, what, "rank_section_timeouts: setup")
@@ -432,6 +447,8 @@ def check_hang(
     share: the fraction of each interrupt timeout to apply
     """
     timeouts = running_timeouts(progress, limits, with_ping=with_ping, hangs_since=hangs_since)
+    if with_ping and progress.collective_limit_s and progress.in_collective(now, limits):
+        timeouts.append(_collective_timeout(progress, limits))
     if not timeouts:
         return HangCheck(soft=False, hard=False, stale_s=0.0, again_at=now + limits.shortest_s, text="")
     # Use identical sums throughout. Otherwise rounding could make the check at `again_at` come too early.
@@ -441,12 +458,15 @@ def check_hang(
     worst = max(timeouts, key=lambda timeout: now - timeout.since - min(timeout.soft_s, timeout.hard_s))
     limit = worst.hard if is_hard else worst.soft
     paused = ""
-    if progress.pause_max_s and with_ping:
+    stale_since = progress.last(with_ping=with_ping)
+    if progress.collective_limit_s and progress.pause_until > now:
+        stale_since = worst.since
+    elif progress.pause_max_s and with_ping:
         paused = f" after a pause of {progress.pause_max_s:g} s expired"
     return HangCheck(
         soft=now >= min(soft_ends),
         hard=is_hard,
-        stale_s=max(now - progress.last(with_ping=with_ping), 0.0),
+        stale_s=max(now - stale_since, 0.0),
         again_at=min((end for end in soft_ends + hard_ends if end > now), default=now + limits.shortest_s),
         text=f"{worst.what} for {now - worst.since:.2f} s{paused}{progress.describe_thread(now, limits)} ({limit})",
     )

@@ -149,7 +149,8 @@ class SlotWatchdog:
         start = 0.0
         if not with_ping and (progress.has_own_limits or progress.is_starting or progress.has_trained):
             start = local.interrupted_at
-        progress = replace(progress, pause_until=max(progress.pause_until, self._resumed_at, start, local.waited_until))
+        pause_until = max(progress.pause_until, self._resumed_at, start, local.waited_until)
+        progress = replace(progress, pause_until=pause_until, watched_since=self._resumed_at)
         since = None
         if is_hung and is_interrupted:
             since = max(local.hangs_since, self._resumed_at)

@@ -20,10 +20,31 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from ....protocol.config.given_sections import DEFAULT_LIMITS, has_total_limit
 from ....protocol.patching.patches import ignored
 from ...rank.heartbeats.sampling import LONGEST_S, evaluation_timeout_s
-from ...rank.round import Round
+from ...rank.round import Round, limit_collectives, scope_of
 
 SETUP_FACTOR = 3
 """The set-up of a resume may take this many times as long as an earlier one, or as the default of `setup`."""
+
+
+def _resumed_setup_s(earlier_setup_s: float) -> float:
+    return SETUP_FACTOR * max(earlier_setup_s, DEFAULT_LIMITS["setup"])
+
+
+@contextmanager
+def relaxed_setup(round: Round, collective_s: float) -> Generator[None]:
+    """Apply the rule of `TrainingPhases.watch_only_training` to the set-up of a framework that has its own phases.
+
+    collective_s: the timeout of the framework's collectives. perdure switches off the watchdog that would enforce it.
+    """
+    limit_s = LONGEST_S
+    if round.resume is not None:
+        limit_s = max(_resumed_setup_s(scope_of(round).longest_setup_s), collective_s)
+    try:
+        limit_collectives(round, min(collective_s, LONGEST_S))
+        with round.pause(max=min(limit_s, LONGEST_S)):
+            yield
+    finally:
+        limit_collectives(round, 0)
 
 
 class _Phase(enum.Enum):
@@ -103,7 +124,7 @@ class TrainingPhases:
         if earlier_setup_s is None:
             self.suspend_timeouts()
         elif not settings.is_section_given("setup"):
-            self.suspend_timeouts(SETUP_FACTOR * max(earlier_setup_s, DEFAULT_LIMITS["setup"]))
+            self.suspend_timeouts(_resumed_setup_s(earlier_setup_s))
 
     def suspend_timeouts(self, limit_s: float = LONGEST_S) -> None:
         """Turn off hang detection until `resume_timeouts`, which the beginning of a training calls."""

@@ -95,3 +95,22 @@ HOLDS_GIL = replace(WAITING, collective=None, uses_nccl=True, runtime_ran=NOW - 
 @pytest.mark.parametrize("waiting", [WAITING, HOLDS_GIL])
 def test_an_active_rank_covers_those_that_wait(waiting, other, covers):
     assert is_covered(waiting, other) == covers
+
+
+@pytest.mark.parametrize(
+    ("now", "changes", "hangs"),
+    [
+        (7209, {"collective": 7209}, False),
+        (7211, {"collective": 7210}, True),
+        (7211, {"collective": 7210, "watched_since": 5000}, False),
+        (7211, {"collective": 20}, False),  # it has since held the GIL, as Megatron's index builder does
+        (90000, {}, False),
+    ],
+)
+def test_in_a_relaxed_setup_only_a_wait_in_a_collective_has_a_timeout(now, changes, hangs):
+    setup = RankProgress(auto=10, ping=None, pause_until=1e8, entered=0, pause_max_s=1e8, collective_limit_s=7200)
+    result = check_hang(replace(setup, **changes), now, DEFAULT, with_ping=True)
+    assert (result.soft, result.hard) == (hangs, False)
+    if hangs:
+        assert result.stale_s == 7201
+        assert "(distributed_timeout_minutes=120)" in result.text
