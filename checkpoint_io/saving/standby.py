@@ -205,7 +205,8 @@ class Standbys:
     def vote(self, step: int) -> Votes:
         """Return this rank's numbers for the collective of `step`."""
         pipeline = self._pipeline
-        agreement = self._agreement_at(step)
+        # A new agreement is not kept yet, because this rank may turn out to be alone in `step`.
+        agreement = self._agreement or Agreement(step - 1)
         interval = self._interval
         has_elapsed = interval is not None and agreement.has_elapsed(step, interval)
         # A fixed interval would wait at the boundary anyway, whereas `auto` puts the next copy off.

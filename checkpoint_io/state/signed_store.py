@@ -9,6 +9,7 @@ write signed values, never what they mean.
 
 import hmac
 import os
+from datetime import timedelta
 from typing import Any
 
 import msgspec
@@ -57,6 +58,9 @@ class SignedStore:
     def get(self, key: str) -> bytes:
         return self._content(key, self._store.get(key))
 
+    def multi_get(self, keys: list[str]) -> list[bytes]:
+        return [self._content(key, stored) for key, stored in zip(keys, self._store.multi_get(keys), strict=True)]
+
     def compare_set(self, key: str, expected: str, value: str) -> bytes:
         record = self._record(key, expected) if expected else b""
         return self._content(key, self._store.compare_set(key, record, self._record(key, value)))
@@ -69,6 +73,9 @@ class SignedStore:
 
     def delete_key(self, key: str) -> bool:
         return self._store.delete_key(key)
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        self._store.set_timeout(timeout)
 
     def _record(self, key: str, value: str | bytes) -> bytes:
         """Return `value` preceded by its tag and its length. A key holds several records after `append`."""

@@ -222,7 +222,7 @@ class LostWorkEvent(LogEvent, tag="lost_work", frozen=True, kw_only=True):
 class SwitchedOffEvent(LogEvent, tag="switched_off", frozen=True, kw_only=True):
     """An optional part of perdure has failed, and the job continues without it for the rest of the attempt.
 
-    Action: The message says what is at risk. Report the error with its traceback, which is in `perdure.jsonl`.
+    Action: The message says what is at risk. Report an error of perdure with its traceback from `perdure.jsonl`.
     """
 
     part: str

@@ -20,6 +20,7 @@ class OptionalPart(StrEnum):
     """The values appear in the JSON log."""
 
     RESCUES = "rescues"
+    STORE_VOTES = "store_votes"
     STANDBYS = "standby_checkpoints"
     PRECAUTIONS = "precautions"
     STATE_SEARCH = "state_search"
@@ -48,7 +49,12 @@ PARTS = {
     OptionalPart.RESCUES: PartFacts(
         "rescues",
         "a fault loses the steps since the last standby or periodic checkpoint",
-        dependents=(OptionalPart.PRECAUTIONS,),  # their votes travel with the update barrier
+        dependents=(OptionalPart.PRECAUTIONS,),  # the ranks agree on them in the vote before each update
+    ),
+    OptionalPart.STORE_VOTES: PartFacts(
+        "the vote through the store",
+        "all ranks must run the same steps, and without DDP or FSDP across all ranks, a fault loses the steps since "
+        "the last periodic checkpoint",
     ),
     OptionalPart.STANDBYS: PartFacts(
         "standby checkpoints",

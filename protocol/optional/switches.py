@@ -144,6 +144,7 @@ class Switch:
 SWITCHES = {part: Switch(part) for part in OptionalPart}
 
 RESCUES = SWITCHES[OptionalPart.RESCUES]
+STORE_VOTES = SWITCHES[OptionalPart.STORE_VOTES]
 STANDBYS = SWITCHES[OptionalPart.STANDBYS]
 PRECAUTIONS = SWITCHES[OptionalPart.PRECAUTIONS]
 STATE_SEARCH = SWITCHES[OptionalPart.STATE_SEARCH]

@@ -28,6 +28,9 @@ STACKS_LIMIT = 16_384
 STOPPED = "is stopped (SIGSTOP, or a debugger)"
 """The `trouble` of a process that is stopped."""
 
+VOTE_GROUP = "vote"
+"""The `group` of a vote through perdure's store, whose `number` is its step."""
+
 Run = tuple[int, int, int]
 """An arithmetic progression of ranks: (first, last, stride)."""
 

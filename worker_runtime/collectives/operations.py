@@ -16,8 +16,8 @@ the same order, so creations are reported as the operations of an extra group wi
 import os
 import re
 import sys
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
 import msgspec
@@ -26,6 +26,7 @@ from ...protocol.reports.position import (
     MAX_PENDING_OPERATIONS,
     MAX_REPORTED_GROUPS,
     NAME_LIMIT,
+    VOTE_GROUP,
     Operation,
     runs_of,
 )
@@ -36,11 +37,13 @@ from .devices import has_queued_work
 from .recorder import POINT_TO_POINT, recorders
 
 OWN_COLLECTIVES = "perdure.worker_runtime.results.agreement"
-"""The module that runs the update barrier and perdure's other collectives of a step."""
+"""The module that runs the vote before each update, and perdure's other collectives of a step."""
 _PARTNERS = {"send": "dst", "isend": "dst", "recv": "src", "irecv": "src"}
 """The point-to-point functions, and the argument that names the peer."""
 _PAIR = re.compile(r"(send|recv) \d+(?:->|<-)(\d+)$")
 """Matches NCCL's point-to-point entries, such as `nccl:recv 0<-1`. The ranks are relative to the group."""
+_votes: list[Operation] = []
+"""The vote through perdure's store in which the main thread waits, if any."""
 
 
 class Entry(msgspec.Struct):
@@ -106,9 +109,24 @@ def operations(since_ns: int, *, ask_device: bool = False) -> Operations:
     if _is_in_own_collective():
         begun = tuple(_named_as_own(operation, of_groups) for operation in begun)
     return Operations(
-        (*making, *begun)[:MAX_PENDING_OPERATIONS],
+        (*making, *_votes, *begun)[:MAX_PENDING_OPERATIONS],
         (*([("", made)] if made else []), *of_groups.entered)[:MAX_REPORTED_GROUPS],
     )
+
+
+@contextmanager
+def waiting_in_vote(step: int, world_size: int) -> Generator[None]:
+    """Report a vote through the store like a collective, so that the diagnosis of a hang names the missing ranks."""
+    try:
+        _votes.append(Operation(VOTE_GROUP, "default", "perdure's own vote", step, ((0, world_size - 1, 1),)))
+        yield
+    finally:
+        _votes.clear()
+
+
+def has_flight_recorder() -> bool:
+    """Return whether any operation has been recorded, so that pending ones are known without the stack."""
+    return bool(recorders) or bool(_entries())
 
 
 def _is_in_own_collective() -> bool:

@@ -38,7 +38,7 @@ _LOADER = "torch.utils.data.dataloader"
 _WAITING_MODULES = frozenset(
     {
         _JOIN,
-        "perdure.worker_runtime.training.loop.ranks.roll_call",
+        "perdure.worker_runtime.rank.vote.store",
         "torch.distributed.distributed_c10d",
         "torch.distributed.rendezvous",
         "torch.distributed.utils",
@@ -93,8 +93,7 @@ class WaitProbe:
             words[W_RESUMED] = now
         instruction = self._instruction
         self._instruction = (id(frame.f_code), frame.f_lasti)
-        module = module_of(frame)
-        if module in _WAITING_MODULES or (module in _WRAPPERS and frame.f_code.co_name in _WAITING_WRAPPERS):
+        if is_in_wait(frame):
             return True
         # In a backward pass, or while the host waits for a GPU, only the Flight Recorder shows the collective. Reading
         # it takes milliseconds with the GIL held, so it is read only while the main thread is blocked.
@@ -121,6 +120,12 @@ class WaitProbe:
         while not self._stop.wait(min(words[W_SHORTEST_LIMIT] / 1e9 / PROBES_PER_LIMIT or 1.0, 1.0)):
             if not words[W_AUTO]:  # otherwise a resilient function has begun, and its runtime thread probes
                 self.probe()
+
+
+def is_in_wait(frame: FrameType) -> bool:
+    """Return whether a thread with this innermost frame is in a call that waits for other ranks."""
+    module = module_of(frame)
+    return module in _WAITING_MODULES or (module in _WRAPPERS and frame.f_code.co_name in _WAITING_WRAPPERS)
 
 
 def _shadowed_iterations(frame: FrameType | None) -> int | None:

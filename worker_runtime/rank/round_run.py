@@ -13,6 +13,7 @@ the other ranks, as after a return, and exits afterwards.
 
 import os
 import sys
+from contextlib import suppress
 from functools import partial
 from inspect import currentframe
 from math import inf
@@ -448,6 +449,12 @@ class RoundRun:
         if self._store is None and port is not None and port.host:
             hooks.on_distributed_import = partial(self._host_store, port)
 
+    def _keep_store(self) -> None:
+        """Start or share the round's store, if the function has imported torch only after the round's start."""
+        if self.enter.rank == 0 and self._store is None:
+            with suppress(RuntimeError):  # the script serves a store of its own there, which cannot be shared
+                self._store = host_store(None, self.enter.master_addr, self.enter.master_port)
+
     def _begin_round(self) -> Round:
         """Create the training function's `Round`, and start the round in the objects that its members use."""
         enter = self.enter
@@ -471,6 +478,7 @@ class RoundRun:
         )
         scope_of(round).is_elastic = enter.is_elastic
         scope_of(round).longest_setup_s = enter.longest_setup_s
+        scope_of(round).host_store = self._keep_store
         set_current_round(round)
         runtime.waits.listener = self._calls
         self._check.open(enter, lambda: round.settings, runtime.link.send, runtime.checkpoints.defer_file)

@@ -19,7 +19,7 @@ Rules:
 3. The cycle calls its parts directly, and notifies each of a step's end once. The parts do not notify each other.
 4. The cycle knows no framework. What differs between frameworks is behind `DeclaredLoop`.
 5. The interrupt's signal waits while an update begins or ends, as it does in a block's `__enter__` and `__exit__`.
-   Otherwise it could strike between a failed barrier and the question whether to run the update anyway.
+   Otherwise it could strike between a failed vote and the question whether to run the update anyway.
 
 All methods are for the main thread. A rank imports this module before it has torch.
 """
@@ -42,8 +42,8 @@ from .rescue.step_state import StepState, entries_of_state
 
 if TYPE_CHECKING:
     from ...checkpoint_io.api.checkpointer import Checkpointer
-    from .rescue.state_backups import UpdateBarrierResult
     from .rescue.updates import Updates
+    from .vote.vote import Tally, Vote
 
 Source = TypeVar("Source", contravariant=True)
 
@@ -86,7 +86,7 @@ class Event(enum.Enum):
 
 
 # A script may nest its blocks, or keep one inside perdure's loop. The transitions that are marked "twice" let such a
-# second update pass the barrier too. All ranks learn there that the step was marked twice, and train without rescues.
+# second update vote too. All ranks learn there that the step was marked twice, and train without rescues.
 TRANSITIONS: Mapping[Phase, Mapping[Event, Phase]] = {
     Phase.COMPUTING: {
         Event.BEGIN_UPDATE: Phase.UPDATING,
@@ -195,7 +195,7 @@ class StepCycle:
 
     @property
     def updates(self) -> "Updates | None":
-        """The barrier and the snapshots. None before the first update, and in a job without rescues."""
+        """The vote and the snapshots. None before the first update, and in a job without rescues."""
         if self._rescuing is None:
             return None
         return self._rescuing.updates
@@ -204,56 +204,58 @@ class StepCycle:
 
     @runs_whole
     def begin_update(
-        self, step: int, state: StepState, next_work: int = 0, *, may_renumber: bool = False
-    ) -> "UpdateBarrierResult | None":
-        """Wait for all ranks, and defer the interrupt. Call this with complete gradients, before the optimizer runs.
+        self, step: int, state: StepState, next_work: int = 0, vote: "Vote | None" = None
+    ) -> "Tally | None":
+        """Vote with all ranks, and defer the interrupt. Call this with complete gradients, before the optimizer runs.
 
         next_work: the kind of long work that is expected in the next step (`checkpoint_io/saving/precautions.py`).
-        may_renumber, and the result: see `Updates.enter`.
+        vote, and the result: see `Updates.enter`.
         """
         if not self._allows(Event.BEGIN_UPDATE):
             return None
         require_main_thread()
-        barrier = None
+        tally = None
         updates = self.expect_update(step, state)
         if updates is not None:
             if self._on_update is not None:
                 self._on_update(state)
             self._leave_previous_step()
-            # The barrier is a step's only collective, so the votes on its checkpoints travel with it.
-            votes = self._checkpoints.current.saver.vote(step, next_work)
-            barrier = updates.enter(step, state, votes, may_renumber=may_renumber)
-            self._agree(step, barrier)
-        self._updated_step = step if barrier is None else barrier.last
-        self._advance(Event.BEGIN_UPDATE)  # last, because no update has begun if the barrier raises
-        return barrier
+            # The vote is a step's only collective, so it also decides on the step's checkpoints.
+            on_checkpoints = self._checkpoints.current.saver.vote(step, next_work)
+            tally = updates.enter(step, state, on_checkpoints, vote)
+            if tally is not None and tally.is_alone:
+                return tally
+            self._agree(step, tally)
+        self._updated_step = step if tally is None else tally.last
+        self._advance(Event.BEGIN_UPDATE)  # last, because no update has begun if the vote raises
+        return tally
 
-    def skip_update(self, step: int, state: StepState) -> "UpdateBarrierResult | None":
-        """Pass the barrier of a step in which only other ranks may have an update."""
+    def skip_update(self, step: int, state: StepState) -> "Tally | None":
+        """Vote through the collective, in a step in which only other ranks may have an update."""
         updates = self.expect_update(step, state)
         if updates is None:
             return None
-        votes = self._checkpoints.current.saver.vote(step, 0)
-        barrier = updates.skip(step, state, votes)
-        self._agree(step, barrier)
-        return barrier
+        on_checkpoints = self._checkpoints.current.saver.vote(step, 0)
+        tally = updates.skip(step, state, on_checkpoints)
+        self._agree(step, tally)
+        return tally
 
-    def _agree(self, step: int, barrier: "UpdateBarrierResult | None") -> None:
+    def _agree(self, step: int, tally: "Tally | None") -> None:
         saver = self._checkpoints.current.saver
-        if barrier is None:
+        if tally is None:
             saver.agree(step, ())
         else:
-            saver.agree(barrier.last, barrier.votes)
+            saver.agree(tally.last, tally.on_checkpoints)
 
     def update_alone(self, step: int) -> None:
-        """Prepare an update without the barrier. No rescue is possible until a later update reaches its boundary."""
+        """Prepare an update without the other ranks. No rescue is possible until a later one reaches its boundary."""
         self._checkpoints.before_update()
         if self.updates is not None:
-            self.updates.note_update_without_barrier(step)
+            self.updates.note_update_alone(step)
 
     @property
-    def has_barrier(self) -> bool:
-        """Whether `begin_update` would wait for all ranks."""
+    def has_vote(self) -> bool:
+        """Whether `begin_update` would vote."""
         if self._rescuing is None or self._rescuing.is_turned_off:
             return False
         return self.updates is None or not self.updates.is_off
@@ -282,7 +284,7 @@ class StepCycle:
         self.compare(step)
 
         # 2. Take the snapshot that a rescue would save, and send its backup to the replicas. The interrupt has been
-        #    deferred since the barrier, and is raised here. So nothing slow may come before this point.
+        #    deferred since the vote, and is raised here. So nothing slow may come before this point.
         self.end_update(step)
         if self.updates is not None and not is_last:
             self.updates.look_for_unseen_update()
@@ -337,7 +339,7 @@ class StepCycle:
         """Make `step` the one that a rescue saves. A loop that saves before `end_step` must call this first."""
         if not self._allows(Event.END_UPDATE):
             return
-        if step != self._updated_step:  # the ranks have agreed on another step at the barrier
+        if step != self._updated_step:  # the ranks have agreed on another step in the vote
             self.abandon_update()
             return
         self._advance(Event.END_UPDATE)
@@ -361,7 +363,7 @@ class StepCycle:
         self._abandon(Event.ABANDON_UPDATE)
 
     def needs_precaution(self, step: int) -> bool:
-        """Return whether the ranks have agreed at the barrier to save `step`, because the next step has long work."""
+        """Return whether the ranks have agreed in the vote to save `step`, because the next step has long work."""
         if self.phase is not Phase.AT_BOUNDARY or self.updates is None:
             return False
         return self._checkpoints.current.needs_precaution(step)
@@ -369,7 +371,7 @@ class StepCycle:
     # ---- a step with an inferred boundary -------------------------------------------------------------------------
 
     def enter_block(self, step: int, state: StepState) -> None:
-        """Like `begin_update`, after `expect_update`. There are no votes, because the script saves by itself."""
+        """Like `begin_update`, after `expect_update`. The script itself decides on its checkpoints."""
         updates = self.updates
         if updates is None or not self._allows(Event.ENTER_BLOCK):
             return
@@ -415,7 +417,7 @@ class StepCycle:
     # ---- in either kind of step -----------------------------------------------------------------------------------
 
     def expect_update(self, step: int, state: StepState) -> "Updates | None":
-        """Prepare the round's first update, and count each. Return None if the updates need no barrier."""
+        """Prepare the round's first update, and count each. Return None if the updates need no vote."""
         rescuing = self._rescuing
         if rescuing is None:
             return None

@@ -123,6 +123,7 @@ class FunctionScope(ExitStack):
         keep_random: Implements `Round.keep_initial_random`.
         on_loop, on_early_ping: Report that the set-up has ended, or may have. They raise if it has wrong values.
         after_loop: Called when the loop has ended.
+        host_store: On rank 0, keeps the round's store up until the round ends.
     """
 
     def __init__(self, is_leaving: Callable[[], bool]) -> None:
@@ -136,4 +137,5 @@ class FunctionScope(ExitStack):
         self.on_loop: Callable[[], None] = lambda: None
         self.after_loop: Callable[[], None] = lambda: None
         self.on_early_ping: Callable[[], None] = lambda: None
+        self.host_store: Callable[[], None] = lambda: None
         self.is_leaving = is_leaving

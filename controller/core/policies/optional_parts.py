@@ -5,6 +5,8 @@ Rules:
 2. If a part has ended a round, the restart is free once. It uses no budget, and blames no checkpoint, rank or node.
 3. A hang is a part's failure only if its collective is in a deadlock with others, and all ranks then leave the round
    by themselves. Healthy ranks also wait in perdure's collectives for a hung GPU, whose rank cannot do that.
+4. A rank that waits for a voter through a file or a socket looks like one that hangs. So the first hang of a vote
+   through the store counts against the missing rank, and a second one at the same step against the vote.
 """
 
 from collections.abc import Callable
@@ -14,26 +16,29 @@ from ....protocol.faults import RECOVERY_FAILED, Fault, FaultKind
 from ....protocol.log_events.faults import SwitchedOffEvent
 from ....protocol.optional.parts import PARTS, OptionalPart, PartFailure
 from ....protocol.remarks import Topic
+from ....protocol.reports.position import VOTE_GROUP
 from ..state.blame import HANGS
 from ..state.job_state import JobState
 from .process_replacement import may_replace_processes
 
 
 def switch_off(job: JobState, failure: PartFailure) -> None:
+    reason = f"perdure's own code has failed in {failure.where} ({failure.error})"
+    _switch_off(job, failure.part, reason, advice=f"Please report this bug with its traceback\n{failure.detail}")
+
+
+def _switch_off(job: JobState, part: OptionalPart, reason: str, *, advice: str) -> None:
     off = job.parts.off
-    if failure.part in off:
+    if part in off:
         return
-    facts = PARTS[failure.part]
-    ended = [part for part in (failure.part, *facts.dependents) if part not in off]
+    facts = PARTS[part]
+    ended = [each for each in (part, *facts.dependents) if each not in off]
     off.update(dict.fromkeys(ended, job.round.index))
-    all_names = ", ".join(PARTS[part].name for part in off)
-    job.training.remarks[Topic.SWITCHED_OFF] = f"switched off after an error in perdure: {all_names}"
-    names = " and ".join(PARTS[part].name for part in ended)
-    text = (
-        f"the job continues without {names}, because perdure's own code has failed in {failure.where} "
-        f"({failure.error}). Now {facts.consequence}. Please report this bug with its traceback"
-    )
-    job.log(SwitchedOffEvent(f"{text}\n{failure.detail}".strip(), level="warning", part=failure.part.value))
+    all_names = ", ".join(PARTS[each].name for each in off)
+    job.training.remarks[Topic.SWITCHED_OFF] = f"perdure has switched off {all_names}"
+    names = " and ".join(PARTS[each].name for each in ended)
+    text = f"the job continues without {names}, because {reason}. Now {facts.consequence}. {advice}"
+    job.log(SwitchedOffEvent(text.strip(), level="warning", part=part.value))
 
 
 def guarded(part: OptionalPart, act: Callable[..., object]) -> Callable[..., Any]:
@@ -50,15 +55,29 @@ def guarded(part: OptionalPart, act: Callable[..., object]) -> Callable[..., Any
 
 
 def confirm_deadlock(job: JobState) -> None:
-    """Once all ranks have left a round that hung in a part's collective, replace their hangs by the part's fault."""
+    """Once all ranks have left a round that hung because of a part, replace their hangs by the part's fault."""
     round = job.round
-    part = round.hang.part
-    if part is None or round.faults.killed:
-        return
     faults = [finding.fault for finding in round.faults.findings.values()]
-    if not all(map(_has_only_waited, faults)):
+    if round.faults.killed or not all(map(_has_only_waited, faults)):
         return
-    switch_off(job, PartFailure(part, "a collective", "the ranks have entered different collectives"))
+    if round.hang.part is not None:
+        switch_off(job, PartFailure(round.hang.part, "a collective", "the ranks have entered different collectives"))
+        _blame_part(job, round.hang.part)
+        return
+    pending = (operation for position in round.hang.positions.values() for operation in position.begun)
+    step = min((operation.number for operation in pending if operation.group == VOTE_GROUP), default=None)
+    if step is None:
+        return
+    if step == job.parts.hung_vote:
+        reason = f"the ranks have hung twice in the vote of step {step}"
+        advice = "If a rank waits there for another one's file or socket, let it wait with torch.distributed instead"
+        _switch_off(job, OptionalPart.STORE_VOTES, reason, advice=advice)
+        _blame_part(job, OptionalPart.STORE_VOTES)
+    job.parts.hung_vote = step
+
+
+def _blame_part(job: JobState, part: OptionalPart) -> None:
+    round = job.round
     cause = round.faults.attribute().cause
     fault = round.new_fault(
         cause.rank,

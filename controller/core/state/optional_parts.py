@@ -10,6 +10,8 @@ class PartsState(msgspec.Struct):
     """The round in which each part was switched off."""
     restarted: set[OptionalPart] = set()
     """The parts that have had their free restart."""
+    hung_vote: int | None = None
+    """The step of the latest hang in which ranks have waited in a vote through the store."""
 
     def off_in(self, round: int) -> tuple[OptionalPart, ...]:
         """Return the parts without which `round` begins. A rank that enters late must get the same answer."""

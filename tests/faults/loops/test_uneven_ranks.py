@@ -15,7 +15,6 @@ from ..loop_scripts import Script
 pytestmark = pytest.mark.fault
 
 SETUP = """
-import perdure.worker_runtime.training.loop.ranks.alignment as alignment; alignment.PATIENCE_S = 2  # was: pass
 dist.init_process_group("gloo")
 model = nn.Linear(3, 3)
 optimizer = torch.optim.Adam(model.parameters(), 0.1)
@@ -221,10 +220,8 @@ def test_without_rescues_a_save_still_waits_for_the_update(launch, tmp_path):
 
 
 def test_a_rank_that_evaluates_for_long_moves_no_checkpoint(launch, tmp_path):
-    """Each evaluation outlasts the patience: at a step's end, after a break, and before the next update."""
+    """The evaluations are at a step's end, after a break, and before the next update."""
     source = """
-    alignment.PATIENCE_S = 4
-
     class Stream:
         def __iter__(self):
             return iter(DATA[:4])
@@ -238,9 +235,9 @@ def test_a_rank_that_evaluates_for_long_moves_no_checkpoint(launch, tmp_path):
             optimizer.step()
             if (loop.step, RANK) == (2, 0):
                 with loop.evaluating():
-                    time.sleep(9)
+                    time.sleep(4)
         if RANK == 0 and epoch < 2:
-            time.sleep(5)
+            time.sleep(4)
     """
     script_of(launch, tmp_path, source).run_job({}, nproc=2, save_interval=1, async_save=False)
     assert saved_steps(tmp_path) == list(range(1, 12))
@@ -291,7 +288,7 @@ def test_a_job_that_can_save_neither_within_nor_after_an_epoch_says_so(launch, t
     assert script.job.output().count("the epoch's end is not saved either") == 1
 
 
-def test_a_hang_before_the_barrier_names_the_collective_as_perdures(launch, tmp_path):
+def test_a_hang_before_the_vote_names_the_collective_as_perdures(launch, tmp_path):
     source = f"""
     {DDP}
     {STEPS}

@@ -22,6 +22,7 @@ from perdure.worker_runtime.rank.rescue.snapshot import Snapshots
 from perdure.worker_runtime.rank.rescue.state_backups import BackupExchange
 from perdure.worker_runtime.rank.rescue.transfers import Transfer
 from perdure.worker_runtime.rank.round import Round
+from perdure.worker_runtime.rank.vote.vote import Vote
 from perdure.worker_runtime.resume_check.losses import LossWatch
 from perdure.worker_runtime.training.boundary.fallback import NativeCheckpoints
 
@@ -60,7 +61,7 @@ def agree_without_clock(self, step, maxima):
 if __name__ == "__main__":
     precautions.Precautions.agree = agree_without_clock
     observe(Saver, "before_update", "await copy".format)
-    observe(BackupExchange, "pass_barrier", "barrier {}".format)
+    observe(Vote, "hold", lambda ballot, *_: f"vote {ballot.step}")
     observe(FunctionCall, "shield", "shield".format)
     register_optimizer_step_post_hook(lambda *_: record("update"))
     observe(LossWatch, "add", "compare {}".format)

@@ -8,7 +8,6 @@ from torch import nn
 
 import perdure
 from perdure.protocol.checkpoints import SaveId
-from perdure.worker_runtime.rank.rescue.state_backups import UpdateBarrierResult
 from perdure.worker_runtime.rank.rescue.step_state import StepState
 from perdure.worker_runtime.rank.rescue.updates import SEARCH_PERIOD, SEARCHES
 
@@ -170,8 +169,8 @@ def test_a_trainer_that_saves_only_after_epochs_is_not_rescued_inside_one(fault,
 def test_replicas_that_were_given_up_are_searched_for_again_later():
     trainer, exchange = Trainer(), Mock(obstacle=None)
     trainer.world_size, trainer.master_addr, trainer.secret, trainer.updates._exchange = 2, "", "", exchange
-    exchange.pass_barrier = lambda step, outdated, **_: UpdateBarrierResult(step, step, outdated or step < 5, False)
     for step in range(SEARCH_PERIOD + 1):
+        exchange.is_outdated = step < 5
         trainer.updates.enter(step, StepState({}))
         trainer.updates.record_boundary()
         trainer.updates.leave_boundary()

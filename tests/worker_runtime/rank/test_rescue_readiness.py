@@ -8,9 +8,9 @@ import torch
 
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank.rescue import rescue_readiness
-from perdure.worker_runtime.rank.rescue.state_backups import BackupExchange, UpdateBarrierResult
 from perdure.worker_runtime.rank.rescue.step_state import StepState
 from perdure.worker_runtime.rank.rescue.updates import Updates
+from perdure.worker_runtime.rank.vote.vote import Tally, Vote
 
 
 class Interrupted(BaseException):
@@ -84,9 +84,9 @@ def test_an_update_waits_for_the_interrupt_once_any_rank_has_been_asked():
     def interrupt(seconds):
         rank.call.wanted = "the stop"
 
-    barrier = UpdateBarrierResult(2, 2, outdated=False, refused=False, is_asked=True)
+    tally = Tally(2, 2, is_asked=True)
     with (
-        patch.object(BackupExchange, "pass_barrier", return_value=barrier),
+        patch.object(Vote, "hold", return_value=tally),
         patch.object(rescue_readiness, "sleep", interrupt),
         patch.object(rescue_readiness, "monotonic", return_value=0.0),
         pytest.raises(Interrupted),

@@ -1,7 +1,7 @@
 """Reports which step this rank could save if a stop interrupted it now (`controller/core/policies/stop_rescue.py`).
 
 A report must still be true when the interrupt arrives. So a rank that has been asked waits for the interrupt before its
-next update. The barrier spreads the question, so that all ranks wait before the same update. They wait only once and
+next update. The vote spreads the question, so that all ranks wait before the same update. They wait only once and
 briefly, because another rank may be unable to save that step.
 """
 
@@ -46,7 +46,7 @@ class RescueReadiness:
             self._send(Rescuable(self._call.index, step))
 
     def must_wait(self, *, is_any_rank_asked: bool) -> bool:
-        """After the barrier, return whether the update has to wait for an interrupt."""
+        """After the vote, return whether the update has to wait for an interrupt."""
         if is_any_rank_asked:
             self.is_asked = True
         return self.is_asked and not self._has_waited and self._rescuable_step() >= 0

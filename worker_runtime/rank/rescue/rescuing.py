@@ -92,7 +92,7 @@ class Rescuing:
         """Prepare the rescue.
 
         Args:
-            end_round: Reports an error of the barrier as this rank's fault, and aborts the communicators.
+            end_round: Reports an error of the vote as this rank's fault, and aborts the communicators.
             boundary: Returns what follows the script's hand-written loop, if it has one.
         """
         self.call = call
@@ -164,7 +164,7 @@ class Rescuing:
             self._services.warn_once(text)
 
     def is_to_update(self, step: int, error: BaseException) -> bool:
-        """After the barrier of `step` has failed, ask the controller whether to run the update.
+        """After the vote of `step` has failed, ask the controller whether to run the update.
 
         If so, it is shielded.
         """

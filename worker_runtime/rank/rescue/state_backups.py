@@ -1,7 +1,4 @@
-"""The communication for rescues: the *update barrier* before each update, and the *backups* after each step.
-
-The barrier is one small collective of all ranks. No rank changes its parameters until all have finished their backward
-pass, so after a fault in that pass, every survivor still has the tensors of the step before.
+"""Finds a rank's replicas, and exchanges *backups* with them after each step.
 
 A backup is the pickled part of a rank's snapshot: its random number generators, its loader's position and so on. Up to
 HOLDERS replicas keep it in memory, on other nodes if possible. So it survives the death of the process and of its node.
@@ -30,29 +27,6 @@ class Replica(NamedTuple):
 
     rank: int
     node: int
-
-
-class UpdateBarrierResult(NamedTuple):
-    """What all ranks learn at the barrier.
-
-    first, last: the lowest and the highest step of any rank.
-    outdated: the replicas must be searched for, as when they have diverged or a connection has failed.
-    refused: a rank has found that a rescue would not be exact.
-    is_asked: a stop has asked a rank which step it could save.
-    excessive_ms: see `BoundaryCost`.
-    is_any_updating, is_any_skipping: a rank has come for an update, or after a step without one.
-    votes: the maximum of each further number that the ranks have passed.
-    """
-
-    first: int
-    last: int
-    outdated: bool
-    refused: bool
-    is_asked: bool = False
-    excessive_ms: int = 0
-    votes: Sequence[int] = ()
-    is_any_updating: bool = True
-    is_any_skipping: bool = False
 
 
 def holders_of(replicas: Sequence[Replica]) -> dict[int, list[int]]:
@@ -144,37 +118,13 @@ class BackupExchange:
         self._links = BackupLinks(self._own.rank, "")
         self.replicas = [self._own]
 
-    def pass_barrier(
-        self,
-        step: int,
-        *,
-        outdated: bool,
-        refused: bool,
-        is_asked: bool,
-        excessive_ms: int,
-        votes: Sequence[int],
-        is_skipping: bool = False,
-    ) -> UpdateBarrierResult:
-        """Wait for all ranks. This is a collective call."""
-        outdated = outdated or self.has_diverged or self._links.is_broken
-        numbers = [-step, step, outdated, refused, is_asked, excessive_ms, not is_skipping, is_skipping, *votes]
-        maxima = maximum(numbers, self._device)
-        self._check()
-        first, last, any_outdated, any_refused, any_asked, cost_ms, updating, skipping, *highest_votes = maxima
-        return UpdateBarrierResult(
-            first=-first,
-            last=last,
-            outdated=bool(any_outdated),
-            refused=bool(any_refused),
-            is_asked=bool(any_asked),
-            excessive_ms=cost_ms,
-            votes=highest_votes,
-            is_any_updating=bool(updating),
-            is_any_skipping=bool(skipping),
-        )
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the replicas must be searched for again."""
+        return self.has_diverged or self._links.is_broken
 
     def send(self, backup: StateBackup) -> None:
-        """Another thread may call this during `pass_barrier`, but during no other method."""
+        """Another thread may call this during `is_outdated`, but during no other method."""
         self._fingerprints.append((backup.step, backup.fingerprint))
         self.is_oversized = len(backup.data) > BACKUP_LIMIT and len(self.replicas) > 1
         if not self.is_oversized:

@@ -1,6 +1,6 @@
 """Finds the steps that train without an update that perdure sees, as when a CUDA graph is replayed. No IO.
 
-Such a step has no barrier and no snapshot, so it cannot be rescued. It looks like a skipped batch, except that the
+Such a step has no vote and no snapshot, so it cannot be rescued. It looks like a skipped batch, except that the
 state changes. To compare the state waits for the GPU, so a series of steps without an update is compared ever more
 rarely, and not at all once the habit is known.
 """

@@ -1,16 +1,16 @@
-"""The barrier, the shield and the snapshot that keep the last finished step available. `StepCycle` drives them.
+"""The vote, the shield and the snapshot that keep the last finished step available. `StepCycle` drives them.
 
-Entering passes the barrier (`state_backups.py`). From then on the state is *torn*, until the step's remaining code has
+An update begins with a vote (`rank/vote/`). From then on the state is *torn*, until the step's remaining code has
 run. An integration declares that boundary, and for a hand-written loop `own_loop/` finds it. There the rank
 takes the snapshot that a rescue saves, and sends it to its replicas. The interrupt waits for the boundary, but only for
 a limited time, because the code may contain a collective that needs an abort to end.
 
-A rank whose barrier fails is *in doubt*: it has complete gradients, and other ranks may have passed the barrier. It
+A rank whose vote fails is *in doubt*: it has complete gradients, and other ranks may have got the result. It
 asks the controller, and finishes the step only if the rescue is of this step.
 
 An aborted NCCL collective looks like a successful one, so results count only if they were complete before the abort
-began. The host waits for its GPU once per step, for the result of the barrier, which is queued behind the backward
-pass. A declared boundary only queues its copies (`transfers.py`), unless a further collective has followed the barrier.
+began. The host waits for its GPU once per step, for the result of the vote, which is queued behind the backward
+pass. A declared boundary only queues its copies (`transfers.py`), unless a further collective has followed the vote.
 After a fault, marks in the stream show what was complete in time (`collectives/stream_marks.py`).
 """
 
@@ -37,6 +37,7 @@ from ...results.agreement import StepsDiffer
 from ...results.device import CPU, collective_device, compute_device
 from ..failure import has_only_own_frames
 from ..interrupts.interrupt import FunctionCall
+from ..vote.vote import Ballot, Tally, Vote
 from . import unseen_updates
 from .backup_links import StateBackup
 from .boundary_cost import BoundaryCost
@@ -45,7 +46,7 @@ from .replica_search import UpdateInputs
 from .rescue_readiness import RescueReadiness
 from .risk_reporter import RiskReporter
 from .snapshot import Snapshot, Snapshots, largest_entry, rewound
-from .state_backups import BackupExchange, UpdateBarrierResult
+from .state_backups import BackupExchange
 from .step_state import StepState
 from .transfers import Reader, Transfer, read_bytes
 from .unsaved import Modes, PendingGradients
@@ -129,7 +130,7 @@ class Step:
     is_inferred: bool = False
 
 
-def _barrier_device(snapshot: Snapshot) -> torch.device:
+def _vote_device(snapshot: Snapshot) -> torch.device:
     if RESCUES.has_failed and (gpus := used_devices()):  # the snapshot may be empty, unlike those of the other ranks
         return collective_device(torch.device("cuda", gpus[0]))
     return collective_device(compute_device(referenced(snapshot)))
@@ -166,10 +167,10 @@ class Updates:
         self._unseen = unseen_updates.UnseenUpdates()
         self._exchange: BackupExchange | None = None
         self._device = CPU
-        """The device on which the barrier runs."""
+        """The device on which the vote runs."""
         self._doubted_step = -1
-        self._barrier_error: BaseException | None = None
-        """The error of a failed barrier, which is raised at the boundary."""
+        self._vote_error: BaseException | None = None
+        """The error of a failed vote, which is raised at the boundary."""
         self._survey_at = SURVEY_EVERY
         self._searches = 0
         self._backup_obstacle: str | None = None
@@ -210,7 +211,7 @@ class Updates:
 
     def await_device(self) -> None:
         """Wait for the work that is queued on the GPU. Raises an error if its results may be those of an abort."""
-        if self._barrier_error is not None:
+        if self._vote_error is not None:
             # The abort was complete before the update, so a collective would have raised.
             await_queued_work()
         else:
@@ -218,7 +219,7 @@ class Updates:
 
     @property
     def _has_one_stream(self) -> bool:
-        """Whether all of this process's work runs on the barrier's GPU, so that one stream orders it."""
+        """Whether all of this process's work runs on the vote's GPU, so that one stream orders it."""
         return devices_with_context() == [self._device.index] and not torch.cuda.is_current_stream_capturing()
 
     def _end_transfer(self) -> None:
@@ -237,54 +238,60 @@ class Updates:
 
     @RESCUES.shared()
     def enter(
-        self, step: int, state: StepState, votes: Sequence[int] = (), *, may_renumber: bool = False
-    ) -> UpdateBarrierResult | None:
-        """Begin the update of `step`. Return the result of the barrier, or None if none was passed.
+        self, step: int, state: StepState, on_checkpoints: Sequence[int] = (), vote: Vote | None = None
+    ) -> Tally | None:
+        """Begin the update of `step`. Return the result of the vote, or None if there was none or it has failed.
 
-        may_renumber: if the ranks pass different steps, the update is that of the highest.
+        on_checkpoints: see `Tally`.
+        vote: by default, all ranks must come with the same step, and vote through a collective.
         """
         if self.is_off:
             return None
+        if vote is None:
+            vote = Vote()
         if self._exchange is None:
             self._begin(state)
         if self.step is not None and step <= self.step.number:
             fix = "use one block for each step, with all optimizers in it, and keep counting across epochs"
             self.hooks.refuse(f"updates its model for step {step} after step {self.step.number}: {fix}")
-        barrier = self._pass_barrier(step, state, votes)
-        if barrier is not None:
-            if barrier.first != barrier.last and not may_renumber:
-                self._end_at_different_steps(step, barrier, state)
+        tally = self._vote_and_shield(vote, Ballot(step, on_checkpoints=on_checkpoints), state)
+        if tally is not None:
+            if tally.is_alone:
+                self._unshield()
+                return tally
+            if tally.first != tally.last and not vote.may_renumber:
+                self._end_at_different_steps(step, tally, state)
                 return None
-            if barrier.refused or self._gives_up(barrier, state):
+            if tally.refused or self._gives_up(tally, state):
                 self.turn_off()
-                return barrier._replace(votes=())
-            step = barrier.last
-            if self.hooks.readiness.must_wait(is_any_rank_asked=barrier.is_asked):
+                return tally._replace(on_checkpoints=())
+            step = tally.last
+            if self.hooks.readiness.must_wait(is_any_rank_asked=tally.is_asked):
                 self._unshield()
                 self.hooks.readiness.await_interrupt()
                 self._shield()
         self.step = Step(step, state, monotonic(), f"had begun the update of step {step}, but not finished that step")
         self.count += 1
         self._modes.note_update(self.surveyed)
-        return barrier
+        return tally
 
     @RESCUES.shared()
-    def skip(self, step: int, state: StepState, votes: Sequence[int]) -> UpdateBarrierResult | None:
-        """Like `enter`, for a rank that has no update in `step`. It keeps its last finished step."""
+    def skip(self, step: int, state: StepState, on_checkpoints: Sequence[int]) -> Tally | None:
+        """Vote through the collective, for a rank that has no update in `step`. It keeps its last finished step."""
         if self.is_off:
             return None
         if self._exchange is None:
             self._begin(state)
-        barrier = self._communicate(step, state, votes, is_skipping=True)
-        if barrier.refused or self._gives_up(barrier, state):
+        tally = self._vote(Vote(), Ballot(step, updates=False, on_checkpoints=on_checkpoints), state)
+        if tally.refused or self._gives_up(tally, state):
             self.turn_off()
-            return barrier._replace(votes=())
-        if barrier.is_any_updating:  # the count decides when the ranks search for replicas together
+            return tally._replace(on_checkpoints=())
+        if tally.is_any_updating:  # the count decides when the ranks search for replicas together
             self.count += 1
-        return barrier
+        return tally
 
     @RESCUES.shared()
-    def note_update_without_barrier(self, step: int) -> None:
+    def note_update_alone(self, step: int) -> None:
         if self.step is not None:
             self.step.obstacle = f"has updated its model in step {step} without the other ranks"
 
@@ -306,11 +313,11 @@ class Updates:
         watch = step.recorded.watch
         return watch.was_written() or watch.has_other_samples()
 
-    def _gives_up(self, barrier: UpdateBarrierResult, state: StepState) -> bool:
+    def _gives_up(self, tally: Tally, state: StepState) -> bool:
         """Return whether rescues end because of their cost. All ranks log the same text, which gives one line."""
-        if not barrier.excessive_ms:
+        if not tally.excessive_ms:
             return False
-        cost = f"takes {barrier.excessive_ms} ms to record in each step, which is over both 10 ms and 1 % of a step"
+        cost = f"takes {tally.excessive_ms} ms to record in each step, which is over both 10 ms and 1 % of a step"
         why = f"has a state that {cost}: set rescue = on to accept that cost"
         if state.is_optional:
             self.hooks.refuse(why, is_exact=True)
@@ -320,17 +327,17 @@ class Updates:
 
     @RESCUES.shared()
     def turn_off(self) -> None:
-        """Give up rescues for this round. All ranks must do that before the same barrier."""
+        """Give up rescues for this round. All ranks must do that before the same vote."""
         self._unshield()
         self.close()
         self.is_off = True
         self.hooks.risk.is_in_doubt = False
         self.step = None
 
-    def _end_at_different_steps(self, step: int, barrier: UpdateBarrierResult, state: StepState) -> None:
+    def _end_at_different_steps(self, step: int, tally: Tally, state: StepState) -> None:
         """Give up rescues. Raises StepsDiffer if the script itself has passed the steps."""
         self.turn_off()
-        steps = f"the ranks are at steps from {barrier.first} to {barrier.last}"
+        steps = f"the ranks are at steps from {tally.first} to {tally.last}"
         if not state.is_optional:
             rule = "all ranks must pass the same step to round.update"
             raise StepsDiffer(f"this rank updates its model for step {step}, and {steps}: {rule}")
@@ -347,7 +354,7 @@ class Updates:
         hooks = self.hooks
         hooks.call.await_device()
         snapshot = Snapshot()
-        with RESCUES:  # after an error, the first barrier ends the rescues on all ranks
+        with RESCUES:  # after an error, the first vote ends the rescues on all ranks
             snapshot = self.take_snapshot(state)
             if any(isinstance(wrapper, EngineState) for wrapper in snapshot.wrappers.values()):
                 hooks.refuse("uses DeepSpeed, whose update needs all ranks")
@@ -357,7 +364,7 @@ class Updates:
         if hooks.world_size > 1 and not (dist.is_initialized() and dist.get_world_size() == hooks.world_size):
             need = f"saving at a fault needs a default process group of all {hooks.world_size} ranks"
             raise deliberate(RuntimeError(f"{need}: call torch.distributed.init_process_group() first"))
-        self._device = _barrier_device(snapshot)
+        self._device = _vote_device(snapshot)
         self._exchange = BackupExchange(hooks.rank, hooks.node, self._device, hooks.call.check_results, hooks.risk)
 
     @RESCUES.local()
@@ -429,16 +436,18 @@ class Updates:
     def _is_scan_due(self) -> bool:
         return self.count <= EARLY_STEPS or self.count % SCAN_EVERY == 0
 
-    def _pass_barrier(self, step: int, state: StepState, votes: Sequence[int]) -> UpdateBarrierResult | None:
-        """Pass the barrier and shield the update. Return None if the barrier has failed but the update is to run."""
-        is_marked = self.hooks.world_size > 1 and self._has_one_stream
+    def _vote_and_shield(self, vote: Vote, ballot: Ballot, state: StepState) -> Tally | None:
+        """Return None if the vote has failed, but the update is to run."""
+        step = ballot.step
+        # Only a collective is queued behind the backward pass. Before a vote through the store, the host waits for it.
+        is_marked = self.hooks.world_size > 1 and self._has_one_stream and vote.store is None
         if is_marked:
             after_backward.queue(self._device)
         if not is_marked or self.hooks.call.wanted is not None:  # an earlier interrupt has not expired the mark
             is_marked = False
             self.hooks.call.await_device()
         try:
-            barrier = self._communicate(step, state, votes)
+            tally = self._vote(vote, ballot, state)
             self._shield()
         except BaseException as error:
             RESCUES.absorb(error, is_shared=True)  # perdure's own error ends the round here, and is no rank's fault
@@ -451,13 +460,12 @@ class Updates:
                     raise
             finally:
                 self._doubted_step = -1  # the update cannot be run later
-            self._barrier_error = error
+            self._vote_error = error
             return None
-        return barrier
+        return tally
 
-    def _communicate(
-        self, step: int, state: StepState, votes: Sequence[int], *, is_skipping: bool = False
-    ) -> UpdateBarrierResult:
+    def _vote(self, vote: Vote, ballot: Ballot, state: StepState) -> Tally:
+        """Add the rescues' part to the ballot, vote, and search for replicas if any rank asks for that."""
         exchange = self._exchange
         assert exchange is not None
         outdated = self._are_replicas_unknown(exchange)
@@ -466,22 +474,23 @@ class Updates:
                 outdated = True
             self._searches = 0
         hooks = self.hooks
-        barrier = exchange.pass_barrier(
-            step,
-            outdated=outdated,
+        ballot = ballot._replace(
+            outdated=outdated or exchange.is_outdated,
             refused=hooks.lasting_obstacle is not None,
             is_asked=hooks.readiness.is_asked,
             excessive_ms=self._cost.excessive_ms,
-            votes=votes,
-            is_skipping=is_skipping,
         )
-        if not barrier.is_any_updating:
-            return barrier
+        tally = vote.hold(ballot, self._device)
+        if tally.is_alone:
+            return tally
+        hooks.call.check_results()
+        if not tally.is_any_updating:
+            return tally
         self._check_previous()
-        if barrier.outdated and not barrier.refused and hooks.world_size > 1:
+        if tally.outdated and not tally.refused and hooks.world_size > 1:
             self._search_replicas(exchange, state)
         self._report_backups(exchange)
-        return barrier
+        return tally
 
     @RESCUES.local()
     def _report_backups(self, exchange: BackupExchange) -> None:
@@ -528,7 +537,7 @@ class Updates:
     def leave_with_error(self) -> None:
         """End an update that will not reach its boundary. The state stays torn."""
         if self.step is not None:
-            self._barrier_error = None
+            self._vote_error = None
             self._unshield()
 
     def record_boundary(self) -> None:
@@ -552,7 +561,7 @@ class Updates:
 
     @RESCUES.shared()
     def leave_unrecorded(self) -> None:
-        """Like `leave_boundary`, after an error in the rescues. The next barrier ends them on all ranks."""
+        """Like `leave_boundary`, after an error in the rescues. The next vote ends them on all ranks."""
         self.settle_step(self.hooks.lasting_obstacle)
         self.hooks.call.raise_if_wanted()
 
@@ -563,7 +572,7 @@ class Updates:
 
     def _must_wait_at_boundary(self) -> bool:
         call = self.hooks.call
-        if not self._has_one_stream or call.wanted is not None or self._barrier_error is not None:
+        if not self._has_one_stream or call.wanted is not None or self._vote_error is not None:
             return True
         # A `state_dict` that reads from the GPU spins until the update is done, which must not count as a cost.
         return self._cost.is_about_to_give_up or not call.collectives.are_all_confirmed()
@@ -620,12 +629,12 @@ class Updates:
 
     @RESCUES.shared()
     def settle_step(self, obstacle: str | None) -> None:
-        """Allow the interrupt again, and raise the error of a failed barrier. obstacle: see `Step`."""
+        """Allow the interrupt again, and raise the error of a failed vote. obstacle: see `Step`."""
         assert self.step is not None
         self.step.obstacle = obstacle
         self._unshield()
-        error = self._barrier_error
-        self._barrier_error = None
+        error = self._vote_error
+        self._vote_error = None
         if error is not None:
             raise deliberate(error)
 

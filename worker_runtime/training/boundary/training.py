@@ -28,9 +28,9 @@ from ....protocol.optional.switches import PRECAUTIONS
 from ....protocol.patching.patches import Patches
 from ....protocol.reports.risk import Gap
 from ...rank.entry import resilient
-from ...rank.rescue.state_backups import UpdateBarrierResult
 from ...rank.round import Round, cycle_of, declare_boundaries, risk_of, scope_of
 from ...rank.step_cycle import Savable
+from ...rank.vote.vote import Tally, Vote
 from ...resume_check.check import current_check
 from ...resume_check.records import native_id
 from ..checkpointer import checkpointer_of
@@ -339,25 +339,23 @@ class FrameworkRound:
         """Note a batch of the running step, for the check of a resume. Otherwise it takes a DataLoader's latest one."""
         current_check().note_batch(batch)
 
-    def begin_update(
-        self, step: int, source: ForecastingSource, *, may_renumber: bool = False
-    ) -> UpdateBarrierResult | None:
+    def begin_update(self, step: int, source: ForecastingSource, vote: Vote | None = None) -> Tally | None:
         """Note that the optimizer is about to run for `step`, with complete and clipped gradients.
 
-        may_renumber, and the result: see `Updates.enter`.
+        vote, and the result: see `Updates.enter`.
         """
         if self._rescues:
             if has_group_of_all_ranks(self.round):
                 work = _work_after(source, step)
-                return self._cycle.begin_update(step, SourceState(source), work, may_renumber=may_renumber)
+                return self._cycle.begin_update(step, SourceState(source), work, vote)
         elif self.saves:
             checkpointer_of(self.round).before_update()
         return None
 
     @property
-    def has_barrier(self) -> bool:
-        """Whether `begin_update` would wait for all ranks."""
-        return self._rescues and self._cycle.has_barrier
+    def has_vote(self) -> bool:
+        """Whether `begin_update` would vote."""
+        return self._rescues and self._cycle.has_vote
 
     def abandon_update(self) -> None:
         """Note that an update which has begun will not reach its boundary."""

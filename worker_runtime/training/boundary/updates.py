@@ -85,7 +85,7 @@ class RecordedState:
 
 
 def has_group_of_all_ranks(round: Round) -> bool:
-    """Return whether the barrier before an update can run. A single rank needs no process group."""
+    """Return whether the vote before an update can run. A single rank needs no process group."""
     if dist.is_initialized():
         return dist.get_world_size() == round.world_size
     return round.world_size == 1

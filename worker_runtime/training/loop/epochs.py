@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
+from math import ceil
 from operator import index
 from types import CodeType, FrameType, ModuleType
 from typing import Any, NamedTuple, SupportsIndex, cast
@@ -102,6 +103,8 @@ class _Pass(Iterator[Any]):
         self._sized = loader
         self.batches = batches
         self.taken = 0
+        self.steps = 0
+        """The number of steps that have ended within the pass."""
         self.is_exhausted = False
         self.statements: list[ForStatement] = []
         self.while_loop: WhileLoop | None = None
@@ -521,13 +524,14 @@ class EpochLoop(TrainingLoop):
         is_in_body = not batches.is_at_boundary(running_statements(frame))
         if not is_in_body and not self._look_ahead.has_next():
             if not batches.obstacle and not batches.may_read_ahead and self._ranks.may_end_apart():
-                self._ranks.compare_ends(is_last=True)
+                self._ranks.compare_ends(steps_left=0)
             return
         batches.check_while_loop()
         if batches.obstacle:
             self._warn_of_obstacle(batches.obstacle)
         if is_in_body:
             return
+        batches.steps += 1
         if epoch.tracking is not None:
             epoch.tracking.variables.forget_earlier_values()
         if batches.obstacle or batches.may_read_ahead:
@@ -536,6 +540,16 @@ class EpochLoop(TrainingLoop):
             self._note_place(epoch, batches)
             self._pass_boundary(self._ranks.end_step, compares_ends=self._ranks.may_end_apart())
         self._begin_step()
+
+    def _steps_left(self) -> int | None:
+        assert self._batches is not None
+        length = self._batches.exact_length()
+        if length is None or self._epoch is None or self._epoch.batch_loop is None:
+            return None
+        batches = self._epoch.batch_loop
+        batches_per_step = ceil(batches.taken / batches.steps)
+        batches_left = max(length - self._resumable.position, 1)  # the look-ahead has found one
+        return ceil(batches_left / batches_per_step)
 
     def _warn_of_obstacle(self, obstacle: str) -> None:
         if obstacle is _UNKNOWN_PYTHON:
@@ -568,7 +582,6 @@ class EpochLoop(TrainingLoop):
         self._release_wrappers()
         if is_main_thread():
             self._introduce()
-            self._ranks.note_long_work()
             self._outside_batches.enter_context(self._training.phases.evaluating())
 
     def _warn_once(self, text: str) -> None:

@@ -36,7 +36,7 @@ class LoopProgress:
     bars: the counts of the progress bars that the script updates.
     step_offset: the job's number of a step minus the script's own, on this rank (`ranks/alignment.py`).
     is_uneven: the ranks have read different numbers of batches.
-    has_run_freely: the ranks have given up the update barrier in some round, because they update in different steps.
+    has_run_freely: the ranks have stopped voting in some round, because they update in different steps.
     doubt: why a resume from the latest step may not be exact.
     """
 

@@ -174,7 +174,6 @@ class TrainingLoop:
     def evaluating(self) -> AbstractContextManager[None]:
         if self._stage is _Stage.IN_STEP and self._observer.has_updated:  # before the update, a rescue is possible
             self._forecast.note_evaluation(self._job_step)
-            self._ranks.note_long_work()
         return self._training.phases.evaluating()
 
     def request_save(self) -> None:
@@ -434,11 +433,9 @@ class TrainingLoop:
         self._ranks.begin_step(self.step)
 
     def _introduce(self) -> None:
-        """Send this rank's set-up to the other ranks, once. The length of an epoch is known with its first batch."""
-        if self._ranks.is_introduced:
-            return
-        length = None if self._batches is None else self._batches.exact_length()
-        self._ranks.introduce(self._contents, length)
+        """Send this rank's set-up to the other ranks, once."""
+        if not self._ranks.is_introduced:
+            self._ranks.introduce(self._contents)
 
     def _before_update(self) -> None:
         is_captured = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
@@ -452,8 +449,6 @@ class TrainingLoop:
         if monotonic() - self._reported_at > PROGRESS_EVERY_S and is_main_thread():
             self._reported_at = monotonic()
             self._training.phases.progress()
-            if self._stage is _Stage.IN_STEP:
-                self._ranks.note_progress()
 
     def _end_item(self) -> None:
         """Note that the `for` statement asks for the next item."""
@@ -465,7 +460,7 @@ class TrainingLoop:
         self._progress.ended_last_epoch = is_last_epoch and self.ends_epoch
         compares_ends = self._ranks.is_in_join and self._ranks.may_end_apart()
         if compares_ends and self._is_complete():
-            self._ranks.compare_ends(is_last=True)
+            self._ranks.compare_ends(steps_left=0)
         self._pass_boundary(self._ranks.end_step, compares_ends=compares_ends)
 
     def _pass_boundary(self, is_boundary: Callable[[], bool], *, compares_ends: bool = False) -> None:
@@ -492,11 +487,15 @@ class TrainingLoop:
         if can_save:
             self._read_variables()
         if can_save and compares_ends:
-            can_save = self._ranks.compare_ends(is_last=False)
+            can_save = self._ranks.compare_ends(self._steps_left())
         if can_save:
             self._training.end_step(self._job_step, self._state)
         else:
             self._postpone_boundary()
+
+    def _steps_left(self) -> int | None:
+        """Return the number of further steps until the end of this rank's data, if that is certain."""
+        return None
 
     def _read_variables(self) -> None:
         self._progress.bars = self._bars.counts()
@@ -534,6 +533,7 @@ class TrainingLoop:
             self._end(is_stop=True)
         else:
             self._stage = _Stage.ENDED
+            self._ranks.leave()
             if self._training.saves:
                 self._warn(
                     f"step {self.step} is not saved, because the trainer leaves its loop for a stop in mid-step: "
@@ -543,8 +543,8 @@ class TrainingLoop:
     def _end(self, *, is_stop: bool = False) -> None:
         """Save the last step. is_stop: the trainer is following a stop, so the next launch continues."""
         self._stage = _Stage.BETWEEN_STEPS
-        self._hooks.close()
         self._introduce()
+        self._hooks.close()
         if self._ranks.is_in_join:
             self._counter.stage = DataStage.JOINED
         elif not self._progress.was_left:
@@ -577,6 +577,8 @@ class TrainingLoop:
                     f"the loop, use only the state and the variables that you pass to {self._name}."
                 )
             return
+        if self._scope.is_leaving() and (has_returned or exits_with_0) and self._stage is _Stage.IN_STEP:
+            self._ranks.leave()
         if not self._training.saves or self._scope.is_leaving():
             return
         if has_returned or (exits_with_0 and self._stage is _Stage.IN_STEP):

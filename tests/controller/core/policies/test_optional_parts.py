@@ -9,7 +9,7 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import DEVICE_FAULT, Fault, FaultKind
 from perdure.protocol.optional.parts import OptionalPart, PartFailure
-from perdure.protocol.reports.position import Operation, Position
+from perdure.protocol.reports.position import VOTE_GROUP, Operation, Position
 from perdure.protocol.reports.risk import Protection, RiskReport
 from perdure.protocol.settings import Settings
 
@@ -21,7 +21,7 @@ FAILURE = PartFailure(RESCUES, "rank 1", "KeyError: 7", "Traceback ...")
 BOTH = ((0, 1, 1),)
 
 REDUCES = Position("train.py:9", begun=(Operation("0", "default", "all_reduce", 9, BOTH),), entered=(("0", 9),))
-AT_BARRIER = replace(REDUCES, part=RESCUES)
+IN_VOTE = replace(REDUCES, part=RESCUES)
 RECEIVES = Position("train.py:5", begun=(Operation("0", "default", "recv", 0, ((0, 0, 1),)),), entered=(("0", 8),))
 
 
@@ -32,7 +32,7 @@ def fail_part(core):
 
 def deadlock(core):
     core.report("n0/0", fault=Fault("n0/0", 1, core.index, FaultKind.SOFT_HANG, "no progress", in_collective=True))
-    core.locate({0: AT_BARRIER, 1: RECEIVES})
+    core.locate({0: IN_VOTE, 1: RECEIVES})
 
 
 def test_one_warning_names_the_part_which_stays_off_with_its_dependents_from_the_next_round_on():
@@ -67,13 +67,13 @@ def test_a_job_that_allows_no_restart_ends():
 @pytest.mark.parametrize(
     ("first", "second", "part"),
     [
-        pytest.param(AT_BARRIER, RECEIVES, RESCUES, id="each waits for the other"),
-        pytest.param(AT_BARRIER, REDUCES, RESCUES, id="the barrier meets the script's all-reduce"),
+        pytest.param(IN_VOTE, RECEIVES, RESCUES, id="each waits for the other"),
+        pytest.param(IN_VOTE, REDUCES, RESCUES, id="the vote meets the script's all-reduce"),
         pytest.param(REDUCES, RECEIVES, None, id="the script's own deadlock"),
-        pytest.param(AT_BARRIER, AT_BARRIER, None, id="a GPU hangs behind the barrier"),
-        pytest.param(replace(AT_BARRIER, entered=(("0", 10),)), REDUCES, None, id="a GPU hangs in the backward pass"),
-        pytest.param(AT_BARRIER, Position("train.py:3", entered=(("0", 8),)), None, id="a rank hangs by itself"),
-        pytest.param(AT_BARRIER, Position(may_wait_for_gpu=True), None, id="a rank does not answer"),
+        pytest.param(IN_VOTE, IN_VOTE, None, id="a GPU hangs behind the vote"),
+        pytest.param(replace(IN_VOTE, entered=(("0", 10),)), REDUCES, None, id="a GPU hangs in the backward pass"),
+        pytest.param(IN_VOTE, Position("train.py:3", entered=(("0", 8),)), None, id="a rank hangs by itself"),
+        pytest.param(IN_VOTE, Position(may_wait_for_gpu=True), None, id="a rank does not answer"),
     ],
 )
 def test_only_a_deadlock_with_its_collective_counts_against_a_part(first, second, part):
@@ -97,6 +97,26 @@ def test_a_deadlock_stays_a_fault_if_a_device_then_does_not_answer():
     core.gate("n0/0")
     assert core.state.budget.rank_faults == 1
     assert not core.logged("switched_off")
+
+
+def hang_in_a_vote_through_the_store(core, step):
+    voting = Position("train.py:9", begun=(Operation(VOTE_GROUP, "default", "perdure's own vote", step, BOTH),))
+    generation = core.state.round.generations[0]
+    fault = Fault("n0/0", generation, core.index, FaultKind.SOFT_HANG, "no progress", in_collective=True)
+    core.report("n0/0", fault=fault)
+    core.locate({0: voting, 1: Position("train.py:3")})
+    core.settle()
+
+
+@pytest.mark.parametrize(("steps", "is_off"), [((4,), False), ((4, 5), False), ((4, 4), True), ((4, 5, 5), True)])
+def test_only_a_second_hang_at_the_same_step_ends_the_vote_through_the_store(steps, is_off):
+    core = CoreHarness((2,)).form()
+    for step in steps:
+        hang_in_a_vote_through_the_store(core, step)
+    assert core.logged("hang")[0] == Mentions("rank 1", "never entered perdure's own vote 4", "train.py:3")
+    assert core.order("n0").parts_off == (OptionalPart.STORE_VOTES,) * is_off
+    assert core.logged("switched_off") == [Mentions(f"step {steps[-1]}", "file or socket")] * is_off
+    assert core.state.budget.rank_faults == len(steps) - is_off
 
 
 @pytest.mark.switches_off

@@ -50,6 +50,7 @@ def test_an_event_has_its_transition_or_no_effect_at_all(phase):
     for event, call in CALLS.items():
         rank = rank_in(phase)
         rank.rescuing.updates = updates = Mock(is_off=False)
+        updates.enter.return_value.is_alone = False
         call(rank)
         assert rank.cycle.phase is TRANSITIONS[phase].get(event, phase), event
         assert bool(updates.method_calls) == (event in TRANSITIONS[phase]) or event is Event.CLOSE, event

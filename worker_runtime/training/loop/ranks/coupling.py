@@ -8,60 +8,56 @@ from .....checkpoint_io.deepspeed_engines import is_engine
 from .....checkpoint_io.state.dtensors import is_dtensor
 from ..contents import StateContents
 
-MOST_RANKS_CALLED = 256
-"""In a larger job, a roll call in every step would cost too much, because one thread serves the store."""
-UNKNOWN_LENGTH = -1
+MOST_RANKS_IN_STORE = 256
+"""In a larger job, a vote through the store in every step would cost too much, because one thread serves the store."""
 
 
 class Coupling(enum.Enum):
     UNCHECKED = enum.auto()
     """Nothing is aligned, as with one rank, without checkpoints or rescues, or if no rank has an optimizer."""
     TIGHT = enum.auto()
-    """Each update follows a backward pass of all ranks, as with DDP or FSDP. So all ranks will enter the barrier."""
+    """Each update follows a backward pass of all ranks, as with DDP or FSDP. So they vote through a collective."""
     LOOSE = enum.auto()
-    """A rank can update alone, as in local SGD or a pipeline. A roll call shows whether all will enter the barrier."""
+    """A rank can update alone, as in local SGD or a pipeline. So the ranks vote through the store."""
     FREE = enum.auto()
-    """The ranks do not update together. There is no barrier, and the end of every step is a boundary."""
+    """The ranks do not update together. There is no vote, and the end of every step is a boundary."""
 
 
 class Setup(NamedTuple):
     """What one rank has passed to the loop, or the maxima over all ranks. A flag is 0 or 1.
 
     hides_gradients: DDP or FSDP may keep accumulated gradients where no checkpoint can reach them.
-    length, negated_length: the number of batches in an epoch, or UNKNOWN_LENGTH.
     """
 
     has_optimizer: int
     lacks_optimizer: int
     is_loose: int
     hides_gradients: int
-    length: int
-    negated_length: int
 
 
-def setup_of(contents: StateContents, ddp_models: Sequence[Any], world_size: int, length: int | None) -> Setup:
+def setup_of(contents: StateContents, ddp_models: Sequence[Any], world_size: int) -> Setup:
     sizes = _synchronized_ranks(contents, ddp_models, world_size)
-    if length is None:
-        length = UNKNOWN_LENGTH
     return Setup(
         has_optimizer=bool(contents.optimizers),
         lacks_optimizer=not contents.optimizers,
         is_loose=world_size not in sizes,
         hides_gradients=bool(sizes),
-        length=length,
-        negated_length=-length,
     )
 
 
-def choose_coupling(ranks: Setup, world_size: int, *, has_barrier: bool, has_run_freely: bool) -> Coupling:
-    """has_run_freely: an earlier round has shown that the ranks update in different steps."""
+def choose_coupling(ranks: Setup, world_size: int, *, may_vote: bool, has_run_freely: bool) -> Coupling:
+    """Return the coupling that all ranks choose alike.
+
+    may_vote: neither rescues nor the vote through the store are off.
+    has_run_freely: an earlier round has shown that the ranks update in different steps.
+    """
     if not ranks.has_optimizer:
         return Coupling.UNCHECKED
     if ranks.lacks_optimizer:
         return Coupling.FREE
-    if not ranks.is_loose or world_size > MOST_RANKS_CALLED:
+    if not ranks.is_loose or world_size > MOST_RANKS_IN_STORE:
         return Coupling.TIGHT
-    if has_barrier:
+    if may_vote:
         return Coupling.LOOSE
     # A user who has turned rescues off expects no wait for other ranks.
     if has_run_freely:

@@ -1,0 +1,91 @@
+"""A late rank is only late: it moves no checkpoint, and costs no rescue.
+
+With `SLOW_HANGS`, even a wait that cannot be seen would be given up after 1.5 s, so each delay here is longer.
+"""
+
+import socket
+
+import pytest
+
+from ...mentions import Mentions
+from ..harness import SLOW_HANGS
+from .test_uneven_ranks import DDP, STEPS, saved_steps, script_of
+
+pytestmark = pytest.mark.fault
+
+REDUCES_IN_STEP = """
+optimizer.register_step_pre_hook(lambda *_: average(weight.grad for weight in model.parameters()))
+"""
+
+
+def resumed_steps(job):
+    return [event["resume_step"] for event in job.log("recovered")]
+
+
+def test_slow_batches_and_a_hang_cost_no_rescue_without_ddp(launch, tmp_path):
+    source = f"""{REDUCES_IN_STEP}
+{STEPS}
+    if RANK == 1 and step in (3, 5, 7) and not os.path.exists("hung"):
+        time.sleep(2.5)
+    if RANK == 1 and step == 12 and "FAULTS" in os.environ and not os.path.exists("hung"):
+        open("hung", "w").close()
+        time.sleep(600)
+    backward(torch.randn(2, 3))
+    optimizer.step()
+"""
+    script = script_of(launch, tmp_path, source)
+    assert script.run_job({}, nproc=2, save_interval=5, async_save=False, **SLOW_HANGS) == script.run_original(2)
+    assert script.job.log("hang")[0]["text"] == Mentions("rank 1", "never entered perdure's own vote 12")
+    assert resumed_steps(script.job) == [11]
+    assert {5, 10, 15} <= set(saved_steps(tmp_path))
+
+
+@pytest.mark.parametrize("rescue", [pytest.param("on", marks=pytest.mark.release), "off"])
+def test_a_step_in_which_no_rank_trains_keeps_its_number_and_its_checkpoint(launch, tmp_path, rescue):
+    source = f"""{DDP}
+loop = perdure.steps(12, model=model, optimizer=optimizer)
+for step, _ in loop:
+    if step % 5 == 0:
+        if RANK == 0:
+            time.sleep(4)
+        loop.request_save()
+        continue
+    backward(torch.randn(2, 3))
+    optimizer.step()
+"""
+    script_of(launch, tmp_path, source).run_job({}, nproc=2, rescue=rescue, save_interval=100, async_save=False)
+    assert saved_steps(tmp_path) == [5, 10, 12]
+
+
+@pytest.mark.switches_off
+def test_a_wait_through_a_file_is_a_hang_and_ends_the_vote_if_it_recurs(launch, tmp_path):
+    """The script's ping ends the set-up, whose long timeout would apply to the first step after the restart."""
+    source = f"""
+{STEPS}
+    perdure.current_round().ping(step - 1)  # was: pass
+    backward(torch.randn(2, 3))
+    while (RANK, step) == (1, 4) and not os.path.exists("published"):
+        time.sleep(0.1)
+    optimizer.step()
+    if (RANK, step) == (0, 4):
+        open("published", "w").close()
+"""
+    script = script_of(launch, tmp_path, source)
+    assert script.run_job({}, nproc=2, **SLOW_HANGS) == script.run_original(2)
+    assert len(script.job.log("hang")) == 2
+    assert [event["text"] for event in script.job.log("switched_off")] == [Mentions("vote", "step 4", "file")]
+
+
+def test_rank_0_may_destroy_the_scripts_store_before_another_rank_has_left_its_loop(launch, tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    source = f"""
+dist.destroy_process_group()
+dist.init_process_group("gloo", init_method="tcp://127.0.0.1:{port}", rank=RANK, world_size=2)
+for step, _ in perdure.steps(3, model=model):
+    while (RANK, step) == (1, 3) and not os.path.exists("ended"):
+        time.sleep(0.1)
+dist.destroy_process_group()
+open("ended", "w").close()
+"""
+    assert len(script_of(launch, tmp_path, source).run_job({}, nproc=2, max_restarts=0)) == 2

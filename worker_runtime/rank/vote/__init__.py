@@ -1,0 +1,1 @@
+"""The vote of all ranks before each update. Read `vote.py` first."""
