@@ -318,9 +318,9 @@ def _level_of(round: RoundState, fault: Fault) -> str:
 
 def _record_exit(job: JobState, record: SlotRecord, exit: ExitRecord) -> None:
     """Record that a slot's process has ended: as a death, and as a fault if it had a rank."""
-    if record.outside and record.rank is None and job.script.spares_wait:
+    if job.script.spares_wait and record.rank is None and (record.outside or job.phase in ENDING):
         # The script was not written for a process that skips a training, so its failure does not concern the job.
-        if exit.code and not exit.killed_by:
+        if exit.code and not exit.killed_by and job.phase not in ENDING:
             _log_exit(job, record, _fault_of_exit(record.state, exit))
         return
     # An exit without a rank in the last round is a late report of a death in an earlier round.

@@ -47,6 +47,8 @@ def test_the_job_ends_with_its_ranks_although_a_spare_is_still_starting():
     for slot in core.seats:
         core.gone(slot, 0)
     assert core.ending == (0, "completed")
+    core.gone("n2/0", 16)
+    assert core.ending == (0, "completed")
 
 
 def test_a_spare_that_is_slow_or_fails_between_two_functions_does_not_concern_the_job():
