@@ -89,3 +89,20 @@ dist.destroy_process_group()
 open("ended", "w").close()
 """
     assert len(script_of(launch, tmp_path, source).run_job({}, nproc=2, max_restarts=0)) == 2
+
+
+@pytest.mark.release
+def test_a_rank_that_waits_for_a_late_one_is_late_too(launch, tmp_path):
+    source = f"""
+{STEPS}
+    backward(torch.randn(2, 3))
+    if (RANK, step) == (2, 5):
+        time.sleep(4)
+    if RANK == 2:
+        dist.send(DATA, 1)
+    if RANK == 1:
+        dist.recv(DATA, 2)
+    optimizer.step()
+"""
+    script_of(launch, tmp_path, source).run_job({}, nproc=3, save_interval=5, async_save=False, **SLOW_HANGS)
+    assert saved_steps(tmp_path) == [5, 10, 15, 16]

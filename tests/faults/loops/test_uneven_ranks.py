@@ -202,6 +202,32 @@ def test_sampling_on_one_rank_between_two_updates_is_no_skipped_update(launch, t
     assert len(script.run_job({}, nproc=2, max_restarts=0)) == 2
 
 
+OWN_OPTIMIZER = f"""
+class Descent:
+    def zero_grad(self):
+        model.zero_grad()
+
+    def step(self):
+        for weight in model.parameters():
+            weight.data.sub_(weight.grad, alpha=0.1)
+
+optimizer = Descent()
+{DDP}
+{STEPS}
+    fault(step)
+    backward(torch.randn(2, 3))
+    optimizer.step()
+"""
+
+
+def test_an_optimizer_of_another_class_gets_the_reason_and_a_remedy_that_works(launch, tmp_path):
+    script = script_of(launch, tmp_path, OWN_OPTIMIZER)
+    expected = script.run_job({}, nproc=2, save=tmp_path / "first", save_interval=100)
+    assert script.job.log("at_risk")[-1]["text"] == Mentions("no torch.optim.Optimizer", "standby_interval = auto")
+    assert script.run_job({"9": "kill"}, nproc=2, save_interval=100, standby_interval="auto") == expected
+    assert script.job.log("recovered")[0]["resume_step"] >= 1
+
+
 def saved_steps(folder):
     return sorted(int(path.name.removeprefix("iter_")) for path in (folder / "saves").glob("iter_*"))
 
