@@ -91,6 +91,7 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     may_wait_for_gpu: The process has NCCL groups and could not report its operations, because the GIL is held. torch
         holds the GIL in some waits for the GPU, so the rank may be in a collective although `begun` is empty.
     part: The optional part of perdure in which the main thread waits.
+    may_be_working: The main thread executes Python, or is in a pause that has not expired.
     """
 
     place: str = ""
@@ -104,6 +105,7 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     in_collective: bool = False
     may_wait_for_gpu: bool = False
     part: OptionalPart | None = None
+    may_be_working: bool = False
 
     def within(self, rank: int, world_size: int) -> "Position":
         """Return the position of `rank` without operations whose groups number ranks differently from the job.

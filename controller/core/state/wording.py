@@ -48,9 +48,11 @@ def killed(number: int, error: str) -> str:
 
 
 def stands(position: Position) -> str:
-    """Describe where a rank is blocked (`is blocked at loader.py:88, in fetch`), or why that is unknown."""
+    """Describe where a rank is (`is blocked at loader.py:88, in fetch`), or why that is unknown."""
     function = f", in {position.function}" if position.function else ""
-    where = f"is blocked at {position.place}{function}" if position.place else ""
+    waits = bool(position.begun) or position.in_collective
+    verb = "is" if position.may_be_working and not waits else "is blocked"
+    where = f"{verb} at {position.place}{function}" if position.place else ""
     return " and ".join(filter(None, (position.trouble, where))) or "did not report where it is blocked"
 
 

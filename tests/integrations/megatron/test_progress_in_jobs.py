@@ -67,3 +67,4 @@ def test_a_rank_waits_in_the_setup_for_megatrons_own_timeout(pretrain, tmp_path)
     (hang,) = logged(job, "hang")
     assert hang.startswith("rank 0 ")
     assert "(distributed_timeout_minutes=1)" in hang
+    assert f"it is at {script}:" in hang

@@ -27,7 +27,15 @@ from ....protocol.host.text import clean, clip
 from ....protocol.messages.agent_rank import Locate, Located
 from ....protocol.messages.codec import encode_rank
 from ....protocol.reports.position import NAME_LIMIT, PLACE_LIMIT, STACKS_LIMIT, STOPPED, Position
-from ...shared.beat_page import SILENT_S, W_OBSERVED_PID, W_OBSERVED_ROUND, W_RUNTIME_RAN, W_STACKS, W_STACKS_FILE
+from ...shared.beat_page import (
+    SILENT_S,
+    W_OBSERVED_PID,
+    W_OBSERVED_ROUND,
+    W_RUNTIME_RAN,
+    W_SHORTEST_LIMIT,
+    W_STACKS,
+    W_STACKS_FILE,
+)
 from ...shared.stacks import format_stacks, is_for_stacks, main_thread_of
 from .rank_process import OperationsRequest, RankProcess
 from .tree import send
@@ -91,11 +99,14 @@ async def _position(process: RankProcess, reply: Located | None, stacks: str, tr
     )
     if not process.finished:
         beat = process.beats.read()
+        now_ns = time.monotonic_ns()
+        runs_python = now_ns - beat.auto_ns < process.beats.words[W_SHORTEST_LIMIT] / 2  # as in `machine/hang.py`
         position = replace(
             position,
             step=beat.step,
             in_collective=reply is not None and bool(beat.in_collective_ns),
             may_wait_for_gpu=reply is None and beat.uses_nccl and trouble != STOPPED,
+            may_be_working=runs_python or beat.pause_until_ns > now_ns,
         )
     return position, clip(format_stacks(clean(stacks)), STACKS_LIMIT)
 
