@@ -40,7 +40,8 @@ def on_stage(job: JobState, event: TrainingStage) -> None:
     if event.round < script.stage.round:
         return
     script.stage = event
-    if not event.has_ended and event.round == job.round.index:
+    has_set_up = not event.has_ended or event.may_be_training
+    if has_set_up and event.round == job.round.index:
         _note_setup(job)
     function = job.function_of(SaveId(event.step, job.attempt_id, event.round))
     first_step = script.first_steps.setdefault(function, event.step)

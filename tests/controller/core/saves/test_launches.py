@@ -72,8 +72,9 @@ def test_a_later_stage_that_trains_withdraws_the_remark(trained):
     assert core.state.training.remarks == {}
 
 
-def test_a_later_job_knows_the_longest_set_up():
+@pytest.mark.parametrize("stage", [TrainingStage(0, False, 0), TrainingStage(0, True, -1, may_be_training=True)])
+def test_a_later_job_knows_the_longest_set_up(stage):
     first = Element("", None, "").open()
-    first.do(TrainingStage(0, False, 0), after_s=7200.0)
+    first.do(stage, after_s=7200.0)
     first.published(20)
     assert Element("", first.record, "").open().order("n0").longest_setup_s == pytest.approx(7200, abs=1)
