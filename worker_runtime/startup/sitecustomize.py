@@ -7,6 +7,8 @@ An unmodified script never reaches that barrier, and is also observed (`observin
 
 The fork server replays the recorded imports (see `agent/processes/preload.py`). Imports made by the user's modules are
 recorded. Imports made by a library are not, because importing the library repeats them.
+A module that the `preload` setting names is always recorded. The server must import it with the environment that it has
+found here, to see which variables it sets.
 
 This module imports only what a fresh interpreter has already loaded, so that the script sees no difference.
 """
@@ -45,6 +47,8 @@ class ImportWatch:
         """The entries that the script put ahead of the libraries in `sys.path`, at the latest import."""
         self._on_other_gpu = False
         self.is_over = False
+        self._named = os.environ.pop("PERDURE_NAMED_MODULES", "").split(",")
+        """The modules of the `preload` setting, and the packages that they are in."""
         self._count = 0
         self._latest: tuple[str, dict[bytes, bytes]] | None = None
         """The module that was looked up last and the environment at that time, until that is reported."""
@@ -71,10 +75,7 @@ class ImportWatch:
         if self.is_over:
             return
         self._report_latest()
-        if self._in_library() and fullname not in ALWAYS:
-            return
-        package = fullname.partition(".")[0]
-        if _is_checkout(package) and any(name.partition(".")[0] == package for name in self._open):
+        if self._is_part_of_library(fullname) and fullname not in self._named:
             return
         cut = self._why_not_replayable()
         if cut:
@@ -86,6 +87,13 @@ class ImportWatch:
         self._open.append(fullname)
         self._latest = fullname, dict(os.environb)
 
+    def _is_part_of_library(self, fullname: str) -> bool:
+        """Whether replaying the import of a library repeats that of `fullname`."""
+        if self._in_library() and fullname not in ALWAYS:
+            return True
+        package = fullname.partition(".")[0]
+        return _is_checkout(package) and any(name.partition(".")[0] == package for name in self._open)
+
     def finish(self) -> None:
         """End the recording."""
         if not self.is_over:
@@ -94,14 +102,16 @@ class ImportWatch:
             self._send("", dict(os.environb))
 
     def _report_latest(self) -> None:
-        """Report the module that was looked up last, if that was an import of a library.
+        """Report the module that was looked up last, if that was an import of a library or of a named module.
 
         This runs at the next lookup, when a module that is being imported is in `sys.modules`. A module that the script
         has only searched for, to see whether it is installed, is not there.
         """
         latest = self._latest
         self._latest = None
-        if latest is not None and latest[0] in sys.modules and self.is_library(latest[0]):
+        if latest is None or latest[0] not in sys.modules:
+            return
+        if latest[0] in self._named or self.is_library(latest[0]):
             self._send(*latest)
 
     def _send(self, module: str, environ: dict[bytes, bytes], cut: str = "") -> None:

@@ -226,6 +226,8 @@ class Imports:
             return ""
         threads = _threads()
         held = _unsafe_resources()
+        # A fork gets the imports' variables before its script runs, so the script's own values would replace them.
+        of_script = dict(step["environ"].items() - self.made.items())
         ahead = step.get("ahead", self.paths)
         sys.path[:0] = ahead
         with self.files.recording(), self._gpus.answering(is_allowed=not step.get("has_own_gpus")):
@@ -241,6 +243,8 @@ class Imports:
             return f"could not be imported ({self._error})"
         if _forks_lose_gpu():
             return INITIALISES_CUDA
+        if changed := [name for name, value in of_script.items() if os.environ.get(name) != value]:
+            return f"changes {changed[0]}, which the script has set before, when it is imported"
         if more:
             return f"keeps {more[0]} open after it is imported"
         if _threads().keys() - threads.keys() and (names := _unsafe_threads()):

@@ -105,13 +105,21 @@ class Preload(msgspec.Struct, frozen=True):
         )
 
 
+def named_modules(wanted: str | None) -> tuple[str, ...]:
+    """Return the modules that the `preload` setting `wanted` names, each after the packages that it is in."""
+    if wanted is None or wanted == AUTO:
+        return ()
+    paths = (module.split(".") for module in wanted.split(","))
+    return tuple(dict.fromkeys(".".join(path[: depth + 1]) for path in paths for depth in range(len(path))))
+
+
 def preload_of(reported: ScriptImports, wanted: str | None, *, is_complete: bool) -> Preload:
     """Return what the fork server imports for a rank with the imports `reported`.
 
     wanted: the `preload` setting.
     is_complete: the script seems to have finished its imports, so add the modules that it may import later.
     """
-    named = () if wanted in (None, AUTO) else tuple(str(wanted).split(","))
+    named = named_modules(wanted)
     modules = {
         module: environ
         for module, environ in reported.modules.items()

@@ -41,6 +41,7 @@ from .fork_child import target_of
 from .fork_server import ForkRefused, ForkServer
 from .oom import OomWatch
 from .output import Outlets, RankStream, StderrTail, open_channel
+from .preload import named_modules
 from .rank_logs import RankLog
 from .reaper import claim_child, orphans, release_child
 from .staged_shards import StagedShards
@@ -286,7 +287,8 @@ async def spawn(
             stdout = RankStream(read, f"{name}.stdout", outlets.stdout)
             on_error.callback(stdout.close)
             descriptors += (write,)
-        pid, forked = await _start(command, slot, full, descriptors, fork_server, cpus)
+        named = named_modules(settings.preload) if settings is not None else ()
+        pid, forked = await _start(command, slot, full, descriptors, fork_server, cpus, named)
         on_error.callback(_abandon, pid)
         dying = trio.Event()
         process = RankProcess(
@@ -322,8 +324,9 @@ async def _start(
     descriptors: tuple[int, ...],
     fork_server: ForkServer | None,
     cpus: Sequence[int],
+    named: Sequence[str],
 ) -> tuple[int, bool]:
-    """Fork or exec the process and claim it. Return its pid and whether it was forked."""
+    """Fork or exec the process and claim it. Return its pid and whether it was forked. named: see `named_modules`."""
     with FORK_SERVER, suppress(ForkRefused):  # the reason for a refusal was logged
         if fork_server is not None and fork_server.can_fork(command, env):
             return await fork_server.fork(command, env, descriptors, cpus), True
@@ -331,15 +334,19 @@ async def _start(
         if cpus:  # the process inherits them from this thread
             undo.callback(os.sched_setaffinity, 0, os.sched_getaffinity(0))
             os.sched_setaffinity(0, cpus)
-        return _execute(command, slot, env, descriptors), False
+        return _execute(command, slot, env, descriptors, named), False
 
 
-def _execute(command: Sequence[str], slot: Slot, env: dict[str, str], descriptors: tuple[int, ...]) -> int:
+def _execute(
+    command: Sequence[str], slot: Slot, env: dict[str, str], descriptors: tuple[int, ...], named: Sequence[str]
+) -> int:
     rank_socket, beat_page, error_write, *output = descriptors
     given = {**env, "PERDURE_RANK_FD": str(rank_socket), "PERDURE_BEAT_FD": str(beat_page)}
     is_python = target_of(command, os.getcwd()) is not None
     if is_python:
         given = with_sitecustomize(given)
+        if named:
+            given["PERDURE_NAMED_MODULES"] = ",".join(named)  # `sitecustomize` removes it again
     elif OBSERVED in given and not needs_unset_pythonpath(command, given):
         given = with_sitecustomize(given, WRAPPED_STARTUP)  # a shell or another wrapper may start Python
     try:

@@ -19,6 +19,7 @@ import trio.testing
 from perdure.protocol.messages.agent_rank import RANK_MESSAGE_LIMIT, Importing
 from perdure.protocol.messages.codec import decode_from_rank
 from perdure.protocol.names import Slot
+from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent.processes import rank_process
 from perdure.worker_runtime.agent.processes.fork_server import REJECTIONS, ForkServer
 from perdure.worker_runtime.agent.processes.preload import (
@@ -179,7 +180,7 @@ def test_the_preload_setting_selects_the_modules() -> None:
     assert PreloadStep("torch._dynamo", AT_TORCH | {"A": None, "LATER": "1"}) in complete
     assert preload_of(SENT, None, is_complete=False).steps == (PreloadStep("torch", AT_TORCH),)
     named = preload_of(SENT, "lib.sub,mine", is_complete=True)
-    assert [step.module for step in named.steps if not step.base] == ["lib.sub", "mine"]
+    assert [step.module for step in named.steps if not step.base] == ["lib.sub", "lib", "mine"]
     light = preload_of(imported(("json", {})), None, is_complete=True)
     assert [name.partition(".")[0] for name in modules(light)] == ["perdure"]
 
@@ -444,5 +445,58 @@ def test_a_checkout_of_megatron_is_preloaded_from_the_scripts_path_and_again_aft
             (tmp_path / "used" / "megatron" / "tool.py").write_text("VERSION = 'edited'")
             assert await preloaded_version() == "edited"
             nursery.cancel_scope.cancel()
+
+    run(main)
+
+
+APPENDS = "import os\nos.environ['KERNELS'] = os.environ.get('KERNELS', '') + ':/kernels'"
+SETS_DEFAULT = "import os\nos.environ.setdefault('KERNELS', '/kernels')"
+
+
+@pytest.mark.parametrize(
+    ("source", "kernels", "preload", "is_preloaded"),
+    [
+        ("import library", SETS_DEFAULT, "kernels", True),
+        ("import library", APPENDS, "kernels", True),
+        ("import kernels.fused", SETS_DEFAULT, "kernels.fused", True),
+        ("import own", SETS_DEFAULT, "own", True),
+        ("os.environ['KERNELS'] = '/mine'; import kernels", SETS_DEFAULT, "kernels", True),
+        ("os.environ['KERNELS'] = '/mine'; import kernels", APPENDS, "kernels", False),
+    ],
+    ids=["indirect", "appended", "by its package", "own module", "kept", "overridden"],
+)
+def test_a_named_module_leaves_the_same_variables_in_a_fork(run, env, tmp_path, source, kernels, preload, is_preloaded):
+    site = tmp_path / "site-packages"
+    (site / "kernels").mkdir(parents=True)
+    (site / "kernels" / "__init__.py").write_text(kernels)
+    (site / "kernels" / "fused.py").touch()
+    (site / "library.py").write_text("import kernels")
+    (tmp_path / "own.py").write_text(kernels)
+    script = tmp_path / "train.py"
+    results = "[is_loaded, os.environ.get('KERNELS'), os.environ.get('PERDURE_NAMED_MODULES')]"
+    head = f"import os, sys\nis_loaded = {preload!r} in sys.modules"
+    script.write_text(f"{head}\n{source}\n{END}sys.stderr.write(json.dumps({results}))")
+    env = env | {"PYTHONPATH": str(site)}
+
+    async def start(server):
+        command = [sys.executable, str(script)]
+        process = await spawn(command, SLOT, 1, env, fork_server=server, settings=Settings(preload=preload))
+        await wait_exit(process)
+        imports = read_imports(process.sock)
+        await finish(process, 0.1)
+        return imports, json.loads(process.stderr.text())
+
+    async def main():
+        imports, (_, expected, inherited) = await start(None)
+        assert expected is not None
+        assert inherited is None
+        steps = tuple(step for step in preload_of(imports, preload, is_complete=True).steps if not step.base)
+        server = ForkServer(env, print, Preload(steps, imports.paths), str(tmp_path))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(server.serve)
+            await server.ready.wait()
+            _, found = await start(server)
+            nursery.cancel_scope.cancel()
+        assert found == [is_preloaded, expected, None]
 
     run(main)
