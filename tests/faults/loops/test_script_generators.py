@@ -4,6 +4,7 @@
 
 import pytest
 
+from ...mentions import Mentions
 from ..loop_scripts import Script
 
 pytestmark = pytest.mark.fault
@@ -205,3 +206,53 @@ def test_a_resume_is_in_doubt_if_an_epochs_iterator_may_be_new_or_continue(launc
     script.run_job({"epoch 1": "raise"})
     assert "may not be exact" in script.job.output()
     assert "also create the iterator before" in script.job.output()
+
+
+SENDS = """
+    def read(size=2):
+        position = 0
+        while True:
+            batch = rows[position:][:size]
+            position += size
+            size = (yield batch) or size
+
+    class Reader:
+        position, size = 0, 2
+
+        def send(self, size):
+            self.size = size or self.size
+            self.position += self.size
+            return rows[self.position - self.size : self.position]
+
+        def state_dict(self):
+            return {"position": self.position, "size": self.size}
+
+        def load_state_dict(self, state):
+            self.position, self.size = state["position"], state["size"]
+
+    rows = torch.randn(40, 3)
+    model = nn.Linear(3, 3)
+    optimizer = torch.optim.Adam(model.parameters())
+    batches = SOURCE  # was: batches = read()
+    for step, _ in perdure.steps(8, model=model, optimizer=optimizer, batches=batches):  # was: for step in range(1, 9):
+        fault("step", step)
+        optimizer.zero_grad()
+        model(batches.send(4 if step == 3 else None)).square().mean().backward()
+        optimizer.step()
+    report(model)
+    """
+
+
+def test_send_is_refused_in_the_first_step(launch, tmp_path):
+    script = Script(launch, tmp_path, SENDS.replace("SOURCE", "read()"))
+    script.run_job({"step 2": "raise"}, code=1)
+    script.assert_struck({})
+    assert script.job.log("ended")[0]["text"] == Mentions("batches.send", "state_dict")
+
+
+@pytest.mark.release
+def test_an_object_with_a_state_dict_replaces_a_generator_that_gets_values(launch, tmp_path):
+    script = Script(launch, tmp_path, SENDS.replace("SOURCE", "Reader()"))
+    faults = {"step 6": "kill"}
+    assert script.run_job(faults) == script.run_alone(is_edited=False)
+    script.assert_struck(faults)

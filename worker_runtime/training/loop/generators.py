@@ -17,6 +17,7 @@ from ..data.loader import EpochsLoader
 from ..data.loader_parts import parts_of
 from ..data.own_state import has_own_state
 from ..data.resizing import read_entry
+from ..job_requests import refuse_script
 from ..runtime_notes import is_iterator
 from ..state.variables import LoopVariables, attributes_in
 from .batches import is_one_shot
@@ -48,8 +49,9 @@ class ResumableGenerator(Iterator[Any]):
         reads: The number of calls of `next` in this round.
     """
 
-    def __init__(self, generator: "GeneratorType[Any, Any, Any]") -> None:
+    def __init__(self, generator: "GeneratorType[Any, Any, Any]", keyword: str) -> None:
         self.generator = generator
+        self._keyword = keyword
         self.loader = GeneratorLoader(generator)
         self.reads = 0
         self._items: Iterator[Any] | None = None
@@ -59,6 +61,14 @@ class ResumableGenerator(Iterator[Any]):
         if self._items is None:
             self._items = iter(self.loader)
         return next(self._items)
+
+    def send(self, value: object) -> NoReturn:
+        """Refuse even None, so that the job ends in its first step and not at the first real value, hours later."""
+        raise refuse_script(
+            f"the script calls {self._keyword}.send, but a resume cannot repeat the values that were sent to a "
+            "generator: pass an object in its place, with a method that returns the next batch, and with state_dict "
+            "and load_state_dict for its position and those values"
+        )
 
     def close(self) -> None:
         self.generator.close()
@@ -95,7 +105,7 @@ class PassedGenerators:
                     "itertools.cycle, write a generator with the body `while True: yield from loader`"
                 )
             if type(entry) is GeneratorType and keyword in variables.keywords.values():
-                stand_in = ResumableGenerator(entries[keyword])
+                stand_in = ResumableGenerator(entries[keyword], keyword)
                 used.add(stand_in)
                 self._stand_ins[keyword] = stand_in
                 entries[keyword] = stand_in.loader
