@@ -72,6 +72,8 @@ class Checkpointer:
             if self._keeps:
                 self._prepare_after_restore(state, restored, context)
         self._calls.note_restore(state, self.restorer.differing_values)
+        if self.restorer.dropping:
+            self._calls.note_dropped_state(self.restorer.dropping)
         if context.resume is None:
             return None
         return context.resume.step

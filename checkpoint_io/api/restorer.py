@@ -35,6 +35,7 @@ class Restorer:
     Attributes:
         entries: The top-level keys of the state of this round's latest `restore`.
         differing_values: `Restored.differing` of this round's restores.
+        dropping: `Restored.dropping` of this round's restores.
         wrappers: The sharded entries that this round's restores have replaced by their data.
     """
 
@@ -50,6 +51,7 @@ class Restorer:
         self.wrappers: Wrappers = {}
         self.entries: tuple[str, ...] = ()
         self.differing_values: tuple[str, ...] = ()
+        self.dropping: tuple[str, ...] = ()
         self._initial = InitialValues()
         self._has_no_options = False
         """Whether the latest `restore` has found no attribute that could be an option."""
@@ -68,6 +70,7 @@ class Restorer:
         self._begin_prefetch(context)
         self.entries = ()
         self.differing_values = ()
+        self.dropping = ()
         self._initial = InitialValues()
         self._has_restored = False
         self._own_start = None
@@ -166,6 +169,7 @@ class Restorer:
         self.differing_values = tuple(dict.fromkeys((*self.differing_values, *restored.differing)))
         if wrappers is not None:
             self._note_restored(state, restored.entries)
+            self.dropping += restored.dropping
         if not partial:
             self._warn(restored.notes)
         return flat

@@ -24,6 +24,9 @@ class TrainerCalls(Protocol):
         differing: the names of the values that the saving ranks disagreed on, in all restores of this round.
         """
 
+    def note_dropped_state(self, objects: Sequence[str]) -> None:
+        """Note that the `load_state_dict` of the objects with these names has dropped saved tensors."""
+
     def note_due(self, step: int) -> None:
         """Note that the trainer asks whether `step` is due."""
 

@@ -8,7 +8,8 @@ A tensor that differs is, in this order:
 
 1. repaired, if an optimizer has cast it (`optimizer_casts.py`);
 2. accepted and logged, if it is a deliberate conversion: the object adapts to another world size, or a later job has
-   built it with another dtype, another shape or other entries;
+   built it with another dtype, another shape or other entries. If the load has left those other entries as they were,
+   it has dropped the tensor instead, which is accepted too, but makes the resume not exact;
 3. repaired, if the object reports its own memory;
 4. accepted, if the object has kept the saved tensor to apply it later, or if it is a clock;
 5. refused.
@@ -66,6 +67,7 @@ class Loading:
     is_reshaped: its fresh state dict had another structure than the saved one.
     shadowed: its tensors that would have fitted, each with the new tensor that was read instead.
     saved, samples: the leaves of the saved state dict, and a sample of each tensor from before the object had it.
+    unsaved: a sample of each tensor that only its fresh state dict had.
     """
 
     name: str
@@ -74,6 +76,22 @@ class Loading:
     shadowed: list[tuple[Tensor, Tensor]] = field(default_factory=list[tuple[Tensor, Tensor]])
     saved: dict[str, Any] = field(default_factory=dict[str, Any])
     samples: dict[str, bytes] = field(default_factory=dict[str, bytes])
+    unsaved: dict[str, bytes] = field(default_factory=dict[str, bytes])
+
+    def note_reshaped(self, fresh: Any, saved: Any) -> None:
+        """Note that the state dict `fresh` has another structure than `saved`, which need not be filled yet."""
+        self.is_reshaped = True
+        names = _leaves(saved, self.name, {})
+        leaves = _leaves(fresh, self.name, {})
+        self.unsaved = {name: sample_of(each) for name, each in leaves.items() if name not in names and _is_dense(each)}
+
+    def ignored(self, wrong: Iterable[str], added: Mapping[str, Tensor]) -> list[str]:
+        """Return the saved tensors among `wrong` that have not gone into `added`, the tensors with new names."""
+        if not added or any(sample_of(each) != self.unsaved.get(name) for name, each in added.items()):
+            return []
+        # A tensor that still had its initial value changes nothing when it is renamed.
+        present = set(self.unsaved.values())
+        return [name for name in wrong if sample_of(self.saved[name]) not in present and not _is_deferred(self, name)]
 
     @cached_property
     def held(self) -> dict[object, Tensor]:
@@ -113,6 +131,7 @@ class Loader:
     """Loads and checks the stateful objects of one restore.
 
     differing: the names of values other than tensors that an object reports differently than it saved them.
+    dropping: the names of the objects that have dropped saved tensors.
     """
 
     def __init__(self, *, same_world: bool, same_job: bool, kept: tuple[type, ...]) -> None:
@@ -120,6 +139,7 @@ class Loader:
         self._kept = kept
         self._updated: dict[int, Any] = {}
         self.differing: list[str] = []
+        self.dropping: list[str] = []
         self._same_world = same_world
         self._same_job = same_job
         self._converted: list[str] = []
@@ -191,8 +211,9 @@ class Loader:
         self.differing += differing
         wrong = [name for name in tensors if not loading.matches(name, reported.get(name))]
         wrong = self._undo_casts(loading, wrong, reported, casts)
-        is_migrated = any(name not in loading.saved and _is_dense(each) for name, each in reported.items())
-        has_adapted = is_migrated or any(reported.get(name) is not None for name in (*differing, *wrong))
+        added = {name: each for name, each in reported.items() if name not in loading.saved and _is_dense(each)}
+        ignored = set(loading.ignored(wrong, added)) if wrong else set[str]()
+        has_adapted = bool(added) or any(reported.get(name) is not None for name in (*differing, *wrong))
         collections = {
             key for name, each in reported.items() if wrong and _is_dense(each) for key in _collections(name, loading)
         }
@@ -204,9 +225,12 @@ class Loader:
             is_resharded = not (self._same_world or is_cast or is_lost)
             is_converted = is_resharded
             if not is_resharded and not self._same_job:
-                is_converted = is_migrated or self._is_built_so(loading, name, now)
+                is_converted = bool(added) or self._is_built_so(loading, name, now)
             if is_converted:
                 self._converted.append(name)
+                is_adapted = (is_resharded and _is_dense(now)) or self._is_built_so(loading, name, now)
+                if name in ignored and not is_adapted and loading.name not in self.dropping:
+                    self.dropping.append(loading.name)
             elif not self._repair(loading, name, now) and not _is_deferred(loading, name):
                 doubts[name] = sample_of(cast("Tensor", now)) if _is_dense(now) else None
         if doubts:

@@ -84,6 +84,7 @@ class Restored:
     shards: rank, tier and node (for the local tier) of each shard that was read.
     notes: log lines about anything that is not bit for bit what this rank saved.
     differing: the values other than tensors that an object reports differently than it saved them, such as timers.
+    dropping: the objects whose `load_state_dict` has dropped saved tensors.
     entries: the top-level entries with tensors that this rank saved, whether or not they were restored.
     """
 
@@ -93,6 +94,7 @@ class Restored:
     notes: tuple[str, ...] = ()
     differing: tuple[str, ...] = ()
     entries: tuple[str, ...] = ()
+    dropping: tuple[str, ...] = ()
 
 
 def restore(
@@ -175,6 +177,7 @@ def fill(
             shards=tuple((shard.rank, shard.tier, shard.node) for shard in passes.used.values()),
             notes=tuple(notes),
             differing=tuple(target.loader.differing),
+            dropping=tuple(target.loader.dropping),
             entries=tuple(name for name, node in saved.root.entries.items() if name != PIECES and has_tensors(node)),
         )
         return restored, flat

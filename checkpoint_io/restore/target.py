@@ -19,7 +19,7 @@ wherever they fit. The restore fills that tree, and `deliver` then updates the c
 
 from argparse import Namespace
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, NamedTuple, cast
 
@@ -57,6 +57,8 @@ from .subclass_target import SubclassTarget
 
 _ABSENT: Any = object()
 """Stands for an entry that the caller's state does not have."""
+_COMPILED = "._orig_mod."
+"""What the wrapper of `torch.compile` adds to the names of a module's tensors."""
 
 
 class _Place(NamedTuple):
@@ -254,8 +256,10 @@ class Target:
     def _stateful(self, given: Any, node: Node | None, place: _Place) -> None:
         reshapes = self._reshapes
         loading = self._loading = Loading(place.name, given)
-        self._entry(given.state_dict(), node, place._replace(owner=given, inner=(), flexible=True))
-        loading.is_reshaped = self._reshapes > reshapes
+        fresh = given.state_dict()
+        self._entry(fresh, node, place._replace(owner=given, inner=(), flexible=True))
+        if self._reshapes > reshapes:
+            loading.note_reshaped(fresh, place.get())
         loader = self.loader  # a step that referred to `self` would keep the state alive in a cycle
         add = self._steps.appendleft if isinstance(given, OptionalState) and given.loads_first else self._steps.append
         add(lambda: loader.load(loading, place.get()))
@@ -480,13 +484,29 @@ class Target:
     def _refuse_lacking(self) -> None:
         """An entry is not lacking if the state has its name with another nesting, as `{"a.b": x}` for `a` and `b`."""
         present = {prefix for name in self.flat.paths for prefix in prefixes(name)} if self._lacking else set[str]()
+        lacking = [name for name in self._lacking if name not in present]
+        if lacking and (problem := _explain_compilation(lacking, self.flat.paths)):
+            self._problems.append(problem)
+            return
         self._problems += [
             f"{name!r} is in the checkpoint but not in the state, and would be lost; create it before the"
             " restore, or leave out the whole top-level entry. Objects other than modules may be passed in place of"
             " their state_dict(), and then receive everything that they saved"
-            for name in self._lacking
-            if name not in present
+            for name in lacking
         ]
+
+
+def _explain_compilation(lacking: list[str], present: Iterable[str]) -> str | None:
+    """Return the problem if only the wrapper of `torch.compile` makes the saved names `lacking` differ."""
+    counterparts = {name.replace(_COMPILED, "."): name for name in present}
+    if not all(name.replace(_COMPILED, ".") in counterparts for name in lacking):
+        return None
+    saved = lacking[0]
+    now = counterparts[saved.replace(_COMPILED, ".")]
+    fix = "wrap the module in torch.compile as that job did; backend='eager' generates no code"
+    if now.count(_COMPILED) > saved.count(_COMPILED):
+        fix = "compile the module in place, with module.compile() instead of torch.compile(module)"
+    return f"{saved!r} is now {now!r}, because torch.compile wraps other modules than in the job that saved it: {fix}"
 
 
 def refuse_lacking_shards(given: Any, containers: Mapping[str, Any], saved: Node | None, name: str = "") -> None:

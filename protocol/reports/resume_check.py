@@ -26,6 +26,8 @@ class Comparison(IntEnum):
     OTHER_LOSS = 5
     OTHER_RANDOM = 6
     OTHER_BATCH = 7
+    DROPPED_STATE = 8
+    """A `load_state_dict` has dropped saved tensors, so no comparison is needed. The detail names the objects."""
 
     @property
     def differs(self) -> bool:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ...checkpoint_io.api.trainer_calls import SaveNow
+from ...checkpoint_io.format.names import named
 from ...protocol.checkpoints import Resume
 from ..resume_check.check import RoundCheck
 from ..shared.start_times import TimedBlock, timed_restore
@@ -106,6 +107,10 @@ class ScriptCalls:
             self._load_boundary().note_restore(state)
         if self.observer is not None:
             self.observer.on_restore(state, differing)
+
+    def note_dropped_state(self, objects: Sequence[str]) -> None:
+        if self._resume is not None:
+            self._check.note_dropped_state(self._resume.step, named(objects))
 
     def note_due(self, step: int) -> None:
         self._infer_end(step)

@@ -428,6 +428,13 @@ class RoundCheck:
         if self._report is not None and self._report.is_final:
             self._send_report(self._report)
 
+    @RESUME_CHECK.tolerant()
+    def note_dropped_state(self, step: int, objects: str) -> None:
+        """Report at once that the resume from `step` is not exact, because not every trainer's steps are compared."""
+        if self.is_open:
+            self._known = Finding(Comparison.DROPPED_STATE, _for_log(objects))
+            self._send_report(self._report or ResumeCheck(self._enter.round, step))
+
     @_guarded
     def conclude(self) -> None:
         """Send the last report, because no further step will be compared."""

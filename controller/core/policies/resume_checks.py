@@ -7,6 +7,8 @@
     other learning rates                     not exact
     no recorded loss on any rank             unverified
 
+A resume in which a `load_state_dict` has dropped saved tensors is not exact, whatever its steps show.
+
 A *retry* discards the round and resumes from the same checkpoint in new processes, because an earlier round may have
 left something behind in the reused ones. If the new processes are right, the job reuses no process again.
 
@@ -14,7 +16,8 @@ The ranks train on while the controller collects their reports. A rank reports a
 difference in the first step is known before a checkpoint can contain it.
 """
 
-from msgspec.structs import asdict, replace
+from msgspec import to_builtins
+from msgspec.structs import replace
 
 from ....protocol.exactness import Exactness, ResumeResult
 from ....protocol.exit_codes import ExitCode
@@ -44,6 +47,7 @@ _FINDINGS = {
     Comparison.OTHER_RANDOM: "step {step} has other random numbers on rank {rank}",
     Comparison.OTHER_BATCH: "step {step} has another batch on rank {rank}",
 }
+_FIX_FOR_DROPPED_STATE = "give those tensors the same names in every job, or convert them in load_state_dict"
 
 
 def decide(job: JobState) -> bool:
@@ -185,6 +189,8 @@ def _exactness_after(job: JobState, check: ResumeCheck, result: ResumeResult) ->
         known = known.up_to(step)
     if known.inexact_step is not None or (resume.is_discarded and not _has_saved_since(job, step)):
         return known
+    if check.comparison is Comparison.DROPPED_STATE:
+        return replace(known, inexact_step=step, cause=shortened(_describe_dropped_state(check), DOUBT_LIMIT))
     if result in (ResumeResult.NOT_EXACT, ResumeResult.REFUSED):
         return replace(known, inexact_step=step)
     # A further resume from the same checkpoint replaces the steps of the doubted one.
@@ -204,7 +210,13 @@ def _store(job: JobState, exactness: Exactness) -> None:
         job.touch_all()
 
 
+def _describe_dropped_state(check: ResumeCheck) -> str:
+    return f"load_state_dict has dropped saved tensors of {check.detail}"
+
+
 def _describe(rank: int, check: ResumeCheck) -> str:
+    if check.comparison is Comparison.DROPPED_STATE:
+        return _describe_dropped_state(check)
     step = check.step if check.step >= 0 else check.resumed_step + 1
     template = _FINDINGS[check.comparison]
     text = template.format(step=step, rank=rank, loss=check.loss or 0.0, recorded=check.recorded_loss or 0.0)
@@ -225,6 +237,8 @@ def _log(job: JobState, check: ResumeCheck, result: ResumeResult, notes: list[st
         notes.append("the earlier run may have been corrupted")
     if result is ResumeResult.RETRIED:
         notes.append("trying new processes once")
+    elif check.comparison is Comparison.DROPPED_STATE:
+        notes.append(_FIX_FOR_DROPPED_STATE)
     elif doubt := resume.open_doubt():
         level = "warning"
         notes.append(doubt)
@@ -242,6 +256,6 @@ def _log(job: JobState, check: ResumeCheck, result: ResumeResult, notes: list[st
             comparison=check.comparison.name.lower(),
             resumed_step=check.resumed_step,
             step=check.step if check.step >= 0 else None,
-            exactness=asdict(job.resumes.exactness),
+            exactness=to_builtins(job.resumes.exactness),
         )
     )

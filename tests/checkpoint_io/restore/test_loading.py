@@ -15,6 +15,7 @@ from perdure.checkpoint_io.restore.optimizer_casts import optimizer_dtypes_kept
 from perdure.checkpoint_io.restore.plan import MismatchReasons
 from perdure.checkpoint_io.restore.restore import StateMismatch
 
+from ...mentions import Mentions
 from .sample_targets import App, Holder, equal, saved  # noqa: F401
 
 # ruff: noqa: F811
@@ -155,6 +156,63 @@ def test_a_deliberate_conversion_is_logged(saved, fresh):
     with pytest.warns(RuntimeWarning, match="x.old.*converted"):
         checkpoint_io.load(saved({"x": Holder({"old": torch.ones(4)})}), {"x": Converting(fresh)})
     assert all(each.all() for each in fresh.values())
+
+
+class KnownNames(Holder):
+    """Loads the tensors whose names it has, as an optimizer does that names them by `id`."""
+
+    def load_state_dict(self, state):
+        self.state = {name: state.get(name, each) for name, each in self.state.items()}
+
+
+class Renaming(Holder):
+    def load_state_dict(self, state):
+        self.state = {"new": state["old"]}
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "same_world", "is_dropped"),
+    [
+        (torch.ones(4), KnownNames({"new": torch.zeros(4)}), True, True),
+        (torch.ones(4), KnownNames({"new": torch.zeros(4)}), False, True),
+        (torch.ones(4), Renaming({"new": torch.zeros(4)}), True, False),
+        (torch.ones(4), Renaming({}), True, False),
+        (torch.zeros(4), Renaming({"new": torch.zeros(4)}), True, False),
+    ],
+    ids=["dropped", "dropped in another world", "renamed", "created", "renamed with its initial value"],
+)
+def test_a_tensor_is_dropped_unless_the_load_fills_one_with_a_new_name(old, new, same_world, is_dropped):
+    loader = Loader(same_world=same_world, same_job=False, kept=())
+    loaded = Loading("x", new)
+    loaded.note_reshaped(new.state_dict(), {"old": old})
+    with loader.checking({}):
+        loader.load(loaded, {"old": old})
+    assert loader.dropping == (["x"] if is_dropped else [])
+
+
+def compiled(*, in_place=False):
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
+    if in_place:
+        model.compile(backend="eager")
+        return model
+    return torch.compile(model, backend="eager")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_model_that_only_one_job_compiles_is_refused_in_one_line_with_a_fix_that_works(saved, is_nested):
+    def state(model):
+        return {"model": nn.Sequential(model) if is_nested else model}
+
+    plain = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
+    cases = [(plain, compiled(), "module.compile()", compiled(in_place=True)), (compiled(), plain, "wrap", compiled())]
+    for old, refused, fix, fixed in cases:
+        checkpoint = saved(state(old))
+        with pytest.raises(StateMismatch) as refusal:
+            checkpoint_io.load(checkpoint, state(refused))
+        assert refusal.value.reasons == [Mentions("torch.compile", fix)]
+        checkpoint_io.load(checkpoint, state(fixed))
+        equal(list(fixed.parameters()), list(old.parameters()))
 
 
 def test_a_parameter_group_that_was_added_later_is_refused_with_the_fix(saved):
