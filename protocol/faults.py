@@ -9,6 +9,7 @@ from enum import Enum
 
 import msgspec
 
+from .error_texts import is_gpu_occupied, without_hints
 from .names import Slot
 
 DETAIL_LIMIT = 16_384
@@ -105,6 +106,7 @@ def device_error_of(error: str, message: str) -> DeviceError | None:
     """Classify an error by the name of its type and its text, for where the GPU cannot be asked."""
     if error == DEVICE_FAULT:
         return DeviceError.FAILED
+    message = without_hints(message)
     is_from_driver = error == "AcceleratorError" or "CUDA error" in message
     if not is_from_driver and not _GPU_LIBRARY.search(message):
         return None
@@ -121,7 +123,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     """One piece of evidence that a rank failed.
 
     slot, generation, round: The process and its round; NO_ROUND before its first round.
-    message: A one-line description for the log.
+    message: A description whose first line is for the log. torch's hints and native stacks are removed from it.
     detail: The traceback or stderr tail, at most DETAIL_LIMIT characters.
     code: The exit code (EXIT), the signal number (SIGNAL, OOM) or 0.
     error: The exception's type name, if any.
@@ -138,6 +140,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     origin: Where an exception or an exit has come from, if that is known.
     device_error: What the fault shows about the rank's GPU. By default, it is derived from `error` and `message`.
     is_wait_timeout: The peer error is the timeout of a library's own collective, and is diagnosed like a hang.
+    is_gpu_occupied: The rank lacks GPU memory that other processes hold. By default, it is derived from `message`.
     """
 
     slot: Slot
@@ -161,10 +164,14 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     origin: ErrorOrigin | None = None
     device_error: DeviceError | None = None
     is_wait_timeout: bool = False
+    is_gpu_occupied: bool = False
 
     def __post_init__(self) -> None:
+        msgspec.structs.force_setattr(self, "message", without_hints(self.message))
         if self.device_error is None:
             msgspec.structs.force_setattr(self, "device_error", device_error_of(self.error, self.message))
+        if self.device_error is DeviceError.OUT_OF_MEMORY and not self.is_gpu_occupied:
+            msgspec.structs.force_setattr(self, "is_gpu_occupied", is_gpu_occupied(self.message))
         if self.peer_error and not self.is_wait_timeout:
             msgspec.structs.force_setattr(self, "is_wait_timeout", bool(WAIT_TIMEOUT_TEXT.search(self.message)))
 

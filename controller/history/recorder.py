@@ -292,6 +292,7 @@ class HistoryRecorder:
             interpreter_runs=fault.interpreter_runs,
             reused=fault.reused,
             of_job=fault.of_job,
+            is_gpu_occupied=fault.is_gpu_occupied,
             exit=end,
         )
 

@@ -135,7 +135,7 @@ class ProcessEnd(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class RankFailure(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """One rank's fault. The fields from `slot` to `of_job` are those of `protocol.faults.Fault`.
+    """One rank's fault. The fields from `slot` to `is_gpu_occupied` are those of `protocol.faults.Fault`.
 
     at: when the fault was detected; None if an earlier controller detected it.
     exit: how the process ended, if it ended during the round.
@@ -163,6 +163,7 @@ class RankFailure(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     interpreter_runs: bool = False
     reused: bool = False
     of_job: bool = False
+    is_gpu_occupied: bool = False
     exit: ProcessEnd | None = None
 
 
@@ -359,6 +360,8 @@ class LiveStatus(msgspec.Struct, frozen=True, kw_only=True):
     """What the next attempt compares its first step with, if this one is killed."""
     lingering: str = ""
     """The ranks that have stayed at one line for long after the training, and those lines."""
+    is_after_training: bool = False
+    """The training has ended, and the rest of the script runs."""
     stopping: str = ""
     """Why the job stops once its ranks have saved their last step."""
     remarks: dict[str, str] = {}

@@ -128,3 +128,28 @@ def test_backends_of_torch_are_aborted_unless_their_abort_is_empty_or_fatal(run_
         """,
         GLOO_SOCKET_IFNAME="lo",
     )
+
+
+@pytest.mark.stub
+def test_only_memory_outside_the_ranks_allocator_makes_its_gpu_occupied(run_on_gpus):
+    run_on_gpus(
+        """
+        import ctypes, torch
+        from perdure.worker_runtime.rank.failure import FaultFactory
+
+        def is_occupied(nbytes):
+            try:
+                torch.empty(nbytes, dtype=torch.uint8, device="cuda")
+            except torch.OutOfMemoryError as error:
+                errors = [error, RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED")]
+                return [FaultFactory("n0/0", 1).exception(each, 0, 0).is_gpu_occupied for each in errors]
+
+        own = torch.empty(700 << 20, dtype=torch.uint8, device="cuda")
+        assert is_occupied(500 << 20) == [False, False]
+        del own
+        torch.cuda.empty_cache()
+        # This stands for another process, which the stub cannot put on the same GPU.
+        assert ctypes.CDLL(None).cudaMalloc(ctypes.byref(ctypes.c_void_p()), ctypes.c_size_t(700 << 20)) == 0
+        assert is_occupied(500 << 20) == [True, True]
+        """
+    )

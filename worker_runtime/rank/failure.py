@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from functools import partial
 from types import CodeType, FrameType
 
+from ...protocol.error_texts import without_hints
 from ...protocol.errors import PerdureError
 from ...protocol.faults import (
     DETAIL_LIMIT,
@@ -21,6 +22,7 @@ from ...protocol.host.text import USER_TEXT_LIMIT, clean, clip
 from ...protocol.names import Slot
 from ...protocol.optional.parts import PARTS, OptionalPart
 from ...protocol.user_code import OURS, is_generated, is_library
+from ..collectives.occupied_gpu import finds_gpu_occupied
 from ..collectives.sticky_errors import DeviceAnswer, ask_devices
 from ..collectives.teardown import ProcessUnusable
 from ..cpython.frames import callers
@@ -155,7 +157,7 @@ def is_peer_error(error: BaseException) -> bool:
 
 def _message(error: BaseException) -> str:
     try:
-        return clean(str(error))
+        return clean(without_hints(str(error)))
     except Exception as broken:
         return f"(cannot format the message: {type(broken).__name__})"
 
@@ -203,6 +205,7 @@ class FaultFactory:
         message = f"{name}: {with_nccl_reason(text)}".removesuffix(": ")
         answer = ask_devices()
         message = _with_sticky_error(message, answer)
+        device_error = _device_error(name, text, answer)
         if name in NO_RESTORE:  # the console shows only the first line, so move the first few problems there
             message = re.sub(r":?\n\s*", "; ", message, count=3)
         return self._fault(
@@ -215,7 +218,8 @@ class FaultFactory:
             origin=origin_of(list(chain(error)), text),
             step=step,
             peer_error=any(map(is_peer_error, chain(error))) or names_peer_gpu(message),
-            device_error=_device_error(name, text, answer),
+            device_error=device_error,
+            is_gpu_occupied=device_error is DeviceError.OUT_OF_MEMORY and finds_gpu_occupied(text),
             is_wait_timeout=any(WAIT_TIMEOUT_TEXT.search(_message(chained)) for chained in chain(error)),
             in_collective=any(_COLLECTIVE in frame.f_code.co_filename for frame, _ in frames),
         )

@@ -2,7 +2,7 @@
 
 `escalation.py` decides when a suspect is excluded. Rules:
 1. A failure points to a node if no rank of another node has failed in the same way. A lack of memory points to none,
-   and neither does a timeout, which the healthy side reports.
+   unless other processes hold the GPU's memory. Neither does a timeout, which the healthy side reports.
 2. A node is suspect if all of the repeated failures point to it, whichever of its ranks was first.
 3. An exclusion is an experiment, because an error in the code or the data can also hit only one node's ranks. Progress
    confirms it. It is refuted if the failure follows the ranks to another node, in this attempt or after a requeue.
@@ -167,7 +167,7 @@ def replace_suspects(job: JobState, blame: RootCause) -> None:
         why = f"{counted(budget.streak.count, 'identical failure')} in {blame.cause.fault.slot} without progress"
     if not has_one_node(job):
         _note_exclusion(job, slots)
-    job.leave_out(slots, why)
+    job.leave_out(slots, why + _note_on_memory(blame))
     # The hot spare has not failed yet, so it gets its own retries.
     budget.streak.count = 0
     budget.node_streak = NodeStreak()
@@ -197,7 +197,7 @@ def avoid_suspect(job: JobState, blame: RootCause) -> None:
     node = node_to_avoid(job, blame)
     if node is not None:
         _note_exclusion(job, _slots_on(job, node))
-        avoid_node(job, node, _describe_streak(job))
+        avoid_node(job, node, _describe_streak(job) + _note_on_memory(blame))
 
 
 def avoid_node(job: JobState, node: str, why: str) -> None:
@@ -235,6 +235,10 @@ def _note_exclusion(job: JobState, slots: list[SlotRecord]) -> None:
 def _describe_streak(job: JobState) -> str:
     streak = job.budget.node_streak
     return f"{counted(streak.count, 'failure')} in a row on node {streak.node} without progress"
+
+
+def _note_on_memory(blame: RootCause) -> str:
+    return " (other processes hold the GPU's memory)" if blame.cause.fault.is_gpu_occupied else ""
 
 
 def _slots_on(job: JobState, node: str) -> list[SlotRecord]:

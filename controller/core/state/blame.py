@@ -119,6 +119,8 @@ def symptom_of(fault: Fault) -> str:
     """
     if fault.device_error in (DeviceError.POSSIBLE, DeviceError.FAILED):
         return "gpu"
+    if fault.device_error is DeviceError.OUT_OF_MEMORY:
+        return "gpu memory"
     if fault.kind in HANGS:
         return "hang"
     if fault.kind is FaultKind.SIGNAL:

@@ -62,6 +62,8 @@ def may_come_from_node(cause: Fault) -> bool:
 
 def lacks_memory(cause: Fault) -> bool:
     """Whether a rank or its loader has run out of GPU or host memory, as it would on another node."""
+    if cause.is_gpu_occupied:
+        return False
     if "ibv_" in cause.message:
         return False  # InfiniBand reports the node's limit on locked memory in the same words
     if cause.kind is FaultKind.OOM or cause.origin is ErrorOrigin.MEMORY or cause.error.endswith("MemoryError"):

@@ -1,0 +1,69 @@
+"""Reads the texts of torch's errors: removes what says nothing about the cause, and finds who holds a full GPU."""
+
+import re
+
+_HINTS = (
+    r"(CUDA|HIP) kernel errors might be asynchronously reported",
+    r"For debugging consider passing ",
+    r"Compile with `?TORCH_USE_(CUDA|HIP)_DSA",
+    r"Device-side assertion(s were explicitly omitted| tracking was not enabled)",
+    r"Search for `\w+' in https://",
+)
+_NATIVE_STACK = (
+    r"Exception raised from .* \(most recent call first\):",
+    r"frame #\d+: ",
+    r"<omitting python frames>",
+    r"C\+\+ CapturedTraceback:",
+    r"#\d+ .* from \S+:\d+$",
+)
+_NOISE = re.compile(rf"\n[ \t]*({'|'.join((*_HINTS, *_NATIVE_STACK))}).*", re.MULTILINE)
+
+OCCUPIED_SHARE = 0.1
+"""The share of a GPU that other processes must hold. The contexts of a node's other ranks take less."""
+OUTSIDE_TORCH_SHARE = 0.25
+"""The same if only torch's part of the rank's own memory is known. The rank's context and NCCL's buffers take less."""
+
+_UNITS = {"bytes": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
+_SIZE = rf"(\d+(?:\.\d+)?) ({'|'.join(_UNITS)})"
+
+
+def without_hints(message: str) -> str:
+    """Return an error message without torch's standard hints and native stacks.
+
+    Their words, such as "device-side assertions", would pass for the cause. All other lines stay, because NCCL and a
+    loader's worker put the cause below the first line.
+    """
+    return _NOISE.sub("", message)
+
+
+def is_gpu_occupied(message: str) -> bool:
+    """Whether the figures in the error of torch's allocator show that other processes hold the memory that it lacks."""
+    wanted = _bytes_in(message, "Tried to allocate {}")
+    total = _bytes_in(message, "total capaci?ty of {}", "{} total capacity")
+    free = _bytes_in(message, "{} (?:is )?free")
+    if total is None or free is None:
+        return False
+    # In a container, torch does not recognize its own process among those that the driver lists.
+    own = _bytes_in(message, "this process has {} memory in use")
+    share = OCCUPIED_SHARE
+    if own is None:
+        own = _held_by_torch(message)
+        share = OUTSIDE_TORCH_SHARE
+    if own is None or own + (wanted or 0) > total:  # the request would not fit on an idle GPU either
+        return False
+    return total - free - own > share * total
+
+
+def _held_by_torch(message: str) -> float | None:
+    allocated = _bytes_in(message, "{} is allocated by PyTorch")
+    if allocated is None:
+        return _bytes_in(message, "{} reserved in total by PyTorch")
+    return allocated + (_bytes_in(message, "{} is reserved by PyTorch but unallocated") or 0)
+
+
+def _bytes_in(message: str, *wordings: str) -> float | None:
+    """Return the size in the first of `wordings` that `message` has. Each is a pattern with `{}` for the size."""
+    for wording in wordings:
+        if found := re.search(wording.format(_SIZE), message):
+            return float(found[1]) * _UNITS[found[2]]
+    return None
