@@ -1,8 +1,9 @@
 """Finds the ranks that stay at one line of the script after the training. Pure: it only reads the core's state.
 
-Such a rank may hang in a tracker's `finish` or in `destroy_process_group`, while the whole allocation idles. But it may
-as well be uploading the model, so nothing ends that wait. The controller samples the ranks' stacks as `perdure stacks`
-does, and reports a line at which all samples have found ranks for `completion_timeout`.
+Such a rank may hang in a tracker's `finish`, or all ranks may wait for each other in different collectives, while the
+whole allocation idles. But a rank may as well be uploading the model, so nothing ends that wait. The controller samples
+the ranks' stacks as `perdure stacks` does, and reports a line at which all samples have found ranks for
+`completion_timeout`.
 """
 
 from ..protocol.host.text import and_more, lasting
@@ -43,7 +44,7 @@ class LingeringRanks:
 
     def requests(self, job: JobState, now: float) -> list[tuple[AgentName, RequestStacks]]:
         """Return the requests to send to agents at `now`."""
-        if not _is_after_training(job) or job.debuggers.suspends_timeouts:
+        if not is_after_training(job) or job.debuggers.suspends_timeouts:
             self._start_over(now)
             return []
         if self._collection is None:
@@ -81,7 +82,8 @@ class LingeringRanks:
         return [group for group in groups if self._first_seen[describe_place(group)] <= cutoff]
 
 
-def _is_after_training(job: JobState) -> bool:
+def is_after_training(job: JobState) -> bool:
+    """Whether the ranks run the part of the script that follows its training."""
     if job.phase is JobPhase.RELEASED:
         return not job.gathered  # the wait for another resilient function has its own deadline
     stage = job.script.stage

@@ -45,7 +45,7 @@ from .history.restart_meter import RestartMeter
 from .history.risk import read_setback, setback_if_killed, work_at_risk
 from .history.waits import NAMED, waiting_for
 from .history.writer import HistoryWriter
-from .lingering_ranks import LingeringRanks
+from .lingering_ranks import LingeringRanks, is_after_training
 from .log.logbook import Logbook
 from .model.build import build_model
 from .model.types import Goodput
@@ -294,6 +294,7 @@ class JobMonitor:
             stopped=tuple(nsmallest(NAMED + 1, (slot for _, slots in self._stopped.values() for slot in slots))),
             stall=job.round.stall.diagnosis if job.phase in IN_THE_FUNCTION else "",
             lingering=self._lingering.problem,
+            is_after_training=is_after_training(job),
             remarks=dict(job.training.remarks),
         )
 

@@ -9,9 +9,10 @@ from ..protocol.log_events.job import StillWaitingEvent
 from .core.state import wording
 from .core.state.blame import is_told_later
 from .core.state.job_state import JobState
-from .core.state.phase import JobPhase
+from .core.state.phase import IN_THE_FUNCTION, JobPhase
 from .history.progress import stall_limit_s
 from .history.records import LiveStatus, ProgressSample
+from .history.waits import first_step
 
 LONG_WAIT_S = 15.0
 """A wait is logged after this time, and again whenever its duration has doubled."""
@@ -55,35 +56,43 @@ class ProgressLines:
         if job.debuggers.suspends_timeouts:
             return
         if live.waiting_for:
-            yield from self._about_wait(job, live)
-        # For an unmodified script, `policies/stalls.py` has a better line.
-        elif job.phase is JobPhase.RUNNING and not job.round.is_unmodified_script:
-            yield from self._about_stall(job, live)
+            yield from self._about_wait(job, live.waiting_for, live.waiting_since, live.at)
+        elif job.phase is not JobPhase.RUNNING or job.round.is_unmodified_script:
+            return  # for an unmodified script, `policies/stalls.py` has a better line
+        elif live.is_after_training:
+            since = live.progress_at or live.waiting_since
+            yield from self._about_wait(job, "the script to end after its training", since, live.at)
+        elif live.progress_at is None:
+            # A new training's set-up may have no timeout. It may rightly take hours, so the job's health is unaffected.
+            yield from self._about_wait(job, first_step(job), live.waiting_since, live.at)
+        else:
+            yield from self._about_stall(job, live, live.progress_at)
 
-    def _about_wait(self, job: JobState, live: LiveStatus) -> Iterator[LogEvent]:
-        if not self._is_due(live.waiting_since, live.at, LONG_WAIT_S):
+    def _about_wait(self, job: JobState, awaited: str, since: float, now: float) -> Iterator[LogEvent]:
+        if not self._is_due(since, now, LONG_WAIT_S):
             return
-        waited_s = live.at - live.waiting_since
-        text = f"waiting for {live.waiting_for} ({lasting(waited_s)} so far)"
+        waited_s = now - since
+        text = f"waiting for {awaited} ({lasting(waited_s)} so far)"
+        if job.phase in IN_THE_FUNCTION and not job.awaits_reconnection:
+            text += f"; {_how_to_look(job)}"
         # The console may not have shown the fault yet; see `is_told_later`.
         first = next(iter(job.round.faults.findings.values()), None)
         if first is not None and is_told_later(first.fault):
             text += f"; the first error is from {wording.describe(first.fault, first.rank, short=True)}"
         yield StillWaitingEvent(text, waited_s=round(waited_s, 1))
 
-    def _about_stall(self, job: JobState, live: LiveStatus) -> Iterator[LogEvent]:
-        if live.progress_at is None:
-            return
+    def _about_stall(self, job: JobState, live: LiveStatus, progress_at: float) -> Iterator[LogEvent]:
         limit_s = stall_limit_s(live.ping_interval_s)
-        quiet_s = live.at - live.progress_at
+        quiet_s = live.at - progress_at
         text = f"no step has finished for {lasting(quiet_s)}"
         if live.activity:
             # An evaluation is logged only while it is longer than ever, because it recurs in a healthy job.
             if quiet_s > max(limit_s, 2 * self._longest_s.get(live.activity, 0.0)):
                 self._longest_s[live.activity] = quiet_s
-                yield StillWaitingEvent(f"{text}, in a declared `{live.activity}`", waited_s=round(quiet_s, 1))
-        elif self._is_due(max(live.progress_at, live.activity_at), live.at, limit_s):
-            yield StallEvent(f"{text}; {job.recommended('stacks')} shows where the ranks are", level="warning")
+                text += f", in a declared `{live.activity}`; {_how_to_look(job)}"
+                yield StillWaitingEvent(text, waited_s=round(quiet_s, 1))
+        elif self._is_due(max(progress_at, live.activity_at), live.at, limit_s):
+            yield StallEvent(f"{text}; {_how_to_look(job)}", level="warning")
 
     def _is_due(self, since: float, now: float, limit_s: float) -> bool:
         """Whether to log what has lasted from `since`: after `limit_s`, and whenever its duration has doubled."""
@@ -91,3 +100,7 @@ class ProgressLines:
             return False
         self._logged_at = now
         return True
+
+
+def _how_to_look(job: JobState) -> str:
+    return f"{job.recommended('stacks')} shows where the ranks are"

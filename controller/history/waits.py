@@ -24,11 +24,7 @@ def waiting_for(job: JobState, *, awaits_first_step: bool) -> str:
         case JobPhase.RUNNING if round.to_enter:
             return f"{_ranks(round.to_enter)} to enter the training code"
         case JobPhase.RUNNING if awaits_first_step:
-            resume = round.resumes_from
-            text = "the ranks to report their first step"  # they may have restored, and even have finished that step
-            if resume is None:
-                return text
-            return f"{text} after resuming from step {resume.resume.step}"
+            return first_step(job)
         case JobPhase.COMPLETING if not round.is_unmodified_script:
             return f"{_ranks(round.to_return)} to return from the training code"
         case JobPhase.ABORTING:
@@ -39,6 +35,15 @@ def waiting_for(job: JobState, *, awaits_first_step: bool) -> str:
             return _commits(job) or "the agents to stop their ranks"
         case _:
             return ""
+
+
+def first_step(job: JobState) -> str:
+    """Describe the wait for the end of a round's set-up, in the form of `waiting_for`."""
+    resume = job.round.resumes_from
+    text = "the ranks to report their first step"  # they may have restored, and even have finished that step
+    if resume is None:
+        return text
+    return f"{text} after resuming from step {resume.resume.step}"
 
 
 def _after_a_fault(job: JobState) -> str:

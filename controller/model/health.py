@@ -125,7 +125,12 @@ def _while_training(attempt: AttemptHistory, live: LiveStatus, incidents: Sequen
         quiet = f"no progress for {lasting(quiet_s)}" + (f" after step {live.progress.step}" if live.progress else "")
         if live.at - live.activity_at > limit_s:  # the step after a long evaluation gets the usual time too
             return Health(HealthState.STALLED, (quiet, *problems.values()))
-        notes.append(f"{quiet}, in a declared `{live.activity}`" if live.activity else f"{quiet} and declared work")
+        if live.is_after_training:  # perdure has declared the pause, not the script
+            notes.append("the training has ended; the rest of the script is still running")
+        elif live.activity:
+            notes.append(f"{quiet}, in a declared `{live.activity}`")
+        else:
+            notes.append(f"{quiet} and declared work")
     return Health(HealthState.DEGRADED if problems else state, (*problems.values(), *notes), tuple(problems))
 
 

@@ -26,6 +26,7 @@ from perdure.controller.views.status import status_record, status_screen
 from perdure.controller.views.summary import summary
 from perdure.controller.views.terminal import console_for, render
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
+from perdure.protocol.control.script_requests import TrainingStage
 from perdure.protocol.reports.round_progress import RanksStopped, RoundProgress
 from perdure.protocol.reports.step_times import StepTimes
 
@@ -185,6 +186,37 @@ def test_a_recurring_evaluation_is_logged_only_if_it_takes_much_longer_than_befo
         training.monitor.refresh()
     assert training.console("STILL_WAITING") == [Mentions("40 s", "`evaluation`"), Mentions("90 s", "`evaluation`")]
     assert training.console("STALL") == []
+
+
+@pytest.mark.parametrize("is_restart", [False, True])
+@pytest.mark.parametrize("stage", [None, TrainingStage(0, may_be_training=True)], ids=["loop", "megatron"])
+def test_the_setup_of_a_new_training_is_logged_whenever_it_has_doubled(watch, is_restart, stage):
+    job = watch()
+    job.opened()
+    job.attached()
+    job.entered(0, 0, 1, 2)
+    if stage is not None:
+        job.write(stage)
+    if is_restart:
+        job.recover(step=-1)
+    job.monitor.refresh()
+    for seconds in (10, 10, 10, 20, 3550):
+        job.wait(seconds)
+        job.monitor.refresh()
+    assert job.health()[0] == "running", "a long preparation of the data raises no alert"
+    waits = [Mentions(FIRST_STEP, waited, "perdure stacks") for waited in ("20 s", "50 s", "60 min")]
+    assert job.console("STILL_WAITING") == waits
+
+
+def test_the_wait_after_the_training_is_not_called_a_declared_pause(training):
+    training.write(TrainingStage(0, has_ended=True, step=10))
+    since_first_s = training.wall - training._first_pings[0][0]
+    training.wait(40.0)
+    training.ping(RoundProgress(0, 10, 1, since_first_s, 40.0, 1, activity="pause"))
+    assert training.health() == ("healthy", Mentions("training has ended"))
+    [line] = training.console("STILL_WAITING")
+    assert line == Mentions("after its training", "perdure stacks")
+    assert "declared" not in line
 
 
 @pytest.mark.parametrize(("first_ping", "seconds"), [(11, 31), (10, 32)])

@@ -47,3 +47,32 @@ def test_the_warning_and_the_notification_name_the_line(launch, tmp_path, traini
     (job.folder / "uploaded").touch()
     assert job.wait_end() == 0
     assert job.log("fault") == []
+
+
+DEADLOCK = """
+import threading
+groups = [dist.new_group(), dist.new_group()]
+
+def release():
+    while not os.path.exists("released"): time.sleep(0.1)
+    dist.barrier(groups[1 - rank])
+
+helper = threading.Thread(target=release)
+helper.start()
+if rank == 0:
+    dist.barrier(groups[0])
+else:
+    dist.barrier(groups[1])
+helper.join()
+"""
+
+
+@pytest.mark.release
+def test_ranks_that_wait_for_each_other_are_named_with_their_lines(launch):
+    job = launch(LOOP + DEADLOCK, head="", nproc=2, completion_timeout=6)
+    line = len((LOOP + DEADLOCK).splitlines()) - 1
+    warning = job.wait_log("lingers", f".py:{line},")
+    assert warning["text"] == Mentions("rank 0", "rank 1")
+    assert f".py:{line - 2}," in warning["text"]
+    (job.folder / "released").touch()
+    assert job.wait_end() == 0
