@@ -20,28 +20,25 @@ class Exactness(msgspec.Struct, frozen=True):
 
     inexact_step: The first resume that was not exact.
     doubted_step: The first resume that has lost the change `doubt`, without equal steps to show that it is harmless.
-    cause: What has made the resume from `inexact_step` differ. The key is left out if that is unknown.
     """
 
     inexact_step: int | None = None
     doubted_step: int | None = None
     doubt: str = ""
-    cause: str | msgspec.UnsetType = msgspec.UNSET
 
     def up_to(self, step: int) -> "Exactness":
         """Return the evidence that remains if the training goes back to `step`, as in a rollback."""
         if self.doubted_step is not None and self.doubted_step > step:
             return Exactness()  # a doubt is only recorded before the first inexact resume
         if self.inexact_step is not None and self.inexact_step > step:
-            return replace(self, inexact_step=None, cause=msgspec.UNSET)
+            return replace(self, inexact_step=None)
         return self
 
     @property
     def warning(self) -> str:
         """The words for the job's last line; empty if there is no such evidence."""
         if self.inexact_step is not None:
-            cause = "" if self.cause is msgspec.UNSET else f" ({self.cause})"
-            return f"the training is not exact since its resume from step {self.inexact_step}{cause}"
+            return f"the training is not exact since its resume from step {self.inexact_step}"
         if self.doubted_step is not None:
             return f"the training may not be exact since its resume from step {self.doubted_step} ({self.doubt})"
         return ""

@@ -13,6 +13,7 @@ class Topic(StrEnum):
 
     DIVERGED = "diverged"
     REJECTED_RESULTS = "rejected_results"
+    DROPPED_STATE = "dropped_state"
     EDITED_CODE = "edited_code"
     EARLIER_MODEL = "earlier_model"
     SWITCHED_OFF = "switched_off"

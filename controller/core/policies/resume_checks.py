@@ -16,14 +16,14 @@ The ranks train on while the controller collects their reports. A rank reports a
 difference in the first step is known before a checkpoint can contain it.
 """
 
-from msgspec import to_builtins
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from ....protocol.exactness import Exactness, ResumeResult
 from ....protocol.exit_codes import ExitCode
 from ....protocol.faults import FaultKind
 from ....protocol.host.text import shortened
 from ....protocol.log_events.checkpoints import ResumeCheckEvent
+from ....protocol.remarks import Topic
 from ....protocol.reports.resume_check import Comparison, ResumeCheck
 from ..state import wording
 from ..state.job_state import JobState
@@ -71,6 +71,8 @@ def decide(job: JobState) -> bool:
     resume.result = result
     job.resumes.counts[result] += 1
     finding = _describe(rank, check)
+    if check.comparison is Comparison.DROPPED_STATE:
+        job.training.remarks[Topic.DROPPED_STATE] = shortened(finding, DOUBT_LIMIT)
     notes = [finding]
     if resume.checks:
         notes.append(_conclude_retry(job, check, result))
@@ -189,8 +191,6 @@ def _exactness_after(job: JobState, check: ResumeCheck, result: ResumeResult) ->
         known = known.up_to(step)
     if known.inexact_step is not None or (resume.is_discarded and not _has_saved_since(job, step)):
         return known
-    if check.comparison is Comparison.DROPPED_STATE:
-        return replace(known, inexact_step=step, cause=shortened(_describe_dropped_state(check), DOUBT_LIMIT))
     if result in (ResumeResult.NOT_EXACT, ResumeResult.REFUSED):
         return replace(known, inexact_step=step)
     # A further resume from the same checkpoint replaces the steps of the doubted one.
@@ -210,13 +210,9 @@ def _store(job: JobState, exactness: Exactness) -> None:
         job.touch_all()
 
 
-def _describe_dropped_state(check: ResumeCheck) -> str:
-    return f"load_state_dict has dropped saved tensors of {check.detail}"
-
-
 def _describe(rank: int, check: ResumeCheck) -> str:
     if check.comparison is Comparison.DROPPED_STATE:
-        return _describe_dropped_state(check)
+        return f"load_state_dict has dropped saved tensors of {check.detail}"
     step = check.step if check.step >= 0 else check.resumed_step + 1
     template = _FINDINGS[check.comparison]
     text = template.format(step=step, rank=rank, loss=check.loss or 0.0, recorded=check.recorded_loss or 0.0)
@@ -256,6 +252,6 @@ def _log(job: JobState, check: ResumeCheck, result: ResumeResult, notes: list[st
             comparison=check.comparison.name.lower(),
             resumed_step=check.resumed_step,
             step=check.step if check.step >= 0 else None,
-            exactness=to_builtins(job.resumes.exactness),
+            exactness=asdict(job.resumes.exactness),
         )
     )

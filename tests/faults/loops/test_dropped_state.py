@@ -44,9 +44,9 @@ def test_the_last_line_and_the_verdict_name_the_object(launch, tmp_path):
     [check] = script.job.log("resume_check")
     assert (check["result"], check["text"]) == ("not_exact", Mentions("dropped", "momentum", "same names"))
     [ended] = script.job.log("ended")
-    assert (ended["level"], ended["text"]) == ("warning", Mentions("not exact", "step 4", "momentum"))
+    assert (ended["level"], ended["text"]) == ("warning", Mentions("momentum", "not exact", "step 4"))
     verdict = json.loads((script.job.run_dir / "verdict.json").read_text())
-    assert (verdict["exactness"]["inexact_step"], verdict["exactness"]["cause"]) == (4, Mentions("momentum"))
+    assert (verdict["exactness"]["inexact_step"], verdict["remarks"]["dropped_state"]) == (4, Mentions("momentum"))
 
 
 @pytest.mark.release
