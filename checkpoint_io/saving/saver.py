@@ -146,11 +146,11 @@ class Saver:
             self.standbys.note_blocked(blocked_s)
 
     def vote(self, step: int, next_work: int) -> Sequence[int]:
-        """Return this rank's numbers for the barrier before the update of `step`; see `Precautions.vote`."""
+        """Return this rank's numbers for the vote before the update of `step`; see `Precautions.vote`."""
         return (*self.standbys.vote(step), *self.vote_on_precaution(next_work))
 
     def agree(self, step: int, maxima: Sequence[int]) -> None:
-        """Apply the maxima of all ranks' numbers. They are empty if the update has no barrier."""
+        """Apply the maxima of all ranks' numbers. They are empty if the update has no vote."""
         count = len(Votes._fields)
         self.standbys.agree(step, maxima[:count])
         if maxima and not PRECAUTIONS.has_failed:

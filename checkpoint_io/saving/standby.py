@@ -4,10 +4,10 @@ Host memory outlives a failed process or GPU, so they bound the loss wherever no
 when to stage and drop them, with `standby_interval.py`. `standby_shards.py` holds them.
 
 Rules:
-1. All ranks stage the same steps, because building a state may take collectives. They agree at the barrier before each
-   update. A training without that barrier runs a collective of its own, but only around the steps that it stages.
+1. All ranks stage the same steps, because building a state may take collectives. They agree in the vote before each
+   update. A training without that vote runs a collective of its own, but only around the steps that it stages.
    So does `auto` in single steps without it, as with a CUDA graph, if all ranks are known to be at their boundary.
-2. A standby checkpoint is dropped once that barrier has shown that all ranks have a newer step, or if its buffer is the
+2. A standby checkpoint is dropped once that vote has shown that all ranks have a newer step, or if its buffer is the
    only one that a newer checkpoint can get.
 3. It never fails the job. If one rank cannot stage a step, all drop it and keep the older one. After an
    unforeseen error, the next vote ends them on all ranks (`protocol/optional/switches.py`).
@@ -58,7 +58,7 @@ StateOf = Callable[[], Mapping[str, Any]]
 class Standbys:
     """The standby checkpoints of one round. All methods are for the training thread.
 
-    In each step, call `vote` and `agree` around the barrier if there is one, and `stage` at the boundary.
+    In each step, call `vote` and `agree` around the update's vote if there is one, and `stage` at the boundary.
 
     Attributes:
         latest: The latest standby checkpoint that any rank may have staged.
@@ -83,8 +83,8 @@ class Standbys:
         """How many steps have had an ordinary checkpoint."""
         self._local_wish = 1
         """The interval that the local tier has wanted at the previous boundary."""
-        self._barrier_step: int | None = None
-        """The step of the latest barrier, or None if the updates have none."""
+        self._voted_step: int | None = None
+        """The step of the latest vote before an update, or None if the updates have none."""
         self._unconfirmed_step: int | None = None
         self._is_overdue = False
         self._has_group = True
@@ -194,7 +194,7 @@ class Standbys:
             return True
         return self._is_overdue or agreement.failures > 0 or bool(agreement.votes.is_unready)
 
-    # ---- at the barrier ---------------------------------------------------------------------------------------
+    # ---- before an update -------------------------------------------------------------------------------------
 
     @STANDBYS.local()
     def note_blocked(self, seconds: float) -> None:
@@ -235,10 +235,10 @@ class Standbys:
 
     @STANDBYS.shared()
     def agree(self, step: int, maxima: Sequence[int]) -> None:
-        """Apply the maxima of all ranks' votes. They are empty if the update of `step` has no barrier."""
-        self._barrier_step = None
+        """Apply the maxima of all ranks' numbers. They are empty if the update of `step` has no vote."""
+        self._voted_step = None
         if maxima:
-            self._barrier_step = step
+            self._voted_step = step
             self._adopt(step, Votes(*maxima))
 
     def _agreement_at(self, step: int) -> Agreement:
@@ -320,8 +320,8 @@ class Standbys:
     # ---- at the boundary --------------------------------------------------------------------------------------
 
     @STANDBYS.shared()
-    def require_barrier(self, step: int) -> None:
-        """Note that only the barrier of `step` can show that all ranks will call `stage` for it."""
+    def require_vote(self, step: int) -> None:
+        """Note that only the vote before its update can show that all ranks will call `stage` for `step`."""
         self._unconfirmed_step = step
 
     @STANDBYS.shared()
@@ -336,7 +336,7 @@ class Standbys:
         agreement = self._agreement_at(step)
         self._time_step(step)
         # A rank that may be alone must not change the agreement, or the ranks would enter different collectives later.
-        may_be_alone = self._has_missed_barrier(step) and step == self._unconfirmed_step
+        may_be_alone = self._has_missed_vote(step) and step == self._unconfirmed_step
         if not may_be_alone:
             self._pass_boundary(step, state_of, is_saved=is_saved)
         self._is_overdue = self._interval == "auto" and agreement.has_elapsed(step, "auto")
@@ -344,9 +344,9 @@ class Standbys:
         self._local_wish = pipeline.schedule.standby_wish
         self._boundary = (step, monotonic())
 
-    def _has_missed_barrier(self, step: int) -> bool:
-        """Whether `step` lacks the barrier that earlier steps had. A fixed interval does not depend on that."""
-        return self._pipeline.settings.standby_interval == "auto" and self._barrier_step not in (None, step)
+    def _has_missed_vote(self, step: int) -> bool:
+        """Whether `step` lacks the vote that earlier steps had. A fixed interval does not depend on that."""
+        return self._pipeline.settings.standby_interval == "auto" and self._voted_step not in (None, step)
 
     def _pass_boundary(self, step: int, state_of: StateOf, *, is_saved: bool) -> None:
         pipeline = self._pipeline
@@ -356,9 +356,9 @@ class Standbys:
             if not self._stays_on_node(step):
                 agreement.tried_step = step
         else:
-            lacks_barrier = self._barrier_step is None or self._has_missed_barrier(step)
-            if lacks_barrier and self._needs_vote(step, agreement):
-                self._agree_without_barrier(step)
+            lacks_vote = self._voted_step is None or self._has_missed_vote(step)
+            if lacks_vote and self._needs_vote(step, agreement):
+                self._vote_at_boundary(step)
             if self._is_due(step, agreement):
                 agreement.tried_step = step
                 self._try_to_stage(step, state_of)
@@ -395,7 +395,7 @@ class Standbys:
         interval = self._interval
         return interval is not None and (agreement.awaits_review or agreement.has_elapsed(step, interval))
 
-    def _agree_without_barrier(self, step: int) -> None:
+    def _vote_at_boundary(self, step: int) -> None:
         self._await_device()
         votes = self.vote(step)
         began = monotonic()

@@ -1,7 +1,7 @@
 """Makes all ranks stage the same steps as standby checkpoints, and finds out when all have a new one. No IO.
 
 Each rank derives an interval from its own measurements, and the longest one counts. The ranks exchange their `Votes` in
-a collective, which is normally the barrier before each update. All decisions depend only on the maxima of the votes.
+a collective, which is normally the vote before each update. All decisions depend only on its maxima.
 
 A training's first steps are all staged, until their cost is known. Later rounds and attempts inherit that measurement.
 

@@ -64,4 +64,4 @@ class StreamMark:
 after_backward = StreamMark()
 """Follows collectives that another rank's abort could end, so it expires when the interrupt arrives."""
 after_update = StreamMark()
-"""No collective is launched between the barrier and this mark, so it expires only at this rank's own abort."""
+"""No collective is launched between the vote and this mark, so it expires only at this rank's own abort."""

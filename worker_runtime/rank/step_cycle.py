@@ -260,7 +260,7 @@ class StepCycle:
             return False
         return self.updates is None or not self.updates.is_off
 
-    def end_barriers(self, step: int) -> None:
+    def end_votes(self, step: int) -> None:
         """Note that no rank calls `begin_update` again in this round."""
         if self.updates is not None:
             self.updates.turn_off()

@@ -230,7 +230,7 @@ class MegatronStandbys:
             self._refuse(str(error), has_failed=True)
             return
         self._packer = packer
-        cycle_of(self._round).end_barriers(step)  # perdure's writer may have marked the first updates
+        cycle_of(self._round).end_votes(step)  # perdure's writer may have marked the first updates
         if not other_value(config, OVERLAPPING):
             self._patches.before(loop["optimizer"], "step", checkpointer.before_update)
 

@@ -53,11 +53,11 @@ class Rank:
 
     def train(self, *steps):
         for step in steps:
-            self.pass_barrier(step)
+            self.vote(step)
             self.state["w"].fill_(step)
             self.saver.standbys.stage(step, lambda: self.state)
 
-    def pass_barrier(self, step, **other_ranks):
+    def vote(self, step, **other_ranks):
         self.saver.before_update()
         self.saver.standbys.agree(step, self.saver.standbys.vote(step)._replace(**other_ranks))
 
@@ -159,7 +159,7 @@ def test_the_default_runs_no_hook_that_may_change_a_parameter_on_any_rank(make_r
     rank = make_rank(**DEFAULT | options)
     state_of = Mock(return_value=rank.state)
     for step, effect in enumerate([HookEffect.UNKNOWN, HookEffect.CHANGES_PARAMETER], 1):
-        rank.pass_barrier(step, hook_effect=effect)
+        rank.vote(step, hook_effect=effect)
         rank.saver.standbys.stage(step, state_of)
     assert (state_of.call_count, rank.saver.standbys.outlook.obstacle is None) == (2 * is_kept, is_kept)
 
@@ -185,11 +185,11 @@ def test_without_a_fault_nothing_is_written_and_the_controller_gets_no_report(ra
 
 
 @pytest.mark.parametrize(("other_ranks", "kept"), [({}, [2]), ({"is_copying": 1}, [1, 2]), ({"lacks_it": 1}, [1])])
-def test_the_older_one_stays_until_the_barrier_shows_that_all_ranks_have_the_newer(rank, other_ranks, kept):
+def test_the_older_one_stays_until_the_vote_shows_that_all_ranks_have_the_newer(rank, other_ranks, kept):
     rank.train(1, 2)
     rank.saver.before_update()
     assert rank.kept == [1, 2]
-    rank.pass_barrier(3, **other_ranks)
+    rank.vote(3, **other_ranks)
     assert rank.kept == kept
 
 
@@ -209,7 +209,7 @@ def test_a_quick_reply_to_a_drop_is_no_failure(rank, monkeypatch):
 def test_a_failed_copy_keeps_the_older_one_and_only_a_failed_gpu_ends_the_round(rank):
     rank.train(1)
     for step in range(2, 6):
-        rank.pass_barrier(step)
+        rank.vote(step)
         rank.saver.standbys.stage(step, Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory")))
     assert rank.kept == [1]
     assert "out of memory" in rank.saver.standbys.outlook.obstacle
@@ -244,7 +244,7 @@ def test_a_tensor_that_another_node_has_too_is_written_once(make_rank, monkeypat
     pipeline = rank.saver.pipeline
     pipeline._assign_writers = lambda hashed: pipeline.writer.assign(hashed.save, (1,))
     rank.train(1)
-    rank.pass_barrier(2)
+    rank.vote(2)
     assert sent.wait(DEADLINE_S)
     rank.shards.write()
     assert rank.saver.finish(DEADLINE_S) == []
@@ -273,13 +273,13 @@ def test_the_newest_standby_stays_while_the_next_is_staged_without_an_update_hoo
     assert rank.kept == [2, 3]
 
 
-def test_steps_that_no_longer_have_a_barrier_are_staged_unless_the_rank_may_be_alone(make_rank):
+def test_steps_that_no_longer_have_a_vote_are_staged_unless_the_rank_may_be_alone(make_rank):
     rank = make_rank(**DEFAULT)
     collective = rank.saver.pipeline.context.control.maxima = Mock(side_effect=list)
     standbys = rank.saver.standbys
-    standbys.require_barrier(1)
+    standbys.require_vote(1)
     rank.train(1)
-    standbys.require_barrier(2)
+    standbys.require_vote(2)
     standbys.stage(2, lambda: rank.state)
     assert (rank.kept, collective.call_count, standbys.outlook.is_delayed) == ([1], 0, True)
     standbys.stage(3, lambda: rank.state)
@@ -334,15 +334,15 @@ def test_a_local_checkpoint_does_not_replace_it_because_a_requeue_may_get_other_
     assert [save.step for save in rank.shards.kept] == [2, 5]
 
 
-@pytest.mark.parametrize("has_barrier", [True, False])
-def test_the_local_tier_gets_the_steps_that_it_wishes_for_between_its_writes(make_rank, monkeypatch, has_barrier):
+@pytest.mark.parametrize("has_vote", [True, False])
+def test_the_local_tier_gets_the_steps_that_it_wishes_for_between_its_writes(make_rank, monkeypatch, has_vote):
     monkeypatch.setattr(cadence, "next_local_intervals", lambda *_: (interval.LocalIntervals(9, 3), "a test"))
     rank = make_rank(**DEFAULT, non_persistent_save_interval="auto", rescue="off", context={"round": 1})
     standbys = rank.saver.standbys
     written, staged = [], []
     for step in range(1, 19):
-        if has_barrier:
-            rank.pass_barrier(step)
+        if has_vote:
+            rank.vote(step)
         if rank.saver.is_scheduled(step):
             written.append(step)
         standbys.stage(step, lambda: rank.state, is_saved=step in written)

@@ -159,7 +159,7 @@ class Alignment:
             self._store.reporter.stop()
 
     def _do_without_vote(self, reason: str) -> None:
-        self._cycle.end_barriers(self.step)
+        self._cycle.end_votes(self.step)
         self._training.forgo_rescue(reason)
         checkpointer_of(self._round).forgo_standbys(reason)
 
@@ -219,7 +219,7 @@ class Alignment:
             self._end_step_without_update()
         # Such a step has had no vote at its end. An update that is captured in a CUDA graph has had none before it.
         if self._has_peers and (observer.has_updated or self._coupling is Coupling.UNCHECKED):
-            checkpointer_of(self._round).saver.standbys.require_barrier(self.step)
+            checkpointer_of(self._round).saver.standbys.require_vote(self.step)
         if self._coupling is Coupling.FREE:
             self._progress.doubt = self._doubt()
             return self.step >= (self._vote.ended_from or 0)
