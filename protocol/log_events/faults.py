@@ -46,6 +46,7 @@ class HangEvent(LogEvent, tag="hang", frozen=True, kw_only=True):
 class StallEvent(LogEvent, tag="stall", frozen=True):
     """No step has finished for 30 s and five times the usual time. The line repeats whenever that time has doubled.
     For an unmodified script, the line names the suspected rank instead, and another says when the script continues.
+    With Megatron, one line also says if a rank that executes Python extends the `soft_timeout` that you have set.
 
     Action: Run `perdure stacks`. To restart an unmodified script that hangs, set `soft_timeout`.
     """

@@ -13,15 +13,21 @@ A job with short steps therefore sends no message for this. Real hangs are still
 collective keeps its timeout, a rank that is blocked in a collective does not count as working, and work stops counting
 when its own timeout expires.
 
+A rank that only polls looks the same as one that works. So if it extends a `soft_timeout` that the user has set, the
+job warns once, and names the option that limits a step.
+
 A GPU rank that holds the GIL outside of any long work of its own counts as being in a collective; see `held_gil.py`.
 """
 
 from collections.abc import Iterable
 from dataclasses import replace
 
+from ....protocol.config.knobs import OFF
+from ....protocol.log_events.faults import StallEvent
 from ....protocol.messages.controller_agent import Activity, Directive, Phase, Report, Stage
+from ....protocol.messages.log_line import LogLine
 from .actions import Action
-from .hang import Limits, ProgressBySlot, RankProgress, check_hang
+from .hang import Limits, ProgressBySlot, RankProgress, check_hang, running_timeouts
 from .slot import LocalSlot
 
 ASK_SHARE = 0.5
@@ -61,6 +67,7 @@ def sample(
     work_elsewhere = Activity.DECLARED if unknown else directive.work
     work = max([work_elsewhere, *found.values()])
     changed: list[LocalSlot] = []
+    actions: list[Action] = []
     for local in inside:
         activity = found[local.slot]
         # The setup of one rank does not extend the setup of another, which has the same timeout.
@@ -69,13 +76,44 @@ def sample(
         if covered or local.covered:  # once more at the end: the wait may have lasted until just now
             local.waited_until = now
         local.covered = covered
+        if directive.waiting and activity is Activity.DECLARED:
+            actions += _warn_of_polling(local, pages[local.slot], limits, now)
         reported = Activity.NONE
         if directive.waiting or activity is Activity.WAITING:
             reported = activity
         if reported is not local.state.activity:
             local.change(activity=reported)
             changed.append(local)
-    return [Report(tuple(local.state for local in changed))] if changed else []
+    if changed:
+        actions.append(Report(tuple(local.state for local in changed)))
+    return actions
+
+
+def _warn_of_polling(local: LocalSlot, progress: RankProgress, limits: Limits, now: float) -> list[Action]:
+    """Warn if this rank has kept others waiting beyond the user's `soft_timeout`, without any work that it declares."""
+    if not limits.soft_is_set or local.has_warned_of_polling or progress.active is None:
+        return []
+    if progress.is_starting or progress.has_trained:  # `soft_timeout` does not apply
+        return []
+    if any(section.name != "step" or "step" in limits.chosen_sections for section in progress.sections):
+        return []
+    if now < max(progress.active, progress.ping or 0.0, progress.pause_until, progress.left) + limits.soft_s:
+        return []
+    timeouts = running_timeouts(progress, limits, with_ping=True, hangs_since=None)
+    longer = [timeout for timeout in timeouts if timeout.soft_s > limits.soft_s]
+    if not longer:
+        return []
+    limit_s = min(longer, key=lambda timeout: timeout.since + timeout.soft_s).soft_s
+    until = f"until {limit_s:g} s after its last progress"
+    if limit_s == OFF:
+        until = "without limit"
+    local.has_warned_of_polling = True
+    # The text is the same for all ranks, so that the job logs it once.
+    text = (
+        f"this rank executes Python without any progress while others wait for it, so soft_timeout={limits.soft_s:g} "
+        f"is extended {until}; to end such a step sooner, pass --rank-section-timeouts step=SECONDS"
+    )
+    return [LogLine.of(StallEvent(text, level="warning", slot=local.slot), once=True)]
 
 
 def _activity(local: LocalSlot, progress: RankProgress, limits: Limits, now: float) -> Activity:

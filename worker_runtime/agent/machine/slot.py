@@ -101,6 +101,8 @@ class LocalSlot:
     """When the process was last found to be hung."""
     covered: bool = False
     """Whether the rank was waiting for another rank's long work at the last sample; see `long_work.py`."""
+    has_warned_of_polling: bool = False
+    """Whether `long_work.py` has reported that this process extends the other ranks' `soft_timeout`."""
     waited_until: float = 0.0
     """When the rank last waited for another rank's long work. Its timeouts count from then."""
     returned_at: float = 0.0

@@ -5,9 +5,15 @@ from dataclasses import replace
 import pytest
 
 from perdure.protocol.config.given_sections import SECTIONS, as_fields
+from perdure.protocol.messages.controller_agent import Directive, Phase, Stage
+from perdure.protocol.messages.log_line import LogLine
+from perdure.protocol.names import Slot
 from perdure.protocol.settings import OFF, Settings
 from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, RankSection, check_hang
+from perdure.worker_runtime.agent.machine.long_work import sample
+from perdure.worker_runtime.agent.machine.slot import LocalSlot
 
+from ....mentions import Mentions
 from .long_work import NOW, is_covered
 
 DEFAULT = Limits(Settings())
@@ -114,3 +120,40 @@ def test_in_a_relaxed_setup_only_a_wait_in_a_collective_has_a_timeout(now, chang
     if hangs:
         assert result.stale_s == 7201
         assert "(distributed_timeout_minutes=120)" in result.text
+
+
+POLLING = replace(WORKING, active=NOW - 61)
+POLLING_IN_STEP = replace(POLLING, uses_sections=True, sections=(RankSection("step", NOW - 61),))
+
+
+def warnings_about(page, limits, *, others_wait=True):
+    """Return the log lines of two samples of a node's only rank."""
+    local = LocalSlot.new(Slot("n0/0"), 0, 1, 0.0)
+    local.change(stage=Stage.RUNNING, round=0)
+    directive = Directive(0, Phase.RUN, waiting=others_wait)
+    actions = []
+    for now in (NOW, NOW + 1):
+        actions += sample([local], {local.slot: page}, directive, limits, now, connected=True)
+    return [action.text for action in actions if isinstance(action, LogLine)]
+
+
+@pytest.mark.parametrize(("page", "until"), [(POLLING, "600 s"), (POLLING_IN_STEP, "180 s")])
+def test_a_polling_rank_that_extends_the_users_soft_timeout_is_reported_once(page, until):
+    assert warnings_about(page, SOFT_IS_SET) == [Mentions("soft_timeout=60", until, "--rank-section-timeouts")]
+    assert warnings_about(page, SOFT_IS_SET, others_wait=False) == []
+    assert warnings_about(page, DEFAULT) == []
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        replace(POLLING, active=NOW - 50),
+        replace(POLLING, ping=None),
+        replace(POLLING, has_trained=True),
+        replace(POLLING, pause_until=NOW + 100, pause_max_s=200),
+        replace(POLLING, sections=(RankSection("checkpointing", NOW - 61),)),
+    ],
+    ids=["in_time", "setup", "export", "pause", "save"],
+)
+def test_work_that_the_soft_timeout_does_not_limit_gets_no_warning(page):
+    assert warnings_about(page, SOFT_IS_SET) == []
