@@ -427,6 +427,7 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "List the N slowest and the N fastest ranks in each report of speed scores.",
             Settable.BY_SCRIPT,
+            zero=True,
             needs=DETECTION,
         ),
     ] = 5

@@ -37,6 +37,8 @@ Blocks = Mapping[str, Any]
 WHOLE_BLOCKS = {"ft": "enable_ft_package", "nvrx_straggler": "enabled", "inprocess_restart": "enabled"}
 """The blocks that perdure serves completely, each with the field that enables it."""
 
+LOGGER_FIELDS = ("logger_name", "enable_logging")
+"""The fields of `nvrx_straggler` that rank 0 applies by itself."""
 LOCAL_FIELDS = ("non_persistent_local_ckpt_dir", "non_persistent_save_interval", "non_persistent_local_ckpt_algo")
 LM_DEFAULTS = {"monitor_thread_interval": 1.0, "monitor_process_interval": 1.0, "progress_watchdog_interval": 1.0}
 """The defaults of those of Megatron-LM's options that have no effect. Its blocks have no class that would hold them."""
@@ -86,6 +88,8 @@ def _started_world_size() -> int:
 def script_settings(blocks: Blocks) -> dict[str, Any]:
     """Return the argument for `perdure.configure`."""
     settings: dict[str, Any] = {name: fields_of(blocks[name]) for name in WHOLE_BLOCKS if blocks[name] is not None}
+    for name in LOGGER_FIELDS:
+        settings.get("nvrx_straggler", {}).pop(name, None)
     settings[LEFT_AT_DEFAULT] = {f"{name}.{field}" for name in settings for field in _left_at_default(blocks[name])}
     settings[MEGATRON_BLOCKS] = " ".join(name for name in WHOLE_BLOCKS if is_enabled(blocks, name))
     rerun = blocks["rerun_state_machine"]

@@ -12,7 +12,7 @@ import msgspec
 
 from ..settings import KNOBS, LOCAL, SAVE
 from .documents import plain_key
-from .knobs import OFF, OFF_WORDS, Value, flag_of, parse
+from .knobs import OFF_WORDS, Value, flag_of, parse
 from .values import PathContext, Unusable, directory_of, seconds_of, whole_number_of
 
 TABLES = {
@@ -44,9 +44,10 @@ SWITCHES = {"ft": "enable_ft_package", "nvrx_straggler": "enabled", "inprocess_r
 _NO_POLLING = "perdure detects faults without polling"
 _ONE_WRITER = "each rank always uses one persistent writer process"
 _PARALLEL = "all ranks always save and load in parallel"
+_SCRIPTS_LOGGER = "only a Megatron Bridge script has that logger, so set this in its nvrx_straggler"
 
 IGNORED = {
-    "logger_name": "perdure writes a single job log",
+    "logger_name": _SCRIPTS_LOGGER,
     "profiling_interval": "every step is timed without a profiler",
     "monitor_thread_interval": _NO_POLLING,
     "monitor_process_interval": _NO_POLLING,
@@ -183,9 +184,7 @@ class _Mapper:
         name = plain_key(field.name)
         given = "off" if field.given is None else field.given
         is_off = str(given).strip().lower() in OFF_WORDS or whole_number_of(given) == 0
-        if name == "num_gpu_perf_scores_to_print" and whole_number_of(given) == 0:
-            self.omit_scores(field)
-        elif name in KNOBS or name in RENAMED:
+        if name in KNOBS or name in RENAMED:
             self.set(
                 RENAMED.get(name, name), "off" if is_off and field.table and name in _ZERO_IS_OFF else given, field
             )
@@ -224,7 +223,7 @@ class _Mapper:
             case "enable_ft_package", _, False:
                 self.ignore(field, "section and heartbeat timeouts apply whenever the trainer uses them")
             case "enable_logging", _, False:
-                self.omit_scores(field)
+                self.ignore(field, _SCRIPTS_LOGGER)
             case "stop_if_detected", _, _ if flag or self.result.values.get("on_straggler") != "swap":
                 self.set("on_straggler", "stop" if flag else "log", field)
                 if not flag:
@@ -265,10 +264,6 @@ class _Mapper:
             del self.result.values["replication"]
         self.set("replication", factor - 1, field)
 
-    def omit_scores(self, field: Field) -> None:
-        self.result.values["straggler_report_time_interval"] = OFF
-        self.result.fields["straggler_report_time_interval"] = field
-
     def set(self, name: str, given: object, field: Field) -> None:
         """Record the value of the setting `name`. Raises Unusable if another field has given it another value."""
         knob = KNOBS[name]
@@ -277,7 +272,7 @@ class _Mapper:
         value = parse(knob, given, context=self.context)
         if result.values.setdefault(name, value) == value:
             result.fields[name] = field
-        elif plain_key(result.fields[name].name) not in ("enable_logging", "num_gpu_perf_scores_to_print"):
+        else:
             rule = f"{name} must have one value, but {result.fields[name]} makes it {knob.show(result.values[name])}"
             raise Unusable(rule, "leave out one of the two")
 

@@ -64,14 +64,31 @@ class StepOrder(msgspec.Struct, frozen=True, omit_defaults=True):
     values: dict[str, Value] = {}
 
 
+class SpeedReport(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The records for the logger of Megatron Bridge's straggler detection, which is in rank 0's process.
+
+    number: Increases with each report of the round.
+    warnings: Name the stragglers.
+    tables: List the slowest and the fastest ranks.
+    summaries: Give the minimum, the median and the maximum of all scores.
+    """
+
+    number: int
+    warnings: tuple[str, ...] = ()
+    tables: tuple[str, ...] = ()
+    summaries: tuple[str, ...] = ()
+
+
 class RankOrders(msgspec.Struct, frozen=True, tag="rank_orders", omit_defaults=True):
     """The state that operators' requests require of all ranks of `round`. It replaces the previous one.
 
     values: The settings that operators have changed. A rank takes those in `AT_ONE_STEP` only from an order.
     order: The round's latest order. A rank has received it before it answers the next question.
+    speeds: The round's latest report of speeds, which no operator has requested. Only rank 0's agent gets it.
     """
 
     round: int
     values: dict[str, Value] = {}
     question: StepQuestion | None = None
     order: StepOrder | None = None
+    speeds: SpeedReport | None = None

@@ -16,6 +16,7 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Literal, SupportsIndex, TypeVar
 
 from ...protocol.checkpoints import Resume
+from ...protocol.control.rank_orders import SpeedReport
 from ...protocol.host.notes import Note
 from ...protocol.settings import Settings
 from ..results.validation import Results
@@ -837,6 +838,11 @@ def risk_of(round: Round) -> RiskReporter:
         checkpoints = round._checkpoints  # pyright: ignore[reportPrivateUsage]
         return RiskReporter(round.index, round.rank, round.settings, checkpoints, send=lambda report: None)
     return rescuing.risk
+
+
+def take_speed_reports(round: Round) -> list[SpeedReport]:
+    """Return the reports for the logger of Bridge's straggler detection that have arrived since the last call."""
+    return round._orders.take_speed_reports()  # pyright: ignore[reportPrivateUsage]
 
 
 def request_relaunch(round: Round, step: int) -> None:

@@ -237,8 +237,12 @@ def _training_record(job: JobState) -> TrainingRecord | None:
 def _with_ranks(directive: Directive, round: RoundState, agent: AgentRecord) -> Directive:
     """Add the agent's rank assignments, and the checkpoint that those ranks resume from."""
     node = agent.node
+    orders = directive.orders
+    if round.stragglers.report is not None and round.assignments[0].agent is agent:
+        orders = replace(orders or RankOrders(round.index), speeds=round.stragglers.report)
     return replace(
         directive,
+        orders=orders,
         assignments=round.assignments_of[agent.name],
         local_world_size=round.ranks_on[node],
         group_rank=round.groups[node],

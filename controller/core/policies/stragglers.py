@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable
 
+from ....protocol.control.script_requests import MEGATRON_BLOCKS
 from ....protocol.host.grouping import grouped
 from ....protocol.host.text import lasting
 from ....protocol.log_events.faults import ScoresEvent, StragglerEvent
@@ -10,6 +11,7 @@ from ..state.events import StragglersSearched
 from ..state.job_state import JobState
 from ..state.phase import JobPhase
 from ..state.stragglers import Score, Scores, Straggler
+from ..stragglers.bridge_report import speed_report
 
 NORMAL = 0.95
 """A report whose scores are all above this value is logged at debug level."""
@@ -23,11 +25,25 @@ def on_search(job: JobState, event: StragglersSearched) -> None:
     found = {straggler.rank: straggler for straggler in event.found}
     _log(job, [straggler for straggler in event.found if straggler.rank not in known], _describe_start)
     _log(job, [straggler for rank, straggler in known.items() if rank not in found], _describe_recovery)
+    if "nvrx_straggler" in str(job.script.asked.get(MEGATRON_BLOCKS, "")).split():
+        _report_to_bridge(job, event)
     job.round.stragglers.found = found
     job.round.stragglers.start_s = event.start_s
     job.round.stragglers.undecided = bool(found)
-    if event.scores is not None:
+    if event.scores is not None and event.scores.slowest:
         _log_scores(job, event.scores)
+
+
+def _report_to_bridge(job: JobState, event: StragglersSearched) -> None:
+    """Send rank 0 each periodic report, and a warning as soon as a further rank is below its threshold."""
+    stragglers = job.round.stragglers
+    severe = [straggler for straggler in event.found if is_severe(job, straggler)]
+    known = {rank for rank, straggler in stragglers.found.items() if is_severe(job, straggler)}
+    if event.scores is None and all(straggler.rank in known for straggler in severe):
+        return
+    number = 1 if stragglers.report is None else stragglers.report.number + 1
+    stragglers.report = speed_report(job, number, severe, event.scores)
+    job.touch(job.round.assignments[0].agent)
 
 
 def conclude(job: JobState) -> None:

@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ....protocol.checkpoints import SaveId
-from ....protocol.control.rank_orders import StepOrder, StepQuestion
+from ....protocol.control.rank_orders import SpeedReport, StepOrder, StepQuestion
 from ....protocol.faults import DEVICE_FAULT, GIL_HELD, LINK_FLAP, RECOVERY_FAILED, Fault, FaultKind
 from ....protocol.messages.controller_agent import RankBeat
 from ....protocol.names import AgentName, Slot
@@ -344,6 +344,8 @@ class RoundStragglers(msgspec.Struct):
     """Time from planning the round to its first steps, which estimates the cost of a restart."""
     staying: set[int] = set()
     """Stragglers that cannot be replaced, and for which that has been logged."""
+    report: SpeedReport | None = None
+    """The latest report for the logger of Megatron Bridge."""
 
 
 @dataclass(slots=True)

@@ -29,11 +29,20 @@ class Score(msgspec.Struct, frozen=True, array_like=True):
     individual: float | None
 
 
+class Summary(msgspec.Struct, frozen=True, array_like=True):
+    """The minimum, the median and the maximum of all ranks' scores for one baseline."""
+
+    least: float
+    median: float
+    most: float
+
+
 class Scores(msgspec.Struct, frozen=True, array_like=True):
     """A periodic report of the slowest and the fastest ranks, each ordered from slow to fast.
 
     ranks: the number of ranks that have a score.
     lost_s: the seconds that stragglers added to the steps during the last `seconds`.
+    relative, individual: None if no rank has that score.
     """
 
     slowest: tuple[Score, ...]
@@ -41,3 +50,5 @@ class Scores(msgspec.Struct, frozen=True, array_like=True):
     ranks: int
     lost_s: float
     seconds: float
+    relative: Summary | None = None
+    individual: Summary | None = None

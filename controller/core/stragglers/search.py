@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from itertools import islice
 from math import exp, log
 from operator import attrgetter
-from statistics import median, median_high
+from statistics import median, median_high, median_low
 
 from ....protocol.names import NO_ROUND, AgentName
 from ....protocol.reports.step_times import StepTimes
@@ -26,7 +26,7 @@ from ....protocol.settings import Settings
 from ..state.events import StragglersSearched
 from ..state.job_state import JobState
 from ..state.phase import JobPhase
-from ..state.stragglers import Score, Scores, Straggler
+from ..state.stragglers import Score, Scores, Straggler, Summary
 from .comparing import EVIDENCE_THRESHOLD, SIGMAS, sample_noise, slowdowns, spread, update_evidence
 
 MAX_STRAGGLERS = 64
@@ -277,7 +277,22 @@ class StragglerDetector:
             )
             for track in sorted(tracks, key=lambda track: max(track.by_peers or 0.0, track.by_past), reverse=True)
         ]
-        return Scores(tuple(scores[:most]), tuple(scores[most:][-most:]), len(scores), lost / 1e6, seconds)
+        return Scores(
+            slowest=tuple(scores[:most]),
+            fastest=tuple(scores[max(most, len(scores) - most) :]),
+            ranks=len(scores),
+            lost_s=lost / 1e6,
+            seconds=seconds,
+            relative=_summary(score.relative for score in scores),
+            individual=_summary(score.individual for score in scores),
+        )
+
+
+def _summary(scores: Iterable[float | None]) -> Summary | None:
+    known = [score for score in scores if score is not None]
+    if not known:
+        return None
+    return Summary(min(known), median_low(known), max(known))
 
 
 def _noise_level(estimates: Iterable[float]) -> float:

@@ -34,6 +34,7 @@ from ..snapshots import ConfigSnapshot
 from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
 from ..world_sizes import allowed_sizes
 from .checkpointing import Bridge, stage_of
+from .stragglers import log_speed_reports
 
 TRAINING = "megatron.bridge.training"
 LOADERS = "megatron.bridge.data.loaders"
@@ -149,6 +150,8 @@ def _run_resiliently(
         with progress, Patches() as patches:
             progress.relax_setup(config.dist)
             _follow_loop(patches, progress, commands, latest, callbacks)
+            for event in ("on_train_step_start", "on_train_end"):
+                callbacks.register(event, functools.partial(log_speed_reports, round, blocks["nvrx_straggler"]))
             _serve_features(patches, config, latest)
             _leave_faults_to_perdure(patches)
             if not is_evaluation(config):

@@ -160,6 +160,8 @@ def test_a_straggler_is_named_and_stops_the_job_with_a_checkpoint(pretrain):
     assert job.wait_end(DEADLINE_S) == 98
     assert {line["rank"] for line in job.log("straggler")} == {1}
     assert tracked_step(job) == job.log("stop_step")[0]["step"]
+    assert "WARNING:mine:STRAGGLER DETECTION WARNING" in job.output()
+    assert "INFO:mine:gpu_relative_perf scores" in job.output()
 
 
 def verdicts(job):

@@ -66,7 +66,10 @@ class Stragglers:
     ("blocks", "ignored"),
     [
         ({"ft": FaultTolerance(), "nvrx_straggler": Stragglers()}, ()),
-        ({"nvrx_straggler": Stragglers(profiling_interval=2)}, ("nvrx_straggler.profiling_interval",)),
+        (
+            {"nvrx_straggler": Stragglers(profiling_interval=2, logger_name="mine")},
+            ("nvrx_straggler.profiling_interval",),
+        ),
         ({"ft": FaultTolerance(simulate_fault=True)}, ("ft.simulate_fault",)),
         (
             {"inprocess_restart": {"monitor_thread_interval": 2.0, "monitor_process_interval": 1.0}},

@@ -10,7 +10,7 @@ from perdure.cli.configuration import add_arguments, load
 from perdure.protocol.config.bridge import TABLES, map_bridge
 from perdure.protocol.config.documents import toml_value
 from perdure.protocol.config.rules import ConfigurationError
-from perdure.protocol.settings import OFF, Settings
+from perdure.protocol.settings import Settings
 
 DEFAULTS = {
     "ft": [False, False, False, "random", None, 0],
@@ -73,8 +73,9 @@ LOCAL = 'non_persistent_local_ckpt_dir = "/l"\nnon_persistent_save_interval = 5\
         ("stop_if_detected = true", "on_straggler", "stop"),
         ('stop_if_detected = false\non_straggler = "swap"', "on_straggler", "swap"),
         ("[nvrx_straggler]\nreport_time_interval = 20.0", "straggler_report_time_interval", 20.0),
-        ("enable_logging = false\nreport_time_interval = 20", "straggler_report_time_interval", OFF),
-        ("report_time_interval = 20\nnum_gpu_perf_scores_to_print = 0", "straggler_report_time_interval", OFF),
+        ("enable_logging = false\nreport_time_interval = 20", "straggler_report_time_interval", 20.0),
+        ("report_time_interval = 20\nnum_gpu_perf_scores_to_print = 0", "straggler_report_time_interval", 20.0),
+        ("num_gpu_perf_scores_to_print = 0", "num_gpu_perf_scores_to_print", 0),
         ("[nvrx-straggler]\nenabled = false\nstop_if_detected = true", "on_straggler", "log"),
         ("[ft]\nenable_ft_package = false\nsimulate_fault = true", "simulate_fault", False),
         ("[ft]\nenable_ft_package = false\nsoft_timeout = 30", "soft_timeout", 30.0),

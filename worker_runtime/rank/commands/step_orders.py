@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from ....protocol.checkpoints import Resume
 from ....protocol.config.changeable import AT_ONE_STEP
 from ....protocol.config.knobs import Value
-from ....protocol.control.rank_orders import RankOrders, StepAnswer, StepOrder, StepQuestion
+from ....protocol.control.rank_orders import RankOrders, SpeedReport, StepAnswer, StepOrder, StepQuestion
 from ....protocol.host.background import start_thread
 from ....protocol.settings import SAVE, Settings
 from ..interrupts.interrupt import FunctionCall
@@ -29,6 +29,8 @@ from .new_directory import check_directory
 PAUSE_S = 86_400.0
 """A rank's wait for an order is no hang. The controller limits it, and the agent does if there is no controller."""
 POLL_S = 0.02
+REPORTS_KEPT = 16
+"""The most reports of speeds that wait for the trainer's thread."""
 
 
 class StepOrders:
@@ -73,6 +75,8 @@ class StepOrders:
         self._passed = -1
         self._requested = -1
         """The step of which an operator has asked for a checkpoint."""
+        self._speed_reports: deque[SpeedReport] = deque(maxlen=REPORTS_KEPT)
+        self._last_report = 0
 
     # ---- the trainer's thread ---------------------------------------------------------------------------------
 
@@ -117,6 +121,10 @@ class StepOrders:
                 return directory
         return self._at_start.save
 
+    def take_speed_reports(self) -> list[SpeedReport]:
+        """Return the reports that have arrived since the last call, oldest first."""
+        return [self._speed_reports.popleft() for _ in range(len(self._speed_reports))]
+
     def _update_settings(self) -> None:
         while True:
             at_once = self._at_once
@@ -134,6 +142,9 @@ class StepOrders:
             return
         self._at_once = {name: value for name, value in orders.values.items() if name not in AT_ONE_STEP}
         self._update_settings()
+        if orders.speeds is not None and orders.speeds.number > self._last_report:
+            self._last_report = orders.speeds.number
+            self._speed_reports.append(orders.speeds)
         order = orders.order
         question = orders.question
         if order is not None and order.number > self._last_order:
