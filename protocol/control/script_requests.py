@@ -100,6 +100,8 @@ class FrameworkCheckpoint(msgspec.Struct, frozen=True, tag="framework_checkpoint
     seconds: float | None = None
     free_bytes: int | None = None
     """The free space beside a checkpoint that perdure has requested and that nothing will delete."""
+    is_unfinished: bool = False
+    """The framework has begun this checkpoint in the job, and will never commit that attempt."""
 
 
 class PlannedSteps(msgspec.Struct, frozen=True, tag="planned_steps"):

@@ -160,6 +160,11 @@ def report_added_checkpoint(step: int, path: str, *, seconds: float, nbytes: int
     _send_if_supervised(FrameworkCheckpoint(step, _round(), nbytes, seconds, free_space(path)))
 
 
+def report_unfinished_checkpoint(step: int) -> None:
+    """Report that a fault has interrupted the framework's save of `step`, so that the job counts it as missing."""
+    _send_if_supervised(FrameworkCheckpoint(step, _round(), is_unfinished=True))
+
+
 def report_last_step(step: int) -> None:
     """Report the step at which the training is planned to end."""
     _send_if_supervised(PlannedSteps(_round(), step))

@@ -52,6 +52,9 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
     save = SaveId(event.step, job.attempt_id, event.round)
     script = job.script
     function = job.function_of(save)
+    if event.is_unfinished:
+        job.saves.tallies[Tier.DURABLE].note(function, event.step, tried=True)
+        return
     # Without a duration, the framework has only loaded the checkpoint.
     if event.seconds is not None:
         outcomes.note_stored(job, save)

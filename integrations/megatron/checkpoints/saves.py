@@ -25,7 +25,7 @@ from ....checkpoint_io.format.names import TRACKER, committed_name
 from ....protocol.patching.patches import Patches
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
-from ....worker_runtime.training.job_requests import report_checkpoint
+from ....worker_runtime.training.job_requests import report_checkpoint, report_unfinished_checkpoint
 from ..settings import warn_once
 from .directory import (
     LAST_FILES,
@@ -132,28 +132,32 @@ class MegatronSaves:
         if not self._records:
             return
         if (recorded := read_uncommitted(Path(self.root))) is not None:
-            self._set_aside(recorded.uncommitted)
+            self._set_aside(recorded)
             record_uncommitted(Path(self.root), self._origin)
         elif chosen is not None and chosen.origin is not None:  # an earlier release has kept no record
-            self._set_aside(chosen.origin.uncommitted)
+            self._set_aside(chosen.origin)
 
     def _give_up_saves(self) -> tuple[int, ...]:
         """Set aside the pending saves, whose workers are gone, and return their steps."""
         lost = self._origin.uncommitted
-        self._origin.uncommitted = ()
         if self.saved_step in lost:
             self.saved_step = None
         if self._records:
-            self._set_aside(lost)
+            self._set_aside(self._origin)
+        self._origin.uncommitted = ()
+        if self._records:
             record_uncommitted(Path(self.root), self._origin)
         return lost
 
-    def _set_aside(self, steps: tuple[int, ...]) -> None:
+    def _set_aside(self, origin: Origin) -> None:
+        """Move the checkpoints of `origin.uncommitted` that are still unfinished."""
         for root in save_roots(self._config):
             if is_url(root):
                 continue
-            for step, path in set_aside_unfinished(Path(root), steps).items():
+            for step, path in set_aside_unfinished(Path(root), origin.uncommitted).items():
                 self._round.log(f"the checkpoint of step {step} was never finished, and is moved to {path}", "warning")
+                if origin.attempt == self._origin.attempt:  # and not an earlier job
+                    report_unfinished_checkpoint(step)
 
     def save_durably(
         self,

@@ -37,7 +37,7 @@ def read_uncommitted(save: Path) -> Origin | None:
 
 
 def set_aside_unfinished(root: Path, steps: Iterable[int]) -> dict[int, Path]:
-    """Move those of the `steps` in `root` that nobody has completed, and return their new paths."""
+    """Move those of the `steps` in `root` that are still unfinished, and return their new paths."""
     tracked = tracked_step(root)  # Megatron alone may have completed a step since then
     moved: dict[int, Path] = {}
     for step in sorted(steps):

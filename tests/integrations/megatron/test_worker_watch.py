@@ -40,6 +40,7 @@ def test_an_idle_worker_is_replaced_and_a_busy_one_costs_no_step(pretrain, undis
     assert lines(job, "are lost") == [Mentions("save worker", "SIGKILL")]
     assert (resumed_from(job), weights(job)) == ([0, 9], undisturbed(train=SHORT, old=old))
     assert (steps(job), set_aside(job)) == ([4, 9, 10], ["unfinished_0000008"])
+    assert lines(job, "3 of 4 checkpoints committed")
 
 
 @release

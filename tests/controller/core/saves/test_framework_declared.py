@@ -33,3 +33,12 @@ def test_the_next_restart_replaces_the_processes_on_request(asks, respawn):
     core.do(OwnCheckpointsDeclared(0, asks))
     needs = core.state.budget.recovery.needs_new_processes
     assert [needs(round, core.state.settings) for round in (0, 1)] == [asks, False]
+
+
+@pytest.mark.parametrize(("saved", "summary"), [(5, "1 of 2"), (4, "1 of 1")])
+def test_an_unfinished_checkpoint_is_missing_unless_its_step_is_saved_again(saved, summary):
+    core = running()
+    core.do(FrameworkCheckpoint(4, 0, is_unfinished=True))
+    assert core.state.script.framework_step < 4
+    core.do(FrameworkCheckpoint(saved, 0, 100, 1.0))
+    assert (code_after(core, saved), core.finished.saves) == (0, f"{summary} checkpoints committed")
