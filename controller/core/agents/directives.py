@@ -23,7 +23,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Directive, Kill, Phase, Stage
 from ....protocol.names import NO_ROUND
 from ....protocol.training import TrainingRecord
-from ..saves import launches, prefetch, shard_replication, standby_history
+from ..saves import extras, launches, prefetch, shard_replication, standby_history
 from ..saves.orders import first_rank
 from ..state.commands import SendDirective
 from ..state.job_state import JobState
@@ -321,7 +321,7 @@ def _sweeps(job: JobState, agent: AgentRecord) -> tuple[Sweep, ...]:
         complete = [record for record in ours if record.durable.complete and not record.durable.dropped]
         # Exempt complete checkpoints whose commit is still outstanding.
         keep = tuple(record.save for record in complete if not record.is_committed)
-        sweeps.append(Sweep(job.attempt_id, Tier.DURABLE, keep))
+        sweeps.append(Sweep(job.attempt_id, Tier.DURABLE, keep, extras.to_unmark(job)))
     if job.has_local_tier and job.daemons.speaker(agent.node) is agent:
         keep = tuple(record.save for record in ours if record.local.complete and not record.local.dropped)
         sweeps.append(Sweep(job.attempt_id, Tier.LOCAL, keep))

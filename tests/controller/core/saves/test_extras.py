@@ -125,3 +125,6 @@ def test_a_rescue_is_adopted_if_it_stands_for_the_scripts_checkpoint(how):
     else:
         job.do(TrainingStage(job.index, has_ended=True, step=18))
     assert extras.to_unmark(job.state) == (job.save(18, round=0),)
+    job.gone("n1/0")
+    job.settle()
+    assert [sweep.adopted for sweep in job.orders("n0").sweep if sweep.tier is DURABLE] == [(job.save(18, round=0),)]
