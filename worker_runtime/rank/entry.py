@@ -363,7 +363,7 @@ class _SupervisedCall:
         setup = self._runtime.setup
         with scope_of(round) as scope:
             scope.enter_context(same_run(enter, self._link.warn_once))
-            scope.enter_context(CODE_COPYING.during(enter, self._link.warn_once))
+            scope.enter_context(CODE_COPYING.during(enter, self._link.warn_once, self._link.note))
             scope.callback(self._random.end)
             self._random.begin(enter)
             scope.kept = self._kept

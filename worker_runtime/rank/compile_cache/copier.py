@@ -10,9 +10,9 @@ from itertools import takewhile
 from pathlib import Path
 from time import monotonic
 
+from ....protocol.host.notes import Note
 from ....protocol.patching.patches import PERMANENT
 from ...resume_check.source_files import SOURCE_FILES
-from ...training.job_requests import report_detail
 from . import inductor
 from .entries import CacheFile
 from .store import Owner, Store
@@ -45,7 +45,7 @@ class Copier:
         inductor.PostponedHeaders().install(PERMANENT)
         inductor.tag_workers(PERMANENT)
 
-    def begin_compilation(self, run_dir: str, rank: int, world_size: int) -> None:
+    def begin_compilation(self, run_dir: str, rank: int, world_size: int, *, note: Note) -> None:
         """Load the rank's code, if this is its first compilation in this process."""
         SOURCE_FILES.scan()
         if self._transfer is None and self._is_supported and not inductor.are_caches_disabled():
@@ -53,7 +53,7 @@ class Copier:
             transfer = Transfer(store, inductor.cache_dir(), self._warn)
             has_loaded = transfer.load(with_graphs=inductor.are_graph_keys_complete())
             if has_loaded:
-                report_detail(f"a rank has loaded its compiled code from {store.root} (copy_compiled_code)")
+                note("debug", f"a rank has loaded its compiled code from {store.root} (copy_compiled_code)")
             self._transfer = transfer
             self._observer.repeat_libraries()
         self._began = monotonic()

@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
+from ....protocol.host.notes import Note
 from ....protocol.host.versions import untested_torch
 from ....protocol.messages.agent_rank import Enter
 from ....protocol.optional.switches import COMPILED_CODE
@@ -99,9 +100,10 @@ class CodeCopying:
         self._place: tuple[str, int, int] | None = None
         """The run directory, the rank and the world size. None if no code is copied."""
         self._warn: Callable[[str], None] = ignored
+        self._note: Note = ignored
 
     @contextmanager
-    def during(self, enter: Enter, warn: Callable[[str], None]) -> Generator[None]:
+    def during(self, enter: Enter, warn: Callable[[str], None], note: Note = ignored) -> Generator[None]:
         """Load and store the code of the compilations in a round."""
         run_dir = os.environ.get("PERDURE_RUN_DIR")
         place = None
@@ -113,6 +115,7 @@ class CodeCopying:
         self._place = place
         self._pid = os.getpid()
         self._warn = warn
+        self._note = note
         try:
             LISTENERS.add(self)
             yield
@@ -125,7 +128,7 @@ class CodeCopying:
             return
         copier: Copier = self._copier or resolve_name(COPIER)(self._send_warning)
         self._copier = copier
-        copier.begin_compilation(*self._place)
+        copier.begin_compilation(*self._place, note=self._note)
 
     @COMPILED_CODE.local()
     def end_compilation(self) -> None:
