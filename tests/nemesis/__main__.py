@@ -18,7 +18,7 @@ from pathlib import Path
 from . import figures, oracle
 from .history import History
 from .sandbox import missing_requirement, run_seed, runnable_seeds
-from .schedule import MOVE_SEEDS, STANDBY_SEEDS, Setup, draw_setup
+from .schedule import BRIDGE_SEEDS, MOVE_SEEDS, STANDBY_SEEDS, Setup, draw_setup
 
 
 def judge(history: History, folder: Path) -> bool:
@@ -110,8 +110,8 @@ def main() -> int:
         "--first",
         type=int,
         nargs="+",
-        default=[secrets.randbelow(10**9), secrets.choice(STANDBY_SEEDS), secrets.choice(MOVE_SEEDS)],
-        help="the first seeds of series that take turns; default: a random one, and a random sharded one",
+        default=[secrets.randbelow(10**9), *map(secrets.choice, (STANDBY_SEEDS, MOVE_SEEDS, BRIDGE_SEEDS))],
+        help="the first seeds of series that take turns; default: a random one of each kind",
     )
     campaign.add_argument("--jobs", type=int, default=1, help="the seeds that run side by side")
     campaign.add_argument("--max-failures", type=int, default=1, help="start no seed after this many have failed")

@@ -19,6 +19,8 @@ from .waiting import Stuck, wait_until
 
 WRITER = "checkpoint_io.writer."
 DAEMON = "checkpoint_io.daemon."
+SAVE_WORKER = "--multiprocessing-fork"
+"""Megatron's worker for asynchronous saves, or the manager of the queue with its results."""
 FORK_SERVER = "fork_child"
 ORDER_S = 2.0
 """How long a rank may take to find an order to fail. It does not while another action holds up the training."""
@@ -97,7 +99,9 @@ class Injection:
                 raise NoTarget
 
     def _trainers(self) -> list[Process]:
-        return [process for process in self.cluster.processes("trainer.py") if " run " not in process.command]
+        found = [process for process in self.cluster.processes("trainer.py") if " run " not in process.command]
+        pids = {process.pid for process in found}
+        return [process for process in found if process.parent not in pids]  # a fork has its parent's command
 
     def _ranks(self) -> list[Process]:
         """Return the live processes of the latest round."""
@@ -151,8 +155,10 @@ class Injection:
         self._kill(self._ranks())
 
     def kill_spare(self) -> None:
-        """Kill a hot spare, but only twice in a run, because the job gives up a slot whose spares keep dying."""
-        if sum(action.kind is Kind.KILL_SPARE for action in self.cluster.history.actions) >= 2:
+        """Kill a hot spare, but only twice in a training, because the job gives up a slot whose spares keep dying."""
+        history = self.cluster.history
+        since = max((training.end for training in history.trainings), default=0.0)
+        if sum(action.kind is Kind.KILL_SPARE and action.start > since for action in history.actions) >= 2:
             raise NoTarget
         ranks = self._ranks()
         self._kill([process for process in self._trainers() if process not in ranks])
@@ -162,6 +168,9 @@ class Injection:
 
     def kill_writer(self) -> None:
         self._kill(self.cluster.processes(WRITER))
+
+    def kill_save_worker(self) -> None:
+        self._kill(self.cluster.processes(SAVE_WORKER))
 
     def kill_daemon(self) -> None:
         self._kill(self.cluster.processes(DAEMON))
@@ -177,6 +186,18 @@ class Injection:
 
     def freeze_writer(self) -> None:
         self._freeze(self.cluster.processes(WRITER))
+
+    def freeze_save_worker(self) -> None:
+        """Freeze all of Megatron's processes on one node, which stands for a long write."""
+        workers = self.cluster.processes(SAVE_WORKER)
+        node = self._choose(workers).node
+        victims = [worker for worker in workers if worker.node == node]
+        with self._recorded(nodes=(node,)):
+            for victim in victims:
+                victim.send(signal.SIGSTOP)
+            self._let_fault_last()
+            for victim in victims:
+                victim.send(signal.SIGCONT)
 
     def freeze_daemon(self) -> None:
         self._freeze(self.cluster.processes(DAEMON))

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import threading
 import time
@@ -64,6 +65,8 @@ class Cluster:
     This process stands for a login node: it is on the same network, and shares the run directory.
     """
 
+    gpu_popen = GpuPopen
+
     def __init__(self, history: History, folder: Path) -> None:
         self.history = history
         self.setup = history.setup
@@ -86,7 +89,7 @@ class Cluster:
         if self.setup.has_gpus:
             self.gpus = StubMachine(ROOT / "gpus", network=True)
             self.env |= self.gpus.environment(CHECKOUT)
-            self.popen = GpuPopen
+            self.popen = self.gpu_popen
         self._perdure = Path(self.popen.python).with_name("perdure")
         self.nodes = [self._make_node(name, namespace) for name, namespace in namespaces.items()]
 
@@ -121,21 +124,25 @@ class Cluster:
     # ---- running programs -----------------------------------------------------------------------------------------
 
     def start_agent(self, node: Node) -> None:
-        setup = self.setup
         options = {
             "job": "nemesis",
             "run-dir": self.run_dir.path,
             "nnodes": len(self.nodes),
             "node-rank": self.nodes.index(node),
-            "nproc": setup.ranks_per_node,
-            "save": self.durable.location("save"),
-            "save-interval": setup.save_interval,
-            "most-recent-k": 3,
+            "nproc": self.setup.ranks_per_node,
+            **self._settings(),
         }
-        if not setup.has_defaults:
-            options |= self._further_settings()
         flags = [f"--{name}={value}" for name, value in options.items()]
-        node.start_agent([self._perdure, "run", *flags, *self._trainer(self.steps, STEP_S, self._trace.path)])
+        node.start_agent([self._perdure, "run", *flags, *self._program()])
+
+    def _program(self) -> list:
+        return self._trainer(self.steps, STEP_S, self._trace.path)
+
+    def _settings(self) -> dict:
+        options = {"save": self.durable.location("save"), "save-interval": self.setup.save_interval, "most-recent-k": 3}
+        if not self.setup.has_defaults:
+            options |= self._further_settings()
+        return options
 
     def _further_settings(self) -> dict:
         setup = self.setup
@@ -252,6 +259,13 @@ class Cluster:
             with suppress(FileNotFoundError):
                 statuses.append(json.loads(path.read_bytes()))
         return max(statuses, key=lambda status: status["at"])
+
+    def keep_evidence(self, folder: Path) -> None:
+        """Save what would vanish with the sandbox."""
+        processes = [f"{process.node} {process.pid} {process.command[:300]}" for process in self.processes("")]
+        (folder / "processes").write_text("\n".join(processes))
+        with suppress(shutil.Error):  # the job may still be changing its files
+            shutil.copytree(self.run_dir.files, folder / "run", ignore=shutil.ignore_patterns("keys.json"))
 
     def is_whole(self, since: float) -> bool:
         """Whether a controller has reported after `since` that a round runs, and that all agents are connected."""

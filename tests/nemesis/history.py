@@ -5,6 +5,7 @@ import time
 from functools import cached_property
 from math import inf
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -30,6 +31,13 @@ class Point(enum.Enum):
     """An exception or an interrupt ends the round."""
     END = "end"
     """After the loop. The step is one beyond the last, so that the bits mean the same as for BEGIN."""
+
+    EVALUATE = "evaluate"
+    """In Bridge's evaluation after the step."""
+    RETURN = "return"
+    """After Bridge's `pretrain()`. The rank is the one that the script believes to have."""
+    EXPORT = "export"
+    """The script has exported the model."""
 
 
 class Note(msgspec.Struct, frozen=True, array_like=True):
@@ -119,6 +127,25 @@ class End(msgspec.Struct, frozen=True):
     """The local checkpoints of which the surviving nodes held all shards, each with the time of its first shard."""
 
 
+class Training(msgspec.Struct, kw_only=True):
+    """One of the short trainings of a Bridge seed. Bits are those of the model, or the error of reading them."""
+
+    start: float
+    end: float
+    saved_bits: dict[int, str] = {}
+    """Step -> the bits of each `iter_N` in `save`, after the job has completed."""
+    exported_bits: dict[int, str] = {}
+    """Process ID -> the bits of its export."""
+
+
+class Violation(NamedTuple):
+    """A broken promise. `at` is when it became visible."""
+
+    at: float
+    rule: str
+    detail: str
+
+
 class Round:
     """The notes of one round."""
 
@@ -185,6 +212,9 @@ class History(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The trace of a job without faults or checkpoints."""
     stored_bits: dict[int, str] = {}
     """Step -> rank 0's bits in its durable checkpoint at the end, or the error that prevented reading them."""
+    trainings: list[Training] = []
+    reference_saves: dict[int, str] = {}
+    """Step -> the model's bits in the checkpoint of plain Bridge."""
     leftovers: list[str] = []
     cpu_s: float = 0.0
 

@@ -31,6 +31,7 @@ class Process(NamedTuple):
     pid: int
     start: int
     command: str
+    parent: int
 
     def send(self, number: int) -> bool:
         """Send a signal, and return whether the process still existed."""
@@ -125,7 +126,7 @@ class Node:
             with suppress(OSError):  # the process has exited
                 if os.readlink(f"/proc/{pid}/ns/mnt") == self._mounts and (entry := read_entry(pid)):
                     command = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ").strip()
-                    found.append(Process(self.name, pid, entry.start, command))
+                    found.append(Process(self.name, pid, entry.start, command, entry.parent))
         return found
 
     def power_off(self) -> None:

@@ -3,14 +3,14 @@
 import signal
 from collections.abc import Iterator
 from math import inf
-from typing import NamedTuple
 
 from perdure.cli.launch.cluster_defaults import OTHER_WAIT_S
 from perdure.protocol.exit_codes import ExitCode
 
 from . import risks
+from .bridge import promises
 from .floors import NODE_FAULTS, Restart, is_disturbed
-from .history import Action, Exit, History, Point
+from .history import Action, Exit, History, Point, Violation
 from .schedule import COMMANDS, LOCAL_OUTAGES, RUN_DIR_FAULTS, Kind
 
 END_CODES = {
@@ -22,28 +22,13 @@ END_CODES = {
 }
 
 
-class Violation(NamedTuple):
-    """A broken promise. `at` is when it became visible."""
-
-    at: float
-    rule: str
-    detail: str
-
-
 def violations(history: History) -> list[Violation]:
     """Return all violations, the earliest first."""
-    checks = (
-        _lost_steps,
-        _stated_risks,
-        _rollbacks,
-        _commands,
-        _exit_codes,
-        _progress,
-        _bits,
-        _resumes,
-        _stored_checkpoints,
-        _leftovers,
-    )
+    checks = [_progress, _bits, _resumes, _leftovers]
+    if history.setup.is_bridge:
+        checks += promises.CHECKS
+    else:
+        checks += [_lost_steps, _stated_risks, _rollbacks, _commands, _exit_codes, _stored_checkpoints]
     return sorted(violation for check in checks for violation in check(history))
 
 

@@ -55,7 +55,7 @@ def run_seed(seed: int, actions: int, folder: Path) -> History:
     env |= {"HOME": str(ROOT / "home"), "TMPDIR": str(ROOT / "tmp"), "OMP_NUM_THREADS": "1"}
     if draw_setup(seed).has_defaults:
         env[UNSTEADY] = "1"
-    command = [*ISOLATE, sys.executable, "-m", "tests.nemesis.trial", str(seed), str(actions), str(folder)]
+    command = [*ISOLATE, sys.executable, "-m", "tests.nemesis.inside", str(seed), str(actions), str(folder)]
     done = subprocess.run(command, env=env, cwd=CHECKOUT, stdin=subprocess.DEVNULL, capture_output=True, text=True)
     if done.returncode:
         raise RuntimeError(f"the test itself has failed in seed {seed}; see {folder}\n{done.stderr}")

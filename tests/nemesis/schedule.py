@@ -24,6 +24,9 @@ STANDBY_SEEDS = range(2_000_000_000, 3_000_000_000)
 """These seeds have sharded state, and half of their episodes aim a second fault at a standby checkpoint's write."""
 MOVE_SEEDS = range(3_000_000_000, 4_000_000_000)
 """These seeds have stub GPUs and a spare node, and half of their episodes are a preventive move."""
+BRIDGE_SEEDS = range(4_000_000_000, 5_000_000_000)
+"""These seeds run Megatron Bridge, the even ones with perdure's writer. bridge/schedule.py draws their actions."""
+BRIDGE_SCRIPT = "bridge/trainer.py"
 DEFAULT_SEEDS = (0, 3, 7)
 """The seeds with these remainders modulo 9 have no setting beyond the README's command."""
 END_SHARE = 0.4
@@ -48,11 +51,13 @@ class Kind(enum.Enum):
     KILL_SPARE = "kill_spare"
     KILL_FORK_SERVER = "kill_fork_server"
     KILL_WRITER = "kill_writer"
+    KILL_SAVE_WORKER = "kill_save_worker"
     KILL_DAEMON = "kill_daemon"
     KILL_CONTROLLER = "kill_controller"
     FREEZE_RANK = "freeze_rank"
     FREEZE_FORK_SERVER = "freeze_fork_server"
     FREEZE_WRITER = "freeze_writer"
+    FREEZE_SAVE_WORKER = "freeze_save_worker"
     FREEZE_DAEMON = "freeze_daemon"
     FREEZE_CONTROLLER = "freeze_controller"
 
@@ -122,6 +127,7 @@ WEIGHTS = {
 """How much more often than the others a kind is drawn."""
 
 NEEDS_GPUS = {Kind.GPU_ERROR, Kind.GPU_NETWORK_ERROR}
+NEEDS_MEGATRON = {Kind.KILL_SAVE_WORKER, Kind.FREEZE_SAVE_WORKER}
 PREVENTIVE_MOVES = (Kind.GPU_NEEDS_RESET, Kind.FAULT_DURING_MOVE)
 LOCAL_OUTAGES = {Kind.FILL_LOCAL, Kind.READ_ONLY_LOCAL}
 DIRECTORY_OUTAGES = {Kind.FILL_DURABLE, Kind.READ_ONLY_DURABLE}
@@ -155,7 +161,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     """A job and its cluster."""
 
     script: str = "trainer.py"
-    """That, which restarts in process, or "epoch_trainer.py", which restarts in new processes."""
+    """That, which restarts in process, "epoch_trainer.py", which restarts in new processes, or BRIDGE_SCRIPT."""
     model: str = "ddp"
     """Either "ddp", whose ranks are replicas of each other, or "fsdp", whose ranks are not."""
     training_nodes: int = 2
@@ -172,6 +178,11 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     has_gpus: bool = False
     has_defaults: bool = False
     """The job has only the settings of the README's command, and none of tests/steady.py."""
+    has_megatrons_writer: bool = False
+
+    @property
+    def is_bridge(self):
+        return self.script == BRIDGE_SCRIPT
 
     @property
     def world_size(self):
@@ -210,6 +221,10 @@ class Episode(NamedTuple):
 
 
 def draw_setup(seed: int) -> Setup:
+    if seed in BRIDGE_SEEDS:
+        return Setup(
+            script=BRIDGE_SCRIPT, spare_nodes=1, local_interval=None, has_gpus=True, has_megatrons_writer=seed % 2 == 1
+        )
     random = Random(f"setup {seed}")
     training_nodes, spare_nodes, ranks_per_node = random.choice([(2, 0, 1), (2, 1, 1), (2, 1, 1), (3, 0, 1), (2, 0, 2)])
     local_interval = random.choice([None, 2, 3, 5, "auto"])
@@ -271,7 +286,7 @@ def _with_standbys(setup: Setup, seed: int) -> Setup:
 
 
 def possible_kinds(setup: Setup) -> list[Kind]:
-    impossible = set()
+    impossible = set(NEEDS_MEGATRON)
     if not setup.has_gpus:
         impossible |= NEEDS_GPUS
     if not (setup.has_gpus and setup.spare_nodes):

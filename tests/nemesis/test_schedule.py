@@ -1,14 +1,30 @@
 """The schedules that seeds give."""
 
+from itertools import islice
+
 import pytest
 
+from .bridge.schedule import Moment, draw_trainings
 from .ends import Ending
-from .schedule import MOVE_SEEDS, STANDBY_SEEDS, Kind, draw_episodes, draw_setup, possible_kinds
+from .schedule import (
+    BRIDGE_SEEDS,
+    MOVE_SEEDS,
+    NEEDS_MEGATRON,
+    STANDBY_SEEDS,
+    Kind,
+    draw_episodes,
+    draw_setup,
+    possible_kinds,
+)
 from .seeds import FIXED_SEEDS
 
 
 def kinds_of(seed, actions):
-    return [planned.kind for episode in draw_episodes(seed, actions) for planned in episode.actions]
+    if seed in BRIDGE_SEEDS:
+        episodes = next(draw_trainings(seed)).episodes
+    else:
+        episodes = draw_episodes(seed, actions)
+    return [planned.kind for episode in episodes for planned in episode.actions]
 
 
 @pytest.mark.parametrize("name", FIXED_SEEDS)
@@ -20,7 +36,7 @@ def test_a_fixed_seed_has_the_actions_that_it_was_chosen_for(name):
 
 def test_the_fixed_seeds_have_each_kind_of_cluster():
     setups = [draw_setup(seed) for seed, _, _ in FIXED_SEEDS.values()]
-    assert {setup.script for setup in setups} == {"trainer.py", "epoch_trainer.py"}
+    assert {setup.script for setup in setups} == {"trainer.py", "epoch_trainer.py", "bridge/trainer.py"}
     assert {setup.model for setup in setups} == {"ddp", "fsdp"}
     assert {setup.ranks_per_node for setup in setups} == {1, 2}
     assert any(setup.spare_nodes for setup in setups)
@@ -51,7 +67,15 @@ def test_seeds_reach_every_kind_but_only_where_it_is_possible():
         kinds = set(kinds_of(seed, 80))
         assert kinds <= set(possible_kinds(draw_setup(seed)))
         reached |= kinds
-    assert reached == set(Kind)
+    assert reached == set(Kind) - NEEDS_MEGATRON
+
+
+@pytest.mark.parametrize("seed", BRIDGE_SEEDS[:2])
+def test_a_bridge_seed_reaches_every_moment_and_the_workers_of_its_writer(seed):
+    episodes = [episode for plan in islice(draw_trainings(seed), 30) for episode in plan.episodes]
+    assert {episode.moment for episode in episodes} == set(Moment)
+    kinds = {planned.kind for episode in episodes for planned in episode.actions}
+    assert (kinds >= NEEDS_MEGATRON) == draw_setup(seed).has_megatrons_writer == (seed % 2 == 1)
 
 
 def test_every_kind_can_be_carried_out():

@@ -6,7 +6,7 @@ import pytest
 
 from . import oracle
 from .sandbox import missing_requirement, run_seed, runnable_seeds
-from .schedule import MOVE_SEEDS, Setup, draw_setup
+from .schedule import BRIDGE_SEEDS, MOVE_SEEDS, Setup, draw_setup
 from .seeds import FIXED_SEEDS
 
 pytestmark = [
@@ -45,3 +45,11 @@ def test_a_fixed_seed(name, tmp_path):
 def test_a_new_seed(repetition, tmp_path):
     require(Setup())
     check(next(runnable_seeds(secrets.randbelow(10**9))), NEW_ACTIONS, tmp_path / "logs")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("writer", ["perdure", "megatron"])
+def test_a_new_bridge_seed(writer, tmp_path):
+    seed = secrets.choice(BRIDGE_SEEDS[writer == "megatron" :: 2])
+    require(draw_setup(seed))
+    check(seed, NEW_ACTIONS, tmp_path / "logs")

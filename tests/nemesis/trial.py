@@ -1,4 +1,4 @@
-"""Runs one seed inside its sandbox. The arguments are the seed, the number of actions, and a folder for history.json.
+"""Applies the actions of one seed to its job.
 
 1. The job starts, and an operator saves a first checkpoint.
 2. Each episode applies its actions. The job must then recover: all agents are connected, and all ranks finish steps.
@@ -9,24 +9,17 @@
 Like Kubernetes, the cluster starts an agent again whenever one has exited.
 """
 
-import os
-import shutil
-import sys
 import time
-import traceback
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from pathlib import Path
 
 from perdure.protocol.exit_codes import ExitCode
-from perdure.worker_runtime.agent.processes.tree import snapshot
 
-from . import oracle, waiting
+from . import oracle
 from .actions import Injection
 from .cluster import ENDLESS, Cluster
 from .ends import Ending
-from .history import History, Point
-from .schedule import ENDS, EPOCH_STEPS, Episode, Kind, Planned, draw_episodes, draw_setup
+from .history import Point
+from .schedule import ENDS, EPOCH_STEPS, Episode, Kind, Planned
 from .waiting import Stuck, wait_until
 
 RECOVERED_STEPS = 2
@@ -63,6 +56,7 @@ class Trial:
             pass  # the oracle decides whether the job is right
         self.cluster.read_trace()
         self.cluster.read_log()
+        self.cluster.keep_evidence(self.cluster.folder)
 
     # ---- an episode -----------------------------------------------------------------------------------------------
 
@@ -190,39 +184,3 @@ class Trial:
 
 def _unplanned(kind: Kind) -> Episode:
     return Episode(follows_checkpoint=False, actions=[Planned(0, kind, delay_s=0, duration_s=0, seed=0)])
-
-
-def _keep_evidence(cluster: Cluster) -> None:
-    """Save what would vanish with the sandbox."""
-    processes = [f"{process.node} {process.pid} {process.command[:300]}" for process in cluster.processes("")]
-    (cluster.folder / "processes").write_text("\n".join(processes))
-    with suppress(shutil.Error):  # the job may still be changing its files
-        shutil.copytree(cluster.run_dir.files, cluster.folder / "run", ignore=shutil.ignore_patterns("keys.json"))
-
-
-def main() -> None:
-    os.setsid()  # Linux shares the CPU between sessions, and the run's storage servers must not starve beside others
-    seed = int(sys.argv[1])
-    actions = int(sys.argv[2])
-    folder = Path(sys.argv[3])
-    history = History(seed=seed, setup=draw_setup(seed))
-    if history.setup.has_defaults:
-        waiting.DEADLINE_S = waiting.DEFAULTS_DEADLINE_S
-    cluster = Cluster(history, folder)
-    trial = Trial(cluster)
-    trial.run(draw_episodes(seed, actions))
-    _keep_evidence(cluster)
-    if not history.stuck:
-        trial.compare()
-    history.cpu_s = sum(entry.ticks for entry in snapshot().values()) / os.sysconf("SC_CLK_TCK")
-    history.save(folder / "history.json")
-
-
-if __name__ == "__main__":
-    # An ordinary exit would wait for threads and templates. The kernel ends them with the sandbox.
-    try:
-        main()
-    except BaseException:
-        traceback.print_exc()
-        os._exit(1)
-    os._exit(0)

@@ -1,4 +1,4 @@
-"""What the two training scripts share: the trace, the faults on request, and the parallelism.
+"""What the training scripts share: the trace, the faults on request, and the parallelism.
 
 Each line of the trace is a `Note` of history.py. A file `orders/PID.KIND` makes that process fail in its next step.
 While a file `orders/hold.POINT` exists, the ranks wait after their note of ENTER or END.
@@ -40,8 +40,10 @@ class Trace:
         self._descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
     def note(self, round, point, step, bits=""):
-        node = os.environ["PERDURE_NODE"]
-        line = [time.time(), f"{round.attempt_id}/{round.index}", round.rank, node, os.getpid(), point, step, bits]
+        self.write(f"{round.attempt_id}/{round.index}", round.rank, point, step, bits)
+
+    def write(self, round_name, rank, point, step, bits=""):
+        line = [time.time(), round_name, rank, os.environ["PERDURE_NODE"], os.getpid(), point, step, bits]
         os.write(self._descriptor, f"{json.dumps(line)}\n".encode())
 
     def note_boundaries(self):

@@ -1,0 +1,149 @@
+"""Draws the trainings of a Bridge seed, and their actions.
+
+A seed runs one short training after another, because the set-up and the end come only once in each. All have the same
+recipe, so one run of plain Bridge is the reference for all. Each episode aims at a *moment*, at which the ranks wait.
+"""
+
+import enum
+from collections.abc import Iterator
+from itertools import count
+from random import Random
+from typing import NamedTuple
+
+from ..schedule import TIMEOUT_S, Kind, Planned, Setup, draw_setup
+
+STEPS = 14
+SAVE_INTERVAL = 4
+EVAL_INTERVAL = 5
+FROZEN_WRITER_S = 5.0
+PLACES = ("begin", "finish", "evaluate", "return")
+"""The values of the `Point`s at which the ranks can wait, in their order within a step."""
+
+
+class Moment(enum.Enum):
+    """When the actions of an episode begin."""
+
+    SETUP = "setup"
+    """The model is loaded, and the data is not. After step 0, the first action kills a rank to cause a set-up."""
+    STEP = "step"
+    SAVE = "save"
+    """The first action freezes a writer before the save, so that the others meet an unfinished write."""
+    EVALUATION = "evaluation"
+    END = "end"
+    """In the evaluation after the last step and its save."""
+    EXPORT = "export"
+    """After `pretrain()` has returned."""
+
+
+STRETCHES = (
+    [(Moment.SETUP, 0), (Moment.STEP, 1), (Moment.SAVE, 4), (Moment.SAVE, 4), (Moment.EVALUATION, 5)],
+    [(Moment.SETUP, 7), (Moment.STEP, 7), (Moment.SAVE, 8), (Moment.SAVE, 8), (Moment.EVALUATION, 10)],
+    [(Moment.SAVE, STEPS), (Moment.END, STEPS), (Moment.END, STEPS), (Moment.EXPORT, STEPS)],
+)
+"""A training has one episode in each stretch, at one of these moments and steps."""
+
+WEIGHTS = {
+    Kind.KILL_RANK: 6,
+    Kind.KILL_SAVE_WORKER: 6,
+    Kind.LOSE_NODE: 4,
+    Kind.LOSE_NODE_FOR_GOOD: 4,
+    Kind.RAISE: 3,
+    Kind.PREEMPT: 3,
+    Kind.KILL_SPARE: 2,
+    Kind.KILL_WRITER: 2,
+    Kind.GPU_ERROR: 2,
+    Kind.HANG: 2,
+    Kind.KILL_CONTROLLER: 1,
+    Kind.KILL_DAEMON: 1,
+    Kind.KILL_FORK_SERVER: 1,
+    Kind.KILL_AGENT: 1,
+    Kind.FREEZE_RANK: 1,
+    Kind.PARTITION: 1,
+}
+"""The kinds that are drawn, and how often."""
+NEED_STEPS_LEFT = {Kind.LOSE_NODE, Kind.KILL_AGENT, Kind.PARTITION, Kind.PREEMPT}
+"""After these, an agent must join the job again, which it cannot once the training has ended."""
+AFTER_PRETRAIN = {Kind.KILL_RANK, Kind.KILL_SPARE, Kind.KILL_DAEMON, Kind.KILL_FORK_SERVER}
+
+
+class Episode(NamedTuple):
+    """Actions that overlap."""
+
+    moment: Moment
+    step: int
+    actions: list[Planned]
+
+
+class Variant(NamedTuple):
+    """What differs between the trainings of a seed. None of it changes the bits."""
+
+    reads_rank_early: bool = False
+    """The script reads RANK at its top. Otherwise it asks Bridge after `pretrain()`."""
+    restarts_in_process: bool = False
+    standby_interval: int | str = "auto"
+
+
+class Plan(NamedTuple):
+    """One training."""
+
+    variant: Variant
+    episodes: list[Episode]
+
+
+def draw_trainings(seed: int) -> Iterator[Plan]:
+    """Yield trainings without end."""
+    random = Random(f"trainings {seed}")
+    setup = draw_setup(seed)
+    numbers = count(1)
+    while True:
+        variant = Variant(
+            reads_rank_early=random.random() < 0.5,
+            restarts_in_process=random.random() < 0.3,
+            standby_interval=random.choice(["auto", 1]),
+        )
+        episodes = []
+        for stretch in STRETCHES:
+            moment, step = random.choice(stretch)
+            kinds = _draw_kinds(random, setup, moment, step)
+            actions = [_draw_action(random, next(numbers), kind) for kind in kinds]
+            episodes.append(Episode(moment, step, actions))
+        yield Plan(variant, episodes)
+
+
+def _possible_kinds(setup: Setup, moment: Moment, step: int) -> list[Kind]:
+    possible = set(WEIGHTS)
+    if not setup.has_megatrons_writer:
+        possible.remove(Kind.KILL_SAVE_WORKER)
+    if moment is not Moment.STEP or step == 1:  # a hang elsewhere would cost the long timeout of the set-up
+        possible.remove(Kind.HANG)
+    if moment is not Moment.END:
+        possible.remove(Kind.LOSE_NODE_FOR_GOOD)
+    if step == STEPS:
+        possible -= NEED_STEPS_LEFT
+    if moment is Moment.EXPORT:
+        possible &= AFTER_PRETRAIN
+    return [kind for kind in WEIGHTS if kind in possible]
+
+
+def _draw_kinds(random: Random, setup: Setup, moment: Moment, step: int) -> list[Kind]:
+    drawn = []
+    if moment is Moment.SETUP and step > 0:
+        drawn.append(Kind.KILL_RANK)
+    if moment is Moment.SAVE:
+        drawn.append(Kind.FREEZE_SAVE_WORKER if setup.has_megatrons_writer else Kind.FREEZE_WRITER)
+    left = _possible_kinds(setup, moment, step)
+    for _ in range(random.choice([1, 1, 2])):
+        (kind,) = random.choices(left, [WEIGHTS[kind] for kind in left])
+        drawn.append(kind)
+        left.remove(kind)
+        if kind in NEED_STEPS_LEFT:  # an agent that starts during a preemption would miss the signal
+            left = [other for other in left if other not in NEED_STEPS_LEFT]
+    return drawn
+
+
+def _draw_action(random: Random, number: int, kind: Kind) -> Planned:
+    delay_s = random.choice([0.0, random.uniform(0, 0.2), random.uniform(0, 1.0)])
+    if kind in (Kind.FREEZE_WRITER, Kind.FREEZE_SAVE_WORKER):
+        return Planned(number, kind, 0.0, FROZEN_WRITER_S, random.getrandbits(32))
+    duration_s = random.choice([0.5, 2, 1.6 * TIMEOUT_S])
+    return Planned(number, kind, delay_s, duration_s, random.getrandbits(32))

@@ -1,0 +1,177 @@
+"""Applies the actions of a Bridge seed to its trainings.
+
+For each episode, the job must bring all ranks to its moment, with all agents connected. After the last one, it must
+complete. If it has ended with another code, it starts again on empty nodes. Plain Bridge then trains for comparison.
+"""
+
+import time
+from collections.abc import Iterator
+from concurrent import futures
+from pathlib import Path
+
+from perdure.protocol.exit_codes import ExitCode
+
+from ..actions import Injection
+from ..ends import Ending
+from ..history import Note, Point, Training
+from ..schedule import ENDS, Kind, Planned
+from ..trial import Trial
+from ..waiting import Stuck, wait_until
+from .cluster import BridgeCluster
+from .schedule import PLACES, STEPS, Episode, Moment, Plan
+
+POINTS = {
+    Moment.SETUP: Point.BEGIN,
+    Moment.STEP: Point.BEGIN,
+    Moment.SAVE: Point.FINISH,
+    Moment.EVALUATION: Point.EVALUATE,
+    Moment.END: Point.EVALUATE,
+    Moment.EXPORT: Point.RETURN,
+}
+"""Where the ranks wait for an episode."""
+HOLD_IN_SETUP = Path("orders", "hold.enter")
+HEAD_START_S = 1.0
+"""How long the ranks keep waiting for the end of an action that is meant to find them at the moment."""
+
+
+class BridgeTrial(Trial):
+    """The run of one Bridge seed."""
+
+    cluster: BridgeCluster
+
+    def run(self, plans: Iterator[Plan], actions: int) -> None:
+        """Run whole trainings until that many actions have found a target."""
+        try:
+            while self.history.action_count < actions:
+                self._train(next(plans))
+        except Stuck as error:
+            self.history.stuck = str(error)
+            self.cluster.read_log()
+            self.cluster.keep_evidence(self.cluster.folder)
+        self.cluster.read_trace()
+
+    def compare(self) -> None:
+        home = self.cluster.durable.path / "plain"
+        self.history.reference = self.cluster.run_plain_bridge(home)
+        self.history.reference_saves = self.cluster.read_saves(home)
+
+    # ---- a training -----------------------------------------------------------------------------------------------
+
+    def _train(self, plan: Plan) -> None:
+        cluster = self.cluster
+        cluster.variant = plan.variant
+        self._began = time.time()
+        first = plan.episodes[0]
+        self._aim_at(first)
+        if first.step == 0:
+            HOLD_IN_SETUP.touch()
+        for episode, following in zip(plan.episodes, [*plan.episodes[1:], None], strict=True):
+            self._await_moment(episode)
+            self._strike(episode, following)
+        self._await_completion()
+
+        saved_bits = cluster.read_saves(cluster.home)
+        exported_bits = cluster.read_exports(cluster.home)
+        evidence = cluster.folder / cluster.home.name
+        evidence.mkdir()
+        cluster.read_log()
+        cluster.keep_evidence(evidence)
+        cluster.clear_run_dir()
+        training = Training(start=self._began, end=time.time(), saved_bits=saved_bits, exported_bits=exported_bits)
+        self.history.trainings.append(training)
+
+    def _await_completion(self) -> None:
+        self._await_end()
+        if self.history.exits[-1].code != ExitCode.COMPLETED:  # the oracle decides whether the job had a reason
+            self.cluster.replace_all_nodes()
+            self._end_episode()
+            self._start_agents()
+            self._await_end()
+        self._end_episode()
+        for node in self.cluster.nodes:
+            if not node.is_on:
+                node.boot()
+
+    # ---- an episode -----------------------------------------------------------------------------------------------
+
+    def _aim_at(self, episode: Episode | None) -> None:
+        if episode is None:
+            self.cluster.release_ranks()
+        else:
+            self.cluster.aim_at(episode.step, POINTS[episode.moment])
+
+    def _await_moment(self, episode: Episode) -> None:
+        since = time.time()
+        aim = episode.step, PLACES.index(POINTS[episode.moment].value)
+
+        def is_there(note: Note) -> bool:
+            if episode.step == 0:
+                return note.point is Point.ENTER
+            return note.point.value in PLACES and (note.step, PLACES.index(note.point.value)) >= aim
+
+        def has_arrived():
+            nonlocal since
+            if self._start_agents():
+                since = time.time()
+            if not self._are_all_ranks(is_there):
+                return False
+            return episode.moment is Moment.EXPORT or self.cluster.is_whole(since)
+
+        wait_until(has_arrived, f"a whole job at the {episode.moment.value} of step {episode.step}", poll_s=0.2)
+        self._end_episode()
+
+    def _are_all_ranks(self, is_there) -> bool:
+        """Whether all ranks of the latest round are alive, and `is_there` holds for their last notes."""
+        notes = [note for note in self.cluster.read_trace() if note.at > self._began]
+        latest_round = [note.round for note in notes if note.point is Point.ENTER][-1:]
+        last_notes = {note.pid: note for note in notes if note.round in latest_round}
+        arrived = [pid for pid, note in last_notes.items() if is_there(note) and Path(f"/proc/{pid}").exists()]
+        return len(arrived) == self.history.setup.world_size
+
+    def _strike(self, episode: Episode, following: Episode | None) -> None:
+        """Apply the actions, and let the ranks go on to the `following` episode."""
+        actions = list(episode.actions)
+        if episode.moment is Moment.SETUP and episode.step > 0:
+            self._cause_setup(actions.pop(0))
+        running = []
+        if episode.moment in (Moment.END, Moment.EXPORT):  # the job would otherwise finish first
+            running += map(self._start, actions)
+            actions.clear()
+        elif actions[0].delay_s == 0:
+            running.append(self._start(actions.pop(0)))
+        futures.wait(running, timeout=HEAD_START_S)
+        is_preempted = any(planned.kind is Kind.PREEMPT for planned in episode.actions)
+        if is_preempted:  # ranks that wait cannot stop
+            self.cluster.aim_at(STEPS, Point.EVALUATE)
+        else:
+            self._aim_at(following)
+        HOLD_IN_SETUP.unlink(missing_ok=True)
+        if episode.moment is Moment.SAVE:
+            self._await_write(episode.step, freeze=running[0])
+        for planned in actions:
+            if not (is_preempted or episode.step == STEPS):
+                time.sleep(planned.delay_s)
+            running.append(self._start(planned))
+        for future in running:
+            future.result()  # each action has a deadline of its own
+        if is_preempted:
+            self._await_end()
+            self.cluster.replace_all_nodes()
+            self._aim_at(following)
+
+    def _start(self, planned: Planned):
+        if planned.kind in ENDS:
+            return self._threads.submit(Ending(self.cluster, planned).run)
+        return self._threads.submit(Injection(self.cluster, planned).run)
+
+    def _cause_setup(self, kill: Planned) -> None:
+        HOLD_IN_SETUP.touch()
+        Injection(self.cluster, kill).run()
+        wait_until(lambda: self._are_all_ranks(lambda note: note.point is Point.ENTER), "all ranks in a new set-up")
+
+    def _await_write(self, step: int, freeze) -> None:
+        """Wait until the ranks have handed over the checkpoint of `step`, or for as long as its writer is frozen."""
+        if step == STEPS:  # the ranks wait for the last write
+            time.sleep(HEAD_START_S)
+            return
+        wait_until(lambda: freeze.done() or self._are_all_ranks(lambda note: note.step > step), "the start of a write")
