@@ -23,6 +23,7 @@ INSTALLATION_S = {"newest": 120, "launchers": 30, "chromium": 30}
 
 CORE = (
     "tests/faults/rescues/",
+    "tests/releases/",
     "tests/shares/",
     "tests/simulation/",
     "tests/stored/",
