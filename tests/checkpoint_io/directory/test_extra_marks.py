@@ -1,5 +1,7 @@
 """The marks of an extra checkpoint, in a directory and in a bucket."""
 
+from pathlib import Path
+
 import pytest
 from msgspec.structs import replace
 
@@ -19,6 +21,7 @@ from perdure.protocol.messages.agent_daemon import Begin
 from ..sample_checkpoints import local_save_of, written_save
 
 BESIDE_INTERVAL = {"extra_kind": "final_copy"}
+STORED_MARKS = Path(__file__).parents[2] / "stored/extra-marks-1"
 BESIDE_SCRIPT = {"extra_kind": "final_copy", "is_resume_only": True}
 
 
@@ -72,9 +75,9 @@ def test_the_defaults_stay_at_the_scripts_checkpoint_if_there_is_one(home):
     assert home.extras() == [2, 4, 20, 32]
     assert eviction._newest_step(home.root) == 32
     assert [row.step for row in pruning.outdated(listing.read_rows(home.root, None), 1)] == [2, 4, 20]
-    # These names and contents are stored data.
     directory = committed_directory(home.root, copy)
-    assert [(directory / name).read_bytes() for name in ("EXTRA", "RESUME_ONLY")] == [b"final_copy\n", b""]
+    for name in ("EXTRA", "RESUME_ONLY"):
+        assert (directory / name).read_bytes() == (STORED_MARKS / name).read_bytes()
 
     home.do(Prune(best, Tier.DURABLE))
     assert home.defaults() == (32, 32)

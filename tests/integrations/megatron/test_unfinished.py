@@ -1,6 +1,7 @@
 """What becomes of the checkpoints that Megatron has begun and never finished."""
 
 import os
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
@@ -12,7 +13,7 @@ from perdure.integrations.megatron.checkpoints.directory import SUPERSEDED, step
 from perdure.integrations.megatron.checkpoints.origin import Origin, ResumeCandidate
 from perdure.integrations.megatron.checkpoints.unfinished import RECORD, unfinished_in
 
-STORED_RECORD = '{"attempt":"1/0","uncommitted":[5],"format":1}'
+STORED_RECORD = Path(__file__).parents[2] / "stored/megatron-uncommitted-1.json"
 
 
 class Megatron:
@@ -63,7 +64,7 @@ def test_a_standby_checkpoint_of_an_earlier_release_names_the_steps(tmp_path):
 
 
 def test_retention_deletes_what_a_stored_record_has_set_aside(tmp_path):
-    (tmp_path / RECORD).write_text(STORED_RECORD)
+    (tmp_path / RECORD).write_bytes(STORED_RECORD.read_bytes())
     (tmp_path / committed_name(5)).mkdir()
     megatron = Megatron(tmp_path)
     megatron.saves.clear_interrupted(None)
