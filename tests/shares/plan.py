@@ -36,6 +36,7 @@ CORE = (
     "tests/integrations/megatron/test_checkpoint_writer.py::test_an_exception_a_hang_and_a_kill",
     "tests/integrations/megatron/test_megatron_lm.py::test_a_job_obeys_commands",
     "tests/integrations/megatron/test_standbys.py::test_a_killed_rank_resumes",
+    "tests/nemesis/test_seeds.py::test_a_fixed_seed[bridge]",
     "tests/nemesis/test_seeds.py::test_a_fixed_seed[defaults]",
     "tests/slurm/test_slurm.py::test_a_generated_batch_script_runs",
     "tests/slurm/test_slurm.py::test_hot_spares_replace_a_lost_node",
