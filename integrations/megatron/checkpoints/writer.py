@@ -68,11 +68,13 @@ class _AwaitedCommit:
 
     saving: None if this rank has skipped it.
     deadline: the monotonic time by which it must be committed, counted from when rank 0's shard is written.
+    is_repeated: the first attempt at this checkpoint has failed.
     """
 
     step: int
     saving: Saving | None
     deadline: float = inf
+    is_repeated: bool = False
 
 
 def describe_delegation(framework: Framework, why: str | None) -> str:
@@ -338,6 +340,14 @@ class PerdureWriter:
                 self._delete_megatrons(commit.step)
                 self._framework.notify_loggers(self._round, commit.step)
                 self._framework.notify_callbacks(self._context, commit.step)
+            elif commit.step == self._framework.config.train.train_iters and not commit.is_repeated:
+                self._repeat_last_save(commit.step)
+
+    def _repeat_last_save(self, step: int) -> None:
+        """Try once more, because the code after `pretrain()` would take an older checkpoint for the result."""
+        assert self._source is not None
+        saving = self._round.checkpointer.save(step, self._assemble(self._source), last=True)
+        self._awaited.append(_AwaitedCommit(step, saving, is_repeated=True))
 
     def _delete_megatrons(self, step: int) -> None:
         """Apply `most_recent_k` to the checkpoints that Megatron has written. The controller deletes only perdure's."""

@@ -2,11 +2,14 @@
 
 import hashlib
 import json
+import os
+import signal
 import sys
 from pathlib import Path
 
 import perdure.megatron  # noqa: F401  (the launcher looks for this import)
 from perdure.checkpoint_io.saving import overlap
+from perdure.checkpoint_io.saving.writer_client import Writer
 from perdure.tests.integrations.megatron import bridge_imports, tiny_bridge
 
 # isort: split
@@ -60,6 +63,22 @@ def overlap_small_copies():
     overlap.Overlap.start = start_and_report
 
 
+def kill_writer_in_save(step):
+    write = Writer.write
+
+    def write_and_kill(self, order):
+        if order.save.step != step:
+            write(self, order)
+            return
+        Writer.write = write
+        pid = self._current_child().pid
+        os.kill(pid, signal.SIGSTOP)
+        write(self, order)
+        os.kill(pid, signal.SIGKILL)
+
+    Writer.write = write_and_kill
+
+
 class Checkpoints(Callback):
     def __init__(self, faults):
         self.is_due = tiny_bridge.Faults(faults).is_due
@@ -92,6 +111,8 @@ class Checkpoints(Callback):
         if self.is_due("unsavable", step):
             state_dict = context.scheduler.state_dict
             context.scheduler.state_dict = lambda: state_dict() | {"notes": {torch.zeros(1)}}
+        if self.is_due("kill_writer_in_save", step):
+            kill_writer_in_save(step)
         if self.is_due("raise_once_saved", step):
             tiny_bridge.wait_for_local_save(step - 1)
             fail()

@@ -54,6 +54,16 @@ def test_an_exception_a_hang_and_a_kill_lose_no_step_and_plain_bridge_continues(
     assert (resumed_from(continued)[-1], weights(continued)) == (9, undisturbed(train=SHORT))
 
 
+@pytest.mark.parametrize(("last_step", "is_async"), [(3, True), pytest.param(4, False, marks=release)])
+def test_a_failed_last_checkpoint_is_saved_again_before_pretrain_returns(pretrain, last_step, is_async):
+    faults = (f"kill_writer_in_save:1:{last_step}",)
+    given = options("dp", faults, train={"train_iters": last_step}, checkpoint={**WRITER, "async_save": is_async})
+    job = run(pretrain, given | {"reports_saves": True})
+    assert job.log("save_failed")
+    assert (resumed_from(job), tracked_in_callbacks(job)) == ([0], [last_step])
+    assert not problems(job.home / f"checkpoints/iter_{last_step:07d}")
+
+
 @pytest.mark.release
 def test_plain_bridge_reads_a_rescue_also_in_other_layouts(pretrain, plain, undisturbed):
     given = options("dp", ("raise:1:7",), train=SHORT, checkpoint={"async_save": True})
