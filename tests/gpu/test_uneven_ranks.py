@@ -1,4 +1,4 @@
-"""With NCCL, a rank that has joined takes no part in the vote before an update. Another world size continues the training."""
+"""With NCCL, a rank that has joined takes no part in the vote. Another world size continues the training."""
 
 import pytest
 

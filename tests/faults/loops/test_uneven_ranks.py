@@ -245,6 +245,37 @@ def test_without_rescues_a_save_still_waits_for_the_update(launch, tmp_path):
     assert saved_steps(tmp_path) == [8, 12, 16]
 
 
+def test_without_rescues_a_skipped_batch_in_join_costs_no_checkpoint(launch, tmp_path):
+    source = f"""
+    {DDP}
+    for epoch, loader in perdure.epochs(2, loader=DataLoader(DATA[:10]), model=model, optimizer=optimizer):
+        with model.join():
+            for index, batch in enumerate(loader):
+                if (RANK, index) != (0, 4):
+                    backward(batch)
+                    optimizer.step()
+    """
+    script = script_of(launch, tmp_path, source)
+    script.run_job({}, nproc=2, rescue="off", save_interval=3)
+    assert not script.job.log("save_passed"), script.job.output()
+    assert saved_steps(tmp_path) == [3, 6, 10, 12, 15, 18, 21]
+
+
+def test_a_rank_that_never_trains_does_not_wait_for_one_that_has_stopped_voting(launch, tmp_path):
+    """Rank 0 stops voting after step 3, and goes beyond step 6 only once rank 1 has reached its last step."""
+    source = f"""
+    {STEPS}
+        if RANK == 0:
+            backward(DATA)
+            optimizer.step()
+        if (RANK, step) == (1, 16):
+            open("scored", "w").close()
+        while (RANK, step) == (0, 6) and not os.path.exists("scored"):
+            time.sleep(0.1)
+    """
+    assert len(script_of(launch, tmp_path, source).run_job({}, nproc=2, max_restarts=0, save_interval=100)) == 2
+
+
 def test_a_rank_that_evaluates_for_long_moves_no_checkpoint(launch, tmp_path):
     """The evaluations are at a step's end, after a break, and before the next update."""
     source = """

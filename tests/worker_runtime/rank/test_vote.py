@@ -92,8 +92,13 @@ def test_a_late_rank_is_waited_for_far_beyond_the_limit_for_unseen_waits(ranks, 
 def test_of_two_votes_the_earlier_one_is_abandoned(ranks):
     with ThreadPoolExecutor(1) as pool:
         updating = pool.submit(ranks[0].exchange, "update", HERE, [3])
-        assert ranks[1].exchange("idle", Place(5, Question.IDLE), []).ending is Ending.RANKS_WAIT
+        assert ranks[1].exchange("idle", Place(5, Question.IDLE), []).ending is Ending.ELSEWHERE
         assert ranks[1].exchange("update", HERE, [4]) == updating.result() == (Ending.COMPLETE, (4,))
+
+
+def test_a_vote_is_abandoned_if_a_working_rank_has_passed_its_step(ranks):
+    ranks[1].reporter.step = HERE.step + 1
+    assert ranks[0].exchange("update", HERE, [3]).ending is Ending.ELSEWHERE
 
 
 def test_the_votes_end_once_a_rank_has_left(ranks):
@@ -170,7 +175,7 @@ def test_only_a_wait_that_cannot_be_seen_has_a_time_limit(store, monkeypatch, re
         silence = Reply(0, Report(Activity.WORKING))
         for rank, reply in enumerate([Reply(number, voter()), Reply(number, report) if report else silence]):
             store.set(waits._key_of(rank), msgspec.msgpack.encode(reply))
-        if inquiry.advance() is Finding.RANKS_WAIT:
+        if inquiry.advance() is Finding.ELSEWHERE:
             abandoned_at = now
             break
     assert abandoned_at == seconds
@@ -194,7 +199,7 @@ def test_known_lengths_need_a_vote_only_at_the_start_and_at_the_shortest_loaders
         for of_ranks in lengths:
             for taken in range(1, min(of_ranks) + 1):
                 step += 1
-                if ends.may_differ(step, is_uneven=False, is_in_join=False):
+                if ends.may_differ(step, is_uneven=False, is_in_join=False, counts_skips=True):
                     found[step] = ends.compare(ranks[rank], step, of_ranks[rank] - taken, counts_skips=True)
         return found
 

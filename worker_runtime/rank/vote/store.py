@@ -40,10 +40,10 @@ _KEYS = ("answers", "count", "outcome")
 
 class Ending(enum.Enum):
     COMPLETE = enum.auto()
-    RANKS_WAIT = enum.auto()
-    """The missing ranks are waiting for those that have answered."""
+    ELSEWHERE = enum.auto()
+    """The missing ranks are waiting for those that have answered, or one has passed the step."""
     RANK_LEFT = enum.auto()
-    """A missing rank has left its loop."""
+    """A missing rank has left its loop, or has stopped voting."""
 
 
 class Outcome(NamedTuple):
@@ -120,8 +120,8 @@ class StoreVotes:
             finding = inquiry.advance()
             if finding is Finding.RANK_LEFT:
                 return self._conclude(name, Outcome(Ending.RANK_LEFT, tuple(map(int, numbers))))
-            if finding is Finding.RANKS_WAIT:
-                return self._conclude(name, Outcome(Ending.RANKS_WAIT, tuple(map(int, numbers))))
+            if finding is Finding.ELSEWHERE:
+                return self._conclude(name, Outcome(Ending.ELSEWHERE, tuple(map(int, numbers))))
             outcome = self._poll(name, INQUIRE_EVERY_S, first_pause_s=INQUIRE_EVERY_S / 10)
         return outcome
 

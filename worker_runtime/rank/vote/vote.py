@@ -104,8 +104,10 @@ class Vote:
         if self.store is None:
             return _tally_of(maximum(_numbers_of(ballot, is_quiet=False), device))
 
-        numbers = _numbers_of(ballot, is_quiet=not self.has_communicated())
-        place = Place(ballot.step, Question.UPDATE)
+        is_quiet = not self.has_communicated()
+        numbers = _numbers_of(ballot, is_quiet=is_quiet)
+        may_differ_in_steps = not is_quiet or self._is_epoch_uneven or self._follows_uneven_epoch
+        place = Place(ballot.step, Question.UPDATE, accepts_later_steps=may_differ_in_steps)
         while self.ended_from is None and not self._is_suspended:
             # 2. Wait until all ranks have answered, or until it is certain that some cannot.
             self._count += 1
@@ -124,7 +126,7 @@ class Vote:
                 break
 
             # 5. Ranks with further batches finish an uneven epoch alone. The others wait for them in the next vote.
-            if outcome.ending is Ending.RANKS_WAIT and self._is_epoch_uneven:
+            if outcome.ending is Ending.ELSEWHERE and self._is_epoch_uneven:
                 self._is_suspended = self._has_further_batches
                 self._is_epoch_uneven = False
                 self._follows_uneven_epoch = True

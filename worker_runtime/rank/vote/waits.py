@@ -4,6 +4,8 @@ The first rank in a vote opens an *inquiry*. A thread in each rank answers it wi
 is abandoned if two inquiries in a row show every missing rank in the same wait, for a rank that has not come. Then no
 rank can move until the voters do. Two are needed because the ranks report at different moments.
 
+A rank that has passed the vote's step has answered differently in effect, so that ends the vote too.
+
 A rank in an operation that all its participants have entered is not waiting. On a GPU, the host can be blocked behind
 such operations for most of a step.
 
@@ -57,10 +59,17 @@ _SHARES_OF_LIMIT = {Question.IDLE: 0.25, Question.UPDATE: 1.0, Question.END_OF_D
 
 
 class Place(NamedTuple):
-    """Where a rank votes. If ranks wait for each other in different votes, the earliest one is abandoned."""
+    """Where a rank votes. If ranks wait for each other in different votes, the earliest one is abandoned.
+
+    accepts_later_steps: a rank that has skipped a batch may come to this vote from a later step.
+    """
 
     step: int
     question: Question
+    accepts_later_steps: bool = False
+
+    def is_before(self, other: "Place") -> bool:
+        return self.question is not Question.MEETING and (self.step, self.question) < (other.step, other.question)
 
 
 class Activity(enum.Enum):
@@ -91,12 +100,13 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 class Reply(NamedTuple):
     inquiry: int
     report: Report
+    step: int = 0
 
 
 class Finding(enum.Enum):
     NONE = enum.auto()
     """The missing ranks may still come."""
-    RANKS_WAIT = enum.auto()
+    ELSEWHERE = enum.auto()
     RANK_LEFT = enum.auto()
 
 
@@ -118,7 +128,7 @@ def are_all_waiting(reports: Sequence[Report], place: Place) -> bool:
 
     def is_waiting(rank: int, report: Report) -> bool:
         if report.place is not None:
-            return report.place.question is Question.MEETING or report.place >= place
+            return not report.place.is_before(place)
         if report.begun:
             return any(is_blocked(rank, operation) for operation in report.begun)
         return report.activity is not Activity.WORKING
@@ -148,6 +158,8 @@ class Inquiry:
         replies = [msgspec.msgpack.decode(reply, type=Reply) for reply in stored]
         if any(reply.report.activity is Activity.LEFT for reply in replies):
             return Finding.RANK_LEFT
+        if not self._place.accepts_later_steps and any(reply.step > self._place.step for reply in replies):
+            return Finding.ELSEWHERE
         if has_queued_work():  # this rank's own collectives may be waiting for a late rank
             self._unchanged_since = monotonic()
         is_overdue = monotonic() - self._unchanged_since > self._limit_s
@@ -172,17 +184,22 @@ class Inquiry:
         else:
             has_lasted = is_unchanged
         if all_wait and has_lasted:
-            return Finding.RANKS_WAIT
+            return Finding.ELSEWHERE
         return Finding.NONE
 
 
 class WaitReporter:
-    """Answers the inquiries for one rank, from `start` until `stop`. Its methods are for the main thread."""
+    """Answers the inquiries for one rank, from `start` until `stop`. Its methods are for the main thread.
+
+    Attributes:
+        step: The job's number of the running step.
+    """
 
     def __init__(
         self, store: Any, connect: Callable[[], Any], rank: int, world_size: int, words: "memoryview[int]"
     ) -> None:
         """store: the main thread's connection. The other arguments are those of `StoreVotes`."""
+        self.step = 0
         self._store = store
         self._connect = connect
         self._key = _key_of(rank)
@@ -201,7 +218,7 @@ class WaitReporter:
         self._threads.end()
 
     def leave(self) -> None:
-        """Let the other ranks train on without this one, whose loop has ended."""
+        """Let the other ranks train on without this one, which votes no more."""
         self.stop()
         self._store.set(self._key, msgspec.msgpack.encode(Reply(0, Report(Activity.LEFT))))
 
@@ -221,7 +238,7 @@ class WaitReporter:
                 inquiry: int = store.add(_INQUIRIES, 0)
                 if inquiry > answered:
                     answered = inquiry
-                    store.set(self._key, msgspec.msgpack.encode(Reply(inquiry, self._report())))
+                    store.set(self._key, msgspec.msgpack.encode(Reply(inquiry, self._report(), self.step)))
 
     def _report(self) -> Report:
         try:

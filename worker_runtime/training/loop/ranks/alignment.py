@@ -171,6 +171,8 @@ class Alignment:
         self._is_apart = False
         if self._coupling is Coupling.LOOSE or not self.is_introduced:
             self._vote.begin_step()
+        if self._own is not None:
+            self._store.reporter.step = self.step
 
     def _note_backward(self) -> None:
         # Not later, because a forward pass without gradients clears the flag, perhaps on one rank alone.
@@ -201,6 +203,7 @@ class Alignment:
             self._coupling = Coupling.FREE
             self._progress.has_run_freely = True
             self._do_without_vote(OTHER_STEPS)
+            self.leave()  # an idle rank has seen none of these votes, and may be waiting in one of its own
 
     def _renumber(self, step: int) -> None:
         """Give the running step a higher number. What is due at the numbers in between moves to it."""
@@ -309,7 +312,12 @@ class Alignment:
         """Return whether the running step, in which all ranks have updated, may be the last of only some ranks."""
         if not self._may_use_store or self._is_apart or not self._observer.has_updated:
             return False
-        return self._ends.may_differ(self.step, is_uneven=self._progress.is_uneven, is_in_join=self._joins.is_open)
+        return self._ends.may_differ(
+            self.step,
+            is_uneven=self._progress.is_uneven,
+            is_in_join=self._joins.is_open,
+            counts_skips=self._training.has_vote,
+        )
 
     def compare_ends(self, steps_left: int | None) -> bool:
         """Return whether the running step has the last batch of all ranks, or of none. Otherwise it is no boundary.
@@ -350,7 +358,7 @@ class Alignment:
         return not is_any_accumulating
 
     def leave(self) -> None:
-        """Let the other ranks vote without this one, which runs no further step."""
+        """Let the other ranks vote without this one, which comes to no further vote of a step."""
         if self._own is not None:
             self._store.reporter.leave()
 

@@ -46,10 +46,16 @@ class DataEnds:
         self._lacks_lengths = False
         self._abandoned = 0
 
-    def may_differ(self, step: int, *, is_uneven: bool, is_in_join: bool) -> bool:
-        """Return whether `step` needs a vote. is_uneven: the ranks have read different numbers of batches before."""
+    def may_differ(self, step: int, *, is_uneven: bool, is_in_join: bool, counts_skips: bool) -> bool:
+        """Return whether `step` needs a vote.
+
+        is_uneven: the ranks have read different numbers of batches before.
+        counts_skips: a batch that any rank skips advances the job's step.
+        """
         if self._abandoned == MOST_ABANDONED:
             return False
+        if is_in_join and not counts_skips:  # scripts use `Join` because their ranks skip batches
+            return True
         if self._lacks_lengths:
             return self._asks_without_lengths or is_uneven or is_in_join
         if step == self._first_end:
@@ -57,11 +63,7 @@ class DataEnds:
         return step > self._first_end
 
     def compare(self, store: StoreVotes, step: int, steps_left: int | None, *, counts_skips: bool) -> Ends:
-        """Vote at the end of `step`.
-
-        steps_left: see `Alignment.compare_ends`.
-        counts_skips: a batch that any rank skips advances the job's step.
-        """
+        """Vote at the end of `step`. steps_left: see `Alignment.compare_ends`."""
         known = steps_left or 0
         own = _Answer(
             is_last=steps_left == 0,
