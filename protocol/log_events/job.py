@@ -43,9 +43,9 @@ class CompatibilityEvent(LogEvent, tag="compatibility", frozen=True):
 
 
 class ProgramEvent(LogEvent, tag="program", frozen=True):
-    """perdure corrected its guess about whether the script calls a resilient function.
+    """Processes start again, because perdure has misjudged the kind of script, or the script has read another rank.
 
-    Action: Pass `--plain` or `--no-plain` to start faster.
+    Action: To start faster, pass `--plain` or `--no-plain`, or read `RANK` only after `pretrain()`.
     """
 
 

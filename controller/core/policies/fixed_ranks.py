@@ -23,6 +23,8 @@ def restart_misfits(job: JobState, assignments: Mapping[int, SlotRecord]) -> boo
     for rank, record in misfits.items():
         record.start_rank = rank
         process_replacement.replace_process(job, record)
+    if job.closed is not None:
+        job.closed.times.staffed = None  # so that the log counts this wait as the start of processes
     # Another hot spare would have to start again too, so there is no reason to give up on these early.
     job.arm(Timer.RESPAWN, job.settings.startup_timeout)
     job.arm(Timer.RENEWAL, job.settings.startup_timeout)

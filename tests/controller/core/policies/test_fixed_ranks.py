@@ -28,6 +28,8 @@ def test_the_round_waits_for_the_spare_that_starts_again_and_leaves_the_others_a
     assert core.phase is JobPhase.PLANNING
     core.respawn("n2/0")
     assert (core.index, core.seats) == (1, ["n2/0", "n1/0"])
+    core.enter(*core.seats)
+    assert "delay after repeated faults" not in core.logged("recovered")[-1]
     assert not any(core.order(agent).kill or core.order(agent).start_ranks for agent in ("n1", "n2", "n3"))
 
 
