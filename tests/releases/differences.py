@@ -100,6 +100,11 @@ INTENDED = (
         "A forked rank has the variables that a module in `--preload` sets.",
         {"preloaded_variable-killed": {"bits": ["include"]}},
     ),
+    Intended(
+        ("0.7.0",),
+        "torch's hint about device-side assertions no longer makes a failing node look like a bug in the model.",
+        both("cuda_does_not_start", exit_code=[75]),
+    ),
 )
 
 
