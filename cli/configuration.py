@@ -59,6 +59,7 @@ RESERVED = frozenset(
         "PERDURE_GENERATION",
         "PERDURE_LISTEN_ADDRESS",
         "PERDURE_MARK",
+        "PERDURE_NAMED_MODULES",
         "PERDURE_NODE",
         "PERDURE_NODE_GROUP",
         "PERDURE_PYTHONPATH",
