@@ -23,6 +23,7 @@ from perdure.checkpoint_io.saving import rescue
 from perdure.tests.steady import stretch_limits
 from perdure.worker_runtime.rank.rescue import state_backups
 from perdure.worker_runtime.rank.rescue.transfers import await_backup
+from perdure.worker_runtime.rank.vote import vote
 
 WIDTH = 160
 """Makes the weight matrices too large to be copied in each step."""
@@ -161,7 +162,7 @@ def run(kind, plans, *, steps=None, device="cpu", begin=_nothing, change=_nothin
     Training.inside = staticmethod(inside)
     state_backups.BackupExchange.send = _with_places(state_backups.BackupExchange.send, "capsule", "sent")
     stretch_limits()
-    state_backups.maximum = _with_places(state_backups.maximum, "barrier", "passed")
+    vote.maximum = _with_places(vote.maximum, "barrier", "passed")
     rescue.RescueWriter.write = _with_places(rescue.RescueWriter.write, "rescue")
 
     @perdure.resilient

@@ -67,6 +67,7 @@ def test_work_counts_only_if_the_gpu_has_finished_it_before_an_abort(run_on_gpus
         from perdure.worker_runtime.collectives import peer_aborts
         from perdure.worker_runtime.rank.interrupts.interrupt import FunctionCall, NoAbort, RoundInterrupted
         from perdure.worker_runtime.rank.rescue import state_backups, transfers
+        from perdure.worker_runtime.rank.vote import vote
         from perdure.worker_runtime.rank.rescue.step_state import StepState
         from perdure.worker_runtime.rank.rescue.updates import Updates
 
@@ -133,7 +134,7 @@ def test_work_counts_only_if_the_gpu_has_finished_it_before_an_abort(run_on_gpus
         for has_gradients in (False, True):
             updates = train()
             updates.hooks.world_size = 2
-            with patch.object(state_backups, "maximum", interrupted_barrier), pytest.raises(RoundInterrupted):
+            with patch.object(vote, "maximum", interrupted_barrier), pytest.raises(RoundInterrupted):
                 updates.enter(2, StepState({"model": model}))
             assert updates.hooks.is_to_update.called == has_gradients
         assert [thread.name for thread in threading.enumerate()].count("perdure-transfer") == 1
