@@ -44,6 +44,7 @@ def pids(events):
 @pytest.mark.fault
 def test_a_hot_spare_follows_to_a_second_call_and_runs_nothing_after_the_last(launch):
     source = """
+        emit("started")
         for call in range(2):
             try:
                 pretrain(call, exits=True)
@@ -56,6 +57,8 @@ def test_a_hot_spare_follows_to_a_second_call_and_runs_nothing_after_the_last(la
     first = job.wait_round(0)
     job.kill(first[0])
     second = job.wait_round(1)
+    # The spare can take over before the exit is reported, and a slot gets no new process once the call has returned.
+    job.wait_for(lambda: len(job.events("started", slot=first[0].slot)) == 2, "the killed rank's replacement")
     job.set_flag("finish0")
     assert pids(job.wait_round(2).values()) == pids(second.values())
     job.wait_event("after0", slot=first[0].slot)
