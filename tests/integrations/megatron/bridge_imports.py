@@ -2,6 +2,7 @@
 
 The tests' environment lacks Transformer Engine, Apex, ModelOpt and Energon. The patches here replace only what is
 missing for that reason, so they are needed on real GPUs as well as on the stub drivers. Nothing in torch is patched.
+A job that has `engine_kernels` in its PYTHONPATH (fp8_jobs.py) gets Transformer Engine's layers and optimizer.
 """
 
 import builtins
@@ -17,9 +18,12 @@ from unittest import mock
 import torch
 
 IS_OLD = importlib.metadata.version("megatron-bridge") == "0.3.1"
+HAS_ENGINE = importlib.util.find_spec("transformer_engine_torch") is not None
 
-ABSENT = ("transformer_engine", "modelopt", "megatron.energon", "webdataset", "nvidia_resiliency_ext.inprocess")
+ABSENT = ("modelopt", "megatron.energon", "webdataset", "nvidia_resiliency_ext.inprocess")
 """Bridge 0.6 imports the last one, which the environment's newer nvidia-resiliency-ext no longer has."""
+if not HAS_ENGINE:
+    ABSENT += ("transformer_engine",)
 ABSENT_FOR_OLD = (
     "transformer_engine", "modelopt", "datasets", "wandb", "timm", "open_clip", "mlflow", "torchvision", "peft",
     "accelerate", "qwen_vl_utils", "diffusers", "mistral_common", "megatron.core.ssm", "megatron.core.models.mamba",
@@ -86,7 +90,7 @@ def import_bridge():
         import_module(f"megatron.bridge.training.{name}")
     if not IS_OLD:
         import_module("megatron.bridge.recipes.common")
-    import_module("megatron.bridge.peft.utils").HAVE_TE = False
+    import_module("megatron.bridge.peft.utils").HAVE_TE = HAS_ENGINE
     for name in ("train", "eval"):  # ModelOpt's function returns None unless the model is distilled
         sys.modules[f"megatron.bridge.training.{name}"].get_tensor_shapes_adjust_fn_for_distillation = nothing
 
@@ -115,6 +119,8 @@ def load_state_dict(self, state):
 
 os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1", WANDB_MODE="disabled")
 os.environ.setdefault("TORCHDYNAMO_DISABLE", "1")  # compiling takes minutes, and the stub cannot run Triton's kernels
+if HAS_ENGINE:
+    import_module("transformer_engine.pytorch")
 with stand_ins():
     import_bridge()
 skip_compiling_helpers()
@@ -122,5 +128,6 @@ skip_compiling_helpers()
 Distributed = import_module("megatron.core.optimizer.distrib_optimizer").DistributedOptimizer
 real_state_dict = Distributed.state_dict
 real_load_state_dict = Distributed.load_state_dict
-Distributed.state_dict = state_dict
-Distributed.load_state_dict = load_state_dict
+if not HAS_ENGINE:
+    Distributed.state_dict = state_dict
+    Distributed.load_state_dict = load_state_dict

@@ -1,7 +1,7 @@
 """Jobs that run Megatron's `pretrain()` on GPUs. All their processes are forked from one that has imported Bridge.
 
 Jobs use the current Bridge in build/cuda. With `old=True`, they use Bridge 0.3.1 and megatron-core 0.16.1.
-With `old="0.6"`, they use the set of packages cuda/bridge-0.6.
+With `old="0.6"`, they use the set of packages cuda/bridge-0.6. Options with a `recipe` get Transformer Engine.
 """
 
 import json
@@ -18,11 +18,13 @@ import pytest
 from ...faults import harness
 from ...gpu.machines import PYTHON, CudaPopen  # noqa: F401
 from ..extra_packages import python_path
+from . import fp8_jobs
 from .jobs import DEADLINE_S, options, size_of, weights
 
 HERE = Path(__file__).resolve().parent
 OLD_BRIDGE = HERE.parents[2] / "build" / "old-bridge"
 _undisturbed = {}
+_plain_states = {}
 
 
 class BridgePopen(CudaPopen):
@@ -32,7 +34,7 @@ class BridgePopen(CudaPopen):
     requires = ("megatron.bridge",)
 
 
-def environment(gpus, temporary=None, *, old=False):
+def environment(gpus, temporary=None, *, old=False, engine=False):
     """Return the variables of a job on `gpus`. `temporary` is its directory for temporary files."""
     paths = [Path(harness.__file__).parent]
     if isinstance(old, str):
@@ -41,7 +43,8 @@ def environment(gpus, temporary=None, *, old=False):
         if not OLD_BRIDGE.exists():
             pytest.skip(f"{OLD_BRIDGE} does not exist; bin/test installs it")
         paths.append(OLD_BRIDGE)
-    env = gpus.environment(*paths) | {"TORCHDYNAMO_DISABLE": "1"}
+    env = fp8_jobs.engine_environment(gpus, *paths) if engine else gpus.environment(*paths)
+    env["TORCHDYNAMO_DISABLE"] = "1"
     if temporary is not None:
         env["TMPDIR"] = temporary
     return env
@@ -78,7 +81,7 @@ def pretrain(temporary, gpus, launch, tmp_path):
         job = launch(
             "",
             command=[BridgePopen.python, *through, *program(script, given, tmp_path / home)],
-            env=environment(gpus, temporary, old=old) | (env or {}),
+            env=environment(gpus, temporary, old=old, engine="recipe" in given) | (env or {}),
             node_env={node: visible_gpus(index * nproc, nproc) for index, node in enumerate(nodes)},
             nproc=nproc,
             torch=True,
@@ -95,11 +98,11 @@ def pretrain(temporary, gpus, launch, tmp_path):
 def plain(temporary, gpus, tmp_path):
     """Return a function like `pretrain` that runs the ranks without perdure, and waits until they have succeeded."""
 
-    def run(given, *, nproc=2, home="plain", old=False, script="tiny_bridge.py"):
+    def run(given, *, nproc=2, home="plain", old=False, script="tiny_bridge.py", env=None):
         directory = tmp_path / home
         command = [BridgePopen.python, *program(script, {**given, "enable": False}, directory)]
-        env = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM"))}
-        env |= environment(gpus, temporary, old=old)
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM"))}
+        env = inherited | environment(gpus, temporary, old=old, engine="recipe" in given) | (env or {})
         env |= {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "WORLD_SIZE": str(nproc)}
         log, ranks = directory / "plain.output", []
         with socket.socket() as reserved, open(log, "wb") as output, ExitStack() as running:
@@ -131,3 +134,21 @@ def undisturbed(plain):
         return _undisturbed[key]
 
     return weights_of
+
+
+@pytest.fixture
+def plain_states(plain):
+    """Return a function that gives the `states` of fp8_job.py without perdure and without faults. Tests share runs."""
+
+    def states_of(given, *, nproc=2):
+        blocks = {name: fields for name, fields in given["blocks"].items() if name != "inprocess_restart"}
+        blocks["checkpoint"] = {"save": None, "load": None}
+        given = fp8_jobs.fp8_options(given["recipe"], bf16_moments=given["bf16_moments"], **blocks)
+        key = json.dumps([given, nproc], sort_keys=True)
+        if key not in _plain_states:
+            job = plain(given, nproc=nproc, home=f"plain{len(_plain_states)}", script=fp8_jobs.SCRIPT)
+            _plain_states[key] = fp8_jobs.states(job)
+        assert len(_plain_states[key]) >= nproc
+        return _plain_states[key]
+
+    return states_of
