@@ -316,6 +316,7 @@ class WorkAtRisk(msgspec.Struct, frozen=True):
     cause: str | None
     advice: str | None
     text: str
+    caveat: str | None = None
 
 
 class LiveStatus(msgspec.Struct, frozen=True, kw_only=True):

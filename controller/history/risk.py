@@ -24,6 +24,7 @@ def work_at_risk(job: JobState, step_s: float | None) -> WorkAtRisk | None:
         cause=risk.cause,
         advice=risk.advice,
         text=risk.describe(step_s),
+        caveat=risk.caveat,
     )
 
 

@@ -34,6 +34,11 @@ BRIEF_WRITE_S = 2.0
 
 _CHOSEN_GAPS = (Gap.UNMARKED, Gap.NO_REPLICA)
 """These follow from the kind of training that the user has chosen, so they need no warning."""
+_CHECKPOINT_NAMES = {
+    Source.STANDBY: "the standby checkpoint",
+    Source.LOCAL: "the last local checkpoint",
+    Source.DURABLE: "the last durable checkpoint",
+}
 _LOCAL_SETTINGS = ("non_persistent_local_ckpt_dir", "non_persistent_save_interval", "replication")
 
 
@@ -41,6 +46,7 @@ class Risk(NamedTuple):
     """What a failed process or GPU and a lost node would lose, why, and what helps.
 
     awaits_replica: `node` will fall once a local checkpoint has been replicated.
+    caveat: Why a fault that all processes survive may lose finished steps too.
     """
 
     promise: Promise
@@ -48,6 +54,7 @@ class Risk(NamedTuple):
     advice: str | None
     is_warning: bool
     awaits_replica: bool = False
+    caveat: str | None = None
 
     @property
     def process(self) -> WorkAtRisk:
@@ -68,6 +75,8 @@ class Risk(NamedTuple):
             text += f", because {self.cause}"
         if self.advice is not None:
             text += f"; {self.advice}"
+        if self.caveat is not None:
+            text += f"; {self.caveat}"
         return text
 
 
@@ -114,6 +123,7 @@ def _log_if_new(job: JobState, facts: RoundRisk, risk: Risk) -> None:
         survives_process=risk.process.source is Source.RESCUE,
         lacks_standbys=risk.process.source is Source.DURABLE and bool(facts.standby_obstacles),
         awaits_replica=risk.awaits_replica,
+        has_caveat=risk.caveat is not None,
     )
     level = "info"
     if situation in job.risk.logged:
@@ -174,7 +184,8 @@ def assess(job: JobState) -> Risk | None:
     awaits_replica = node.source is Source.LOCAL and not job.speeds.is_replicating
     if awaits_replica:
         promise = promise._replace(node=_best_first([work for work in off_node if work.source is not Source.LOCAL]))
-    return Risk(promise, _cause(job, facts, protection), advice, is_warning, awaits_replica)
+    caveat = _caveat(protection, promise)
+    return Risk(promise, _cause(job, facts, protection), advice, is_warning, awaits_replica, caveat)
 
 
 def why_no_copy(job: JobState, rank: int, *, has_any_replicas: bool) -> str | None:
@@ -273,6 +284,16 @@ def _cause(job: JobState, facts: RoundRisk, protection: Protection) -> str | Non
     if len(job.round.ranks_on) == 1:
         return "all ranks are on one node"
     return "a rank has replicas only on its own node"
+
+
+def _caveat(protection: Protection, promise: Promise) -> str | None:
+    """Return where an exception or a hang goes back to if a blocked kernel prevents its rescue."""
+    if not protection.blocking_features:
+        return None
+    fallback = next(work.source for work in promise.process if work.source is not Source.RESCUE)
+    target = _CHECKPOINT_NAMES.get(fallback, "the first step")
+    features = " and ".join(protection.blocking_features)
+    return f"an exception or a hang may go back to {target}, because no abort releases the kernels of {features}"
 
 
 def _advice(

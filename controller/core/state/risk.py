@@ -106,7 +106,7 @@ class Situation(msgspec.Struct, frozen=True):
     """What must change for a further line in the log. It leaves out the intervals, because automatic ones drift.
 
     survives_node, survives_process: A rescue covers that fault.
-    awaits_replica: See `Risk.awaits_replica`.
+    awaits_replica, has_caveat: See `Risk`.
     """
 
     gap: Gap | None
@@ -114,6 +114,7 @@ class Situation(msgspec.Struct, frozen=True):
     survives_process: bool
     lacks_standbys: bool
     awaits_replica: bool
+    has_caveat: bool = False
 
 
 class RiskState(msgspec.Struct):

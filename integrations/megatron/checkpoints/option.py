@@ -62,6 +62,7 @@ TUNING = (
     *("ckpt_pg_tensors_cache_path", "ckpt_drop_redundant_extra_state"),
 )
 """The fields of `CheckpointConfig` that only Megatron's own writer obeys."""
+FLEX_BACKENDS = {"deepep": "DeepEP", "deepepv2": "DeepEP", "hybridep": "HybridEP", "ncclep": "NCCL EP"}
 
 
 class WriterChoice(Enum):
@@ -157,6 +158,20 @@ def uncovered_field(config: Any) -> str | None:
     if MEGATRON_UNTESTED not in os.environ and (field := other_value(config, TESTED)):
         return f"perdure's writer has never run with {field}; to use it anyway, pass --megatron-untested to perdure run"
     return None
+
+
+def blocking_features(model: Any) -> tuple[str, ...]:
+    """Return `Protection.blocking_features` for the final options of a model."""
+    features: list[str] = []
+    if getattr(model, "tp_comm_overlap", False):
+        features.append("TP overlap (tp_comm_overlap)")
+    has_experts = getattr(model, "num_moe_experts", None) or getattr(model, "num_experts", None)
+    if has_experts and (megakernel := getattr(model, "moe_megakernel_backend", None)):
+        features.append(f"moe_megakernel_backend = {megakernel}")
+    elif has_experts and getattr(model, "moe_token_dispatcher_type", None) == "flex":
+        backend = getattr(model, "moe_flex_dispatcher_backend", None) or "deepep"
+        features.append(f"{FLEX_BACKENDS.get(backend, backend)} (moe_token_dispatcher_type = flex)")
+    return tuple(features)
 
 
 def other_value(config: Any, expected: Mapping[str, tuple[object, ...]]) -> str | None:

@@ -15,13 +15,13 @@ from ....protocol.control.script_requests import CONTINUES_PREVIOUS, LOADS_PREVI
 from ....protocol.patching.patches import imported_value
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
-from ....worker_runtime.training.runtime_notes import report_training_stage
+from ....worker_runtime.training.runtime_notes import report_training_stage, risk_of
 from ..commands import OWN_ROLLBACK, declare_limits
 from ..settings import has_automatic_local_interval, warn_of_failing_resumes, warn_once
 from ..training_fields import jobs_path
 from .framework import Framework
 from .loads import CheckpointLoad
-from .option import AS_DEFAULT, WriterChoice, has_foreign_manager
+from .option import AS_DEFAULT, WriterChoice, blocking_features, has_foreign_manager
 from .origin import is_evaluation, is_same_directory, omitted_state
 from .records import note_load
 from .saves import MegatronSaves
@@ -72,6 +72,7 @@ class RoundCheckpoints:
     def begin_training(self, context: Any) -> None:
         """Call this just before the training loop. `context` is that of the callback `on_train_start`."""
         self._round.resumed_after(self._framework.step)
+        risk_of(self._round).note_blocking_features(blocking_features(self._framework.config.model))
         if self.writer is None:
             return
         self.saves.lines.on_resume()

@@ -1,13 +1,16 @@
-"""The warnings about configurations whose first fault would end the job."""
+"""The warnings about configurations whose first fault would end the job, or may allow no rescue."""
 
 import sys
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from perdure.integrations.megatron.checkpoints.origin import Origin
-from perdure.integrations.megatron.checkpoints.stage import warn_of_unloadable_state
+from perdure.integrations.megatron.checkpoints.stage import RoundCheckpoints, warn_of_unloadable_state
 from perdure.integrations.megatron.lm.checkpointing import MegatronLM
+
+from ...mentions import Mentions
 
 FIRST_ROUND = SimpleNamespace(rank=0, index=0)
 
@@ -42,3 +45,27 @@ def test_a_url_cannot_be_resumed_with_options_for_the_first_load(warned):
     )
     (line,) = warned
     assert "finetune = True" in line
+
+
+FLEX = {"num_moe_experts": 8, "moe_token_dispatcher_type": "flex"}
+
+
+@pytest.mark.parametrize(
+    ("model", "names"),
+    [
+        ({"tp_comm_overlap": True}, ["tp_comm_overlap"]),
+        (FLEX | {"moe_flex_dispatcher_backend": "deepepv2", "tp_comm_overlap": True}, ["TP overlap", "DeepEP"]),
+        (FLEX | {"moe_flex_dispatcher_backend": "hybridep"}, ["HybridEP"]),
+        (FLEX | {"moe_flex_dispatcher_backend": "future"}, ["future"]),
+        (FLEX | {"moe_megakernel_backend": "mok"}, ["mok"]),
+        ({"num_experts": 8, "moe_token_dispatcher_type": "flex", "moe_enable_deepep": True}, ["DeepEP"]),
+        (FLEX | {"moe_token_dispatcher_type": "alltoall", "moe_flex_dispatcher_backend": "deepep"}, []),
+        (FLEX | {"num_moe_experts": None, "tp_comm_overlap": False}, []),
+    ],
+)
+def test_the_risk_names_the_features_whose_kernels_no_abort_releases(monkeypatch, model, names):
+    risk = mock.Mock()
+    monkeypatch.setattr("perdure.integrations.megatron.checkpoints.stage.risk_of", lambda round: risk)
+    framework = SimpleNamespace(step=0, config=SimpleNamespace(model=SimpleNamespace(**model)))
+    RoundCheckpoints(mock.Mock(), framework, None, None, None, None).begin_training(context=None)
+    risk.note_blocking_features.assert_called_once_with(tuple(map(Mentions, names)))

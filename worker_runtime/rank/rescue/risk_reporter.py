@@ -64,6 +64,7 @@ class RiskReporter:
         self._framework_protection: Protection | None = None
         self._advice: str | None = None
         self._local_needs: tuple[str, ...] | None = None
+        self._blocking_features: tuple[str, ...] = ()
         self._replicas = ReplicaReach.NONE
         self._is_hand_written = True
         self._has_updates = False
@@ -115,6 +116,12 @@ class RiskReporter:
         """Replace the controller's advice; see `Protection`. Call this before `note_own_checkpoints`."""
         self._advice = advice
         self._local_needs = local_needs
+
+    @RISK_REPORT.local()
+    def note_blocking_features(self, features: tuple[str, ...]) -> None:
+        """Set `Protection.blocking_features`."""
+        self._blocking_features = features
+        self._report()
 
     @RISK_REPORT.local()
     def forgo_rescues(self, cause: str) -> None:
@@ -244,6 +251,7 @@ class RiskReporter:
                 gaps.setdefault(Gap.UNMARKED, cause)
         if protection is not None:
             protection = replace(protection, stride=self._stride, advice=self._advice, local_needs=self._local_needs)
+            protection = replace(protection, blocking_features=self._blocking_features)
         report = RiskReport(self._round, self._rank, gaps, standby_obstacle, protection)
         if report == self._sent:
             return

@@ -187,6 +187,31 @@ def test_a_lost_state_is_explained_only_by_what_applies_to_its_rank():
     assert risk.why_no_copy(state, 1, has_any_replicas=True) is None
 
 
+@pytest.mark.parametrize(
+    ("protection", "target"),
+    [
+        ({"standby_steps": 4}, "standby checkpoint"),
+        ({"standby_steps": 4, "replicas": ReplicaReach.OTHER_NODE}, "standby checkpoint"),
+        ({}, "durable checkpoint"),
+    ],
+)
+def test_kernels_that_no_abort_releases_qualify_the_promise_for_an_exception(protection, target):
+    core = measured(blocking_features=("TP overlap", "DeepEP"), **protection)
+    caveat = Mentions("an exception or a hang", target, "TP overlap and DeepEP")
+    assert core.logged("at_risk") == [caveat]
+    status = work_at_risk(core.job.state, step_s=None)
+    assert (status.caveat, status.text) == (caveat, caveat)
+    usual = measured(**protection)
+    assert work_at_risk(usual.job.state, step_s=None).caveat is None
+    assert losses(core) == losses(usual)
+
+
+def test_a_caveat_that_follows_the_first_report_is_logged():
+    core = measured(SHARDED)
+    core.do(RiskReport(0, 0, SHARDED, protection=Protection(blocking_features=("DeepEP",)), step_s=2.0))
+    assert core.logged("at_risk")[1:] == [Mentions("DeepEP")]
+
+
 def test_the_status_has_a_row_and_a_key(tmp_path):
     at_risk = work_at_risk(measured(SHARDED, standby_steps=4).job.state, step_s=None)
     past = running(tmp_path)

@@ -41,6 +41,13 @@ def test_a_higher_risk_is_reported_at_once_and_a_lower_one_once_it_holds():
         assert rank.reports[-1].protection.standby_steps == steps
 
 
+def test_blocking_features_join_a_report_that_was_already_sent():
+    rank = Rank()
+    rank.rescuing.risk.note_own_checkpoints("Bridge writes the checkpoints itself")
+    rank.rescuing.risk.note_blocking_features(("DeepEP",))
+    assert [report.protection.blocking_features for report in rank.reports] == [(), ("DeepEP",)]
+
+
 def test_steps_that_stop_reaching_a_boundary_are_a_gap():
     rank = Rank().train(FIRST_STEPS)
     for pending_steps in range(1, 40):
