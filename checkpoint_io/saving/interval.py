@@ -133,11 +133,14 @@ def next_local_intervals(
     best = best_local_intervals(cost, copy_s, cycle_s, memory_loss_share)
     risk = _risk(cost, rate, between_s, fault="a fault without a rescue")
     written, why = _approach(steps, best.written, cost, risk)
-    if best.staged == best.written:
+    if copy_s is None:
         return LocalIntervals(written, written), why
-    if why:
-        why += f"; the interval of standby checkpoints is {best.staged}"
-    return LocalIntervals(written, best.staged), why
+    # The copies divide the interval of the writes evenly, because one just before a write would protect little.
+    copies = max(round(written / min(best.staged, _nearly_free_steps(copy_s, cost.step_s))), 1)
+    staged = math.ceil(written / copies)
+    if why and staged < written:
+        why += f"; the interval of standby checkpoints is {staged}"
+    return LocalIntervals(written, staged), why
 
 
 def best_local_intervals(cost: Cost, copy_s: float | None, cycle_s: float, memory_loss_share: float) -> LocalIntervals:
@@ -177,14 +180,17 @@ def standby_steps(stall_s: float, step_s: float, rate: StandbyFaults, ranks: int
     They get the share NEARLY_FREE of the time, and more if the expected faults make that pay. That share already
     limits the loss of a small job, so EXTRAPOLATION does not apply.
     """
-    nearly_free = max(math.ceil(stall_s / (NEARLY_FREE * step_s)), 1)
     between_s = max(RANK_FAULT_S / ranks, rate.worked_s)
     if rate.faults:
         between_s = rate.worked_s / rate.faults
     # All faults show the rate, but only some need a standby checkpoint. The next one is assumed to be among them.
     share = max((rate.needing + 1) / (rate.faults + 1), LEAST_STANDBY_SHARE)
     cycle_s = max(between_s / share, step_s)
-    return min(nearly_free, _best_steps(stall_s, step_s, cycle_s))
+    return min(_nearly_free_steps(stall_s, step_s), _best_steps(stall_s, step_s, cycle_s))
+
+
+def _nearly_free_steps(stall_s: float, step_s: float) -> int:
+    return max(math.ceil(stall_s / (NEARLY_FREE * step_s)), 1)
 
 
 def _lost_share(steps: int, cost_s: float, step_s: float, cycle_s: float) -> float:

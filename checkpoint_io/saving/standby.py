@@ -12,7 +12,7 @@ Rules:
 3. It never fails the job. If one rank cannot stage a step, all drop it and keep the older one. After an
    unforeseen error, the next vote ends them on all ranks (`protocol/optional/switches.py`).
 4. It never waits for a write. With `auto`, it waits only briefly for an allocation.
-5. The local tier's `auto` may vote for further ones, in place of writes (`cadence.py`).
+5. If the local tier's interval is `auto` too, it alone chooses the steps between its writes (`cadence.py`).
 6. Where they could change the result or hold up a healthy job, there are none unless the user has asked for them.
 """
 
@@ -39,7 +39,7 @@ from .interval import TOLERANCE
 from .pipeline import Pipeline
 from .request import SaveRequest
 from .sharing import LEAST_BYTES
-from .standby_interval import STALLS_REMEMBERED, Agreement, HookEffect, Measurements, Votes
+from .standby_interval import STALLS_REMEMBERED, Agreement, HookEffect, Measurements, Votes, WriteState
 from .standby_shards import StandbyShards
 
 ALLOCATION_S = 1.0
@@ -154,7 +154,8 @@ class Standbys:
 
     @property
     def _interval(self) -> int | str | None:
-        if self._why_off is not None:
+        """The interval that applies, or None if there is none or the local tier's wish replaces it."""
+        if self._why_off is not None or self._serves_local_tier:
             return None
         return self._pipeline.settings.standby_interval
 
@@ -177,14 +178,11 @@ class Standbys:
         is_delayed = self._is_delayed(agreement)
         if isinstance(interval, int):
             return StandbyOutlook(interval, is_delayed=is_delayed)
-        local_steps = 0
+        steps = agreement.votes.steps
         if self._serves_local_tier:
-            local_steps = agreement.votes.local_steps
-        if interval is None and not local_steps:
+            steps = agreement.votes.local_steps
+        elif interval is None:
             return StandbyOutlook(obstacle=self._why_off)
-        if interval is None:
-            return StandbyOutlook(local_steps, is_delayed=is_delayed)
-        steps = min(agreement.votes.steps, local_steps or agreement.votes.steps)
         # A job that saves nearly every step has no standby checkpoints to measure.
         is_measured = agreement.votes.stall_us > 0 or self._saved_count > STALLS_REMEMBERED
         return StandbyOutlook(steps, is_measured, is_delayed=is_delayed)
@@ -230,6 +228,7 @@ class Standbys:
             steps=self._measurements.wanted_steps(),
             stall_us=round(1e6 * self._measurements.stall_s),
             local_steps=local_steps,
+            local_write=int(self._write_state(agreement.written_step)),
             hook_effect=int(self.hook_effect),
         )
 
@@ -252,6 +251,16 @@ class Standbys:
         if saving is None:
             return save in self._shards.kept
         return len(saving.failures) < len(saving.tiers)
+
+    def _write_state(self, step: int | None) -> WriteState:
+        if step is None:
+            return WriteState.DONE
+        saving = self._pipeline.pending.get(self._context.save_id(step))
+        if saving is not None and not saving.done:
+            return WriteState.PENDING
+        if self._has_copy(step):
+            return WriteState.DONE
+        return WriteState.LOST
 
     def _lacks_memory(self, *, may_retry: bool) -> bool:
         staging = self._pipeline.buffers.staging
@@ -353,27 +362,25 @@ class Standbys:
         agreement = self._agreement_at(step)
         if is_saved or step in pipeline.pending.steps:
             self._saved_count += 1
-            if not self._stays_on_node(step):
+            is_written_locally = pipeline.schedule.tiers(step) == [Tier.LOCAL]
+            agreement.note_copy(step, is_written_locally=is_written_locally)
+            # Only a checkpoint that reaches `save` replaces a standby checkpoint, as a requeue may get other nodes.
+            if not is_written_locally or pipeline.settings.save is None:
                 agreement.tried_step = step
-        else:
-            lacks_vote = self._voted_step is None or self._has_missed_vote(step)
-            if lacks_vote and self._needs_vote(step, agreement):
-                self._vote_at_boundary(step)
-            if self._is_due(step, agreement):
-                agreement.tried_step = step
-                self._try_to_stage(step, state_of)
-        agreement.pass_boundary(step, is_written_locally=Tier.LOCAL in pipeline.schedule.tiers(step))
+            return
+        lacks_vote = self._voted_step is None or self._has_missed_vote(step)
+        if lacks_vote and self._needs_vote(step, agreement):
+            self._vote_at_boundary(step)
+        if self._is_due(step, agreement):
+            agreement.note_copy(step)
+            agreement.tried_step = step
+            self._try_to_stage(step, state_of)
 
     @STANDBYS.local()
     def _time_step(self, step: int) -> None:
         if self._boundary is not None and step > self._boundary[0]:
             last_step, ended_at = self._boundary
             self._measurements.note_step(monotonic() - ended_at, step - last_step)
-
-    def _stays_on_node(self, step: int) -> bool:
-        """Whether the checkpoint of `step` does not reach `save`, so that it cannot replace a standby checkpoint."""
-        pipeline = self._pipeline
-        return pipeline.settings.save is not None and pipeline.schedule.tiers(step) == [Tier.LOCAL]
 
     def _is_due(self, step: int, agreement: Agreement) -> bool:
         interval = self._interval

@@ -5,7 +5,8 @@ a collective, which is normally the vote before each update. All decisions depen
 
 A training's first steps are all staged, until their cost is known. Later rounds and attempts inherit that measurement.
 
-A local tier with an automatic interval may want further ones between its writes. That *wish* is one of the votes.
+A local tier with an automatic interval replaces that interval by its *wish*, which is one of the votes. The wish counts
+from the latest copy of any kind. If that copy is lost, the next step is staged in its place.
 """
 
 from collections import deque
@@ -34,6 +35,15 @@ class HookEffect(IntEnum):
     CHANGES_PARAMETER = auto()
 
 
+class WriteState(IntEnum):
+    """The outcome of a checkpoint for the local tier alone. The highest value of any rank counts."""
+
+    DONE = 0
+    PENDING = auto()
+    LOST = auto()
+    """It was skipped, or its write has failed."""
+
+
 class Votes(NamedTuple):
     """One rank's numbers, or their maxima over all ranks.
 
@@ -45,6 +55,7 @@ class Votes(NamedTuple):
     steps: The wanted interval.
     stall_us: The cost of a standby checkpoint; 0 until it is measured.
     local_steps: The interval that the local tier wants, or 0 for none. Only rank 0 votes for one.
+    local_write: The `WriteState` of `Agreement.written_step`.
     hook_effect: A `HookEffect`.
     has_failed: 1 if an unforeseen error ends the standby checkpoints. The other numbers then mean nothing.
     """
@@ -57,6 +68,7 @@ class Votes(NamedTuple):
     steps: int = 1
     stall_us: int = 0
     local_steps: int = 0
+    local_write: int = 0
     hook_effect: int = 0
     has_failed: int = 0
 
@@ -105,16 +117,18 @@ class Agreement:
         votes: The latest maxima.
         tried_step: See `Votes`. At first, the step after which the round has begun.
         failures: How many of the latest copies were incomplete.
+        written_step: The latest copy, if it is being written to the local tier alone.
     """
 
     def __init__(self, step: int) -> None:
         self.votes = Votes(step)
         self.tried_step = step
         self.failures = 0
+        self.written_step: int | None = None
         self._reviewed_step = step
         self._retry_step = step
-        self._local_step: int | None = None
-        """The latest step that the local tier has written or wished for."""
+        self._copied_step: int | None = None
+        """The step from which the local tier's wish counts, or None if the next step is wanted."""
 
     @property
     def awaits_review(self) -> bool:
@@ -139,15 +153,20 @@ class Agreement:
         """Whether the local tier's interval of standby checkpoints is over at `step`."""
         if not self.votes.local_steps:
             return False
-        return self._local_step is None or step >= self._local_step + self.votes.local_steps
+        return self._copied_step is None or step >= self._copied_step + self.votes.local_steps
 
     def needs_wish(self, step: int) -> bool:
-        """Whether the local tier's wish is unknown, is due, or may have changed with the previous step."""
-        return not self.votes.local_steps or self.is_wished(step) or self._local_step == step - 1
+        """Whether the local tier's wish is unknown or due, or the outcome of the latest copy is unknown."""
+        if self.awaits_review or self.written_step is not None:
+            return True
+        return not self.votes.local_steps or self.is_wished(step)
 
-    def pass_boundary(self, step: int, *, is_written_locally: bool) -> None:
-        if is_written_locally or self.is_wished(step):
-            self._local_step = step
+    def note_copy(self, step: int, *, is_written_locally: bool = False) -> None:
+        """Note that all ranks copy `step`, for a checkpoint of any kind."""
+        self._copied_step = step
+        self.written_step = None
+        if is_written_locally:
+            self.written_step = step
 
     def adopt(self, step: int, votes: Votes) -> bool:
         """Take the maxima of `step`. Return whether they conclude the review of `tried_step`."""
@@ -160,6 +179,10 @@ class Agreement:
                 self.failures += 1
             else:
                 self.failures = 0
+        if votes.local_write == WriteState.LOST or (is_reviewed and self.failures == 1):
+            self._copied_step = None
+        if votes.local_write != WriteState.PENDING:
+            self.written_step = None
         if votes.is_unready and self.has_elapsed(step, "auto"):
             overdue = max(step - self.tried_step - votes.steps, 0)
             self._retry_step = step + min(1 + overdue // 4, LONGEST_DELAY_STEPS)

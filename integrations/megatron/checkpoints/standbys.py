@@ -191,14 +191,15 @@ class MegatronStandbys:
         retain_interval = getattr(self._framework.config.checkpoint, "save_retain_interval", None)
         is_held_back = awaits_commit(step, self._origin.uncommitted, retain_interval, is_requested=self._is_requested)
         risk_of(round).are_standbys_paused = is_held_back
+        if is_held_back:  # a local checkpoint that falls due meanwhile follows at the next step that is allowed
+            return
         if has_automatic_local_interval(round) and not round.must_save(step):
             is_due = checkpointer.is_scheduled(step)  # this call also times the steps
-            if is_due and step != self._saves.saved_step and not is_held_back:
+            if is_due and step != self._saves.saved_step:
                 with round.pause(max=round.settings.save_timeout), without_side_effects():
                     state = build_state()
                 checkpointer.save(step, state)
-        if not is_held_back:
-            checkpointer.stand_by(step, build_state)
+        checkpointer.stand_by(step, build_state)
 
     def _build_state(self, packer: Packer, loop: LoopArguments) -> dict[str, Any]:
         self._has_garbage = True

@@ -9,11 +9,20 @@ from unittest.mock import Mock
 
 import pytest
 import torch
+from msgspec.structs import replace
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 
 from perdure.checkpoint_io.format.names import local_save
 from perdure.checkpoint_io.restore.restore import ShardLocations, restore
-from perdure.checkpoint_io.saving import cadence, interval, staging, standby, standby_shards, writer_client
+from perdure.checkpoint_io.saving import (
+    cadence,
+    interval,
+    staging,
+    standby,
+    standby_interval,
+    standby_shards,
+    writer_client,
+)
 from perdure.checkpoint_io.saving.saver import Saver
 from perdure.checkpoint_io.saving.standby_interval import HookEffect
 from perdure.checkpoint_io.settings import CheckpointSettings
@@ -334,21 +343,73 @@ def test_a_local_checkpoint_does_not_replace_it_because_a_requeue_may_get_other_
     assert [save.step for save in rank.shards.kept] == [2, 5]
 
 
-@pytest.mark.parametrize("has_vote", [True, False])
-def test_the_local_tier_gets_the_steps_that_it_wishes_for_between_its_writes(make_rank, monkeypatch, has_vote):
-    monkeypatch.setattr(cadence, "next_local_intervals", lambda *_: (interval.LocalIntervals(9, 3), "a test"))
-    rank = make_rank(**DEFAULT, non_persistent_save_interval="auto", rescue="off", context={"round": 1})
-    standbys = rank.saver.standbys
+def copies_with_a_local_tier(rank, steps, *, has_vote=True):
+    """Run a loop in which each write ends before the next step. Return the written steps, and the staged ones."""
+    saver = rank.saver
     written, staged = [], []
-    for step in range(1, 19):
+    for step in steps:
         if has_vote:
             rank.vote(step)
-        if rank.saver.is_scheduled(step):
+        if saver.is_scheduled(step):
             written.append(step)
-        standbys.stage(step, lambda: rank.state, is_saved=step in written)
-        if standbys.latest.step == step:
+            saving = saver.save(step, rank.state)
+            assert saving is None or saving.wait(DEADLINE_S)
+        saver.standbys.stage(step, lambda: rank.state)
+        if saver.standbys.latest == saver.pipeline.context.save_id(step):
             staged.append(step)
-    assert (written, staged, standbys.outlook.steps) == ([10], [1, 2, 3, 4, 5, 6, 9, 13, 16], 3)
+    return written, staged
+
+
+@pytest.fixture
+def make_local_rank(make_rank, monkeypatch):
+    """Make a rank whose local tier wants these intervals, whereas `standby_interval = auto` alone wants every step."""
+
+    def make(written, staged, context=(), **settings):
+        intervals = interval.LocalIntervals(written, staged)
+        monkeypatch.setattr(cadence, "next_local_intervals", lambda *_: (intervals, "a test"))
+        monkeypatch.setattr(standby_interval, "standby_steps", lambda *_: 1)
+        context = {"round": 1, **dict(context)}
+        return make_rank(**DEFAULT | settings, non_persistent_save_interval="auto", context=context)
+
+    return make
+
+
+MEASURED = [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.parametrize("options", [{}, GIVEN, {"rescue": "off"}], ids=str)
+@pytest.mark.parametrize("has_vote", [True, False])
+def test_the_local_tier_alone_chooses_the_steps_between_its_writes(make_local_rank, has_vote, options):
+    rank = make_local_rank(9, 3, **options)
+    assert copies_with_a_local_tier(rank, range(1, 19), has_vote=has_vote) == ([10], [*MEASURED, 9, 13, 16])
+    assert rank.saver.standbys.outlook.steps == 3
+
+
+def test_a_given_number_applies_beside_the_local_tier(make_local_rank):
+    rank = make_local_rank(20, 20, standby_interval=4)
+    assert copies_with_a_local_tier(rank, range(1, 19))[1] == [4, 8, 12, 16]
+
+
+@pytest.mark.parametrize("has_vote", [True, False])
+@pytest.mark.parametrize("fault", ["unwritable", "skipped"])
+def test_the_next_step_takes_the_place_of_a_lost_local_checkpoint(make_local_rank, monkeypatch, has_vote, fault):
+    rank = make_local_rank(9, 9)
+    assert copies_with_a_local_tier(rank, range(1, 19), has_vote=has_vote) == ([10], MEASURED)
+    if fault == "skipped":
+        monkeypatch.setattr(rank.saver, "_stage", Mock(side_effect=standby.Unavailable("a test")))
+    else:
+        rank.local.rename(rank.local.with_name("moved"))
+        rank.local.touch()
+    assert copies_with_a_local_tier(rank, range(19, 31), has_vote=has_vote) == ([19, 28], [20, 29])
+
+
+@pytest.mark.parametrize("has_vote", [True, False])
+def test_their_own_interval_applies_again_once_the_local_tier_is_turned_off(make_local_rank, has_vote):
+    rank = make_local_rank(9, 9)
+    copies_with_a_local_tier(rank, range(1, 13), has_vote=has_vote)
+    pipeline = rank.saver.pipeline
+    pipeline.configure(replace(pipeline.settings, non_persistent_save_interval=None), in_round=True)
+    assert copies_with_a_local_tier(rank, range(13, 16), has_vote=has_vote) == ([], [13, 14, 15])
 
 
 def test_it_does_not_make_a_durable_checkpoint_look_cheap(make_rank):

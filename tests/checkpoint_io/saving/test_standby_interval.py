@@ -3,7 +3,7 @@
 import pytest
 
 from perdure.checkpoint_io.saving.interval import Cost, next_local_intervals, standby_steps
-from perdure.checkpoint_io.saving.standby_interval import Agreement, Measurements, Votes
+from perdure.checkpoint_io.saving.standby_interval import Agreement, Measurements, Votes, WriteState
 from perdure.protocol.checkpoints import FaultRate
 from perdure.protocol.reports.standby import StandbyCost, StandbyFaults, StandbyHistory
 
@@ -87,3 +87,21 @@ def test_any_rank_can_put_the_next_one_off_and_a_failure_is_retried_once(votes, 
             agreement.tried_step = step
             found.append(step)
     assert found == staged
+
+
+@pytest.mark.parametrize(("outcome", "wished"), [(WriteState.DONE, 20), (WriteState.LOST, 14)])
+def test_the_ranks_follow_a_local_write_to_its_end(outcome, wished):
+    agreement = Agreement(0)
+    agreement.note_copy(10, is_written_locally=True)
+    for step, state in enumerate([*[WriteState.PENDING] * 3, outcome], 11):
+        assert (agreement.needs_wish(step), agreement.is_wished(step)) == (True, False)
+        agreement.adopt(step, Votes(0, local_steps=10, local_write=state))
+    assert next(step for step in range(14, 30) if agreement.needs_wish(step)) == wished
+
+
+@pytest.mark.parametrize("worked_s", [1e4, 1e5, 1e6, 1e7])
+@pytest.mark.parametrize("steps", [13, 100, 1000])
+def test_the_local_tier_spaces_its_copies_evenly_and_keeps_those_that_are_nearly_free(steps, worked_s):
+    (written, staged), _ = next_local_intervals(steps, Cost(10.0, 0.6, 10.0), 0.5, FaultRate(0, worked_s), 8)
+    assert staged <= 1.5 * standby_steps(0.5, 10.0, StandbyFaults(0, worked_s), 8)
+    assert (written % staged or staged) >= staged / 2
