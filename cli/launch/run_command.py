@@ -24,6 +24,7 @@ from .. import configuration, early_signals
 from ..options import Parser
 from ..printing import print_note
 from . import cluster_defaults, framework_option, front_ends, joining, nested_launchers, torchrun_options
+from .container_runs import check_run_dir
 from .launch_registry import sibling_name
 from .launcher import AgentIdentity, add_job_arguments, find_place, find_run_dir
 from .peer_options import ignoring
@@ -111,6 +112,7 @@ def main(args: argparse.Namespace) -> int:
     if is_one_node and not is_external and not args.require_dir and (moved := move_if_exposed(run_dir)):
         notes.append(describe_move(run_dir, moved))
         run_dir = moved
+    notes += check_run_dir(run_dir, place, os.environ, is_by_address=way.address is not None)
     order = place.order if args.node_rank is None else args.node_rank
     member = join_allocation(args, os.environ, place, settings, run_dir, way)
     if os.environ.get("SLURM_STEP_NUM_NODES", "1") != "1" and not args.require_dir and not shutil.which("scancel"):

@@ -1,4 +1,4 @@
-"""Finds out whether the durable checkpoint directory is inside a container that a scheduler will remove.
+"""Finds out whether a directory of the job is inside a container that a scheduler will remove.
 
 Every write to such a directory succeeds, so the job would commit all its checkpoints, exit with 0, and leave nothing.
 That happens in a pod without its volume, and to a relative path under pyxis, which starts in the image's directory.
@@ -21,6 +21,9 @@ from ..shared.environment_rules import Environ
 MOUNTINFO = Path("/proc/self/mountinfo")
 CONTAINER_SAVE = "SLURM_SPANK__SLURM_SPANK_OPTION_pyxis_container_save"
 """Set with `--container-save`, with which pyxis exports the container before it removes it."""
+CONTAINER_IMAGE = "SLURM_SPANK__SLURM_SPANK_OPTION_pyxis_container_image"
+LOCAL_KINDS = re.compile(r"ext\d|xfs|btrfs|zfs|tmpfs|.*overlay.*")
+"""File systems of one host. enroot may also keep its containers on a shared one."""
 
 
 class Container(NamedTuple):
@@ -28,10 +31,12 @@ class Container(NamedTuple):
 
     ends_with_agent: The container's files are removed when the agent exits.
     fix: How to get a directory that outlives it.
+    is_per_host: pyxis has created it on this host's own storage. An overlay alone may also hold a whole test cluster.
     """
 
     ends_with_agent: bool
     fix: str
+    is_per_host: bool = False
 
 
 def find_container(environ: Environ, pid: int) -> Container | None:
@@ -42,12 +47,14 @@ def find_container(environ: Environ, pid: int) -> Container | None:
         return None
     fix = "give an absolute path in --container-mounts, or set --container-workdir to one"
     name = _root_directory().name
-    if re.fullmatch(r"pyxis_(\d+_)?\d+\.\d+", name):  # without --container-name, pyxis names it after the step
-        return Container(environ.get("SLURM_TASK_PID") == str(pid) and CONTAINER_SAVE not in environ, fix)
     root = mount_of(Path("/"))
-    if name.startswith("pyxis_") or (root is not None and "overlay" in root.kind):
-        return Container(ends_with_agent=False, fix=fix)
-    return None
+    kind = root.kind if root is not None else ""
+    if not name.startswith("pyxis_") and "overlay" not in kind:
+        return None
+    is_of_step = re.fullmatch(r"pyxis_(\d+_)?\d+\.\d+", name) is not None  # its name without --container-name
+    ends_with_agent = is_of_step and environ.get("SLURM_TASK_PID") == str(pid) and CONTAINER_SAVE not in environ
+    is_pyxis = name.startswith("pyxis_") or CONTAINER_IMAGE in environ
+    return Container(ends_with_agent, fix, is_per_host=is_pyxis and LOCAL_KINDS.fullmatch(kind) is not None)
 
 
 def is_in_container(directory: str) -> bool:
@@ -57,6 +64,12 @@ def is_in_container(directory: str) -> bool:
         return False
     mount = mount_of(Path(os.path.realpath(path)))
     return mount is not None and mount.at == Path("/")
+
+
+def is_in_temporary_mount(directory: Path) -> bool:
+    """Whether `directory` is in a /tmp in memory, such as the one that enroot gives each container. May block."""
+    mount = mount_of(Path(os.path.realpath(directory)))
+    return mount is not None and (mount.at, mount.kind) == (Path("/tmp"), "tmpfs")
 
 
 def _root_directory() -> Path:

@@ -296,13 +296,13 @@ class DaemonLink:
     async def _check_container(self, begin: Begin) -> None:
         """Report a durable directory that will vanish with the container as unusable, and warn of one that may."""
         container = find_container(self._environ, os.getpid())
-        if container is None or begin.save is None:
+        if container is None or begin.home is None:
             return
         with trio.move_on_after(TRIAL_S):  # the daemon reports a file system that hangs
-            if not await run_abandonable(is_in_container, begin.save):
+            if not await run_abandonable(is_in_container, begin.home):
                 return
-            problem = f"{begin.save} is inside the container"
-            if container.ends_with_agent:
+            problem = f"{begin.home} is inside the container"
+            if container.ends_with_agent and begin.save is not None:
                 why = f"{problem}, which is removed with all checkpoints when the job ends: {container.fix}"
                 self._deliver(Unwritable((UnusableDirectory(Tier.DURABLE, why),)))
             elif begin.durable:  # thousands of nodes would log the same

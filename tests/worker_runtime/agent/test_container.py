@@ -44,6 +44,23 @@ def test_which_containers_end_with_the_agent(mount_root, environ, pid, source, k
     assert (found and found.ends_with_agent) is ends_with_agent
 
 
+@pytest.mark.parametrize(
+    ("environ", "source", "kind", "is_per_host"),
+    [
+        (TASK, "/enroot/pyxis_7.0", "ext4", True),
+        (TASK, "/enroot/pyxis_named", "tmpfs", True),
+        (TASK | {container.CONTAINER_IMAGE: "/image.sqsh"}, "/", "fuse.fuse-overlayfs", True),
+        (TASK, "/enroot/pyxis_named", "lustre", False),
+        (TASK, "/enroot/pyxis_7.0", "nfs4", False),
+        (TASK, "/", "overlay", False),
+        (POD, "/", "overlay", False),
+    ],
+)
+def test_which_containers_no_other_host_sees(mount_root, environ, source, kind, is_per_host):
+    mount_root(source, kind)
+    assert find_container(environ, 1).is_per_host is is_per_host
+
+
 def test_a_link_to_a_volume_leaves_the_container(mount_root, tmp_path):
     mount_root("/", "overlay")
     (tmp_path / "link").symlink_to("volume")
