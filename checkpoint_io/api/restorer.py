@@ -223,6 +223,7 @@ class Restorer:
         """Let the daemon free its memory. An integration reads in several passes, until its first step or save."""
         if self._prefetched is not None:
             self._prefetched.release()
+            self._prefetched.rate.log(f"restore: rank {self._context.rank}", self._log)
 
     def _end_prefetch(self) -> None:
         if self._prefetched is not None:

@@ -23,6 +23,7 @@ from ...protocol.host.text import size
 from ...protocol.messages.agent_daemon import Begin
 from ..fetch.connection import POLL_S, FetchError
 from ..fetch.prefetched import REPLY, REPLY_S, BlockName, is_released
+from ..fetch.rate import FetchRate
 from ..format.sidecar import BadFormat
 from ..memory_budget import PREFETCH_LEAST_RESERVE, prefetch_shortage
 from ..writer import offers
@@ -105,8 +106,9 @@ class _RoundPrefetch:
 
     def _transfer(self, rank: int, sources: Sources) -> None:
         began = monotonic()
+        rate = FetchRate()
         try:
-            RankTransfer(rank, sources, self._store, self._begin).run()
+            RankTransfer(rank, sources, self._store, self._begin, rate).run()
         except Unwanted:
             pass
         except (FetchError, BadFormat, OSError) as error:
@@ -115,6 +117,7 @@ class _RoundPrefetch:
             self._log_failure("warning", described(error))
         else:
             self._log("debug", f"checkpoint daemon: the prefetch for rank {rank} took {monotonic() - began:.1f} s")
+        rate.log(f"checkpoint daemon: the prefetch for rank {rank}", self._log)
 
     def _log_failure(self, level: str, why: str) -> None:
         if not self._has_logged_failure:

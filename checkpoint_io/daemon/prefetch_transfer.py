@@ -19,6 +19,7 @@ from ...protocol.messages.agent_daemon import Begin
 from ...protocol.messages.shard_transfer import ReadSidecar, ShardName
 from ..fetch.connection import Connection, FetchError
 from ..fetch.prefetched import Block, BlockName
+from ..fetch.rate import FetchRate
 from ..fetch.shard_copy import checked_sidecar
 from ..format.names import local_name
 from ..format.shards import read_sidecar
@@ -71,11 +72,12 @@ class Sources:
 class RankTransfer:
     """The prefetch for one rank, in one thread. Its memory is freed with the last of its blocks."""
 
-    def __init__(self, rank: int, sources: Sources, store: BlockStore, begin: Begin) -> None:
+    def __init__(self, rank: int, sources: Sources, store: BlockStore, begin: Begin, rate: FetchRate) -> None:
         self._rank = rank
         self._sources = sources
         self._store = store
         self._begin = begin
+        self._rate = rate
         self._memory = MemoryFile(memfd_create("perdure-prefetch"))
         self._buffer = memoryview(bytearray(CHUNK))
 
@@ -94,6 +96,7 @@ class RankTransfer:
         for place, shard in self._sources.remote(rank):
             with closing(Connection(place.address, self._begin.keys)) as connection:
                 connection.check = partial(self._store.check_wanted, self._rank)
+                connection.rate = self._rate
                 sidecar = self._sidecar(connection, shard)
                 if sidecar is None:
                     continue

@@ -37,6 +37,7 @@ from ...protocol.run_files.keys import JobKeys
 from ...protocol.transport.addresses import WireError, split_address
 from ...protocol.transport.tls import TlsUnavailable, tls_context
 from ..format.sidecar import CHUNK, DataFile
+from .rate import FetchRate
 
 SILENCE_S = 20.0
 POLL_S = 0.1
@@ -64,6 +65,7 @@ class Connection:
         """keys: None if the job is unencrypted."""
         self.address = address
         self.check: Callable[[], None] = lambda: None
+        self.rate = FetchRate()
         self._keys = keys
         self._socket: socket.socket | None = None
 
@@ -85,7 +87,9 @@ class Connection:
         chunk = parts[0][0] // CHUNK
         spans = tuple((at, at + len(buffer)) for at, buffer in parts)
         receive = partial(self._receive_parts, [buffer for _, buffer in parts])
+        began = monotonic()
         digest = self._request(ReadChunk(shard, number, file.size, chunk, spans), receive)
+        self.rate.add(sum(end - at for at, end in spans), monotonic() - began)
         if digest != file.digests[chunk]:
             what = f"bytes {chunk * CHUNK} to {min((chunk + 1) * CHUNK, file.size)} of file {number}"
             raise FetchError(f"{self.describe(shard)}: {what} are corrupt: their digest differs")

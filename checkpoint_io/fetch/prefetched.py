@@ -28,6 +28,7 @@ from ...protocol.run_files.keys import JobKeys
 from ..format.sidecar import CHUNK, DataFile
 from ..writer.offers import MemoryFile, is_same_user
 from .connection import POLL_S, Connection
+from .rate import FetchRate
 
 REPLY_S = 5.0
 """How long a rank waits for its daemon, which may still be receiving the chunk."""
@@ -68,6 +69,8 @@ class Prefetched:
     """One rank's use of one round's prefetch. Thread-safe. Call `close` at the end of the round."""
 
     def __init__(self, address: str, rank: int) -> None:
+        self.rate = FetchRate()
+        """Measures what the rank fetches itself."""
         self._address = address
         self._rank = rank
         self._released = threading.Lock()
@@ -122,6 +125,7 @@ class PrefetchedConnection(Connection):
 
     def __init__(self, address: str, keys: JobKeys | None, prefetched: Prefetched) -> None:
         super().__init__(address, keys)
+        self.rate = prefetched.rate
         self._prefetched = prefetched
 
     def read(self, request: ReadSidecar | ReadLocations) -> bytes:

@@ -19,7 +19,7 @@ from perdure.checkpoint_io.daemon import prefetch
 from perdure.checkpoint_io.daemon.prefetch_store import BlockStore
 from perdure.checkpoint_io.daemon.prefetch_transfer import Sources
 from perdure.checkpoint_io.directory.catalog import saving_directory
-from perdure.checkpoint_io.fetch import prefetched
+from perdure.checkpoint_io.fetch import prefetched, rate
 from perdure.checkpoint_io.fetch.connection import Connection, FetchError
 from perdure.checkpoint_io.format.names import local_name
 from perdure.checkpoint_io.format.sidecar import CHUNK
@@ -28,8 +28,10 @@ from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.checkpoint_io.writer.offers import new_address
 from perdure.protocol.checkpoints import Prefetch, SaveEvent, ShardPlace, Tier, holders_of
 from perdure.protocol.host.memory import AvailableMemory
+from perdure.protocol.host.text import size
 from perdure.protocol.messages.agent_daemon import Begin
 
+from ...mentions import Mentions
 from ..daemons import DaemonProcess
 from ..shards import SAVE, resume_of, whole, write_shard
 
@@ -81,9 +83,11 @@ class Spare:
         self.before_second_chunk = lambda: None
         self.lines = SimpleQueue()
         self.reports = []
+        self.notes = []
         begin = Begin("n1", "", None, str(root), PATIENCE_S, None, durable=False)
         self.daemon = prefetch.Prefetcher(begin, lambda _, text: self.lines.put(text))
-        self.restorer = Restorer(CheckpointSettings("n1", str(root / "n1")), self.reports.append, lambda *_: None)
+        settings = CheckpointSettings("n1", str(root / "n1"))
+        self.restorer = Restorer(settings, self.reports.append, lambda _, text: self.notes.append(text))
         self.restorer.begin(RoundContext(0, 2, 7, 4, resume=self.resume))
 
     def fetch_ahead(self):
@@ -134,6 +138,35 @@ def test_a_daemon_that_begins_after_the_restore_fetches_nothing(spare):
     spare.daemon.order(spare.resume)
     await_end()
     assert spare.transfers == {"rank": CHUNKS}
+
+
+def test_the_daemon_and_the_rank_each_log_the_rate_of_their_part(spare):
+    def fail():
+        raise FetchError("on purpose")
+
+    spare.before_second_chunk = fail
+    spare.fetch_ahead()
+    assert spare.lines.get(timeout=PATIENCE_S) == Mentions("rank 0", f"fetched {size(CHUNK)}", "s)")
+    spare.restore()
+    spare.restorer.note_step(SAVE.step + 1)
+    assert spare.notes == [Mentions("rank 0", "fetched", "MB", "s)")]
+
+
+@pytest.mark.parametrize(
+    ("nbytes", "seconds", "level", "terms"),
+    [
+        (60e9, 60, "info", ["60.0 GB", "1.0 GB/s"]),
+        (60e9, 400, "warning", ["150 MB/s", "network_interface"]),
+        (1e3, 0.5, "info", ["2.0 kB/s"]),
+    ],
+)
+def test_only_a_long_and_slow_fetch_is_a_warning(nbytes, seconds, level, terms):
+    lines = []
+    measured = rate.FetchRate()
+    for _ in range(2):
+        measured.add(int(nbytes / 2), seconds / 2)
+    measured.log("rank 3", lambda *line: lines.append(line))
+    assert lines == [(level, Mentions("rank 3", *terms))]
 
 
 def hold_second_chunk(spare):
