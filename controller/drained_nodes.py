@@ -1,11 +1,13 @@
 """Asks Slurm which nodes of the job it has in the state DRAIN or FAIL; see `core/policies/early_findings.py`.
 
 Only the controller asks, and rarely, because `scontrol` fetches the records of all nodes of the cluster. A failed or
-late answer changes nothing, and doubles the interval.
+late answer changes nothing, and doubles the interval. One warning reports that `scontrol` is missing, as in most
+containers, or that it keeps failing.
 """
 
 import os
 import re
+import shutil
 import signal
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -13,6 +15,7 @@ from contextlib import suppress
 import trio
 
 from ..protocol.host.host_lists import compress, is_plain_name
+from ..protocol.host.notes import Warn
 from ..protocol.host.slurm import query_environment
 from ..protocol.host.text import excerpt
 from .core.state.events import NodesDrained
@@ -24,16 +27,19 @@ INTERVAL_WITHOUT_SPARES_S = 300.0
 """Without a hot spare, the answer is only logged."""
 LONGEST_INTERVAL_S = 3600.0
 TIMEOUT_S = 30.0
+FAILURES_TO_WARN = 3
 
+_CONSEQUENCE = "so the job does not notice when Slurm drains a node; `perdure drain NODE` moves its ranks to a spare"
 _STATE = re.compile(r"\sState=(\S+)")
 _BAD_STATE = re.compile("DRAIN|FAIL")
 _REASON = re.compile(r"\sReason=(.*)")
 _USER_AND_TIME = re.compile(r" \[[^\[\]]*@[^\[\]]*\]\s*$")
 
 
-async def watch_drained_nodes(job: JobState, report: Callable[[NodesDrained], None]) -> None:
+async def watch_drained_nodes(job: JobState, report: Callable[[NodesDrained], None], warn: Warn) -> None:
     """Call `report` whenever Slurm's answer differs from what the job knows."""
     interval_s = FIRST_QUERY_S
+    failures = 0
     while True:
         await trio.sleep(interval_s)
         nodes = {agent.node for agent in job.roster.attached if is_plain_name(agent.node)}
@@ -41,6 +47,12 @@ async def watch_drained_nodes(job: JobState, report: Callable[[NodesDrained], No
             continue
         drained = parse_drained(await _show_nodes(nodes))
         if drained is None:
+            if not failures and not shutil.which("scontrol"):
+                warn(f"scontrol is not in PATH, {_CONSEQUENCE}")
+                return
+            failures += 1
+            if failures == FAILURES_TO_WARN:
+                warn(f"`scontrol show node` has failed {failures} times, {_CONSEQUENCE}")
             interval_s = min(2 * max(interval_s, INTERVAL_S), LONGEST_INTERVAL_S)
             continue
         drained = {node: text for node, text in drained.items() if node in nodes}

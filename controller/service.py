@@ -39,7 +39,14 @@ from ..protocol.exit_codes import code_of_signal
 from ..protocol.host.process_id import this_process
 from ..protocol.host.signals import WARNINGS, ending_signals
 from ..protocol.host.syscalls import pidfd_open
-from ..protocol.log_events.job import EndedEvent, InspectEvent, LimitsEvent, NoticeEvent, TimeLimitEvent
+from ..protocol.log_events.job import (
+    AllocationEvent,
+    EndedEvent,
+    InspectEvent,
+    LimitsEvent,
+    NoticeEvent,
+    TimeLimitEvent,
+)
 from ..protocol.log_events.processes import ConnectionsEvent, FrozenEvent, JournalEvent, ListeningEvent
 from ..protocol.messages.controller_agent import InjectFault, InjectionFailed
 from ..protocol.run_files import changed_settings
@@ -405,10 +412,13 @@ class Controller:
         timing = StopTiming(lambda: lead_time.needed_s(state), lambda: state.stop.request is not None, put)
         nursery.start_soon(enforce_time_limits, state.settings, began, put, self._warn_of_time_limit, timing)
         if state.is_in_slurm:
-            nursery.start_soon(watch_drained_nodes, state, put)
+            nursery.start_soon(watch_drained_nodes, state, put, self._warn_of_allocation)
 
     def _warn_of_time_limit(self, text: str) -> None:
         self._log.line(TimeLimitEvent(text, level="warning"))
+
+    def _warn_of_allocation(self, text: str) -> None:
+        self._log.line(AllocationEvent(text, level="warning"))
 
     def _drain_inbox(self) -> list[Event]:
         """Empty the main loop's queue, and return the events that its items stand for."""

@@ -21,6 +21,10 @@ class EnvironmentEvent(LogEvent, tag="environment", frozen=True):
     is_routine = True
 
 
+class AllocationEvent(LogEvent, tag="allocation", frozen=True):
+    """A node has fewer CPUs than ranks with GPUs, or the job cannot ask Slurm for drained nodes."""
+
+
 class ThreadsEvent(LogEvent, tag="threads", frozen=True):
     """perdure set `OMP_NUM_THREADS=1` for each rank.
 

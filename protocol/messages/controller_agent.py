@@ -237,6 +237,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     has_node_rank: `order` is the value of `--node-rank`, which no other node should have.
     framework: The value of `--framework`; empty without that option.
     has_nvml: The ranks can use NVIDIA GPUs.
+    cpus, gpus: How many of each the agent's ranks may use together.
     """
 
     version: int
@@ -261,6 +262,8 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     origin: float = 0.0
     arguments: Arguments = ()
     has_nvml: bool = False
+    cpus: int = 0
+    gpus: int = 0
 
 
 class Report(msgspec.Struct, frozen=True, tag="report"):

@@ -9,6 +9,7 @@ import trio.testing
 from perdure.controller import drained_nodes
 from perdure.controller.drained_nodes import parse_drained, watch_drained_nodes
 
+from ..mentions import Mentions
 from .core.phases.planned_restarts import running
 
 
@@ -51,11 +52,31 @@ def test_only_changes_are_reported_and_a_failure_only_delays_the_next_query(monk
 
     async def main():
         with trio.move_on_after(500):
-            await watch_drained_nodes(core.state, report)
+            await watch_drained_nodes(core.state, report, pytest.fail)
 
     monkeypatch.setattr(drained_nodes, "_show_nodes", show)
+    monkeypatch.setattr(drained_nodes.shutil, "which", lambda name: name)
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert (times, reports) == ([10, 70, 130, 250, 490], [["host1"], []])
+
+
+@pytest.mark.parametrize(("path", "time_s"), [(None, 10), ("/usr/bin/scontrol", 370)])
+def test_one_warning_reports_that_drained_nodes_go_unnoticed(monkeypatch, path, time_s):
+    warnings = []
+
+    async def show(nodes):
+        return ""
+
+    async def main():
+        with trio.move_on_after(20_000):
+            await watch_drained_nodes(
+                running().state, pytest.fail, lambda text: warnings.append((trio.current_time(), text))
+            )
+
+    monkeypatch.setattr(drained_nodes, "_show_nodes", show)
+    monkeypatch.setattr(drained_nodes.shutil, "which", lambda name: path)
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert warnings == [(time_s, Mentions("scontrol", "drains"))]
 
 
 @pytest.mark.parametrize("script", [None, "trap '' TERM; echo NodeName=n0; exec /bin/sleep 600"])

@@ -338,6 +338,8 @@ class Agent:
             framework=framework_of(options.command),
             port=port,
             has_nvml=options.has_nvml,
+            cpus=len(os.sched_getaffinity(0)),
+            gpus=options.gpus,
             origin=self._given.origin if self._given is not None else 0.0,
         )
 

@@ -17,7 +17,8 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from ....protocol.config.knobs import show
-from ....protocol.log_events.job import SettingsEvent
+from ....protocol.host.text import counted
+from ....protocol.log_events.job import AllocationEvent, SettingsEvent
 from ....protocol.messages.controller_agent import Hello
 from ....protocol.names import AgentName
 from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
@@ -103,6 +104,17 @@ def compare_layout(job: JobState, hello: Hello) -> None:
         text = f"agents {other} and {hello.agent} were both given --node-rank={hello.order}"
         fix = "so their names decide the order of their ranks: give each node its own --node-rank"
         job.log(SettingsEvent(f"{text}, {fix}", level="warning", host=hello.host))
+
+
+def check_cpus(job: JobState, hello: Hello) -> None:
+    """Warn of the first agent whose ranks with GPUs have to share CPUs. A rank needs one to keep its GPU busy."""
+    ranks = min(len(hello.slots), hello.gpus)
+    if hello.cpus >= ranks or job.has_warned_of_cpus:
+        return
+    job.has_warned_of_cpus = True
+    text = f"node {hello.node} has only {counted(hello.cpus, 'CPU')} for {ranks} ranks with GPUs, which slows them"
+    fix = "request several CPUs per rank, under Slurm with --cpus-per-task"
+    job.log(AllocationEvent(f"{text}: {fix}", level="warning", host=hello.host))
 
 
 def compare(job: JobState, hello: Hello) -> None:

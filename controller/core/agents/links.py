@@ -65,6 +65,7 @@ def attached(job: JobState, event: Attached) -> None:
     configuration.compare(job, hello)
     if known is not agent:
         configuration.compare_layout(job, hello)
+        configuration.check_cpus(job, hello)
     ledger.take(job, agent, hello.saves, from_scan=False)
     intake.take(job, agent, (*hello.pending, *hello.slots))
     sizing.agent_joined(job, hello)

@@ -194,6 +194,7 @@ class JobState(msgspec.Struct):
     """The first agent that was given `--nnodes`, and the option's value."""
     node_ranks: dict[int, AgentName] = {}
     """The latest agent with each value of `--node-rank`."""
+    has_warned_of_cpus: bool = False
     max_size: int = 0
     """The largest world size that `--nnodes` allows; 0 without that option."""
     smallest: tuple[int, int] | None = None

@@ -108,3 +108,10 @@ def test_a_shared_node_rank_is_logged_unless_the_node_replaces_a_lost_one() -> N
     core.do(Attached(core.hello("n3", order=1, has_node_rank=True)))
     [warning] = core.logged("settings")
     assert warning.startswith("agents n2 and n3 were both given --node-rank=1")
+
+
+def test_only_the_first_node_with_fewer_cpus_than_ranks_with_gpus_is_reported() -> None:
+    core = CoreHarness((4, 4, 4, 4, 4))
+    for agent, cpus, gpus in (("n0", 4, 8), ("n1", 1, 0), ("n2", 2, 2), ("n3", 2, 8), ("n4", 1, 4)):
+        core.do(Attached(core.hello(agent, cpus=cpus, gpus=gpus)))
+    assert core.logged("allocation") == [Mentions(core.nodes["n3"], "2 CPUs", "4 ranks", "--cpus-per-task")]
