@@ -16,6 +16,7 @@ from ...launchers.batch_script import EXAMPLE, JobRequest, batch_script
 from ...launchers.slurm_site import JobRefused, NoSlurm, read_site, site_warnings
 from ...protocol.config.rules import ConfigurationError, Violation, size_violations
 from ...protocol.exit_codes import ExitCode
+from ...protocol.frameworks import LOOP
 from ...protocol.settings import KNOBS, Settings
 from .. import configuration
 from ..options import positive_integer
@@ -122,7 +123,8 @@ def request_of(args: argparse.Namespace) -> JobRequest:
         knobs[KNOBS["min_world_size"].variable] = str(fixed_world_size(settings, args.nodes * ranks_per_node))
     for line in chosen.warnings:
         print_note("slurm", line)
-    if settings.save is None and settings.non_persistent_local_ckpt_dir is None:
+    # A framework's script names its directory itself.
+    if args.framework in (None, LOOP) and settings.save is None and settings.non_persistent_local_ckpt_dir is None:
         needed = "--save DIR --save-interval N --most-recent-k 3"
         print_note("slurm", f"perdure saves no checkpoints in this job; to save them, add {needed}")
     srun = [f"{name}={value}" if value else name for name, value in args.srun]

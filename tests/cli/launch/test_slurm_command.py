@@ -95,6 +95,12 @@ def test_the_script_adds_only_the_world_size(line, expected, tmp_path, capsys):
     assert "saves no checkpoints" in said
 
 
+@pytest.mark.parametrize(("framework", "is_said"), [("megatron", False), ("huggingface", False), ("loop", True)])
+def test_a_frameworks_script_may_save_without_an_option(framework, is_said, capsys):
+    assert main(["slurm", "--framework", framework, "train.py"]) == ExitCode.COMPLETED
+    assert ("saves no checkpoints" in capsys.readouterr().err) == is_said
+
+
 @pytest.mark.parametrize(
     ("line", "said"),
     [

@@ -40,7 +40,7 @@ def corpus():
     return os.path.abspath("corpus")
 
 
-def report(word, step, context):
+def report(word, step, context, **more):
     parameters = [each for chunk in context.model for each in chunk.parameters()]
     values = b"".join(each.detach().float().cpu().numpy().tobytes() for each in parameters)
     facts = {
@@ -59,7 +59,7 @@ def report(word, step, context):
         ],
     }
     with open("reports.jsonl", "a") as file:
-        file.write(json.dumps(facts) + "\n")
+        file.write(json.dumps(facts | more) + "\n")
 
 
 def is_due(kind, step):

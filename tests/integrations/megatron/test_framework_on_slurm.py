@@ -1,12 +1,8 @@
 """perdure's main job: an unedited Megatron script on GPUs under one `srun` line, with perdure from a wheel."""
 
 import json
-import os
 import re
-import shlex
-import shutil
 import signal
-import socket
 import subprocess
 from contextlib import contextmanager
 
@@ -14,22 +10,16 @@ import pytest
 
 from perdure.protocol.exit_codes import ExitCode
 
-from ...gpu.machines import PYTHON
-from ...slurm.harness import ROOT, SlurmJob, heal, kill_node, node_daemon, slurm, until
+from ...slurm.harness import heal, kill_node, slurm, until
+from ...slurm.readme import submitted_plainly
 from ...suites import in_release
-from ...tree import copy_tracked
 from ..extra_packages import python_path
-from .conftest import HERE
 from .jobs import reports, resumed_from, tracked_step, weights
+from .slurm_jobs import WITHIN_S, fail_gpu, job_in, launched, node_of, plain_weights, wheel_environment
 
 # The cluster's nodes are on one machine, and only the stub gives each of them its own GPU 0.
 pytestmark = [pytest.mark.slurm, pytest.mark.timed, pytest.mark.stub]
 
-PLAIN_LINE = """
-    srun --nodes=2 --ntasks-per-node=1
-    bash -c 'RANK=$SLURM_PROCID LOCAL_RANK=$SLURM_PROCID WORLD_SIZE=2 exec python train.py "$0"'
-"""
-"""Megatron-LM does not read its rank from Slurm's variables. Its first barrier uses the GPU with the rank's number."""
 BATCH_SCRIPT = r"""#!/bin/bash
 #SBATCH --nodes=4 --ntasks-per-node=1 --no-kill --requeue --open-mode=append
 srun --no-kill --kill-on-bad-exit=0 \
@@ -69,106 +59,23 @@ EVENTS_IN_EVALUATIONS = [
 ]
 BRIDGE = "train_on_slurm.py"
 MEGATRON_LM = "train_lm_on_slurm.py"
-WITHIN_S = 600
-
-
-def install_wheel(directory):
-    """Create a virtual environment with Bridge and a wheel of perdure, and return its directory of programs."""
-    source, venv = directory / "source", directory / "venv"
-    copy_tracked(source)
-    offline = "-q", "--no-deps", "--no-index", "--no-cache-dir", "--disable-pip-version-check"
-    slurm(str(PYTHON), "-m", "pip", "wheel", *offline, "--no-build-isolation", "-w", str(directory), str(source))
-    shutil.rmtree(source)
-    slurm(str(PYTHON), "-m", "venv", "--without-pip", "--system-site-packages", str(venv))
-    (wheel,) = directory.glob("perdure-*.whl")
-    python = str(venv / "bin" / "python")
-    slurm(python, "-m", "pip", "install", *offline, "--ignore-installed", str(wheel))
-    assert slurm(python, "-P", "-c", "import perdure; print(perdure.__file__)").startswith(str(venv))
-    return venv / "bin"
 
 
 @pytest.fixture
 def env(gpus, temporary, tmp_path):
-    """Return the environment of a job, whose PATH begins with a virtual environment that has perdure's wheel."""
-    if node_daemon("n1") is None:
-        pytest.skip("the nodes of this cluster are not daemons on this machine")
-    programs = install_wheel(tmp_path)
-    gpus.network = True
-    env = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM_JOB"))}
-    env |= gpus.environment()
-    env |= {"PATH": f"{programs}:{env['PATH']}", "SLURM_JOB_NAME": os.path.basename(temporary)}
-    return env | {"TMPDIR": temporary, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-
-
-def job_in(folder, script):
-    """Return a job whose working directory has the script."""
-    job = SlurmJob(folder)
-    job.home = folder
-    folder.mkdir()
-    shutil.copy(HERE / script, folder / "train.py")
-    for name in ("bridge_imports.py", "script_events.py"):
-        shutil.copy(HERE / name, folder)
-    assert not any("perdure" in each.read_text() for each in folder.iterdir())
-    return job
+    return wheel_environment(gpus, temporary, tmp_path)
 
 
 @contextmanager
-def launched(job, line, events, env):
-    with open(job.output, "ab") as output:
-        streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
-        srun = subprocess.Popen([*shlex.split(line), json.dumps(events)], cwd=job.folder, env=env, **streams)
-    try:
-        job.id = until(lambda: slurm("squeue", "-h", "-o", "%i", "-n", env["SLURM_JOB_NAME"]).strip(), "the job starts")
-        yield srun
-    finally:
-        try:
-            job.clean_up()
-        finally:
-            srun.kill()
-            srun.wait()
-
-
-@contextmanager
-def submitted(job, events, env, text=BATCH_SCRIPT):
+def submitted(job, events, env):
     script = job.folder / "job.sbatch"
-    script.write_text(text)
+    script.write_text(BATCH_SCRIPT)
     command = "sbatch", "--parsable", f"--output={job.output}", str(script), json.dumps(events)
     job.id = subprocess.check_output(command, cwd=job.folder, env=env, text=True, timeout=WITHIN_S).strip()
     try:
         yield
     finally:
         job.clean_up()
-
-
-def plain_weights(folder, script, env):
-    """Return the final weights of the same script without perdure and without faults."""
-    job = job_in(folder, script)
-    with socket.socket() as reserved:
-        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # rank 0 can still listen on this port
-        reserved.bind(("127.0.0.1", 0))
-        store = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserved.getsockname()[1])}
-        with launched(job, PLAIN_LINE, [], env | store) as srun:
-            assert srun.wait(WITHIN_S) == 0, job.story()
-    return weights(job)
-
-
-def node_of(job, event):
-    """Wait for one of `EVENTS`, and return the node on which it has happened."""
-
-    def node():
-        assert not job.verdict(), job.story()
-        return (job.folder / event).exists() and (job.folder / event).read_text()
-
-    return until(node, job.story, WITHIN_S)
-
-
-def fail_gpu(job, gpus, *, rank, step):
-    """Let the GPU of a rank that is held before `step` fall off the bus, and return its node."""
-    node = node_of(job, f"hold:{rank}:{step}")
-    gpus.xid(0, 79, node=node)
-    gpus.lost(0, node=node)
-    (job.folder / f"continue:{step}").touch()
-    return node
 
 
 def lose_node(job, lost, *, step):
@@ -308,18 +215,9 @@ def test_faults_and_a_preemption_in_evaluations_lose_at_most_one_step(env, tmp_p
 # ---- the README's line, for a script that keeps Megatron's writer ---------------------------------------------------
 
 
-def readme_script():
-    """Return a batch script with the README's line, for one node of two GPUs and its spare."""
-    (line,) = re.findall(r"^srun .*?(?=```)", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)
-    line = re.sub(r" --gpus-per-node=\d+", "", line)  # Slurm does not know the stub's GPUs
-    line = re.sub(r"(--nodes=|--nproc |-world-size )\d+", r"\g<1>2", line)
-    header = "#!/bin/bash\n#SBATCH --nodes=2 --no-kill --requeue --open-mode=append\n"
-    return header + line.replace("pretrain.py", 'train.py "$1"')
-
-
-def readme_environment(job, env):
-    """Only the test needs these two settings: to find the log, and to stay on the loopback interface."""
-    return env | {"RESHARDABLE": "1", "PERDURE_RUN_DIR": str(job.run_dir), "PERDURE_NETWORK_INTERFACE": "lo"}
+def with_readmes_line(job, events, env):
+    """Submit the line for one node of two GPUs and its spare."""
+    return submitted_plainly(job, env | {"RESHARDABLE": "1"}, nodes=1, nproc=2, arguments=[json.dumps(events)])
 
 
 def fault_before(job, gpus, step, failing_gpus=()):
@@ -348,7 +246,7 @@ def check_resumes_from_standbys(job, earliest_steps):
 def test_the_readmes_line_resumes_from_standbys_on_a_spare_and_after_a_requeue(env, gpus, tmp_path):
     job = job_in(tmp_path / "job", BRIDGE)
     events = ["hold:0:8", "hold:0:14", "kill:0:14", "hold:0:20"]
-    with submitted(job, events, readme_environment(job, env), readme_script()):
+    with with_readmes_line(job, events, env):
         first_node, after_xid = fault_before(job, gpus, 8, failing_gpus=(0, 1))
         spare, after_kill = fault_before(job, gpus, 14)
         _, after_requeue = fault_before(job, gpus, 20, failing_gpus=(0,))
@@ -366,7 +264,7 @@ def test_the_readmes_line_resumes_from_standbys_on_a_spare_and_after_a_requeue(e
 def test_the_readmes_line_resumes_bridge_0_6_from_a_standby_on_a_spare(env, gpus, tmp_path):
     env = env | {"PYTHONPATH": gpus.environment(python_path("cuda/bridge-0.6"))["PYTHONPATH"]}
     job = job_in(tmp_path / "job", BRIDGE)
-    with submitted(job, ["hold:0:8"], readme_environment(job, env), readme_script()):
+    with with_readmes_line(job, ["hold:0:8"], env):
         node, after_xid = fault_before(job, gpus, 8, failing_gpus=(0,))
         check_resumes_from_standbys(job, [after_xid])
     gpus.lost(0, on=False, node=node)
