@@ -172,6 +172,14 @@ class Checkpointer:
 
     # ---- for perdure's own training loops ---------------------------------------------------------------------
 
+    def check_temporary(self, state: Mapping[str, Any]) -> None:
+        """Like `check`, for a state with converted copies of tensors, whose memory the next step needs again."""
+        self.check(state)
+        if self._keeps:
+            pipeline = self.saver.pipeline
+            with pipeline.current_context().pause(self.settings.save_timeout):
+                pipeline.buffers.release_state(self.settings.save_timeout)
+
     def before_update(self) -> None:
         """See `Saver.before_update`."""
         self.saver.before_update()

@@ -64,6 +64,7 @@ class _LayoutRequest:
     signature: the signature of the states that it serves.
     omitted: the tensors that other ranks are expected to stage; None while that is unknown.
     done: set when `layout` or `error` is set.
+    thread: builds the layout, and holds the state until it ends.
     layout: the layout with all tensors.
     is_claimed: a save has used the request, so a late prediction must not change the buffers.
     """
@@ -71,6 +72,7 @@ class _LayoutRequest:
     signature: object
     omitted: Set[str] | None
     done: threading.Event = field(default_factory=threading.Event)
+    thread: threading.Thread | None = None
     layout: Layout | None = None
     is_claimed: bool = False
     prepared: Prepared | None = None
@@ -209,6 +211,13 @@ class Buffers:
         if request is not before and request.omitted is None and self.sharing is not None:
             self.sharing.predict(flat, partial(self._allocate, request, self._threads.over))
 
+    def release_state(self, limit_s: float) -> None:
+        """Wait up to `limit_s` seconds until nothing refers to the state that `prepare` has got."""
+        request = self._request
+        if request is not None and request.thread is not None:
+            request.thread.join(limit_s)
+            request.error = None  # its traceback has the state, and the next save tries again
+
     def _request_layout(self, flat: Flat, context: RoundContext) -> _LayoutRequest:
         request = self._request
         # A request that has ended without a layout has failed, and is made again.
@@ -226,7 +235,8 @@ class Buffers:
             request.omitted = None  # until the node's ranks have made a prediction or an agreement
         self._request = request
         arguments = request, flat, context, self._threads.over
-        self._threads.start(threading.Thread(target=self._make, args=arguments, name="perdure-layout", daemon=True))
+        request.thread = threading.Thread(target=self._make, args=arguments, name="perdure-layout", daemon=True)
+        self._threads.start(request.thread)
         return request
 
     # ---- in the thread ----------------------------------------------------------------------------------------

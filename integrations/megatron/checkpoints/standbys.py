@@ -226,7 +226,7 @@ class MegatronStandbys:
         try:
             save = _on_all_ranks(partial(try_local_save, self._framework, loop))
             packer = Packer(save, self._round.rank)
-            _on_all_ranks(lambda: checkpointer.check(packer.pack(save) | self._labels()))
+            _on_all_ranks(lambda: checkpointer.check_temporary(packer.pack(save) | self._labels()))
         except UnsavableState as error:
             self._refuse(str(error), has_failed=True)
             return
