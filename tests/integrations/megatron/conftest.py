@@ -96,9 +96,9 @@ def pretrain(temporary, gpus, launch, tmp_path):
 
 @pytest.fixture
 def plain(temporary, gpus, tmp_path):
-    """Return a function like `pretrain` that runs the ranks without perdure, and waits until they have succeeded."""
+    """Return a function like `pretrain` that runs the ranks without perdure, and waits until they have exited."""
 
-    def run(given, *, nproc=2, home="plain", old=False, script="tiny_bridge.py", env=None):
+    def run(given, *, nproc=2, home="plain", old=False, script="tiny_bridge.py", env=None, code=0):
         directory = tmp_path / home
         command = [BridgePopen.python, *program(script, {**given, "enable": False}, directory)]
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM"))}
@@ -115,7 +115,7 @@ def plain(temporary, gpus, tmp_path):
                     running.enter_context(BridgePopen(command, env=own, cwd=directory, stdout=output, stderr=output))
                 )
                 running.callback(ranks[-1].kill)
-            assert all(each.wait(DEADLINE_S) == 0 for each in ranks), log.read_text()[-8000:]
+            assert all(each.wait(DEADLINE_S) == code for each in ranks), log.read_text()[-8000:]
         return SimpleNamespace(home=directory, output=log.read_text)
 
     return run

@@ -1,14 +1,25 @@
 """Bridge in FP8, with Transformer Engine's own layers and optimizer. Each step must have the bits of plain Bridge."""
 
+import os
+
 import pytest
 
-from .fp8_jobs import SCRIPT, fp8_options, states
-from .jobs import DEADLINE_S, resumed_from
+from ...mentions import Mentions
+from ...warm import run_warm
+from .conftest import HERE, BridgePopen, environment
+from .fp8_jobs import ALLOW_PICKLE, EXPERTS, SCRIPT, TENSOR, fp8_options, states
+from .jobs import DEADLINE_S, IN_PROCESS, logged, processes, resume_results, resumed_from
+from .writer_jobs import lines
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 release = pytest.mark.release
 
-FAULTS = ("barrier:6", "kill_in_forward:1:6", "barrier:10", "raise_in_forward:1:10")
+KILL = ("barrier:6", "kill_in_forward:0:6")
+EXCEPTION = ("barrier:10", "raise_in_forward:1:10")
+
+
+def case(name, recipe, *, marks=release, **options):
+    return pytest.param(recipe, options, id=name, marks=marks)
 
 
 def run(pretrain, given, **settings):
@@ -17,9 +28,77 @@ def run(pretrain, given, **settings):
     return job
 
 
-@pytest.mark.parametrize("recipe", ["delayed"])
-def test_a_kill_and_an_exception_resume_exactly_from_standby_checkpoints(pretrain, plain_states, recipe):
-    given = fp8_options(recipe, FAULTS)
+def test_the_kernels_are_close_to_fp32(gpus, tmp_path):
+    command = [BridgePopen.python, HERE / "check_engine_kernels.py"]
+    done = run_warm(command, popen=BridgePopen, env=os.environ | environment(gpus, engine=True), cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(
+    ("recipe", "options"),
+    [
+        case("delayed", "delayed", marks=()),
+        case("current", "current"),
+        case("mxfp8", "mxfp8"),
+        case("blockwise", "blockwise"),
+        case("current-tensor", "current", model=TENSOR, bf16_moments=True),
+        case("mxfp8-experts", "mxfp8", model=EXPERTS, bf16_moments=True),
+        case("delayed-experts", "delayed", model=EXPERTS, mixed_precision={"fp8_param_gather": False}),
+    ],
+)
+def test_a_kill_and_an_exception_resume_exactly_from_standby_checkpoints(pretrain, plain_states, recipe, options):
+    given = fp8_options(recipe, KILL + EXCEPTION, **options)
     job = run(pretrain, given, standby_interval=2)
     assert resumed_from(job) == [0, 4, 8]
     assert states(job) == plain_states(given)
+    assert resume_results(job) == ["verified", "verified"]
+    assert logged(job, "at_risk")[0] == Mentions("model.fp8", "--megatron-untested")
+    assert lines(job, "no resume is possible") == []
+
+
+@release
+def test_a_restart_in_process_is_exact(pretrain, plain_states):
+    """The processes keep Transformer Engine's tables of the amax histories, which must not outlive their layers."""
+    faults = ("barrier:4", "raise_in_backward:1:4", *KILL, *EXCEPTION)
+    given = fp8_options("delayed", faults, inprocess_restart=IN_PROCESS)
+    job = run(pretrain, given, standby_interval=2)
+    assert resumed_from(job) == [0, 2, 4, 8]
+    assert processes(job) == 3, "only the killed rank gets a new process"
+    assert states(job) == plain_states(given)
+
+
+@pytest.mark.parametrize("recipe", ["mxfp8", pytest.param("current", marks=release)])
+def test_perdures_writer_loses_no_step_at_an_exception(pretrain, plain_states, recipe):
+    given = fp8_options(recipe, ("raise_in_forward:1:4", "barrier:8", "kill_in_forward:0:8", "raise_in_backward:1:10"))
+    job = run(pretrain, given, standby_interval=2, megatron_untested=True)
+    assert resumed_from(job) == [0, 3, 6, 9]
+    assert states(job) == plain_states(given)
+
+
+def test_a_resume_that_drops_the_fp8_state_differs(pretrain, plain_states):
+    """This control shows that the other tests would notice lost scales and amax histories."""
+    given = fp8_options("delayed", KILL, train={"train_iters": 7})
+    job = run(pretrain, given | {"drops_fp8_state": True}, nproc=1, standby_interval=2)
+    assert resumed_from(job) == [0, 4]
+    found, expected = states(job), plain_states(given, nproc=1)
+    assert [step for rank, step in found if found[rank, step] != expected[rank, step]] == [5, 6, 7]
+    for part in ("weights", "moments", "scales", "histories"):
+        assert found[0, 5][-1][part] != expected[0, 5][0][part]
+
+
+@release
+@pytest.mark.parametrize(
+    ("model", "allows_pickle", "remedy", "error"),
+    [
+        pytest.param({}, "0", f"{ALLOW_PICKLE}=1", ALLOW_PICKLE, id="pickle"),
+        pytest.param(EXPERTS | {"expert_model_parallel_size": 1}, "1", "fp8_param_gather", "must match", id="experts"),
+    ],
+)
+def test_a_job_warns_if_bridge_cannot_load_its_checkpoints(pretrain, plain, model, allows_pickle, remedy, error):
+    given = fp8_options("delayed", model=model, train={"train_iters": 3})
+    env = {ALLOW_PICKLE: allows_pickle}
+    job = run(pretrain, given, nproc=1, env=env)
+    assert lines(job, "no resume is possible") == [Mentions(remedy)]
+
+    plain(given, nproc=1, script=SCRIPT, env=env)
+    assert error in plain(given, nproc=1, script=SCRIPT, env=env, code=1).output()
