@@ -56,7 +56,7 @@ TESTED: dict[str, tuple[object, ...]] = {
     "optimizer.optimizer": ("adam", "muon", "dist_muon"),
     "optimizer.optimizer_cpu_offload": _OFF,
 }
-"""The values with which perdure's writer has run. Other values need the setting `megatron_untested`."""
+"""The values with which perdure's writer is fully tested. Other values need the setting `megatron_untested`."""
 TUNING = (
     *("fully_parallel_save", "storage_writers_per_rank", "async_ckpt_cpu_priority", "async_ckpt_io_priority"),
     *("ckpt_pg_tensors_cache_path", "ckpt_drop_redundant_extra_state"),
@@ -156,7 +156,8 @@ def uncovered_field(config: Any) -> str | None:
     if field := other_value(config, REQUIRED):
         return f"perdure's writer does not support {field}"
     if MEGATRON_UNTESTED not in os.environ and (field := other_value(config, TESTED)):
-        return f"perdure's writer has never run with {field}; to use it anyway, pass --megatron-untested to perdure run"
+        fix = "to use it anyway, pass --megatron-untested to perdure run"
+        return f"perdure's writer is not fully tested with {field}; {fix}"
     return None
 
 

@@ -46,7 +46,7 @@ def test_the_kernels_are_close_to_fp32(gpus, tmp_path):
         case("delayed-experts", "delayed", model=EXPERTS, mixed_precision={"fp8_param_gather": False}),
     ],
 )
-def test_a_kill_and_an_exception_resume_exactly_from_standby_checkpoints(pretrain, plain_states, recipe, options):
+def test_standby_checkpoints_cover_a_kill_and_an_exception(pretrain, plain_states, recipe, options):
     given = fp8_options(recipe, KILL + EXCEPTION, **options)
     job = run(pretrain, given, standby_interval=2)
     assert resumed_from(job) == [0, 4, 8]
@@ -69,7 +69,8 @@ def test_a_restart_in_process_is_exact(pretrain, plain_states):
 
 @pytest.mark.parametrize("recipe", ["mxfp8", pytest.param("current", marks=release)])
 def test_perdures_writer_loses_no_step_at_an_exception(pretrain, plain_states, recipe):
-    given = fp8_options(recipe, ("raise_in_forward:1:4", "barrier:8", "kill_in_forward:0:8", "raise_in_backward:1:10"))
+    barriers = ("barrier:4", "barrier:8", "barrier:10")
+    given = fp8_options(recipe, (*barriers, "raise_in_forward:1:4", "kill_in_forward:0:8", "raise_in_backward:1:10"))
     job = run(pretrain, given, standby_interval=2, megatron_untested=True)
     assert resumed_from(job) == [0, 3, 6, 9]
     assert states(job) == plain_states(given)
