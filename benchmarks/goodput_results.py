@@ -44,6 +44,8 @@ class Figures(NamedTuple):
 
     added_ms: the time added to the reference's step, with the checkpoints.
     costs: the means of the entries of `faults`, and `lost_ms`. It is empty without faults.
+    first_lost_ms, later_lost_ms: the time lost to a job's first fault, and to each later one, if there is any. The
+        peers are told the rate of faults, whereas perdure's automatic intervals learn it from the first.
     goodput: the steps that the jobs have finished, as a share of those that the reference would in the same time.
     measured_s: the sum of the jobs' measured times.
     is_exact: whether the weights are bit-identical to those of the undisturbed training, or None if that is unknown.
@@ -56,6 +58,8 @@ class Figures(NamedTuple):
     reference_ms: float
     added_ms: Estimate
     costs: dict[str, Estimate]
+    first_lost_ms: Estimate | None
+    later_lost_ms: Estimate | None
     goodput: Estimate
     measured_s: float
     faults: list[dict[str, float]]
@@ -79,6 +83,12 @@ def mean_costs(jobs: Sequence[Sequence[dict[str, float]]]) -> dict[str, Estimate
         else:
             costs[key] = independent_mean([statistics.fmean(fault[key] for fault in job) for job in jobs])
     return costs | {"lost_ms": costs["recovery_ms"].plus(costs["repeated_ms"])}
+
+
+def mean_loss(jobs: Sequence[Sequence[dict[str, float]]]) -> Estimate | None:
+    """Return the mean time lost to some faults of each job, or None without faults. Each job is one measurement."""
+    means = [statistics.fmean(fault["recovery_ms"] + fault["repeated_ms"] for fault in job) for job in jobs if job]
+    return independent_mean(means) if means else None
 
 
 def is_exact(runs: Sequence[Run], weights: dict[str, list[str]]) -> bool | None:
@@ -106,6 +116,8 @@ def figures_of(cell: Sequence[Run], results: Results) -> Figures | None:
         reference_ms=reference_ms,
         added_ms=added_ms,
         costs=costs,
+        first_lost_ms=mean_loss([run["faults"][:1] for run in runs]),
+        later_lost_ms=mean_loss([run["faults"][1:] for run in runs]),
         goodput=independent_mean([run["steps"] * run["reference_ms"] / 1e3 / run["measured_s"] for run in runs]),
         measured_s=sum(run["measured_s"] for run in runs),
         faults=[cost for run in runs for cost in run["faults"]],

@@ -50,6 +50,8 @@ def summary(cell: Figures) -> dict[str, str]:
     }
     if cell.faults:
         texts["lost per fault, ms"] = estimate_text(cell.costs["lost_ms"])
+        for title, lost_ms in (("a job's first", cell.first_lost_ms), ("the later ones", cell.later_lost_ms)):
+            texts[title] = estimate_text(lost_ms) if lost_ms else "-"
         texts["faults"] = str(len(cell.faults))
         texts["that repeat steps"] = str(sum(fault["repeated_steps"] > 0 for fault in cell.faults))
         texts["one every, s"] = f"{cell.measured_s / len(cell.faults):.1f}"

@@ -118,8 +118,11 @@ def test_systems_alternate_and_neither_a_failure_nor_an_interrupt_loses_finished
     assert invoke("--passes 1 --systems torchrun") == (0, ["plain", "torchrun"])
     assert invoke("--markdown") == (0, [])
     printed = capsys.readouterr().out
-    assert "| DDP | perdure, README | 67.8 ± 0.0 | 1,000.0 | 0.0 ± 0.0 | 4,750 ± 0 | 2 | 2 | 14.8 |" in printed
-    assert "| DDP | torchrun + DCP | 67.8 | 1,000.0 | 0.0 | 4,750 | 1 | 1 | 14.8 |" in printed
+    assert (
+        "| DDP | perdure, README | 67.8 ± 0.0 | 1,000.0 | 0.0 ± 0.0 | 4,750 ± 0 | 4,750 ± 0 | - | 2 | 2 | 14.8 |"
+        in printed
+    )
+    assert "| DDP | torchrun + DCP | 67.8 | 1,000.0 | 0.0 | 4,750 | 4,750 | - | 1 | 1 | 14.8 |" in printed
 
 
 def run_of(system: str, workload: str, step_ms: int, recovery_ms: int = 950, digest: str = "right") -> Any:
@@ -148,6 +151,23 @@ def test_goodput_counts_both_slower_steps_and_faults(table) -> None:
     found = {(cell.system, cell.workload.name): cell.goodput.mean for cell in table}
     assert found["perdure", "fsdp"] == pytest.approx(4 / 5)
     assert found["torchft", "ddp"] == pytest.approx(4 / 6)
+
+
+def test_the_first_fault_of_each_job_is_reported_apart_from_the_later_ones(goodput) -> None:
+    """The first faults are neither those with the earliest phases, nor the cheapest. One job ends after its first."""
+
+    def job(step_ms: int, *repeated_ms: int) -> Any:
+        faults = [
+            {"phase": 0.9 - index / 4, "recovery_ms": 1000, "repeated_ms": each, "repeated_steps": 1}
+            for index, each in enumerate(repeated_ms)
+        ]
+        return run_of("perdure", "ddp", step_ms) | {"faults": faults}
+
+    runs = [run_of("plain", "ddp", 100), job(101, 3000, 100, 300), job(102, 5000, 500, 700), job(103, 4000)]
+    (cell,) = goodput.evaluate({"runs": runs, "weights": {}})
+    shown = goodput.goodput_tables.summary(cell)
+    assert (shown["a job's first"], shown["the later ones"]) == ("5,000 ± 2,483", "1,400 ± 2,542")
+    assert shown["faults"] == "7"
 
 
 def test_faults_arrive_at_the_stated_rate(goodput, monkeypatch) -> None:
