@@ -1,15 +1,13 @@
-"""Measure the time from a SIGKILL to the next finished step, for three costs that grow with a real job.
+"""Measure the time from a SIGKILL to the next finished step, for two costs that grow with a real job.
 
-They are Megatron's imports, a large project, and moving state to a spare node. README.md describes the cases.
+They are a large project's imports, and moving state to a spare node. README.md describes the cases.
 """
 
 import argparse
 import contextlib
-import os
 import shutil
 import statistics
 import sys
-import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,14 +16,9 @@ from typing import NamedTuple
 import harness
 from fault_mix import README_FLAGS, keep_logs
 from goodput_run import cpu_seconds, slow_storage
-from goodput_systems import ELASTIC_ENVIRONMENT, FT_LAUNCHER, elastic_options
 from goodput_workloads import RANKS
 from harness import PEERS, PERDURE, BenchmarkFailed, Event, Job
-from peer_packages import HTTPX, python_path
 
-ROOT = Path(__file__).resolve().parents[1]
-STUB_PYTHON = [str(ROOT / "tests/stubcuda/run"), str(ROOT / "build/cuda/bin/python")]
-BRIDGE_TRAINER = str(PEERS / "recovery_bridge.py")
 FIRST_STEPS = 3
 """Each process finishes at least this many steps before a kill."""
 BUSY_SHARE = 0.05
@@ -57,33 +50,6 @@ class Recovery(NamedTuple):
 
 
 # ---- the cases ------------------------------------------------------------------------------------------------
-
-
-@contextlib.contextmanager
-def on_stub_gpus(job: Job, arguments: list[str], *packages: Path, **environment: str) -> Iterator[None]:
-    """Start Python on stub GPUs. Bridge's stand-ins count as an installed library, like those that they replace."""
-    libraries = job.folder / "site-packages"
-    libraries.mkdir()
-    (libraries / "bridge_stand_ins.py").write_text("import perdure.tests.integrations.megatron.bridge_imports\n")
-    environment["PYTHONPATH"] = python_path(libraries, *packages)
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as gpus:
-        environment |= {"STUBCUDA_DIR": gpus, "CUDA_VISIBLE_DEVICES": "0,1"}
-        job.essential.append(job.start([*STUB_PYTHON, *arguments], **environment))
-        yield
-
-
-@contextlib.contextmanager
-def bridge(job: Job, options: argparse.Namespace) -> Iterator[None]:
-    launcher = [*PERDURE[1:], "run", f"--nproc={RANKS}", "--run-dir=run", "--framework=megatron"]
-    with on_stub_gpus(job, [*launcher, BRIDGE_TRAINER]):
-        yield
-
-
-@contextlib.contextmanager
-def bridge_under_ft_launcher(job: Job, options: argparse.Namespace) -> Iterator[None]:
-    launcher = ["-m", *FT_LAUNCHER, *elastic_options()]
-    with on_stub_gpus(job, [*launcher, BRIDGE_TRAINER, "--save-every-step"], HTTPX.directory, **ELASTIC_ENVIRONMENT):
-        yield
 
 
 def write_package(folder: Path, lines: int) -> None:
@@ -122,9 +88,8 @@ def spare_node(job: Job, options: argparse.Namespace) -> Iterator[None]:
         yield
 
 
-PEER = "bridge-ft_launcher"
 SPARE = "spare"
-CASES = {"bridge": bridge, PEER: bridge_under_ft_launcher, "project": project, SPARE: spare_node}
+CASES = {"project": project, SPARE: spare_node}
 
 
 # ---- the measurement ------------------------------------------------------------------------------------------
@@ -158,8 +123,6 @@ def only_ranks_are_busy(job: Job) -> bool:
 def wait_for_steady_state(job: Job, case: str, earlier: list[Recovery], timeout_s: float) -> None:
     processes = RANKS * (len(earlier) + 1)
     job.wait_for("first steps", lambda: len(job.events("step", count=FIRST_STEPS)) >= processes, timeout_s)
-    if case == PEER:  # it prepares nothing, and always saves
-        return
     if case == SPARE and earlier:
         # A throttled write takes little CPU time.
         checkpoint = job.folder / f"save/iter_{earlier[-1].resumed_from:07d}"
@@ -208,8 +171,6 @@ def measure(case: str, options: argparse.Namespace) -> list[Recovery]:
 
 def title_of(case: str, options: argparse.Namespace) -> str:
     return {
-        "bridge": "Bridge under perdure",
-        PEER: "Bridge under ft_launcher",
         "project": f"a project of {options.lines:,} lines",
         SPARE: f"FSDP2, {options.state_mb} MB, a spare node, {options.storage_mb_per_s} MB/s",
     }[case]
@@ -236,13 +197,9 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--storage-mb-per-s", type=int, default=100, help="the rate of reads, and that of writes")
     parser.add_argument("--timeout", type=float, default=300, help="the seconds that a start or a recovery may take")
     parser.add_argument("--keep", type=lambda path: Path(path).resolve(), help="a directory for the jobs' logs")
-    options = harness.parse_options(parser, cases=["project", SPARE], kills=2, lines=3000, state_mb=20)
+    options = harness.parse_options(parser, kills=2, lines=3000, state_mb=20)
     if SPARE in options.cases and not shutil.which("bindfs"):
         parser.error("slow storage needs bindfs: install it")
-    if {"bridge", PEER} & set(options.cases) and not all(map(os.path.exists, STUB_PYTHON)):
-        parser.error("Bridge needs build/cuda and the stub GPUs: see tests/stubcuda/README.md")
-    if PEER in options.cases and not HTTPX.directory.exists():
-        parser.error(f"ft_launcher needs {HTTPX}: run benchmarks/peer_packages.py")
     return options
 
 

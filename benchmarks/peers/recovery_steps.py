@@ -1,4 +1,4 @@
-"""What the trainers of recovery_time.py share: their events and the kill. They run in the job's directory."""
+"""The events and the kill of recovery_time.py's trainer, which runs in the job's directory."""
 
 import os
 import signal

@@ -1,0 +1,232 @@
+"""Run one Megatron Bridge script under perdure, NVRx and torchrun with the same faults, and compare what they lose.
+
+Each system trains on two nodes with stub GPUs, and has a spare node. README.md describes the method and its limits.
+The results are stored after each fault. A run replaces the rows that it measures, and prints all stored rows.
+`--quick` has one early fault of each kind, and does not measure a healthy step.
+"""
+
+import argparse
+import contextlib
+import json
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import harness
+from bridge_faults_accounting import (
+    KINDS,
+    QUICK_ROUND,
+    RANKS,
+    ROUNDS,
+    Row,
+    account,
+    first_new_steps,
+    has_same_bits,
+    planned_faults,
+)
+from bridge_faults_cluster import ROOT, Cluster, check_requirements
+from bridge_faults_systems import NODES, NVRX_ROWS, REFERENCE, SYSTEMS, Launch
+from bridge_faults_table import LEGEND, aims, table
+from fault_mix import keep_logs
+from goodput_results import store
+from goodput_tables import markdown
+from harness import PEERS, BenchmarkFailed, Event, Job
+from peer_packages import HTTPX, NVRX
+
+SCRIPT = str(PEERS / "bridge_pretrain.py")
+
+
+class OutOfTime(Exception):
+    """A system has used up its minutes."""
+
+
+class Driver:
+    """Plays the scheduler and the hardware for one system's job.
+
+    After a launch or a recovery, the ranks wait at their first new step while the file `hold` exists. Spares, fork
+    servers and checkpoint workers get ready in that time, as they would in the hours between real faults.
+    """
+
+    def __init__(self, name: str, job: Job, cluster: Cluster, options: argparse.Namespace) -> None:
+        self._name = name
+        self._system = SYSTEMS[name]
+        self._job = job
+        self._cluster = cluster
+        self._options = options
+        self._hold = job.folder / "hold"
+        self._deadline = time.monotonic() + 60 * options.minutes
+        self._failed: list[int] = []
+        rounds = [QUICK_ROUND] if options.quick else ROUNDS[: options.rounds]
+        plan = [fault for fault in planned_faults(rounds) if fault.kind in options.kinds]
+        self._faults = [] if name == REFERENCE else plan
+        self._checked_steps = first_new_steps(plan) if name == REFERENCE else []
+
+    def run(self, store_row: Callable[[], None]) -> None:
+        self._launch()
+        for _ in self._faults:
+            self._release()
+            fault = self._next_fault()
+            try:
+                self._recover(fault)
+            except BenchmarkFailed as error:
+                harness.progress(f"{self._name} FAILED after the {fault['fault']} in step {fault['step']}: {error}")
+                self._failed.append(fault["step"])
+                store_row()
+                self._launch()
+            store_row()
+            harness.progress(f"{self._name}: {self.row()['faults'][-1]}")
+        if self._checked_steps:
+            self._release()
+            self._wait_for("last step", lambda: len(self._job.events("digest", step=self._checked_steps[-1])) == RANKS)
+
+    def row(self) -> Row:
+        return account(self._job.events(), self._failed) | {"hang_timeout_s": self._options.hang_timeout}
+
+    def _wait_for(self, what: str, condition: Callable[[], bool]) -> None:
+        """Wait for as long as the job finishes steps."""
+        began = time.monotonic()
+        while not condition():
+            now = time.monotonic()
+            if now > self._deadline:
+                raise OutOfTime
+            if not self._cluster.is_running():
+                raise BenchmarkFailed(f"waiting for the {what}: all launchers have exited\n{self._job.tail()}")
+            quiet_since = now - self._options.patience
+            if began < quiet_since and not self._job.events("step", after=quiet_since):
+                raise BenchmarkFailed(f"no {what}, and no step for {self._options.patience:.0f} s\n{self._job.tail()}")
+            time.sleep(0.05)
+
+    def _wait_for_new_step(self, since: float) -> None:
+        self._wait_for("new step", lambda: len(self._job.events("digest", after=since)) >= RANKS)
+
+    def _launch(self) -> None:
+        """End all processes, and start the job on its remaining nodes and on new ones in place of lost ones."""
+        self._job.kill_all()
+        self._hold.touch()
+        while len(self._cluster.nodes) < NODES:
+            self._cluster.add_node()
+        began = time.monotonic()
+        port = harness.free_port()
+        first_nodes = NODES if self._system.needs_spare_to_start else RANKS
+        for index in range(first_nodes):
+            self._start_node(index, port)
+        self._wait_for_new_step(began)
+        if self._faults:
+            for index in range(first_nodes, NODES):
+                self._start_node(index, port)
+
+    def _start_node(self, index: int, port: int) -> None:
+        launch = Launch(index, port, self._options.hang_timeout, self._options.notice)
+        blocks = self._system.blocks(launch.hang_s)
+        argument = json.dumps({"blocks": blocks, "faults": self._faults, "checked_steps": self._checked_steps})
+        arguments = [*self._system.launcher(launch), SCRIPT, argument]
+        self._cluster.start(self._cluster.nodes[index], arguments, self._system.environment(launch))
+
+    def _release(self) -> None:
+        self._cluster.wait_until_idle(limit_s=self._options.patience / 3)
+        self._hold.unlink()
+
+    def _next_fault(self) -> Event:
+        held = self._job.events("digest")[-1]
+        self._wait_for("next fault", lambda: bool(self._job.events("fault", after=held["t"])))
+        return self._job.events("fault")[-1]
+
+    def _recover(self, fault: Event) -> None:
+        if fault["fault"] == "preemption":
+            self._cluster.preempt(self._options.notice)
+            self._launch()
+            return
+        if fault["fault"] == "node":
+            self._cluster.lose(fault["node"])
+        self._wait_for_new_step(fault["t"])
+
+
+def load(path: Path) -> dict[str, Row]:
+    return json.loads(path.read_text()) if path.exists() else {}
+
+
+def measure(name: str, options: argparse.Namespace) -> bool:
+    """Run one system's job and store its row. Return whether the job has recovered from all faults."""
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as memory, Job() as job, contextlib.chdir(job.folder):
+        cluster = Cluster(job, Path(memory), is_in_process=SYSTEMS[name].is_in_process)
+        driver = Driver(name, job, cluster, options)
+
+        def store_row() -> None:
+            store(options.results, load(options.results) | {name: driver.row()})
+
+        try:
+            driver.run(store_row)
+        except BenchmarkFailed as error:
+            harness.progress(f"{name} FAILED: {error}")
+            return False
+        except OutOfTime:
+            harness.progress(f"{name} was ended after {options.minutes:g} minutes: raise --minutes")
+            return False
+        finally:
+            job.kill_all()
+            store_row()
+            keep_logs(job, options.results.with_suffix("") / name)
+        return not any(fault["failed"] for fault in driver.row()["faults"])
+
+
+def print_results(results: dict[str, Row], options: argparse.Namespace) -> None:
+    if options.json:
+        found = [aim._asdict() | {"is_met": aim.is_met} for aim in aims(results)]
+        harness.report("bridge_faults", [], as_json=True, systems=results, aims=found)
+        return
+    if options.markdown:
+        print(markdown(table(results)))
+    else:
+        harness.print_table(table(results))
+    print("", LEGEND, *aims(results), sep="\n")
+
+
+def parse_options() -> argparse.Namespace:
+    parser = harness.argument_parser(__doc__)
+    parser.add_argument("--systems", nargs="*", default=list(SYSTEMS), choices=SYSTEMS, help="none: only print")
+    parser.add_argument(
+        "--rounds", type=int, default=len(ROUNDS), choices=range(1, len(ROUNDS) + 1), help="faults of each kind"
+    )
+    parser.add_argument("--kinds", nargs="+", default=list(KINDS), choices=KINDS, help="the kinds of fault")
+    parser.add_argument("--hang-timeout", type=int, default=8, help="the seconds until every system notices a hang")
+    parser.add_argument("--notice", type=int, default=10, help="the seconds from a preemption's SIGTERM to SIGKILL")
+    parser.add_argument("--patience", type=float, default=75, help="a job fails after so many seconds without a step")
+    parser.add_argument("--minutes", type=float, default=12, help="the limit for each system")
+    parser.add_argument("--markdown", action="store_true", help="print the table in Markdown")
+    parser.add_argument(
+        "--results",
+        type=lambda path: Path(path).resolve(),
+        default=ROOT / "build/bridge_faults.json",
+        help="the JSON file of the results. The directory of the same name gets the logs",
+    )
+    return harness.parse_options(parser, results=ROOT / "build/bridge_faults-quick.json")
+
+
+def prepare(systems: list[str]) -> None:
+    check_requirements()
+    if set(systems) & set(NVRX_ROWS):
+        NVRX.install()
+        HTTPX.install()
+    harness.isolate_network()
+
+
+def main() -> int:
+    options = parse_options()
+    if options.systems:
+        prepare(options.systems)
+    has_failed = False
+    for name in options.systems:
+        began = time.monotonic()
+        if not measure(name, options):
+            has_failed = True
+        harness.progress(f"{name} took {time.monotonic() - began:.0f} s")
+    results = load(options.results)
+    print_results(results, options)
+    bits = [has_same_bits(row, results.get(REFERENCE)) for row in results.values()]
+    return int(has_failed or False in bits)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
