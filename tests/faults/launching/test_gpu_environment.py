@@ -1,9 +1,11 @@
 """The environment of ranks on a machine whose /dev lists two GPUs. The ranks themselves use no GPU."""
 
+import os
 import sys
 
 import pytest
 
+from ...mentions import Mentions
 from ..harness import SCRIPT
 
 MODE, NVLS = "TORCH_NCCL_ASYNC_ERROR_HANDLING", "NCCL_NVLS_ENABLE"
@@ -78,3 +80,11 @@ def test_a_cpu_job_with_more_ranks_than_gpus_runs_with_a_warning(launch):
     assert job.finish() == 0
     (line,) = job.log("gpus")
     assert "--nproc 3 is more than the 2 visible GPUs" in line["text"]
+
+
+def test_ranks_with_gpus_that_share_one_cpu_get_a_warning(launch):
+    one_cpu = ["taskset", "--cpu-list", str(min(os.sched_getaffinity(0)))]
+    job = launch(nproc=2, prefix=[*one_cpu, *WITH_GPUS])
+    job.wait_round(0)
+    assert job.finish() == 0
+    assert [line["text"] for line in job.log("allocation")] == [Mentions("1 CPU", "2 ranks", "--cpus-per-task")]

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 import trio
+from msgspec.structs import replace
 
 from perdure.protocol.checkpoints import (
     CommitOrder,
@@ -305,5 +306,22 @@ def test_a_directory_inside_the_container_is_reported_before_the_inventory(
             await until(lambda: bool(agent.found))
         assert [problem.tier for problem in agent.unwritable] == [Tier.DURABLE] * (is_inside and ends_with_agent)
         assert any("is inside the container" in line for line in agent.lines) == (is_inside and not ends_with_agent)
+
+    run(test)
+
+
+def test_the_frameworks_own_directory_inside_the_container_is_a_warning(
+    run: Run, until: Until, agent: Agent, monkeypatch
+) -> None:
+    monkeypatch.setattr(daemon_link, "find_container", lambda *_: Container(ends_with_agent=True, fix="mount it"))
+    monkeypatch.setattr(daemon_link, "is_in_container", lambda _: True)
+    agent.begin = replace(agent.begin, save=None, trainer_save_dir=agent.begin.save)
+
+    async def test() -> None:
+        async with agent.serving() as depot:
+            depot.begin_session()
+            await until(lambda: bool(agent.found))
+        assert agent.unwritable == []
+        assert any(f"{agent.begin.home} is inside the container" in line for line in agent.lines)
 
     run(test)
