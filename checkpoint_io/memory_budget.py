@@ -6,7 +6,8 @@ Both are charged to the job's cgroup, and the kernel cannot reclaim them. Memory
 2. One staging buffer per rank. Without it, the state is streamed while training waits.
 3. A local tier on tmpfs, with other nodes' replicas. Without room, it fails like a full disk.
 4. A second staging buffer per rank. Without it, saves cannot overlap.
-5. The shards that a spare fetches during the set-up. Without room, its restore fetches them.
+5. What waits for a restore during the set-up: the shards that a spare fetches, and the written staging buffers of dead
+   ranks. Without room, the restore reads from the other node or from the files.
 
 The ranks keep no common account. Each measures the free memory again while it allocates, and so sees the others' use.
 """
@@ -31,7 +32,10 @@ PREFETCH_LEAST_RESERVE = 1
 """A prefetch grows while this multiple of its size stays free, and is dropped below the least multiple.
 
 That leaves room for a copy on tmpfs and a staging buffer, and time to free the memory before the set-up runs out of it.
+The least multiple also applies to the written staging buffers of a node's dead ranks.
 """
+KEEP_S = 1800.0
+"""Limits how long memory waits for a restore, in case the script never calls its checkpointer."""
 SHARED_MEMORY = "/dev/shm"
 LOADER_BYTES = 16 << 30
 """DataLoader workers pass batches through SHARED_MEMORY. Half of it is left to them, up to this many bytes."""
@@ -89,7 +93,7 @@ def tmpfs_shortage(file: int, size: int, missing: int, *, is_optional: bool) -> 
 
 
 def prefetch_shortage(nbytes: int, reserve: int) -> str | None:
-    """Return why a prefetch of `nbytes` does not leave the headroom and `reserve` times its size free, or None."""
+    """Return why `nbytes` that wait for a restore do not leave the headroom and `reserve` times that free, or None."""
     found = room()
     kept = max(LEAST_FREE, headroom(found, nbytes)) + reserve * nbytes
     if found.nbytes >= kept:

@@ -188,12 +188,14 @@ class StagedShard(msgspec.Struct, frozen=True, array_like=True, gc=False):
     peers: The ranks that stage the rest of this rank's state, and the dead replicas that share it.
     has_replicas: Its file may lack tensors that ranks on other nodes write.
     writer: The writer's pid, in a report that the agent keeps until the rank dies; otherwise 0.
+    nbytes: The size of its staging buffer.
     """
 
     address: str = ""
     peers: tuple[int, ...] = ()
     has_replicas: bool = False
     writer: int = 0
+    nbytes: int = 0
 
 
 class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -419,10 +421,10 @@ class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
     partial: `holders` covers only the shards with the reader's own rank numbers; the others are read from the durable
         tier, or located through `locators`.
     locators: The daemons that know the other shards' locations, sorted by rank. Empty if `holders` suffices.
-    writing: The tier to which the checkpoint is still being written, if it is restored from memory.
+    writing: Set if the ranks try the staging buffers first: the tier to which those are, or have been, written.
     staged: With `writing`, each rank that saved on the reader's node, and the address of its staged shard, if any.
     stagers: With `writing`, the nodes that have the shards in memory, if ranks need those of other nodes.
-    carried: The checkpoints of earlier rounds whose writes continue.
+    carried: The checkpoints of earlier rounds whose writes continue, or whose staging buffers the round reads.
     directory: The job's `save` when the checkpoint was saved, if an operator has changed that since.
     """
 

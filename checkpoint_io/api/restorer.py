@@ -3,6 +3,7 @@
 Each rank restores independently, from the checkpoint that the controller chose for all ranks (`round.resume`).
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from ...protocol.checkpoints import Resume
 from ...protocol.host.notes import Note
+from ...protocol.reports.restore import RestoreReport, RestoreSource
 from ..format.names import named
 from ..random_streams import own_generators
 from ..restore.plan import StateMismatch
@@ -62,6 +64,8 @@ class Restorer:
         self._own_start: int | None = None
         self._unrestored: set[str] | None = None
         """The checkpoint's top-level entries with tensors that no `restore` of this round has asked for."""
+        self._sources = Counter[RestoreSource]()
+        self._has_reported = False
 
     def begin(self, context: RoundContext) -> None:
         self._end_fetching()
@@ -75,6 +79,8 @@ class Restorer:
         self._has_restored = False
         self._own_start = None
         self._unrestored = None
+        self._sources = Counter[RestoreSource]()
+        self._has_reported = False
 
     def end_round(self) -> None:
         self._end_fetching()
@@ -116,6 +122,8 @@ class Restorer:
                     added.callback(state.pop, INITIAL)
                 flat = self.read(state, trust=trust, wrappers=self.wrappers)
             self._release_prefetch()
+            if not self._unrestored:  # otherwise another call may follow
+                self._report_restore()
             self._warn(self._keep_options(state, options, context.resume))
         return flat
 
@@ -170,9 +178,17 @@ class Restorer:
         if wrappers is not None:
             self._note_restored(state, restored.entries)
             self.dropping += restored.dropping
-        if not partial:
+        if not partial:  # an integration also reads parts of a checkpoint that it then declines
+            self._sources.update(restored.sources)
             self._warn(restored.notes)
         return flat
+
+    def _report_restore(self) -> None:
+        """Report the sources of this round's reads, once. The previous round's staging buffers stay until then."""
+        context = self._context
+        if context.resume is not None and not self._has_reported:
+            context.control.note_restore(RestoreReport(context.round, context.rank, dict(self._sources)))
+            self._has_reported = True
 
     def _locations(self, resume: Resume, rank: int) -> ShardLocations:
         settings = self.settings
@@ -240,6 +256,8 @@ class Restorer:
         """Run the checks of `after_first_step` if `step` is later than the resumed one. Raises StateMismatch."""
         resume = self._context.resume
         self.latest_step = step
+        if self._sources or (resume is not None and step > resume.step):
+            self._report_restore()
         self._release_prefetch()
         while self._checks and (resume is None or step != resume.step):
             self._checks[0]()
@@ -255,6 +273,7 @@ class Restorer:
     def start_at(self, step: int) -> None:
         """Note that the trainer has started from a lower step by itself, instead of from the round's checkpoint."""
         self._own_start = step
+        self._report_restore()
         self._release_prefetch()
 
     def check_rollback(self, step: int) -> None:

@@ -25,15 +25,13 @@ from ..fetch.connection import POLL_S, FetchError
 from ..fetch.prefetched import REPLY, REPLY_S, BlockName, is_released
 from ..fetch.rate import FetchRate
 from ..format.sidecar import BadFormat
-from ..memory_budget import PREFETCH_LEAST_RESERVE, prefetch_shortage
+from ..memory_budget import KEEP_S, PREFETCH_LEAST_RESERVE, prefetch_shortage
 from ..writer import offers
 from .prefetch_store import BlockStore, Unwanted
 from .prefetch_transfer import RankTransfer, Sources
 
 START_S = 1.0
 """A shorter set-up gains little from a prefetch, and would share its CPUs with it."""
-KEEP_S = 1800.0
-"""Limits how long the memory stays in use if the script never calls its checkpointer."""
 REQUEST_LIMIT = 256
 
 

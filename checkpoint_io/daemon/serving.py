@@ -116,7 +116,7 @@ class Session:
         self._end = end
         self._shards = shards
         self._staged: dict[ShardName, tuple[bytes, tuple[offers.MemoryFile, ...]]] = {}
-        """Keeps staging buffers readable, because a dead rank's writer exits as soon as it has written its shard."""
+        """Keeps staging buffers readable, because a dead rank's writer may exit once it has written its shard."""
 
     def run(self) -> None:
         """Answer requests until the client leaves, or sends something else. Raises OSError."""

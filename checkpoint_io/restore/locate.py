@@ -5,7 +5,7 @@ checkpoint daemons), and the durable tier. A bad shard is reported to the contro
 is tried. A durable shard that is missing or unreadable is not reported, because the mount may have failed on this node
 only. Shards may come from any mix of locations: each is verified against its own sidecar, which names its checkpoint.
 
-If the checkpoint is still being written (`Resume.writing`), the staging buffers of this or another node come first, and
+If the checkpoint was staged at a fault (`Resume.writing`), the staging buffers of this or another node come first, and
 then the files that exist so far. Nothing is reported as bad then: a shard may move from one location to the next.
 
 A sidecar's own digest proves that it is intact. `Resume.digest`, which covers all sidecars, proves that this job wrote

@@ -18,15 +18,17 @@ In a world of the same size, every rank gets exactly what it saved. In another w
 small tensors of rank r modulo the old size, and a note names those that differed between ranks.
 """
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, MutableMapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 import torch
 
 from ...protocol.checkpoints import Resume, SaveId, Tier
 from ...protocol.host.text import first_few
+from ...protocol.reports.restore import RestoreSource
 from ..format.directory_key import SIGNING_KEY
 from ..format.names import described, named
 from ..format.pieces import CONTAINERS, PIECES
@@ -86,6 +88,7 @@ class Restored:
     differing: the values other than tensors that an object reports differently than it saved them, such as timers.
     dropping: the objects whose `load_state_dict` has dropped saved tensors.
     entries: the top-level entries with tensors that this rank saved, whether or not they were restored.
+    sources: the bytes that each source has provided.
     """
 
     save: SaveId
@@ -95,6 +98,7 @@ class Restored:
     differing: tuple[str, ...] = ()
     entries: tuple[str, ...] = ()
     dropping: tuple[str, ...] = ()
+    sources: Counter[RestoreSource] = field(default_factory=Counter[RestoreSource])
 
 
 def restore(
@@ -179,6 +183,7 @@ def fill(
             differing=tuple(target.loader.differing),
             dropping=tuple(target.loader.dropping),
             entries=tuple(name for name, node in saved.root.entries.items() if name != PIECES and has_tensors(node)),
+            sources=passes.sources,
         )
         return restored, flat
 
@@ -248,6 +253,7 @@ class _Passes:
         self.reader = ShardReader()
         self.used: dict[int, FoundShard] = {}
         """The replica that was last read, by rank."""
+        self.sources = Counter[RestoreSource]()
 
     def run(self, own: Sidecar, check: Callable[[Mapping[str, object]], None], *, trust: bool) -> dict[str, object]:
         """Fill the plan's tensors and return its values, which `check` receives before any tensor is changed."""
@@ -409,6 +415,7 @@ class _Passes:
         while planned:
             rank = next(iter(planned))
             shard = self._shards.present[rank]
+            earlier_bytes = self.reader.nbytes
             try:
                 read(shard, planned[rank])
             except BadShard as error:
@@ -416,6 +423,8 @@ class _Passes:
             else:
                 del planned[rank]
                 self.used[rank] = shard
+                source = RestoreSource.MEMORY if shard.is_staged else RestoreSource(shard.tier.value)
+                self.sources[source] += self.reader.nbytes - earlier_bytes
 
     def _replace_shard(self, rank: int, shard: FoundShard, error: BadShard) -> None:
         """Plan the reads of a bad shard again: from its next replica, or else from other shards with the same data."""

@@ -430,7 +430,7 @@ class Writer:
     def use_layout(self, layout: UseLayout, peers: Iterable[int] = ()) -> None:
         """Register a staging buffer layout, which is sent with its first checkpoint. The newest LAYOUTS are kept."""
         data = encode(layout)
-        staged = StagedShard("", tuple({*layout.writers, *peers} - {-1}), bool(layout.shareable))
+        staged = StagedShard("", tuple({*layout.writers, *peers} - {-1}), bool(layout.shareable), nbytes=layout.size)
         with self._open():
             # Remove it first, so that a reused ID counts as the newest.
             self._layouts.pop(layout.layout, None)
@@ -510,11 +510,10 @@ class Writer:
             flights = [flight for flight in pending if not flight.is_standby or flight.order.save in standbys]
             for flight in flights:
                 self._offer_flight(flight)
+                for report in flight.reports():
+                    self._report(report)  # first, so that it cannot follow the result of a standby checkpoint's write
             if self._held:
                 self._send_held()
-            reports = [report for flight in flights for report in flight.reports()]
-        for report in reports:
-            self._report(report)
 
     def _offer_flight(self, flight: SaveInFlight) -> None:
         if flight.is_standby:
@@ -657,7 +656,7 @@ class Writer:
         peers = tuple(sorted({*known.peers, *(rank for _, _, rank in order.omitted)}))
         if not self.serves_readers or len(peers) > MAX_PEERS:
             return StagedShard("", (), has_replicas)
-        return StagedShard(child.address, peers, has_replicas)
+        return StagedShard(child.address, peers, has_replicas, nbytes=known.nbytes)
 
     def _send_prerequisites(self, child: Child, layout: int, buffer_id: int) -> None:
         """Send a checkpoint's layout and staging buffer to the writer process, unless it already has them."""
@@ -786,8 +785,8 @@ class Writer:
 
     def _end(self, child: Child, now: float) -> None:
         """Take the next step in stopping a process after `close`: ask it to exit, and later kill it."""
-        # The controller may rely on an offered shard, so the process is left to finish it without this rank.
-        if any(flight.is_offered and flight.left for flight in child.flights.values()):
+        # The controller may rely on an offered shard, so the process is left to finish and serve it without this rank.
+        if self._held or any(flight.is_offered and flight.left for flight in child.flights.values()):
             self._children.remove(child)
             child.close()
         elif child.ends == inf:

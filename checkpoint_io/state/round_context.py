@@ -13,6 +13,7 @@ from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 
 from ...protocol.checkpoints import NO_FAULTS, FaultRate, Resume, SaveId
 from ...protocol.messages.agent_rank import NO_SPILLS, LocalTierCondition
+from ...protocol.reports.restore import RestoreReport
 from ...protocol.reports.standby import StandbyCost, StandbyHistory
 from ..save_plan import SavePlan, SaveReason
 
@@ -47,6 +48,9 @@ class RoundControl(Protocol):
 
     def note_standby_cost(self, cost: StandbyCost) -> None:
         """Pass measurements on to later rounds."""
+
+    def note_restore(self, report: RestoreReport) -> None:
+        """Report what this rank has read, so that the staging buffers of the previous round can be released."""
 
     def maxima(self, numbers: Sequence[int]) -> Sequence[int] | None:
         """Return the maximum of each number over all ranks, or None without their process group. A collective call."""

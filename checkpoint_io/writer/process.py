@@ -19,8 +19,9 @@ Rules:
   or dies.
 - After a fault, the ranks of the next round can read the staged shards (`offers.py`). The write of a standby
   checkpoint begins only then (`saving/standby.py`).
-- If its rank is gone or dying, the process finishes the pending shards, until the agent closes its socket. Without an
-  agent it exits at once. It removes unfinished files, and ignores stop signals: Ctrl-C must not tear a checkpoint.
+- If its rank is gone or dying, the process finishes the pending shards and keeps them readable, until the agent closes
+  its socket. Without an agent it exits at once.
+- It removes unfinished files, and ignores stop signals: Ctrl-C must not tear a checkpoint.
 - Such a rank's records of its latest steps are written too (`deferred_file.py`).
 - The process is not niced. When trainers use every core, a niced write takes longer, and measured up to twice the total
   cost, because every step waits for the slowest rank.
@@ -115,7 +116,7 @@ SLOW_S = 1.0
 """Checkpoints are replaced only behind a write that has taken this long. A cancellation reaches all ranks much sooner,
 so they cannot keep replacing each other's choices."""
 LINGER_S = 60.0
-"""How long a dead rank's written buffer stays readable if it has tensors that its file lacks and its node needs."""
+"""How long written buffers stay if the rank has closed its socket but lives on, so that the agent does not hang up."""
 ORPHAN_POLL_MS = 20
 MAX_QUEUED = 4
 """The shards that may wait for the durable tier without a staging buffer. Each keeps a local file open."""
@@ -224,16 +225,12 @@ class ShardWriter:
         self._buffers.clear()
         if has_shards and self._deferred is not None and self._deferred.content:
             write_deferred(self._deferred)
-        linger_s = 0.0
-        if any(task.order.omitted and not task.dropped for task in self._offered):
-            linger_s = LINGER_S
-        until = monotonic() + linger_s
-        while True:
-            if any(not task.dropped for task in self._tasks[:]):
-                until = monotonic() + linger_s
+        rank_pid = peer_pid(self._end)
+        until = monotonic() + LINGER_S
+        while has_shards and not self._await(agent, select.POLLHUP, ORPHAN_POLL_MS):
+            if os.getppid() != rank_pid or any(not task.dropped for task in self._tasks[:]):
+                until = monotonic() + LINGER_S
             elif monotonic() >= until:
-                return
-            if self._await(agent, select.POLLHUP, ORPHAN_POLL_MS):
                 return
 
     def _stop(self) -> None:

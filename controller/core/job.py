@@ -21,6 +21,7 @@ from ...protocol.optional.parts import OptionalPart, PartFailure
 from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.node_health import HealthUpdate, NodeHealth
 from ...protocol.reports.observation import ResumeEvidence, StallPositions, StallReport, TrainingSpan
+from ...protocol.reports.restore import RestoreReport
 from ...protocol.reports.standby import StandbyCost
 from .agents import directives, intake, links, losses
 from .phases import (
@@ -78,6 +79,7 @@ from .saves import (
     lost_work,
     missed_saves,
     repeated_save,
+    restores,
     retention,
     risk,
     shard_replication,
@@ -157,6 +159,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     StallReport: stalls.on_report,
     StallPositions: stalls.on_positions,
     TrainingSpan: overwrite_guard.on_span,
+    RestoreReport: restores.on_report,
     ResumeEvidence: overwrite_guard.on_evidence,
     NodeHealth: node_health.on_report,
     HealthUpdate: preventive_moves.on_update,

@@ -68,6 +68,11 @@ class RoundHistory(msgspec.Struct, eq=False):
         return [line for line in self.lines if line.event in events]
 
     @property
+    def sources(self) -> dict[str, int] | None:
+        """The bytes that the ranks have restored, by the value of `RestoreSource`. None unless all have reported."""
+        return next((line.fields["sources"] for line in self.logged("restored")), None)
+
+    @property
     def fault(self) -> float | None:
         """When the round's first fault was detected."""
         return None if self.failure is None else self.failure.at

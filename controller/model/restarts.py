@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from ...protocol.faults import FaultKind
 from ...protocol.reports.restart_times import RestartPart
+from ...protocol.reports.restore import RestoreSource
 from ..history.attempt import AttemptHistory, RoundHistory
 from .types import LateRank, Restart, RestartOutcome
 
@@ -195,7 +196,7 @@ def _advice(
             yield "the job waited for another node: add a spare node, and set active_world_size"
         elif "preload" in unused:
             yield "new processes import the script's libraries again: set preload=auto"
-    if RestartPart.RESTORE in long_parts and round.resume is not None and not round.resume.local:
+    if RestartPart.RESTORE in long_parts and _has_read_durable_tier(round):
         is_rollback = bool(before.logged("rollback"))
         if "non_persistent_local_ckpt_dir" in unused and not is_rollback:
             fix = "set non_persistent_local_ckpt_dir to a fast local disk, with non_persistent_save_interval=auto"
@@ -207,6 +208,17 @@ def _advice(
     may_be_cold = RestartPart.FIRST_STEP in long_parts and "copy_compiled_code" in unused
     if may_be_cold and not _hosts(attempt, before).issuperset(_hosts(attempt, round)):
         yield "a new node had to compile the model: set copy_compiled_code=true"
+
+
+def _has_read_durable_tier(round: RoundHistory) -> bool:
+    """Whether most of the round's restore has come from the durable tier, for want of a local checkpoint."""
+    resume = round.resume
+    if resume is None or resume.local:
+        return False
+    sources = round.sources
+    if not sources:
+        return resume.durable
+    return sources.get(RestoreSource.DURABLE.value, 0) == max(sources.values())
 
 
 def _hosts(attempt: AttemptHistory, round: RoundHistory) -> set[str]:

@@ -25,7 +25,9 @@ from .frames import without_own_frames
 from .restarts import describe_parts, describe_slowest
 from .words import duration, exit_code_name
 
-EVENTS_WITH_OWN_ROW = frozenset({"fault", "hang", "killed", "running", "recovered", "complete", "ending", "checkpoint"})
+EVENTS_WITH_OWN_ROW = frozenset(
+    {"fault", "hang", "killed", "running", "recovered", "complete", "ending", "checkpoint", "restored"}
+)
 """Log events that a block shows in dedicated rows rather than under "events"."""
 
 DETAIL_LINES = 30
@@ -80,7 +82,7 @@ class _Blocks:
                 yield _row("ranks", _assigning(self._history.assignments(round).values()) or "not recorded")
             yield from _rows("restart", self._restart(round))
             if round.resume is not None:
-                yield _row("resumed", f"from {_describe_resume(round.resume)}")
+                yield _row("resumed", f"from {_describe_resume(round.resume, round.sources)}")
             yield from _rows("saved", self._timed(round.logged("checkpoint"), CHECKPOINTS, round))
             yield _row(*self._result(round))
             if round.failure is not None:
@@ -256,13 +258,17 @@ def _assigning(assignments: Iterable[AssignmentRecord]) -> str:
     )
 
 
-def _describe_resume(resume: ResumedFrom) -> str:
-    """Describe a checkpoint: `step 100 (round 2), local tier, saved by 8 ranks`."""
-    tier = "local tier" if resume.local else "durable tier"
-    both = " (also on the durable tier)" if resume.local and resume.durable else ""
+def _describe_resume(resume: ResumedFrom, sources: dict[str, int] | None) -> str:
+    """Describe a checkpoint: `step 100 (round 2), read from memory (2.0 GB), saved by 8 ranks`."""
+    if sources:
+        where = f"read from {wording.sources(sources)}"
+    elif resume.local:
+        where = "local tier (also on the durable tier)" if resume.durable else "local tier"
+    else:
+        where = "durable tier" if resume.durable else "still being written"
     if not resume.world_size:
-        return f"step {resume.step}, {tier}{both}"
-    return f"step {resume.step} (round {resume.round}), {tier}{both}, saved by {counted(resume.world_size, 'rank')}"
+        return f"step {resume.step}, {where}"
+    return f"step {resume.step} (round {resume.round}), {where}, saved by {counted(resume.world_size, 'rank')}"
 
 
 def _blamed(failure: RoundFailed) -> Iterator[str]:

@@ -43,6 +43,7 @@ def encode_round(history: AttemptHistory, round: RoundHistory, incident: Inciden
         "phases": _with_plan_ms(round.phases),
         "restart": restart_into(history, round),
         "resume": round.resume,
+        "resume_sources": round.sources,
         "resume_check": next((line.fields for line in reversed(round.logged("resume_check"))), None),
         "lost_work": next((line.fields for line in round.logged("lost_work")), None),
         "checkpoints": [{"at": _stamp(line.at), **line.fields} for line in round.logged("checkpoint")],

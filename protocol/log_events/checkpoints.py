@@ -308,6 +308,15 @@ class RollbackEvent(LogEvent, tag="rollback", frozen=True, kw_only=True):
     """The step of the checkpoint."""
 
 
+class RestoredEvent(LogEvent, tag="restored", frozen=True, kw_only=True):
+    """All ranks have restored their state, from host memory or from files."""
+
+    step: int
+    """The step of the checkpoint."""
+    sources: dict[str, int]
+    """The bytes that the ranks have read from `memory`, the `local` tier and the `durable` tier."""
+
+
 class ResumeCheckEvent(LogEvent, tag="resume_check", frozen=True, kw_only=True):
     """The result of comparing the first steps after a resume with their earlier run.
 

@@ -30,6 +30,7 @@ from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHa
 from ..reports.observation import ResumeEvidence
 from ..reports.position import BatchCount, Operation
 from ..reports.rescue import AskRescuable, CanRescue, Rescuable, RescueOffer, RescueOrder
+from ..reports.restore import RestoreReport
 from ..reports.resume_check import ResumeCheck
 from ..reports.reuse import Reuse
 from ..reports.risk import RiskReport
@@ -435,6 +436,7 @@ FromRank = (
     | Rescuable
     | RescueOffer
     | Unwinding
+    | RestoreReport
     | ResumeEvidence
     | ResumeCheck
 )

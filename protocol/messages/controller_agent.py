@@ -57,6 +57,7 @@ from ..reports.observation import Observation, TrainingSpan
 from ..reports.position import Position
 from ..reports.rescue import RescueOffer, RescueOrder
 from ..reports.restart_times import RanksStarted
+from ..reports.restore import RestoreReport
 from ..reports.resume_check import ResumeCheck
 from ..reports.reuse import Reuse
 from ..reports.risk import RiskReport
@@ -521,6 +522,10 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """When an unmodified script trained in earlier rounds."""
     may_overwrite: bool = False
     """The ranks of `round` may overwrite the checkpoints from those times."""
+    held: SaveId | None = None
+    """The checkpoint whose staging buffers stay after their write, because ranks of `round` have yet to restore it."""
+    has_lacked_memory: bool = False
+    """A rank has run out of host memory, so no staging buffer stays after its write."""
     asks_rescuable: bool = False
     """The ranks of `round` must report which step they could save; see `AskRescuable`."""
     first_world: tuple[int, int] | None = None
@@ -601,6 +606,7 @@ Notice = (
     | PlannedSteps
     | PartFailure
     | RiskReport
+    | RestoreReport
     | StandbyCost
     | TrainingStage
     | InexactResumes

@@ -38,6 +38,7 @@ from ...protocol.optional.parts import PartFailure
 from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.model_hash import HashedParameters, ModelHash
 from ...protocol.reports.observation import ResumeEvidence
+from ...protocol.reports.restore import RestoreReport
 from ...protocol.reports.risk import RiskReport
 from ...protocol.reports.stacks import DumpedStacks
 from ...protocol.reports.standby import StandbyCost
@@ -132,6 +133,7 @@ class RankReceiver:
                 | StandbyCost()
                 | TrainingStage()
                 | InexactResumes()
+                | RestoreReport()
                 | ResumeEvidence()
             ):
                 self._deliver(process, message)
@@ -189,7 +191,7 @@ class RankReceiver:
             message = replace(message, function=local.next_function)
         if self._script_settings is not None:
             sent, sender = self._script_settings
-            if message == sent and not sender.finished:
+            if message == sent and sender.code is None:
                 return
         self._script_settings = message, process
         self._context.link.deliver(message)

@@ -10,6 +10,7 @@ import trio
 from msgspec.structs import replace
 
 from ...protocol.control.script_requests import TRAINING_FIELDS
+from ...protocol.log_events.checkpoints import CheckpointsEvent
 from ...protocol.log_events.faults import KillEvent, LingersEvent, StandsEvent, UnkillableEvent
 from ...protocol.messages.agent_rank import (
     Enter,
@@ -52,6 +53,7 @@ from .processes.rank_process import (
     wait_exit,
     wait_for_leftovers,
 )
+from .processes.staged_shards import KeptWriters
 from .processes.tree import open_process
 from .rank_environment import RankEnvironment
 from .rank_receiver import RankReceiver
@@ -61,6 +63,8 @@ GIVE_WAY_S = 0.5
 """The delay before a new hot spare is started while a round is running."""
 PROLOGUE_SHARE = 0.8
 """After this share of the start's timeouts, a script that has not called the expected function runs unmodified."""
+WRITER_POLL_S = 0.1
+"""How often the free memory is measured while a dead rank's writer keeps a written staging buffer."""
 CRASH_CODES = (1, -signal.SIGSEGV, -signal.SIGABRT, -signal.SIGBUS)
 """The exit codes of an uncaught exception and of a crash in native code."""
 
@@ -87,6 +91,7 @@ class RankSupervisor:
         """The CPUs to which each local rank is bound, if any."""
         self._may_start = trio.Event()
         self._first_store = FirstStore()
+        self._writers = KeptWriters(lambda text: context.log(LogLine.of(CheckpointsEvent(text))))
         self._receiver = RankReceiver(context, self.forks)
 
     async def prepare(self) -> None:
@@ -436,7 +441,7 @@ class RankSupervisor:
             process.log.record(local.unwinding)
 
     async def _keep_writer(self, process: RankProcess) -> None:
-        """Wait until a dead rank's checkpoint writer exits, or the controller has no more use for its shards."""
+        """Wait until a dead rank's checkpoint writer exits, or its shards are neither written nor read any more."""
         pidfd = _open_writer(process)
         if pidfd is None:
             self._receiver.drain(process)
@@ -450,12 +455,17 @@ class RankSupervisor:
             async with trio.open_nursery() as killing, trio.open_nursery() as waiting:
                 killing.start_soon(kill_leftovers, process, self._job.settings.termination_grace_time)
                 waiting.start_soon(cancel_at_exit, waiting.cancel_scope)
-                while process.staged.are_wanted(self._job.directive):
-                    await self._context.changed.wait()
+                await self._await_release(process)
                 waiting.cancel_scope.cancel()
         finally:
             os.close(pidfd)
         self._receiver.drain(process)
+
+    async def _await_release(self, process: RankProcess) -> None:
+        with self._writers.following(process.staged, time.monotonic()):
+            while self._writers.keeps(process.staged, self._job.directive, time.monotonic()):
+                with trio.move_on_after(WRITER_POLL_S):
+                    await self._context.changed.wait()
 
     async def _watch_dying(self, process: RankProcess) -> None:
         """Report early that a process is dying, because its exit is visible only after the kernel frees its memory."""

@@ -21,6 +21,7 @@ from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, due_tie
 from ...protocol.host.notes import Note
 from ...protocol.messages.agent_rank import NO_SPILLS, Enter, LocalTierCondition
 from ...protocol.reports.rescue import RescueOffer
+from ...protocol.reports.restore import RestoreReport
 from ...protocol.reports.standby import StandbyCost, StandbyOutlook
 from ...protocol.settings import Settings
 from ..collectives.hooks import ATTEMPT_S
@@ -51,7 +52,7 @@ class Checkpoints:
         called: Callable[[int], object] = lambda step: None,
         agent: int = -1,
         waited: Callable[[float], object] = lambda seconds: None,
-        send: Callable[[StandbyCost], object] = lambda message: None,
+        send: Callable[[StandbyCost | RestoreReport], object] = lambda message: None,
     ) -> None:
         """Store the callbacks for the checkpointer, which is created at its first use.
 

@@ -7,6 +7,7 @@ from typing import Protocol
 from ...checkpoint_io.save_plan import SavePlan, SaveReason
 from ...protocol.checkpoints import Resume, SaveId
 from ...protocol.messages.agent_rank import NO_SPILLS, LocalTierCondition
+from ...protocol.reports.restore import RestoreReport
 from ...protocol.reports.standby import StandbyCost
 from ..shared.beat_page import STEP_MAX
 from ..shared.threads import is_main_thread
@@ -64,7 +65,7 @@ class RankControl:
         note_save: Callable[[int], object],
         note_copy: Callable[[SaveId, SavePlan], object],
         note_wait: Callable[[float], object],
-        send: Callable[[StandbyCost], object],
+        send: Callable[[StandbyCost | RestoreReport], object],
     ) -> None:
         self._round = round
         self._note_save = note_save
@@ -102,6 +103,9 @@ class RankControl:
 
     def note_standby_cost(self, cost: StandbyCost) -> None:
         self._send(cost)
+
+    def note_restore(self, report: RestoreReport) -> None:
+        self._send(report)
 
     def maxima(self, numbers: Sequence[int]) -> Sequence[int] | None:
         from ..results.agreement import maximum, place  # the trainer has imported torch by now

@@ -23,7 +23,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Directive, Kill, Phase, Stage
 from ....protocol.names import NO_ROUND
 from ....protocol.training import TrainingRecord
-from ..saves import extras, launches, prefetch, shard_replication, standby_history
+from ..saves import extras, launches, prefetch, restores, shard_replication, standby_history
 from ..saves.orders import first_rank
 from ..state.commands import SendDirective
 from ..state.job_state import JobState
@@ -141,6 +141,7 @@ def _with_round(directive: Directive, job: JobState, round: RoundState) -> Direc
         first_attempt_id=job.training.first_attempt_id,
         save_verdict=round.checkpoints.verdict,
         carried=job.saves.carried_saves,
+        has_lacked_memory=job.saves.has_lacked_memory,
         may_overwrite=round.restart.may_overwrite,
         first_world=job.script.first_world,
         last_worlds=job.script.last_worlds,
@@ -170,6 +171,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         directive,
         locate=round.hang.to_locate is not None,
         cancelled=round.checkpoints.cancelled,
+        held=restores.held_save(job),
         spills=round.transfers.spills,
         is_local_failing=Tier.LOCAL in job.speeds.failing,
         replication_s=job.speeds.replication_s,

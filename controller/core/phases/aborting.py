@@ -18,7 +18,7 @@ from ..policies import (
     round_summary,
     stopping,
 )
-from ..saves import carried_writes, certification, final_choice, quarantine, standby_history
+from ..saves import carried_writes, certification, final_choice, quarantine, restores, standby_history
 from ..saves.after_fault import standbys, write_policy
 from ..state import node_checks, wording
 from ..state.blame import RootCause, is_bare_death
@@ -141,6 +141,7 @@ def _charge_failure(job: JobState, round: RoundState) -> bool:
     """Charge the job's failure budgets for a round whose ranks have all left. Return whether the job ends."""
     certification.drop_uncertified(job)
     resume_checks.note_corruption(job)
+    restores.note_faults(job)
     if debuggers.end_if_quit(job):
         return True
     blame = round.faults.attribute()

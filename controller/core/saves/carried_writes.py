@@ -1,7 +1,7 @@
 """Keeps the records of *carried writes*: checkpoint writes that continue after their round has failed.
 
-`after_fault/write_policy.py` decides whether a write is carried, awaited or given up. While it continues, the next
-round restores from its staging buffers.
+`after_fault/write_policy.py` decides whether a write is carried, awaited or given up. The next round restores from its
+staging buffers, even if the write has ended by then (`restores.py`). What is no longer there is read from the files.
 
 Rules:
 1. A round restores from memory only in a world of the same size. If a rank has moved, or its node lacks something that
@@ -29,6 +29,7 @@ from ..state.saves import CheckpointRecord
 from ..state.script_errors import cannot_restore
 from ..state.transfers import CarriedWrite, ShardProgress, Write, WriteKey
 from . import cancellation, locations, outcomes, progress, retention
+from .after_fault import writes
 
 MAX_FAILED_REMOTE_RESTORES = 2
 """After this many, ranks wait for the files instead, because a firewall may block the checkpoint daemons."""
@@ -36,10 +37,17 @@ MAX_FAILED_REMOTE_RESTORES = 2
 
 def begin(job: JobState, record: CheckpointRecord, tier: Tier, worth_s: float) -> None:
     """Carry a write of the round that has just failed. worth_s: the wait that it justifies."""
-    round = job.round
     key = (record.save, tier)
+    job.saves.carried[key] = _describe(job, record, tier, job.round.transfers.writes[key], worth_s)
+    record.on[tier].is_carried = True
+    job.touch_all()
+
+
+def _describe(job: JobState, record: CheckpointRecord, tier: Tier, write: Write, worth_s: float) -> CarriedWrite:
+    """Return who can read the staging buffers of a write of the failed round."""
+    round = job.round
     nodes = {rank: slot.agent.node for rank, slot in round.assignments.items()}
-    carried = CarriedWrite(round.transfers.writes[key], nodes, worth_s)
+    carried = CarriedWrite(write, nodes, worth_s)
     stood_in: set[int] = set()
     order = round.rescue.order
     if order is not None and order.step == record.step:
@@ -48,9 +56,7 @@ def begin(job: JobState, record: CheckpointRecord, tier: Tier, worth_s: float) -
     is_copied_from_files = tier is Tier.DURABLE and record.step <= round.transfers.released_step
     carried.is_readable = not is_copied_from_files
     carried.is_within_nodes = _is_within_nodes(carried, stood_in)
-    job.saves.carried[key] = carried
-    record.on[tier].is_carried = True
-    job.touch_all()
+    return carried
 
 
 def _is_within_nodes(carried: CarriedWrite, stood_in: set[int]) -> bool:
@@ -123,14 +129,34 @@ def log_given_up(job: JobState, save: SaveId, write: Write, why: str) -> None:
 def readable_tier(job: JobState, record: CheckpointRecord, assignments: Mapping[int, SlotRecord]) -> Tier | None:
     """Return the tier of the write whose staging buffers the planned round can restore from, if there is one."""
     tier = next((tier for tier, on_tier in record.on.items() if on_tier.is_carried), None)
+    if tier is None and _is_still_staged(job, record):
+        tier = Tier.DURABLE
     if tier is None or record.local.complete or record.on[tier].quarantined:
         return None
-    carried = job.saves.carried[record.save, tier]
+    carried = _write_of(job, record, tier)
     if not carried.is_readable or len(assignments) != len(carried.nodes):
         return None
     if _needs_other_nodes(carried, assignments) and not _can_be_served(job, record, tier):
         return None
     return tier
+
+
+def _is_still_staged(job: JobState, record: CheckpointRecord) -> bool:
+    """Whether the failed round's writer processes keep the staging buffers of a checkpoint that is committed."""
+    round = job.round
+    if (record.save, Tier.DURABLE) not in round.transfers.written or not record.durable_is_good:
+        return False
+    if job.saves.has_lacked_memory or any(slot.agent.lost for slot in round.assignments.values()):
+        return False
+    return writes.allows_carrying(job, Tier.DURABLE)
+
+
+def _write_of(job: JobState, record: CheckpointRecord, tier: Tier) -> CarriedWrite:
+    """Return a carried write, or one that has ended since the fault."""
+    key = (record.save, tier)
+    if key in job.saves.carried:
+        return job.saves.carried[key]
+    return _describe(job, record, tier, Write(staged=job.round.transfers.written[key]), worth_s=0.0)
 
 
 def _needs_other_nodes(carried: CarriedWrite, assignments: Mapping[int, SlotRecord]) -> bool:
@@ -150,7 +176,7 @@ def _can_be_served(job: JobState, record: CheckpointRecord, tier: Tier) -> bool:
 
 
 def _places_in_memory(job: JobState, record: CheckpointRecord, tier: Tier) -> list[ShardPlace]:
-    carried = job.saves.carried[record.save, tier]
+    carried = _write_of(job, record, tier)
     return [_place(job, rank, carried.nodes[rank]) for rank, shard in carried.write.staged.items() if shard.address]
 
 
@@ -172,11 +198,19 @@ def _place(job: JobState, rank: int, node: str) -> ShardPlace:
 def plan_resume(
     job: JobState, record: CheckpointRecord, tier: Tier, assignments: Mapping[int, SlotRecord]
 ) -> ResumePlan:
-    """Return the plan for a round that restores from the staging buffers of a carried write."""
-    assert record.on[tier].is_carried, "only a carried write still has its staging buffers"
-    carried = job.saves.carried[record.save, tier]
+    """Return the plan for a round that restores from staging buffers. tier: the result of `readable_tier`."""
+    carried = _write_of(job, record, tier)
     reachable = job.daemons.reachable()
-    plan = ResumePlan(Resume(record.save, record.world_size, local=tier is Tier.LOCAL, partial=True, writing=tier))
+    resume = Resume(
+        record.save,
+        record.world_size,
+        durable=record.durable_is_good,
+        local=tier is Tier.LOCAL,
+        partial=True,
+        writing=tier,
+        carried=(record.save,),
+    )
+    plan = ResumePlan(resume)
     for rank, node in carried.nodes.items():
         shard = carried.write.staged.get(rank)
         address = shard.address if shard else ""

@@ -18,6 +18,7 @@ from ....protocol.checkpoints import (
     RESUME_CANDIDATES,
     Resume,
     SaveId,
+    Tier,
     abandoned_by_rollback,
     checkpoint_digest,
 )
@@ -71,7 +72,7 @@ def choose(job: JobState, assignments: Mapping[int, SlotRecord], *, first: bool)
 def _plan_for(job: JobState, record: CheckpointRecord, assignments: Mapping[int, SlotRecord]) -> ResumePlan | None:
     """Return how a round with `assignments` reads the checkpoint, or None if it cannot."""
     staged_tier = carried_writes.readable_tier(job, record, assignments)
-    if staged_tier is not None and not record.durable_is_good:
+    if staged_tier is Tier.DURABLE or (staged_tier is not None and not record.durable_is_good):
         return carried_writes.plan_resume(job, record, staged_tier, assignments)
     reachable = job.daemons.reachable()
     resume = Resume(record.save, record.world_size, b"", durable=record.durable_is_good)

@@ -38,10 +38,13 @@ def take(job: JobState, report: SaveReport) -> None:
         round.transfers.released_step = max(round.transfers.released_step, save.step)
     if report.event is SaveEvent.PROGRESS:
         _advanced(job, report)
-    elif (save, report.tier) in round.transfers.writes:
-        end_shard(job, (save, report.tier), report.rank)
+    elif (key := (save, report.tier)) in round.transfers.writes:
+        staged = round.transfers.writes[key].staged.get(report.rank)
+        end_shard(job, key, report.rank)
         if report.event is SaveEvent.WRITTEN:
             _restart_deadlines(job, save.step)
+            if staged is not None and staged.address:
+                round.transfers.written.setdefault(key, {})[report.rank] = staged
 
 
 def end_shard(job: JobState, key: WriteKey, rank: int) -> None:

@@ -8,6 +8,8 @@ the reader's, because its own file may turn out to be damaged.
 
 from __future__ import annotations
 
+from collections import Counter
+
 import msgspec
 from msgspec.structs import replace
 
@@ -35,6 +37,10 @@ class ResumePlan(msgspec.Struct):
     """What a node's checkpoint daemon needs to serve the ranks, by node."""
     staged: dict[str, list[tuple[int, str]]] = {}
     """`Resume.staged`, by node."""
+    restored_ranks: set[int] = set()
+    """The ranks that have sent their `RestoreReport`."""
+    read_bytes: Counter[str] = msgspec.field(default_factory=Counter[str])
+    """What those ranks have read, by the value of `RestoreSource`."""
     _cache: dict[tuple[str, tuple[int, ...]], Resume] = {}
 
     @property
@@ -43,9 +49,9 @@ class ResumePlan(msgspec.Struct):
 
     @property
     def text(self) -> str:
-        """A description of the checkpoint to resume from, for the log."""
+        """A description of the checkpoint to resume from, for the log. It cannot tell whether memory is read."""
         where = " (local tier)" if self.resume.local else ""
-        return f"resumes from step {self.resume.step}{where}{' in memory' if self.staged else ''}"
+        return f"resumes from step {self.resume.step}{where}"
 
     def for_node(self, node: str, ranks: tuple[int, ...]) -> Resume:
         """Return the `Resume` message with shard locations for `node`, whose ranks in the new round are `ranks`."""

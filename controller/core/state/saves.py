@@ -461,6 +461,8 @@ class Saves(msgspec.Struct):
     """The number of rounds that could not restore from their own nodes' memory."""
     failed_remote_restores: int = 0
     """The number of rounds that could not restore from other nodes' memory."""
+    has_lacked_memory: bool = False
+    """Whether a rank has ever run out of host memory, so that no written staging buffer waits for a restore."""
     awaited_write: WriteKey | None = None
     """The carried write that the next round waits for."""
 

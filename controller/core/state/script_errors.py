@@ -72,6 +72,10 @@ def lacks_memory(cause: Fault) -> bool:
     return is_worker_killed or MEMORY_TEXT.search(cause.message) is not None
 
 
+def lacks_host_memory(cause: Fault) -> bool:
+    return lacks_memory(cause) and cause.device_error is None
+
+
 def is_own_error(cause: Fault) -> bool:
     """Whether the script has raised or exited by itself, without a sign of a failed device, network or peer."""
     if cause.peer_error or may_come_from_node(cause):

@@ -74,6 +74,8 @@ class RoundTransfers(msgspec.Struct):
 
     writes: dict[WriteKey, Write] = {}
     """Only writes that have reported progress, which fast ones never do."""
+    written: dict[WriteKey, dict[int, StagedShard]] = {}
+    """The shards of `Write.staged` that are written. Their staging buffers stay for the next round."""
     advanced_at: float = 0.0
     """When any of them last advanced."""
     review_at: float = 0.0

@@ -6,8 +6,19 @@ from dataclasses import dataclass
 
 from ....protocol.checkpoints import SaveId, Tier
 from ....protocol.faults import Fault, FaultKind
-from ....protocol.host.text import USER_TEXT_LIMIT, and_more, counted, first_few, plural, shortened, signal_name, spans
+from ....protocol.host.text import (
+    USER_TEXT_LIMIT,
+    and_more,
+    counted,
+    first_few,
+    plural,
+    shortened,
+    signal_name,
+    size,
+    spans,
+)
 from ....protocol.reports.position import Position
+from ....protocol.reports.restore import RestoreSource
 from ....protocol.reports.reuse import Reuse
 from ....protocol.settings import Settings
 from .blame import RootCause
@@ -133,6 +144,15 @@ def ranks(numbers: Iterable[int]) -> str:
     """Format ranks as `rank 3` or `ranks 0-3, 7`, with at most LIST_LIMIT ranges."""
     ordered = sorted(numbers)
     return f"{plural(len(ordered), 'rank')} {numbers_as_ranges(ordered)}"
+
+
+def sources(read_bytes: Mapping[str, int]) -> str:
+    """Format what a restore has read, the most first: `memory (2.0 GB) and the durable tier (12.0 kB)`."""
+    parts: list[str] = []
+    for source, nbytes in sorted(read_bytes.items(), key=lambda item: (-item[1], item[0])):
+        name = source if source == RestoreSource.MEMORY.value else f"the {source} tier"
+        parts.append(f"{name} ({size(nbytes)})")
+    return " and ".join(parts)
 
 
 def numbers_as_ranges(ordered: list[int]) -> str:

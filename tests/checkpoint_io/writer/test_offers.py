@@ -5,6 +5,7 @@ import socket
 import subprocess
 import threading
 from contextlib import closing, nullcontext
+from copy import copy
 from dataclasses import replace
 
 import pytest
@@ -19,6 +20,7 @@ from perdure.checkpoint_io.writer.offers import MemoryFile, request
 from perdure.protocol.checkpoints import RANK_IS_DYING, Resume, SaveId, Tier
 from perdure.protocol.host.children import has_ended
 from perdure.protocol.host.syscalls import pidfd_open
+from perdure.protocol.reports.restore import RestoreSource
 
 from ..saving.saving_ranks import DEADLINE_S, stopped
 
@@ -99,20 +101,46 @@ def test_a_reader_waits_for_as_long_as_the_hashing_advances(monkeypatch, advance
             writer.join()
 
 
-def test_the_writer_of_a_dying_rank_takes_its_last_requests_before_the_socket_closes(tmp_path):
-    agent, end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    checkpointer = Checkpointer(CheckpointSettings(node="n", save=str(tmp_path)), print, print, end.fileno())
+def test_the_writer_of_a_dying_rank_takes_its_last_requests_and_serves_them_until_the_agent_hangs_up(tmp_path):
+    (agent, end), reports = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET), []
+    checkpointer = Checkpointer(CheckpointSettings(node="n", save=str(tmp_path)), reports.append, print, end.fileno())
     with agent, end, closing(checkpointer):
         checkpointer.begin(RoundContext(rank=0, world_size=1, attempt_id=1, round=0))
+        checkpointer.restore({"w": torch.ones(9)})
         assert checkpointer.save(1, {"w": torch.ones(9)}).wait(DEADLINE_S)
         writer = checkpointer.saver.pipeline.writer._children[-1].pid
         with os.fdopen(pidfd_open(writer)) as pidfd:
             with stopped(writer):
                 saving = checkpointer.save(2, {"w": torch.ones(9)})
+                checkpointer.report_pending()
+                staged = reports[-1].staged
                 os.kill(writer, RANK_IS_DYING)
+            assert saving.wait(DEADLINE_S)
+            assert saving.failures == {}
+            _, (buffer, _) = request(staged.address, saving.save)
+            assert torch.ones(9).numpy().tobytes() in buffer.read()[: staged.nbytes]
+            agent.close()
             assert has_ended(pidfd.fileno(), DEADLINE_S)
+
+
+def test_a_rank_reports_the_sources_of_all_its_reads_once(tmp_path):
+    reports = []
+    context = RoundContext(rank=0, world_size=1, attempt_id=1, round=0)
+    control = copy(context.control)
+    control.note_restore = reports.append
+    with closing(Checkpointer(CheckpointSettings(node="n", save=str(tmp_path)), print, print)) as checkpointer:
+        checkpointer.begin(context)
+        saving = checkpointer.save(1, {"a": torch.ones(999), "b": torch.ones(999)})
         assert saving.wait(DEADLINE_S)
-        assert saving.failures == {}
+        resume = Resume(saving.save, 1, writing=Tier.DURABLE, staged=((0, "a writer that is gone"),))
+        checkpointer.begin(replace(context, round=1, resume=resume, control=control))
+        checkpointer.restore({"a": torch.zeros(999)})
+        assert reports == [], "the script may still restore the other entry"
+        checkpointer.restore({"b": torch.zeros(999)})
+        (report,) = reports
+        checkpointer.note_step(2)
+    assert (reports, report.round, list(report.sources)) == ([report], 1, [RestoreSource.DURABLE])
+    assert report.sources[RestoreSource.DURABLE] >= 2 * 4 * 999
 
 
 def test_only_the_agent_can_tell_a_writer_that_its_rank_is_dying(tmp_path):

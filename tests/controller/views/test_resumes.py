@@ -4,8 +4,9 @@ import json
 
 from rich.console import Console
 
-from perdure.controller.history.records import LoggedLine
+from perdure.controller.history.records import LoggedLine, ResumedFrom, RoundBegan
 from perdure.controller.report.page import render_page
+from perdure.controller.views.details import format_round
 from perdure.controller.views.json_lines import encode_round
 from perdure.controller.views.status import status_record, status_screen
 from perdure.controller.views.summary import summary
@@ -51,3 +52,14 @@ def test_a_round_that_fails_in_its_restore_is_no_unverified_resume(tmp_path):
         past.gathered(round, 0, 1, 2)
         past.entered(round + 1, 0, 1, 2)
     assert [resume.text for resume in past.model().resumes] == ["round 2"]
+
+
+def test_inspect_names_the_source_that_the_ranks_have_read(tmp_path):
+    past = running(tmp_path)
+    past.store([RoundBegan(past.wall, 1, 2, resume=ResumedFrom(80, 1, 0, 2, local=False, durable=True, digest=""))])
+    past.store([LoggedLine(past.wall, "restored", "the line", round=1, fields={"sources": {"memory": 2000}})])
+    history = past.read()
+    (row,) = (line for line in format_round(history, history.rounds[1]) if "step 80" in line)
+    assert "memory (2.0 kB)" in row
+    assert "durable" not in row
+    assert json.loads(encode_round(history, history.rounds[1]))["resume_sources"] == {"memory": 2000}

@@ -2,17 +2,21 @@
 
 import json
 import os
+import signal
+from contextlib import ExitStack
 from datetime import datetime
 
 import pytest
 
 from perdure.controller.core.saves.after_fault.write_policy import SETTLE_S
 from perdure.protocol.exit_codes import ExitCode
+from perdure.protocol.host.children import has_ended
+from perdure.protocol.host.syscalls import pidfd_open
 
 from ...suites import in_release
 from ...warm import WITH_TORCH, WarmPopen
 from ..decorated_trainers import ON_GPUS, PRELOADED, script  # noqa: F401  # a fixture
-from ..harness import KITS
+from ..harness import DEADLINE_S, KITS
 from ..rescue_results import assert_same_bits
 
 pytestmark = pytest.mark.fault
@@ -53,6 +57,7 @@ def inject_fault(round, model, step):
         return
     round.checkpointer.saver.pipeline.overlap.finish()
     await_backup()
+    emit("writer", round, writer=round.checkpointer.saver.pipeline.writer._children[-1].pid)
     set_flag(f"there-{step}-{round.rank}")
     if how == "kill all":
         pids = [None, None]
@@ -177,6 +182,37 @@ def test_a_resume_is_verified_although_no_rank_has_survived_even_in_the_next_job
     assert [line["result"] for line in second.log("resume_check")] == ["verified"] * 2
 
 
+HELD_WRITES = {
+    "FAULTS_SLOW": json.dumps([[999, 999]] * 2),
+    "PYTHONPATH": f"{KITS / 'injected'}{os.pathsep}{KITS}",
+    "LONG_SETUP": "1",
+}
+
+
+@pytest.mark.parametrize(
+    ("restart_mode", "ended_ranks", "is_lost"),
+    [("process", [0, 1], False), in_release("auto", [1], False), in_release("process", [0, 1], True)],
+)
+def test_a_written_standby_stays_in_memory_until_it_is_restored(start, restart_mode, ended_ranks, is_lost):
+    job = start({6: ("kill", 1)}, steps=8, env=HELD_WRITES, restart_mode=restart_mode)
+    job.wait_log("recovered")
+    with ExitStack() as stack:
+        pids = [job.wait_event("writer", rank=rank).more["writer"] for rank in ended_ranks]
+        writers = [stack.enter_context(os.fdopen(pidfd_open(pid))).fileno() for pid in pids]
+        job.set_flag("release")
+        job.wait_log("checkpoint", "step 5")
+        if is_lost:
+            os.kill(pids[0], signal.SIGKILL)
+            assert has_ended(writers[0], DEADLINE_S)
+        job.set_flag("set up")
+        assert job.wait_log("restored")["sources"].keys() == ({"memory", "durable"} if is_lost else {"memory"})
+        assert all(has_ended(writer, DEADLINE_S) for writer in writers), "the memory is released before the first step"
+    job.set_flag("freed")
+    assert_same_bits(job)
+    assert resumed(job) == [0, 5]
+    assert "memory" not in job.log("recovered")[0]["text"]
+
+
 @pytest.mark.parametrize("tier", ["durable", in_release("local")])
 def test_a_spare_node_reads_the_memory_of_an_excluded_one_before_anything_is_written(start, tmp_path, tier):
     knobs = {"granularity": "node"}
@@ -185,11 +221,7 @@ def test_a_spare_node_reads_the_memory_of_an_excluded_one_before_anything_is_wri
     job = start(
         {6: ("kill", 1)},
         steps=8,
-        env={
-            "FAULTS_SLOW": json.dumps([[999, 999]] * 2),
-            "PYTHONPATH": f"{KITS / 'injected'}{os.pathsep}{KITS}",
-            "LONG_SETUP": "1",
-        },
+        env=HELD_WRITES,
         nodes=("n0", "n1"),
         active_world_size=2,
         node_health_command="test $PERDURE_NODE = n1 || test ! -e failed",
@@ -203,7 +235,7 @@ def test_a_spare_node_reads_the_memory_of_an_excluded_one_before_anything_is_wri
     assert_same_bits(job)
     assert resumed(job) == [0, 5]
     assert {each.slot for each in job.events("finished")} == {"n1/0", "n1/1"}
-    assert "in memory" in job.log("recovered")[0]["text"]
+    assert list(job.log("restored")[0]["sources"]) == ["memory"]
     assert job.log("write_wait") == []
     assert [line["result"] for line in job.log("resume_check")] == ["verified"]
 

@@ -77,6 +77,7 @@ def test_a_standby_is_exact_although_its_copy_overlaps_the_gathering_of_the_weig
     assert {report["has_failed"] for report in reports(job, "overlapped")} == {False}
     _, resumed = resumed_from(job)
     assert resumed in (7, 8), "the kill may interrupt the copy of step 8"
+    assert "memory" in job.log("restored")[0]["sources"]
     assert weights(job) == undisturbed(train=SHORT)
     assert job.output().count("saving checkpoint at iteration") == 1, "Bridge logs only its final save"
 

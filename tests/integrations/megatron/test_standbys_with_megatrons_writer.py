@@ -52,6 +52,7 @@ def test_a_killed_rank_resumes_exactly_from_the_state_of_bridges_local_save(pret
     assert resumed_from(job) == [0, 6]
     assert weights(job) == undisturbed(train=SHORT, old=old)
     assert resume_results(job) == ["verified"]
+    assert "memory" in job.log("restored")[0]["sources"]
     assert job.log("at_risk")[0]["process_steps"] <= 3
     assert job.output().count("saving checkpoint at iteration") == 1, "Bridge logs only its final save"
     assert (steps(job), copies(job)) == ([10], [])

@@ -171,6 +171,7 @@ def _forget_failures(job: JobState, order: RescueOrder) -> None:
     checkpoints.cancelled = tuple(other for other in checkpoints.cancelled if other != save)
     if record_limits.was_deleted(job, save, tier):
         retention.reopen(job, save, tier)
+        job.round.transfers.written.pop((save, tier), None)
     elif save in job.saves.records:
         job.saves.records[save].on[tier].failed.clear()
     # A replica writes that shard again, so the progress of the absent rank's own write is obsolete.
@@ -352,7 +353,8 @@ def keep_writes_for(job: JobState, plan: ResumePlan | None) -> None:
         if plan is None or (save.step > plan.resume.step and not is_quarantined):
             carried_writes.give_up(job, (save, tier))
     if plan is not None and job.saves.carried:
-        plan.resume = replace(plan.resume, carried=job.saves.carried_saves)
+        carried = sorted({*plan.resume.carried, *job.saves.carried_saves})
+        plan.resume = replace(plan.resume, carried=tuple(carried))
 
 
 def review_carried_writes(job: JobState) -> bool:

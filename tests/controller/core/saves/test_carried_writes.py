@@ -13,7 +13,9 @@ from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.messages.controller_agent import Phase
 from perdure.protocol.reports.rescue import RescueOffer
+from perdure.protocol.reports.restore import RestoreReport, RestoreSource
 
+from ....mentions import Mentions
 from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 from .slow_job import TERM, TIERS, WARNING, SlowJob, measured
 
@@ -273,3 +275,79 @@ def test_a_durable_write_is_not_read_from_memory_after_a_local_shard_has_release
     report(job, SaveEvent.WRITTEN)
     job.settle()
     assert source(job) == (150, "files")
+
+
+# ---- staging buffers that are written already -----------------------------------------------------------------
+
+
+def restarted(is_written_first, **fault):
+    """Return a job in its set-up after a fault. The write of step 150 has ended before or after the round's start."""
+    job = staged()
+    job.fault("n1/0", **fault)
+    if is_written_first:
+        report(job, SaveEvent.WRITTEN)
+    job.settle()
+    if not is_written_first:
+        report(job, SaveEvent.WRITTEN)
+    return job
+
+
+@pytest.mark.parametrize("is_written_first", [False, True])
+def test_written_buffers_stay_until_all_ranks_have_restored(is_written_first):
+    job = restarted(is_written_first)
+    save = job.save(150, 0)
+    assert (job.resume("n1").staged, job.resume().carried, job.order("n1").carried) == (((1, "writer"),), (save,), ())
+    assert "memory" not in job.logged("recovered")[0]
+    job.do(RestoreReport(0, 0, {RestoreSource.LOCAL: 1}))
+    for _ in range(2):
+        job.do(RestoreReport(1, 1, {RestoreSource.MEMORY: 2000, RestoreSource.DURABLE: 10}))
+    assert (job.order("n1").held, job.logged("restored")) == (save, [])
+    job.do(RestoreReport(1, 0, {RestoreSource.MEMORY: 1000}))
+    assert job.order("n1").held is None
+    assert job.logged("restored") == [Mentions("step 150", "memory (3.0 kB)", "durable tier (10 B)")]
+
+
+def test_no_source_is_logged_if_the_trainer_has_loaded_another_checkpoint():
+    job = restarted(is_written_first=False)
+    for rank in (0, 1):
+        job.do(RestoreReport(1, rank, {}))
+    assert (job.order("n1").held, job.logged("restored")) == (None, [])
+
+
+@pytest.mark.parametrize("is_written_first", [False, True])
+def test_a_second_fault_releases_written_buffers(is_written_first):
+    job = restarted(is_written_first)
+    job.fault("n0/0", error="Another")
+    assert job.order("n1").held is None
+    job.settle()
+    assert (source(job), job.order("n1").held) == ((150, "files"), None)
+
+
+@pytest.mark.parametrize("is_written_first", [False, True])
+@pytest.mark.parametrize(
+    ("fault", "is_held"),
+    [
+        ({"kind": FaultKind.OOM}, False),
+        ({"error": "MemoryError"}, False),
+        ({"error": "OutOfMemoryError", "message": "CUDA out of memory"}, True),
+    ],
+)
+def test_no_written_buffer_stays_after_a_lack_of_host_memory(is_written_first, fault, is_held):
+    job = restarted(is_written_first, **fault)
+    order = job.order("n1")
+    assert (job.resume().step, order.held is not None, order.has_lacked_memory) == (150, is_held, not is_held)
+
+
+@pytest.mark.parametrize("is_node_lost", [False, True])
+def test_a_spare_on_another_node_reads_written_buffers_unless_their_node_is_lost(is_node_lost):
+    job = SavingHarness((1, 1, 1), replace(BOTH, active_world_size=2)).open()
+    report(job, SaveEvent.PROGRESS, staged=SERVED)
+    job.gone("n1/0")
+    report(job, SaveEvent.WRITTEN)
+    if is_node_lost:
+        job.silent("n1")
+    job.settle()
+    assert (job.seats, source(job)) == (["n0/0", "n2/0"], (150, "files" if is_node_lost else "memory"))
+    if not is_node_lost:
+        assert job.resume("n2").prefetch.ranks == (1,)
+        assert (job.order("n1").held, job.orders("n1").table.staged) == (job.save(150, 0), ((1, "writer"),))
