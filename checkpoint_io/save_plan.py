@@ -214,6 +214,8 @@ def _when_busy(facts: SaveFacts, tiers: Sequence[Tier]) -> WhenBusy:
 
 def _copy_mode(facts: SaveFacts, reason: SaveReason, when_busy: WhenBusy) -> CopyMode:
     # An overlapped copy may fail, so it is only for a checkpoint whose loss the next one makes up for.
-    if is_periodic(reason, when_busy) and facts.is_dispensable and facts.settings.async_save:
+    is_automatic = reason is SaveReason.INTERVAL and facts.settings.non_persistent_save_interval == "auto"
+    may_fail = is_periodic(reason, when_busy) or (is_automatic and _is_only_local_due(facts))
+    if may_fail and facts.is_dispensable and facts.settings.async_save:
         return CopyMode.OVERLAPPED
     return CopyMode.BLOCKING

@@ -31,8 +31,9 @@ does one of a module that is started with `-m`, which executes the module again.
 
 PRECAUTIONS = "perdure.checkpoint_io.saving.precautions"
 STANDBY_INTERVAL = "perdure.checkpoint_io.saving.standby_interval"
+MEASUREMENTS = "perdure.checkpoint_io.saving.measurements"
 STANDBY = "perdure.checkpoint_io.saving.standby"
-CHANGED_MODULES = {*LIMITS, PRECAUTIONS, STANDBY_INTERVAL}
+CHANGED_MODULES = {*LIMITS, PRECAUTIONS, STANDBY_INTERVAL, MEASUREMENTS}
 
 
 def stretch_limits():
@@ -63,14 +64,30 @@ def _ignore_measured_times(module):
     """
     if module.__name__ == STANDBY_INTERVAL:
         has_elapsed = module.Agreement.has_elapsed
-        module.STALLS_REMEMBERED = 1
         module.Agreement.has_elapsed = lambda self, step, interval: (
             step == 1 if interval == "auto" else has_elapsed(self, step, interval)
         )
+    if module.__name__ == MEASUREMENTS:
+        _measure_one_standby(module)
     if module.__name__ == STANDBY:
         _state_no_automatic_interval(module.Standbys)
     if module.__name__ == PRECAUTIONS:
         module.pays = lambda stakes: stakes.work_s is None and not stakes.is_in_every_step
+
+
+def _measure_one_standby(module):
+    """Take the cost of standby checkpoints from the first one. The local tier still waits for its own measurement."""
+    kinds = module.CopyKind
+    module.LEAST_COPIES[kinds.STANDBY] = 1
+    real_assumed_s = module.Measurements._assumed_s
+
+    def assumed_s(self, kind):
+        is_measured = len(self._copies[kinds.STANDBY]) == module.COPIES_REMEMBERED
+        if kind is kinds.LOCAL and not (is_measured or self.is_inherited):
+            return 0.0
+        return real_assumed_s(self, kind)
+
+    module.Measurements._assumed_s = assumed_s
 
 
 def _state_no_automatic_interval(standbys_class):

@@ -19,8 +19,6 @@ from threading import Event, Thread
 from time import monotonic
 from typing import Any
 
-import msgspec
-
 from ...protocol.checkpoints import SaveId
 from ..state.round_context import RoundContext
 from ..state.signed_store import ForgedValue
@@ -72,7 +70,7 @@ class DueSteps:
         cadence.can_stand_by = False  # this round may have another loop
         self._patience_s = patience_s
         self._save_s = save_s
-        self._began: float | None = None
+        self._has_begun = False
         self._reached = DueStep(-1, saved=False)
         """The last due step."""
         self._next: DueStep | None = None
@@ -85,18 +83,14 @@ class DueSteps:
 
     def due(self, step: int) -> bool:
         """Return whether to save `step`. Raises RuntimeError if rank 0 does not reach the last due step in time."""
-        now = monotonic()
-        if self._began is None:
-            self._began = now
-            self._cadence.begin(step, now)
+        if not self._has_begun:
+            self._has_begun = True
+            self._cadence.begin(step)
             self._next = DueStep(step + self._cadence.first_steps - 1)
             if self._cadence.can_stand_by:  # the first round finds out early whether the tier works
                 self._next = DueStep(step, saved=self._context.round == 0)
-                self._inherit_cost()
             if self._context.world_size > 1:
                 self._threads.start(Thread(target=self._run, name="perdure-due-steps", daemon=True))
-        elif step > self._reached.step:
-            self._cadence.passed(now)
         if step <= self._reached.step:  # a repeated call
             return self.is_saved(step)
         due = self._next = self._next or self._await_announcement(step)
@@ -104,17 +98,12 @@ class DueSteps:
             return False
         self._reached = DueStep(step, due.saved)
         if self._context.rank == 0:
-            self._next = self._decide(now - self._began)
+            self._next = self._decide()
             self._submit(partial(self._announce, step, self._next))
         else:
             self._next, self._answer = None, _Answer(step)
             self._submit(partial(self._poll_announcement, self._answer))
         return due.saved
-
-    def _inherit_cost(self) -> None:
-        history = self._context.standby_history
-        if history is not None and history.cost is not None:
-            self._cadence.inherit(history.cost)
 
     def is_saved(self, step: int) -> bool:
         """Whether `step` is the last step that was found due for a checkpoint, and is to be saved."""
@@ -138,12 +127,11 @@ class DueSteps:
         if self._context.world_size > 1:
             self._tasks.put(task)
 
-    def _decide(self, ran_s: float) -> DueStep:
+    def _decide(self) -> DueStep:
         context = self._context
-        rate = msgspec.structs.replace(context.faults, worked_s=context.faults.worked_s + ran_s)
         spills = context.orders.spills()
         self._cadence.replication_s = spills.replication_s
-        due = self._cadence.after(self._reached, monotonic(), rate, context.world_size)
+        due = self._cadence.after(self._reached, monotonic(), context.world_size)
         if spills.is_local_failing:
             return self._on_failing_tier(self._reached.step, due, spills.steps)
         return due

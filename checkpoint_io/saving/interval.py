@@ -1,10 +1,10 @@
 """Computes the checkpoint interval of a tier for which it is auto or continuous. No IO.
 
-Auto uses Saxena's interval (arXiv 2410.18124), `Tc = Ts + sqrt(2 (Tf + Tr) Ts + Ts^2)`, which maximizes the useful
-fraction of time, (1 - Ts / Tc) Tf / (Tf + Tr + Tc / 2). Tf is the time between faults, Tr the recovery time, and Ts the
-training time that a checkpoint costs. Checkpoints are written in the background, so Ts is the staging copy plus the
-slowdown of steps during the write. The time until a checkpoint is durable is lost at every fault regardless of the
-interval; it only sets the minimum interval.
+Auto uses Saxena's interval (arXiv 2410.18124), `Tc = Ts + sqrt(2 Tf Ts + Ts^2)`, which maximizes the useful fraction
+of time, (1 - Ts / Tc) Tf / (Tf + Tc / 2). Tf is the training time between faults, and Ts the training time that a
+checkpoint costs. Checkpoints are written in the background, so Ts is the staging copy plus the slowdown of steps during
+the write. The recovery, and the time until a checkpoint is durable, are lost at every fault regardless of the interval.
+The latter only sets the minimum interval.
 
 The local tier has two intervals, because a staged step covers the death of a process, and only the rarer faults need a
 written one. Each cost is weighed against the faults that it covers. Writing every staged step is among the choices, so
@@ -18,9 +18,8 @@ import math
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ...protocol.checkpoints import FaultRate
 from ...protocol.host.text import lasting
-from ...protocol.reports.standby import StandbyFaults
+from ...protocol.reports.standby import FaultRate
 
 DAY_S = 86_400.0
 RANK_FAULT_S = 1000 * DAY_S
@@ -86,15 +85,15 @@ def between_faults_s(rate: FaultRate, ranks: int) -> float:
     return min(max(RANK_FAULT_S / ranks, rate.worked_s), EXTRAPOLATION * rate.worked_s)
 
 
-def best_interval_s(cost: Cost, between_s: float, recovery_s: float) -> float:
+def best_interval_s(cost: Cost, between_s: float) -> float:
     held_s = cost.held_s
-    return max(held_s + math.sqrt(2 * (between_s + recovery_s) * held_s + held_s**2), cost.durable_s)
+    return max(held_s + math.sqrt(2 * between_s * held_s + held_s**2), cost.durable_s)
 
 
 def next_interval(steps: int, cost: Cost, rate: FaultRate, ranks: int, *, continuous: bool) -> tuple[int, str | None]:
     """Return the new interval in steps and the reason for it, or `steps` and None if it is unchanged."""
     between_s = between_faults_s(rate, ranks)
-    wanted_s = cost.durable_s if continuous else best_interval_s(cost, between_s, rate.recovery_s)
+    wanted_s = cost.durable_s if continuous else best_interval_s(cost, between_s)
     wanted = math.ceil(wanted_s / cost.step_s)
     risk = "" if continuous else _risk(cost, rate, between_s)
     return _approach(steps, wanted, cost, risk)
@@ -128,7 +127,7 @@ def next_local_intervals(
     """Like `next_interval`, for the local tier. See `best_local_intervals` for `copy_s`."""
     rate = rate.without_rescued()
     between_s = between_faults_s(rate, ranks)
-    cycle_s = max(between_s + rate.recovery_s, cost.step_s)
+    cycle_s = max(between_s, cost.step_s)
     memory_loss_share = (rate.memory_losses + 1) / (rate.faults + ASSUMED_FAULTS)
     best = best_local_intervals(cost, copy_s, cycle_s, memory_loss_share)
     risk = _risk(cost, rate, between_s, fault="a fault without a rescue")
@@ -174,7 +173,7 @@ def best_local_intervals(cost: Cost, copy_s: float | None, cycle_s: float, memor
     return (keep_every_step or choices)[0]
 
 
-def standby_steps(stall_s: float, step_s: float, rate: StandbyFaults, ranks: int) -> int:
+def standby_steps(stall_s: float, step_s: float, rate: FaultRate, ranks: int) -> int:
     """Return the interval of standby checkpoints that each hold up the training for `stall_s` seconds.
 
     They get the share NEARLY_FREE of the time, and more if the expected faults make that pay. That share already

@@ -11,6 +11,7 @@ from ..state.round_context import RoundContext
 from ..writer.messages import Damaged, Failed, Written
 from ..writer.transfer import OnReport
 from .handle import Saving
+from .measurements import CopyKind
 from .request import SaveRequest
 from .schedule import Schedule
 
@@ -68,7 +69,8 @@ class PendingSaves:
         saving = Saving(request.save, tiers, request.context.control.note_wait)
         self._replace_finished(_track(saving, request))
         self.steps[request.save.step] = Tier.DURABLE if Tier.DURABLE in tiers else Tier.LOCAL
-        self._start_timing(request, tiers)
+        kind = CopyKind.DURABLE if Tier.DURABLE in tiers else CopyKind.LOCAL
+        self._start_timing(request, tiers, kind)
         return saving
 
     def add_rescue(self, save: SaveId, tiers: Iterable[Tier], context: RoundContext) -> None:
@@ -88,14 +90,15 @@ class PendingSaves:
         kept[new.saving.save] = new
         self._tracked = kept
 
-    def _start_timing(self, request: SaveRequest, tiers: Iterable[Tier]) -> None:
+    def _start_timing(self, request: SaveRequest, tiers: Iterable[Tier], kind: CopyKind | None) -> None:
         """Time a checkpoint on the tiers that all ranks write. A rank may have missed the order for a spill.
 
         An automatic interval waits for the writes that it times, so a series of precautions would hold it back.
         """
         if request.plan.is_spill or request.plan.reason is SaveReason.PRECAUTION:
             tiers = [tier for tier in tiers if tier is Tier.LOCAL]
-        self._schedule.called(request.save, tiers, request.began)
+            kind = None  # an evaluation follows a precaution
+        self._schedule.called(request.save, tiers, kind, request.began)
 
     # ---- outcomes ---------------------------------------------------------------------------------------------
 
@@ -103,7 +106,7 @@ class PendingSaves:
         """Report a checkpoint that was never staged as failed on all its tiers."""
         tiers = request.plan.tiers
         untracked = _track(Saving(request.save, tiers), request)
-        self._start_timing(request, tiers)
+        self._start_timing(request, tiers, kind=None)
         for tier in tiers:
             self._send_report(replace(self._report(untracked, SaveEvent.FAILED, tier, why), failure=failure))
             self._schedule.settled(request.save, tier, written=False)

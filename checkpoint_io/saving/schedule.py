@@ -2,13 +2,16 @@
 
 from collections.abc import Iterable, Sequence
 from functools import partial
+from time import monotonic
 
 from ...protocol.checkpoints import RETRY_STEPS, SaveId, Tier, due_tiers
 from ...protocol.host.notes import Note
+from ...protocol.reports.standby import StandbyHistory
 from ..settings import CheckpointSettings
 from ..state.round_context import RoundContext
 from .cadence import Cadence, DueStep, LocalCadence
 from .due_steps import DueSteps
+from .measurements import CopyKind, Measurements
 
 FALLBACK_STEPS = 10 * RETRY_STEPS
 """Without a spill ahead, a failing local tier is tried at the multiples of this, however long `save_interval` is."""
@@ -20,6 +23,10 @@ class Schedule:
     def __init__(self, settings: CheckpointSettings, note: Note) -> None:
         self._settings = settings
         self._note = note
+        self.measurements = Measurements()
+        self._measured_for: tuple[int, int] | None = None
+        """The resilient function and the world size to which `measurements` apply."""
+        self._has_standbys = False
         self._cadences: dict[Tier, Cadence] = {}
         """For each tier with an automatic interval."""
         for tier in Tier:
@@ -38,9 +45,9 @@ class Schedule:
         if not isinstance(interval, str):
             return
         if tier is Tier.LOCAL:
-            self._cadences[tier] = LocalCadence(self._note)
+            self._cadences[tier] = LocalCadence(self.measurements, self._note)
         else:
-            self._cadences[tier] = Cadence(self._note, continuous=interval == "continuous")
+            self._cadences[tier] = Cadence(self.measurements, self._note, continuous=interval == "continuous")
 
     def _agree_on(self, tier: Tier, context: RoundContext) -> DueSteps:
         settings = self._settings
@@ -70,6 +77,11 @@ class Schedule:
         self.is_turned_off = context.interval_is_off
         self._postponed = {}
         self._measured = set()
+        self._has_standbys = False
+        if self._measured_for != (context.function, context.world_size):
+            self._measured_for = (context.function, context.world_size)
+            self.measurements.forget()
+        self.measurements.begin(context.standby_history or StandbyHistory(context.world_size))
         self._due_steps = {tier: self._agree_on(tier, context) for tier in self._cadences}
 
     def configure(self, settings: CheckpointSettings, context: RoundContext | None) -> None:
@@ -102,6 +114,8 @@ class Schedule:
 
     def reach(self, step: int) -> None:
         """Advance the automatic intervals to `step`; see `DueSteps.due`."""
+        if not self._has_standbys:  # those end the step themselves, once they have waited for the GPU
+            self.end_step(step, monotonic())
         for due_steps in self._due_steps.values():
             due_steps.due(step)
 
@@ -125,6 +139,7 @@ class Schedule:
 
     def offer_standbys(self, *, is_possible: bool) -> None:
         """Note whether standby checkpoints can take the place of local writes. All ranks must call this alike."""
+        self._has_standbys = is_possible
         if Tier.LOCAL in self._cadences:
             self._cadences[Tier.LOCAL].can_stand_by = is_possible
 
@@ -141,17 +156,22 @@ class Schedule:
 
     # ---- measurements -----------------------------------------------------------------------------------------
 
-    def called(self, save: SaveId, tiers: Iterable[Tier], began: float) -> None:
+    def end_step(self, step: int, now: float) -> None:
+        """Note the end of `step`. Only the first call for a step counts."""
+        step_s = self.measurements.end_step(step, now)
+        if step_s is not None:
+            for cadence in self._cadences.values():
+                cadence.passed(step_s)
+
+    def called(self, save: SaveId, tiers: Iterable[Tier], kind: CopyKind | None, began: float) -> None:
+        self.end_step(save.step, began)
+        self.measurements.note_copy(save.step, kind)
         for tier in self._due_steps.keys() & tiers:
             self._measured.add((save, tier))
             self._cadences[tier].called(save, began)
 
     def held(self, seconds: float, *, is_new: bool = True, is_standby: bool = False) -> None:
-        for tier, cadence in self._cadences.items():
-            if is_standby and tier is Tier.DURABLE:  # a durable checkpoint may block for much longer
-                cadence.exclude(seconds)
-            else:
-                cadence.held(seconds, is_new=is_new)
+        self.measurements.note_wait(seconds)
 
     def settled(self, save: SaveId, tier: Tier, *, written: bool) -> None:
         due_steps = self._due_steps.get(tier)

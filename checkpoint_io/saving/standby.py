@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from time import monotonic
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from ...protocol.checkpoints import SaveId, Tier
@@ -27,7 +28,7 @@ from ...protocol.errors import deliberate
 from ...protocol.faults import DeviceError, device_error_of
 from ...protocol.host.notes import described
 from ...protocol.optional.switches import STANDBYS
-from ...protocol.reports.standby import StandbyCost, StandbyHistory, StandbyOutlook
+from ...protocol.reports.standby import StandbyCost, StandbyOutlook
 from ..save_plan import SaveFacts, plan_save
 from ..state.engines import refuse_accumulating
 from ..state.flatten import Flat
@@ -36,10 +37,11 @@ from ..state.round_context import RoundContext
 from ..state.statefuls import without_side_effects
 from .buffers import Unavailable
 from .interval import TOLERANCE
+from .measurements import LEAST_COPIES, CopyKind, Measurements
 from .pipeline import Pipeline
 from .request import SaveRequest
 from .sharing import LEAST_BYTES
-from .standby_interval import STALLS_REMEMBERED, Agreement, HookEffect, Measurements, Votes, WriteState
+from .standby_interval import Agreement, HookEffect, Votes, WriteState
 from .standby_shards import StandbyShards
 
 ALLOCATION_S = 1.0
@@ -71,13 +73,8 @@ class Standbys:
         self._pipeline = pipeline
         self._shards = shards
         self._context = context
-        self._measurements = Measurements(context.standby_history or StandbyHistory(context.world_size))
         self._agreement: Agreement | None = None
         """None before the round's first step."""
-        self._boundary: tuple[int, float] | None = None
-        """The latest step, and when its boundary has ended."""
-        self._stall_s = 0.0
-        """How long `latest` has held up the training so far."""
         self._reported: StandbyCost | None = None
         self._saved_count = 0
         """How many steps have had an ordinary checkpoint."""
@@ -184,7 +181,7 @@ class Standbys:
         elif interval is None:
             return StandbyOutlook(obstacle=self._why_off)
         # A job that saves nearly every step has no standby checkpoints to measure.
-        is_measured = agreement.votes.stall_us > 0 or self._saved_count > STALLS_REMEMBERED
+        is_measured = agreement.votes.stall_us > 0 or self._saved_count > LEAST_COPIES[CopyKind.STANDBY]
         return StandbyOutlook(steps, is_measured, is_delayed=is_delayed)
 
     def _is_delayed(self, agreement: Agreement) -> bool:
@@ -194,10 +191,12 @@ class Standbys:
 
     # ---- before an update -------------------------------------------------------------------------------------
 
-    @STANDBYS.local()
     def note_blocked(self, seconds: float) -> None:
-        """Record that the latest copy has held up the training after its boundary."""
-        self._stall_s += seconds
+        """`Schedule.held` records this wait."""
+
+    @property
+    def _measurements(self) -> Measurements:
+        return self._pipeline.schedule.measurements
 
     @STANDBYS.local(default=_FAILED)
     def vote(self, step: int) -> Votes:
@@ -212,7 +211,7 @@ class Standbys:
             began = monotonic()
             with self._context.pause(pipeline.settings.save_timeout):
                 pipeline.overlap.finish()
-            self.note_blocked(monotonic() - began)
+            self._measurements.note_wait(monotonic() - began)
         is_copying = pipeline.overlap.is_copying  # read first, because the copy's thread may end meanwhile
         lacks_it = agreement.awaits_review and not self._has_copy(agreement.tried_step)
         lacks_memory = interval is not None and self._lacks_memory(may_retry=has_elapsed)
@@ -226,7 +225,7 @@ class Standbys:
             is_unready=int(lacks_memory or (has_elapsed and self._must_wait_for_buffer(agreement))),
             lacks_memory=int(lacks_memory),
             steps=self._measurements.wanted_steps(),
-            stall_us=round(1e6 * self._measurements.stall_s),
+            stall_us=round(1e6 * self._measurements.stall_s(CopyKind.STANDBY)),
             local_steps=local_steps,
             local_write=int(self._write_state(agreement.written_step)),
             hook_effect=int(self.hook_effect),
@@ -299,8 +298,8 @@ class Standbys:
         shards = self._shards
         tried = self._context.save_id(agreement.tried_step)
         # A single failure, as while the buffers are allocated, says nothing about the cost. A series must slow down.
-        if tried == self.latest and agreement.failures != 1:
-            self._measurements.note_stall(self._stall_s)
+        if agreement.failures == 1:
+            self._measurements.disregard(tried.step)
         if agreement.failures:
             shards.drop(save for save in shards.kept if save == tried)
             return
@@ -343,15 +342,14 @@ class Standbys:
         self._script_allows = script_allows
         pipeline = self._pipeline
         agreement = self._agreement_at(step)
-        self._time_step(step)
         # A rank that may be alone must not change the agreement, or the ranks would enter different collectives later.
         may_be_alone = self._has_missed_vote(step) and step == self._unconfirmed_step
         if not may_be_alone:
             self._pass_boundary(step, state_of, is_saved=is_saved)
+        self._time_step(step)
         self._is_overdue = self._interval == "auto" and agreement.has_elapsed(step, "auto")
         pipeline.overlap.end_step()
         self._local_wish = pipeline.schedule.standby_wish
-        self._boundary = (step, monotonic())
 
     def _has_missed_vote(self, step: int) -> bool:
         """Whether `step` lacks the vote that earlier steps had. A fixed interval does not depend on that."""
@@ -371,6 +369,8 @@ class Standbys:
         lacks_vote = self._voted_step is None or self._has_missed_vote(step)
         if lacks_vote and self._needs_vote(step, agreement):
             self._vote_at_boundary(step)
+        elif lacks_vote and self._measurements.awaits_steps and pipeline.settings.standby_interval == "auto":
+            self._await_device()  # without a vote, the host may be many steps ahead of the GPU that is to be timed
         if self._is_due(step, agreement):
             agreement.note_copy(step)
             agreement.tried_step = step
@@ -378,9 +378,11 @@ class Standbys:
 
     @STANDBYS.local()
     def _time_step(self, step: int) -> None:
-        if self._boundary is not None and step > self._boundary[0]:
-            last_step, ended_at = self._boundary
-            self._measurements.note_step(monotonic() - ended_at, step - last_step)
+        # Without a GPU, the training thread's own waits are nearly all of the cost.
+        self._measurements.may_pause = (
+            self._pipeline.settings.standby_interval == "auto" and torch.cuda.is_initialized()
+        )
+        self._pipeline.schedule.end_step(step, monotonic())
 
     def _is_due(self, step: int, agreement: Agreement) -> bool:
         interval = self._interval
@@ -407,15 +409,14 @@ class Standbys:
         votes = self.vote(step)
         began = monotonic()
         maxima = self._context.control.maxima(votes)
-        # Each standby checkpoint takes two such collectives, and this counts the one after it.
-        self.note_blocked(2 * (monotonic() - began))
+        self._measurements.note_wait(monotonic() - began)
         if maxima is None:
             self._has_group = False
         else:
             self._adopt(step, Votes(*maxima))
 
     def _await_device(self) -> float:
-        """Wait for the update on a GPU, and return the seconds for that, which are no cost of a checkpoint."""
+        """Wait for the work on a GPU, and return the seconds for that, which count as a part of the step."""
         began = monotonic()
         with self._context.atomic():
             return monotonic() - began
@@ -435,6 +436,8 @@ class Standbys:
             settings=settings,
         )
         self.latest = request.save
+        self._time_step(step)
+        self._measurements.note_copy(step, CopyKind.STANDBY)
         update_s = 0.0
         try:
             with collection_paused():
@@ -444,9 +447,9 @@ class Standbys:
                 raise
             if _lacks_room(error) or not STANDBYS.absorb(error):
                 self._note_skipped(step, described(error))
-        self._stall_s = monotonic() - request.began - update_s
-        pipeline.schedule.held(self._stall_s, is_standby=True)
-        context.control.note_wait(self._stall_s)
+        waited_s = monotonic() - request.began - update_s
+        self._measurements.note_wait(waited_s)
+        context.control.note_wait(waited_s)
 
     def _stage(self, request: SaveRequest, state_of: StateOf) -> float:
         """Stage this rank's shard. Return the result of `_await_device`."""

@@ -1,7 +1,7 @@
 """Makes all ranks stage the same steps as standby checkpoints, and finds out when all have a new one. No IO.
 
-Each rank derives an interval from its own measurements, and the longest one counts. The ranks exchange their `Votes` in
-a collective, which is normally the vote before each update. All decisions depend only on its maxima.
+Each rank derives an interval from its own `Measurements`, and the longest one counts. The ranks exchange their `Votes`
+in a collective, which is normally the vote before each update. All decisions depend only on its maxima.
 
 A training's first steps are all staged, until their cost is known. Later rounds and attempts inherit that measurement.
 
@@ -9,19 +9,9 @@ A local tier with an automatic interval replaces that interval by its *wish*, wh
 from the latest copy of any kind. If that copy is lost, the next step is staged in its place.
 """
 
-from collections import deque
 from enum import IntEnum, auto
-from statistics import median
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
-from ...protocol.reports.standby import StandbyHistory
-from .interval import standby_steps
-
-STALLS_REMEMBERED = 5
-"""Their median ignores a round's first two copies, which touch new memory and do not overlap (`overlap.py`)."""
-STEPS_REMEMBERED = 15
 LONGEST_DELAY_STEPS = 100
 """The most steps between two looks at buffers that are not ready."""
 
@@ -71,43 +61,6 @@ class Votes(NamedTuple):
     local_write: int = 0
     hook_effect: int = 0
     has_failed: int = 0
-
-
-class Measurements:
-    """One rank's times of steps and of standby checkpoints."""
-
-    def __init__(self, history: StandbyHistory) -> None:
-        self._history = history
-        self._ran_s = 0.0
-        self._stalls: deque[float] = deque(maxlen=STALLS_REMEMBERED)
-        self._step_times: deque[float] = deque(maxlen=STEPS_REMEMBERED)
-        inherited = history.cost
-        if inherited is not None and inherited.stall_s:
-            self._stalls.extend([inherited.stall_s] * STALLS_REMEMBERED)
-            self._step_times.append(inherited.step_s)
-
-    def note_step(self, seconds: float, steps: int = 1) -> None:
-        self._ran_s += seconds
-        self._step_times.append(seconds / steps)
-
-    def note_stall(self, seconds: float) -> None:
-        self._stalls.append(seconds)
-
-    @property
-    def stall_s(self) -> float:
-        """How long a standby checkpoint holds up the training, or 0 until that is known."""
-        if len(self._stalls) < STALLS_REMEMBERED:
-            return 0.0
-        return median(self._stalls)
-
-    @property
-    def step_s(self) -> float:
-        return max(median(self._step_times or [0.0]), 1e-6)
-
-    def wanted_steps(self) -> int:
-        earlier = self._history.rate
-        rate = replace(earlier, worked_s=earlier.worked_s + self._ran_s)
-        return standby_steps(self.stall_s, self.step_s, rate, self._history.world_size)
 
 
 class Agreement:

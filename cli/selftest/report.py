@@ -90,7 +90,7 @@ def _costs(parallelism: str, numbers: dict[str, float]) -> Iterator[str]:
     times = f"{numbers['plain_step_ms']:.1f} ms in a plain loop, and {numbers['step_ms']:.1f} ms in perdure's"
     yield f"  a step takes {times} ({numbers['step_cost_ms']:+.1f} ms)"
     if "standby_stall_ms" in numbers:
-        yield f"  a standby checkpoint stalls the training for {numbers['standby_stall_ms']:.1f} ms"
+        yield f"  a standby checkpoint adds {numbers['standby_stall_ms']:.1f} ms to the steps that it touches"
 
 
 def summary(results: Sequence[CaseResult], duration_s: float) -> str:

@@ -1,4 +1,4 @@
-"""What ranks report about their standby checkpoints: recent steps that stay in host memory until a fault."""
+"""What ranks report about their standby checkpoints, and the history from which all automatic intervals follow."""
 
 import msgspec
 from msgspec.structs import replace
@@ -35,20 +35,26 @@ class StandbyCost(msgspec.Struct, frozen=True, tag="standby_cost"):
     step_s: float
 
 
-class StandbyFaults(msgspec.Struct, frozen=True, omit_defaults=True):
+class FaultRate(msgspec.Struct, frozen=True, omit_defaults=True):
     """A training's faults, other than the script's own errors.
 
     worked_s: The total time spent in the training function.
     needing: How many of the faults have had no rescue, and have left the staging buffers usable.
+    memory_losses: How many have had no rescue, and have lost those buffers.
     """
 
     faults: int = 0
     worked_s: float = 0.0
     needing: int = 0
+    memory_losses: int = 0
+
+    def without_rescued(self) -> "FaultRate":
+        """Return the faults at which a more recent checkpoint would have saved work."""
+        return replace(self, faults=self.needing + self.memory_losses)
 
 
 class StandbyHistory(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What all attempts of a training have learned for `standby_interval = auto`. Stored in the training's record.
+    """What all attempts of a training have learned for its automatic intervals. Stored in the training's record.
 
     world_size: The number of ranks to which `rate` and `cost` apply.
     cost, function: The latest measurement, and its resilient function.
@@ -56,7 +62,7 @@ class StandbyHistory(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
     world_size: int
-    rate: StandbyFaults = msgspec.field(default_factory=StandbyFaults)
+    rate: FaultRate = msgspec.field(default_factory=FaultRate)
     cost: StandbyCost | None = None
     function: int = 0
     is_used: bool = False
@@ -68,14 +74,15 @@ class StandbyHistory(msgspec.Struct, frozen=True, omit_defaults=True):
         worked_s = self.rate.worked_s * self.world_size / world_size
         return replace(self, world_size=world_size, rate=replace(self.rate, worked_s=worked_s), cost=None)
 
-    def plus(self, added: StandbyFaults) -> "StandbyHistory":
+    def plus(self, added: FaultRate) -> "StandbyHistory":
         past = self.rate
         divisor = 1
         if past.faults >= FAULTS_REMEMBERED or past.worked_s >= REMEMBERED_S:
             divisor = 2
-        rate = StandbyFaults(
+        rate = FaultRate(
             faults=past.faults // divisor + added.faults,
             worked_s=past.worked_s / divisor + added.worked_s,
             needing=past.needing // divisor + added.needing,
+            memory_losses=past.memory_losses // divisor + added.memory_losses,
         )
         return replace(self, rate=rate)

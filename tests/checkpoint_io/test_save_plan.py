@@ -26,6 +26,11 @@ TABLE = {
     "not due": ({}, {}, "unscheduled", BOTH, "blocking", "skip"),
     "spill": (LOCAL_STEP | {"is_local_full": True}, {}, "interval", BOTH, "overlapped", "skip"),
     "automatic local": (LOCAL_STEP, {"non_persistent_save_interval": "auto"}, "interval", LOCAL, "overlapped", "skip"),
+    "automatic local with on_busy=wait": (
+        LOCAL_STEP,
+        {"non_persistent_save_interval": "auto", "on_busy": "wait"},
+        *("interval", LOCAL, "overlapped", "wait"),
+    ),
     "durable behind automatic local": (
         {"due": DURABLE},
         {"non_persistent_save_interval": "auto"},

@@ -9,10 +9,10 @@ pytestmark = pytest.mark.fault
 
 TRAINER = """
 import torch, torch.distributed as dist
-from perdure.checkpoint_io.saving import standby_interval
+from perdure.checkpoint_io.saving import measurements, standby_interval
 from trainer_kit import has_flag, set_flag
 
-standby_interval.Measurements.wanted_steps = lambda self: 3
+measurements.Measurements.wanted_steps = lambda self: 3
 standby_interval.Agreement.has_elapsed = lambda self, step, interval: step >= self.tried_step + 3
 
 def build():

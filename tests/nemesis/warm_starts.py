@@ -12,7 +12,7 @@ import traceback
 from contextlib import suppress
 from types import SimpleNamespace
 
-from perdure.checkpoint_io.saving import standby_interval
+from perdure.checkpoint_io.saving import measurements, standby_interval
 from perdure.protocol.host import children
 from perdure.worker_runtime.rank.rescue import boundary_cost
 
@@ -31,7 +31,7 @@ LATE_IMPORTS = (
 DURABLE = "durable"
 """The durable disk, relative to the working directory of the run."""
 HAS_ELAPSED = standby_interval.Agreement.has_elapsed
-STALLS_REMEMBERED = standby_interval.STALLS_REMEMBERED
+LEAST_COPIES = dict(measurements.LEAST_COPIES)
 """tests/steady.py replaces these two. The nodes get them back, because the oracle allows any choice of `auto`."""
 
 
@@ -56,7 +56,7 @@ def boot_node():
     is_steady = boundary_cost.FREE_S == steady.STRETCHED_S
     assert is_steady != (warm.UNSTEADY in os.environ), "exactly the jobs with all defaults have the real limits"
     standby_interval.Agreement.has_elapsed = HAS_ELAPSED
-    standby_interval.STALLS_REMEMBERED = STALLS_REMEMBERED
+    measurements.LEAST_COPIES.update(LEAST_COPIES)
     requests = socket.socket(fileno=int(descriptor))
     requests.send(b"booted")
     warm._run(warm._serve(requests))

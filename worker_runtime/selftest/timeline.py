@@ -28,10 +28,10 @@ def standby_step(round: int) -> int:
 
 def usual_step_ms(starts_ms: Sequence[float]) -> float:
     """Return the time of a step that no standby checkpoint affects. `starts_ms[N]` is when step N + 1 began."""
-    return median((starts_ms[step + 3] - starts_ms[step + 1]) / 2 for step in TIMED_STANDBYS)
+    return median(starts_ms[step + 3] - starts_ms[step + 2] for step in TIMED_STANDBYS)
 
 
 def standby_stall_ms(starts_ms: Sequence[float]) -> float:
-    """Return what a standby checkpoint adds to its own step, and to the next one, whose update waits for the copy."""
-    pair_ms = median(starts_ms[step + 1] - starts_ms[step - 1] for step in TIMED_STANDBYS)
-    return pair_ms - 2 * usual_step_ms(starts_ms)
+    """Return the cost that `auto` measures too: what a standby checkpoint adds to its own step and the next two."""
+    touched_ms = median(starts_ms[step + 2] - starts_ms[step - 1] for step in TIMED_STANDBYS)
+    return touched_ms - 3 * usual_step_ms(starts_ms)

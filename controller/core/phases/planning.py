@@ -25,7 +25,7 @@ from ..policies import (
 from ..policies.placement import CannotPlace, world_size
 from ..policies.round_summary import NO_CHECKPOINT, framework_resumes
 from ..policies.segments import avoid, by_domain, count_usable, place_in_segments
-from ..saves import fault_rate, quarantine, resume_wait, retention, rollback, spills
+from ..saves import quarantine, resume_wait, retention, rollback, spills, standby_history
 from ..saves.after_fault import write_policy
 from ..saves.choose import NoCheckpoint, choose, log_unreachable_checkpoint
 from ..state import script_errors, wording
@@ -285,7 +285,7 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
     is_restart = index > job.budget.first_round
     reuses_processes = is_restart and any(record.has_run_function for record in assignments.values())
     moved, generations = _assign_ranks(previous, assignments)
-    fault_rate.note_round(job)
+    standby_history.note_round(job)
     if move_outcome.is_only_move(job):
         job.preventive.free_rounds += 1
     job.round = RoundState(

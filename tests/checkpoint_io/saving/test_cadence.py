@@ -6,43 +6,64 @@ import pytest
 
 from perdure.checkpoint_io.saving.cadence import Cadence, DueStep, LocalCadence
 from perdure.checkpoint_io.saving.interval import FIRST_STEPS
-from perdure.protocol.checkpoints import NO_FAULTS, FaultRate, SaveId
+from perdure.checkpoint_io.saving.measurements import CopyKind, Measurements
+from perdure.protocol.checkpoints import SaveId
+from perdure.protocol.reports.standby import FaultRate, StandbyHistory
 
 
 class Training:
-    """One rank with steps of one second, whose checkpoints are durable after `save_s`."""
+    """One rank with steps of `step_s`, whose checkpoints block for `held_s` and are durable after `save_s`."""
 
-    def __init__(self, save_s: float, *, continuous: bool = True) -> None:
-        self.notes: list[str] = []
-        self.cadence = Cadence(lambda level, text: self.notes.append(text), continuous=continuous)
-        self.save_s = save_s
-        self.saves: list[int] = []
-        self._writing: dict[SaveId, float] = {}
-        self.cadence.begin(1, 1.0)
+    def __init__(self, save_s, *, held_s=0.0, rate=None, is_local=False, continuous=True):
+        self.notes = []
+        self.measurements = Measurements()
+        self.kind = CopyKind.LOCAL if is_local else CopyKind.DURABLE
+        self.cadence = Cadence(self.measurements, self._note, continuous=continuous)
+        if is_local:
+            self.cadence = LocalCadence(self.measurements, self._note)
+        self.save_s, self.held_s, self.step_s, self.slowdown_s = save_s, held_s, 1.0, 0.0
+        self.is_written = True
+        self.saves = []
+        self.step, self.now = 0, 0.0
+        self._history = StandbyHistory(8, rate or FaultRate())
+        self.begin_round()
 
-    def run(self, due: DueStep, until: int) -> DueStep:
-        for step in range(due.step, until):
-            for save in [save for save, done in self._writing.items() if done <= step]:
-                self.cadence.settled(save, step, written=True)
-                del self._writing[save]
-            self.cadence.passed(float(step))
-            if step == due.step:
-                saved, due = due.saved, self.cadence.after(due, float(step), NO_FAULTS, 8)
+    def _note(self, level, text):
+        self.notes.append(text)
+
+    def begin_round(self):
+        self._writing = {}
+        self.measurements.begin(self._history)
+        self.cadence.begin(self.step + 1)
+        self.due = DueStep(self.step + self.cadence.first_steps)
+
+    def run(self, until):
+        while self.step < until:
+            self.step += 1
+            self.now += self.step_s + self.slowdown_s * bool(self._writing)
+            for save in [save for save, done in self._writing.items() if done <= self.now]:
+                self.cadence.settled(save, self._writing.pop(save), written=self.is_written)
+            if step_s := self.measurements.end_step(self.step, self.now):
+                self.cadence.passed(step_s)
+            if self.step == self.due.step:
+                saved, self.due = self.due.saved, self.cadence.after(self.due, self.now, 8)
                 if saved:
-                    self._save(SaveId(step, 1, 0))
-        return due
+                    self._save(SaveId(self.step, 1, 0))
+        return self.saves
 
-    def _save(self, save: SaveId) -> None:
+    def _save(self, save):
         assert len(self._writing) < 2, "there are two buffers"
-        self.cadence.called(save, save.step)
+        self.measurements.note_copy(save.step, self.kind)
+        self.cadence.called(save, self.now)
         self.saves.append(save.step)
-        self._writing[save] = save.step + self.save_s
+        self._writing[save] = self.now + self.save_s
+        self.measurements.note_wait(self.held_s)
+        self.now += self.held_s
 
 
 def test_checkpoints_follow_each_other_after_the_first_is_durable() -> None:
     training = Training(100.0)
-    training.run(DueStep(FIRST_STEPS), 1000)
-    first, second, *others = training.saves
+    first, second, *others = training.run(1000)
     assert first == FIRST_STEPS
     assert 100 <= second - first <= 130, "looked for now and then"
     assert {after - before for before, after in zip([second, *others], others, strict=False)} == {100}
@@ -50,104 +71,72 @@ def test_checkpoints_follow_each_other_after_the_first_is_durable() -> None:
     assert training.notes[0].startswith("save_interval: 10 -> 100 steps, because a checkpoint is written in ")
 
 
-def test_a_fluctuating_interval_does_not_flood_the_log() -> None:
-    notes: list[str] = []
-    cadence = Cadence(lambda level, text: notes.append(text), continuous=True)
-    cadence.called(SaveId(1, 1, 0), 0.0)
-    cadence.settled(SaveId(1, 1, 0), 6.0, written=True)
-    due, now, intervals = DueStep(FIRST_STEPS), 10.0, [FIRST_STEPS]
-    for number in range(100):
-        step_s = 3.0 if number % 2 else 1.0
-        then = cadence.after(due, now, NO_FAULTS, 8)
-        due, now = then, now + step_s * (then.step - due.step)
-        intervals.append(cadence.steps)
-    changes = sum(before != after for before, after in pairwise(intervals))
-    assert changes > 50
-    assert 2 <= len(notes) <= 1 + now / 60
-    reported = [note.split(" steps")[0].removeprefix("save_interval: ").split(" -> ") for note in notes]
+def test_a_fluctuating_interval_does_not_flood_the_log(monkeypatch) -> None:
+    training = Training(0.5)
+    training.run(FIRST_STEPS + 1)
+    intervals = []
+    for number in range(300):
+        monkeypatch.setattr(Measurements, "step_s", 0.25 if number % 2 else 0.1)
+        training.run(training.due.step)
+        intervals.append(training.cadence.steps)
+    assert sum(before != after for before, after in pairwise(intervals)) > 250
+    assert 2 <= len(training.notes) <= 1 + training.now / 60
+    reported = [note.split(" steps")[0].removeprefix("save_interval: ").split(" -> ") for note in training.notes]
     assert [after for _, after in reported[:-1]] == [before for before, _ in reported[1:]]
 
 
 def test_a_skipped_checkpoint_does_not_stop_the_schedule() -> None:
-    training = Training(1.0)
-    save = SaveId(10, 1, 0)
-    due = training.cadence.after(DueStep(10), 10.0, NO_FAULTS, 8)
-    training.cadence.called(save, 10.0)
-    training.cadence.settled(save, 10.5, written=False)
-    assert due == DueStep(11, saved=False)
-    assert training.cadence.after(due, 11.0, NO_FAULTS, 8) == DueStep(11 + FIRST_STEPS)
+    training = Training(0.5)
+    training.is_written = False
+    assert training.run(40) == [10, 21, 32]
 
 
 def test_suddenly_slower_checkpoints_find_a_free_buffer() -> None:
     training = Training(20.0)
-    due = training.run(DueStep(FIRST_STEPS), 200)
+    training.run(200)
     assert training.cadence.steps == 20
     training.save_s = 300.0
-    training.run(due, 2000)  # which checks for that
+    training.run(2000)  # which checks for that
     assert training.cadence.steps >= 300
 
 
 def test_slower_steps_count_as_checkpoint_cost() -> None:
-    found: list[int] = []
-    for slower_s in (0.0, 0.5):
-        training = Training(1.0, continuous=False)
-        cadence, now, save = training.cadence, 1.0, SaveId(10, 1, 0)
-        for busy in (False, True):
-            if busy:
-                cadence.called(save, now)
-            for _ in range(20):
-                now += 1.0 + busy * slower_s
-                cadence.passed(now)
-        cadence.held(0.01)
-        cadence.settled(save, now, written=True)
-        while True:
-            before = cadence.steps
-            cadence.after(DueStep(41), now, FaultRate(0, 3600.0), 10_000)
-            if cadence.steps == before:
-                break
-        found.append(cadence.steps)
+    found = []
+    for slowdown_s in (0.0, 0.5):
+        training = Training(10.0, held_s=0.01, rate=FaultRate(100, 1e6), continuous=False)
+        training.slowdown_s = slowdown_s
+        training.run(3000)
+        found.append(training.cadence.steps)
     assert found[1] > 5 * found[0]
 
 
 def local_saves(held_s: float, write_s: float, rate: FaultRate) -> list[int]:
     """Return the saved steps among 2000 of one second. The first checkpoint is slow, and a round begins at 900."""
-    cadence, due, saves, done_at = LocalCadence(lambda level, text: None), DueStep(1), [], {}
-    cadence.begin(1, 1.0)
-    for step in range(1, 2000):
-        for save in [save for save, at in done_at.items() if at <= step]:
-            cadence.settled(save, done_at.pop(save), written=True)
-        if step == 900:
-            due, done_at = DueStep(step), {}
-            cadence.begin(step, float(step))
-        if step == due.step:
-            saved, due = due.saved, cadence.after(due, float(step), rate, 8)
-            if saved:
-                assert len(done_at) < 2
-                cadence.called(SaveId(step, 1, 0), step)
-                cadence.held(held_s if saves else 0.9)
-                done_at[SaveId(step, 1, 0)] = step + write_s
-                saves.append(step)
-    return saves
+    training = Training(write_s, held_s=0.4, rate=rate, is_local=True)
+    training.run(1)
+    training.held_s = held_s
+    training.run(899)
+    training.begin_round()
+    return training.run(1999)
 
 
-@pytest.mark.parametrize(("held_s", "rate"), [(0.0002, FaultRate(1, 1e5, 0.0)), (0.003, FaultRate(4, 200.0, 2.0))])
+@pytest.mark.parametrize(("held_s", "rate"), [(0.0002, FaultRate(1, 1e5, 1)), (0.003, FaultRate(100, 5000.0, 100))])
 def test_every_step_is_saved_locally_if_that_is_nearly_free_or_faults_are_frequent(held_s, rate) -> None:
     assert local_saves(held_s, 0.5, rate) == list(range(1, 2000))
 
 
 def test_local_checkpoints_are_rarer_if_they_are_costly_or_slow() -> None:
-    *_, before, last = local_saves(0.2, 0.5, FaultRate(1, 9000.0, 0.0))
-    assert 55 <= last - before <= 90
-    *_, before, last = local_saves(0.001, 6.5, FaultRate(1, 50.0, 0.0))
+    *_, before, last = local_saves(0.2, 0.5, FaultRate(1, 9000.0, 1))
+    assert 50 <= last - before <= 90
+    *_, before, last = local_saves(0.001, 6.5, FaultRate(1, 50.0, 1))
     assert last - before == 7
 
 
 def test_a_write_that_ends_within_its_step_counts_with_that_steps_slowdown() -> None:
-    cadence, now = LocalCadence(print), 0.0
+    cadence = LocalCadence(Measurements(), print)
     for step in range(20):
         if step % 2:
-            cadence.called(SaveId(step, 1, 0), now)
-            cadence.held(0.01)
-            cadence.settled(SaveId(step, 1, 0), now + 0.3, written=True)
-        cadence.passed(now := now + 1 + 0.04 * (step % 2))
-    assert cadence._cost(1.0, 0.3).held_s == pytest.approx(0.04)
+            cadence.called(SaveId(step, 1, 0), step)
+            cadence.settled(SaveId(step, 1, 0), step + 0.3, written=True)
+        cadence.passed(1 + 0.04 * (step % 2))
+    assert cadence._slowdown_s(0.3) == pytest.approx(0.04)

@@ -8,7 +8,9 @@ import pytest
 
 from perdure.checkpoint_io.saving.cadence import Cadence, DueStep
 from perdure.checkpoint_io.saving.interval import FIRST_STEPS
-from perdure.protocol.checkpoints import FaultRate, SaveId
+from perdure.checkpoint_io.saving.measurements import CopyKind, Measurements
+from perdure.protocol.checkpoints import SaveId
+from perdure.protocol.reports.standby import FaultRate, StandbyHistory
 
 RANKS = 2
 SEEDS = range(20)
@@ -32,19 +34,23 @@ class ModelJob:
     def __init__(self, workload: Workload, seed: int, interval: int | None) -> None:
         self.workload, self.interval, self.random = workload, interval, random.Random(seed)
         self.now, self.durable_step, self.rate = 0.0, 0, FaultRate()
-        self.cadence = Cadence(lambda level, text: None, continuous=False)
+        self.start_process()
+
+    def start_process(self) -> None:
+        self.measurements = Measurements()
+        self.cadence = Cadence(self.measurements, lambda level, text: None, continuous=False)
 
     def lost_s(self) -> float:
         """Run the job, and return how much longer it took than its steps."""
         workload = self.workload
-        while not self.run_round(began := self.now, began + self.random.expovariate(1 / workload.between_s)):
-            self.rate = FaultRate(self.rate.faults + 1, self.rate.worked_s + self.now - began, workload.recovery_s)
+        while not self.run_round((began := self.now) + self.random.expovariate(1 / workload.between_s)):
+            self.rate = FaultRate(self.rate.faults + 1, self.rate.worked_s + self.now - began)
             self.now += workload.recovery_s
             if self.random.randrange(RANKS) == 0:
-                self.cadence = Cadence(lambda level, text: None, continuous=False)
+                self.start_process()
         return self.now - workload.steps * workload.step_s
 
-    def run_round(self, began: float, fault_at: float) -> bool:
+    def run_round(self, fault_at: float) -> bool:
         """Train from the last durable checkpoint. Return whether the training finished before the fault."""
         workload, first = self.workload, self.durable_step + 1
         writing: dict[SaveId, float] = {}
@@ -58,14 +64,16 @@ class ModelJob:
                 return False
             saved = self.interval is not None and step % self.interval == 0
             if step == first:
-                self.cadence.begin(step, self.now)
+                self.measurements.begin(StandbyHistory(RANKS, self.rate))
+                self.cadence.begin(step)
+            self.measurements.end_step(step, self.now)
             if self.interval is None and step == due.step:
-                rate = FaultRate(self.rate.faults, self.rate.worked_s + self.now - began, self.rate.recovery_s)
-                saved, due = due.saved, self.cadence.after(due, self.now, rate, RANKS)
+                saved, due = due.saved, self.cadence.after(due, self.now, RANKS)
             if saved and len(writing) < 2:
                 writing[save := SaveId(step, 1, self.rate.faults)] = self.now + workload.durable_s
                 self.cadence.called(save, self.now)
-                self.cadence.held(workload.held_s)
+                self.measurements.note_copy(step, CopyKind.DURABLE)
+                self.measurements.note_wait(workload.held_s)
                 self.now += workload.held_s
         return True
 

@@ -10,16 +10,24 @@ from time import monotonic
 import pytest
 from torch.distributed import HashStore, Store, TCPStore
 
-from perdure.checkpoint_io.saving import due_steps
 from perdure.checkpoint_io.saving.cadence import Cadence, LocalCadence
 from perdure.checkpoint_io.saving.due_steps import DueSteps
 from perdure.checkpoint_io.saving.interval import FIRST_STEPS
+from perdure.checkpoint_io.saving.measurements import CopyKind, Measurements
 from perdure.checkpoint_io.state.round_context import NoControl, RoundContext
-from perdure.protocol.checkpoints import FaultRate, SaveId
-from perdure.protocol.reports.standby import StandbyCost, StandbyHistory
+from perdure.protocol.checkpoints import SaveId
+from perdure.protocol.reports.standby import FaultRate, StandbyCost, StandbyHistory
 
 DEADLINE_S = 60.0
 Make = Callable[..., tuple[DueSteps, Cadence]]
+
+
+def one_measured_copy() -> Measurements:
+    measurements = Measurements()
+    measurements.end_step(0, 0.0)
+    measurements.end_step(1, 1.0)
+    measurements.note_copy(1, CopyKind.DURABLE)
+    return measurements
 
 
 @pytest.fixture
@@ -29,7 +37,7 @@ def make() -> Iterator[Make]:
     def one(
         rank: int, ranks: int, connect: Callable[[], Store] | None, patience_s: float = DEADLINE_S
     ) -> tuple[DueSteps, Cadence]:
-        cadence = Cadence(lambda level, text: None, continuous=True)
+        cadence = Cadence(one_measured_copy(), lambda level, text: None, continuous=True)
         context = RoundContext(rank, ranks, 7, 0, store=connect)
         made.append(DueSteps(context, cadence, patience_s=patience_s, save_s=DEADLINE_S))
         return made[-1], cadence
@@ -112,14 +120,13 @@ def test_calls_on_rank_0_alone_are_harmless(make: Make) -> None:
 
 
 @pytest.mark.parametrize("stall_s", [0.0, 0.5])
-def test_a_new_process_does_not_measure_its_local_copies_again(monkeypatch, stall_s):
-    history = StandbyHistory(1, cost=StandbyCost(0, stall_s, step_s=1.0))
-    context = RoundContext(0, 1, 7, 1, faults=FaultRate(1, 1e5, 0.0), standby_history=history)
-    cadence = LocalCadence(lambda level, text: None)
-    steps = DueSteps(context, cadence, patience_s=DEADLINE_S, save_s=DEADLINE_S)
+def test_a_new_process_does_not_measure_its_local_copies_again(stall_s):
+    measurements = Measurements()
+    measurements.begin(StandbyHistory(1, FaultRate(1, 1e5, 1), StandbyCost(0, stall_s, step_s=1.0)))
+    cadence = LocalCadence(measurements, lambda level, text: None)
+    steps = DueSteps(RoundContext(0, 1, 7, 1), cadence, patience_s=DEADLINE_S, save_s=DEADLINE_S)
     cadence.can_stand_by = True
     for step in range(1, 3 * FIRST_STEPS):
-        monkeypatch.setattr(due_steps, "monotonic", lambda now=step: now)
         assert not steps.due(step)
         is_measuring = cadence.standby_steps == 1
         assert is_measuring == (stall_s == 0)

@@ -15,7 +15,7 @@ from perdure.checkpoint_io.saving.interval import (
     next_interval,
     next_local_intervals,
 )
-from perdure.protocol.checkpoints import NO_FAULTS, FaultRate
+from perdure.protocol.reports.standby import FaultRate
 
 
 def lost(interval_s: float, held_s: float, between_s: float, recovery_s: float) -> float:
@@ -28,7 +28,7 @@ def lost(interval_s: float, held_s: float, between_s: float, recovery_s: float) 
 @pytest.mark.parametrize("held_s", [0.02, 2.0])
 @pytest.mark.parametrize("between_s", [600.0, 3 * 3600.0, DAY_S, 60 * DAY_S])
 def test_hardly_more_is_lost_than_at_the_best_interval(held_s: float, between_s: float) -> None:
-    chosen_s = best_interval_s(Cost(1.0, held_s, 0.0), between_s, 5.0)
+    chosen_s = best_interval_s(Cost(1.0, held_s, 0.0), between_s)
     best = min(lost(held_s * 1.02**n, held_s, between_s, 5.0) for n in range(1, 1000) if held_s * 1.02**n < between_s)
     assert lost(chosen_s, held_s, between_s, 5.0) < 1.05 * best
 
@@ -52,7 +52,7 @@ def test_the_interval_grows_gradually_and_shrinks_at_once() -> None:
 
 
 def test_the_reason_for_a_local_interval_says_which_faults_it_counts() -> None:
-    rate = FaultRate(3, DAY_S, rescued=3)
+    rate = FaultRate(3, DAY_S)
     _, why = next_local_intervals(1, Cost(1.0, 0.5, 3.0), None, rate, 1000)
     assert "a fault without a rescue is assumed" in why
 
@@ -72,4 +72,4 @@ def test_no_checkpoint_is_due_before_the_last_one_is_durable(continuous: bool) -
 
 
 def test_continuous_ignores_faults() -> None:
-    assert next_interval(40, Cost(1.0, 5.0, 7.0), NO_FAULTS, 8, continuous=True)[0] == 7
+    assert next_interval(40, Cost(1.0, 5.0, 7.0), FaultRate(), 8, continuous=True)[0] == 7

@@ -5,13 +5,13 @@ from itertools import product
 
 import pytest
 
-from perdure.checkpoint_io.saving.cadence import LocalCadence
 from perdure.checkpoint_io.saving.interval import Cost, best_local_intervals, next_local_intervals
+from perdure.checkpoint_io.saving.measurements import CopyKind
 from perdure.checkpoint_io.saving.schedule import Schedule
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
-from perdure.protocol.checkpoints import FaultRate
 from perdure.protocol.messages.agent_rank import LocalTierCondition
+from perdure.protocol.reports.standby import FaultRate, StandbyHistory
 
 from ..contexts import orders_with
 
@@ -58,11 +58,11 @@ def test_no_fixed_interval_is_better(step_s):
 @pytest.mark.parametrize(
     ("cost", "copy_s", "rate", "intervals"),
     [
-        (Cost(0.25, 0.035, 0.06), 0.007, FaultRate(1, 10.0, 0.3), (7, 1)),
-        (Cost(0.25, 0.035, 0.06), 0.007, FaultRate(12, 120.0, 0.3), (12, 1)),
-        (Cost(0.25, 0.035, 0.06), 0.007, FaultRate(12, 120.0, 0.3, memory_losses=12), (3, 3)),
-        (Cost(30.0, 0.6, 120.0), 0.05, FaultRate(4, 4 * 8 * 3600.0, 60.0), (17, 1)),
-        (Cost(30.0, 4.0, 120.0), 3.0, FaultRate(4, 4 * 8 * 3600.0, 60.0), (30, 15)),
+        (Cost(0.25, 0.035, 0.06), 0.007, FaultRate(1, 10.3, 1), (7, 1)),
+        (Cost(0.25, 0.035, 0.06), 0.007, FaultRate(12, 123.6, 12), (12, 1)),
+        (Cost(0.25, 0.035, 0.06), 0.007, FaultRate(12, 123.6, memory_losses=12), (3, 3)),
+        (Cost(30.0, 0.6, 120.0), 0.05, FaultRate(4, 4 * 8 * 3600.0, 4), (17, 1)),
+        (Cost(30.0, 4.0, 120.0), 3.0, FaultRate(4, 4 * 8 * 3600.0, 4), (30, 15)),
     ],
     ids=["small", "only processes die", "only nodes die", "60 GB overlapped", "60 GB blocking"],
 )
@@ -76,28 +76,24 @@ def test_every_step_is_staged_where_that_pays_and_writes_follow_the_faults_that_
 def test_each_checkpoint_is_replicated_before_the_next_begins(copy_s):
     for steps, step_s, replication_s in product((1, 15, 1000), (0.5, 10.0, 30.0), (5.0, 150.0, 600.0)):
         cost = Cost(step_s, 0.16, 20.0, replication_s)
-        intervals, why = next_local_intervals(steps, cost, copy_s, FaultRate(8, 86_400.0, 60.0), 1024)
+        intervals, why = next_local_intervals(steps, cost, copy_s, FaultRate(8, 86_400.0, 8), 1024)
         assert intervals.written * step_s >= 20.0 + replication_s
         assert why is None or "replicated within" in why
 
 
 @pytest.mark.parametrize(("replication_s", "expected"), [(0.0, [109, 117, 125, 133]), (4.0, [118, 135])])
-def test_a_new_process_keeps_every_step_after_a_fault_and_writes_few(monkeypatch, replication_s, expected):
-    monkeypatch.setattr(LocalCadence, "after", after_steps_of_250_ms)
+def test_a_new_process_keeps_every_step_after_a_fault_and_writes_few(replication_s, expected):
     schedule = Schedule(CheckpointSettings("n0", local="l", non_persistent_save_interval="auto"), print)
     orders = orders_with(spills=lambda: LocalTierCondition(3, (), replication_s=replication_s))
-    schedule.begin(RoundContext(0, 1, 7, 3, faults=FaultRate(3, 30.0, 0.3), orders=orders))
+    schedule.begin(RoundContext(0, 1, 7, 3, standby_history=StandbyHistory(1, FaultRate(3, 30.0, 3)), orders=orders))
     written = []
     for step in range(101, 141):
         schedule.offer_standbys(is_possible=True)
         schedule.reach(step)
         assert schedule.standby_wish == 1
-        schedule.held(0.007)
+        schedule.end_step(step, now=0.257 * step)
+        schedule.measurements.note_copy(step, CopyKind.STANDBY)
+        schedule.measurements.note_wait(0.007)
         if schedule.tiers(step):
             written.append(step)
     assert written == expected
-
-
-def after_steps_of_250_ms(cadence, due, now, rate, ranks, after=LocalCadence.after):
-    cadence._since = now - 0.25 * (due.step - cadence._step)
-    return after(cadence, due, now, rate, ranks)

@@ -6,6 +6,7 @@ import signal
 import pytest
 import torch
 
+from perdure.checkpoint_io.saving.measurements import CopyKind
 from perdure.checkpoint_io.saving.schedule import Schedule
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
@@ -69,7 +70,8 @@ def test_a_failing_local_tier_is_tried_at_predictable_steps_and_costs_no_standby
     for step in range(1, 115):
         schedule.offer_standbys(is_possible=has_standbys)
         schedule.reach(step)
-        schedule.held(0.0)
+        schedule.end_step(step, now=step)
+        schedule.measurements.note_copy(step, CopyKind.STANDBY if has_standbys else CopyKind.LOCAL)
         assert schedule.standby_wish == 1 or not has_standbys
         if schedule.tiers(step):
             found.append(step)

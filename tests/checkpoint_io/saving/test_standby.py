@@ -17,9 +17,9 @@ from perdure.checkpoint_io.restore.restore import ShardLocations, restore
 from perdure.checkpoint_io.saving import (
     cadence,
     interval,
+    measurements,
     staging,
     standby,
-    standby_interval,
     standby_shards,
     writer_client,
 )
@@ -367,7 +367,7 @@ def make_local_rank(make_rank, monkeypatch):
     def make(written, staged, context=(), **settings):
         intervals = interval.LocalIntervals(written, staged)
         monkeypatch.setattr(cadence, "next_local_intervals", lambda *_: (intervals, "a test"))
-        monkeypatch.setattr(standby_interval, "standby_steps", lambda *_: 1)
+        monkeypatch.setattr(measurements, "standby_steps", lambda *_: 1)
         context = {"round": 1, **dict(context)}
         return make_rank(**DEFAULT | settings, non_persistent_save_interval="auto", context=context)
 
@@ -414,10 +414,11 @@ def test_their_own_interval_applies_again_once_the_local_tier_is_turned_off(make
 
 def test_it_does_not_make_a_durable_checkpoint_look_cheap(make_rank):
     rank = make_rank(save_interval="auto")
-    schedule = rank.saver.pipeline.schedule
-    schedule.held(60.0)
-    rank.train(1, 2, 3)
-    assert schedule._cadences[Tier.DURABLE]._stall_s == 60.0
+    rank.train(1, 2, 3, 4, 5)
+    measured = rank.saver.pipeline.schedule.measurements
+    assert [measured.stall_s(kind) > 0 for kind in measurements.CopyKind] == [True, True, False]
+    assert rank.saver.save(6, rank.state).wait(DEADLINE_S)
+    assert measured.stall_s(measurements.CopyKind.DURABLE) > 0
 
 
 def test_a_rescue_can_be_staged_in_its_buffer(rank):

@@ -3,20 +3,19 @@
 import pytest
 
 from perdure.checkpoint_io.saving.interval import Cost, next_local_intervals, standby_steps
-from perdure.checkpoint_io.saving.standby_interval import Agreement, Measurements, Votes, WriteState
-from perdure.protocol.checkpoints import FaultRate
-from perdure.protocol.reports.standby import StandbyCost, StandbyFaults, StandbyHistory
+from perdure.checkpoint_io.saving.standby_interval import Agreement, Votes, WriteState
+from perdure.protocol.reports.standby import FaultRate
 
 
 @pytest.mark.parametrize(
     ("stall_s", "rate", "steps"),
     [
-        (0.005, StandbyFaults(), 1),
-        (0.055, StandbyFaults(), 6),
-        (3.0, StandbyFaults(0, 60.0), 300),
-        (3.0, StandbyFaults(4, 43_200.0, needing=4), 25),
-        (3.0, StandbyFaults(4, 43_200.0, needing=0), 57),
-        (0.055, StandbyFaults(1, 1e7, needing=1), 6),
+        (0.005, FaultRate(), 1),
+        (0.055, FaultRate(), 6),
+        (3.0, FaultRate(0, 60.0), 300),
+        (3.0, FaultRate(4, 43_200.0, needing=4), 25),
+        (3.0, FaultRate(4, 43_200.0, needing=0), 57),
+        (0.055, FaultRate(1, 1e7, needing=1), 6),
     ],
 )
 def test_the_interval_for_steps_of_ten_seconds(stall_s, rate, steps):
@@ -24,48 +23,16 @@ def test_the_interval_for_steps_of_ten_seconds(stall_s, rate, steps):
 
 
 def test_a_large_job_expects_faults_until_it_has_run_for_long_without_one():
-    assert [standby_steps(0.5, 10.0, StandbyFaults(), ranks) for ranks in (8, 1024, 8192, 100_000)] == [50, 29, 10, 3]
-    assert standby_steps(0.5, 10.0, StandbyFaults(0, 1e6), 8192) == 50
-
-
-def share_of_a_healthy_hour(ranks, step_s, stall_s=0.5):
-    """Return the share of a new training's first hour that its standby checkpoints take."""
-    measurements = Measurements(StandbyHistory(ranks))
-    agreement = Agreement(0)
-    stalled_s = 0.0
-    for step in range(1, round(3600 / step_s) + 1):
-        if agreement.adopt(step, Votes(agreement.tried_step, steps=measurements.wanted_steps())):
-            measurements.note_stall(stall_s)
-        measurements.note_step(step_s)
-        if agreement.is_due(step, "auto"):
-            agreement.tried_step = step
-            stalled_s += stall_s
-    return stalled_s / 3600
-
-
-@pytest.mark.parametrize("step_s", [0.5, 2, 10, 30])
-@pytest.mark.parametrize(("ranks", "least", "most"), [(8, 0.001, 0.002), (8192, 0.004, 0.015)])
-def test_the_cost_of_a_healthy_hour_with_its_first_copies(ranks, least, most, step_s):
-    assert least <= share_of_a_healthy_hour(ranks, step_s) <= most
+    assert [standby_steps(0.5, 10.0, FaultRate(), ranks) for ranks in (8, 1024, 8192, 100_000)] == [50, 29, 10, 3]
+    assert standby_steps(0.5, 10.0, FaultRate(0, 1e6), 8192) == 50
 
 
 def test_the_local_interval_ignores_rescued_faults():
     def intervals(rate):
         return next_local_intervals(100, Cost(0.25, 0.035, 0.06), 0.007, rate, 2)[0]
 
-    assert intervals(FaultRate(12, 120.0, rescued=12)) == intervals(FaultRate(0, 120.0))
-    assert intervals(FaultRate(12, 120.0)).written < intervals(FaultRate(0, 120.0)).written
-
-
-@pytest.mark.parametrize(("inherited", "wanted"), [(None, [1, 1, 1, 1, 6]), (StandbyCost(0, 0.055, 10.0), [6] * 5)])
-def test_a_restart_keeps_the_measurements_and_the_first_two_copies_do_not_count(inherited, wanted):
-    measurements = Measurements(StandbyHistory(8, cost=inherited))
-    found = []
-    for stall_s in (9.0, 3.0, 0.055, 0.055, 0.055):
-        measurements.note_step(10.0)
-        measurements.note_stall(stall_s)
-        found.append(measurements.wanted_steps())
-    assert found == wanted
+    assert intervals(FaultRate(12, 120.0)) == intervals(FaultRate(0, 120.0))
+    assert intervals(FaultRate(12, 120.0, needing=12)).written < intervals(FaultRate(0, 120.0)).written
 
 
 @pytest.mark.parametrize(
@@ -103,5 +70,5 @@ def test_the_ranks_follow_a_local_write_to_its_end(outcome, wished):
 @pytest.mark.parametrize("steps", [13, 100, 1000])
 def test_the_local_tier_spaces_its_copies_evenly_and_keeps_those_that_are_nearly_free(steps, worked_s):
     (written, staged), _ = next_local_intervals(steps, Cost(10.0, 0.6, 10.0), 0.5, FaultRate(0, worked_s), 8)
-    assert staged <= 1.5 * standby_steps(0.5, 10.0, StandbyFaults(0, worked_s), 8)
+    assert staged <= 1.5 * standby_steps(0.5, 10.0, FaultRate(0, worked_s), 8)
     assert (written % staged or staged) >= staged / 2

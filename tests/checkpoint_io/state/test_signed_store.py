@@ -11,6 +11,7 @@ from perdure.checkpoint_io.format.sidecar import digest_of
 from perdure.checkpoint_io.saving.cadence import Cadence
 from perdure.checkpoint_io.saving.due_steps import DueSteps
 from perdure.checkpoint_io.saving.interval import FIRST_STEPS
+from perdure.checkpoint_io.saving.measurements import Measurements
 from perdure.checkpoint_io.saving.replicas import ReplicaFinder
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.checkpoint_io.state.signed_store import ForgedValue, sign
@@ -71,7 +72,9 @@ def test_rank_waits_past_a_forged_due_step_for_the_real_one():
     raw, warnings = HashStore(), SimpleQueue()
     raw.set(f"perdure/due/save_interval/7-0-{FIRST_STEPS}", "1000000 1")
     context = RoundContext(1, 2, 7, 0, store=lambda: sign(raw, "secret", 0, warnings.put))
-    steps = DueSteps(context, Cadence(lambda level, text: None, continuous=True), patience_s=60.0, save_s=60.0)
+    steps = DueSteps(
+        context, Cadence(Measurements(), lambda level, text: None, continuous=True), patience_s=60.0, save_s=60.0
+    )
     assert [steps.due(step) for step in range(1, FIRST_STEPS + 1)][-1]
     warnings.get(timeout=60)
     sign(raw, "secret", 0).set(f"perdure/due/save_interval/7-0-{FIRST_STEPS}", f"{FIRST_STEPS + 1} 1")

@@ -82,16 +82,17 @@ def test_the_figures_count_each_delay_once():
     assert [" ".join(line.split()) for line in figures([result]) if line] == [
         "FSDP2 with 100 MB of state per rank and 97 % of the GPU's memory in use:",
         "a step takes 20.0 ms in a plain loop, and 21.5 ms in perdure's (+1.5 ms)",
-        "a standby checkpoint stalls the training for 7.0 ms",
+        "a standby checkpoint adds 7.0 ms to the steps that it touches",
     ]
     assert list(result.recovery_parts_s.values()) == [1.5, 0.4, 0.0, 0.0, 0.1, 3.0, 0.5, 1.0, 0.25]
 
 
-def test_the_stall_of_a_standby_includes_the_next_step_but_no_warm_up_or_outlier():
+def test_the_stall_of_a_standby_includes_the_next_two_steps_but_no_warm_up_or_outlier():
     step_ms = dict.fromkeys(range(1, timeline.compared_step(0)), 20)
     for step in range(4, 32, 4):
         step_ms[step] += 5
         step_ms[step + 1] += 2
+        step_ms[step + 2] += 3
     step_ms |= {1: 900, 4: 300, 8: 300, 18: 80, 24: 80}
     starts_ms = list(accumulate(step_ms.values(), initial=0))
-    assert (timeline.usual_step_ms(starts_ms), timeline.standby_stall_ms(starts_ms)) == (20, 7)
+    assert (timeline.usual_step_ms(starts_ms), timeline.standby_stall_ms(starts_ms)) == (20, 10)

@@ -13,10 +13,11 @@ pytestmark = pytest.mark.fault
 TRAINER = """
 import math, threading, time, torch, rescue_kit
 from trainer_kit import emit
-from perdure.checkpoint_io.saving import cadence, interval, overlap, saver, writer_client
+from perdure.checkpoint_io.saving import cadence, interval, measurements, overlap, saver, writer_client
 
 overlap.LEAST_BYTES, overlap.HOST_SHARE, overlap.has_spare_core = 1024, math.inf, lambda ranks: True
 cadence.Cost = lambda step_s, held_s, write_s: interval.Cost(step_s + 1000, held_s, write_s)
+measurements.Measurements.steps_for_measuring = lambda self, steps: None
 rescue_kit.STEPS_OF_A_ROUND = 6
 before_update = saver.Saver.before_update
 

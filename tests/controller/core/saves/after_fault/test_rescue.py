@@ -97,7 +97,7 @@ def test_only_a_rescue_that_succeeds_makes_standbys_unnecessary_and_leaves_the_i
         offer(job, "n0/0", "n2/0", step=7, backups=backups, attempt=1)
     assert job.order("n0").rescue.is_saved == is_saved
     leave(job)
-    assert job.order("n0").faults.without_rescued().faults == int(not is_saved)
+    assert job.order("n0").standby_history.rate.without_rescued().faults == int(not is_saved)
 
 
 def test_a_rescue_is_deleted_if_a_device_fails_its_health_check_afterwards():
