@@ -8,6 +8,8 @@ Every system gets the same detection, restart, storage, spare nodes and interval
 differences come only from the state that each keeps. perdure's `auto` learns its intervals from the job's faults,
 so its loss is the mean over a whole training. The peers get the best interval from the start.
 
+The first table gives every system the same stall for a copy. The second gives perdure and NVRx their own.
+
 What shortens perdure's detection or restart is not credited, because no such saving was measured in a job of this size.
 """
 
@@ -15,8 +17,7 @@ import argparse
 import json
 import math
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, fields
-from itertools import pairwise
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -25,9 +26,8 @@ import harness
 from fault_mix import Source
 from published_faults import MIXES, UPDATE_SHARE, shares_of
 
-from perdure.checkpoint_io.saving.interval import Cost, LocalIntervals, next_local_intervals, standby_steps
-from perdure.protocol.checkpoints import FaultRate
-from perdure.protocol.reports.standby import StandbyFaults, StandbyHistory
+from perdure.checkpoint_io.saving.interval import Cost, next_local_intervals, standby_steps
+from perdure.protocol.reports.standby import FaultRate, StandbyHistory
 
 MATRIX = Path(__file__).with_name("fault_matrix.json")
 LAYOUTS = {"hsdp": "with replicas", "fsdp2": "fully sharded"}
@@ -36,10 +36,12 @@ NEEDS_TIMEOUT = {"node", "hang", "network"}
 KEEPS_NODES = {"oom", "hang", "network"}
 """The faults after which every rank restarts on its own node. After the others, a spare node needs the state."""
 DAY_S = 86_400
-LOCAL_CYCLES = 20
-"""The two intervals drift against each other, so their copies are counted over this many local checkpoints."""
 LONG_INTERVAL = 10**9
 """From this many steps, the local tier goes straight to the interval that it wants. Its first minutes are left out."""
+REPLICATED = "perdure, --replication 1"
+NVRX = "NVRx, replicated local checkpoints"
+OVERLAPPED_STALLS_S = {"llama": 0.066, "moe": 1.1}
+"""The longest stalls that `standby.py` has measured for these shapes. An overlapped copy hides the GPU's transfer."""
 
 
 def assumption(default: float, meaning: str) -> Any:
@@ -54,7 +56,6 @@ class Job:
     between_faults_s: float = assumption(3 * 3600, "the mean time between two faults")
     ranks: float = assumption(8192, "the number of GPUs, from which auto expects the first fault")
     training_s: float = assumption(30 * DAY_S, "the whole training")
-    attempt_s: float = assumption(DAY_S, "the time between two requeues")
     save_interval_s: float = assumption(1800, "the time between two durable checkpoints")
     timeout_s: float = assumption(60, "until a hang, a broken network or a lost node is noticed")
     restart_s: float = assumption(200, "stopping the ranks, connecting NCCL, the set-up and the warm-up")
@@ -129,12 +130,27 @@ def durable_checkpoints_only(job: Job, shares: Mapping[str, float]) -> Loss:
     return weighted(job, shares, dict.fromkeys(shares, from_durable(job)), copy_steps=job.save_interval)
 
 
+def young_daly_steps(job: Job) -> int:
+    return round(math.sqrt(2 * job.stall_s * job.between_faults_s) / job.step_s)
+
+
 def replicated_local_checkpoints(job: Job, shares: Mapping[str, float], *, write_s: float) -> Loss:
     """Return the loss with Young and Daly's interval. Only a lost node has to wait for the replication."""
-    steps = round(math.sqrt(2 * job.stall_s * job.between_faults_s) / job.step_s)
-    steps = max(steps, math.ceil((write_s + job.transfer_s) / job.step_s))
+    steps = max(young_daly_steps(job), math.ceil((write_s + job.transfer_s) / job.step_s))
     ways = {kind: Way(job.restore_s(kind), job.behind_s(steps, write_s)) for kind in shares}
     ways["node"] = Way(job.transfer_s, job.behind_s(steps, write_s + job.transfer_s))
+    return weighted(job, shares, ways, copy_steps=steps)
+
+
+def blocking_replication(job: Job, shares: Mapping[str, float]) -> Loss:
+    """Return NVRx's loss as its source has it, in 0.7.1's `BaseCheckpointManager.save`.
+
+    The training thread exchanges the shards between GPUs, and waits until both are on the host. So the replica is ready
+    with the write. The time of the exchange is left out.
+    """
+    job = replace(job, stall_s=2 * job.stall_s)
+    steps = max(young_daly_steps(job), math.ceil(job.local_s / job.step_s))
+    ways = {kind: Way(job.restore_s(kind), job.behind_s(steps, job.local_s)) for kind in shares}
     return weighted(job, shares, ways, copy_steps=steps)
 
 
@@ -148,52 +164,35 @@ def torchft(job: Job, shares: Mapping[str, float]) -> Loss:
 
 
 class Intervals(NamedTuple):
-    """The steps between standby checkpoints, and the intervals of the local tier if there is one."""
+    """The steps between all copies, and between those that are written to the local tier if there is one."""
 
-    standby: int
-    local: LocalIntervals | None
-
-    @property
-    def gaps(self) -> list[int]:
-        """The steps from each copy to the next. A written local checkpoint does not restart the standby interval."""
-        local = self.local
-        if local is None:
-            return [self.standby]
-        copied = [0]
-        last_standby = 0
-        for step in range(1, LOCAL_CYCLES * local.written + 1):
-            if step % local.written == 0:
-                copied.append(step)
-            elif step % local.staged == 0 or step >= last_standby + self.standby:
-                copied.append(step)
-                last_standby = step
-        return [later - earlier for earlier, later in pairwise(copied)]
+    staged: int
+    written: int | None = None
 
 
 def automatic_intervals(job: Job, *, rescued: float, lost_nodes: float, has_local_tier: bool) -> Iterator[Intervals]:
-    """Yield what `auto` has chosen at each fault of a training.
-
-    The history behind the standby interval outlives an attempt, but the local tier's rate of faults is reset.
+    """Yield what `auto` has chosen at each fault of a training. Its history of faults outlives a requeue.
 
     Args:
         rescued, lost_nodes: The shares of the faults that are rescued, and that lose a node without a rescue.
     """
     ranks = math.ceil(job.ranks)
-    needing = 1 - rescued - lost_nodes
     history = StandbyHistory(ranks)
     cost = Cost(job.step_s, job.stall_s, job.local_s, job.transfer_s)
     for earlier in range(job.faults_in(job.training_s)):
-        history = history.plus(StandbyFaults(worked_s=job.between_faults_s))
-        standby = min(standby_steps(job.stall_s, job.step_s, history.rate, ranks), job.save_interval)
-        local = None
+        history = history.plus(FaultRate(worked_s=job.between_faults_s))
         if has_local_tier:
-            known = earlier % job.faults_in(job.attempt_s)
-            worked_s = (known + 1) * job.between_faults_s
-            rate = FaultRate(known, worked_s, job.restart_s, round(lost_nodes * known), round(rescued * known))
-            local, _ = next_local_intervals(LONG_INTERVAL, cost, job.stall_s, rate, ranks)
-        yield Intervals(standby, local)
-        newly_needing = round(needing * (earlier + 1)) - round(needing * earlier)
-        history = history.plus(StandbyFaults(faults=1, needing=newly_needing))
+            local, _ = next_local_intervals(LONG_INTERVAL, cost, job.stall_s, history.rate, ranks)
+            yield Intervals(local.staged, local.written)
+        else:
+            yield Intervals(min(standby_steps(job.stall_s, job.step_s, history.rate, ranks), job.save_interval))
+        needing = is_among(1 - rescued - lost_nodes, earlier)
+        history = history.plus(FaultRate(faults=1, needing=needing, memory_losses=is_among(lost_nodes, earlier)))
+
+
+def is_among(share: float, number: int) -> int:
+    """Return 1 if the fault with this number belongs to a kind that has an evenly spread `share` of them, else 0."""
+    return round(share * (number + 1)) - round(share * number)
 
 
 def perdure(job: Job, shares: Mapping[str, float], sources: Mapping[str, Source], *, has_local_tier: bool) -> Loss:
@@ -213,8 +212,7 @@ def loss_at(intervals: Intervals, job: Job, shares: Mapping[str, float], sources
     A fault that arrives during the update has no rescue. It resumes as the kind `update` does, or from a written
     checkpoint if it takes the node's memory with it.
     """
-    gaps = intervals.gaps
-    staged_behind_s = fmean(map(job.behind_s, gaps), weights=gaps)
+    staged_behind_s = job.behind_s(intervals.staged)
 
     def without_rescue(kind: str, source: Source) -> Way:
         if source is Source.EARLIER:
@@ -222,9 +220,9 @@ def loss_at(intervals: Intervals, job: Job, shares: Mapping[str, float], sources
         # A local checkpoint is a staged step too, and is usable from memory before it is written.
         if kind != "node":
             return Way(job.restore_s(kind), staged_behind_s)
-        if intervals.local is None:
+        if intervals.written is None:
             return from_durable(job)
-        return Way(job.transfer_s, job.behind_s(intervals.local.written, job.local_s + job.transfer_s))
+        return Way(job.transfer_s, job.behind_s(intervals.written, job.local_s + job.transfer_s))
 
     def way_of(kind: str) -> Way:
         if sources[kind] is not Source.RESCUE:
@@ -234,7 +232,7 @@ def loss_at(intervals: Intervals, job: Job, shares: Mapping[str, float], sources
         restore_s = (1 - UPDATE_SHARE) * rescue_s + UPDATE_SHARE * in_update.restore_s
         return Way(restore_s, UPDATE_SHARE * in_update.behind_s)
 
-    return weighted(job, shares, {kind: way_of(kind) for kind in shares}, copy_steps=fmean(gaps))
+    return weighted(job, shares, {kind: way_of(kind) for kind in shares}, copy_steps=intervals.staged)
 
 
 def sources_of(matrix: Mapping[str, Any], layout: str, settings: str) -> dict[str, Source]:
@@ -259,14 +257,30 @@ def losses_of(job: Job, shares: Mapping[str, float], matrix: Mapping[str, Any], 
     """Return the loss under each system that can run a layout."""
     losses = {
         "perdure, README": perdure(job, shares, sources_of(matrix, layout, "readme"), has_local_tier=False),
-        "perdure, large": perdure(job, shares, sources_of(matrix, layout, "large"), has_local_tier=True),
+        REPLICATED: perdure(job, shares, sources_of(matrix, layout, "large"), has_local_tier=True),
         "torchrun + DCP": durable_checkpoints_only(job, shares),
-        "NVRx, replicated local checkpoints": replicated_local_checkpoints(job, shares, write_s=job.local_s),
+        NVRX: replicated_local_checkpoints(job, shares, write_s=job.local_s),
         "lm-resiliency": replicated_local_checkpoints(job, shares, write_s=0.0),  # its checkpoints stay in memory
     }
     if layout == "hsdp":
         losses["torchft"] = torchft(job, shares)
     return losses
+
+
+def own_stalls(job: Job, shares: Mapping[str, float], matrix: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the rows of a sharded job in which each system has its own stall."""
+    sources = sources_of(matrix, "fsdp2", "large")
+    cases: list[tuple[str, float, str, float]] = []
+    for shape, stall_s in OVERLAPPED_STALLS_S.items():
+        lost_s = sum(perdure(replace(job, stall_s=stall_s), shares, sources, has_local_tier=True))
+        lost_s += job.stall_s  # a step is safe only once its transfer has ended
+        cases.append((REPLICATED, stall_s, f"measured for {shape}, if the transfer overlaps the next step", lost_s))
+    lost_s = sum(blocking_replication(job, shares))
+    cases.append((NVRX, 2 * job.stall_s, "the source of 0.7.1 waits for two shards to reach the host", lost_s))
+    return [
+        {"system": system, "stall_s": stall_s, "basis": basis, "lost": round(lost_s / 60, 1)}
+        for system, stall_s, basis, lost_s in cases
+    ]
 
 
 def parse_options() -> argparse.Namespace:
@@ -294,10 +308,13 @@ def main() -> None:
         for system, loss in losses_of(job, shares, matrix, layout).items():
             minutes = {"lost": sum(loss), "idle": loss.idle_s, "repeated": loss.repeated_s, "copies": loss.copies_s}
             rows.append({"layout": title, "system": system} | {name: round(s / 60, 1) for name, s in minutes.items()})
+    own_rows = own_stalls(job, shares, matrix)
     if options.json:
-        print(json.dumps({"benchmark": "lost_minutes", "rows": rows}))
+        print(json.dumps({"benchmark": "lost_minutes", "rows": rows, "own_stalls": own_rows}))
         return
-    harness.print_table([list(rows[0]), *([str(value) for value in row.values()] for row in rows)])
+    for table in (rows, own_rows):
+        harness.print_table([list(table[0]), *([str(value) for value in row.values()] for row in table)])
+        print()
     print("Minutes per fault. Computed from assumptions, and not measured: see --help.")
 
 

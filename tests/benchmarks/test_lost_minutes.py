@@ -62,14 +62,22 @@ def test_a_node_that_is_lost_during_the_update_takes_the_standby_checkpoint_with
     assert loss.repeated_s == pytest.approx(5 + 0.03 * (895 + 60))
 
 
-def test_the_first_interval_follows_the_gpus_and_only_the_local_tier_forgets_at_a_requeue(model):
-    def intervals(*, has_local_tier=False, **job):
-        return [*model.automatic_intervals(model.Job(**job), rescued=0.97, lost_nodes=0, has_local_tier=has_local_tier)]
+@pytest.mark.parametrize("has_local_tier", [False, True])
+def test_the_first_interval_follows_the_gpus_and_then_the_faults(model, has_local_tier):
+    def intervals(**job):
+        chosen = model.automatic_intervals(model.Job(**job), rescued=0.97, lost_nodes=0, has_local_tier=has_local_tier)
+        return [each.staged for each in chosen]
 
-    assert intervals()[0].standby < intervals(ranks=8)[0].standby
-    assert intervals()[0].standby < intervals()[8].standby
-    local = [each.local.written for each in intervals(has_local_tier=True)]
-    assert local[8] == local[0] < local[7]
+    assert intervals()[0] < intervals(ranks=8)[0]
+    assert intervals()[0] < intervals()[8]
+
+
+def test_the_manual_has_the_minutes_with_each_systems_own_stall(model):
+    rows = model.own_stalls(model.Job(), model.shares_of(model.MIXES["llama-3"]), MATRIX)
+    shown = table_after("With each system's own stall", MANUAL)
+    assert [(system, float(stall), float(lost)) for system, stall, _, lost in shown] == [
+        (row["system"], row["stall_s"], row["lost"]) for row in rows
+    ]
 
 
 def test_the_manual_has_the_stored_matrix(model):
@@ -94,13 +102,13 @@ def test_the_manual_has_the_computed_minutes(minutes):
                 shown[each, system] = [*map(float, cells)]
     assert shown == {key: [*row.values()] for key, row in minutes().items()}
     other = minutes("--mix=ft-hsdp")
-    readme, large = (other["fully sharded", f"perdure, {name}"]["lost"] for name in ("README", "large"))
+    readme, large = (other["fully sharded", f"perdure, {name}"]["lost"] for name in ("README", "--replication 1"))
     assert f"{readme} minutes, against {large}" in MANUAL
 
 
 def test_the_readme_has_the_computed_minutes(minutes):
     lost = {key: row["lost"] for key, row in minutes().items()}
-    ours = [("with replicas", "README"), ("fully sharded", "README"), ("fully sharded", "large")]
+    ours = [("with replicas", "README"), ("fully sharded", "README"), ("fully sharded", "--replication 1")]
     shown = [float(row[-1]) for row in table_after("Performance", README)]
     assert shown == [lost[layout, f"perdure, {name}"] for layout, name in ours]
     peers = re.search("The minutes are computed(.*?)\n\n", README, re.DOTALL)[1]
