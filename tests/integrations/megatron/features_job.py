@@ -6,7 +6,6 @@ needs: the functions of this file to call first
 The packages are connected after Megatron's import, so that these jobs share the template of all others.
 """
 
-import enum
 import functools
 import importlib
 import importlib.util
@@ -18,13 +17,13 @@ from pathlib import Path
 from unittest import mock
 
 import perdure.megatron  # noqa: F401  (the launcher looks for this import)
-from perdure.tests.integrations.megatron import bridge_imports, checkpoint_job, tiny_bridge
+from perdure.tests.integrations.megatron import checkpoint_job, tiny_bridge
 
 # isort: split
 import torch
 import torch.distributed.nn.functional as collectives
 from megatron.bridge.training import checkpointing
-from megatron.bridge.training.mixed_precision import bf16_with_mxfp8_mixed, fp16_mixed
+from megatron.bridge.training.mixed_precision import fp16_mixed
 from megatron.core import optimizer, parallel_state
 from megatron.core.tensor_parallel import RowParallelLinear, random
 from megatron.core.transformer.dot_product_attention import DotProductAttention
@@ -82,27 +81,11 @@ def context_parallel_attention():
 # ---- Transformer Engine ---------------------------------------------------------------------------------------------
 
 
-def adam_kernel(chunk_size, skip, tensors, lr, beta1, beta2, eps, step, *unused):
-    """The kernel for main weights whose upper 16 bits are the model's weights."""
-    for grad, weight, first, second, remainder in zip(*tensors, strict=True):
-        halves = torch.stack([remainder, weight.view(torch.int16)], dim=1)
-        first.data.copy_(first.float().lerp(grad, 1 - beta1))
-        second.data.copy_(second.float().lerp(grad**2, 1 - beta2))
-        change = lr * first / (1 - beta1**step) / ((second / (1 - beta2**step)).sqrt() + eps)
-        halves.view(torch.float32).view(-1).sub_(change)
-        remainder.copy_(halves[:, 0])
-        weight.view(torch.int16).copy_(halves[:, 1])
-
-
 @functools.cache
 def replace_compiled_half():
     os.environ["NVTE_PROJECT_BUILDING"] = "1"  # loads no library
-    kernels = sys.modules["transformer_engine_torch"] = bridge_imports.Anything("kernels", (), {})
-    bridge_imports.Anything.__int__ = lambda kind: 0
-    types = "Byte Int32 Float32 Float16 BFloat16 Float8E4M3 Float8E5M2 Float8E8M0 Float4E2M1 Float8UE5M3"
-    kernels.DType = enum.IntEnum("DType", [f"k{name}" for name in types.split()])
-    kernels.NVTE_Fused_Attn_Backend = enum.IntEnum("Backend", "NVTE_No_Backend NVTE_F16_arbitrary_seqlen NVTE_FP8")
-    kernels.multi_tensor_adam_param_remainder = adam_kernel
+    with mock.patch.object(sys, "path", [str(Path(__file__).with_name("engine_kernels")), *sys.path]):
+        importlib.import_module("transformer_engine_torch")
     sys.modules["transformer_engine.pytorch.onnx_extensions"] = mock.Mock()
     for name in ("transformer_engine", "transformer_engine.pytorch", "transformer_engine.pytorch.module"):
         sys.modules[name] = importlib.util.module_from_spec(importlib.util.find_spec(name))  # without all layers
@@ -139,49 +122,6 @@ def engine_tracker():
     random.CudaRNGStatesTracker = Tracker
 
 
-def extra_state_of(recipe):
-    """Give the linear layers Transformer Engine's own `get_extra_state`, and what their first forward pass sets up."""
-    layer = engine("pytorch.module.base").TransformerEngineBaseModule
-    RowParallelLinear.get_extra_state = layer.get_extra_state
-    RowParallelLinear.fp8 = RowParallelLinear.fp8_calibration = False
-    meta = RowParallelLinear.fp8_meta = {"fp8_checkpoint": False, "recipe": recipe}
-    for key, mode in (("scaling_fwd", "forward"), ("scaling_bwd", "backward")):
-        meta[key] = engine("pytorch.quantization").RecipeState.create(recipe, mode=mode, device=torch.device("cpu"))
-    forward = RowParallelLinear.forward
-
-    def in_fp8(self, *args, **kwargs):
-        self.fp8 = True
-        return forward(self, *args, **kwargs)
-
-    RowParallelLinear.forward = in_fp8
-
-
-def mxfp8():
-    """The layers still compute in bf16, but Megatron stages, gathers and loads their weights as quantized ones."""
-    extra_state_of(engine("common.recipe").MXFP8BlockScaling())
-    configure(lambda config: setattr(config, "mixed_precision", bf16_with_mxfp8_mixed()))
-
-
-def delayed_scaling():
-    extra_state_of(engine("common.recipe").DelayedScaling())
-
-
-class Quantized(torch.Tensor):
-    """Like Transformer Engine's tensors, this has no memory of its own. It allows nothing but `dequantize`."""
-
-    def __new__(cls, values):
-        tensor = cls._make_wrapper_subclass(cls, values.shape, dtype=values.dtype, device=values.device)
-        tensor.wrapped = values
-        return tensor
-
-    @classmethod
-    def __torch_dispatch__(cls, operator, *unused):
-        raise NotImplementedError(operator)
-
-    def dequantize(self):
-        return self.wrapped.detach().clone()
-
-
 def after_sharded_state_dict(change):
     """Call `change` with the `ShardedTensor` of some layers' weights."""
     build = RowParallelLinear.sharded_state_dict
@@ -192,10 +132,6 @@ def after_sharded_state_dict(change):
         return state
 
     RowParallelLinear.sharded_state_dict = sharded_state_dict
-
-
-def quantized_weights():
-    after_sharded_state_dict(lambda weight: setattr(weight, "data", Quantized(weight.data)))
 
 
 def save_changes_weights():

@@ -4,7 +4,6 @@ import re
 
 import pytest
 
-from ...suites import in_release
 from ..extra_packages import python_path
 from .jobs import (
     DEADLINE_S,
@@ -18,7 +17,7 @@ from .jobs import (
     tracked_step,
     weights,
 )
-from .writer_jobs import lines, steps
+from .writer_jobs import lines
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 release = pytest.mark.release
@@ -68,7 +67,6 @@ def results(job):
             ddp={"check_for_nan_in_grad": False},
             rerun_state_machine={"check_for_nan_in_loss": False},
         ),
-        case("mxfp8", "mxfp8", model=ONE_STAGE | {"gated_linear_unit": True}),
         case("muon-whole", "muon", optimizer=WHOLE | {"optimizer": "muon"}, ddp=WHOLE | NO_OVERLAP, marks=release),
         case(
             "muon-padded",
@@ -110,7 +108,7 @@ def test_an_exception_and_a_kill_lose_no_step_and_plain_bridge_continues(pretrai
     expected = results(plain(given(save=None, load=None), script=SCRIPT))
     faulty = given("raise_after_backward:1:3", "barrier:5", "kill:0:5")
     faulty["blocks"]["inprocess_restart"] = IN_PROCESS
-    job = pretrain(faulty, script=SCRIPT, max_iterations=2, standby_interval=1, megatron_untested="mxfp8" in needs)
+    job = pretrain(faulty, script=SCRIPT, max_iterations=2, standby_interval=1)
     assert job.wait_end(DEADLINE_S) != 0
     assert not lines(job, "writes the checkpoints itself")
     assert (resumed_from(job), tracked_step(job)) == ([0, 2], 4), job.output()[-6000:]
@@ -134,18 +132,6 @@ def test_a_whole_graph_with_dropout_is_reported_as_not_exact(pretrain):
     assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
     assert "full_iteration" in job.log("resume_check")[-1]["text"]
     assert "not exact" in job.log("ended")[0]["text"]
-
-
-@pytest.mark.parametrize(
-    ("need", "reason"), [("delayed_scaling", "extra state"), in_release("mxfp8", "--megatron-untested")]
-)
-def test_fp8_is_left_to_bridge_with_delayed_scaling_or_without_consent(pretrain, need, reason):
-    given = options(train={"train_iters": 2}, validation={"eval_iters": 0}, checkpoint={"async_save": False})
-    job = pretrain(given | needing(need), nproc=1, script=SCRIPT, megatron_untested=need != "mxfp8", max_iterations=1)
-    assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
-    [line] = lines(job, "Bridge writes the checkpoints itself")
-    assert reason in line
-    assert (steps(job), steps(job, having="manifest.json")) == ([2], [])
 
 
 @release

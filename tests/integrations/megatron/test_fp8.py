@@ -9,13 +9,14 @@ from ...warm import run_warm
 from .conftest import HERE, BridgePopen, environment
 from .fp8_jobs import ALLOW_PICKLE, EXPERTS, SCRIPT, TENSOR, fp8_options, states
 from .jobs import DEADLINE_S, IN_PROCESS, logged, processes, resume_results, resumed_from
-from .writer_jobs import lines
+from .writer_jobs import lines, steps
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 release = pytest.mark.release
 
 KILL = ("barrier:6", "kill_in_forward:0:6")
 EXCEPTION = ("barrier:10", "raise_in_forward:1:10")
+SEVEN_STEPS = {"train_iters": 7}
 
 
 def case(name, recipe, *, marks=release, **options):
@@ -68,17 +69,32 @@ def test_a_restart_in_process_is_exact(pretrain, plain_states):
 
 
 @pytest.mark.parametrize("recipe", ["mxfp8", pytest.param("current", marks=release)])
-def test_perdures_writer_loses_no_step_at_an_exception(pretrain, plain_states, recipe):
+def test_perdures_writer_loses_no_step_at_an_exception(pretrain, plain, plain_states, recipe):
     barriers = ("barrier:4", "barrier:8", "barrier:10")
-    given = fp8_options(recipe, (*barriers, "raise_in_forward:1:4", "kill_in_forward:0:8", "raise_in_backward:1:10"))
+    faults = (*barriers, "raise_in_forward:1:4", "kill_in_forward:0:8", "raise_in_backward:1:10")
+    given = fp8_options(recipe, faults, checkpoint={"save_interval": 11})
     job = run(pretrain, given, standby_interval=2, megatron_untested=True)
     assert resumed_from(job) == [0, 3, 6, 9]
     assert states(job) == plain_states(given)
 
+    assert 11 in steps(job, having="manifest.json")
+    source = {"save": None, "load": str(job.home / "checkpoints"), "ckpt_step": 11}
+    continued = plain(fp8_options(recipe, checkpoint=source), home="continued", script=SCRIPT)
+    assert states(continued) == {(rank, 12): states(job)[rank, 12] for rank in range(2)}
+
+
+def test_delayed_scaling_never_gets_perdures_writer(pretrain, plain_states):
+    given = fp8_options("delayed", KILL, train=SEVEN_STEPS)
+    job = run(pretrain, given, nproc=1, standby_interval=2, megatron_untested=True)
+    assert logged(job, "at_risk")[0] == Mentions("Bridge writes the checkpoints itself", "extra state")
+    assert (steps(job), steps(job, having="manifest.json")) == ([7], [])
+    assert resumed_from(job) == [0, 4]
+    assert states(job) == plain_states(given, nproc=1)
+
 
 def test_a_resume_that_drops_the_fp8_state_differs(pretrain, plain_states):
     """This control shows that the other tests would notice lost scales and amax histories."""
-    given = fp8_options("delayed", KILL, train={"train_iters": 7})
+    given = fp8_options("delayed", KILL, train=SEVEN_STEPS)
     job = run(pretrain, given | {"drops_fp8_state": True}, nproc=1, standby_interval=2)
     assert resumed_from(job) == [0, 4]
     found, expected = states(job), plain_states(given, nproc=1)
@@ -100,6 +116,7 @@ def test_a_job_warns_if_bridge_cannot_load_its_checkpoints(pretrain, plain, mode
     env = {ALLOW_PICKLE: allows_pickle}
     job = run(pretrain, given, nproc=1, env=env)
     assert lines(job, "no resume is possible") == [Mentions(remedy)]
+    assert logged(job, "at_risk")[0] == Mentions("add --standby-interval auto"), "FP8 gets them only on request"
 
     plain(given, nproc=1, script=SCRIPT, env=env)
     assert error in plain(given, nproc=1, script=SCRIPT, env=env, code=1).output()

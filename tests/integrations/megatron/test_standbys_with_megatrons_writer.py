@@ -13,7 +13,6 @@ from .jobs import (
     LAYOUTS,
     ONE_STAGE,
     SHORT,
-    logged,
     options,
     resume_results,
     resumed_from,
@@ -83,7 +82,6 @@ def test_megatron_lm_resumes_exactly(pretrain, plain):
             "experts-interleaved", model=LAYOUTS["ep"] | {"gated_linear_unit": True, "moe_mlp_glu_interleave_size": 8}
         ),
         case("tensor-fp16", "fp16", model=LAYOUTS["tp"], ddp={"check_for_nan_in_grad": False}),
-        case("mxfp8", "mxfp8", "quantized_weights", model=ONE_STAGE | {"gated_linear_unit": True}),
         case(
             "context-precision-tracker",
             *("context_parallel_attention", "fused_adam", "engine_tracker"),
@@ -102,21 +100,12 @@ def test_megatron_lm_resumes_exactly(pretrain, plain):
     ],
 )
 def test_the_options_of_large_recipes_resume_exactly(pretrain, plain, needs, blocks):
-    # Bridge itself saves nothing, because its writer does not know the stand-in for quantized weights.
     checkpoint = TUNED | {"save_interval": 0}
     given = options("dp", KILL, train=SHORT, checkpoint=checkpoint, **blocks) | needing(*needs)
     job = run_features(pretrain, given, standby_interval=1)
     assert resumed_from(job) == [0, 7]
     given["blocks"].pop("inprocess_restart", None)
     assert results(job) == results(plain(given | {"faults": []}, script=FEATURES))
-
-
-@release
-def test_they_replace_perdures_writer_if_that_gives_up_after_the_first_step(pretrain, undisturbed):
-    given = options("dp", KILL, train=SHORT, checkpoint={"async_save": False}) | needing("delayed_scaling")
-    job = run_features(pretrain, given, nproc=1, standby_interval=1)
-    assert logged(job, "at_risk")[0] == Mentions("extra state")
-    assert (resumed_from(job), weights(job)) == ([0, 7], undisturbed(nproc=1, train=SHORT))
 
 
 @release
