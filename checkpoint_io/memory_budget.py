@@ -6,7 +6,8 @@ Both are charged to the job's cgroup, and the kernel cannot reclaim them. Memory
 2. One staging buffer per rank. Without it, the state is streamed while training waits.
 3. A local tier on tmpfs, with other nodes' replicas. Without room, it fails like a full disk.
 4. A second staging buffer per rank. Without it, saves cannot overlap.
-5. What waits for a restore during the set-up: the shards that a spare fetches, and the written staging buffers of dead
+5. The optional tier that `replication` implies. Unless there is room for all of it, the round does without.
+6. What waits for a restore during the set-up: the shards that a spare fetches, and the written staging buffers of dead
    ranks. Without room, the restore reads from the other node or from the files.
 
 The ranks keep no common account. Each measures the free memory again while it allocates, and so sees the others' use.
@@ -19,6 +20,8 @@ from pathlib import Path
 
 from ..protocol.host.memory import AvailableMemory, room
 from ..protocol.host.mounts import mount_of
+from ..protocol.host.private_tier import SHARED_MEMORY
+from ..protocol.host.text import size
 
 MEMORY_KINDS = ("tmpfs", "ramfs")
 STRIDE = 64 << 20
@@ -36,7 +39,6 @@ The least multiple also applies to the written staging buffers of a node's dead 
 """
 KEEP_S = 1800.0
 """Limits how long memory waits for a restore, in case the script never calls its checkpointer."""
-SHARED_MEMORY = "/dev/shm"
 LOADER_BYTES = 16 << 30
 """DataLoader workers pass batches through SHARED_MEMORY. Half of it is left to them, up to this many bytes."""
 
@@ -72,13 +74,40 @@ class NodeDemand:
         return (self.ranks - 1) * growth + tier
 
 
-def tmpfs_shortage(file: int, size: int, missing: int, *, is_optional: bool) -> str | None:
-    """Return why a file of `size` bytes on tmpfs may not allocate its `missing` bytes, or None.
+def tier_shortage(needed: int, used: int, unallocated: int) -> str | None:
+    """Return why a node has no room for an optional tier of `needed` bytes in SHARED_MEMORY, or None.
+
+    used: the bytes that the tier has already.
+    unallocated: the bytes that the node's staging buffers have yet to get.
+    """
+    missing = max(needed - used, 0)
+    try:
+        space = os.statvfs(SHARED_MEMORY)
+    except OSError as error:
+        return f"has no {SHARED_MEMORY} ({error.strerror})"
+    left = max(space.f_bavail * space.f_frsize - _kept_for_loaders(space), 0)
+    if space.f_blocks and left < missing:
+        return f"needs {size(needed)} in {SHARED_MEMORY}, which has {size(used + left)} beside the data loaders' share"
+    found = room()
+    left = max(found.nbytes - unallocated - max(LEAST_FREE, headroom(found, needed)), 0)
+    if left < missing:
+        return (
+            f"needs {size(needed)} of memory beside its staging buffers, and {found.where} leaves {size(used + left)}"
+        )
+    return None
+
+
+def _kept_for_loaders(space: os.statvfs_result) -> int:
+    return min(space.f_blocks * space.f_frsize // 2, LOADER_BYTES)
+
+
+def tmpfs_shortage(file: int, nbytes: int, missing: int, *, is_optional: bool) -> str | None:
+    """Return why a file of `nbytes` bytes on tmpfs may not allocate its `missing` bytes, or None.
 
     is_optional: the job also has a durable tier. Otherwise the file may use the headroom, or no work would be stored.
     """
     found = room()
-    kept = max(LEAST_FREE, headroom(found, size) if is_optional else 0)
+    kept = max(LEAST_FREE, headroom(found, nbytes) if is_optional else 0)
     if found.nbytes < missing + kept:
         return (
             f"tmpfs uses memory, of which {found.nbytes:,} bytes are left according to {found.where}, and {kept:,} are "
@@ -86,7 +115,7 @@ def tmpfs_shortage(file: int, size: int, missing: int, *, is_optional: bool) -> 
         )
     if is_optional and os.path.isdir(SHARED_MEMORY) and os.stat(SHARED_MEMORY).st_dev == os.fstat(file).st_dev:
         space = os.fstatvfs(file)
-        kept = min(space.f_blocks * space.f_frsize // 2, LOADER_BYTES)
+        kept = _kept_for_loaders(space)
         if space.f_blocks and space.f_bavail * space.f_frsize < missing + kept:
             return f"{kept:,} bytes of {SHARED_MEMORY} are kept for data loaders; enlarge it, or use another directory"
     return None

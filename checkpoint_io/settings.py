@@ -6,6 +6,7 @@ import msgspec
 
 from ..protocol.checkpoints import Tier
 from ..protocol.config.changeable import CHANGEABLE
+from ..protocol.host.private_tier import is_in_private_directory
 from ..protocol.settings import KNOBS, Settings
 
 DEFAULTS = Settings()
@@ -46,6 +47,11 @@ class CheckpointSettings(msgspec.Struct, frozen=True):
     def save_is_total(self) -> bool:
         """See `Settings.save_is_total`."""
         return Settings(save_timeout=self.save_timeout, save_timeout_mode=self.save_timeout_mode).save_is_total
+
+    @property
+    def has_optional_tier(self) -> bool:
+        """See `Settings.has_optional_tier`."""
+        return is_in_private_directory(self.local) and self.non_persistent_save_interval == "auto"
 
     @property
     def keeps(self) -> bool:

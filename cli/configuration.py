@@ -37,7 +37,7 @@ from ..protocol.config.values import PathContext
 from ..protocol.host.directory_trial import TRIAL_S, Outage, is_unwritable, within
 from ..protocol.host.text import USER_TEXT_LIMIT, clean, excerpt, shell_word
 from ..protocol.messages.controller_agent import ExplicitSetting
-from ..protocol.settings import KNOBS, SAVE, Settings
+from ..protocol.settings import KNOBS, LOCAL, LOCAL_INTERVAL, SAVE, Settings
 from .options import nearest
 
 FILE_NAME = "perdure.toml"
@@ -243,11 +243,20 @@ class ConfigurationBuilder:
         # An invalid value was replaced by its default, so rules about that setting would be misleading.
         broken = {name for violation in self.wrong for name in violation.knobs}
         between = [each for each in violations(settings, self.sources) if not broken.intersection(each.knobs)]
+        if settings.replication:  # the controller adds what the local tier lacks, once it knows the script's settings
+            between = [each for each in between if not _is_need_of_local_tier(each, settings)]
         if self.wrong or between:
             raise ConfigurationError([*self.wrong, *between])
         lines = (f"ignoring {', '.join(names)}: {why}" for why, names in self.ignored.items())
         warnings = tuple(excerpt(line, USER_TEXT_LIMIT) for line in lines)
         return Configuration(settings, self.sources, warnings, tuple(derived))
+
+
+def _is_need_of_local_tier(violation: Violation, settings: Settings) -> bool:
+    """Whether a setting of the local tier only lacks that tier's directory or interval."""
+    needed = violation.knobs[-1]
+    is_of_tier = KNOBS[violation.knobs[0]].group == KNOBS[LOCAL].group
+    return is_of_tier and needed in (LOCAL, LOCAL_INTERVAL) and getattr(settings, needed) is None
 
 
 def check_size(source: str, content: Mapping[str, object]) -> None:

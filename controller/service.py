@@ -36,6 +36,7 @@ from ..protocol.config.section_limits import LearnedLimits
 from ..protocol.config.timeout_advice import with_advice
 from ..protocol.control.signal_task import receive_signals
 from ..protocol.exit_codes import code_of_signal
+from ..protocol.host.private_tier import host_user
 from ..protocol.host.process_id import this_process
 from ..protocol.host.signals import WARNINGS, ending_signals
 from ..protocol.host.syscalls import pidfd_open
@@ -396,6 +397,7 @@ class Controller:
             quoted_run_dir=self._directory.quoted,
             changed=dict(options.changed),
             is_in_slurm="SLURM_JOB_ID" in os.environ,
+            user=host_user(),
         )
 
     def _start_tasks(self, nursery: trio.Nursery) -> None:

@@ -48,6 +48,8 @@ class ShardFailure(Enum):
     """A periodic shard was still waiting for the durable tier when a newer one arrived."""
     NOT_COPIED = "not_copied"
     """The copy that overlapped with the next step is unusable."""
+    NO_REPLICA_ROOM = "no_replica_room"
+    """A node has received a replica, but could not store it."""
 
     @staticmethod
     def of_errno(number: int | None) -> "ShardFailure":
@@ -321,6 +323,13 @@ class UnusableDirectory(msgspec.Struct, frozen=True, array_like=True):
         return not (self.in_use or self.is_outage or self.is_unreadable)
 
 
+class NoRoomForTier(msgspec.Struct, frozen=True, tag="no_room"):
+    """A rank's node has too little memory for the optional local tier in `round`. why: a clause with the sizes."""
+
+    round: int
+    why: str
+
+
 class JobIdentity(msgspec.Struct, frozen=True):
     """Identifies a job as the owner of checkpoint directories.
 
@@ -572,6 +581,7 @@ class DaemonOrders(msgspec.Struct, frozen=True, omit_defaults=True):
         that step however old it is.
     moved_from: The directories that the training has left, in which the daemon notes where it has gone.
     prefetch: The running round's checkpoint, if it has a `Resume.prefetch`. The agent adds this.
+    is_all_stored: The job ends, and `save` has its newest state, so the agent removes the private local directory.
     """
 
     commit: tuple[CommitOrder, ...] = msgspec.field(default=(), name="publish")
@@ -586,6 +596,7 @@ class DaemonOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     moved_from: tuple[str, ...] = ()
     copy: tuple[CopyShard, ...] = ()
     prefetch: Resume | None = None
+    is_all_stored: bool = False
 
 
 NO_ORDERS = DaemonOrders()

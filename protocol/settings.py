@@ -15,9 +15,11 @@ import msgspec
 from .config.knobs import OFF as OFF
 from .config.knobs import Knob, KnobKind, Settable, knobs_of, limits_of
 from .config.monitoring import EVENTS
+from .host.private_tier import is_in_private_directory
 
 SAVE, LOCAL = "save", "non_persistent_local_ckpt_dir"
 """Names of the settings for the durable and the local checkpoint directory."""
+LOCAL_INTERVAL = "non_persistent_save_interval"
 
 ANY_TIER = {f"{SAVE} or {LOCAL}": "checkpoints are disabled without a directory"}
 SIMULATED = {"simulate_fault": "no fault is injected otherwise"}
@@ -778,10 +780,12 @@ class Settings(msgspec.Struct, frozen=True):
     replication: Annotated[
         int,
         Knob(
-            "Replicate each node's local checkpoints to N other nodes.",
+            "Replicate each node's local checkpoints to N other nodes. The launcher's value alone adds standby "
+            "checkpoints and automatic local ones in /dev/shm. With 1, a node then needs host memory for 8 times its "
+            "ranks' state.",
             Settable.BY_SCRIPT,
             zero=True,
-            needs={LOCAL: "only local checkpoints are replicated"},
+            needs=ANY_TIER,
             aliases={**dict.fromkeys(("true", "yes", "on"), 1), **dict.fromkeys(("false", "no", "off"), 0)},
         ),
     ] = 0
@@ -817,6 +821,12 @@ class Settings(msgspec.Struct, frozen=True):
     def is_section_given(self, name: str) -> bool:
         """Whether the user has given a timeout for the section `name`, even if that is its default."""
         return name in self.given_section_timeouts
+
+    @property
+    def has_optional_tier(self) -> bool:
+        """Whether the local tier is the one that `replication` implies, which the job can do without."""
+        is_private = is_in_private_directory(self.non_persistent_local_ckpt_dir)
+        return is_private and self.non_persistent_save_interval == "auto"
 
     @property
     def save_is_total(self) -> bool:

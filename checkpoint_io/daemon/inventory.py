@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from ...protocol.host.files import may_pass
+from ...protocol.host.private_tier import secure
 from ...protocol.host.text import first_few
 from ...protocol.messages.agent_daemon import Begin
 from ...protocol.training import TrainingScan, training_id_of
@@ -48,6 +49,10 @@ def local_inventory(begin: Begin) -> Inventory:
     if begin.local is None:
         return Inventory()
     directory = Path(begin.local) / begin.node
+    try:
+        secure(directory)
+    except OSError:
+        return Inventory()  # the test of the directory has reported that
     os.makedirs(directory, exist_ok=True)
     sweep(directory)
     sweep_fetches(directory)

@@ -37,6 +37,7 @@ from ...protocol.checkpoints import (
     Replicate,
     SaveEvent,
     SaveReport,
+    ShardFailure,
     Sweep,
     Tier,
 )
@@ -48,6 +49,7 @@ from ...protocol.progress import LONGEST_S, REPORTS_PER_LIMIT, report_interval_s
 from ..directory.claim import DirectoryInUse
 from ..directory.fence import Fenced
 from ..fetch.connection import FetchError
+from ..fetch.shard_copy import StoreError
 from ..format.names import named
 from ..format.sidecar import BadFormat
 from ..storage.commits.interface import CommitFailed
@@ -86,6 +88,7 @@ class _OrderAttempt:
         self.reports: Reports = ()
         self.why = ""
         self.errno = 0
+        self.failure = ShardFailure.ERROR
         self.warnings: list[str] = []
         self.differing: list[str] = []
         self.done = trio.Event()
@@ -266,7 +269,7 @@ class Work:
             return
         is_last = self._is_finishing or trio.current_time() + self._pause_s(order) >= self._deadlines[order]
         if attempt.errno not in TRANSIENT or is_last or order not in self._wanted:
-            self._fail(order, attempt.why)
+            self._fail(order, attempt.why, attempt.failure)
             return
         if is_first:
             self._log("warning", f"checkpoint daemon: cannot {describe(order)}: {attempt.why}; retrying")
@@ -289,12 +292,12 @@ class Work:
         """Return the seconds since the order's first attempt began."""
         return trio.current_time() - self._deadlines[order] + self._begin.limit_s
 
-    def _fail(self, order: AnOrder, why: str) -> None:
+    def _fail(self, order: AnOrder, why: str, failure: ShardFailure = ShardFailure.ERROR) -> None:
         if order not in self._wanted:
             self._end(order, ())  # the checkpoint being replicated may have been deleted meanwhile
             return
         self._log("warning", f"checkpoint daemon: cannot {describe(order)}: {why}")
-        self._end(order, failures((order,), self._begin.node, why))
+        self._end(order, failures((order,), self._begin.node, why, failure))
 
     def _end(self, order: AnOrder, reports: Reports) -> None:
         self._pending.discard(order)
@@ -314,6 +317,9 @@ class Work:
         except OSError as error:
             attempt.why = str(error)
             attempt.errno = error.errno or 0
+        except StoreError as error:
+            attempt.why = str(error)
+            attempt.failure = ShardFailure.NO_REPLICA_ROOM
         except (OrderFailed, DirectoryInUse, Fenced, CommitFailed, FetchError, BadFormat) as error:
             attempt.why = str(error)
         except Exception as error:

@@ -18,6 +18,7 @@ import trio
 from ...protocol.blocking import run_abandonable
 from ...protocol.checkpoints import ControllerTerm, Tier, UnusableDirectory
 from ...protocol.host.notes import Note
+from ...protocol.host.private_tier import secure
 from ...protocol.messages.agent_daemon import Begin
 from ..directory.claim import EXPIRY_S, REFRESH_S, DirectoryClaim, DirectoryInUse
 from ..directory.fence import Fence, Fenced
@@ -66,7 +67,7 @@ class Ownership:
         """
         try:
             if tier in self._claims:
-                self._claims[tier].hold()
+                self._hold_now(tier)
         except DirectoryInUse as error:
             with suppress(trio.RunFinishedError):
                 self._token.run_sync_soon(self._note_conflict, tier, error)
@@ -159,12 +160,17 @@ class Ownership:
 
     async def _hold(self, tier: Tier) -> OSError | None:
         try:
-            await run_abandonable(self._claims[tier].hold)
+            await run_abandonable(self._hold_now, tier)
         except DirectoryInUse as error:
             self._note_conflict(tier, error)
         except OSError as error:
             return error
         return None
+
+    def _hold_now(self, tier: Tier) -> None:
+        claim = self._claims[tier]
+        secure(str(claim.directory))
+        claim.hold()
 
     def _note_conflict(self, tier: Tier, error: DirectoryInUse) -> None:
         if tier not in self._conflicts:

@@ -14,6 +14,7 @@ from ...protocol.blocking import run_abandonable, wait_for
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, UnusableDirectory
 from ...protocol.host.directory_trial import TRIAL_S, Outage
 from ...protocol.host.notes import Note
+from ...protocol.host.private_tier import secure
 from ...protocol.messages.agent_daemon import Begin, DirectoryProblems, FoundSaves, FromDaemon, in_parts
 from ...protocol.training import TrainingScan
 from ..directory.training_file import check_home, check_local
@@ -151,6 +152,10 @@ class Scanner:
         return {problem.tier for problem in problems}
 
     async def _check_directory(self, tier: Tier, directory: str, *, stores_work: bool) -> str | None:
+        try:
+            secure(directory)  # shared memory does not hang
+        except OSError as error:
+            return str(error)
         location = location_of(directory)
         check = storage(location).check
         if tier is Tier.DURABLE:

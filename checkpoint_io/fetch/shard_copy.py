@@ -17,6 +17,7 @@ from pathlib import Path
 from ...protocol.checkpoints import SaveId
 from ...protocol.host.files import start_writing, sync_directory, write_all
 from ...protocol.host.mounts import mount_of
+from ...protocol.host.private_tier import secure
 from ...protocol.host.sockets import is_ready
 from ...protocol.messages.shard_transfer import FILE_LIMIT, ReadSidecar, ShardName
 from ...protocol.run_files.keys import JobKeys
@@ -101,6 +102,7 @@ def copy_shard(
     data = connection.read(ReadSidecar(shard))
     try:
         sidecar = checked_sidecar(data, shard.save, shard.rank)
+        secure(into)
         with _Temporaries(into / local_name(shard.save)) as files:
             for number, file in enumerate(sidecar.files):
                 copy_file(number, file, files.new(data_name(shard.rank, number)))

@@ -121,6 +121,10 @@ class Cadence:
             return DueStep(due.step + max((due.step - self._saved_at) // LOOKS, 1), saved=False)
         return self._next(due, now, ranks)
 
+    def interval_before(self, due: DueStep) -> int:
+        """Return the interval from which the work at risk follows, given the next due step."""
+        return self.steps
+
     def _next(self, due: DueStep, now: float, ranks: int) -> DueStep:
         """Like `after`, when no earlier checkpoint is pending."""
         measured = self._measurements
@@ -176,6 +180,10 @@ class LocalCadence(Cadence):
             self._is_measuring = measuring_steps is not None
             self.standby_steps = measuring_steps or intervals.staged
         return super().after(due, now, ranks)
+
+    def interval_before(self, due: DueStep) -> int:
+        """A round's first measurements and a pending write put the next checkpoint off beyond the interval."""
+        return max(self.steps, due.step - self._saved_at)
 
     def _next(self, due: DueStep, now: float, ranks: int) -> DueStep:
         if not self._knows_cost or self._is_measuring or due.step == self._first_step:

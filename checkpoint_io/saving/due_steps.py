@@ -23,7 +23,7 @@ from ...protocol.checkpoints import SaveId
 from ..state.round_context import RoundContext
 from ..state.signed_store import ForgedValue
 from ..state.store_threads import FIRST_PAUSE_S, LONGEST_PAUSE_S, StoreThreads
-from .cadence import Cadence, DueStep
+from .cadence import Cadence, DueStep, LocalCadence
 
 _PREFIX = "perdure/due"
 HANG_UP_S = 0.1
@@ -31,6 +31,8 @@ HANG_UP_S = 0.1
 DEBUGGER_POLL_S = 0.25
 _FAILED = 1 << 32
 """A failed shard adds this to its checkpoint's counter, besides 1."""
+NEVER = DueStep(1 << 63, saved=False)
+"""The announcement that ends a tier's checkpoints for the rest of the round."""
 
 
 @dataclass(slots=True)
@@ -76,6 +78,8 @@ class DueSteps:
         self._next: DueStep | None = None
         """The next due step; None while rank 0's announcement is awaited."""
         self._answer = _Answer(-1)
+        self.has_ended = False
+        """Whether no further step is due in this round. All ranks learn that in the same call of `due`."""
         self._tasks: SimpleQueue[Task | None] = SimpleQueue()
         self._threads = StoreThreads()
         self._announced: deque[int] = deque()
@@ -94,6 +98,7 @@ class DueSteps:
         if step <= self._reached.step:  # a repeated call
             return self.is_saved(step)
         due = self._next = self._next or self._await_announcement(step)
+        self.has_ended = due == NEVER
         if step < due.step:
             return False
         self._reached = DueStep(step, due.saved)
@@ -104,6 +109,15 @@ class DueSteps:
             self._next, self._answer = None, _Answer(step)
             self._submit(partial(self._poll_announcement, self._answer))
         return due.saved
+
+    @property
+    def interval(self) -> int | None:
+        """The steps between checkpoints; None if the trainer never asks for due steps, or if there are no more."""
+        if not self._has_begun or self.has_ended:
+            return None
+        if self._next is None or self._next == NEVER:
+            return self._cadence.steps
+        return self._cadence.interval_before(self._next)
 
     def is_saved(self, step: int) -> bool:
         """Whether `step` is the last step that was found due for a checkpoint, and is to be saved."""
@@ -130,6 +144,8 @@ class DueSteps:
     def _decide(self) -> DueStep:
         context = self._context
         spills = context.orders.spills()
+        if spills.is_local_off and isinstance(self._cadence, LocalCadence):
+            return NEVER
         self._cadence.replication_s = spills.replication_s
         due = self._cadence.after(self._reached, monotonic(), context.world_size)
         if spills.is_local_failing:

@@ -24,6 +24,7 @@ from ..state.store_threads import join_connecting_threads
 from ..writer.messages import BufferReleased, Failed, Hashed, WriteSave
 from ..writer.transfer import OnReport
 from .buffers import Buffers
+from .optional_tier import OptionalTier
 from .overlap import Overlap
 from .pending import PendingSaves
 from .replicas import ReplicaFinder
@@ -60,6 +61,7 @@ class Pipeline:
         self.writer = Writer(self._on_outcome, log, agent, send_report)
         is_atomic = settings.non_persistent_local_ckpt_algo == "atomic" and settings.local is not None
         self.buffers = Buffers(self.writer, atomic=is_atomic)
+        self.optional_tier = OptionalTier(self.buffers)
         self.overlap = Overlap()
         self.schedule = Schedule(settings, log)
         self.pending = PendingSaves(settings.node, self.schedule, send_report)
@@ -99,7 +101,9 @@ class Pipeline:
         self.pending.steps.clear()
         carried = context.resume.carried if context.resume is not None else ()
         self.writer.abandon(context.attempt_id, context.round, carried)
-        self.buffers.begin(NodeDemand(context.node_ranks, self.settings.local, self.settings.replication))
+        required_tier = None if self.settings.has_optional_tier else self.settings.local
+        self.buffers.begin(NodeDemand(context.node_ranks, required_tier, self.settings.replication))
+        self.optional_tier = OptionalTier(self.buffers)
         self.end_store_threads()
         if not self.buffers.is_atomic:  # with that algorithm, each rank's local shard must have all its tensors
             self.buffers.sharing = NodeSharing.of(context, self.settings.node)

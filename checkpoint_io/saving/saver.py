@@ -300,6 +300,7 @@ class Saver:
         waits = self._make_way(request)
         if pipeline.buffers.is_divided:
             shard = self._divide(request, shard, waits=waits)
+        request = pipeline.optional_tier.restrict(request, shard)
 
         def track(order: WriteSave, tiers: Collection[Tier]) -> Saving:
             return pipeline.pending.add(request, tiers)
@@ -312,7 +313,8 @@ class Saver:
             return self._stager.stream(request, shard, track)
         if not shard.layout.shareable:
             pipeline.abstain(request.save)
-        if not pipeline.settings.async_save:
+        is_optional = pipeline.settings.has_optional_tier and Tier.DURABLE not in request.plan.tiers
+        if not pipeline.settings.async_save and not is_optional:
             self._await_durable(saving)
         return saving
 

@@ -122,7 +122,7 @@ class Schedule:
     @property
     def automatic_intervals(self) -> dict[Tier, int]:
         """The current interval in steps of each tier that has an automatic one. Only rank 0 chooses them."""
-        return {tier: self._cadences[tier].steps for tier in Tier if tier in self._cadences}
+        return {tier: steps for tier, due_steps in self._due_steps.items() if (steps := due_steps.interval)}
 
     def postpone(self, step: int) -> None:
         self._postponed = {step + 1: self.tiers(step)}
@@ -146,7 +146,7 @@ class Schedule:
     @property
     def standby_wish(self) -> int:
         """The interval of standby checkpoints that the local tier wants, or 0 for none. Only rank 0 chooses it."""
-        if Tier.LOCAL not in self._cadences:
+        if Tier.LOCAL not in self._due_steps or self._due_steps[Tier.LOCAL].has_ended:
             return 0
         return self._cadences[Tier.LOCAL].standby_steps
 

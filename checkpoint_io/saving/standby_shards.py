@@ -78,6 +78,7 @@ class StandbyShards:
             raise Unavailable("the staging buffers are still being allocated")
         if needs_two_buffers and staging.shortage:
             raise NoStagingMemory(staging.shortage)
+        request = pipeline.optional_tier.restrict(request, shard)
         self._stager.stage(request, shard, self._keep, waits=False)
 
     def _keep(self, order: WriteSave, tiers: Collection[Tier]) -> Saving:

@@ -6,7 +6,7 @@ The launcher's settings win over the script's. So each setting that must not app
 from collections.abc import Mapping
 from pathlib import Path
 
-from ...protocol.settings import KNOBS, LOCAL
+from ...protocol.settings import KNOBS, LOCAL, Settings
 from ..configuration import FILE_VARIABLE, PREFIX, Configuration
 
 SAVE_INTERVAL = 4
@@ -49,9 +49,11 @@ def job_environment(
     fixed = _FIXED | {"save": f"{root}/durable", "save_interval": str(interval), "min_world_size": str(nproc)}
     if chosen.settings.async_save:
         fixed["on_busy"] = "wait"
-    if getattr(chosen.settings, LOCAL) and interval > 1:
+    if _has_local_tier(chosen.settings) and interval > 1:
         fixed |= {LOCAL: f"{root}/local", "non_persistent_save_interval": str(interval // 2)}
-    if "standby_interval" in chosen.sources and chosen.settings.standby_interval is not None:
+    implies_standbys = chosen.settings.replication > 0 and not _has_local_tier(chosen.settings)
+    asks_for_standbys = implies_standbys or "standby_interval" in chosen.sources
+    if asks_for_standbys and chosen.settings.standby_interval is not None:
         fixed["standby_interval"] = "1"  # with a real job's interval, no fault of so short a run would meet one
     kept = chosen.variables()
     for name in chosen.sources:
@@ -63,6 +65,11 @@ def job_environment(
         if not name.startswith((PREFIX, "PET_", "SLURM_")) or name in (*_KEPT_OF_SLURM, "PERDURE_PYTHONPATH")
     }
     return others | kept | {KNOBS[name].variable: value for name, value in fixed.items()} | {FILE_VARIABLE: "/dev/null"}
+
+
+def _has_local_tier(settings: Settings) -> bool:
+    """Whether the user has configured that tier. The one that `replication` implies needs a second node."""
+    return bool(settings.non_persistent_local_ckpt_dir and settings.non_persistent_save_interval)
 
 
 def _is_disabled(name: str, fixed: Mapping[str, str]) -> bool:

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from ...protocol.checkpoints import NoRoomForTier
 from ...protocol.control.chaos import StepFaultReport
 from ...protocol.divergence import LossReport
 from ...protocol.messages.controller_agent import InjectionFailed, SectionTimes
@@ -75,6 +76,7 @@ from .policies import (
 from .saves import (
     divergence,
     framework,
+    implied_tier,
     launches,
     lost_work,
     missed_saves,
@@ -155,6 +157,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     SetbackFound: optional_parts.guarded(OptionalPart.RISK_REPORT, lost_work.on_found),
     PartFailure: optional_parts.switch_off,
     StandbyCost: standbys.on_cost,
+    NoRoomForTier: implied_tier.on_no_room,
     launches.TrainingStage: launches.on_stage,
     StallReport: stalls.on_report,
     StallPositions: stalls.on_positions,
@@ -249,6 +252,7 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
     ),
     JobPhase.RUNNING: (
         _reporting(lost_work.compare, when=lambda job: job.risk.compared_round < job.round.index),
+        Rule(implied_tier.require_second_node, when=lambda job: job.settings.replication),
         _reporting(risk.review, when=risk.needs_review),
         Rule(hangs.on_locate_timeout, on_timer=Timer.LOCATE),
         Rule(running.abort_on_fault),
@@ -287,6 +291,7 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         _reporting(lost_work.note_job_end, when=lambda job: not job.risk.is_passed_on),
         Rule(links.log_newcomers),
         Rule(last_work.advance),
+        Rule(last_work.decide_removal),
         Rule(ending.finish_when_stopped),
     ),
     JobPhase.ENDED: (),

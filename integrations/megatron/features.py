@@ -39,10 +39,8 @@ def _restart_name(blocks: Blocks, round: Round) -> str:
 
 def _writes_local_checkpoints(blocks: Blocks, round: Round, checkpoints: RoundCheckpoints | None) -> bool:
     checkpoint = blocks["checkpoint"]
-    if checkpoints is None or checkpoint.non_persistent_ckpt_type != "local":
-        return False
-    if not checkpoint.save or is_url(checkpoint.save):
+    if checkpoints is None or not checkpoint.save or is_url(checkpoint.save):
         return False
     if has_automatic_local_interval(round):
         return checkpoints.writer is not None or checkpoints.standbys.is_on
-    return bool(checkpoint.non_persistent_save_interval)
+    return checkpoint.non_persistent_ckpt_type == "local" and bool(checkpoint.non_persistent_save_interval)

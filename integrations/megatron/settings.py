@@ -157,6 +157,14 @@ def adopt_job_settings(blocks: Blocks, round: Round) -> None:
             setattr(blocks["rerun_state_machine"], name, value)
     checkpoint.async_save = settings.async_save
     _adopt_launchers_settings(blocks, round)
+    if not settings.has_optional_tier:  # Megatron has no part in that tier, and keeps its own non-persistent saves
+        _adopt_local_tier(checkpoint, round)
+    if round.rank == 0 and settings.calc_ft_timeouts and settings.ft_state_dir is not None:
+        os.makedirs(settings.ft_state_dir, exist_ok=True)
+
+
+def _adopt_local_tier(checkpoint: Any, round: Round) -> None:
+    settings = round.settings
     if settings.non_persistent_local_ckpt_dir is not None:
         checkpoint.non_persistent_ckpt_type = "local"
         for name in LOCAL_FIELDS:
@@ -167,8 +175,6 @@ def adopt_job_settings(blocks: Blocks, round: Round) -> None:
         checkpoint.non_persistent_save_interval = None
     if settings.non_persistent_local_ckpt_dir is None and checkpoint.non_persistent_ckpt_type == "local":
         checkpoint.non_persistent_ckpt_type = checkpoint.non_persistent_save_interval = None
-    if round.rank == 0 and settings.calc_ft_timeouts and settings.ft_state_dir is not None:
-        os.makedirs(settings.ft_state_dir, exist_ok=True)
 
 
 def missing_for_local_checkpoints(checkpoint: Any) -> str:
@@ -183,18 +189,6 @@ def missing_for_local_checkpoints(checkpoint: Any) -> str:
 
 def has_automatic_local_interval(round: Round) -> bool:
     return round.settings.non_persistent_save_interval == "auto"
-
-
-def needs_of_replication(checkpoint: Any, round: Round) -> tuple[str, ...]:
-    """Return the fields that the job lacks for replicated local checkpoints."""
-    settings = round.settings
-    present = {
-        'non_persistent_ckpt_type="local"': settings.non_persistent_local_ckpt_dir,
-        "non_persistent_local_ckpt_dir": checkpoint.non_persistent_local_ckpt_dir,
-        "non_persistent_save_interval": checkpoint.non_persistent_save_interval or has_automatic_local_interval(round),
-        "replication": settings.replication or checkpoint.replication,
-    }
-    return tuple(name for name, value in present.items() if not value)
 
 
 def warn_once(round: Round, text: str) -> None:

@@ -24,6 +24,7 @@ from ..checkpoints import (
     SaveEvent,
     SaveReport,
     SaveReports,
+    ShardFailure,
     Tier,
     UnusableDirectory,
 )
@@ -144,7 +145,9 @@ def describe(order: AnOrder) -> str:
             return f"copy shard {order.rank} of {order.save} to the durable tier"
 
 
-def failures(orders: Iterable[AnOrder], node: str, why: str) -> tuple[SaveReport, ...]:
+def failures(
+    orders: Iterable[AnOrder], node: str, why: str, failure: ShardFailure = ShardFailure.ERROR
+) -> tuple[SaveReport, ...]:
     """Return reports of a checkpoint daemon's failed commits and copies. A failed deletion needs none."""
     reports: list[SaveReport] = []
     for order in orders:
@@ -153,7 +156,8 @@ def failures(orders: Iterable[AnOrder], node: str, why: str) -> tuple[SaveReport
                 SaveReport(order.save, SaveEvent.COMMIT_FAILED, Tier.DURABLE, world_size=order.world_size, why=why)
             )
         elif isinstance(order, Replicate):
-            reports.append(SaveReport(order.save, SaveEvent.FAILED, Tier.LOCAL, order.place.rank, node, why=why))
+            rank = order.place.rank
+            reports.append(SaveReport(order.save, SaveEvent.FAILED, Tier.LOCAL, rank, node, why=why, failure=failure))
         elif isinstance(order, CopyShard):
             reports.append(order.report(SaveEvent.FAILED, why))
     return tuple(reports)

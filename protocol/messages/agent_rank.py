@@ -6,7 +6,7 @@ ordered and reliable, and each side sees at once when the other exits.
 
 import msgspec
 
-from ..checkpoints import NO_FAULTS, FaultRate, HeldShards, Resume, SaveId, SaveReports
+from ..checkpoints import NO_FAULTS, FaultRate, HeldShards, NoRoomForTier, Resume, SaveId, SaveReports
 from ..control.chaos import PlannedFault, StepFaultReport
 from ..control.rank_orders import RankOrders, StepAnswer
 from ..control.script_requests import (
@@ -357,12 +357,14 @@ class LocalTierCondition(msgspec.Struct, frozen=True, tag="spill"):
     steps: Write the local checkpoints of these steps to the durable tier too.
     is_local_failing: The local tier has failed, and has completed no checkpoint since.
     replication_s: The time that an automatic interval leaves for replicating a checkpoint after it is written.
+    is_local_off: The rest of the round does without its optional local tier.
     """
 
     round: int
     steps: tuple[int, ...]
     is_local_failing: bool = False
     replication_s: float = 0.0
+    is_local_off: bool = False
 
 
 NO_SPILLS = LocalTierCondition(-1, ())
@@ -430,6 +432,7 @@ FromRank = (
     | PartFailure
     | RiskReport
     | StandbyCost
+    | NoRoomForTier
     | TrainingStage
     | InexactResumes
     | CanRescue

@@ -47,7 +47,6 @@ class Protection(msgspec.Struct, frozen=True, omit_defaults=True):
     is_hand_written: The script calls `save` by itself.
     stride: The most steps between two step boundaries, which is above 1 if a loop accumulates gradients.
     advice: An adapter's remedy for a failed process that loses a whole interval of the durable tier.
-    local_needs: What replicated local checkpoints lack, if a framework configures them.
     blocking_features: The features whose kernels wait for other ranks outside NCCL's collectives. No abort releases
         such a kernel, so a rank that survives a fault may be unable to save.
     """
@@ -60,7 +59,6 @@ class Protection(msgspec.Struct, frozen=True, omit_defaults=True):
     is_hand_written: bool = False
     stride: int = 1
     advice: str | None = None
-    local_needs: tuple[str, ...] | None = None
     blocking_features: tuple[str, ...] = ()
 
 

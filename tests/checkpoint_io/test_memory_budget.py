@@ -22,16 +22,13 @@ def test_the_recommended_configuration_needs_what_the_manual_says(tmp_path):
     parser = argparse.ArgumentParser()
     add_arguments(parser)
     settings = load(parser.parse_args([]), {}, tmp_path).settings
-    assert settings.non_persistent_save_interval == "auto"
-    assert settings.non_persistent_local_ckpt_dir.startswith(SHARED_MEMORY)
 
     staging_gb = inspect.signature(Staging).parameters["buffers"].default * NODE_GB
     tier_gb = tier_bytes(NODE_GB, settings.replication)
     assert TIER_COPIES == LOCAL_KEPT + 1
     assert f"{staging_gb + tier_gb} GB: {staging_gb} GB of staging buffers, and {tier_gb} GB in" in page
+    assert f"{(staging_gb + tier_gb) // NODE_GB} times" in page
     assert f"{LOADER_BYTES >> 30} GiB of `{SHARED_MEMORY}`" in page
 
-    durable_gb = NODE_GB * DAY_S / (10 * settings.save_interval)
     local_gb = (1 + settings.replication) * NODE_GB * DAY_S / (5 * 60)
-    assert f"steps of 10 s | {durable_gb / 1000:.1f} TB" in page
     assert f"every 5 minutes writes {local_gb / 1000:.0f} TB" in page

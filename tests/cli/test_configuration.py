@@ -192,6 +192,17 @@ def test_needs_rules_use_effective_values_and_cite_their_sources(tmp_path: Path)
     assert read(tmp_path, "replication = 0\nsave_interval = 'off'\n").settings == Settings()
 
 
+def test_replication_needs_no_other_setting_of_the_local_tier(tmp_path: Path) -> None:
+    assert read(tmp_path, words="--replication 1").settings == Settings(replication=1)
+    for other in ("local-ckpt-dir /disk", "local-ckpt-dir off", "save-interval 5", "local-ckpt-algo atomic"):
+        assert read(tmp_path, words=f"--replication 1 --non-persistent-{other}").settings.replication == 1
+    assert read(tmp_path, "[checkpoint]\nreplication = false\nreplication_factor = 2\n").settings == Settings()
+    (found,) = errors(
+        tmp_path, "#\n", words="--replication 1 --save /a --save-interval 5 --non-persistent-save-interval 9"
+    )
+    assert "non_persistent_save_interval < save_interval" in found
+
+
 def test_new_processes_for_a_restart_do_not_need_respawn(tmp_path: Path) -> None:
     found = read(tmp_path, words="--restart-mode=process --preload=json --no-respawn")
     assert found.settings == Settings(restart_mode="process", preload="json", respawn=False)

@@ -282,7 +282,7 @@ def test_invalid_strings_are_rejected(name: str, given: str) -> None:
             "non_persistent_local_ckpt_dir needs non_persistent_save_interval",
         ),
         ({"non_persistent_local_ckpt_algo": "atomic", "save": "/c"}, "non_persistent_local_ckpt_algo needs non_"),
-        ({"replication": 1, "save": "/c"}, "replication needs non_persistent_local_ckpt_dir"),
+        ({"replication": 1}, "replication needs save or non_persistent_local_ckpt_dir"),
         ({"save": "/local", **NODES_OWN}, "save must not be inside non_persistent_local_ckpt_dir"),
         ({"save": "/local/./durable/", **NODES_OWN}, "save must not be inside non_persistent_local_ckpt_dir"),
         ({"save": "/c", "save_interval": 10, **NODES_OWN}, "non_persistent_save_interval < save_interval"),

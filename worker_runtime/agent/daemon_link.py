@@ -15,11 +15,14 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 
 import trio
 from msgspec.structs import replace
 
 from ...checkpoint_io.daemon.stream import Frames, send_frame
+from ...checkpoint_io.directory.private_removal import remove_private
 from ...protocol.blocking import run_abandonable, wait_for
 from ...protocol.checkpoints import (
     NO_ORDERS,
@@ -36,6 +39,7 @@ from ...protocol.checkpoints import (
 from ...protocol.host.children import RestartLimiter, start, zombie_exit_code
 from ...protocol.host.directory_trial import TRIAL_S
 from ...protocol.host.notes import Note
+from ...protocol.host.private_tier import is_in_private_directory
 from ...protocol.host.process_id import this_process
 from ...protocol.host.syscalls import pidfd_open
 from ...protocol.messages.agent_daemon import (
@@ -74,6 +78,8 @@ FINISH_S = 5.0
 EXIT_WAIT_S = 1.0
 """How long the daemon may take to exit once it has no work left."""
 
+REMOVAL_S = 300.0
+"""How long the removal of the private local directory may take. Freeing hundreds of GB of memory takes a minute."""
 
 DURABLE_SCANNERS = 4
 """How many of the job's first agents scan the shared durable tier. More than one, because an agent may be lost."""
@@ -99,6 +105,8 @@ class DaemonLink:
         self._log = log
         self._begin: Begin | None = None
         """The first message for each daemon, or None until `serve` is called."""
+        self._private: set[str] = set()
+        """The private local directories that the daemons have had. A script may replace the first by its own."""
         self._port = 0
         """The port on which the latest daemon has served this node's shards, or 0."""
         self._session = 0
@@ -191,6 +199,19 @@ class DaemonLink:
             text += "; not committed: " + ", ".join(str(order.save) for order in self._committing)
         self._log("error", text)
 
+    async def remove_private_directory(self) -> str | None:
+        """After `finish`, remove this node's private local directory unless it is needed. Return it if it stays."""
+        begin = self._begin
+        kept = None
+        if begin is None:
+            return None
+        with trio.move_on_after(REMOVAL_S):
+            for directory in self._private:
+                is_stored = self._orders.is_all_stored and directory == begin.local
+                if await run_abandonable(partial(remove_private, Path(directory), begin.node, is_stored=is_stored)):
+                    kept = directory
+        return kept
+
     # ---- the daemon process -------------------------------------------------------------------------------------
 
     async def _keep_serving(self) -> None:
@@ -232,6 +253,8 @@ class DaemonLink:
     async def _serve_once(self, begin: Begin) -> str:
         """Run one checkpoint daemon until it exits, and describe how it ended."""
         self._drained = trio.Event()
+        if begin.local is not None and is_in_private_directory(begin.local):
+            self._private.add(begin.local)
         try:
             self.pid, ours = self._launch()
         except OSError as error:

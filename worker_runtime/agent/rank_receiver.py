@@ -6,7 +6,7 @@ import time
 import trio
 from msgspec.structs import replace
 
-from ...protocol.checkpoints import HeldShards, SaveReport, SaveReports
+from ...protocol.checkpoints import HeldShards, NoRoomForTier, SaveReport, SaveReports
 from ...protocol.control.chaos import StepFaultReport
 from ...protocol.control.script_requests import (
     CommandLimits,
@@ -131,6 +131,7 @@ class RankReceiver:
                 | PartFailure()
                 | RiskReport()
                 | StandbyCost()
+                | NoRoomForTier()
                 | TrainingStage()
                 | InexactResumes()
                 | RestoreReport()

@@ -240,6 +240,9 @@ class Agent:
             while self._ranks.processes:  # checkpoint writers outlive their ranks to delete incomplete files
                 await self._context.changed.wait()
         await self._daemon.finish()
+        kept = await self._daemon.remove_private_directory()
+        if kept is not None and self._machine.job.is_leaving:  # the job may have no last line that names it
+            self._context.output.print_line(f"perdure: {kept} stays on this node, because `save` may lack its steps")
         end = self._machine.directive
         # This node's console lacks the controller's last line, unless srun joins the consoles.
         if end.code and not self._options.controller and "SLURM_STEP_ID" not in os.environ:

@@ -17,7 +17,7 @@ from ...checkpoint_io.api.trainer_calls import TrainerCalls
 from ...checkpoint_io.save_plan import SavePlan
 from ...checkpoint_io.settings import CheckpointSettings
 from ...checkpoint_io.state.signed_store import sign
-from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, due_tiers
+from ...protocol.checkpoints import NoRoomForTier, SaveEvent, SaveId, SaveReport, Tier, due_tiers
 from ...protocol.host.notes import Note
 from ...protocol.messages.agent_rank import NO_SPILLS, Enter, LocalTierCondition
 from ...protocol.reports.rescue import RescueOffer
@@ -52,7 +52,7 @@ class Checkpoints:
         called: Callable[[int], object] = lambda step: None,
         agent: int = -1,
         waited: Callable[[float], object] = lambda seconds: None,
-        send: Callable[[StandbyCost | RestoreReport], object] = lambda message: None,
+        send: Callable[[StandbyCost | RestoreReport | NoRoomForTier], object] = lambda message: None,
     ) -> None:
         """Store the callbacks for the checkpointer, which is created at its first use.
 

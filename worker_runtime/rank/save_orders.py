@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager
 from typing import Protocol
 
 from ...checkpoint_io.save_plan import SavePlan, SaveReason
-from ...protocol.checkpoints import Resume, SaveId
+from ...protocol.checkpoints import NoRoomForTier, Resume, SaveId
 from ...protocol.messages.agent_rank import NO_SPILLS, LocalTierCondition
 from ...protocol.reports.restore import RestoreReport
 from ...protocol.reports.standby import StandbyCost
@@ -65,7 +65,7 @@ class RankControl:
         note_save: Callable[[int], object],
         note_copy: Callable[[SaveId, SavePlan], object],
         note_wait: Callable[[float], object],
-        send: Callable[[StandbyCost | RestoreReport], object],
+        send: Callable[[StandbyCost | RestoreReport | NoRoomForTier], object],
     ) -> None:
         self._round = round
         self._note_save = note_save
@@ -106,6 +106,9 @@ class RankControl:
 
     def note_restore(self, report: RestoreReport) -> None:
         self._send(report)
+
+    def note_no_room(self, why: str) -> None:
+        self._send(NoRoomForTier(self._round.index, why))
 
     def maxima(self, numbers: Sequence[int]) -> Sequence[int] | None:
         from ..results.agreement import maximum, place  # the trainer has imported torch by now

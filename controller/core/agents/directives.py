@@ -174,6 +174,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         held=restores.held_save(job),
         spills=round.transfers.spills,
         is_local_failing=Tier.LOCAL in job.speeds.failing,
+        is_local_off=round.transfers.tier_obstacle is not None,
         replication_s=job.speeds.replication_s,
         watched_step=job.chaos.watched_step,
         limits=round.limits,
@@ -215,6 +216,7 @@ def _shared_daemon_orders(job: JobState) -> DaemonOrders:
         training=_training_record(job),
         search=job.operator.search,
         moved_from=job.saves.moves.left,
+        is_all_stored=bool(job.final_copy.is_all_stored),
     )
 
 

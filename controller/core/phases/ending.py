@@ -57,12 +57,14 @@ def finish(job: JobState) -> None:
     """
     divergence.update_remark(job)
     last_work.update_remark(job)
-    tallies = job.saves.tallies
+    tallies = dict(job.saves.tallies)
+    if job.round.transfers.tier_obstacle is not None:  # the log has explained why these checkpoints are missing
+        del tallies[Tier.LOCAL]
     has_returned = job.code in (ExitCode.COMPLETED, ExitCode.NOT_STORED)
     parts: list[str] = []
     for tier, where in ((Tier.DURABLE, "committed"), (Tier.LOCAL, "complete on the local tier")):
-        tally = tallies[tier]
-        if tally.tried_count:
+        tally = tallies.get(tier)
+        if tally is not None and tally.tried_count:
             step = tally.missing_last_step if tally.saved_count else None
             fix = ""
             if has_returned and step == outcomes.current(job).skipped[1]:  # perdure's loop never skips its last save

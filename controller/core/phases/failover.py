@@ -57,6 +57,8 @@ def on_opened(job: JobState, event: Opened) -> None:
         chaos.simulate(job, was_injected=past.simulated)
         job.learning.known = event.limits  # only the first controller loads these
         job.arm(Timer.FORMING, job.settings.forming_timeout)
+        job.user = event.user
+        script_requests.add_implied(job)
         return
     links.log_newcomers(job)
     if job.phase is JobPhase.ENDED:

@@ -6,10 +6,13 @@ Rules:
    That *final copy* needs no rank. The agents stop their ranks meanwhile, and stay until it is committed.
 3. The daemons retry transient errors, within `save_timeout` and the deadline of a stop. A second signal ends the copy.
 4. A failed copy does not change the exit code. The job's last line names the step and the nodes that have it.
+5. A private local directory (`saves/implied_tier.py`) occupies the nodes' memory, so the agents remove it if `save` has
+   its newest state. Otherwise the last line names it.
 """
 
 from ....protocol.checkpoints import Tier
 from ....protocol.exit_codes import ExitCode
+from ....protocol.host.private_tier import is_in_private_directory
 from ....protocol.host.text import counted
 from ....protocol.log_events.checkpoints import FinalCopyEvent
 from ....protocol.progress import is_log_due
@@ -141,16 +144,51 @@ def _is_stored(job: JobState, record: CheckpointRecord) -> bool:
     return any(other.durable_is_good and other.step >= record.step for other in later)
 
 
+def decide_removal(job: JobState) -> bool:
+    """Decide once, before any agent exits, whether the private local directory is removed."""
+    copy = job.final_copy
+    if copy.is_all_stored is not None or not job.has_dismissed_agents or not _has_private_directory(job):
+        return False
+    knows_its_checkpoints = bool(job.round.assignments) and job.code not in final_choice.NO_COPY_CODES
+    has_copied = copy.record is None or _is_stored(job, copy.record)
+    copy.is_all_stored = knows_its_checkpoints and has_copied and not final_choice.newer_than_save(job)
+    job.touch_all()
+    return False
+
+
+def _has_private_directory(job: JobState) -> bool:
+    return job.settings.save is not None and is_in_private_directory(job.settings.non_persistent_local_ckpt_dir)
+
+
 def update_remark(job: JobState) -> None:
-    """Let the job's last line say where the newest checkpoint is, if it has not reached `save`."""
+    """Let the job's last line say where the newest checkpoint is if `save` lacks it, and which directory stays."""
     copy = job.final_copy
     record = copy.record
-    if record is None or _is_stored(job, record):
-        return
-    nodes = wording.listing(sorted(record.local.held))
-    why = copy.failure or "its commit has failed"
-    text = f"step {record.step} is only on the local tier of {nodes}, and was not copied to save: {why}"
-    job.training.remarks[Topic.ONLY_LOCAL] = text
+    parts: list[str] = []
+    if record is not None and not _is_stored(job, record):
+        nodes = wording.listing(sorted(record.local.held))
+        why = copy.failure or "its commit has failed"
+        parts.append(f"step {record.step} is only on the local tier of {nodes}, and was not copied to save: {why}")
+    if _has_private_directory(job) and (keepers := _nodes_with_leftovers(job)):
+        where = f"{job.settings.non_persistent_local_ckpt_dir} stays on {wording.listing(sorted(keepers))}"
+        parts.append(f"{where}, and uses memory until you delete it or this training ends there again")
+    if parts:
+        job.training.remarks[Topic.ONLY_LOCAL] = "; ".join(parts)
+
+
+def _nodes_with_leftovers(job: JobState) -> set[str]:
+    """Return the nodes that may keep checkpoints in the private directory. An agent cleans its whole machine."""
+    agents = job.roster.agents.values()
+    nodes = {agent.node for agent, reports in job.training.held.items() if reports}
+    for record in job.saves.records.values():
+        if not record.local.dropped:
+            nodes.update(record.local.held)
+    if job.saves.last_local is not None:  # a lost node has missed the orders to delete
+        nodes.update(agent.node for agent in agents if agent.lost)
+    if job.final_copy.is_all_stored:
+        cleaned = {agent.address for agent in agents if not agent.lost}
+        nodes.difference_update(agent.node for agent in agents if agent.address in cleaned)
+    return nodes
 
 
 def on_failover(job: JobState) -> None:

@@ -10,6 +10,7 @@ from ....protocol.config.knobs import Value
 from ....protocol.control.script_requests import OPTIONAL_SAVE, STANDBY_ON_REQUEST, STANDBY_SAVE
 from ....protocol.log_events.job import SettingsEvent
 from ....protocol.settings import LOCAL, SAVE
+from ..saves import implied_tier
 from ..state.job_state import JobState
 
 WITH_SAVE = frozenset({SAVE, "save_interval", "most_recent_k", "on_busy"})
@@ -43,7 +44,7 @@ def resolve(job: JobState, asked: Mapping[str, Value], launchers: Mapping[str, s
 def _has_use_for_save(job: JobState, asked: Mapping[str, Value], launchers: Mapping[str, str]) -> bool:
     """Whether a job whose framework writes the checkpoints has standby or local ones, which must reach `save`."""
     settings = job.settings
-    if asked.get(LOCAL) or job.has_local_tier:
+    if asked.get(LOCAL) or job.has_local_tier or implied_tier.is_requested(settings, launchers):
         return True
     if "standby_interval" in launchers:
         return settings.standby_interval is not None

@@ -14,13 +14,20 @@ from ....protocol.reports.observation import ResumeEvidence, TrainingSpan
 from ....protocol.settings import KNOBS
 from ..state.job_state import JobState
 from ..state.phase import IN_THE_FUNCTION, Timer
+from ..state.script import IMPLIED
 
 SPANS_KEPT = 8
 """The number of spans in a directive: the first, which has the step at which the job began, and the latest."""
 EVIDENCE_S = 2.0
 """How long a held write waits for another node's report that one of its ranks has resumed."""
 
-_CHECKPOINT_SETTINGS = ("save", "save_interval", "non_persistent_local_ckpt_dir", "non_persistent_save_interval")
+_CHECKPOINT_SETTINGS = (
+    "save",
+    "save_interval",
+    "non_persistent_local_ckpt_dir",
+    "non_persistent_save_interval",
+    "replication",
+)
 
 
 def log_terms(job: JobState) -> None:
@@ -30,7 +37,8 @@ def log_terms(job: JobState) -> None:
     if job.settings.num_in_job_restarts != 0:
         text = "after a fault, this command is run again as it is, so it must resume from its own checkpoint by itself"
         job.log(StartedOverEvent(f"{text}; --max-restarts=0 ends the job instead"))
-    if given := [KNOBS[name].flag for name in _CHECKPOINT_SETTINGS if getattr(job.settings, name)]:
+    names = (name for name in _CHECKPOINT_SETTINGS if job.sources.get(name) != IMPLIED)
+    if given := [KNOBS[name].flag for name in names if getattr(job.settings, name)]:
         text = f"{' and '.join(given)} {'has' if len(given) == 1 else 'have'} no effect so far"
         text += ": perdure saves only with --framework, or in a script that uses perdure.steps, epochs or resilient"
         job.log(SettingsEvent(text, level="warning"))

@@ -26,12 +26,12 @@ from ....protocol.control.script_requests import MEGATRON_BLOCKS, STANDBY_SAVE, 
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import PlannedEvent, SettingsEvent
 from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
-from ..saves import training
+from ..saves import implied_tier, training
 from ..saves.directories import unwritable
 from ..state.events import DirectoriesUnwritable, InventoryReceived, RestartRestricted, ScriptConfigured
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
-from ..state.script import SCRIPT
+from ..state.script import IMPLIED, SCRIPT
 from . import chaos, optional_save
 from .operator_settings import OPERATOR
 
@@ -84,8 +84,20 @@ def _shown(values: Mapping[str, Value], name: str) -> str:
     return show(values[name])
 
 
+def add_implied(job: JobState) -> None:
+    """Apply what the launcher's `replication` implies, without waiting for settings that a script may never send."""
+    if implied_tier.is_requested(job.settings, job.sources):
+        _apply(job, ScriptConfigured(job.script.asked))
+
+
 def on_unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
-    """Drop an optional `save` that is unwritable before the first round. Handle all other directories as usual."""
+    """Drop an optional directory that is unusable before the first round. Handle all other directories as usual."""
+    local = [failed for failed in event.directories if failed.tier is Tier.LOCAL]
+    if local and job.sources.get(LOCAL) == IMPLIED and not job.round.assignments:
+        implied_tier.decline(job, f"agent {event.agent} reports: {local[0].why}")
+        add_implied(job)
+    if job.declined_tier is not None and not job.has_local_tier:
+        event = DirectoriesUnwritable(event.agent, tuple(failed for failed in event.directories if failed not in local))
     durable = [failed for failed in event.directories if failed.tier is Tier.DURABLE]
     if STANDBY_SAVE not in job.script.asked:  # no problem of the directory may end a job that hardly needs it
         durable = [failed for failed in durable if failed.is_unwritable]
@@ -101,7 +113,7 @@ def on_unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
 def on_inventory(job: JobState, event: InventoryReceived) -> None:
     """Drop a `save` that serves only standby checkpoints if its training's record is unusable. Apply the inventory."""
     problem = event.training.problem if event.training is not None else ""
-    is_dispensable = STANDBY_SAVE in job.script.asked and not job.has_local_tier and not job.round.assignments
+    is_dispensable = STANDBY_SAVE in job.script.asked and not job.needs_local_tier and not job.round.assignments
     if problem and is_dispensable and job.script.has_optional_save:
         optional_save.decline(job, f"agent {event.agent} reports: {problem}")
         _apply(job, ScriptConfigured(job.script.asked))
@@ -112,7 +124,7 @@ def on_inventory(job: JobState, event: InventoryReceived) -> None:
 
 def _apply(job: JobState, event: ScriptConfigured) -> None:
     before = job.settings
-    sources = {name: source for name, source in job.sources.items() if source != SCRIPT}
+    sources = {name: source for name, source in job.sources.items() if source not in (SCRIPT, IMPLIED)}
     # Start again from the launcher's settings, so that a value which the script no longer sets returns to its default.
     launchers = replace(before, **{name: KNOBS[name].default for name in job.sources.keys() - sources.keys()})
     asked = as_fields(optional_save.resolve(job, event.values, sources))
@@ -123,6 +135,9 @@ def _apply(job: JobState, event: ScriptConfigured) -> None:
     if SECTIONS not in sources:
         settings = replace(settings, given_sections=asked.get(GIVEN_SECTIONS))
     sources = sources | dict.fromkeys(taken, SCRIPT)
+    implied = implied_tier.values(job, settings, sources)
+    settings = replace(settings, **implied)
+    sources = sources | dict.fromkeys(implied, IMPLIED)
     changed = [name for name in KNOBS if getattr(settings, name) != getattr(before, name)]
     if wrong := [*_conflicts(settings), *_too_late(job, settings, changed)]:
         cited = (cite(violation, settings, sources) for violation in wrong)
@@ -135,9 +150,9 @@ def _apply(job: JobState, event: ScriptConfigured) -> None:
         job.script.changed = job.script.changed | {GIVEN_SECTIONS: settings.given_sections}
         job.touch_all()
     if changed:
-        listed = ", ".join(f"{name} = {show(getattr(settings, name))}" for name in changed)
-        job.log(SettingsEvent(f"settings from the script: {listed}", brief=""))
         job.touch_all()
+    _log_changes(job, "settings from the script", [name for name in changed if name not in implied])
+    _log_changes(job, "settings that replication implies", [name for name in changed if name in implied])
     if event.ignored:
         job.log(SettingsEvent(f"fields of the script that have no effect in perdure: {', '.join(event.ignored)}"))
     if "simulate_fault" in changed:
@@ -149,9 +164,15 @@ def _apply(job: JobState, event: ScriptConfigured) -> None:
         job.learning.known = event.limits
 
 
+def _log_changes(job: JobState, title: str, names: list[str]) -> None:
+    if names:
+        listed = ", ".join(f"{name} = {show(getattr(job.settings, name))}" for name in names)
+        job.log(SettingsEvent(f"{title}: {listed}", brief=""))
+
+
 def merged(job: JobState, asked: Mapping[str, Value]) -> Settings:
     """Return the job's settings with those of the script's values that the launcher has not set."""
-    free = (name for name in asked if name in KNOBS and job.sources.get(name, SCRIPT) == SCRIPT)
+    free = (name for name in asked if name in KNOBS and job.sources.get(name, SCRIPT) in (SCRIPT, IMPLIED))
     return replace(job.settings, **as_fields({name: asked[name] for name in free}))
 
 
@@ -159,12 +180,12 @@ def with_script_settings(
     job: JobState, settings: Settings, sources: Mapping[str, str]
 ) -> tuple[Settings, Mapping[str, str]]:
     """Return a new controller's settings and sources with those of the script, which does not send them again."""
-    kept = [name for name, source in job.sources.items() if source == SCRIPT and name not in sources]
+    kept = {name: source for name, source in job.sources.items() if source in (SCRIPT, IMPLIED) and name not in sources}
     settings = replace(settings, **{name: getattr(job.settings, name) for name in kept})
     if SECTIONS in kept:
         settings = replace(settings, given_sections=job.settings.given_sections)
     job.script.changed = {name: getattr(settings, name) for name in job.script.changed}
-    return settings, {**sources, **dict.fromkeys(kept, SCRIPT)}
+    return settings, {**sources, **kept}
 
 
 def _conflicts(settings: Settings) -> list[Violation]:

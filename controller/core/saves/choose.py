@@ -106,6 +106,8 @@ def _refusal_to_start_over(job: JobState, allowed: list[CheckpointRecord]) -> st
     if _has_only_standbys(job):
         return None
     regular = [record for record in allowed if not record.is_extra]  # without the others, the job would start over too
+    if job.settings.has_optional_tier and "on_partial_checkpoint" not in job.sources:
+        regular = [record for record in regular if record.durable.complete]  # so would a job without that tier
     spent = [record for record in regular if record.spent and not _has_frameworks_fallback(job, record)]
     if not spent:
         return partial_checkpoints.refusal(job, regular) or _lost_branch(job)

@@ -27,17 +27,22 @@ def choose(job: JobState) -> CheckpointRecord | None:
         return None
     if _is_in_later_stage(job):
         return None
+    for record in newer_than_save(job):
+        if _can_be_copied(job, record) and _is_trusted(job, record):
+            return record
+    return None
+
+
+def newer_than_save(job: JobState) -> list[CheckpointRecord]:
+    """Return the local checkpoints on the remaining nodes that are ahead of `save`, the newest first."""
     records = _on_current_branch(job)
     stored = [_position(record) for record in records if _is_in_save(record)]
     if job.script.framework_step >= 0:
         stored.append((job.script.framework_function, job.script.framework_step))
     newest_stored = max(stored, default=(-1, -1))
-    newer = [record for record in records if _position(record) > newest_stored]
     nodes = remaining_nodes(job)
-    for record in sorted(newer, key=lambda record: (_position(record), record.age), reverse=True):
-        if _can_be_copied(job, record) and _is_trusted(job, record) and record.local_is_good(nodes):
-            return record
-    return None
+    newer = [record for record in records if _position(record) > newest_stored and record.local_is_good(nodes)]
+    return sorted(newer, key=lambda record: (_position(record), record.age), reverse=True)
 
 
 def checked_end(job: JobState, reason: str) -> tuple[int, str]:

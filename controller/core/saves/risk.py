@@ -21,7 +21,7 @@ from ....protocol.optional.parts import OptionalPart
 from ....protocol.reports.risk import Gap, Protection, ReplicaReach, RiskReport
 from ..state.job_state import JobState
 from ..state.risk import Promise, RoundRisk, Situation, Source, WorkAtRisk
-from . import replication_time, speeds
+from . import implied_tier, replication_time, speeds
 
 REPEAT_FACTOR = 3
 REPEAT_WORK_S = 5.0
@@ -39,7 +39,6 @@ _CHECKPOINT_NAMES = {
     Source.LOCAL: "the last local checkpoint",
     Source.DURABLE: "the last durable checkpoint",
 }
-_LOCAL_SETTINGS = ("non_persistent_local_ckpt_dir", "non_persistent_save_interval", "replication")
 
 
 class Risk(NamedTuple):
@@ -98,7 +97,8 @@ def needs_review(job: JobState) -> bool:
 
 def _inputs(job: JobState) -> tuple[int, ...]:
     # The time stands for the settings and the measured speeds, which are thus read at most once per second.
-    return int(job.now), len(job.operator.pending), len(job.speeds.failing), job.speeds.is_replicating
+    is_tier_off = job.round.transfers.tier_obstacle is not None
+    return int(job.now), len(job.operator.pending), len(job.speeds.failing), job.speeds.is_replicating, is_tier_off
 
 
 def review(job: JobState) -> bool:
@@ -123,6 +123,7 @@ def _log_if_new(job: JobState, facts: RoundRisk, risk: Risk) -> None:
         survives_process=risk.process.source is Source.RESCUE,
         lacks_standbys=risk.process.source is Source.DURABLE and bool(facts.standby_obstacles),
         awaits_replica=risk.awaits_replica,
+        lacks_tier=implied_tier.obstacle(job) is not None,
         has_caveat=risk.caveat is not None,
     )
     level = "info"
@@ -181,6 +182,9 @@ def assess(job: JobState) -> Risk | None:
     if node.steps is None and not protection.is_hand_written:
         is_warning = True
     advice = _advice(job, facts, protection, process, node)
+    if node.source is Source.DURABLE and (shortfall := _shortfall_of_replication(job, protection, advice)):
+        advice = shortfall
+        is_warning = True
     awaits_replica = node.source is Source.LOCAL and not job.speeds.is_replicating
     if awaits_replica:
         promise = promise._replace(node=_best_first([work for work in off_node if work.source is not Source.LOCAL]))
@@ -212,7 +216,7 @@ def _sources(job: JobState, facts: RoundRisk, protection: Protection) -> tuple[l
     if settings.save is not None or facts.first_gap is Gap.OWN_CHECKPOINTS:
         steps = _steps_until_written(job, facts, protection, Tier.DURABLE)
         off_node.append(WorkAtRisk(Source.DURABLE, steps))
-    if settings.non_persistent_local_ckpt_dir is not None and protection.has_local_tier:
+    if job.has_local_tier and protection.has_local_tier and job.round.transfers.tier_obstacle is None:
         steps = _steps_until_written(job, facts, protection, Tier.LOCAL)
         on_node.append(WorkAtRisk(Source.LOCAL, steps))
         if settings.replication and _has_other_node(job):
@@ -317,19 +321,22 @@ def _advice(
         return f"there are no standby checkpoints: {next(iter(facts.standby_obstacles.values()))}"
     if process.source is Source.DURABLE and protection.standby_steps:
         return "to lose less, set a shorter standby_interval or save_interval"
-    return _advice_on_local_tier(job, protection, process)
+    if not protection.has_local_tier or not _has_other_node(job):
+        return "to lose less, lower save_interval"
+    if not (settings.replication and job.has_local_tier):
+        return "to lose less, add --replication 1"
+    return "to lose less, lower non_persistent_save_interval"
 
 
-def _advice_on_local_tier(job: JobState, protection: Protection, process: WorkAtRisk) -> str:
-    missing = protection.local_needs
-    if missing is None:
-        if not protection.has_local_tier or not _has_other_node(job):
-            return "to lose less, lower save_interval"
-        missing = tuple(name for name in _LOCAL_SETTINGS if not getattr(job.settings, name))
-    elif not _has_other_node(job):
-        if process.source is not Source.DURABLE:
-            return "to lose less, lower save_interval"
-        missing = tuple(name for name in missing if not name.startswith("replication"))
-    if not missing:
-        return "to lose less, lower non_persistent_save_interval"
-    return f"to lose less, set {', '.join(missing)}"
+def _shortfall_of_replication(job: JobState, protection: Protection, advice: str | None) -> str | None:
+    """Return what replaces `advice` if `replication` should have implied a local tier, and none protects the job."""
+    if not implied_tier.is_requested(job.settings, job.sources):
+        return None
+    text = "replication has no effect"
+    if not (job.has_local_tier or job.settings.save) or not protection.has_local_tier:  # the trainer saves by itself
+        return f"{text} on these checkpoints; {advice}"
+    if obstacle := implied_tier.obstacle(job):
+        return f"{text}, because {obstacle.why}; to lose less, {obstacle.fix}"
+    if protection.is_hand_written and protection.local_steps is None and job.settings.has_optional_tier:
+        return f"{text}, because the loop does not call checkpointer.due; to lose less, save whenever that is true"
+    return None

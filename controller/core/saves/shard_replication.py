@@ -121,7 +121,8 @@ def _warn_if_too_few(job: JobState, nodes: int) -> None:
     wanted = job.settings.replication
     were_too_few = job.saves.lacks_nodes
     job.saves.lacks_nodes = nodes <= wanted
-    if job.saves.lacks_nodes and not were_too_few:
+    is_tier_off = job.settings.has_optional_tier and nodes <= 1  # the line on the work at risk reports that
+    if job.saves.lacks_nodes and not were_too_few and not is_tier_off:
         text = f"replication={wanted} needs {wanted + 1} nodes, and the job has {nodes}: shards get fewer replicas"
         job.log(UncopiedEvent(text, level="warning"))
 

@@ -40,7 +40,7 @@ from ....protocol.training import (
 from ..state.events import InventoryReceived, SavesReported
 from ..state.job_state import JobState
 from ..state.phase import JobPhase
-from . import framework, inherited, launches, ledger, rollback
+from . import framework, implied_tier, inherited, launches, ledger, rollback
 
 ATTEMPT_IDS_KEPT = 32
 """How many of the latest attempts stay in the record, for their checkpoints on nodes that this job does not have."""
@@ -79,6 +79,7 @@ def _evidence(scan: TrainingScan) -> tuple[tuple[int, int], bool]:
 
 def on_saves(job: JobState, event: SavesReported) -> None:
     framework.note_progress(job, event.reports)
+    implied_tier.note_replicas(job, event.reports)
     ledger.on_saves(job, replace(event, reports=tuple(filterfalse(framework.is_progress, event.reports))))
     _note_progress(job, event.reports)
 
@@ -209,7 +210,7 @@ def _never_stored(job: JobState, scan: TrainingScan) -> TrainingRecord | None:
 
 def _sibling_to_continue(job: JobState, scan: TrainingScan, record: TrainingRecord) -> str | None:
     """Return the other element of the job's array whose training perdure would resume, if there is one."""
-    if job.script.has_optional_save and not job.has_local_tier:
+    if job.script.has_optional_save and not job.needs_local_tier:
         return None  # the directory is the trainer's, which decides what it resumes from
     return record.sibling_of(scan.element) or None
 

@@ -41,6 +41,7 @@ class Opened(msgspec.Struct, frozen=True, tag="opened"):
     quoted_run_dir: the absolute run directory as a shell word, for the commands that the log recommends.
     changed: the settings that operators have changed in earlier attempts.
     is_in_slurm: this controller runs in a Slurm job, and answers `AskSlurm`.
+    user: the ID of the user who runs the job.
     """
 
     job: str
@@ -56,6 +57,7 @@ class Opened(msgspec.Struct, frozen=True, tag="opened"):
     quoted_run_dir: str = ""
     changed: dict[str, ChangedSetting] = {}
     is_in_slurm: bool = False
+    user: int = 0
 
 
 class Attached(msgspec.Struct, frozen=True, tag="attached"):

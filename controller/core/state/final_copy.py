@@ -43,6 +43,8 @@ class FinalCopy(msgspec.Struct):
     """Why the copy has failed, or must not begin."""
     suspects: set[SaveId] = set()
     """The checkpoints that were in quarantine when the job began to end."""
+    is_all_stored: bool | None = None
+    """Whether the private local directory is removed; None until the agents are dismissed."""
 
     @property
     def is_active(self) -> bool:

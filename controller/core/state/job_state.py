@@ -44,7 +44,7 @@ from .saves import Saves
 from .script import ScriptState
 from .storage import SaveOutcomes, TentativeRestart
 from .training import TrainingState
-from .transfers import Speeds
+from .transfers import Speeds, TierObstacle
 from .verdicts import Verdicts
 
 STOP_GRACE_S = 10.0
@@ -195,6 +195,10 @@ class JobState(msgspec.Struct):
     node_ranks: dict[int, AgentName] = {}
     """The latest agent with each value of `--node-rank`."""
     has_warned_of_cpus: bool = False
+    user: int = 0
+    """See `Opened.user`."""
+    declined_tier: TierObstacle | None = None
+    """Why the job runs without the directory that `replication` implies."""
     max_size: int = 0
     """The largest world size that `--nnodes` allows; 0 without that option."""
     smallest: tuple[int, int] | None = None
@@ -306,6 +310,11 @@ class JobState(msgspec.Struct):
     @property
     def has_local_tier(self) -> bool:
         return self.settings.non_persistent_local_ckpt_dir is not None
+
+    @property
+    def needs_local_tier(self) -> bool:
+        """Whether the job has a local tier that it cannot do without."""
+        return self.has_local_tier and not self.settings.has_optional_tier
 
     @property
     def late_code(self) -> int:

@@ -107,6 +107,7 @@ class Situation(msgspec.Struct, frozen=True):
 
     survives_node, survives_process: A rescue covers that fault.
     awaits_replica, has_caveat: See `Risk`.
+    lacks_tier: The job does without the local tier that `replication` implies.
     """
 
     gap: Gap | None
@@ -115,6 +116,7 @@ class Situation(msgspec.Struct, frozen=True):
     lacks_standbys: bool
     awaits_replica: bool
     has_caveat: bool = False
+    lacks_tier: bool = False
 
 
 class RiskState(msgspec.Struct):

@@ -12,6 +12,8 @@ from .roster import SlotRecord
 
 SCRIPT = "script"
 """The source of a setting that the script has set."""
+IMPLIED = "replication"
+"""The source of a setting that the launcher's `replication` implies; see `saves/implied_tier.py`."""
 
 
 class ScriptState(msgspec.Struct):

@@ -69,6 +69,13 @@ class TimedReplication:
     """The time until the latest replica that has succeeded."""
 
 
+class TierObstacle(NamedTuple):
+    """Why `replication` has no effect, as a clause that follows "because", and what the user can do."""
+
+    why: str
+    fix: str
+
+
 class RoundTransfers(msgspec.Struct):
     """The writes of one round. Times are on the controller's clock."""
 
@@ -95,6 +102,8 @@ class RoundTransfers(msgspec.Struct):
     spills: tuple[int, ...] = ()
     """The latest steps whose local checkpoints also go to the durable tier; see `saves/spills.py`."""
     replication: TimedReplication | None = None
+    tier_obstacle: TierObstacle | None = None
+    """Why the rest of the round does without its optional local tier; see `saves/implied_tier.py`."""
 
 
 class ForgoneWork(NamedTuple):

@@ -22,7 +22,7 @@ from ....worker_runtime.training.checkpointer import checkpointer_of
 from ....worker_runtime.training.job_requests import report_detail
 from ....worker_runtime.training.runtime_notes import cycle_of, is_given, risk_of
 from ..commands import SAVE_NOW
-from ..settings import has_automatic_local_interval, needs_of_replication, warn_once
+from ..settings import has_automatic_local_interval, warn_once
 from .directory import tracked_step
 from .framework import Framework
 from .local_save import LoopArguments, find_unsaved, gather_weights, has_updated, run_local_save, try_local_save
@@ -127,12 +127,13 @@ class MegatronStandbys:
 
     def _refuse(self, why: str, *, has_failed: bool = False) -> None:
         round = self._round
+        is_implied = round.settings.has_optional_tier  # the line on the work at risk reports that tier's absence
         if has_failed:
             warn_once(round, f"standby checkpoints are switched off, because {why}")
-        elif self._has_given_interval:
+        elif self._has_given_interval and not is_implied:
             setting = f"standby_interval = {round.settings.standby_interval}"
             warn_once(round, f"{setting} has no effect: there are no standby checkpoints, because {why}")
-        if has_automatic_local_interval(round):
+        if has_automatic_local_interval(round) and not is_implied:
             needs = f"non_persistent_save_interval = auto works like standby checkpoints, and {why}"
             warn_once(round, f"no local checkpoints are written, because {needs}: set a number of steps")
         remedy = "lower save_interval"
@@ -148,8 +149,8 @@ class MegatronStandbys:
         checkpoint = self._framework.config.checkpoint
         risk = risk_of(self._round)
         risk.has_framework_standbys = self.is_on
-        risk.note_advice(advice, local_needs=needs_of_replication(checkpoint, self._round))
-        has_local_tier = self._round.settings.non_persistent_local_ckpt_dir is not None
+        risk.note_advice(advice)
+        has_local_tier = isinstance(self._round.settings.non_persistent_save_interval, int)
         risk.note_own_checkpoints(self._cause, steps=checkpoint.save_interval or None, has_local_tier=has_local_tier)
 
     # ---- at a step boundary ---------------------------------------------------------------------------------------

@@ -32,7 +32,7 @@ from ....worker_runtime.training.boundary.updates import LongWork, SourceState, 
 from ....worker_runtime.training.checkpointer import checkpointer_of
 from ....worker_runtime.training.runtime_notes import cycle_of, risk_of
 from ..commands import declare_limits
-from ..settings import has_automatic_local_interval, needs_of_replication, warn_once
+from ..settings import has_automatic_local_interval, warn_once
 from .directory import (
     beyond_most_recent,
     delete_checkpoints,
@@ -139,7 +139,6 @@ class PerdureWriter:
         self._source = source
         self._context = context
         self._mark_updates(context.optimizer, source)
-        risk_of(self._round).note_advice(local_needs=needs_of_replication(self._config, self._round))
         risk_of(self._round).rule_out_replicas(f"each rank of {self._framework.name} can save only its own state")
         if self._config.verify_integrity:
             text = "perdure verifies every byte that it loads, but plain Megatron cannot verify perdure's checkpoints"

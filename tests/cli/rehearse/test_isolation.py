@@ -33,3 +33,10 @@ def test_no_source_can_name_a_real_directory(tmp_path, file, steps):
     assert not any("/real" in str(getattr(used.settings, name)) for name in FOLDERS)
     assert environ.keys() & environment.keys() == {"PERDURE_SOFT_TIMEOUT", "HOME"}
     assert (used.settings.soft_timeout, used.settings.world_size_multiple_of) == (7, 1)
+
+
+@pytest.mark.parametrize(("more", "interval"), [({}, 1), ({"standby_interval": "off"}, None)])
+def test_replication_alone_rehearses_standby_checkpoints_and_uses_no_shared_memory(tmp_path, more, interval):
+    chosen = configuration.load(Namespace(replication="1", **more), {}, tmp_path)
+    used = configuration.load(Namespace(), job_environment({}, chosen, tmp_path, 2, 30), tmp_path).settings
+    assert (used.standby_interval, used.replication, used.non_persistent_local_ckpt_dir) == (interval, 0, None)

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 from ...gpu.machines import PYTHON
-from ...slurm.harness import SlurmJob, node_daemon, slurm, until
+from ...slurm.harness import SlurmJob, kill_node, node_daemon, slurm, until
 from ...tree import copy_tracked
 from .conftest import HERE
 from .jobs import reports, weights
@@ -113,6 +113,19 @@ def fail_gpu(job, gpus, *, rank, step):
     gpus.lost(0, node=node)
     (job.folder / f"continue:{step}").touch()
     return node
+
+
+def lose_node(job, lost, *, step):
+    """Kill the node of a rank that is held before `step`, add it to `lost`, and return that rank.
+
+    Ranks move to whichever spares are ready. The node of the batch script survives, because that requeues the job.
+    """
+    nodes = [node_of(job, f"hold:{rank}:{step}") for rank in (0, 1)]
+    rank = 1 if nodes[0] == job.slurm_state()["BatchHost"] else 0
+    lost.append(nodes[rank])
+    kill_node(nodes[rank])
+    slurm("scontrol", "update", f"nodename={nodes[rank]}", "state=down", "reason=lost")
+    return rank
 
 
 def final_state(job):

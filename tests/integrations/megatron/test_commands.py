@@ -59,8 +59,15 @@ def test_only_changed_settings_replace_megatrons():
 )
 def test_settings_that_megatron_would_reject_or_ignore_are_refused(monkeypatch, fields, refused):
     monkeypatch.setattr(commands, "limit_commands", sent := MagicMock())
-    commands.declare_limits(SimpleNamespace(rank=0), block(**fields), {}, saves_itself=False)
+    commands.declare_limits(SimpleNamespace(rank=0, settings=Settings()), block(**fields), {}, saves_itself=False)
     assert sent.call_args.args[0].keys() == {"save", *refused}
+
+
+def test_the_implied_tier_cannot_get_an_interval_that_megatron_would_act_on(monkeypatch):
+    monkeypatch.setattr(commands, "limit_commands", sent := MagicMock())
+    round = SimpleNamespace(rank=0, settings=SimpleNamespace(has_optional_tier=True))
+    commands.declare_limits(round, block(), {}, saves_itself=False)
+    assert "non_persistent_save_interval" in sent.call_args.args[0]
 
 
 def write(root, step, origin=None, *, kept=False):

@@ -10,12 +10,12 @@ import pytest
 
 from perdure.protocol.exit_codes import ExitCode
 
-from ...slurm.harness import heal, kill_node, slurm, until
+from ...slurm.harness import heal, slurm, until
 from ...slurm.readme import submitted_plainly
 from ...suites import in_release
 from ..extra_packages import python_path
 from .jobs import reports, resumed_from, tracked_step, weights
-from .slurm_jobs import WITHIN_S, fail_gpu, job_in, launched, node_of, plain_weights, wheel_environment
+from .slurm_jobs import WITHIN_S, fail_gpu, job_in, launched, lose_node, node_of, plain_weights, wheel_environment
 
 # The cluster's nodes are on one machine, and only the stub gives each of them its own GPU 0.
 pytestmark = [pytest.mark.slurm, pytest.mark.timed, pytest.mark.stub]
@@ -76,19 +76,6 @@ def submitted(job, events, env):
         yield
     finally:
         job.clean_up()
-
-
-def lose_node(job, lost, *, step):
-    """Kill the node of a rank that is held before `step`, add it to `lost`, and return that rank.
-
-    Ranks move to whichever spares are ready. The node of the batch script survives, because that requeues the job.
-    """
-    nodes = [node_of(job, f"hold:{rank}:{step}") for rank in (0, 1)]
-    rank = 1 if nodes[0] == job.slurm_state()["BatchHost"] else 0
-    lost.append(nodes[rank])
-    kill_node(nodes[rank])
-    slurm("scontrol", "update", f"nodename={nodes[rank]}", "state=down", "reason=lost")
-    return rank
 
 
 def errors_in_log(job):

@@ -5,7 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from perdure.integrations.megatron.settings import WHOLE_BLOCKS, _adopt_launchers_settings, script_settings
+from perdure.integrations.megatron.settings import (
+    WHOLE_BLOCKS,
+    _adopt_launchers_settings,
+    adopt_job_settings,
+    script_settings,
+)
+from perdure.protocol.host.private_tier import private_directory
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.training import job_requests
 
@@ -105,3 +111,11 @@ def test_an_overruled_field_is_not_attributed_to_the_launcher_alone(monkeypatch)
     _adopt_launchers_settings({"checkpoint": SimpleNamespace(save_interval=5), "train": None}, round)
     (line,) = lines
     assert "the job has save_interval = 6 (from the launcher or `perdure set`)" in line
+
+
+def test_the_implied_tier_leaves_megatrons_own_non_persistent_saves_alone():
+    checkpoint = SimpleNamespace(save="/own", non_persistent_ckpt_type="global", non_persistent_save_interval=5)
+    settings = Settings(non_persistent_local_ckpt_dir=private_directory(0, "/own"), non_persistent_save_interval="auto")
+    blocks = {"checkpoint": checkpoint, "train": None, "rerun_state_machine": SimpleNamespace()}
+    adopt_job_settings(blocks, SimpleNamespace(settings=settings, rank=0))
+    assert (checkpoint.non_persistent_ckpt_type, checkpoint.non_persistent_save_interval) == ("global", 5)

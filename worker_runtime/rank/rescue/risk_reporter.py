@@ -63,7 +63,6 @@ class RiskReporter:
         self._gaps: dict[Gap, str] = {}
         self._framework_protection: Protection | None = None
         self._advice: str | None = None
-        self._local_needs: tuple[str, ...] | None = None
         self._blocking_features: tuple[str, ...] = ()
         self._replicas = ReplicaReach.NONE
         self._is_hand_written = True
@@ -112,10 +111,9 @@ class RiskReporter:
             self.note_gap(Gap.OWN_CHECKPOINTS, cause)
 
     @RISK_REPORT.tolerant()
-    def note_advice(self, advice: str | None = None, *, local_needs: tuple[str, ...] | None = None) -> None:
+    def note_advice(self, advice: str | None) -> None:
         """Replace the controller's advice; see `Protection`. Call this before `note_own_checkpoints`."""
         self._advice = advice
-        self._local_needs = local_needs
 
     @RISK_REPORT.local()
     def note_blocking_features(self, features: tuple[str, ...]) -> None:
@@ -197,6 +195,8 @@ class RiskReporter:
         if sent is None:
             return
         has_grown = self._stride > sent.stride
+        if self._is_measured and sent.local_steps is not None:
+            has_grown = has_grown or self._checkpoints.automatic_intervals().get(Tier.LOCAL, 0) > sent.local_steps
         if self._is_measured and self._may_stand_by:
             outlook = self._checkpoints.standby_outlook()
             if outlook.is_delayed or self.are_standbys_paused:
@@ -250,7 +250,7 @@ class RiskReporter:
             if self._is_measured and (cause := self._why_unmarked()):
                 gaps.setdefault(Gap.UNMARKED, cause)
         if protection is not None:
-            protection = replace(protection, stride=self._stride, advice=self._advice, local_needs=self._local_needs)
+            protection = replace(protection, stride=self._stride, advice=self._advice)
             protection = replace(protection, blocking_features=self._blocking_features)
         report = RiskReport(self._round, self._rank, gaps, standby_obstacle, protection)
         if report == self._sent:

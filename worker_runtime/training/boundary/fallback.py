@@ -213,7 +213,7 @@ class NativeCheckpoints:
         """Return whether a periodic checkpoint is due at `step`, or has been due since the latest save."""
         settings = self._round.settings
         interval = settings.save_interval
-        if not interval and settings.non_persistent_save_interval:
+        if not interval and settings.non_persistent_save_interval and not settings.has_optional_tier:
             interval = "auto"
         if self._is_owed:
             return True

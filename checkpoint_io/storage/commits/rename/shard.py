@@ -23,6 +23,7 @@ from xxhash import xxh3_64
 
 from .....protocol.host.files import FULL, reserve, start_writing, sync_directory
 from .....protocol.host.mounts import mount_of
+from .....protocol.host.private_tier import secure
 from ....format.names import data_name, sidecar_name
 from ....format.sidecar import CHUNK, DataFile, digest_of
 from ....memory_budget import MEMORY_KINDS, STRIDE, tmpfs_shortage
@@ -123,6 +124,7 @@ class _Attempt:
     # ---- directories ----------------------------------------------------------------------------------------
 
     def _make_directory(self) -> None:
+        secure(self._directory)
         made: list[str] = []
         path = self._directory
         while not os.path.isdir(path) and path not in ("", "/"):

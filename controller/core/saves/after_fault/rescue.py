@@ -225,6 +225,8 @@ def _preferred_tiers(job: JobState, save: SaveId, *, prefers_durable: bool) -> l
     """Return the job's tiers, best first."""
     directories = {Tier.LOCAL: job.settings.non_persistent_local_ckpt_dir, Tier.DURABLE: job.settings.save}
     tiers = [tier for tier, directory in directories.items() if directory is not None]
+    if job.round.transfers.tier_obstacle is not None:
+        tiers.remove(Tier.LOCAL)
     if prefers_durable:
         tiers.reverse()
     avoided = set(job.speeds.failing)

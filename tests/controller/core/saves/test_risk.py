@@ -52,8 +52,8 @@ def test_replicas_on_the_same_node_do_not_cover_its_loss(nodes, words):
 @pytest.mark.parametrize(
     ("settings", "nodes", "node", "advice"),
     [
-        ({}, 2, ("durable", 500), Mentions("non_persistent_local_ckpt_dir")),
-        (LOCAL, 2, ("durable", 500), Mentions("set replication")),
+        ({}, 2, ("durable", 500), Mentions("--replication 1")),
+        (LOCAL, 2, ("durable", 500), Mentions("--replication 1")),
         ({**LOCAL, "replication": 1}, 2, ("local", 20), None),
         ({**LOCAL, "replication": 1}, 1, ("durable", 500), Mentions("lower save_interval")),
         ({**LOCAL, "save": None}, 2, ("start", None), Mentions("--save")),
@@ -150,12 +150,12 @@ def test_a_shorter_interval_counts_from_the_next_checkpoint():
     ("given", "advice"),
     [
         ({"advice": "add --standby-interval auto"}, "add --standby-interval auto"),
-        ({"nodes": 2}, "to lose less, set non_persistent_ckpt_type, replication"),
-        ({"nodes": 1}, "to lose less, set non_persistent_ckpt_type"),
+        ({"nodes": 2}, "to lose less, add --replication 1"),
+        ({"nodes": 1}, "to lose less, lower save_interval"),
     ],
 )
 def test_an_adapter_names_what_the_job_lacks(given, advice):
-    core = measured(SHARDED, has_local_tier=False, local_needs=("non_persistent_ckpt_type", "replication"), **given)
+    core = measured(SHARDED, **given)
     assert risk.assess(core.state).advice == advice
 
 

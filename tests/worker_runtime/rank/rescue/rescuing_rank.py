@@ -30,6 +30,7 @@ class Rank:
         self.sent = []
         self.checkpoints = MagicMock()
         self.checkpoints.standby_outlook.return_value = StandbyOutlook()
+        self.checkpoints.automatic_intervals.return_value = {}
         settings = Settings(rescue=parse(KNOBS["rescue"], rescue))
         enter = Enter(0, 0, 1, 0, 1, "", 0, "job", settings=settings, resume=Mock())
         services = RescueServices(self.sent.append, Mock(), self.warnings.append, self.checkpoints, MagicMock())

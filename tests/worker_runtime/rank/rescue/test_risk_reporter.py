@@ -41,6 +41,14 @@ def test_a_higher_risk_is_reported_at_once_and_a_lower_one_once_it_holds():
         assert rank.reports[-1].protection.standby_steps == steps
 
 
+def test_a_longer_local_interval_is_reported_at_once():
+    rank = Rank()
+    for steps in (3, 9):
+        rank.checkpoints.automatic_intervals.return_value = {Tier.LOCAL: steps}
+        rank.train(FIRST_STEPS)
+    assert [report.protection.local_steps for report in rank.reports] == [3, 9]
+
+
 def test_blocking_features_join_a_report_that_was_already_sent():
     rank = Rank()
     rank.rescuing.risk.note_own_checkpoints("Bridge writes the checkpoints itself")
