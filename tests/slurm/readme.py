@@ -9,6 +9,8 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 
+from perdure.protocol.host.private_tier import host_user, private_directory
+
 from .harness import ROOT, slurm, until
 
 PYXIS = Path(__file__).with_name("pyxis")
@@ -69,6 +71,8 @@ def _submitted(job, command, env):
         yield
     finally:
         job.clean_up()
+        # With --replication, a node that a requeue has left out keeps its local checkpoints.
+        shutil.rmtree(private_directory(host_user(), str(job.folder / "checkpoints")), ignore_errors=True)
 
 
 @contextmanager

@@ -210,21 +210,20 @@ def with_readmes_line(job, events, env):
 def fault_before(job, gpus, step, failing_gpus=()):
     """Release rank 0 into a fault before `step`. Return its node, and the earliest step that `AT_RISK` allows."""
     node = node_of(job, f"hold:0:{step}")
-    risk = until(lambda: job.log("at_risk"), job.story)[-1]
-    assert "Bridge writes the checkpoints itself" in risk["text"]
+    risks = until(lambda: job.log("at_risk"), job.story)
+    assert "Bridge writes the checkpoints itself" in risks[0]["text"]
     for index in failing_gpus:
         gpus.xid(index, 79, node=node)
         gpus.lost(index, node=node)
     (job.folder / f"continue:{step}").touch()
-    return node, max(step - 1 - risk["process_steps"], 1)
+    return node, max(step - 1 - risks[-1]["process_steps"], 1)
 
 
 def check_resumes_from_standbys(job, earliest_steps):
+    """Bridge saves only the last step, so each resume is from a standby or a local checkpoint."""
     until(lambda: reports(job, "end"), job.story, WITHIN_S)
     assert job.wait_end() == ("COMPLETED", "0:0"), job.story()
-    written = {int(step) for step in re.findall(r"STANDBY +saving step (\d+)", job.output.read_text())}
     for resumed, earliest in zip(resumed_from(job)[1:], earliest_steps, strict=True):
-        assert resumed in written, job.story()
         assert resumed >= earliest, job.story()
     assert [each.name for each in job.folder.glob("checkpoints/*_000*")] == ["iter_0000020"]
 
