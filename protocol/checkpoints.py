@@ -385,30 +385,6 @@ class Locator(msgspec.Struct, frozen=True, array_like=True):
     addresses: tuple[str, ...]
 
 
-class FaultRate(msgspec.Struct, frozen=True, array_like=True):
-    """The job's failure statistics, from which `save_interval = auto` derives the checkpoint interval.
-
-    faults: The number of rounds that ended in a fault.
-    worked_s: The total time spent in the training function.
-    recovery_s: The mean time from a fault until all ranks were running again.
-    memory_losses: The number of those faults that neither a rescue nor a standby checkpoint covers.
-    rescued: The number of those faults after which the survivors had the last finished step.
-    """
-
-    faults: int = 0
-    worked_s: float = 0.0
-    recovery_s: float = 0.0
-    memory_losses: int = 0
-    rescued: int = 0
-
-    def without_rescued(self) -> "FaultRate":
-        """Return the statistics of the faults at which a more recent checkpoint would have saved work."""
-        return FaultRate(self.faults - self.rescued, self.worked_s, self.recovery_s, self.memory_losses)
-
-
-NO_FAULTS = FaultRate()
-
-
 class Prefetch(msgspec.Struct, frozen=True, array_like=True):
     """The ranks of one agent whose shards its checkpoint daemon fetches during the script's set-up.
 

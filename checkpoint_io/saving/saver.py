@@ -140,10 +140,7 @@ class Saver:
         """Wait until no copy reads the state any more. Without this call in every step, no copy overlaps training."""
         pipeline = self.pipeline
         blocked_s = pipeline.overlap.before_update(pipeline.current_context())
-        if blocked_s:
-            is_standby = pipeline.staged_step not in pipeline.pending.steps
-            pipeline.schedule.held(blocked_s, is_new=False, is_standby=is_standby)
-            self.standbys.note_blocked(blocked_s)
+        pipeline.schedule.measurements.note_wait(blocked_s)
 
     def vote(self, step: int, next_work: int) -> Sequence[int]:
         """Return this rank's numbers for the vote before the update of `step`; see `Precautions.vote`."""
@@ -241,7 +238,7 @@ class Saver:
             pipeline.overlap.finish()
             saving = self._save(request, state, before_copy)
         stall_s = monotonic() - began
-        pipeline.schedule.held(stall_s)
+        pipeline.schedule.measurements.note_wait(stall_s)
         if saving is not None:
             context.control.note_copy(request.save, request.plan)
             self.precautions.note_save(stall_s, stores_work=facts.settings.storing_tier in saving.tiers)

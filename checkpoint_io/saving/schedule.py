@@ -170,9 +170,6 @@ class Schedule:
             self._measured.add((save, tier))
             self._cadences[tier].called(save, began)
 
-    def held(self, seconds: float, *, is_new: bool = True, is_standby: bool = False) -> None:
-        self.measurements.note_wait(seconds)
-
     def settled(self, save: SaveId, tier: Tier, *, written: bool) -> None:
         due_steps = self._due_steps.get(tier)
         if due_steps is not None and (save, tier) in self._measured:

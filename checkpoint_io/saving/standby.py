@@ -191,9 +191,6 @@ class Standbys:
 
     # ---- before an update -------------------------------------------------------------------------------------
 
-    def note_blocked(self, seconds: float) -> None:
-        """`Schedule.held` records this wait."""
-
     @property
     def _measurements(self) -> Measurements:
         return self._pipeline.schedule.measurements

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 
-from ...protocol.checkpoints import NO_FAULTS, FaultRate, Resume, SaveId
+from ...protocol.checkpoints import Resume, SaveId
 from ...protocol.messages.agent_rank import NO_SPILLS, LocalTierCondition
 from ...protocol.reports.restore import RestoreReport
 from ...protocol.reports.standby import StandbyCost, StandbyHistory
@@ -123,11 +123,10 @@ class RoundContext:
         store: Connects to the round's store; None if there is no store.
         group: The global rank of each rank here, if these ranks are a subgroup.
         function: The index of the resilient function that is running.
-        faults: The job's fault rate so far.
         node_ranks: The number of this round's ranks on this node, which share its memory.
         interval_is_off: See `Directive.interval_is_off`.
         standby_is_given: Whether the user has set `standby_interval`.
-        standby_history: What earlier rounds and attempts have learned for the interval of standby checkpoints.
+        standby_history: What earlier rounds and attempts have learned for the automatic intervals.
     """
 
     rank: int
@@ -138,7 +137,6 @@ class RoundContext:
     store: Callable[[], Store] | None = None
     group: tuple[int, ...] = ()
     function: int = 0
-    faults: FaultRate = NO_FAULTS
     node_ranks: int = 1
     interval_is_off: bool = False
     standby_is_given: bool = False

@@ -6,7 +6,7 @@ ordered and reliable, and each side sees at once when the other exits.
 
 import msgspec
 
-from ..checkpoints import NO_FAULTS, FaultRate, HeldShards, NoRoomForTier, Resume, SaveId, SaveReports
+from ..checkpoints import HeldShards, NoRoomForTier, Resume, SaveId, SaveReports
 from ..control.chaos import PlannedFault, StepFaultReport
 from ..control.rank_orders import RankOrders, StepAnswer
 from ..control.script_requests import (
@@ -237,7 +237,6 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     settings: The controller's settings, so that all ranks of a round use the same ones whenever they were started.
     doubted: Previously rejected steps, for which the rank also reports accepted results.
     chaos: Faults that the rank injects into its own steps.
-    faults: The job's failure statistics.
     node, keys: The rank's node name and the path of keys.json, both for checkpointing.
     environ: Variables that a resilient function needs and that the process was not started with.
     group_rank, group_world_size: The index of the rank's node, and the number of nodes with ranks.
@@ -262,7 +261,6 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     function: int = 0
     doubted: tuple[int, ...] = ()
     chaos: tuple[PlannedFault, ...] = ()
-    faults: FaultRate = NO_FAULTS
     environ: dict[str, str] = {}
     group_rank: int = 0
     group_world_size: int = 1

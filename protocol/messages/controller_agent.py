@@ -16,11 +16,9 @@ from msgspec.structs import replace
 
 from ..arguments import Arguments
 from ..checkpoints import (
-    NO_FAULTS,
     NO_ORDERS,
     ControllerTerm,
     DaemonOrders,
-    FaultRate,
     JobIdentity,
     NoRoomForTier,
     Resume,
@@ -433,7 +431,6 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     doubted: Previously rejected steps, for which ranks also report accepted results.
     chaos: Faults that the ranks of `round` inject into their own steps.
     limits: Section and heartbeat timeouts that earlier runs have learned.
-    faults: The job's failure statistics before `round`; sent only if the checkpoint interval depends on them.
     waiting: A rank of `round` has waited long for other ranks, so agents must report long work.
     work: The strongest kind of long work that a rank of `round` has reported.
     stop_repeats: Ranks pass this many repeated calls of `should_stop(stop_step - 1)`, and wait in the next one.
@@ -476,7 +473,6 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     watched_step: int = -1
     doubted: tuple[int, ...] = ()
     chaos: tuple[PlannedFault, ...] = ()
-    faults: FaultRate = NO_FAULTS
     waiting: bool = False
     work: Activity = Activity.NONE
     stop_repeats: int = 0

@@ -185,7 +185,6 @@ class Checkpoints:
             function=enter.function,
             node_ranks=enter.local_world_size,
             store=partial(_store_of, enter, self._note),
-            faults=enter.faults,
             standby_is_given="standby_interval" in enter.given,
             standby_history=enter.standby_history,
             interval_is_off=enter.interval_is_off,

@@ -9,7 +9,6 @@ from itertools import islice
 from msgspec.structs import replace
 
 from ....protocol.checkpoints import (
-    NO_FAULTS,
     Certify,
     DaemonOrders,
     Prune,
@@ -180,7 +179,6 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         limits=round.limits,
         doubted=round.validation.doubted_steps,
         chaos=round.chaos,
-        faults=job.fault_rate if job.has_automatic_interval else NO_FAULTS,
         standby_history=standby_history.for_ranks(job),
         waiting=round.activities.waiting,
         work=round.activities.work,

@@ -17,7 +17,7 @@ from ..policies import (
     stop_cause,
     stopping,
 )
-from ..saves import fault_rate, progress, shard_replication
+from ..saves import progress, shard_replication, standby_history
 from ..state.commands import Refuse
 from ..state.events import Attached, Opened
 from ..state.job_state import STOP_GRACE_S, JobState
@@ -67,7 +67,7 @@ def on_opened(job: JobState, event: Opened) -> None:
         job.roster.detach(agent)
     job.round.times.untimed = True  # `links` resets this if the agents report no fault
     if job.phase in IN_THE_FUNCTION and job.round.times.runs_since is not None:
-        fault_rate.note_failover(job)
+        standby_history.note_failover(job, job.round.times.runs_since)
         job.round.times.runs_since = job.now  # the old value is on the previous controller's clock
     job.sent.clear()  # the previous controller's directives may not have arrived
     job.touch_all()

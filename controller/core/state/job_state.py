@@ -12,7 +12,7 @@ import msgspec
 from msgspec import field
 from msgspec.structs import replace
 
-from ....protocol.checkpoints import NO_FAULTS, FaultRate, SaveId
+from ....protocol.checkpoints import SaveId
 from ....protocol.control.script_requests import CommandLimits
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.faults import Fault
@@ -272,8 +272,6 @@ class JobState(msgspec.Struct):
     """The time of the current event, in seconds on the controller's clock."""
     before: float = 0.0
     """The time of the previous event. During a failover, this is on the previous controller's clock."""
-    fault_rate: FaultRate = NO_FAULTS
-    """The fault statistics of the rounds before the current one."""
     timers: dict[Timer, float] = {}
     postponed: dict[Timer, tuple[float, float]] = {}
     """For each timer that waits for reconnecting agents: the time to which it was postponed, and its own duration."""
@@ -347,11 +345,6 @@ class JobState(msgspec.Struct):
         if times.ran_s or times.runs_since is None or is_on_former_clock:
             return times.ran_s
         return max(self.now - times.runs_since, 0.0)
-
-    @property
-    def has_automatic_interval(self) -> bool:
-        """Whether the ranks derive the interval of a tier from `fault_rate`."""
-        return "auto" in (self.settings.save_interval, self.settings.non_persistent_save_interval)
 
     @property
     def command_limits(self) -> CommandLimits:

@@ -276,7 +276,6 @@ def enter_message(local: LocalSlot, assignment: SlotAssignment, directive: Direc
         function=directive.completed,
         doubted=directive.doubted,
         chaos=tuple(fault for fault in directive.chaos if fault.rank_in(directive.world_size) == assignment.rank),
-        faults=directive.faults,
         given=directive.given,
         standby_history=directive.standby_history,
         parts_off=directive.parts_off,
