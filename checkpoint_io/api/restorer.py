@@ -123,7 +123,7 @@ class Restorer:
                 flat = self.read(state, trust=trust, wrappers=self.wrappers)
             self._release_prefetch()
             if not self._unrestored:  # otherwise another call may follow
-                self._report_restore()
+                self.report_restore()
             self._warn(self._keep_options(state, options, context.resume))
         return flat
 
@@ -183,7 +183,7 @@ class Restorer:
             self._warn(restored.notes)
         return flat
 
-    def _report_restore(self) -> None:
+    def report_restore(self) -> None:
         """Report the sources of this round's reads, once. The previous round's staging buffers stay until then."""
         context = self._context
         if context.resume is not None and not self._has_reported:
@@ -257,7 +257,7 @@ class Restorer:
         resume = self._context.resume
         self.latest_step = step
         if self._sources or (resume is not None and step > resume.step):
-            self._report_restore()
+            self.report_restore()
         self._release_prefetch()
         while self._checks and (resume is None or step != resume.step):
             self._checks[0]()
@@ -273,7 +273,7 @@ class Restorer:
     def start_at(self, step: int) -> None:
         """Note that the trainer has started from a lower step by itself, instead of from the round's checkpoint."""
         self._own_start = step
-        self._report_restore()
+        self.report_restore()
         self._release_prefetch()
 
     def check_rollback(self, step: int) -> None:

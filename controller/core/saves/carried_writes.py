@@ -148,7 +148,7 @@ def _is_still_staged(job: JobState, record: CheckpointRecord) -> bool:
         return False
     if job.saves.has_lacked_memory or any(slot.agent.lost for slot in round.assignments.values()):
         return False
-    return writes.allows_carrying(job, Tier.DURABLE)
+    return job.saves.failed_restores < writes.MAX_FAILED_RESTORES
 
 
 def _write_of(job: JobState, record: CheckpointRecord, tier: Tier) -> CarriedWrite:

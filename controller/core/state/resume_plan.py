@@ -49,8 +49,8 @@ class ResumePlan(msgspec.Struct):
 
     @property
     def text(self) -> str:
-        """A description of the checkpoint to resume from, for the log. It cannot tell whether memory is read."""
-        where = " (local tier)" if self.resume.local else ""
+        """A description of the checkpoint to resume from, for the log. Staging buffers may or may not be read."""
+        where = " (local tier)" if self.resume.local and not self.staged else ""
         return f"resumes from step {self.resume.step}{where}"
 
     def for_node(self, node: str, ranks: tuple[int, ...]) -> Resume:

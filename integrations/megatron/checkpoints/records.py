@@ -13,6 +13,7 @@ from ....protocol.reports.resume_check import Comparison
 from ....worker_runtime import Round
 from ....worker_runtime.resume_check.check import current_check
 from ....worker_runtime.resume_check.records import native_id
+from ....worker_runtime.training.checkpointer import checkpointer_of
 from ....worker_runtime.training.runtime_notes import cycle_of, report_inexact_resumes
 from .directory import save_roots
 from .divergence import inherit_divergence
@@ -39,7 +40,9 @@ def _forward_and_note(original: Callable[..., Any], *args: Any, **kwargs: Any) -
 
 
 def note_load(round: Round, step: int, chosen: ResumeCandidate | None, config: Any) -> None:
-    """Begin to record after `step`. `config` has the blocks of Bridge's configuration."""
+    """End the restore, and begin to record after `step`. `config` has the blocks of Bridge's configuration."""
+    if round.resume is not None:
+        checkpointer_of(round).restorer.report_restore()
     cycle_of(round).begin(step, _recorded_as(round, chosen, config.checkpoint))
     inherit_divergence(config.checkpoint.save)
     model = config.model

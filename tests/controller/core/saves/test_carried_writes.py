@@ -307,6 +307,16 @@ def test_written_buffers_stay_until_all_ranks_have_restored(is_written_first):
     assert job.logged("restored") == [Mentions("step 150", "memory (3.0 kB)", "durable tier (10 B)")]
 
 
+def test_a_write_that_a_frameworks_directory_makes_the_job_wait_for_is_still_read_from_memory():
+    job = staged(trainer_save_dir="/save")
+    job.fault("n1/0")
+    job.settle()
+    assert job.phase is JobPhase.ABORTING
+    report(job, SaveEvent.WRITTEN)
+    job.settle()
+    assert (source(job), job.resume().durable) == ((150, "memory"), True)
+
+
 def test_no_source_is_logged_if_the_trainer_has_loaded_another_checkpoint():
     job = restarted(is_written_first=False)
     for rank in (0, 1):
