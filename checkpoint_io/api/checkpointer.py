@@ -20,6 +20,7 @@ from ..settings import CheckpointSettings
 from ..state.entry_errors import may_need_preparation, refusing_broken_entries
 from ..state.flatten import Flat, Uninitialized
 from ..state.garbage import collection_paused
+from ..state.kinds import UnsavableState
 from ..state.round_context import RoundContext
 from ..state.statefuls import without_side_effects
 from ..writer.transfer import OnReport
@@ -82,7 +83,8 @@ class Checkpointer:
         if restored is None:
             self._prepare_checked(self._early.watch(state))
         elif self.restorer.wrappers or restored.wrappers:  # such entries are flattened differently for a save
-            self.saver.prepare(state)
+            with suppress(UnsavableState):  # the trainer may convert a restored value before it saves it again
+                self.saver.prepare(state)
         else:
             self.saver.pipeline.buffers.prepare(restored, context)
 
