@@ -14,7 +14,7 @@ simply detached: it gets a new graph of one node, which raises an error in a bac
 
 import gc
 from contextlib import suppress
-from typing import Any, NoReturn
+from typing import Any, ClassVar, NoReturn
 
 import torch
 
@@ -26,7 +26,11 @@ _torch: Any = torch
 class RoundGraphs:
     """The autograd graphs of all rounds. Create this before the first round."""
 
+    latest: "ClassVar[RoundGraphs | None]" = None
+    """Those of the running call of `pretrain()`, which a rescue releases early."""
+
     def __init__(self) -> None:
+        RoundGraphs.latest = self
         self._scripts = {id(tensor): tensor for tensor in _tensors_with_graphs()}
         """The tensors that the script has computed before. Every round may send gradients through them."""
 

@@ -7,8 +7,11 @@ perdure. Building it needs no collective, so a rescue saves the same as a period
 import io
 import tempfile
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from copy import copy
 from dataclasses import replace
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any, cast
@@ -22,8 +25,9 @@ from ....checkpoint_io.state.kinds import UnsavableState
 from ....checkpoint_io.state.sharded import ShardedState
 from ....protocol.patching.patches import Patches
 from ....worker_runtime import Round
-from ....worker_runtime.training.boundary.updates import RecordedState, StateParts
+from ....worker_runtime.training.boundary.updates import RecordedState, SourceState, StateParts
 from ....worker_runtime.training.checkpointer import checkpointer_of
+from ..autograd_graphs import RoundGraphs
 from .earlier_bridge import layout_suffix
 from .origin import ORIGIN, ORIGIN_FILE, Origin
 from .ranks import first_of_any_rank, gathered
@@ -184,6 +188,41 @@ class MegatronState(ABC):
             self._write_constant_files(scratch)
             paths = filter(Path.is_file, Path(scratch).rglob("*"))
             return {str(path.relative_to(scratch)): path.read_bytes() for path in paths}
+
+
+class RescuedState(SourceState):
+    """The state of one step, which only a rescue assembles. The failed step may have left the GPU full.
+
+    So the rescue first frees that step's activations, which a layer's attribute may keep alive. Transformer Engine's
+    `FusedAdam` expands compressed moments to fp32 for a state dict. Here each goes to the host before the next one.
+    """
+
+    def __init__(self, source: MegatronState, optimizer: Any) -> None:
+        super().__init__(source)
+        self._optimizer = optimizer
+        self._has_freed = False
+        self._expanded: dict[tuple[int, str], torch.Tensor] = {}
+        """By the parameter's ID and the moment's name. A rescue asks for each moment several times."""
+
+    def assemble(self, entries: Mapping[str, Any]) -> Mapping[str, Any]:
+        if not self._has_freed and RoundGraphs.latest is not None:
+            self._has_freed = True
+            with suppress(RuntimeError):  # the state may fit anyway
+                RoundGraphs.latest.release()
+        with Patches() as patches:
+            for wrapper in unchained(self._optimizer):
+                if hasattr(wrapper.optimizer, "get_unscaled_state"):
+                    patches.wrap(wrapper.optimizer, "get_unscaled_state", partial(self._expand, wrapper.optimizer))
+            return super().assemble(entries)
+
+    def _expand(self, adam: Any, original: Callable[..., Any], param: Any, name: str, *args: Any, **kwargs: Any) -> Any:
+        key = id(param), name
+        if key not in self._expanded:
+            tensor = original(param, name, *args, **kwargs)
+            if tensor is adam.state[param][name]:
+                return tensor
+            self._expanded[key] = tensor.cpu()
+        return self._expanded[key]
 
 
 def _groups_of(model: Any) -> Any:

@@ -28,7 +28,7 @@ from ....protocol.checkpoints import Tier
 from ....protocol.optional.switches import PRECAUTIONS
 from ....protocol.patching.patches import Patches
 from ....worker_runtime import Round
-from ....worker_runtime.training.boundary.updates import LongWork, SourceState, has_group_of_all_ranks
+from ....worker_runtime.training.boundary.updates import LongWork, has_group_of_all_ranks
 from ....worker_runtime.training.checkpointer import checkpointer_of
 from ....worker_runtime.training.runtime_notes import cycle_of, risk_of
 from ..commands import declare_limits
@@ -49,7 +49,7 @@ from .ranks import distributed, first_of_any_rank, from_rank_zero, gathered
 from .saves import MegatronSaves
 from .search import unloadable_steps
 from .standbys import MegatronStandbys
-from .state import MegatronState, layout_of
+from .state import MegatronState, RescuedState, layout_of
 
 POLL_S = 0.02
 
@@ -210,7 +210,7 @@ class PerdureWriter:
 
     def _begin_update(self, step: int, source: MegatronState, next_work: LongWork = LongWork.NONE) -> None:
         if has_group_of_all_ranks(self._round):
-            self._cycle.begin_update(step, SourceState(source), next_work)
+            self._cycle.begin_update(step, RescuedState(source, self._context.optimizer), next_work)
 
     @PRECAUTIONS.local(default=LongWork.NONE)
     def _work_after(self, step: int) -> LongWork:
@@ -282,7 +282,7 @@ class PerdureWriter:
         try:
             source.check_extra_state()
             if self._is_checked:
-                self._round.checkpointer.check(source.assemble(source.parts()))
+                checkpointer_of(self._round).check_temporary(source.assemble(source.parts()))
         except Exception as error:
             why = f"perdure's writer cannot save this state: {error!r}"
         return first_of_any_rank(why)
