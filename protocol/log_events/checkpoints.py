@@ -328,8 +328,8 @@ class ResumeCheckEvent(LogEvent, tag="resume_check", frozen=True, kw_only=True):
     result: str
     """`verified`, `unverified`, `not_exact`, `retried` (in new processes) or `refused`."""
     comparison: str
-    """`same_loss`, `close_loss`, `same_inputs`, `no_record`, `other_batch`, `other_random`, `other_loss` or
-    `other_rates`."""
+    """`same_loss`, `close_loss`, `same_inputs`, `no_record`, `other_batch`, `other_random`, `other_loss`,
+    `other_rates`, `other_state` or `dropped_state`."""
     resumed_step: int
     """The step of the checkpoint."""
     step: int | None

@@ -28,6 +28,8 @@ class Comparison(IntEnum):
     OTHER_BATCH = 7
     DROPPED_STATE = 8
     """A `load_state_dict` has dropped saved tensors, so no comparison is needed. The detail names the objects."""
+    OTHER_STATE = 9
+    """The first step begins with another state than was saved, whatever its loss. The detail names that state."""
 
     @property
     def differs(self) -> bool:
@@ -46,6 +48,7 @@ class ResumeCheck(msgspec.Struct, frozen=True, tag="resume_check", omit_defaults
     doubt: Names a change of the training state that the checkpoint could not restore.
     refusal: The error, with its fix, that ends the job if the same inputs give another loss. Empty if the job goes on.
     is_doubt_lasting: Equal steps do not clear the doubt, because it is unknown what the checkpoint lacks.
+    unconfirmed: Why no equal loss verifies this resume, as a phrase that follows "rank N".
     """
 
     round: int
@@ -60,3 +63,4 @@ class ResumeCheck(msgspec.Struct, frozen=True, tag="resume_check", omit_defaults
     doubt: str = ""
     refusal: str = ""
     is_doubt_lasting: bool = False
+    unconfirmed: str = ""

@@ -58,6 +58,7 @@ class _Followed(NamedTuple):
     checkpoint: SaveId
     kind: Kind
     drafts: "list[Draft]"
+    state: dict[str, int]
 
 
 def _guarded(method: "Callable[Concatenate[RoundCheck, P], None]") -> "Callable[Concatenate[RoundCheck, P], None]":
@@ -94,6 +95,8 @@ class RoundCheck:
         self._followed: list[_Followed] = []
         self._after_boundary: dict[int, Draft] = {}
         """The step that a rescue would save, with the draft of the next one."""
+        self._state: dict[int, dict[str, int]] = {}
+        """The step that is being saved, with its `Entry.state`."""
         self._stored_early: Draft | None = None
         """The latest draft that was stored before the end of its step."""
         self._entry: Entry | None = None
@@ -296,6 +299,17 @@ class RoundCheck:
 
     # ---- keeping records ------------------------------------------------------------------------------------------
 
+    def note_state(self, step: int, hashes: dict[str, int]) -> None:
+        """Set `Entry.state` for the checkpoints of `step`, before they are saved."""
+        self._state = {step: hashes}
+
+    @property
+    def saved_state(self) -> dict[str, int]:
+        """The `Entry.state` of the restored checkpoint; empty if it has no record."""
+        if self._entry is None:
+            return {}
+        return self._entry.state
+
     @RESUME_CHECK.tolerant()
     def note_checkpoint(self, checkpoint: SaveId, kind: Kind) -> None:
         """Like `follow_checkpoint`, for a framework's own checkpoint, which may precede the boundary of its step."""
@@ -312,7 +326,10 @@ class RoundCheck:
         if self._recorder is not None:
             # A trainer without backward passes never completes a record.
             waiting = [followed for followed in self._followed if followed.drafts[0].has_begun]
-            self._followed = [*waiting, _Followed(checkpoint, kind, [self._recorder.draft])]
+            newest = _Followed(checkpoint, kind, [self._recorder.draft], self._state.get(checkpoint.step, {}))
+            self._followed = [*waiting, newest]
+            if newest.state:  # the hashes are of use without a step, and must replace those of an earlier save
+                self._store([newest])
 
     @_guarded
     def follow_boundary(self, step: int) -> None:
@@ -328,7 +345,7 @@ class RoundCheck:
             self._losses.add(self._recorder.draft.step, self._recorder.draft)
         if step in self._after_boundary:
             checkpoint = SaveId(step, self._enter.attempt_id, self._enter.round)
-            self._followed.append(_Followed(checkpoint, "durable", [self._after_boundary.pop(step)]))
+            self._followed.append(_Followed(checkpoint, "durable", [self._after_boundary.pop(step)], {}))
         self._store_followed()
 
     @_guarded
@@ -384,11 +401,11 @@ class RoundCheck:
         if self._file is None or self._recorder is None:
             return
         entries: list[Entry] = []
-        for checkpoint, kind, drafts in checkpoints:
+        for checkpoint, kind, drafts, state in checkpoints:
             steps = [draft.read() for draft in drafts if draft.has_begun or draft is self._stored_early]
             # A framework's checkpoint must not inherit the records of one that it has replaced.
-            if steps or checkpoint == native_id(checkpoint.step):
-                entries.append(Entry(checkpoint, kind, self._conditions(self._recorder), steps))
+            if steps or state or checkpoint == native_id(checkpoint.step):
+                entries.append(Entry(checkpoint, kind, self._conditions(self._recorder), steps, state))
         if entries:
             self._file.add(entries)
 
@@ -434,6 +451,19 @@ class RoundCheck:
         if self.is_open:
             self._known = Finding(Comparison.DROPPED_STATE, _for_log(objects))
             self._send_report(self._report or ResumeCheck(self._enter.round, step))
+
+    @_guarded
+    def note_other_state(self, detail: str) -> None:
+        """Report at once that the restored state differs from `saved_state`, because the first step may fail of it."""
+        if self._report is not None:
+            self._known = Finding(Comparison.OTHER_STATE, detail)
+            self._send_report(self._report)
+
+    @_guarded
+    def note_unconfirmed(self, why: str) -> None:
+        """Set `ResumeCheck.unconfirmed`, before the first step ends."""
+        if self._report is not None:
+            self._report = replace(self._report, unconfirmed=why)
 
     @_guarded
     def conclude(self) -> None:

@@ -85,13 +85,17 @@ class Conditions(msgspec.Struct, frozen=True):
     is_update_deterministic: bool
 
 
-class Entry(msgspec.Struct):
-    """The steps that have followed a checkpoint in the round that saved it."""
+class Entry(msgspec.Struct, omit_defaults=True):
+    """The steps that have followed a checkpoint in the round that saved it.
+
+    state: An adapter's hashes of saved state whose absence the next losses would not show.
+    """
 
     checkpoint: SaveId
     kind: Kind
     conditions: Conditions
     steps: list[StepRecord]
+    state: dict[str, int] = {}
 
 
 class _Contents(msgspec.Struct):
@@ -158,8 +162,8 @@ class RecordFile:
         entry = _entry_of(checkpoint, self._earlier or ())
         if entry is not None and entry.kind != "standby":
             return entry
-        if entry is None and checkpoint != native_id(checkpoint.step):
-            entry = _entry_of(checkpoint, self._read_deferred(deadline))
+        if (entry is None or not entry.steps) and checkpoint != native_id(checkpoint.step):
+            entry = _entry_of(checkpoint, self._read_deferred(deadline)) or entry
         if entry is not None:
             # The job may resume from this checkpoint again, so later standby checkpoints must not displace it.
             self.add([replace(entry, kind="durable")])

@@ -7,7 +7,8 @@
     other learning rates                     not exact
     no recorded loss on any rank             unverified
 
-A resume in which a `load_state_dict` has dropped saved tensors is not exact, whatever its steps show.
+A resume in which a `load_state_dict` has dropped saved tensors is not exact, whatever its steps show. The same holds if
+a rank's hashes of further state differ from the saved ones. If it cannot compare those, the resume is unverified.
 
 A *retry* discards the round and resumes from the same checkpoint in new processes, because an earlier round may have
 left something behind in the reused ones. If the new processes are right, the job reuses no process again.
@@ -46,6 +47,7 @@ _FINDINGS = {
     ),
     Comparison.OTHER_RANDOM: "step {step} has other random numbers on rank {rank}",
     Comparison.OTHER_BATCH: "step {step} has another batch on rank {rank}",
+    Comparison.OTHER_STATE: "step {step} begins with another state than was saved on rank {rank}",
 }
 _FIX_FOR_DROPPED_STATE = "give those tensors the same names in every job, or convert them in load_state_dict"
 
@@ -105,7 +107,7 @@ def _result_of(job: JobState, check: ResumeCheck) -> ResumeResult:
     if _continues_discarded_steps(job, check):
         return ResumeResult.NOT_EXACT
     if not check.comparison.differs:
-        if resume.equal_steps:
+        if resume.equal_steps and not resume.unconfirmed():
             return ResumeResult.VERIFIED
         return ResumeResult.UNVERIFIED
     if _may_be_wrong_record(job, check):
@@ -229,6 +231,8 @@ def _log(job: JobState, check: ResumeCheck, result: ResumeResult, notes: list[st
         level = "warning"
     if 0 < len(resume.checks) < round.size:
         notes.append(f"no report from {wording.ranks(round.assignments.keys() - resume.checks.keys())}")
+    if result is ResumeResult.UNVERIFIED and resume.equal_steps:
+        notes.append(resume.unconfirmed())
     if _may_be_wrong_record(job, check):
         notes.append("the earlier run may have been corrupted")
     if result is ResumeResult.RETRIED:
@@ -238,7 +242,7 @@ def _log(job: JobState, check: ResumeCheck, result: ResumeResult, notes: list[st
     elif doubt := resume.open_doubt():
         level = "warning"
         notes.append(doubt)
-    elif result is ResumeResult.NOT_EXACT:
+    elif result is ResumeResult.NOT_EXACT and check.comparison is not Comparison.OTHER_STATE:
         notes.append("`perdure rehearse` can find the state that is not restored")
     head = f"the resume from step {check.resumed_step} is {result.value.replace('_', ' ')}"
     # A round that has ended before its first step has trained nothing that could differ.

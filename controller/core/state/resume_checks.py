@@ -73,6 +73,11 @@ class RoundResume(msgspec.Struct):
                 return check.doubt
         return ""
 
+    def unconfirmed(self) -> str:
+        """Return why the equal losses do not verify the resume, or an empty string."""
+        reasons = (f"rank {rank} {each.unconfirmed}" for rank, each in sorted(self.checks.items()) if each.unconfirmed)
+        return next(reasons, "")
+
     def refusal(self) -> str:
         """Return the error of any rank, because one rank's lost state can show in another rank's loss."""
         return next((check.refusal for _, check in sorted(self.checks.items()) if check.refusal), "")

@@ -17,6 +17,7 @@ from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.runtime_notes import timed_restore
 from ..checkpoints.directory import RUN_CONFIG, save_roots
 from ..checkpoints.earlier_bridge import version_obstacle
+from ..checkpoints.fp8_state import check_before_first_step, note_fp8_state
 from ..checkpoints.framework import Framework
 from ..checkpoints.loads import WITHOUT_FILES
 from ..checkpoints.option import BRIDGES_MANAGER, MANAGER, REQUIRED, TESTED, WriterChoice, objection_to_default
@@ -257,6 +258,7 @@ class Bridge(Framework):
         if checkpoints.writer is not None:
             self._connect_writer(checkpoints.writer, checkpoints, patches)
         checkpoints.standbys.connect(import_module(TRAIN), patches)
+        check_before_first_step(import_module(TRAIN), patches, self.config)
 
     def _connect_writer(self, writer: PerdureWriter, checkpoints: RoundCheckpoints, patches: Patches) -> None:
         def create_checkpoint_manager(original: Callable[..., Any], *args: Any, **kwargs: Any) -> _WriterManager:
@@ -293,6 +295,7 @@ class Bridge(Framework):
         is_persistent = not given.get("non_persistent_ckpt")
         if config.async_save and state.async_calls_queue is None:  # perdure's writer does not start it
             state.initialize_async_checkpoint_worker()
+        note_fp8_state(state.train_state.step, given["model"], self.config.model)
         if not is_persistent and config.non_persistent_ckpt_type == "local":
             checkpoints.saves.save_locally(partial(original, **given), config, given["optimizer"])
             return

@@ -14,6 +14,7 @@ from torch import Tensor
 from ....checkpoint_io.saving.device_sums import hash_on_devices
 from ....checkpoint_io.state.kinds import UnsavableState
 from ....protocol.patching.patches import Patches
+from .fp8_state import delayed_scalings, note_fp8_state
 from .framework import Framework
 from .packing import LocalSave, core_module, dequantized
 from .state import COUNTERS, unchained
@@ -46,6 +47,7 @@ def run_local_save(framework: Framework, loop: LoopArguments) -> LocalSave:
         built.append(LocalSave.of(state, parallelization_group))
         raise _StateIsBuilt
 
+    note_fp8_state(loop.get("iteration", framework.step), loop["model"], framework.config.model)
     checkpoint = framework.config.checkpoint
     with Patches() as patches:
         for name, value in OPTIONS.items():
@@ -149,11 +151,9 @@ def _model_tensors(model: list[Any]) -> Iterator[tuple[str, object]]:
         prefix = f"model{number}"
         yield from chunk.named_parameters(prefix)
         yield from chunk.named_buffers(prefix)
-        for name, module in chunk.named_modules(prefix=prefix):
-            scalings: dict[str, object] = getattr(module, "fp8_meta", {})
-            for kind, scaling in scalings.items():
-                for field in ("scale", "amax_history"):
-                    yield f"{name}.fp8_meta.{kind}.{field}", getattr(scaling, field, None)
+    for number, direction, scaling in delayed_scalings(model):
+        for field in ("scale", "amax_history"):
+            yield f"{direction}.{field} of FP8 layer {number}", getattr(scaling, field)
 
 
 def _optimizer_tensors(optimizer: Any) -> Iterator[tuple[str, object]]:

@@ -51,6 +51,7 @@ class RoundCheckpoints:
         """Call this once Megatron has set up the model and the optimizer."""
         self.load.finish()
         warn_of_unloadable_state(self._round, self._framework.config.model)  # Bridge has now applied `mixed_precision`
+        risk_of(self._round).note_blocking_features(blocking_features(self._framework.config.model))
         self.saves.follow_tracker()
         chosen = self.load.chosen
         if not is_evaluation(self._framework.config):  # the training may be writing at this moment
@@ -72,7 +73,6 @@ class RoundCheckpoints:
     def begin_training(self, context: Any) -> None:
         """Call this just before the training loop. `context` is that of the callback `on_train_start`."""
         self._round.resumed_after(self._framework.step)
-        risk_of(self._round).note_blocking_features(blocking_features(self._framework.config.model))
         if self.writer is None:
             return
         self.saves.lines.on_resume()

@@ -16,6 +16,7 @@ from ....protocol.patching.patches import Patches, argument, ignored, imported_v
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.runtime_notes import timed_restore
+from ..checkpoints.fp8_state import check_before_first_step, note_fp8_state
 from ..checkpoints.framework import Framework
 from ..checkpoints.loads import LOCAL_MANAGER, WITHOUT_FILES
 from ..checkpoints.option import WriterChoice, objection_to_default
@@ -308,6 +309,7 @@ class MegatronLM(Framework):
             patches.wrap(import_module(ASYNC_SAVES), "maybe_finalize_async_save", finalize, also_in=IMPORTERS)
             checkpoints.writer.connect(loop, patches)
         checkpoints.standbys.connect(loop, patches)
+        check_before_first_step(loop, patches, self.config)
 
     def _set_up(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         load = checkpoints.load
@@ -369,6 +371,8 @@ class MegatronLM(Framework):
             writer.save(is_persistent=is_persistent)
             return
         self.start_workers()
+        if is_trainings:
+            note_fp8_state(given["iteration"], given["model"], self.config.model)
         if not is_trainings:
             tracking_workers(original, *args, **kwargs)
         elif not is_persistent and checkpoint.non_persistent_ckpt_type == "local":

@@ -66,6 +66,7 @@ FLEX = {"num_moe_experts": 8, "moe_token_dispatcher_type": "flex"}
 def test_the_risk_names_the_features_whose_kernels_no_abort_releases(monkeypatch, model, names):
     risk = mock.Mock()
     monkeypatch.setattr("perdure.integrations.megatron.checkpoints.stage.risk_of", lambda round: risk)
-    framework = SimpleNamespace(step=0, config=SimpleNamespace(model=SimpleNamespace(**model)))
-    RoundCheckpoints(mock.Mock(), framework, None, None, None, None).begin_training(context=None)
+    monkeypatch.setattr("perdure.integrations.megatron.checkpoints.stage.note_load", mock.Mock())
+    framework = mock.Mock(**{"config.model": SimpleNamespace(**model)})
+    RoundCheckpoints(mock.Mock(), framework, mock.Mock(chosen=None), mock.Mock(), None, None).finish_load()
     risk.note_blocking_features.assert_called_once_with(tuple(map(Mentions, names)))

@@ -92,11 +92,13 @@ def test_delayed_scaling_never_gets_perdures_writer(pretrain, plain_states):
     assert states(job) == plain_states(given, nproc=1)
 
 
+@pytest.mark.not_exact
 def test_a_resume_that_drops_the_fp8_state_differs(pretrain, plain_states):
     """This control shows that the other tests would notice lost scales and amax histories."""
     given = fp8_options("delayed", KILL, train=SEVEN_STEPS)
     job = run(pretrain, given | {"drops_fp8_state": True}, nproc=1, standby_interval=2)
     assert resumed_from(job) == [0, 4]
+    assert logged(job, "resume_check") == [Mentions("not exact", "FP8 scales and amax histories")]
     found, expected = states(job), plain_states(given, nproc=1)
     assert [step for rank, step in found if found[rank, step] != expected[rank, step]] == [5, 6, 7]
     for part in ("weights", "moments", "scales", "histories"):

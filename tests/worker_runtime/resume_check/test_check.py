@@ -371,3 +371,36 @@ def test_the_table_with_the_stored_sample(step, conditions, expected):
     (entry,) = records.decode(SAMPLE.read_bytes())
     assert entry == Entry(SAVED, "durable", CONDITIONS, [STEP, StepRecord([None])])
     assert compare(entry, 0, replace(STEP, **step), replace(CONDITIONS, **conditions)).comparison.name == expected
+
+
+@pytest.mark.parametrize("kind", ["durable", "local", "standby"])
+def test_the_hashes_of_further_state_need_no_recorded_step_and_overrule_an_equal_loss(trainer, kind):
+    with trainer.round() as check:
+        check.begin(2, None)
+        trainer.step(3)
+        check.note_state(3, {"scales": 2**64 - 1})
+        check.note_checkpoint(SAVED, kind)
+    trainer.reports.clear()
+    with trainer.round() as check:
+        check.begin(3, SAVED)
+        assert check.saved_state == {"scales": 2**64 - 1}
+        check.note_other_state("scales")
+        assert [(report.comparison, report.detail) for report in trainer.reports] == [
+            (Comparison.OTHER_STATE, "scales")
+        ]
+        trainer.step(4)
+    assert len(trainer.reports) == 1
+
+
+def test_each_report_says_why_the_resume_is_unconfirmed(trainer):
+    trainer.train()
+    trainer.model.load_state_dict(trainer.saved[0])
+    torch.set_rng_state(trainer.saved[1])
+    with trainer.round() as check:
+        check.begin(3, SAVED)
+        check.note_unconfirmed("has no record")
+        trainer.step(4)
+        trainer.step(5)
+    assert [(each.comparison.name, each.unconfirmed) for each in trainer.reports] == [
+        ("SAME_LOSS", "has no record")
+    ] * 2

@@ -69,6 +69,8 @@ class Resumed(OperatedHarness):
         (("other_batch", "other_loss"), "not_exact", "another batch on rank 0"),
         (("other_loss", "other_random"), "not_exact", "other random numbers on rank 1"),
         (("no_record", "other_loss"), "retried", "on rank 1"),
+        (("close_loss", "other_state"), "not_exact", "another state than was saved on rank 1"),
+        (("other_loss", "other_state"), "not_exact", "another state than was saved on rank 1"),
         (("other_rates", "other_rates"), "not_exact", "learning rates on rank 0"),
     ],
 )
@@ -360,3 +362,14 @@ def test_a_job_without_a_trainings_record_remembers_an_inexact_resume():
     core.state.training.record = None
     core.all_compare("other_batch")
     assert core.state.resumes.exactness.inexact_step == 10
+
+
+@pytest.mark.parametrize(
+    ("comparison", "result"), [("same_loss", "unverified"), ("close_loss", "unverified"), ("other_batch", "not_exact")]
+)
+def test_no_equal_loss_verifies_a_resume_whose_state_one_rank_cannot_confirm(comparison, result):
+    core = Resumed()
+    core.compare(0, comparison)
+    core.compare(1, "no_record", unconfirmed="lacks amaxes")
+    assert core.results == [result]
+    assert ("rank 1 lacks amaxes" in core.logged("resume_check")[0]) == (result == "unverified")
