@@ -55,10 +55,8 @@ LOCAL_SAVES = TUNED_SAVES | {
     "non_persistent_ckpt_type": "local",
     "non_persistent_local_ckpt_dir": LOCAL_DIRECTORY,
     "non_persistent_save_interval": LOCAL_INTERVAL,
-    "replication": True,
-    "replication_jump": 1,
-    "replication_factor": 2,
 }
+REPLICATION = {"replication": True, "replication_jump": 1, "replication_factor": 2}
 SAVE_AT_SIGTERM = {"exit_signal_handler": True}
 SECTIONS = {"enable_ft_package": True}  # without calc_ft_timeouts, so that the timeout is the same for all
 
@@ -72,6 +70,7 @@ def perdure_blocks(hang_s: int) -> Blocks:
 
 
 def ft_launcher_blocks(hang_s: int) -> Blocks:
+    """With replication, async_save writes nothing, because NVRx cannot pickle a process group for its worker."""
     return {"checkpoint": LOCAL_SAVES, "train": SAVE_AT_SIGTERM, "ft": SECTIONS}
 
 
@@ -90,7 +89,8 @@ def in_process_blocks(hang_s: int) -> Blocks:
         "termination_grace_time": 0.1,
     }
     # Megatron Core needs NVRx 0.7.1 for async_save, and that version cannot restart in process.
-    return {"checkpoint": LOCAL_SAVES | {"async_save": False}, "train": SAVE_AT_SIGTERM, "inprocess_restart": restart}
+    saves = LOCAL_SAVES | REPLICATION | {"async_save": False}
+    return {"checkpoint": saves, "train": SAVE_AT_SIGTERM, "inprocess_restart": restart}
 
 
 def torchrun_blocks(hang_s: int) -> Blocks:
