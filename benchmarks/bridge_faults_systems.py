@@ -144,6 +144,7 @@ def ft_launcher(launch: Launch) -> list[str]:
         f"--term-timeout={launch.notice_s}",
         "--workers-stop-timeout=1",
         "--ft-workload-check-interval=0.1",
+        "--ft-install-exception-hook=true",
         "--ft-enable-nic-healthcheck=false",
         "--ft-gpu-memory-reclaim-timeout=0",
     ]

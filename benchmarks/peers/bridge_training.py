@@ -18,6 +18,7 @@ import os
 import signal
 import sys
 import time
+import traceback
 from pathlib import Path
 
 import bridge_stand_ins  # noqa: F401
@@ -155,8 +156,19 @@ def configuration(blocks: dict[str, dict[str, object]]) -> bridge.ConfigContaine
     return config
 
 
+def exit_at_once(*error) -> None:
+    """Do what ft_launcher's exception hook does in a job with `ft`.
+
+    After a lost node, NVRx's in-process wrapper fails in its own shutdown, and keeps the process alive for two minutes.
+    """
+    traceback.print_exception(*error, file=sys.__stderr__)
+    os._exit(1)
+
+
 def main() -> None:
     options = json.loads(sys.argv[1])
+    if "inprocess_restart" in options["blocks"]:
+        sys.excepthook = exit_at_once
     probe = Probe(options["faults"], options["checked_steps"])
 
     def forward(state: GlobalState, data_iterator, model, return_schedule_plan: bool = False):
