@@ -238,14 +238,20 @@ class StageCheckpoints:
 
 
 def warn_of_unloadable_state(round: Round, model: Any) -> None:
-    """Recent versions of Transformer Engine save the state of delayed scaling, but load it only with consent."""
+    """Warn of the setups in which Megatron saves the state of delayed scaling, but cannot load it."""
+    if not getattr(model, "fp8", None) or model.fp8_recipe != "delayed":
+        return
+    problem = "fp8_recipe = delayed: no resume is possible, so a fault ends the job or starts it over, because"
     is_allowed = imported_value("transformer_engine.pytorch._extra_state", "unsafe_pickle_extra_state_enabled")
-    if is_allowed and not is_allowed() and getattr(model, "fp8", None) and model.fp8_recipe == "delayed":
-        warn_of_failing_resumes(
-            round,
-            "fp8_recipe = delayed: Transformer Engine refuses to load this state, so the first resume ends the job; "
-            "export NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE=1 if you trust the checkpoints, or use another recipe",
-        )
+    if is_allowed and not is_allowed():
+        fix = "export NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE=1 if you trust the checkpoints, or use another recipe"
+        warn_of_failing_resumes(round, f"{problem} Transformer Engine refuses to load its state; {fix}")
+    # A layer with FP8 weights loads its state before Megatron's hook has merged the states of its experts.
+    has_grouped_weights = all(getattr(model, name, None) for name in ("fp8_param", "moe_grouped_gemm"))
+    experts: int = getattr(model, "num_moe_experts", None) or 0
+    if has_grouped_weights and experts > model.expert_model_parallel_size:
+        fix = "turn off fp8_param_gather, or use another recipe"
+        warn_of_failing_resumes(round, f"{problem} Megatron cannot load the state of grouped experts; {fix}")
 
 
 def _declare_limits(round: Round, framework: Framework, *, has_writer: bool, is_restart: bool) -> None:

@@ -38,6 +38,24 @@ def test_delayed_scaling_needs_consent(monkeypatch, warned, fp8, recipe, is_allo
     assert ["NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE=1" in line for line in warned] == [True] * count
 
 
+@pytest.mark.parametrize(
+    ("change", "count"),
+    [
+        ({}, 1),
+        ({"fp8_param": False}, 0),
+        ({"moe_grouped_gemm": False}, 0),
+        ({"num_moe_experts": None}, 0),
+        ({"expert_model_parallel_size": 4}, 0),
+        ({"fp8_recipe": "mxfp8"}, 0),
+    ],
+)
+def test_delayed_scaling_cannot_load_the_fp8_weights_of_grouped_experts(warned, change, count):
+    precision = {"fp8": "hybrid", "fp8_recipe": "delayed", "fp8_param": True}
+    experts = {"moe_grouped_gemm": True, "num_moe_experts": 4, "expert_model_parallel_size": 2}
+    warn_of_unloadable_state(FIRST_ROUND, SimpleNamespace(**precision | experts | change))
+    assert ["fp8_param_gather" in line for line in warned] == [True] * count
+
+
 def test_a_url_cannot_be_resumed_with_options_for_the_first_load(warned):
     checkpoint = SimpleNamespace(save="msc://bucket/run", non_persistent_ckpt_type=None)
     MegatronLM(FIRST_ROUND, SimpleNamespace(checkpoint=checkpoint), None).checkpoints_at_urls(
