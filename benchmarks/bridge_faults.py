@@ -110,12 +110,26 @@ class Driver:
         began = time.monotonic()
         port = harness.free_port()
         first_nodes = NODES if self._system.needs_spare_to_start else RANKS
-        for index in range(first_nodes):
+        self._start_coordinator(port)
+        for index in range(1, first_nodes):
             self._start_node(index, port)
         self._wait_for_new_step(began)
         if self._faults:
             for index in range(first_nodes, NODES):
                 self._start_node(index, port)
+
+    def _start_coordinator(self, port: int) -> None:
+        began = time.time()
+        self._start_node(0, port)
+        if self._system.address_file is not None:
+            path = self._job.folder / self._system.address_file
+
+            def is_new() -> bool:
+                with contextlib.suppress(FileNotFoundError):
+                    return path.stat().st_mtime > began
+                return False
+
+            self._wait_for("coordinator", is_new)
 
     def _start_node(self, index: int, port: int) -> None:
         launch = Launch(index, port, self._options.hang_timeout, self._options.notice)
@@ -191,7 +205,7 @@ def parse_options() -> argparse.Namespace:
     )
     parser.add_argument("--kinds", nargs="+", default=list(KINDS), choices=KINDS, help="the kinds of fault")
     parser.add_argument("--hang-timeout", type=int, default=8, help="the seconds until every system notices a hang")
-    parser.add_argument("--notice", type=int, default=10, help="the seconds from a preemption's SIGTERM to SIGKILL")
+    parser.add_argument("--notice", type=int, default=15, help="the seconds from a preemption's SIGTERM to SIGKILL")
     parser.add_argument("--patience", type=float, default=75, help="a job fails after so many seconds without a step")
     parser.add_argument("--minutes", type=float, default=12, help="the limit for each system")
     parser.add_argument("--markdown", action="store_true", help="print the table in Markdown")

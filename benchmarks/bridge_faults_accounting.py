@@ -20,9 +20,10 @@ KINDS = {"kill": "SIGKILL", "exception": "exception", "hang": "hang", "node": "l
 ROUNDS = ((33, 39, 44, 52, 56), (65, 72, 77, 84, 88), (96, 103, 108, 118, 125))
 """The step of each kind of fault in each round. On average, each kind comes in the middle of a local interval.
 
-The launch after the preemption replaces the spare that the lost node has used up.
+The launch after the preemption replaces the spare that the lost node has used up. A hang comes at least five steps
+after the fault before, because perdure allows a restarted job's first steps more time.
 """
-QUICK_ROUND = (7, 9, 11, 15, 17)
+QUICK_ROUND = (7, 8, 13, 15, 16)
 STOPPING_STEPS = 4
 """A preempted job is expected to finish at most so many further steps."""
 

@@ -33,6 +33,7 @@ class System(NamedTuple):
     blocks: returns the fields of Bridge's configuration for a hang timeout.
     needs_spare_to_start: whether training begins only once the spare has joined. Otherwise the spare starts after
         the first step, so that it takes no CPU time from a launch and cannot get a rank by being faster.
+    address_file: if any node can coordinate the job, the file that the first one writes. The others start after it.
     is_in_process: whether the job needs the last NVRx that restarts in process.
     """
 
@@ -41,6 +42,7 @@ class System(NamedTuple):
     blocks: Callable[[int], Blocks]
     environment: Callable[[Launch], dict[str, str]]
     needs_spare_to_start: bool = False
+    address_file: str | None = None
     is_in_process: bool = False
 
 
@@ -170,7 +172,14 @@ OURS = "perdure"
 NVRX_ROWS = ("nvrx-in-process", "ft_launcher")
 REFERENCE = "plain"
 SYSTEMS = {
-    OURS: System("perdure, the README's line", perdure, perdure_blocks, no_environment, needs_spare_to_start=True),
+    OURS: System(
+        "perdure, the README's line",
+        perdure,
+        perdure_blocks,
+        no_environment,
+        needs_spare_to_start=True,
+        address_file="run/endpoint.json",
+    ),
     "nvrx-in-process": System(
         "NVRx 0.7.0, in process", ft_launcher, in_process_blocks, in_process_environment, is_in_process=True
     ),

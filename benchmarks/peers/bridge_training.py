@@ -13,6 +13,7 @@ While the file `hold` exists, a started training reports a digest after its firs
 """
 
 import hashlib
+import importlib
 import json
 import os
 import signal
@@ -157,18 +158,23 @@ def configuration(blocks: dict[str, dict[str, object]]) -> bridge.ConfigContaine
 
 
 def exit_at_once(*error) -> None:
-    """Do what ft_launcher's exception hook does in a job with `ft`.
-
-    After a lost node, NVRx's in-process wrapper fails in its own shutdown, and keeps the process alive for two minutes.
-    """
+    """Do what ft_launcher's exception hook does in a job with `ft`."""
     traceback.print_exception(*error, file=sys.__stderr__)
     os._exit(1)
+
+
+def repair_in_process_shutdown() -> None:
+    """NVRx 0.7.0 enters a lost node's ranks into its last barrier as bytes, so the survivor stays for two minutes."""
+    store = importlib.import_module("nvidia_resiliency_ext.inprocess.store").StoreMixin
+    as_bytes = store.get_initial_ranks
+    store.get_initial_ranks = lambda self, ranks: [int(rank) for rank in as_bytes(self, ranks)]
 
 
 def main() -> None:
     options = json.loads(sys.argv[1])
     if "inprocess_restart" in options["blocks"]:
         sys.excepthook = exit_at_once
+        repair_in_process_shutdown()
     probe = Probe(options["faults"], options["checked_steps"])
 
     def forward(state: GlobalState, data_iterator, model, return_schedule_plan: bool = False):
