@@ -173,6 +173,9 @@ class LocalCadence(Cadence):
 
     def after(self, due: DueStep, now: float, ranks: int) -> DueStep:
         self._is_measuring = False
+        if not self._knows_cost:  # also after a change of the world size or of the resilient function
+            self.standby_steps = 1
+            self._has_interval = False
         # The first interval of standby checkpoints does not wait for the first write, which may take many steps.
         if self.can_stand_by and self._knows_cost and not self._has_interval:
             intervals, _ = self._intervals(ranks)

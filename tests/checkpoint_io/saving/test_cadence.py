@@ -140,3 +140,14 @@ def test_a_write_that_ends_within_its_step_counts_with_that_steps_slowdown() -> 
             cadence.settled(SaveId(step, 1, 0), step + 0.3, written=True)
         cadence.passed(1 + 0.04 * (step % 2))
     assert cadence._slowdown_s(0.3) == pytest.approx(0.04)
+
+
+def test_a_process_that_must_measure_again_keeps_every_step_meanwhile() -> None:
+    training = Training(0.5, held_s=0.2, rate=FaultRate(1, 9000.0, 1), is_local=True)
+    training.run(500)
+    assert training.cadence.standby_steps > 1
+    training.measurements.forget()
+    training.begin_round()
+    training.cadence.can_stand_by = True
+    training.run(501)
+    assert training.cadence.standby_steps == 1
