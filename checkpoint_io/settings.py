@@ -51,7 +51,8 @@ class CheckpointSettings(msgspec.Struct, frozen=True):
     @property
     def has_optional_tier(self) -> bool:
         """See `Settings.has_optional_tier`."""
-        return is_in_private_directory(self.local) and self.non_persistent_save_interval == "auto"
+        is_private = is_in_private_directory(self.local)
+        return is_private and self.save is not None and self.non_persistent_save_interval == "auto"
 
     @property
     def keeps(self) -> bool:

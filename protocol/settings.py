@@ -826,7 +826,7 @@ class Settings(msgspec.Struct, frozen=True):
     def has_optional_tier(self) -> bool:
         """Whether the local tier is the one that `replication` implies, which the job can do without."""
         is_private = is_in_private_directory(self.non_persistent_local_ckpt_dir)
-        return is_private and self.non_persistent_save_interval == "auto"
+        return is_private and self.save is not None and self.non_persistent_save_interval == "auto"
 
     @property
     def save_is_total(self) -> bool:

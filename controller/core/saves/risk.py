@@ -330,7 +330,7 @@ def _advice(
 
 def _shortfall_of_replication(job: JobState, protection: Protection, advice: str | None) -> str | None:
     """Return what replaces `advice` if `replication` should have implied a local tier, and none protects the job."""
-    if not implied_tier.is_requested(job.settings, job.sources):
+    if advice is None or not implied_tier.is_requested(job.settings, job.sources):
         return None
     text = "replication has no effect"
     if not (job.has_local_tier or job.settings.save) or not protection.has_local_tier:  # the trainer saves by itself

@@ -114,8 +114,11 @@ def test_an_overruled_field_is_not_attributed_to_the_launcher_alone(monkeypatch)
 
 
 def test_the_implied_tier_leaves_megatrons_own_non_persistent_saves_alone():
-    checkpoint = SimpleNamespace(save="/own", non_persistent_ckpt_type="global", non_persistent_save_interval=5)
-    settings = Settings(non_persistent_local_ckpt_dir=private_directory(0, "/own"), non_persistent_save_interval="auto")
+    checkpoint = SimpleNamespace(
+        save="/own", load=None, non_persistent_ckpt_type="global", non_persistent_save_interval=5
+    )
+    tier = {"non_persistent_local_ckpt_dir": private_directory(0, "/own"), "non_persistent_save_interval": "auto"}
+    settings = Settings(save="/own", **tier)
     blocks = {"checkpoint": checkpoint, "train": None, "rerun_state_machine": SimpleNamespace()}
     adopt_job_settings(blocks, SimpleNamespace(settings=settings, rank=0))
     assert (checkpoint.non_persistent_ckpt_type, checkpoint.non_persistent_save_interval) == ("global", 5)
