@@ -727,7 +727,7 @@ class Settings(msgspec.Struct, frozen=True):
     megatron_untested: Annotated[
         bool,
         Knob(
-            "Use perdure's checkpoint writer also with the Megatron options that it has never run with, such as FP8.",
+            "Use perdure's checkpoint writer also with the Megatron options that are not fully tested, such as FP8.",
             Settable.AT_LAUNCH,
         ),
     ] = False

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from perdure.checkpoint_io.format.names import local_save
 from perdure.cli.main import main
 from perdure.protocol.host.private_tier import host_user, private_directory
 
@@ -38,15 +39,16 @@ def private_directory_of(home):
 
 
 def promised_steps(job, directory, capsys):
-    """Return how many steps a lost node may cost, once the held job has replicated its newest local checkpoint."""
+    """Return how many steps a lost node may cost, once the status has caught up with the held job."""
     names = [path.parent.name for path in directory.glob("*/iter_*/__*.shard")]
-    if not names or names.count(max(names)) < 4:
+    if not names or names.count(max(names)) < 4:  # two shards, each on two nodes
         return None
     main(["status", str(job.run_dir), "--json"])
     risk = json.loads(capsys.readouterr().out)["at_risk"]
     if risk is None or risk["node"]["resumes_from"] != "local":
         return None
-    return risk["node"]["steps"]
+    steps = risk["node"]["steps"]
+    return steps if local_save(max(names)).step + steps >= STEP - 1 else None
 
 
 def assert_kept_promise(job, directory, steps):
@@ -75,6 +77,7 @@ def lose_rank_0(job, capsys):
 
 
 @pytest.mark.fault
+@pytest.mark.release
 @pytest.mark.gpus(3)
 @pytest.mark.xdist_group("bridge")
 def test_perdures_writer_resumes_on_the_spare(pretrain, undisturbed, capsys):
