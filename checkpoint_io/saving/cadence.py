@@ -53,6 +53,8 @@ class Cadence:
         """Whether standby checkpoints can take the place of writes. Equal on all ranks."""
         self.standby_steps = 1
         """The interval in steps that this tier wants for them."""
+        self.has_fixed_standbys = False
+        """Whether they keep a longer interval of the user's, so that they would measure a copy too late."""
         self.replication_s = 0.0
         """The time to leave for replicating a local checkpoint, according to the controller."""
         self._measurements = measurements
@@ -71,6 +73,9 @@ class Cadence:
         self._idle: deque[float] = deque(maxlen=STEPS_REMEMBERED)
         self._busy: deque[float] = deque(maxlen=STEPS_REMEMBERED)
         """Step times in seconds without and with a checkpoint being written."""
+        self._passed_s = 0.0
+        self._passed_steps = 0
+        """The time and the number of the steps since the interval was last chosen."""
         self._writing: dict[SaveId, float] = {}
         """The start time of each pending checkpoint."""
         self._durable: tuple[float, ...] = ()
@@ -89,6 +94,8 @@ class Cadence:
         # `_has_written` covers a write that has begun and ended within this step.
         times = self._busy if self._writing or self._has_written else self._idle
         times.append(step_s)
+        self._passed_s += step_s
+        self._passed_steps += 1
         self._has_written = False
 
     def called(self, save: SaveId, now: float) -> None:
@@ -102,6 +109,11 @@ class Cadence:
         if began is not None and written:
             self._durable = (*self._durable[1 - SAVES_REMEMBERED :], now - began)
         self._writing.pop(save, None)
+
+    @property
+    def _step_s(self) -> float:
+        """The mean counts too, because a few steps may take most of the time, such as those that collect rollouts."""
+        return max(self._measurements.step_s, self._passed_s / max(self._passed_steps, 1))
 
     def _slowdown_s(self, durable_s: float, assumed_s: float = 0.0) -> float:
         """Return the training time that a write in the background costs."""
@@ -135,11 +147,13 @@ class Cadence:
         if not self._durable:
             return DueStep(due.step + self.steps)  # the first checkpoint failed, or the trainer did not save it
         durable_s = max(self._durable)
-        cost = Cost(measured.step_s, measured.stall_s(CopyKind.DURABLE, self._slowdown_s(durable_s)), durable_s)
+        cost = Cost(self._step_s, measured.stall_s(CopyKind.DURABLE, self._slowdown_s(durable_s)), durable_s)
         steps, why = next_interval(self.steps, cost, measured.rate, ranks, continuous=self._continuous)
         return self._adopt(due, now, steps, why)
 
     def _adopt(self, due: DueStep, now: float, steps: int, why: str | None) -> DueStep:
+        self._passed_s = 0.0
+        self._passed_steps = 0
         if why:
             self.steps = steps
             self._why = why
@@ -190,7 +204,7 @@ class LocalCadence(Cadence):
 
     def _next(self, due: DueStep, now: float, ranks: int) -> DueStep:
         if not self._knows_cost or self._is_measuring or due.step == self._first_step:
-            if self.can_stand_by:
+            if self.can_stand_by and (self._knows_cost or not self.has_fixed_standbys):
                 return DueStep(due.step + 1, saved=False)
             return self._adopt(due, now, self.steps, why=None)
         intervals, why = self._intervals(ranks)
@@ -206,7 +220,7 @@ class LocalCadence(Cadence):
         held_s = measured.stall_s(CopyKind.LOCAL, self._slowdown_s(durable_s, assumed_s))
         is_inherited = measured.is_inherited and not self._has_interval
         cost = replace(
-            Cost(measured.step_s, held_s, durable_s), replication_s=self.replication_s, is_inherited=is_inherited
+            Cost(self._step_s, held_s, durable_s), replication_s=self.replication_s, is_inherited=is_inherited
         )
         copy_s = None
         if self.can_stand_by:

@@ -142,6 +142,7 @@ class Schedule:
         self._has_standbys = is_possible
         if Tier.LOCAL in self._cadences:
             self._cadences[Tier.LOCAL].can_stand_by = is_possible
+            self._cadences[Tier.LOCAL].has_fixed_standbys = self._settings.standby_interval not in ("auto", 1)
 
     @property
     def standby_wish(self) -> int:

@@ -76,7 +76,7 @@ def test_a_fluctuating_interval_does_not_flood_the_log(monkeypatch) -> None:
     training.run(FIRST_STEPS + 1)
     intervals = []
     for number in range(300):
-        monkeypatch.setattr(Measurements, "step_s", 0.25 if number % 2 else 0.1)
+        monkeypatch.setattr(Cadence, "_step_s", 0.25 if number % 2 else 0.1)
         training.run(training.due.step)
         intervals.append(training.cadence.steps)
     assert sum(before != after for before, after in pairwise(intervals)) > 250
@@ -151,3 +151,23 @@ def test_a_process_that_must_measure_again_keeps_every_step_meanwhile() -> None:
     training.cadence.can_stand_by = True
     training.run(501)
     assert training.cadence.standby_steps == 1
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+def test_the_interval_lasts_as_long_if_a_few_steps_take_most_of_the_time(is_local) -> None:
+    intervals = []
+    for step_times in ([1.0] * 10, [9.1] + [0.1] * 9):
+        rate = FaultRate(100, 1e6, 100)
+        training = Training(0.05, held_s=0.5, rate=rate, is_local=is_local, continuous=False)
+        for step_s in step_times * 500:
+            training.step_s = step_s
+            training.run(training.step + 1)
+        intervals.append(training.cadence.steps)
+    assert intervals[1] == pytest.approx(intervals[0], rel=0.3)
+
+
+def test_local_checkpoints_do_not_wait_for_rare_standby_checkpoints_to_measure_a_copy() -> None:
+    training = Training(0.5, held_s=0.003, rate=FaultRate(100, 5000.0, 100), is_local=True)
+    training.cadence.can_stand_by = True
+    training.cadence.has_fixed_standbys = True
+    assert training.run(4) == [1, 2, 3, 4]

@@ -76,3 +76,14 @@ def test_a_failing_local_tier_is_tried_at_predictable_steps_and_costs_no_standby
         if schedule.tiers(step):
             found.append(step)
     assert found == written
+
+
+@pytest.mark.parametrize(("standby_interval", "steps"), [("auto", [1]), (1, [1]), (1000, [1, 2, 3])])
+def test_the_local_tier_measures_a_copy_itself_beside_a_long_standby_interval(standby_interval, steps):
+    settings = CheckpointSettings(
+        "n0", local="l", non_persistent_save_interval="auto", standby_interval=standby_interval
+    )
+    schedule = Schedule(settings, print)
+    schedule.begin(RoundContext(0, 1, 7, 0))
+    schedule.offer_standbys(is_possible=True)
+    assert [step for step in range(1, 4) if schedule.reach(step) or schedule.tiers(step)] == steps

@@ -387,7 +387,7 @@ def test_the_local_tier_alone_chooses_the_steps_between_its_writes(make_local_ra
 
 def test_a_given_number_applies_beside_the_local_tier(make_local_rank):
     rank = make_local_rank(20, 20, standby_interval=4)
-    assert copies_with_a_local_tier(rank, range(1, 19))[1] == [4, 8, 12, 16]
+    assert copies_with_a_local_tier(rank, range(1, 19)) == ([2, 3, 4, 5], [6, 8, 12, 16])  # the writes measure a copy
 
 
 @pytest.mark.parametrize("has_vote", [True, False])
