@@ -151,7 +151,10 @@ def decide_removal(job: JobState) -> bool:
         return False
     knows_its_checkpoints = bool(job.round.assignments) and job.code not in final_choice.NO_COPY_CODES
     has_copied = copy.record is None or _is_stored(job, copy.record)
-    copy.is_all_stored = knows_its_checkpoints and has_copied and not final_choice.newer_than_save(job)
+    # The log has advised to stop this job if `save` is not mounted. The other training then needs its checkpoints.
+    keeps_orphans = bool(job.training.orphans_on) and not job.completes_training
+    is_needed = keeps_orphans or bool(final_choice.newer_than_save(job))
+    copy.is_all_stored = knows_its_checkpoints and has_copied and not is_needed
     job.touch_all()
     return False
 
@@ -180,6 +183,7 @@ def _nodes_with_leftovers(job: JobState) -> set[str]:
     """Return the nodes that may keep checkpoints in the private directory. An agent cleans its whole machine."""
     agents = job.roster.agents.values()
     nodes = {agent.node for agent, reports in job.training.held.items() if reports}
+    nodes.update(job.training.orphans_on)
     for record in job.saves.records.values():
         if not record.local.dropped:
             nodes.update(record.local.held)

@@ -121,10 +121,15 @@ def _warn_if_too_few(job: JobState, nodes: int) -> None:
     wanted = job.settings.replication
     were_too_few = job.saves.lacks_nodes
     job.saves.lacks_nodes = nodes <= wanted
-    is_tier_off = job.settings.has_optional_tier and nodes <= 1  # the line on the work at risk reports that
-    if job.saves.lacks_nodes and not were_too_few and not is_tier_off:
+    if were_too_few or not job.saves.lacks_nodes:
+        return
+    if job.settings.has_optional_tier and nodes <= 1:  # the line on the work at risk reports that
+        return
+    if job.keeps_saves:
         text = f"replication={wanted} needs {wanted + 1} nodes, and the job has {nodes}: shards get fewer replicas"
-        job.log(UncopiedEvent(text, level="warning"))
+    else:
+        text = f"replication={wanted} has no effect, because perdure keeps no checkpoints in this job: set save"
+    job.log(UncopiedEvent(text, level="warning"))
 
 
 # ---- retention ------------------------------------------------------------------------------------------------

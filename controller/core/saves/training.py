@@ -274,6 +274,9 @@ def _log_ignored(job: JobState, scan: TrainingScan, ignored: set[SaveId]) -> Non
     where = job.settings.non_persistent_local_ckpt_dir
     text = f"ignoring the local checkpoints of other trainings in {where}; the newest is step {newest.step}"
     if scan.stored is None and scan.directory in homes:
+        for agent, reports in job.training.held.items():
+            if any(report.save in ignored for report in reports):
+                job.training.orphans_on.add(agent.node)
         fix = "if that directory was not deleted on purpose, stop the job and check its mount"
         job.log(TrainingEvent(f"{text}, of a training that {scan.home} no longer holds; {fix}", level="warning"))
         return

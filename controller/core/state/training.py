@@ -64,6 +64,8 @@ class TrainingState(msgspec.Struct):
     """The records in the nodes' local directories, until the training is identified."""
     held: dict[AgentRecord, list[SaveReport]] = {}
     """The local shards that agents have found, until the training is identified."""
+    orphans_on: set[str] = set()
+    """The nodes with local checkpoints of a training that the home no longer holds, perhaps for lack of a mount."""
     losses: Losses = msgspec.field(default_factory=Losses)
     code: CodeVersions = msgspec.field(default_factory=CodeVersions)
     remarks: Remarks = {}

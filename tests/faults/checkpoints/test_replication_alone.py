@@ -138,6 +138,29 @@ def test_the_next_job_finds_the_directory_unless_it_is_a_new_training(start, pri
     assert not private.exists()
 
 
+def test_a_job_that_is_stopped_for_a_missing_mount_keeps_the_earlier_checkpoints(start, private, tmp_path):
+    first = start()
+    step = await_replicas(first, private)
+    first.set_flag("hold-0")
+    first.wait_round(0, "held")
+    kill_job(first)
+    (tmp_path / "save").rename(tmp_path / "unmounted")
+
+    second = start()
+    second.wait_log("training", "check its mount")
+    second.wait_round(0, "resumed")
+    second.signal_all(signal.SIGTERM)
+    second.wait_end()
+    assert str(private) in second.log("ended")[-1]["text"]
+
+    shutil.rmtree(tmp_path / "save")
+    (tmp_path / "unmounted").rename(tmp_path / "save")
+    third = start()
+    assert third.wait_round(0, "resumed")[0].more["step"] >= step
+    assert_exact_end(third)
+    assert not private.exists()
+
+
 def test_a_node_without_room_leaves_the_job_its_standbys(start, private):
     job = start(node_env={"n1": {"SMALL_NODE": "1"}})
     line = job.wait_log("at_risk", "replication has no effect")

@@ -93,6 +93,12 @@ def test_the_implied_values_yield_to_all_others(given, script, tier):
     assert not [line for line in job.logged("settings") if "wins" in line and "(replication)" in line]
 
 
+def test_a_job_without_save_is_asked_for_it():
+    job = Launched(save=..., save_interval=...).open()
+    job.settle()
+    assert job.logged("uncopied") == [Mentions("replication=1", "set save")]
+
+
 def test_a_framework_that_writes_by_itself_gives_its_save_for_the_tier():
     offer = {"save": "/save", OPTIONAL_SAVE: True, STANDBY_SAVE: True, STANDBY_ON_REQUEST: True}
     job = Launched(save=..., save_interval=...).configured(**offer).open()
