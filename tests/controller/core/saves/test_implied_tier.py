@@ -94,8 +94,10 @@ def test_the_implied_values_yield_to_all_others(given, script, tier):
 
 
 def test_a_job_without_save_is_asked_for_it():
-    job = Launched(save=..., save_interval=...).open()
-    job.settle()
+    job = Launched(save=..., save_interval=...)
+    job.attach()  # such a job has no checkpoint daemons, and so no inventories
+    job.gate(*job.states)
+    job.enter(*job.seats)
     assert job.logged("uncopied") == [Mentions("replication=1", "set save")]
 
 
