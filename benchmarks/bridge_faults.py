@@ -58,6 +58,7 @@ class Driver:
         self._hold = job.folder / "hold"
         self._deadline = time.monotonic() + 60 * options.minutes
         self._failed: list[int] = []
+        self._port = 0
         rounds = [QUICK_ROUND] if options.quick else ROUNDS[: options.rounds]
         plan = [fault for fault in planned_faults(rounds) if fault.kind in options.kinds]
         self._faults = [] if name == REFERENCE else plan
@@ -108,19 +109,19 @@ class Driver:
         while len(self._cluster.nodes) < NODES:
             self._cluster.add_node()
         began = time.monotonic()
-        port = harness.free_port()
+        self._port = harness.free_port()
         first_nodes = NODES if self._system.needs_spare_to_start else RANKS
-        self._start_coordinator(port)
+        self._start_coordinator()
         for index in range(1, first_nodes):
-            self._start_node(index, port)
+            self._start_node(index)
         self._wait_for_new_step(began)
-        if self._faults:
+        if self._faults and self._system.keeps_spare_waiting:
             for index in range(first_nodes, NODES):
-                self._start_node(index, port)
+                self._start_node(index)
 
-    def _start_coordinator(self, port: int) -> None:
+    def _start_coordinator(self) -> None:
         began = time.time()
-        self._start_node(0, port)
+        self._start_node(0)
         if self._system.address_file is not None:
             path = self._job.folder / self._system.address_file
 
@@ -131,8 +132,8 @@ class Driver:
 
             self._wait_for("coordinator", is_new)
 
-    def _start_node(self, index: int, port: int) -> None:
-        launch = Launch(index, port, self._options.hang_timeout, self._options.notice)
+    def _start_node(self, index: int) -> None:
+        launch = Launch(index, self._port, self._options.hang_timeout, self._options.notice)
         blocks = self._system.blocks(launch.hang_s)
         argument = json.dumps({"blocks": blocks, "faults": self._faults, "checked_steps": self._checked_steps})
         arguments = [*self._system.launcher(launch), SCRIPT, argument]
@@ -154,6 +155,8 @@ class Driver:
             return
         if fault["fault"] == "node":
             self._cluster.lose(fault["node"])
+            if not self._system.keeps_spare_waiting:
+                self._start_node(len(self._cluster.nodes) - 1)
         self._wait_for_new_step(fault["t"])
 
 

@@ -33,6 +33,7 @@ class System(NamedTuple):
     blocks: returns the fields of Bridge's configuration for a hang timeout.
     needs_spare_to_start: whether training begins only once the spare has joined. Otherwise the spare starts after
         the first step, so that it takes no CPU time from a launch and cannot get a rank by being faster.
+    keeps_spare_waiting: whether the spare's launcher runs before a node is lost.
     address_file: if any node can coordinate the job, the file that the first one writes. The others start after it.
     is_in_process: whether the job needs the last NVRx that restarts in process.
     """
@@ -42,6 +43,7 @@ class System(NamedTuple):
     blocks: Callable[[int], Blocks]
     environment: Callable[[Launch], dict[str, str]]
     needs_spare_to_start: bool = False
+    keeps_spare_waiting: bool = True
     address_file: str | None = None
     is_in_process: bool = False
 
@@ -132,7 +134,7 @@ def elastic_options(launch: Launch, nodes: str, *settings: str) -> list[str]:
 
 
 def torchrun(launch: Launch) -> list[str]:
-    """A node beyond the maximum waits as a spare. A node is lost after three missing heartbeats."""
+    """A node is lost after three missing heartbeats."""
     heartbeat_s = max(1, launch.hang_s // 8)
     return ["torch.distributed.run", *elastic_options(launch, str(RANKS), f"keep_alive_interval={heartbeat_s}")]
 
@@ -185,6 +187,7 @@ SYSTEMS = {
     ),
     "ft_launcher": System("NVRx 0.7.1, ft_launcher", ft_launcher, ft_launcher_blocks, elastic_environment),
     REFERENCE: System("no faults and no saves", torchrun, plain_blocks, elastic_environment),
-    "torchrun": System("torchrun", torchrun, torchrun_blocks, elastic_environment),
+    # After a fault, three agents can keep displacing each other from a rendezvous of two.
+    "torchrun": System("torchrun", torchrun, torchrun_blocks, elastic_environment, keeps_spare_waiting=False),
 }
 """In the order in which they run: the rows that the aims need come first."""
