@@ -14,7 +14,7 @@ from statistics import median
 import trio
 
 from ..protocol.blocking import run_abandonable
-from ..protocol.host.process_id import this_process
+from ..protocol.host.process_id import pid_namespace, this_process
 from ..protocol.host.text import USER_TEXT_LIMIT, shortened
 from ..protocol.log_events.base import LogEvent
 from ..protocol.log_events.processes import HistoryEvent
@@ -76,7 +76,7 @@ class JobMonitor:
         self._log = logbook
         self._recorder = HistoryRecorder(job)
         self._progress = ProgressTracker()
-        self._restarts = RestartMeter(job.state)
+        self._restarts = RestartMeter(job.state, self._progress)
         self._writer = HistoryWriter(run_dir, lambda text: logbook.line(HistoryEvent(text, level="warning")))
         self._booted_at = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
         self._began = self._rank_times_at = self._waiting_since = self.now()
@@ -271,6 +271,7 @@ class JobMonitor:
         return LiveStatus(
             at=at,
             controller=self._process,
+            pid_namespace=pid_namespace(),
             phase=job.phase.value,
             spares=self._count_spares(),
             agents=job.roster.agents_not_lost(),

@@ -33,6 +33,8 @@ class ProgressTracker:
 
     def __init__(self) -> None:
         self.latest: ProgressSample | None = None
+        self._previous: ProgressSample | None = None
+        """The last ping of the round before that of `latest`."""
         self._recorded: ProgressSample | None = None
         self._first_at: dict[AgentName, float] = {}
         """The time of each reporting agent's first ping. Later pings are timed from it, on that agent's clock."""
@@ -45,6 +47,10 @@ class ProgressTracker:
     def step_s(self) -> float | None:
         return median(self._recent) if self._recent else None
 
+    def last_of(self, round: int) -> ProgressSample | None:
+        """Return the last ping of `round`, if that is one of the newest two rounds with pings."""
+        return next((sample for sample in (self.latest, self._previous) if sample and sample.round == round), None)
+
     def report(self, agent: AgentName, report: RoundProgress, straggler_s: float, at: float) -> list[ProgressSample]:
         """Take a report that arrived at the Unix time `at`, and return the samples to record."""
         samples: list[ProgressSample] = []
@@ -53,6 +59,7 @@ class ProgressTracker:
             return samples
         if report.round > current:
             samples = self.flush()
+            self._previous = self.latest
             self.latest = self._recorded = None
             self._first_at.clear()
             self._stalled_s.clear()

@@ -17,7 +17,7 @@ from typing import BinaryIO
 import msgspec
 
 from ...protocol.exit_codes import ExitCode
-from ...protocol.host.process_id import ProcessId, boot_id, is_alive
+from ...protocol.host.process_id import ProcessId, boot_id, is_alive, pid_namespace
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import NewerFormat
 from ..log.logbook import STRUCTURED_NAME
@@ -26,6 +26,7 @@ from .attempt import END_IS_MISSING, AttemptHistory
 from .early_releases import read_early_release
 from .records import (
     LIVE_SUFFIX,
+    OVERDUE_S,
     VERSION,
     AttemptEnded,
     ControllerReplaced,
@@ -40,7 +41,6 @@ from .writer import segment_paths
 CHUNK_BYTES = 4 << 20
 LINE_LIMIT = 512 << 20
 """The longest line is that of a round in which all ranks fail. This allows 5 kB for each of 100,000 ranks."""
-GONE_AFTER_S = 3.0
 
 _decoder = msgspec.json.Decoder(HistoryRecord)
 
@@ -151,7 +151,7 @@ class _AttemptReader:
             history.end = AttemptEnded(history.last, end.code, reason, end.completes_training, end.remarks)
             history.gaps.append(RecordsLost(history.last, history.last, END_IS_MISSING))
         history.live = _read_live(self._segment.with_suffix(LIVE_SUFFIX)) if self._history else None
-        history.is_controller_gone = history.live is not None and _is_gone(history.live)
+        history.is_controller_gone = history.live is not None and _is_gone(history.live, self._directory)
         if self._directory.name.startswith("attempt-") and history.end is not None:
             self._archived = history
         return history
@@ -261,11 +261,14 @@ def _header(path: Path, line: bytes) -> HistoryHeader:
         raise HistoryError(f"{path} is damaged at offset 0 ({error}); move it away to see the other files") from None
 
 
-def _is_gone(live: LiveStatus) -> bool:
-    # In a container, a live controller's pid is not visible, so its status must also have stopped changing.
+def _is_gone(live: LiveStatus, directory: Path) -> bool:
     process = ProcessId(*live.controller)
-    is_stale = time.time() - live.at > GONE_AFTER_S
-    return is_stale and process.boot == boot_id() and not is_alive(process)
+    if process.boot != boot_id() or is_alive(process):
+        return False
+    if live.pid_namespace == pid_namespace():
+        return not (directory / "verdict.json").exists()  # the job may have ended while its history was read
+    # In a container, a live controller's pid is not visible, so its status must also have stopped changing.
+    return time.time() - live.at > OVERDUE_S
 
 
 def _read_verdict(directory: Path) -> JobEnd | None:

@@ -26,6 +26,8 @@ ALIVE_INTERVAL_S = 60.0
 """A running controller writes a record at least this often."""
 STATUS_INTERVAL_S = 1.0
 """A running controller publishes its live status this often."""
+OVERDUE_S = 3.0
+"""An older live status no longer shows that the controller runs."""
 
 
 class HistoryError(Exception):
@@ -326,6 +328,8 @@ class LiveStatus(msgspec.Struct, frozen=True, kw_only=True):
     at: float
     controller: tuple[str, int, int]
     """The controller's process, as the fields of `ProcessId`."""
+    pid_namespace: int | None = None
+    """That process's pid namespace. None before 0.8.0."""
     phase: str
     spares: int | None = None
     """None between rounds."""

@@ -17,6 +17,8 @@ from ..core.state.commands import Log
 from ..core.state.job_state import JobState
 from ..core.state.phase import JobPhase
 from ..core.state.round import RoundState
+from .progress import ProgressTracker
+from .records import ProgressSample
 from .start_totals import StartTotals
 
 REPORT_TIMEOUT_S = 60.0
@@ -29,6 +31,7 @@ class _TimedRound:
 
     state: RoundState
     slow_stop: dict[str, object] | None
+    is_planned: bool
     entered_at: float | None = None
     deadline: float = inf
     totals: StartTotals = field(default_factory=StartTotals)
@@ -37,7 +40,8 @@ class _TimedRound:
 class RestartMeter:
     """Times the restarts under one controller. `at` is a Unix time on that controller's clock."""
 
-    def __init__(self, job: JobState) -> None:
+    def __init__(self, job: JobState, progress: ProgressTracker) -> None:
+        self._progress = progress
         self._index = job.round.index
         self._timed: _TimedRound | None = None
         self._few_left_at: float | None = None
@@ -51,11 +55,12 @@ class RestartMeter:
         timed = self._timed
         if timed is not None and _is_due(job, timed, at):
             self._timed = None
-            line = _line(job, timed)
+            line = _line(job, timed, self._progress.last_of(timed.state.index - 1))
         if job.round.index != self._index:
             self._index = job.round.index
             if job.round.index > job.budget.first_round:
-                self._timed = _TimedRound(job.round, self._slow_stop)
+                is_planned = bool(job.round.follows) and job.closed is None  # no fault has come in between
+                self._timed = _TimedRound(job.round, self._slow_stop, is_planned)
             self._few_left_at = None
             self._slow_stop = None
         if self._timed is not None and self._timed.entered_at is None and job.round.times.entered is not None:
@@ -107,7 +112,8 @@ def _is_due(job: JobState, timed: _TimedRound, at: float) -> bool:
     return job.round.index != timed.state.index or job.phase is JobPhase.ENDED
 
 
-def _line(job: JobState, timed: _TimedRound) -> Log | None:
+def _line(job: JobState, timed: _TimedRound, last_ping: ProgressSample | None) -> Log | None:
+    """Return the line with a restart's times. last_ping: the last one before the restart."""
     round = timed.state
     totals = timed.totals
     if not totals.count or OptionalPart.RESTART_TIMING in job.parts.off:
@@ -120,9 +126,15 @@ def _line(job: JobState, timed: _TimedRound) -> Log | None:
     if job.script.has_own_group:  # each new process has created it before the round
         parts_s.pop(RestartPart.GROUPS, None)
     processes = totals.own[RestartPart.PROCESSES]
+    text = f"the first step ended {totals.trained_s:.3f} s after the ranks had started"
+    level = "debug"
+    if timed.is_planned and last_ping is not None and timed.entered_at is not None:
+        total_s = timed.entered_at + totals.trained_s - last_ping.at  # as in `model/restarts.py`
+        text = f"the planned restart took {total_s:.2f} s, from the end of step {last_ping.step} to that of the next"
+        level = "info"
     event = RestartTimesEvent(
-        f"the first step ended {totals.trained_s:.3f} s after the ranks had started",
-        level="debug",
+        text,
+        level=level,
         timed_ranks=totals.count,
         ready_s=processes.longest_s if processes.count == round.size else None,
         trained_s=totals.trained_s,

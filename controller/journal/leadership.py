@@ -26,7 +26,7 @@ import msgspec
 
 from ...protocol.host.files import FULL, delete_tree, new_file, sync_directory
 from ...protocol.host.lookup import refresh_lookup
-from ...protocol.host.process_id import ProcessId, boot_id, is_alive, this_process
+from ...protocol.host.process_id import ProcessId, boot_id, is_alive, pid_namespace, this_process
 from ...protocol.run_files.versions import decode_versioned
 
 NAME = "leaders"
@@ -55,12 +55,8 @@ class ClaimHolder(msgspec.Struct, frozen=True):
     @property
     def is_dead(self) -> bool:
         """Whether the process is certainly gone, which is known only on its host."""
-        here = (self.process.boot, self.pid_namespace) == (boot_id(), _pid_namespace())
+        here = (self.process.boot, self.pid_namespace) == (boot_id(), pid_namespace())
         return here and not is_alive(self.process)
-
-
-def _pid_namespace() -> int:
-    return os.stat("/proc/self/ns/pid").st_ino
 
 
 def _read_holder(claim: Path) -> ClaimHolder | None:
@@ -191,7 +187,7 @@ class Leadership:
         if found is not None and found.process != ours:
             raise Superseded(f"the run directory was removed, and process {found.process.pid} has started a job in it")
         self._beats += 1
-        _overwrite(self.path / "holder", msgspec.json.encode(ClaimHolder(ours, _pid_namespace(), self._beats)), 0o644)
+        _overwrite(self.path / "holder", msgspec.json.encode(ClaimHolder(ours, pid_namespace(), self._beats)), 0o644)
 
     def install(self, name: str) -> None:
         """Move the synced file `name` from the claim into the run directory."""

@@ -185,6 +185,7 @@ def _incident(setback: IncidentCost, action: str) -> Incident:
         lost_steps=setback.lost_steps,
         cost_s=setback.cost_s,
         is_open=setback.is_open,
+        is_rolled_back=setback.is_rolled_back,
     )
     if round.failure is None:
         return incident

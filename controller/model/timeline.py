@@ -51,6 +51,7 @@ class IncidentCost:
     entered: float | None = None
     cost_s: float | None = None
     is_open: bool = False
+    is_rolled_back: bool = False
     back_at: tuple[int, int] = (-1, -1)
     """The function and step that training must reach again."""
     lost_steps: int | None = None
@@ -265,7 +266,9 @@ class Timeline:
         """If a rollback follows `round`, the cost of the setbacks whose steps it abandons stays unknown."""
         if (step := self._abandoned.rolled_back_to.get(round)) is not None:
             self._charge(self._cursor)
-            self._open = [each for each in self._open if each.back_at <= (round.function, step)]
+            for setback in self._open:
+                setback.is_rolled_back = setback.back_at > (round.function, step)
+            self._open = [each for each in self._open if not each.is_rolled_back]
 
     def _resume(
         self, attempt: AttemptHistory, round: RoundHistory, step: int | None, at: float, *, is_certain: bool
@@ -278,6 +281,7 @@ class Timeline:
         if self._unresumed is not None and lost and _is_chosen_step(self._unresumed, attempt, step):
             # The user has given up these steps. What the fault alone would have cost is unknown.
             self._charge(at)
+            self._unresumed.is_rolled_back = True
             self._open = [each for each in self._open if each is not self._unresumed]
         elif self._unresumed is not None and (self._position is not None or is_certain):
             self._unresumed.lost_steps = lost

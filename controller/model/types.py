@@ -136,6 +136,8 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     """From `began` until training was back at `step`, without the cost of later incidents in that time."""
     is_open: bool = False
     """Whether `cost_s` is only a lower bound, because the lost steps have not all run again."""
+    is_rolled_back: bool = False
+    """Whether it stays open, because a rollback or `ckpt_step` has given up those steps."""
 
     def facts(self) -> dict[str, object]:
         """Return the fields except for the tracebacks and stacks, whose size has no bound."""
@@ -195,7 +197,7 @@ class Move(msgspec.Struct, frozen=True, kw_only=True):
     step: int | None
     """The step after which the ranks have stopped. None if a fault has come first, whose incident has the cost."""
     cost_s: float | None = None
-    """The training time lost, including the checkpoint. None until the next step has finished."""
+    """The total of the move's `Restart`, including the checkpoint. None until the next step has finished."""
     lost_steps: int | None = None
 
 

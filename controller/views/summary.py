@@ -9,7 +9,8 @@ from rich.text import Text
 from ...protocol.config.timeout_advice import with_advice
 from ...protocol.host.text import counted
 from ..core.state import wording
-from ..model.types import PART_LABELS, Goodput, Incident, JobModel, Restart
+from ..history.records import OVERDUE_S
+from ..model.types import PART_LABELS, Goodput, HealthState, Incident, JobModel, Restart
 from . import restarts
 from .terminal import incident_cause, incident_cost, incident_time, labelled, literal, state_style, table
 from .words import (
@@ -67,12 +68,22 @@ def _count(shown: Sized, items: Sized, noun: str) -> str:
     return counted(len(items), noun) + cut
 
 
+def _styled_state(model: JobModel) -> tuple[str, str]:
+    state = model.health.state
+    if model.end is not None:
+        return f"ended with code {model.end.code} ({exit_code_name(model.end)})", state_style(state)
+    # The health waits longer for a controller on another node, because a file system's cache must not raise an alert.
+    silent_s = model.now - model.until
+    if state is HealthState.HEALTHY and silent_s > OVERDUE_S:
+        return f"last seen running {duration(silent_s)} ago,", "bold yellow"
+    return state.value, state_style(state)
+
+
 def _head(model: JobModel) -> Iterator[RenderableType]:
     end = model.end
     health = model.health
-    state = f"ended with code {end.code} ({exit_code_name(end)})" if end else health.state.value
     age = f" after {duration(model.until - model.began)}"
-    yield Text.assemble(literal(f"job {model.job}, attempt {model.attempt}: "), (state, state_style(health.state)), age)
+    yield Text.assemble(literal(f"job {model.job}, attempt {model.attempt}: "), _styled_state(model), age)
     reasons = [with_advice(end.reason).partition("\n")[0].removesuffix(":")] if end else health.reasons
     rows = [("reason", reason) for reason in reasons]
     rows += [("warning", remark) for remark in model.remarks.values()]

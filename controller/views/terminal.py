@@ -113,6 +113,8 @@ def incident_cost(incident: Incident) -> str:
     """
     if incident.cost_s is None:
         cost = "not timed"
+    elif incident.is_rolled_back:
+        cost = "unknown after a rollback"
     elif incident.is_open:
         cost = "not caught up"
     else:

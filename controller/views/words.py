@@ -26,12 +26,12 @@ def describe_goodput(goodput: Goodput | None) -> str:
 
 
 def describe_move(move: Move) -> str:
-    """Format `node n1: GPU 0 needs a reset; the move after step 20 cost 4.1 s and 0 steps`."""
+    """Format `node n1: GPU 0 needs a reset; the move after step 20 cost 4.10 s and 0 steps`."""
     if move.step is None:
         return f"{move.reason}; a fault came during the move, and its incident has the cost"
     if move.cost_s is None or move.lost_steps is None:
         return f"{move.reason}; the cost of the move after step {move.step} is unknown until a step has followed"
-    cost = f"{duration(move.cost_s)} and {counted(move.lost_steps, 'step')}"
+    cost = f"{move.cost_s:.2f} s and {counted(move.lost_steps, 'step')}"
     return f"{move.reason}; the move after step {move.step} cost {cost}"
 
 

@@ -174,6 +174,8 @@ class ExporterEvent(LogEvent, tag="exporter", frozen=True):
 class RestartTimesEvent(LogEvent, tag="restart_times", frozen=True, kw_only=True):
     """The measurements from which `perdure inspect` derives the parts of a restart."""
 
+    shown_as = "continued"
+
     timed_ranks: int
     """The number of ranks that have reported."""
     ready_s: float | None

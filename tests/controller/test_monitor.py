@@ -508,3 +508,19 @@ def test_a_stop_that_waits_for_its_checkpoint_is_shown(job):
 def test_the_latest_step_is_known_for_the_line_about_a_lost_node(job):
     job.trained(0, range(1, 51), 1.0)
     assert job.monitor.step == 50
+
+
+def test_inspect_calls_no_job_healthy_whose_status_is_overdue(training):
+    assert "healthy" in screen(summary(training.model(later=1.0)))[0]
+    model = training.model(later=5.0)
+    assert screen(summary(model))[0] == Mentions("last seen running 5.0 s ago")
+    assert model.severity == 0  # a file system's cache must not raise an alert
+
+
+@pytest.mark.parametrize(("is_in_container", "state"), [(False, "unresponsive"), (True, "healthy")])
+def test_a_controller_on_this_machine_is_known_to_be_dead_at_once(training, monkeypatch, is_in_container, state):
+    monkeypatch.setattr("perdure.controller.history.reader.is_alive", lambda process: False)
+    monkeypatch.setattr(time, "time", lambda: training.wall)
+    if is_in_container:
+        monkeypatch.setattr("perdure.controller.monitor.pid_namespace", lambda: 1)
+    assert training.health()[0] == state

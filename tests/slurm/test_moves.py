@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -70,7 +71,11 @@ def check_views(job):
     assert (status["incident_count"], status["budget"]["max_iterations"]["used"]) == (0, 1)
     assert [(move["nodes"], move["lost_steps"]) for move in status["moves"]] == [(["n1"], 0), (["n0"], 0)]
     assert all(move["cost_s"] > 0 for move in status["moves"])
-    rounds = map(json.loads, perdure(job, "inspect", "--json").splitlines())
+    rounds = list(map(json.loads, perdure(job, "inspect", "--json").splitlines()))
+    durations = [move["cost_s"] for move in status["moves"]]
+    assert [round["restart"]["total_s"] for round in rounds[1:]] == durations
+    logged = [float(re.search(r"took (\S+) s", line["text"])[1]) for line in job.log("restart_times")]
+    assert logged == pytest.approx(durations, abs=0.01)
     assert [round["move"] for round in rounds] == [None, *status["moves"]]
     perdure(job, "report", "--output", job.run_dir / "report.html")
     report = (job.run_dir / "report.html").read_text()

@@ -53,10 +53,8 @@ def _started(round: RoundState, reserves: int, verb: str) -> str:
 
 
 def _planned(round: RoundState) -> str:
-    """Return the reason, the idle time and the moved ranks of a planned restart; empty for any other round."""
-    idle_ms = None if round.times.untimed else wording.milliseconds(round.times.idle_since, round.times.entered)
-    cost = "" if idle_ms is None else f", {idle_ms / 1000:.2f} s idle"
-    return _clauses(f"{round.follows}{cost}", round.planned_moves) if round.follows else ""
+    """Return the reason and the moved ranks of a planned restart; empty for any other round."""
+    return _clauses(round.follows, round.planned_moves) if round.follows else ""
 
 
 def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: int) -> None:

@@ -17,6 +17,7 @@ from perdure.controller.history.records import (
 )
 from perdure.controller.model.build import build_model
 from perdure.controller.model.types import Part
+from perdure.controller.views.terminal import incident_cost
 
 from ..synthetic_history import START, running
 
@@ -133,6 +134,7 @@ def test_the_cost_of_a_fault_stays_unknown_if_its_lost_steps_are_abandoned(tmp_p
     past.recover(1, step=30)
     past.trained(2, range(11, 61))
     assert past.model().incidents[0].is_open
+    assert past.model().incidents[0].is_rolled_back
 
 
 @pytest.mark.parametrize(
@@ -164,3 +166,4 @@ def test_the_steps_that_ckpt_step_gives_up_are_not_charged_to_an_earlier_kill(tm
     (incident,) = past.model().incidents
     assert incident.lost_steps == lost_steps
     assert incident.is_open == (lost_steps is None)
+    assert ("rollback" in incident_cost(incident)) == (lost_steps is None)

@@ -1,5 +1,7 @@
 """A real job divides its restarts, and names the rank that the other has waited for."""
 
+import re
+
 import pytest
 
 from ..loop_scripts import Script
@@ -42,8 +44,10 @@ def test_planned_restarts_are_divided(launch, tmp_path):
     job.wait_for(lambda: job.log("restart_times")[1:] or None, "the times of the reload")
     assert job.finish() == 0
     assert [restart.is_planned for restart in restarts_in(job)] == [True, True]
-    for restart in restarts_in(job):
+    for restart, line in zip(restarts_in(job), job.log("restart_times"), strict=True):
         assert_divided(restart)
+        logged_s = float(re.search(r"took (\S+) s", line["text"])[1])
+        assert logged_s == pytest.approx(restart.total_s, abs=0.01)
 
 
 @pytest.mark.release

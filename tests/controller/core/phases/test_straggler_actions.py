@@ -51,7 +51,7 @@ def test_a_spare_replaces_a_straggler_that_cost_more_than_a_restart() -> None:
     assert (core.index, core.seats, core.resumed) == (1, ["n0/0", "n2/0"], (8, "durable"))
     assert core.state.budget.rank_faults == 0
     assert core.logged("planned") == [Mentions("rank 1 (n1/0)", "21 s", "on_straggler=swap")]
-    assert core.logged("running")[-1] == Mentions("s idle", "n2/0 takes rank 1")
+    assert core.logged("running")[-1] == Mentions("n2/0 takes rank 1")
 
 
 def test_a_slow_rank_is_better_than_the_end_of_the_job() -> None:
