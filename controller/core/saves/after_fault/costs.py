@@ -8,6 +8,8 @@ Steps are worth the time to compute them again, with these exceptions:
 3. Steps that are safe on the local tier are worth only DURABLE_SHARE of their time for a durable checkpoint.
 4. A rescue, a standby checkpoint or a carried write is always worth ALWAYS_PAYS_S. The first two are worth any wait if
    the job is leaving a node.
+5. A standby checkpoint that a replicated local tier takes is worth no wait for the durable tier, if the job continues.
+   Waiting would protect it sooner against the loss of several nodes, but every restart would last as long as a save.
 
 Without a measurement (`saves/speeds.py`), the estimates favour keeping the steps.
 """
@@ -94,7 +96,22 @@ def of_unfinished_writes(job: JobState) -> dict[WriteKey, Tradeoff]:
         return {}
     keys = [key for key in job.round.transfers.writes if writes.can_complete(job, key)]
     keys = [key for key in keys if not standbys.is_unwanted(job, *key)]
-    return {key: _of_unfinished_write(job, key) for key in keys if not _is_outdated_standby(job, key, keys)}
+    keys = [key for key in keys if not _is_outdated_standby(job, key, keys)]
+    tradeoffs = {key: _of_unfinished_write(job, key) for key in keys}
+    for key in keys:
+        if _is_left_to_local_tier(job, key, keys):
+            tradeoffs[key] = tradeoffs[key]._replace(worth_s=0.0)
+    return tradeoffs
+
+
+def _is_left_to_local_tier(job: JobState, key: WriteKey, candidates: Sequence[WriteKey]) -> bool:
+    """Whether `key` is the durable write of a standby checkpoint that the next round can do without."""
+    save, tier = key
+    if tier is Tier.LOCAL or save not in job.round.standbys.ranks or not job.speeds.is_replicating:
+        return False
+    if job.stop.holds or writes.allows_carrying(job, tier) or must_finish_writes(job, [tier]):
+        return False
+    return (save, Tier.LOCAL) in candidates or resumable.usable_step(job) >= save.step
 
 
 def _is_outdated_standby(job: JobState, key: WriteKey, candidates: Sequence[WriteKey]) -> bool:

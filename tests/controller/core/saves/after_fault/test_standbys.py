@@ -13,7 +13,7 @@ from perdure.protocol.reports.node_health import HealthFinding, Problem
 from perdure.protocol.reports.standby import StandbyCost
 
 from ...harness import RANK
-from ...harness_with_saves import DURABLE, SavingHarness
+from ...harness_with_saves import DURABLE, LOCAL, SavingHarness
 from .rescues import leave, offer
 
 XID = HealthFinding(Problem.BROKEN_GPU, "GPU 0 had Xid 79", 0)
@@ -160,3 +160,47 @@ def test_a_stop_that_runs_out_of_time_writes_it_unless_the_last_step_is_stored(p
         job.gate(*job.seats)
         report(job, 140, SaveEvent.WRITTEN)
         assert (job.phase, len(job.logged("checkpoint"))) == (JobPhase.STOPPING, 2)
+
+
+@pytest.mark.parametrize(
+    ("situation", "waits_for_save"),
+    [
+        ("a failed process", False),
+        ("a failed GPU", False),
+        ("no spare", True),
+        ("a stop", True),
+        ("no shard copies", True),
+        ("a failed local write", True),
+    ],
+)
+def test_a_frameworks_restart_waits_for_save_only_if_the_local_tier_is_not_enough(situation, waits_for_save):
+    tiers = {"save": "/save", "trainer_save_dir": "/save", "non_persistent_local_ckpt_dir": "/local", "replication": 1}
+    settings = replace(RANK, granularity="node", active_world_size=2, min_world_size=2, **tiers)
+    job = SavingHarness((1, 1) if situation == "no spare" else (1, 1, 1), settings).open()
+    job.published(100)
+    job.do(StandbyCost(0, 0.1, 1.0))
+    copied = job.written(105, LOCAL)
+    if situation != "no shard copies":
+        for agent, node in job.nodes.items():
+            for order in job.orders(agent).replicate:
+                job.report_saves(agent, job.save_report(copied, SaveEvent.WRITTEN, LOCAL, order.place.rank, node))
+
+    def report_local(event, **fields):
+        for rank, agent in enumerate(("n0", "n1")):
+            node = job.nodes[agent]
+            job.report_saves(agent, job.save_report(job.save(110), event, LOCAL, rank, node, is_standby=True, **fields))
+
+    job.fault("n1/0", step=112)
+    if situation in ("a failed GPU", "no spare"):
+        job.checked("n1", XID)
+    if situation == "a stop":
+        job.stop()
+    begin(job, 110)
+    report_local(SaveEvent.PROGRESS, staged=StagedShard("writer"), nbytes=0)
+    job.gate(*job.seats)
+    assert job.phase is JobPhase.ABORTING
+    report_local(SaveEvent.FAILED if situation == "a failed local write" else SaveEvent.WRITTEN)
+    assert (job.phase is JobPhase.ABORTING) == waits_for_save
+    if not waits_for_save:
+        job.settle()
+        assert job.resumed == (110, "local")
