@@ -26,9 +26,6 @@ from ..state.job_state import STOP_GRACE_S, JobState
 from ..state.phase import Timer
 from ..state.saves import CheckpointRecord, TierState
 
-CLEARING_S = 30.0
-"""How long the copy waits for the deletion of a failed write. A daemon does not report a deletion that has failed."""
-
 
 def advance(job: JobState) -> bool:
     """Begin, supervise or end the final copy. Return whether the job has changed."""
@@ -90,8 +87,6 @@ def _deadline(job: JobState) -> tuple[float, str]:
     if copy.advanced_at is not None and not settings.save_is_total:
         since = copy.advanced_at
     limits = [(since + settings.save_timeout, f"in time (save_timeout={settings.save_timeout:g})")]
-    if copy.stage is CopyStage.CLEARING:
-        limits.append((copy.began + CLEARING_S, f"within {CLEARING_S:g} s"))
     if job.stop.request is not None:
         until = stop_deadline.of_final_copy(job, copy.advanced_at)
         limits.append((until, f"before the deadline of the stop (preempt_time={settings.preempt_time:g})"))

@@ -158,6 +158,16 @@ def seconds_until_given_up(job, *, advances_for_s):
     return job.now - began
 
 
+@pytest.mark.parametrize("limit_s", [10, 100])
+def test_save_timeout_limits_the_wait_for_a_deletion(limit_s):
+    job = trained(save_timeout=limit_s)
+    job.written(18, DURABLE, [0])
+    job.report_saves("n1", job.save_report(job.save(18), SaveEvent.FAILED, DURABLE, 1, why="EIO"))
+    fail(job)
+    assert seconds_until_given_up(job, advances_for_s=0) == pytest.approx(limit_s, abs=2)
+    assert wording.ended(finish(job)) == Mentions("deletion", f"save_timeout={limit_s}")
+
+
 def test_save_timeout_limits_the_time_without_progress():
     job = fail(trained())
     limit_s = job.settings.save_timeout
