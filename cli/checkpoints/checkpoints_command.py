@@ -7,7 +7,7 @@ that a running job owns. An unfinished checkpoint that has changed within the la
 import argparse
 import os
 import signal
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -39,7 +39,7 @@ from ..options import Parser
 from ..printing import CommandError, UsageError, print_note
 from . import exporting
 from .copying import copy, open_source, take_key
-from .listing import Row, encode, read_rows, single_row, size, span, table
+from .listing import Row, encode, read_rows, single_row, size, span, standby_rows, table
 from .pruning import chosen_for_step, delete, outdated
 from .verifying import committed_problems, verify
 
@@ -252,7 +252,10 @@ def existing(path: _Place, named: bool) -> _Place | None:
 
 
 def do_list(args: argparse.Namespace, directories: TierDirectories) -> ExitCode:
-    show(select_rows(directories, args.step), args, directories)
+    standbys: list[Row] = []
+    if directories.save is not None and args.step is None:
+        standbys = standby_rows(directories.save)
+    show(select_rows(directories, args.step), args, directories, standbys)
     return ExitCode.COMPLETED
 
 
@@ -445,6 +448,8 @@ def select_rows(directories: TierDirectories, step: int | None) -> list[Row]:
         return rows
     if found := [row for row in rows if row.step == step]:
         return found
+    if directories.save is not None and any(row.step == step for row in standby_rows(directories.save)):
+        raise CommandError(f"step {step} has only a standby checkpoint, which --step does not select; {steps_of(rows)}")
     raise CommandError(f"step {step} is in neither tier; {steps_of(rows)}")
 
 
@@ -459,11 +464,12 @@ def bytes_to_read(row: Row) -> int:
     return sum(found.nbytes for found in row.found)
 
 
-def show(rows: list[Row], args: argparse.Namespace, directories: TierDirectories) -> None:
+def show(rows: list[Row], args: argparse.Namespace, directories: TierDirectories, standbys: Sequence[Row] = ()) -> None:
     if args.json:
-        print_lines(*encode(rows))
-    elif rows:
-        print_lines(*table(rows))
+        print_lines(*encode(rows, standbys))
+    elif rows or standbys:
+        by_step = sorted([*rows, *standbys], key=lambda row: row.step)
+        print_lines(*table(by_step))
     else:
         print_lines(f"no checkpoints in {directories}")
 

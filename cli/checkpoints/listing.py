@@ -21,11 +21,13 @@ from ...checkpoint_io.format.marks import CERTIFIED
 from ...checkpoint_io.format.shards import read_manifest
 from ...checkpoint_io.format.sidecar import BadFormat
 from ...checkpoint_io.storage.commits.found import FoundKind, FoundSave, age_s
+from ...checkpoint_io.storage.commits.rename.untracked import scan_untracked
 from ...checkpoint_io.storage.commits.stores import checkpoint_at
 from ...checkpoint_io.storage.location import Location, storage
 from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.host.text import counted, size
 from ...protocol.training import NO_ID, training_id_of
+from ..printing import print_note
 
 HEADERS = ("step", "tier", "size", "complete", "verified", "certified", "world", "replicas", "age", "folder")
 NUMBERS = frozenset({"step", "size", "world", "replicas", "age"})
@@ -65,6 +67,8 @@ class Row(msgspec.Struct, kw_only=True):
     """Whether this local checkpoint belongs to another training than that of the listed durable directory."""
     is_abandoned: bool = False
     """Whether a rollback has left the checkpoint's branch."""
+    is_standby: bool = False
+    """Whether it is a `standby_*` beside Megatron's checkpoints."""
 
     @property
     def is_kept(self) -> bool:
@@ -126,9 +130,19 @@ def read_rows(save: Location | None, local: Path | None) -> list[Row]:
     durable = [] if save is None else [durable_row(found) for found in scan_durable(save) if found.step >= 0]
     own = [] if local is None else local_rows(local)
     if save is not None:
-        with suppress(BadFormat):  # a job reports that; the checkpoints can still be listed
+        try:
             mark_unused([*durable, *own], save)
+        except BadFormat as error:  # the checkpoints can still be listed
+            print_note("checkpoints", str(error))
     return sorted([*durable, *own], key=lambda row: (row.step, row.tier.value, row.save or SaveId(0, 0, 0)))
+
+
+def standby_rows(save: Location) -> list[Row]:
+    """Return the `standby_*` in `save`, oldest step first. They are only listed: no other action selects them."""
+    rows = [replace(durable_row(found), is_standby=True) for found in reversed(scan_untracked(save))]
+    with suppress(BadFormat):
+        mark_unused(rows, save)
+    return rows
 
 
 def mark_unused(rows: Iterable[Row], save: Location) -> None:
@@ -258,17 +272,30 @@ def cells_of(row: Row) -> tuple[str, ...]:
 
 
 def completeness(row: Row) -> str:
-    if row.complete and (row.is_foreign or row.is_abandoned):
-        but = "of another training" if row.is_foreign else "abandoned by a rollback"
-        return f"yes{', kept' if row.is_kept else ''}, but {but}"
-    if row.complete:
-        return f"yes, but {row.why}" if row.why else "yes, kept" if row.is_kept else "yes"
-    return f"{'BAD' if row.damaged else 'no'}: {row.why}"
+    if not row.complete:
+        return f"{'BAD' if row.damaged else 'no'}: {row.why}"
+    parts = ["yes"]
+    if row.is_kept:
+        parts.append("kept")
+    if row.is_standby:
+        parts.append("standby")
+    elif row.is_extra:
+        parts.append("extra")
+    if row.is_foreign:
+        parts.append("but of another training")
+    elif row.is_abandoned:
+        parts.append("but abandoned by a rollback")
+    elif row.why:
+        parts.append(f"but {row.why}")
+    return ", ".join(parts)
 
 
-def encode(rows: Iterable[Row]) -> list[str]:
-    """Return one line of JSON per checkpoint."""
-    return [json.dumps(described(row)) for row in rows]
+def encode(rows: Iterable[Row], standbys: Sequence[Row] = ()) -> list[str]:
+    """Return one line of JSON per checkpoint. Standbys are inside the last line, because programs select a line."""
+    lines = [described(row) for row in rows]
+    if lines and standbys:
+        lines[-1]["standbys"] = [described(row) for row in standbys]
+    return [json.dumps(line) for line in lines]
 
 
 def described(row: Row) -> dict[str, object]:
@@ -284,6 +311,7 @@ def described(row: Row) -> dict[str, object]:
         "verified": row.verified,
         "certified": row.certified,
         "kept": row.is_kept,
+        "extra": row.is_extra,
         "problems": list(row.problems),
         "world_size": row.world_size or None,
         "replicas": row.replicas,

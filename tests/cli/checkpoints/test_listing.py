@@ -1,0 +1,60 @@
+"""`perdure checkpoints` shows standby and extra checkpoints, and its other actions pass over the standbys."""
+
+import tarfile
+
+import pytest
+
+from perdure.checkpoint_io.format.marks import EXTRA
+from perdure.checkpoint_io.format.names import data_name
+
+from ...mentions import Mentions
+from ...tree import ROOT
+from ..checkpoint_directories import aged, call, objects, published
+
+
+@pytest.fixture
+def standby(tmp_path):
+    """A standby checkpoint of step 7 in `tmp_path`."""
+    with tarfile.open(ROOT / "tests" / "stored" / "megatron-standby-1.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    (directory,) = tmp_path.glob("standby_*")
+    return aged(directory)
+
+
+def test_a_standby_is_listed_before_the_first_checkpoint(tmp_path, standby, capsys):
+    _, line = call(capsys, "--save", tmp_path)[1].splitlines()
+    assert line == Mentions("yes, standby")
+    assert line.split()[-1] == standby.name
+    assert objects(capsys, "--save", tmp_path) == []
+
+
+def test_a_standby_gets_no_line_of_json(tmp_path, standby, capsys):
+    published(tmp_path, 5)
+    (line,) = objects(capsys, "--save", tmp_path)
+    assert line["step"] == 5
+    assert [(each["step"], each["folders"]) for each in line["standbys"]] == [(7, [str(standby)])]
+
+
+def test_no_other_action_selects_a_standby(tmp_path, standby, capsys):
+    regular = published(tmp_path, 5)
+    assert call(capsys, "prune", "--save", tmp_path, "--keep", 1, "--yes")[0] == 0
+    assert call(capsys, "prune", "--save", tmp_path, "--step", 7, "--yes")[0] == 1
+    assert call(capsys, "copy", "--save", tmp_path, "--step", 7, tmp_path / "copy")[0] == 1
+    assert call(capsys, "list", "--save", tmp_path, "--step", 7) == (1, "", Mentions("only a standby"))
+    assert "exporting step 5" in call(capsys, "export", "--save", tmp_path, tmp_path / "model")[1]
+    assert regular.exists()
+    assert standby.exists()
+
+
+def test_a_damaged_standby_changes_no_exit_code(tmp_path, standby, capsys):
+    published(tmp_path, 5)
+    (standby / data_name(0, 0)).unlink()
+    assert call(capsys, "--save", tmp_path) == (0, Mentions("BAD", standby.name), "")
+    assert call(capsys, "verify", "--save", tmp_path)[0] == 0
+
+
+def test_an_extra_checkpoint_is_marked(tmp_path, capsys):
+    published(tmp_path, 5)
+    (published(tmp_path, 6) / EXTRA).write_text("rescue\n")
+    assert [line["extra"] for line in objects(capsys, "--save", tmp_path)] == [False, True]
+    assert call(capsys, "--save", tmp_path)[1].count("yes, extra") == 1
