@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from ...protocol.blocking import run_abandonable
 from ...protocol.checkpoints import DaemonOrders, Tier
+from ...protocol.host.limited_reads import FileTooLarge
 from ...protocol.host.notes import Note
 from ...protocol.host.text import clean, counted, shell_word, size
 from ...protocol.messages.agent_daemon import Begin
@@ -57,7 +58,11 @@ def scan_home(begin: Begin) -> TrainingScan:
             here, elsewhere = attribute_attempt_ids(path, Path(begin.local, begin.node), Path(begin.job.run_dir))
             scan = replace(scan, saved_here=here, saved_elsewhere=elsewhere)
         return replace(scan, lacks_tracker=not (home / TRACKER).exists())
-    if moved := training_file.read_moved(home):
+    try:
+        moved = training_file.read_moved(home)
+    except FileTooLarge as error:
+        return replace(scan, problem=clean(str(error)))
+    if moved:
         fix = f"pass --save {shell_word(moved)}, or delete {home / MOVED} to resume from the older checkpoints"
         return replace(scan, problem=clean(f"`perdure set` has moved the training in {home} to {moved}: {fix}"))
     is_emptied = file.had_checkpoint and not training_file.has_checkpoints(home)

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from ...protocol.host.limited_reads import limited_lines
 from ...protocol.training import NO_ID, training_id_of
 from ..format.names import local_save
 from .training_file import has_checkpoints
@@ -71,4 +72,4 @@ def _headers(run_dir: Path) -> Iterator[tuple[Path, _Header]]:
 
 def _has_committed(segment: Path) -> bool:
     with open(segment, "rb") as file:
-        return any(_COMMIT in line for line in file)
+        return any(_COMMIT in line for line in limited_lines(file))

@@ -44,7 +44,7 @@ def name_on_node(training_id: int) -> str:
 def read_training(path: Location) -> TrainingFile | None:
     """Read a training's file, or return None if there is none. Raises BadFormat, OSError."""
     try:
-        found = decode_versioned(path.read_bytes(), TrainingFile, str(path), VERSION)
+        found = decode_versioned(storage(path).read_limited(), TrainingFile, str(path), VERSION)
         if found.training.id >> ID_BITS or any(attempt_id >> 63 for attempt_id in found.training.attempt_ids):
             raise ValueError("a number is out of range")
     except (FileNotFoundError, NotADirectoryError):
@@ -135,7 +135,7 @@ def lists_framework_checkpoints(home: Location) -> bool:
         return False
     for path in directory.glob(RECORD.format("*")):
         with suppress(OSError, ValueError, KeyError, TypeError):  # the ranks report a record that cannot be read
-            if json.loads(path.read_bytes())["checkpoints"]:
+            if json.loads(storage(path).read_limited())["checkpoints"]:
                 return True
     return False
 

@@ -47,7 +47,7 @@ def write_bundle(directory: Location, digests: Sequence[bytes]) -> None:
     with new_bundle(directory, len(digests)) as add:
         for rank, digest in enumerate(digests):
             path = directory / sidecar_name(rank)
-            data = path.read_bytes()
+            data = storage(path).read_limited()
             if digest_of(data) != digest:
                 raise NoBundle(f"{path} changed while it was copied")
             add(data, digest)

@@ -46,7 +46,7 @@ def bad_mark(directory: Location, rank: int = -1) -> str | None:
         names = [name for name in storage(directory).names() if _ANY_BAD.fullmatch(name)]
     for name in names:
         try:
-            text = (directory / name).read_bytes().decode(errors="replace")
+            text = storage(directory / name).read_limited().decode(errors="replace")
         except FileNotFoundError:
             continue
         except OSError as error:

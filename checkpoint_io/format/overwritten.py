@@ -5,6 +5,7 @@ They write `.metadata` last, after all ranks have finished. So the directory is 
 then it is a checkpoint of perdure, whose sizes and digests reveal the damage.
 """
 
+import os
 import pickle
 import re
 
@@ -29,10 +30,14 @@ def is_overwritten(directory: Location) -> bool:
         with open(path / DCP_METADATA, "rb") as file:
             if file.read(len(_FRAMED_PICKLES[0])) not in _FRAMED_PICKLES or not (path / sidecar_name(0)).exists():
                 return False
+            file.seek(-1, os.SEEK_END)
+            if file.read(1) != pickle.STOP:  # unfinished or damaged, and possibly huge
+                return False
+            file.seek(0)
             content = file.read()
     except (FileNotFoundError, NotADirectoryError):
         return False
-    return content.endswith(pickle.STOP) and _TORCHS_SAVE_ID.search(content) is not None
+    return _TORCHS_SAVE_ID.search(content) is not None
 
 
 def has_own_manifest(directory: Location) -> bool:

@@ -13,15 +13,18 @@ from typing import Generic, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
+from ...protocol.host.limited_reads import RECORD_LIMIT, FileTooLarge
 from ...protocol.host.threads import InlineFallbackExecutor
 from ..storage.interface import SmallFileReader
 from ..storage.location import Location, storage
-from .names import MANIFEST, MANIFEST_LIMIT, data_name, sidecar_name
+from .names import DCP_METADATA, MANIFEST, MANIFEST_LIMIT, MCORE_METADATA, data_name, sidecar_name
 from .overwritten import is_overwritten
 from .sidecar import BadFormat, Manifest, PackedSidecar, Sidecar, SidecarT, decode_manifest, decode_with_digest
 
 _BATCH = 128
 """Sidecars that are read before the first of them is decoded."""
+_METADATA_BYTES_PER_RANK = 16 << 20
+"""DCP's `.metadata` lists each rank's part of each tensor. This allows tens of thousands of tensors."""
 _SIDECAR = re.compile(r"__(\d{1,9})\.shard")
 
 _T = TypeVar("_T")
@@ -54,7 +57,21 @@ def read_manifest(directory: Location) -> Manifest:
 
 def read_sidecar(directory: Location, rank: int) -> ReadSidecar[Sidecar]:
     """Read and verify the sidecar of a rank's shard in `directory`. Raises OSError, BadFormat."""
-    return _decode_verified((directory / sidecar_name(rank)).read_bytes(), rank, Sidecar)
+    try:
+        data = storage(directory / sidecar_name(rank)).read_limited()
+    except FileTooLarge as error:
+        raise BadFormat(str(error)) from None
+    return _decode_verified(data, rank, Sidecar)
+
+
+def read_commit_file(directory: Location, name: str, manifest: Manifest) -> bytes:
+    """Read a file that the commit has written, within a limit that grows with the checkpoint. Raises OSError."""
+    limit = RECORD_LIMIT
+    if name == DCP_METADATA:
+        limit += manifest.world_size * _METADATA_BYTES_PER_RANK
+    elif name != MCORE_METADATA:
+        limit += manifest.nbytes  # a file such as `common.pt` is a copy of a saved value
+    return storage(directory / name).read_limited(limit)
 
 
 def save_id_in(directory: Location) -> SaveId | None:
@@ -98,7 +115,10 @@ def read_all(directory: Location, save: SaveId, world_size: int) -> Iterator[Rea
     with InlineFallbackExecutor(max(threads, 1)) as pool:
         for first in range(0, world_size, _BATCH):
             ranks = range(first, min(first + _BATCH, world_size))
-            contents = _map_in_threads(pool, threads, files.read, [sidecar_name(rank) for rank in ranks])
+            try:
+                contents = _map_in_threads(pool, threads, files.read, [sidecar_name(rank) for rank in ranks])
+            except FileTooLarge as error:
+                raise BadFormat(str(error)) from None
             without_items: list[PackedSidecar] = []
             for rank, data in zip(ranks, contents, strict=True):
                 shard = _decode_of_save(data, rank, save, world_size)

@@ -106,7 +106,7 @@ def names_in(directory: Location) -> list[str]:
 
 def _read_if_present(path: Location) -> bytes | None:
     try:
-        return path.read_bytes()
+        return storage(path).read_limited()
     except (FileNotFoundError, NotADirectoryError):
         return None
 
@@ -149,7 +149,7 @@ def _members_by_archive(root: Location, function: int) -> dict[str, list[Locatio
 
 
 def _packed(paths: list[Location], readers: InlineFallbackExecutor) -> bytes:
-    reads = {path.name: readers.submit(path.read_bytes) for path in paths}
+    reads = {path.name: readers.submit(storage(path).read_limited) for path in paths}
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w") as archive:
         for name, read in reads.items():
@@ -249,7 +249,7 @@ def files_for_copy(root: Location, function: int, save: SaveId, checkpoint: Loca
         yield from pack_initial_random(root, function)
     own_changes = set(filter(_OWN_CHANGES.fullmatch, names))
     for name in sorted(own_changes):
-        yield name, (checkpoint / name).read_bytes()
+        yield name, storage(checkpoint / name).read_limited()
     for rank in _ranks_with_file(root, CHANGES, function):
         changes = _changes_after(save, rank_file(root, CHANGES, function, rank))
         if changes is not None and _own_changes_name(rank) not in own_changes:
@@ -267,7 +267,7 @@ def verify_archives(checkpoint: Location) -> list[str]:
 
 
 def _intact_archive(path: Location) -> bytes:
-    content = path.read_bytes()
+    content = storage(path).read_limited()
     try:
         _unzipped(content)
     except ValueError as error:
@@ -284,7 +284,7 @@ def move_training(former: Location, new: Location) -> None:
 
     def copy(name: str) -> None:
         with suppress(FileNotFoundError):
-            storage(new / name).write_own((former / name).read_bytes())
+            storage(new / name).write_own(storage(former / name).read_limited())
 
     with InlineFallbackExecutor(THREADS) as threads:
         list(threads.map(copy, names))

@@ -30,6 +30,7 @@ import torch
 from ...protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, ShardPlace, Tier, places_of
 from ...protocol.errors import PerdureError
 from ...protocol.host.files import OUTAGE
+from ...protocol.host.limited_reads import FileTooLarge
 from ...protocol.host.notes import described
 from ..directory.catalog import committed_directory
 from ..format.bundle import Bundle, NoBundle
@@ -40,7 +41,7 @@ from ..format.save_index import lies_in
 from ..format.shards import read_manifest, save_id_in
 from ..format.sidecar import BadFormat, DataFile, Item, Sidecar, checkpoint_digest, decode_sidecar, digest_of
 from ..storage.commits.stores import checkpoint_store
-from ..storage.location import Location
+from ..storage.location import Location, storage
 from ..writer.offers import MemoryFile, request
 from ..writer.transfer import OnReport
 from .outages import patiently
@@ -415,9 +416,11 @@ class Shards:
             return data
         path = directory / sidecar_name(rank)
         try:
-            data = patiently(path.read_bytes, self._patience_s(tier))
+            data = patiently(storage(path).read_limited, self._patience_s(tier))
         except FileNotFoundError:
             raise
+        except FileTooLarge as error:
+            raise BadShard(str(error)) from None
         except OSError as error:
             raise Unreadable(f"{path}: {error}") from error
         if bundle is not None and digest_of(data) != bundle.digests[rank]:

@@ -23,6 +23,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeVar
 
+from ...protocol.host.limited_reads import FileTooLarge
+
 _T = TypeVar("_T")
 
 ENDPOINT_VARIABLES = ("AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3")
@@ -112,6 +114,8 @@ def request(root: str, url: str, send: Callable[[Any], _T], purpose: Purpose = P
     try:
         client = _client(root, purpose)
         return send(client)
+    except FileTooLarge:
+        raise
     except StoreError as error:
         failure: OSError = StoreError(error.errno, error.strerror, url)
     except BaseException as error:

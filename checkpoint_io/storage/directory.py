@@ -22,6 +22,7 @@ from ...protocol.host.files import (
     write_all,
     write_atomic,
 )
+from ...protocol.host.limited_reads import RECORD_LIMIT, read_limited
 from ...protocol.host.text import clean, size
 from .claim_file import LockedClaimFile
 from .interface import (
@@ -33,7 +34,6 @@ from .interface import (
     Storage,
     Wording,
     WriteFile,
-    describe_excess,
 )
 
 THREADS = 8
@@ -85,17 +85,14 @@ class DirectoryStorage:
     def reads_at_once(self, busy_cores: int) -> int:
         return busy_cores
 
-    def read_limited(self, limit: int) -> bytes:
-        nbytes = self.stat().size
-        if nbytes > limit:
-            raise OSError(errno.EFBIG, describe_excess(nbytes, limit), str(self._path))
-        return self._path.read_bytes()
+    def read_limited(self, limit: int = RECORD_LIMIT) -> bytes:
+        return read_limited(self._path, limit)
 
     def read_note(self) -> str:
         if self._path.is_symlink():
             return os.readlink(self._path).removeprefix(_LINK_PREFIX)
         try:
-            return os.fsdecode(self._path.read_bytes()).strip()
+            return os.fsdecode(read_limited(self._path)).strip()
         except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
             return ""
 
@@ -259,8 +256,7 @@ class _SmallFiles:
         return THREADS if count > THREADS else 0
 
     def read(self, name: str) -> bytes:
-        with open(f"{self._directory}/{name}", "rb", buffering=0) as file:
-            return file.readall()
+        return read_limited(f"{self._directory}/{name}")
 
     def size(self, name: str) -> int:
         return os.stat(f"{self._directory}/{name}").st_size

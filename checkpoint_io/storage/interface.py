@@ -9,6 +9,8 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import BinaryIO, NamedTuple, Protocol
 
+from ...protocol.host.limited_reads import RECORD_LIMIT
+
 Guard = Callable[[], None]
 """Is called immediately before a change, which it prevents by raising."""
 
@@ -21,11 +23,6 @@ WriteFile = Callable[[str, int, Iterable[bytes]], None]
 
 def unguarded() -> None:
     """Allow every change: the default `Guard`, for callers that no controller can replace."""
-
-
-def describe_excess(nbytes: int, limit: int) -> str:
-    """Return the message of `Storage.read_limited` for a file that is too large."""
-    return f"the file has {nbytes:,} bytes, and the limit is {limit:,}; restore it from a copy"
 
 
 class FileInfo(NamedTuple):
@@ -160,8 +157,8 @@ class Storage(Protocol):
         """Return how many large reads to run at once, given the number of cores that the caller may keep busy."""
         ...
 
-    def read_limited(self, limit: int) -> bytes:
-        """Return the file's contents. If it has more than `limit` bytes, raise OSError (EFBIG) without reading it."""
+    def read_limited(self, limit: int = RECORD_LIMIT) -> bytes:
+        """Return the file's contents. If it has more than `limit` bytes, raise FileTooLarge without reading it."""
         ...
 
     def read_note(self) -> str:

@@ -21,6 +21,7 @@ from typing import Any, BinaryIO, TypeVar
 
 from ...protocol.host.directory_trial import TRIAL, problem_of
 from ...protocol.host.files import TRANSIENT
+from ...protocol.host.limited_reads import RECORD_LIMIT, FileTooLarge, check_size
 from ...protocol.host.memory import room
 from ...protocol.host.syscalls import memfd_create
 from ..memory_budget import LEAST_FREE
@@ -35,7 +36,6 @@ from .interface import (
     Storage,
     Wording,
     WriteFile,
-    describe_excess,
 )
 
 PART = 16 << 20
@@ -176,21 +176,21 @@ class ObjectPath:
 
     def read_note(self) -> str:
         try:
-            return os.fsdecode(self.read_bytes()).strip()
+            return os.fsdecode(self.read_limited()).strip()
         except FileNotFoundError:
             return ""
 
     def read_bytes(self) -> bytes:
         return self.read_versioned()[0]
 
-    def read_limited(self, limit: int) -> bytes:
+    def read_limited(self, limit: int = RECORD_LIMIT) -> bytes:
         return self.read_versioned(limit)[0]
 
     def read_versioned(self, limit: int | None = None) -> tuple[bytes, Version]:
         def get(client: Any) -> tuple[bytes, Version]:
             reply = client.get(self.key)
-            if limit is not None and reply.meta["size"] > limit:
-                raise StoreError(errno.EFBIG, describe_excess(reply.meta["size"], limit))
+            if limit is not None:
+                check_size(str(self), reply.meta["size"], limit)
             version = {name: reply.meta[name] for name in ("e_tag", "version") if reply.meta[name] is not None}
             return bytes(reply.bytes()), version
 
@@ -243,7 +243,7 @@ class ObjectPath:
                     raise
             found: tuple[bytes, Version] | tuple[None, None] = None, None
             with suppress(FileNotFoundError):
-                found = self.read_versioned()
+                found = self.read_versioned(max(len(data), RECORD_LIMIT))
             if found[0] == data:
                 return
             if found[1] != version:
@@ -440,7 +440,7 @@ class _ListedObjects:
         return REQUESTS
 
     def read(self, name: str) -> bytes:
-        return (self.prefix / name).read_bytes()
+        return (self.prefix / name).read_limited()
 
     def size(self, name: str) -> int:
         if name in self.listed:
@@ -461,7 +461,11 @@ class _ClaimObject:
     @contextmanager
     def open(self) -> Generator[OpenClaim]:
         refreshed = self._path.stat().modified
-        yield OpenClaim(self._path.read_bytes(), refreshed)
+        try:
+            content = self._path.read_limited()
+        except FileTooLarge:
+            content = b""  # like any damaged claim, it expires
+        yield OpenClaim(content, refreshed)
 
     def write(self, content: bytes) -> None:
         self._path.write(content)

@@ -36,6 +36,7 @@ from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.directory_trial import let_trials_finish
 from ...protocol.host.interfaces import NoSuchInterface, address_of_interface
+from ...protocol.host.limited_reads import FileTooLarge, read_limited
 from ...protocol.log_events.job import LimitsEvent, SettingEvent, SettingsEvent
 from ...protocol.log_events.processes import FailoverControllerEvent, LeaseEvent, ReplacedEvent
 from ...protocol.names import are_random_ids
@@ -142,7 +143,7 @@ def main(args: argparse.Namespace) -> int:
             code = _lead(args, chosen, job, directory, lease, is_running=is_running)
         if path != requested:
             with suppress(OSError):  # the batch script would otherwise take code 143 for a killed controller
-                (requested / directory.verdict.name).write_bytes(directory.verdict.read_bytes())
+                (requested / directory.verdict.name).write_bytes(read_limited(directory.verdict))
         return code
     except USER_ERRORS as error:
         refusals: list[BaseException] = [error]
@@ -447,8 +448,8 @@ def _run_controller(
             identity=job_identity(directory, job, failover=args.deputy, series=series, element=element),
         )
         for path, mode in ((directory.keys, 0o600), (directory.identity, 0o644)):
-            with suppress(FileNotFoundError):
-                memory.journal.keep(path.name, path.read_bytes(), mode, is_written=True)
+            with suppress(FileNotFoundError, FileTooLarge):
+                memory.journal.keep(path.name, read_limited(path), mode, is_written=True)
         gc.set_threshold(COLLECT_AFTER)
         try:
             code = trio.run(Controller(options, directory, keys, memory, logbook).run)

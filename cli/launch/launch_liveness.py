@@ -31,6 +31,7 @@ BEATING_AGENTS = 4
 WATCH_S = 10.0
 POLLS = 40
 """A watch counts its reads of the file instead of the time, so that a pause of the file server is no evidence."""
+_BEAT_BYTES = 8
 
 
 class LaunchLiveness:
@@ -102,11 +103,12 @@ class LaunchLiveness:
     def _beat(self, key: str, flags: int = 0) -> None:
         """Overwrite the file in place, which a full disk allows. Closing it makes NFS show it to other nodes."""
         with suppress(OSError), open(os.open(self._beat_path(key), os.O_WRONLY | flags, 0o600), "wb") as file:
-            file.write(secrets.token_bytes(8))
+            file.write(secrets.token_bytes(_BEAT_BYTES))
 
     def _read_beat(self, key: str) -> bytes | None:
         try:
-            return self._beat_path(key).read_bytes()
+            with self._beat_path(key).open("rb") as file:
+                return file.read(_BEAT_BYTES)
         except OSError as error:
             if error.errno in (errno.ENOENT, errno.ESTALE):  # the latter if another node has just removed the file
                 return None

@@ -20,6 +20,7 @@ from ...controller.journal.journal import read_header
 from ...controller.journal.run_directory import create_run_directory
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.files import remove_file, write_atomic
+from ...protocol.host.limited_reads import read_limited
 from ...protocol.host.lookup import refresh_lookup
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import decode_versioned
@@ -182,7 +183,7 @@ class LaunchRegistry:
         names = (re.fullmatch(r"(\d+)\.json", name) for name in os.listdir(self.path))
         number = max((int(found[1]) for found in names if found), default=0)
         path = self.path / f"{number}.json"
-        return number, decode_versioned(path.read_bytes(), LaunchTable, path) if number else LaunchTable()
+        return number, decode_versioned(read_limited(path), LaunchTable, path) if number else LaunchTable()
 
     def _write(self, number: int, table: LaunchTable) -> bool:
         """Create version `number` of the table. Return False if another process was first."""

@@ -11,6 +11,7 @@ import trio
 
 from ...protocol.blocking import run_abandonable
 from ...protocol.host.files import sync_directory, write_atomic
+from ...protocol.host.limited_reads import read_limited
 from ...protocol.host.notes import Warn
 from ...protocol.run_files.versions import NewerFormat, decode_versioned, encode_readable
 from ..core.state.verdicts import Cases
@@ -38,7 +39,7 @@ class CasesFile:
         why = f"it has not answered for {TIMEOUT_S:g} s"
         with trio.move_on_after(TIMEOUT_S):
             try:
-                data = await run_abandonable(self._path.read_bytes)
+                data = await run_abandonable(lambda: read_limited(self._path))
                 return decode_versioned(data, _Content, self._path).cases
             except (FileNotFoundError, NotADirectoryError, PermissionError):
                 return ()  # the agents report a directory that cannot be used

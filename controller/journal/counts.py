@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ...protocol.exit_codes import ExitCode
+from ...protocol.host.limited_reads import limited_lines, read_limited
 from ...protocol.log_events.processes import JournalEvent
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import decode_versioned, encode_readable
@@ -56,7 +57,7 @@ def past_of(directory: RunDirectory, logbook: Logbook) -> AttemptCarryover:
         if not counts.exists() and read_header(journal).format == 1:
             past = _counts_of_format_1(journal, last_attempt / directory.log_json.name)
         else:
-            past = decode_versioned(counts.read_bytes(), StoredCounts, counts).past
+            past = decode_versioned(read_limited(counts), StoredCounts, counts).past
     except (OSError, JournalError, msgspec.MsgspecError) as error:
         text = f"the retry count is reset, because that of the previous attempt cannot be read: {error}"
         logbook.line(JournalEvent(text, level="warning"))
@@ -138,8 +139,8 @@ def _counts_of_format_1(journal: Path, log: Path) -> AttemptCarryover:
         msgspec.msgpack.decode(first, type=tuple[float, _FirstEvent])[1].past if first else AttemptCarryover()
     )
     if log.exists():
-        with log.open("rb") as lines:
-            for line in filter(None, map(_decode_line, lines)):
+        with log.open("rb") as file:
+            for line in filter(None, map(_decode_line, limited_lines(file))):
                 counts.take(line)
     return counts.result()
 

@@ -10,6 +10,7 @@ import secrets
 import msgspec
 
 from ...protocol.checkpoints import JobIdentity
+from ...protocol.host.limited_reads import read_limited
 from ...protocol.host.text import clean
 from ...protocol.run_files.versions import decode_versioned
 from .run_directory import RunDirectory
@@ -39,7 +40,7 @@ def job_identity(
     file = directory.identity
     path = clean(str(directory.path.resolve()))
     try:
-        stored = decode_versioned(file.read_bytes(), StoredIdentity, file)
+        stored = decode_versioned(read_limited(file), StoredIdentity, file)
     except (OSError, msgspec.MsgspecError):
         stored = None
     if stored is None or not stored.token.isalnum() or (stored.path != path and not failover):

@@ -25,6 +25,7 @@ from pathlib import Path
 import msgspec
 
 from ...protocol.host.files import FULL, delete_tree, new_file, sync_directory
+from ...protocol.host.limited_reads import read_limited
 from ...protocol.host.lookup import refresh_lookup
 from ...protocol.host.process_id import ProcessId, boot_id, is_alive, pid_namespace, this_process
 from ...protocol.run_files.versions import decode_versioned
@@ -61,7 +62,7 @@ class ClaimHolder(msgspec.Struct, frozen=True):
 
 def _read_holder(claim: Path) -> ClaimHolder | None:
     try:
-        return decode_versioned((claim / "holder").read_bytes(), ClaimHolder, claim)
+        return decode_versioned(read_limited(claim / "holder"), ClaimHolder, claim)
     except (OSError, msgspec.MsgspecError):
         return None
 

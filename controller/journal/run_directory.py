@@ -22,6 +22,7 @@ import msgspec
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.directory_trial import TRIAL, TRIAL_S, Problem, check_writable, within
 from ...protocol.host.files import delete_tree, remove_file, rename_durably, sync_directory, write_atomic
+from ...protocol.host.limited_reads import LINE_LIMIT, read_limited
 from ...protocol.host.ownership import is_own, others_access
 from ...protocol.host.text import shell_word
 from ...protocol.run_files.verdict import JobEnd
@@ -81,9 +82,9 @@ class RunDirectory:
             try:
                 if path in histories:
                     with path.open("rb") as file:
-                        decode_versioned(file.readline(), msgspec.Raw, path, HISTORY_VERSION)
+                        decode_versioned(file.readline(LINE_LIMIT), msgspec.Raw, path, HISTORY_VERSION)
                 elif path.is_file():
-                    decode_versioned(path.read_bytes(), msgspec.Raw, path)
+                    decode_versioned(read_limited(path), msgspec.Raw, path)
             except NewerFormat as error:
                 raise RunDirectoryError(str(error)) from None
             except (OSError, msgspec.MsgspecError):

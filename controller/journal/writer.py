@@ -17,6 +17,7 @@ from functools import partial
 
 from ...protocol.host.background import start_thread
 from ...protocol.host.files import describe_space, remove_file
+from ...protocol.host.limited_reads import FileTooLarge, read_limited
 from ...protocol.log_events.base import LogEvent
 from ...protocol.log_events.processes import JournalEvent, VerdictEvent
 from .format import JournalError, JournalHeader
@@ -235,7 +236,9 @@ class JournalWriter:
 
     def _is_intact(self, name: str) -> bool:
         try:  # a file that was overwritten on a full disk is padded
-            return (self._directory.path / name).read_bytes().strip() == self._files[name][0].strip()
+            return read_limited(self._directory.path / name).strip() == self._files[name][0].strip()
+        except FileTooLarge:
+            return False
         except OSError as error:
             if error.errno in (errno.ENOENT, errno.ESTALE):
                 return False

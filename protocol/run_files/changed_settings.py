@@ -8,6 +8,7 @@ from ..config.changeable import refusal_of
 from ..config.given_sections import DEFAULT_LIMITS, SECTIONS, as_fields
 from ..config.knobs import Value, limits_of, parse, written_limits
 from ..config.rules import UnreadableConfiguration, Violation
+from ..host.limited_reads import read_limited
 from ..settings import KNOBS
 from .versions import decode_versioned, encode_readable
 
@@ -46,7 +47,7 @@ def read_changed(run_dir: Path) -> dict[str, ChangedSetting]:
     """Return the changed settings of the job in `run_dir`. Raises UnreadableConfiguration."""
     path = run_dir / NAME
     try:
-        content = decode_versioned(path.read_bytes(), _Content, path)
+        content = decode_versioned(read_limited(path), _Content, path)
         changed = {name: _parsed(name, entry) for name, entry in content.settings.items()}
     except FileNotFoundError:
         return {}

@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 
 from ..exactness import NO_EVIDENCE, Exactness, ResumeResult
+from ..host.limited_reads import read_limited
 from ..remarks import Remarks
 from .versions import decode_versioned
 
@@ -49,6 +50,6 @@ class JobEnd(msgspec.Struct, frozen=True):
     def read(path: Path) -> "JobEnd | None":
         """Return the job's exit status, or None if `path` is missing. Raises OSError, or MsgspecError if invalid."""
         try:
-            return decode_versioned(path.read_bytes(), JobEnd, path)
+            return decode_versioned(read_limited(path), JobEnd, path)
         except FileNotFoundError:
             return None

@@ -64,7 +64,7 @@ class RunRecord:
         """Return the run's value for `key`, or None."""
         if key not in self._values:
             try:
-                stored = json.loads(self._patiently(lambda: self._path(key).read_bytes()))
+                stored = json.loads(self._patiently(lambda: storage(self._path(key)).read_limited()))
                 if stored["format"] != FORMAT:
                     raise ValueError(f"format {stored['format']} needs a newer perdure")
                 self._values[key] = stored["value"]

@@ -80,7 +80,7 @@ _unwritten: dict[Location, ChangesBySave] = {}
 
 def _read_file(path: Location) -> ChangesBySave:
     try:
-        contents = msgspec.json.decode(path.read_bytes(), type=_Contents)
+        contents = msgspec.json.decode(storage(path).read_limited(), type=_Contents)
     except (FileNotFoundError, NotADirectoryError):
         return {}
     except msgspec.DecodeError as error:

@@ -12,6 +12,7 @@ from pathlib import Path
 from ...checkpoint_io.format.side_files import DIVERGENCE
 from ...protocol.divergence import LossReport, LossState
 from ...protocol.host.files import write_atomic
+from ...protocol.host.limited_reads import read_limited
 
 FORMAT = 1
 
@@ -25,7 +26,7 @@ class DivergenceFile:
     def read(self) -> int | None:
         """Return the first step whose loss was not finite, as of the latest checkpoint."""
         with suppress(OSError, ValueError):
-            match json.loads(self._path.read_bytes()):
+            match json.loads(read_limited(self._path)):
                 case {"format": int(version), "step": int(step)} if version == FORMAT:
                     return step
                 case _:

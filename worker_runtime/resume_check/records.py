@@ -24,6 +24,7 @@ from ...checkpoint_io.format.side_files import STEP_RECORDS, rank_file
 from ...checkpoint_io.storage.location import location_of, storage
 from ...protocol.checkpoints import RESUME_CANDIDATES, SaveId
 from ...protocol.host.background import start_thread
+from ...protocol.host.limited_reads import FileTooLarge
 from ...protocol.messages.agent_rank import Enter
 from ...protocol.optional.switches import RESUME_CHECK
 from ...protocol.settings import Settings
@@ -211,7 +212,7 @@ class RecordFile:
         def read() -> None:
             try:
                 root, name = self._deferred_file()
-                results.append(decode((location_of(root) / name).read_bytes()))
+                results.append(decode(storage(location_of(root) / name).read_limited()))
             except Exception:
                 results.append([])
 
@@ -252,8 +253,8 @@ class RecordFile:
             path = rank_file(root, directory, self._enter.function, self._enter.rank)
             if self._earlier is None:
                 try:
-                    self._earlier = decode(path.read_bytes())
-                except FileNotFoundError:
+                    self._earlier = decode(storage(path).read_limited())
+                except (FileNotFoundError, FileTooLarge):
                     self._earlier = []
             if added is not self._written:
                 content = msgspec.json.encode(_Contents(FORMAT, _latest([*self._earlier, *added])))

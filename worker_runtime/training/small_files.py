@@ -7,7 +7,7 @@ from ..identity.record import current
 def read_file(place: str) -> bytes | None:
     """Return the file's contents, or None if it does not exist. Raises OSError."""
     try:
-        return location_of(place).read_bytes()
+        return storage(location_of(place)).read_limited()
     except FileNotFoundError:
         return None
 

@@ -11,7 +11,7 @@ import xxhash
 
 from ...format import names
 from ...format.pieces import COMMON
-from ...format.shards import read_all, read_manifest
+from ...format.shards import read_all, read_commit_file, read_manifest
 from ...format.side_files import NamedFiles, files_for_copy
 from ...format.sidecar import (
     CHUNK,
@@ -68,7 +68,7 @@ class CopySource:
         digests: list[bytes] = []
         for sidecar in self.sidecars:
             name = names.sidecar_name(sidecar.rank)
-            content = (self.directory / name).read_bytes()
+            content = storage(self.directory / name).read_limited()
             digests.append(digest_of(content))
             yield name, content
         if checkpoint_digest(digests).hex() != self.manifest.digest:
@@ -78,14 +78,14 @@ class CopySource:
         """Like `sidecar_files`, for all metadata files."""
         yield from self.sidecar_files()
         metadata = self.directory / names.DCP_METADATA
-        content = metadata.read_bytes()
+        content = read_commit_file(self.directory, names.DCP_METADATA, self.manifest)
         if digest_of(content).hex() != self.manifest.metadata:
             raise CopyError(f"{metadata} is damaged: its digest differs from the manifest")
         yield names.DCP_METADATA, content
         if (self.directory / COMMON).exists():
-            yield COMMON, (self.directory / COMMON).read_bytes()
+            yield COMMON, read_commit_file(self.directory, COMMON, self.manifest)
         for name in (names.MCORE_METADATA, names.MANIFEST):
-            yield name, (self.directory / name).read_bytes()
+            yield name, storage(self.directory / name).read_limited()
 
     def side_files(self) -> NamedFiles:
         """Like `sidecar_files`, for the side files on which a resume depends."""

@@ -1,6 +1,9 @@
 """The tracker file, `latest_checkpointed_iteration.txt`, in which Megatron looks up the newest usable checkpoint."""
 
+from contextlib import suppress
+
 from ....protocol.checkpoints import SaveId, abandoned_by_rollback
+from ....protocol.host.limited_reads import FileTooLarge
 from ...format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
 from ...format.marks import RESUME_ONLY
 from ...format.names import TRACKER, committed_name, committed_steps
@@ -17,8 +20,8 @@ _WRITES = 10
 def read_tracker(root: Location) -> int | None:
     """Return the step in `latest_checkpointed_iteration.txt`, or None if the file is missing or holds no step."""
     try:
-        text = (root / TRACKER).read_bytes().strip()
-    except FileNotFoundError:
+        text = storage(root / TRACKER).read_limited().strip()
+    except (FileNotFoundError, FileTooLarge):
         return None
     if not text.isdigit():
         return None
@@ -67,11 +70,12 @@ def copy_train_state(root: Location, step: int, guard: Guard = unguarded) -> boo
     """Point Megatron Bridge's own tracker file at `step`, if Bridge has saved that step. Return whether it changed."""
     tracker = root / TRAIN_STATE_TRACKER
     try:
-        content = (root / committed_name(step) / TRAIN_STATE).read_bytes()
-    except FileNotFoundError:
+        content = storage(root / committed_name(step) / TRAIN_STATE).read_limited()
+    except (FileNotFoundError, FileTooLarge):
         return False
-    if tracker.exists() and tracker.read_bytes() == content:
-        return False
+    with suppress(FileNotFoundError, FileTooLarge):
+        if storage(tracker).read_limited(len(content)) == content:
+            return False
     storage(tracker).write(content, guard=guard)
     return True
 

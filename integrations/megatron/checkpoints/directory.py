@@ -34,6 +34,7 @@ from ....checkpoint_io.format.pieces import COMMON, COMMON_ENTRY
 from ....checkpoint_io.format.shards import read_manifest, sidecar_ranks
 from ....checkpoint_io.storage.commits.tracker import copy_train_state, read_tracker
 from ....protocol.host.files import sync_directory, write_atomic
+from ....protocol.host.limited_reads import FileTooLarge, read_limited
 from ....worker_runtime.training.boundary.files import remove
 from .origin import ORIGIN_FILE, Origin, decode_origin
 
@@ -77,9 +78,11 @@ def tracked_step(root: Path) -> int:
     A `release` checkpoint has no step.
     """
     try:
-        content = (root / TRAIN_STATE_TRACKER).read_bytes()
+        content = read_limited(root / TRAIN_STATE_TRACKER)
     except FileNotFoundError:  # the deletion of the only checkpoint may remove it at any time
         return read_tracker(root) or -1
+    except FileTooLarge:
+        content = b""
     with suppress(Exception):  # torch raises many kinds for a damaged file
         counters = torch.load(io.BytesIO(content), weights_only=True)
         if counters.get("release"):
@@ -127,7 +130,7 @@ def is_kept(checkpoint: Path) -> bool:
 def read_origin(checkpoint: Path) -> Origin | None:
     """Raises ValueError if the file is damaged."""
     try:
-        return decode_origin((checkpoint / ORIGIN_FILE).read_bytes())
+        return decode_origin(read_limited(checkpoint / ORIGIN_FILE))
     except FileNotFoundError:
         return None
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from ....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ....checkpoint_io.format.names import TRACKER, committed_name
+from ....protocol.host.limited_reads import FileTooLarge, read_limited
 from ....worker_runtime.training.boundary.files import is_url
 from .directory import read_origin, tracked_step
 from .option import REQUIRED, TESTED, has_foreign_manager, other_value
@@ -107,8 +108,8 @@ def tracker_digest(root: Path) -> str:
     """Return a digest of Megatron's tracker files. It has their times, as another training may reach the same step."""
     facts: list[object] = []
     for path in (root / TRACKER, root / TRAIN_STATE_TRACKER):
-        with suppress(FileNotFoundError):
-            facts += [path.read_bytes(), int(path.stat().st_mtime)]
+        with suppress(FileNotFoundError, FileTooLarge):
+            facts += [read_limited(path), int(path.stat().st_mtime)]
     return hashlib.sha256(repr(facts).encode()).hexdigest()[:16]
 
 

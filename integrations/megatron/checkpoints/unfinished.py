@@ -10,6 +10,7 @@ from pathlib import Path
 
 from ....checkpoint_io.format.names import committed_name
 from ....protocol.host.files import write_atomic
+from ....protocol.host.limited_reads import read_limited
 from ....worker_runtime.training.boundary.files import remove
 from .directory import SUPERSEDED, is_perdures, tracked_step
 from .origin import ORIGIN_FILE, Origin, decode_origin
@@ -31,7 +32,7 @@ def record_uncommitted(save: Path, origin: Origin) -> None:
 def read_uncommitted(save: Path) -> Origin | None:
     """Return the origin of an earlier round that has ended during a save, if there is one."""
     try:
-        return decode_origin((save / RECORD).read_bytes())
+        return decode_origin(read_limited(save / RECORD))
     except (FileNotFoundError, ValueError):
         return None
 

@@ -20,6 +20,7 @@ from perdure.checkpoint_io.format.sidecar import checkpoint_digest, decode_sidec
 from perdure.checkpoint_io.storage.commits import found
 from perdure.checkpoint_io.storage.commits.marker.layout import DELETED, data_directory
 from perdure.checkpoint_io.storage.commits.stores import checkpoint_store
+from perdure.checkpoint_io.storage.directory import DirectoryStorage
 from perdure.checkpoint_io.storage.location import location_of
 from perdure.protocol import checkpoints
 from perdure.protocol.checkpoints import CommitOrder, SaveEvent, SaveId
@@ -85,15 +86,16 @@ def usable(root, **changes):
 
 def fail_reads(monkeypatch, part, number):
     """Make the files whose path contains `part` unreadable. Return a list whose emptying ends the fault."""
-    read_bytes = Path.read_bytes
+    read_limited = DirectoryStorage.read_limited
     faults = [number]
 
-    def read(path):
+    def read(file, *limit):
+        path = file.mounted_path()
         if faults and part in str(path):
             raise OSError(number, os.strerror(number), str(path))
-        return read_bytes(path)
+        return read_limited(file, *limit)
 
-    monkeypatch.setattr(Path, "read_bytes", read)
+    monkeypatch.setattr(DirectoryStorage, "read_limited", read)
     return faults
 
 

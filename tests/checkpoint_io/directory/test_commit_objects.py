@@ -314,4 +314,4 @@ def test_an_oversized_manifest_makes_a_checkpoint_unreadable(root, upload):
     (root / committed_name(FIRST.step) / MANIFEST).write(bytes(MANIFEST_LIMIT + 1))
     (found,) = scan_durable(root)
     assert found.is_unreadable
-    assert "the limit is 1,048,576" in found.why
+    assert f"{root / committed_name(FIRST.step) / MANIFEST} has 1,048,577 bytes, and the limit is" in found.why

@@ -10,11 +10,11 @@ from perdure.cli.launch.launch_liveness import LaunchLiveness
 def test_a_heartbeat_file_that_another_node_removes_is_no_error(tmp_path, monkeypatch):
     """On NFS, each agent of a step watches the killed launch, and the first to finish removes its file."""
 
-    def stale(path):
+    def stale(path, mode):
         raise OSError(errno.ESTALE, "Stale file handle")
 
     (tmp_path / "alive").touch()
-    monkeypatch.setattr(Path, "read_bytes", stale)
+    monkeypatch.setattr(Path, "open", stale)
     assert LaunchLiveness(tmp_path).alive(["killed"]) == set()
 
 

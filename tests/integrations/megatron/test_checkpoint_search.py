@@ -1,7 +1,6 @@
 """A first load of Bridge whose tracker files name a checkpoint that is gone."""
 
 import shutil
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -11,6 +10,7 @@ from perdure.checkpoint_io.directory.commit import commit
 from perdure.checkpoint_io.directory.prune import prune
 from perdure.checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from perdure.checkpoint_io.format.names import TRACKER
+from perdure.integrations.megatron.checkpoints import directory
 from perdure.integrations.megatron.checkpoints import search as checkpoint_search
 from perdure.integrations.megatron.checkpoints.origin import Origin
 from perdure.integrations.megatron.checkpoints.ranks import CannotResume
@@ -74,12 +74,12 @@ def test_an_order_to_delete_another_save_of_the_step_keeps_the_tracker_files(tmp
 
 def test_the_tracker_files_may_be_removed_while_the_search_reads_them(search, tmp_path, monkeypatch):
     save = committed(tmp_path, 3)
-    read_bytes = Path.read_bytes
+    read_limited = directory.read_limited
 
     def read_after_deletion(path):
-        monkeypatch.setattr(Path, "read_bytes", read_bytes)
+        monkeypatch.setattr(directory, "read_limited", read_limited)
         prune(tmp_path, save, Tier.DURABLE, "", warn=pytest.fail)
-        return read_bytes(path)
+        return read_limited(path)
 
-    monkeypatch.setattr(Path, "read_bytes", read_after_deletion)
+    monkeypatch.setattr(directory, "read_limited", read_after_deletion)
     assert not search.tracks_rejected()

@@ -275,7 +275,9 @@ def test_restored_state_dicts_are_not_kept_alive(tmp_path):
 
 def test_a_storage_error_fails_only_the_round(tmp_path, monkeypatch):
     saved = Trainer(tmp_path).run(EXACT["nothing"]).saved
-    monkeypatch.setattr("pathlib.Path.read_bytes", Mock(side_effect=OSError("stale file handle")))
+    monkeypatch.setattr(
+        "perdure.checkpoint_io.storage.directory.read_limited", Mock(side_effect=OSError("stale file handle"))
+    )
     with pytest.raises(OSError, match="stale"):
         Trainer(tmp_path, saved)
 

@@ -1,5 +1,6 @@
 """The set of compiled code in the run directory, and its transfers, without torch."""
 
+import os
 import pickle
 import random
 import shutil
@@ -202,6 +203,18 @@ def test_a_damaged_part_is_left_out_and_written_again(cluster):
     for path in cluster.shared_parts():
         path.write_bytes(path.read_bytes()[:9])
     assert cluster.load() == contents(TUNING)
+    cluster.compile(*FILES)
+    assert cluster.load() == contents(*FILES)
+
+
+def test_oversized_files_are_not_loaded_and_are_written_again(cluster):
+    cluster.compile(*FILES)
+    for path in cluster.shared_parts():
+        os.truncate(path, 600_000_000)
+    assert cluster.load() == contents(TUNING)
+    os.truncate(cluster.store().path, 600_000_000)
+    with pytest.raises(Unusable, match="600,000,000 bytes"):
+        cluster.load()
     cluster.compile(*FILES)
     assert cluster.load() == contents(*FILES)
 

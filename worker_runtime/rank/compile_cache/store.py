@@ -30,6 +30,7 @@ from msgspec.structs import replace
 
 from ....checkpoint_io.format.directory_key import is_seal, make_key, read_keys, seal
 from ....protocol.host.files import TRASH, delete_tree, free_space, remove_file, write_atomic
+from ....protocol.host.limited_reads import RECORD_LIMIT, FileTooLarge, read_limited
 from .entries import CacheFile, Entry, Kind, divide, join, name_of, size_in
 
 IN_RUN_DIRECTORY = "compiled"
@@ -123,7 +124,9 @@ class Store:
 
     def _read(self) -> RankFile:
         try:
-            data = self.path.read_bytes()
+            data = read_limited(self.path)
+        except FileTooLarge as error:
+            raise Unusable(str(error)) from None
         except FileNotFoundError:
             return RankFile(1, self.owner, ())
         body = data[SEAL_BYTES:]
@@ -143,10 +146,12 @@ class Store:
             return join(entry, b"")
         path = self._shared / entry.shared
         try:
-            shared = zlib.decompressobj().decompress(path.read_bytes(), size_in(entry.shared) + 1)
+            nbytes = size_in(entry.shared)
+            packed = read_limited(path, RECORD_LIMIT + nbytes)
+            shared = zlib.decompressobj().decompress(packed, nbytes + 1)
         except FileNotFoundError:
             return None
-        except zlib.error:
+        except (zlib.error, FileTooLarge):
             shared = b""
         if name_of(shared) != entry.shared:
             remove_file(path)  # so that the next rank with this part writes it again

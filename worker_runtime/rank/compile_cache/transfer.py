@@ -20,6 +20,7 @@ from pathlib import Path
 from ....checkpoint_io.format.directory_key import NoKey
 from ....protocol.host.background import start_thread
 from ....protocol.host.files import write_atomic
+from ....protocol.host.limited_reads import read_limited
 from ....protocol.optional.switches import COMPILED_CODE
 from .entries import CacheFile, Entry, Kind
 from .store import Store, Unusable
@@ -100,7 +101,7 @@ class Transfer:
 
     def _is_marked(self) -> bool:
         try:
-            return self._mark.read_bytes() == os.fsencode(self._store.path)
+            return read_limited(self._mark) == os.fsencode(self._store.path)
         except OSError:
             return False
 

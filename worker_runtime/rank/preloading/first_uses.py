@@ -148,7 +148,7 @@ def _write(report: FirstUses) -> None:
         return
     data = msgspec.json.encode(report)
     with suppress(OSError):
-        if path.exists() and path.read_bytes() == data:
+        if path.exists() and path.stat().st_size == len(data) and path.read_bytes() == data:
             os.utime(path)
         else:
             # In place, because a killed rank would leave a temporary file. A spare skips a partial report.

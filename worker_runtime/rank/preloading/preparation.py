@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from ....protocol.host.background import start_thread
+from ....protocol.host.limited_reads import read_limited
 from ....protocol.messages.agent_rank import Enter
 from ....protocol.names import RESERVE
 from ...collectives.devices import uses_cuda
@@ -118,7 +119,7 @@ class Preparation:
                 is_new = known is not None and modified != known
                 known = modified
                 if is_new:
-                    self._reports.append(msgspec.json.decode(path.read_bytes(), type=FirstUses))
+                    self._reports.append(msgspec.json.decode(read_limited(path), type=FirstUses))
             self._over.wait(POLL_S)
 
 

@@ -143,7 +143,7 @@ class InitialRandom:
         """Wait for an object store that was unavailable. Return whether the round has used the right generators."""
         if self._unusable is not None:
             with suppress(OSError):
-                patiently(self._unusable.read_bytes, enter.settings.save_timeout)
+                patiently(storage(self._unusable).read_limited, enter.settings.save_timeout)
         earlier = self._error
         stored = self._read(enter)
         if stored is not None and stored["generators"] != self._used:
@@ -163,7 +163,7 @@ class InitialRandom:
         self._error = None
         if (path := _path(enter) or _in_run_directory(enter)) is None or not (enter.round or enter.resume):
             return None
-        stored = self._read_from(path, path.read_bytes, enter)
+        stored = self._read_from(path, storage(path).read_limited, enter)
         if (archive := _archive(enter)) is not None:
             inside = self._read_from(
                 archive, partial(unpack_initial_random, archive, enter.function, enter.rank), enter
@@ -261,7 +261,7 @@ def _handed_over(enter: Enter) -> dict[str, Any] | None:
     if path is None or enter.settings.save is None:
         return None  # without `save`, the caller has read that file
     with suppress(*_UNUSABLE):
-        stored = _applicable(path.read_bytes(), enter)
+        stored = _applicable(storage(path).read_limited(), enter)
         if stored is not None and stored["attempt"] == enter.attempt_id:
             return stored
     return None

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 from ....protocol.divergence import last_good_step
 from ....protocol.formats import require_format
+from ....protocol.host.limited_reads import read_limited
 from . import files
 from .checkpoint_choice import Candidate, NativeCheckpointFormat, choose, find_checkpoint
 
@@ -106,7 +107,7 @@ class Record(NativeCheckpointFormat[Committed]):
 
     def _read(self) -> dict[str, Any]:
         try:
-            stored: dict[str, Any] = json.loads(self.path.read_text())
+            stored: dict[str, Any] = json.loads(read_limited(self.path))
         except FileNotFoundError:
             return {}
         except ValueError as error:

@@ -14,6 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from ....protocol.host.limited_reads import read_limited
+
 PARTIAL = ".perdure-partial"
 LATEST = ".perdure-latest.json"
 DIGESTED_BYTES = 1 << 16
@@ -187,7 +189,7 @@ class FrameworkSaves:
 
     def _read(self) -> dict[str, Any]:
         try:
-            record = json.loads(self._path.read_text())
+            record = json.loads(read_limited(self._path))
         except FileNotFoundError:
             return {}
         if self._owner.items() <= record.items():

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from .....protocol.checkpoints import CommitOrder, SaveId
 from ....format.names import DCP_METADATA, MANIFEST, committed_name, sidecar_name
+from ....format.shards import read_commit_file
 from ....format.sidecar import Manifest, digest_of
 from ...objects import ObjectPath
 from ..found import FoundSave
@@ -73,7 +74,7 @@ class MarkerCheckpoint:
 
     def read_metadata(self, manifest: Manifest) -> bytes:
         path = data_directory(self.path, manifest.save) / DCP_METADATA
-        data = path.read_bytes()
+        data = read_commit_file(path.parent, DCP_METADATA, manifest)
         if digest_of(data).hex() != manifest.metadata:  # it is a pickle, and others may write to the bucket
             raise OSError(errno.EIO, f"{path} has been changed since its commit; check who may write to the bucket")
         return data

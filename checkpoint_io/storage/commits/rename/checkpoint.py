@@ -15,6 +15,7 @@ from .....protocol.checkpoints import CommitOrder, SaveId
 from .....protocol.host.files import delete_tree, rename_durably
 from ....format.names import DCP_METADATA, MANIFEST, committed_name, sidecar_name
 from ....format.overwritten import is_overwritten
+from ....format.shards import read_commit_file
 from ....format.sidecar import Manifest
 from ..found import FoundSave
 from ..interface import CommitRequest
@@ -66,7 +67,7 @@ class RenameCheckpoint:
         return manifest
 
     def read_metadata(self, manifest: Manifest) -> bytes:
-        return (self.path / DCP_METADATA).read_bytes()
+        return read_commit_file(self.path, DCP_METADATA, manifest)
 
     def discard(self, save: SaveId) -> None:
         delete_tree(self._temporary_root(save))
