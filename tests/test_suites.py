@@ -241,6 +241,7 @@ CUDA_INSTALLERS = ["tests/gpu/install.sh", "tests/stubcuda/install.sh", "tests/i
 NEWEST_INSTALLER = "tests/gpu/newest/install.sh"
 OTHER_PROGRAMS = ["bin/setup", "tests/integrations/install.sh", "tests/s3/install.sh", "build/cuda/bin/python"]
 OTHER_PROGRAMS += ["tests/launchers/install.sh", ".venv/bin/python", ".venv/bin/ruff", ".venv/bin/pyright"]
+OTHER_PROGRAMS += ["tests/oldest/install.sh"]
 
 
 class MockCheckout:
@@ -328,7 +329,12 @@ def test_the_whole_suite_installs_a_missing_compiler(checkout):
     assert checkout.calls(NEWEST_INSTALLER)
 
 
-INSTALLERS = {"newest": NEWEST_INSTALLER, "launchers": "tests/launchers/install.sh", "chromium": "tools/apt-get"}
+INSTALLERS = {
+    "oldest": "tests/oldest/install.sh",
+    "newest": NEWEST_INSTALLER,
+    "launchers": "tests/launchers/install.sh",
+    "chromium": "tools/apt-get",
+}
 
 
 @pytest.mark.parametrize("environment", INSTALLATION_S)
