@@ -5,6 +5,7 @@ Prints one line per problem, with its fix. With several nodes, the first node pr
 
 import argparse
 import os
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -14,16 +15,20 @@ import trio
 from ...controller.journal.run_directory import RunDirectory, RunDirectoryError
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
+from ...protocol.host.files import remove_file, write_atomic
+from ...protocol.host.mounts import mount_of
 from ...protocol.host.text import counted
 from ...protocol.settings import LOCAL, SAVE
 from .. import configuration
 from ..launch import torchrun_options
 from ..launch.launcher import find_place, find_run_dir, in_slurm_step
 from ..launch.private_runs import describe_move, move_if_exposed
-from .directory_checks import check_directory
 from .machine_checks import check, facts
 from .rendezvous import WITHIN_S, RendezvousError, gather, join
 from .report import Diagnosis, NodeReport, diagnose_nodes, diagnoses_of, names
+
+SYNC_S = 1.0
+"""Warn if writing and syncing a small file takes more than this many seconds."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -69,6 +74,32 @@ def check_node(args: argparse.Namespace) -> Iterator[Diagnosis]:
     except ConfigurationError as error:
         yield from diagnoses_of(error.violations)
     yield from check(os.environ, args.nproc)
+
+
+def check_directory(directory: Path) -> Iterator[Diagnosis]:
+    """Check the mount options and the sync latency of a writable run directory, which the controller depends on."""
+    if mount := mount_of(directory.resolve()):
+        yield from check_mount(directory, mount.options)
+    yield from check_speed(directory)
+
+
+def check_mount(directory: Path, options: frozenset[str]) -> Iterator[Diagnosis]:
+    if "soft" in options:
+        text = f"{directory} is mounted with `soft`, so writes are lost while its server is unreachable"
+        yield Diagnosis(f"{text}: mount it with `hard`", is_error=False)
+
+
+def check_speed(directory: Path) -> Iterator[Diagnosis]:
+    trial = directory / "doctor.trial"
+    begin = time.monotonic()
+    try:
+        write_atomic(trial, b"perdure doctor")
+    finally:
+        remove_file(trial)
+    took = time.monotonic() - begin
+    if took > SYNC_S:
+        text = f"{directory} takes {took:.1f} s to sync a small file, which delays every recovery"
+        yield Diagnosis(f"{text}: choose another --run-dir, on a faster file system", is_error=False)
 
 
 def remove_empty(directory: Path) -> None:

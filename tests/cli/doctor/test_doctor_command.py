@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from perdure.cli.doctor.doctor_command import check_directory, check_mount
 from perdure.cli.main import main
 from perdure.protocol.exit_codes import ExitCode
 
@@ -32,3 +33,25 @@ def test_all_problems_are_reported_together(
     errors = [line for line in capsys.readouterr().out.splitlines() if line.startswith("ERROR")]
     said = ("did you mean PERDURE_SOFT_TIMEOUT?", "NCCL_SOCKET_IFNAME", "open files", "chmod go-w")
     assert [text for text in said if not any(text in line for line in errors)] == []
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        ("rw,hard,local_lock=none", ""),
+        ("rw,flock", ""),
+        ("rw,hard,local_lock=all", ""),
+        ("rw,nolock", ""),
+        ("rw,localflock", ""),
+        ("rw,soft,local_lock=none", "mount it with `hard`"),
+    ],
+)
+def test_options_of_a_mount(options: str, said: str) -> None:
+    found = [diagnosis.text for diagnosis in check_mount(Path("/run"), frozenset(options.split(",")))]
+    assert len(found) == bool(said)
+    assert said in "".join(found)
+
+
+def test_checking_a_directory_leaves_no_files(tmp_path: Path) -> None:
+    assert [diagnosis for diagnosis in check_directory(tmp_path) if diagnosis.is_error] == []
+    assert list(tmp_path.iterdir()) == []
