@@ -1,6 +1,9 @@
 """`perdure slurm [options] -- COMMAND`: prints a batch script and warns about harmful cluster settings.
 
 Only the script goes to stdout, so that `perdure slurm ... | sbatch` submits it.
+
+The command validates the settings before the job has an ID. It reads them with a placeholder as the value of each
+variable that only the job knows, and then puts the variables back.
 """
 
 import argparse
@@ -8,20 +11,22 @@ import math
 import os
 import re
 import sys
-from collections.abc import Iterator
-from pathlib import Path
+from collections.abc import Iterator, Mapping
+from pathlib import Path, PurePosixPath
 
 from ...checkpoint_io.storage.location import location_of, storage
 from ...launchers.batch_script import EXAMPLE, JobRequest, batch_script
 from ...launchers.slurm_site import JobRefused, NoSlurm, read_site, site_warnings
+from ...protocol.config.knobs import KnobKind
 from ...protocol.config.rules import ConfigurationError, Violation, size_violations
 from ...protocol.exit_codes import ExitCode
 from ...protocol.frameworks import LOOP
-from ...protocol.settings import KNOBS, Settings
+from ...protocol.settings import KNOBS, LOCAL, SAVE, Settings
+from ...protocol.training import IN_TURN
 from .. import configuration
 from ..options import positive_integer
 from ..printing import UsageError, print_note
-from . import framework_option, front_ends, job_paths, nested_launchers
+from . import framework_option, front_ends, nested_launchers
 from .peer_options import refusal
 
 DERIVED_OPTIONS = {"--nodes": "--nodes N", "--signal": "--preempt-time TIME"}
@@ -32,6 +37,9 @@ LAYOUT_OPTIONS = ("--nodes", "--ntasks", TASKS)
 """srun options that must agree with the allocation."""
 FIXED_OPTIONS = {"--kill-on-bad-exit": "0", "--wait": "0", "--no-kill": ""}
 """srun options without which one failure would end all tasks."""
+PATTERNS = {"%a": "SLURM_ARRAY_TASK_ID", "%A": "SLURM_ARRAY_JOB_ID", "%j": "SLURM_JOB_ID", "%x": "SLURM_JOB_NAME"}
+"""sbatch's file name patterns. They apply only to a job array, so that other jobs keep a path with a percent sign."""
+PLACEHOLDERS = {name: f"<{name}>" for name in PATTERNS.values()}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -107,15 +115,15 @@ def request_of(args: argparse.Namespace) -> JobRequest:
     ranks_per_node = args.nproc * int(options.get(TASKS, "1"))
     if args.reserves:
         args.active_world_size = str(args.nodes * ranks_per_node)
-    chosen = configuration.load(args, {**os.environ, **job_paths.PLACEHOLDERS}, Path.cwd())
+    chosen = configuration.load(args, {**os.environ, **PLACEHOLDERS}, Path.cwd())
     settings = chosen.settings
     nodes = args.nodes + args.reserves
-    knobs = job_paths.with_job_variables(chosen.variables(), is_array="--array" in options)
+    knobs = with_job_variables(chosen.variables(), is_array="--array" in options)
     job = args.job or os.environ.get("PERDURE_JOB", "")
     run_dir = os.environ.get("PERDURE_RUN_DIR", "")
     if job:
         knobs["PERDURE_JOB"] = job
-    wrong += job_paths.array_violations(options.get("--array", ""), knobs, job, run_dir)
+    wrong += array_violations(options.get("--array", ""), knobs, job, run_dir)
     wrong += size_violations(settings, nodes * ranks_per_node)
     if wrong:
         raise ConfigurationError(wrong)
@@ -152,13 +160,52 @@ def host_directories(srun: dict[str, str], settings: Settings, run_dir: str) -> 
         return []
     saves: list[str] = []
     if settings.save and storage(location_of(settings.save)).mounted_path() is not None:
-        saves.append(job_paths.fixed_part(settings.save))
-    missing = [each for each in (run_dir, *saves) if not job_paths.is_mounted(each, srun.get("--container-mounts", ""))]
+        saves.append(fixed_part(settings.save))
+    missing = [each for each in (run_dir, *saves) if not is_mounted(each, srun.get("--container-mounts", ""))]
     for path in missing:
         print_note(
             "slurm", f"the job will not start unless the container has {path}: add it to --srun container-mounts"
         )
     return [each for each in saves if each in missing]
+
+
+def with_job_variables(variables: Mapping[str, str], *, is_array: bool) -> dict[str, str]:
+    """Return the settings' environment variables, with `${NAME}` for each placeholder and pattern in a path."""
+    names = {text: name for name, text in PLACEHOLDERS.items()} | (PATTERNS if is_array else {})
+    paths = {knob.variable for knob in KNOBS.values() if knob.kind in (KnobKind.DIRECTORY, KnobKind.WEBHOOK)}
+    return {
+        variable: re.sub("|".join(names), lambda found: f"${{{names[found[0]]}}}", text) if variable in paths else text
+        for variable, text in variables.items()
+    }
+
+
+def array_violations(array: str, variables: Mapping[str, str], job: str, run_dir: str) -> Iterator[Violation]:
+    """Yield a violation for each directory that the elements of `--array=ARRAY` would share by mistake."""
+    is_chain = array.endswith(IN_TURN)
+    if re.fullmatch(r"\d*(%\d+)?", array) or (job and is_chain):
+        return
+    chain = f"if the elements continue one training in turn, end the array with {IN_TURN}"
+    if job or run_dir:
+        given, fix = (f"--job {job}", "leave it out") if job else (f"PERDURE_RUN_DIR={run_dir}", "unset it")
+        named = f"{chain} and pass --job NAME"
+        yield Violation((), "each element of an array needs its own run directory", f"{fix}; {named}", given)
+    name = SAVE if KNOBS[SAVE].variable in variables else LOCAL  # `save` also keeps local checkpoints apart
+    path = variables.get(KNOBS[name].variable, "")
+    if path and not is_chain and not re.search(r"\$\{SLURM_(ARRAY_TASK|JOB)_ID\}", path.replace("$$", "")):
+        rule = "the elements of an array would resume each other's checkpoints"
+        yield Violation((name,), rule, f"write {KNOBS[name].flag} {path}/%a; {chain}", f"{name} = {path}")
+
+
+def fixed_part(path: str) -> str:
+    """Return the directory above the first part of `path` that may depend on the job, or else `path`."""
+    head, *rest = re.split("|".join((*PATTERNS, *PLACEHOLDERS.values())), path)
+    return head.rpartition("/")[0] or "/" if rest else path
+
+
+def is_mounted(path: str, mounts: str) -> bool:
+    """Whether `path` is in a destination of pyxis's `--container-mounts=SRC[:DST[:FLAGS]],...`."""
+    destinations = (mount.split(":")[:2][-1] for mount in mounts.split(",") if mount)
+    return any(PurePosixPath(path).is_relative_to(each) for each in destinations)
 
 
 def fixed_world_size(settings: Settings, ranks: int) -> int:
