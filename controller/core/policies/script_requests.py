@@ -22,7 +22,13 @@ from ....protocol.checkpoints import Tier
 from ....protocol.config.given_sections import GIVEN_SECTIONS, SECTIONS, as_fields, as_given
 from ....protocol.config.knobs import Settable, Value, show
 from ....protocol.config.rules import Violation, cite, derived_timeouts, order_violations, world_violations
-from ....protocol.control.script_requests import MEGATRON_BLOCKS, STANDBY_SAVE, TRAINING_FIELDS
+from ....protocol.control.script_requests import (
+    MEGATRON_BLOCKS,
+    OPTIONAL_SAVE,
+    STANDBY_ON_REQUEST,
+    STANDBY_SAVE,
+    TRAINING_FIELDS,
+)
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import PlannedEvent, SettingsEvent
 from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
@@ -32,11 +38,13 @@ from ..state.events import DirectoriesUnwritable, InventoryReceived, RestartRest
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
 from ..state.script import IMPLIED, SCRIPT
-from . import chaos, optional_save
+from . import chaos
 from .operator_settings import OPERATOR
 
 REMEMBERED_SETTINGS = 16
 """How many different settings the job recognizes. A script may call `perdure.configure` several times."""
+WITH_SAVE = frozenset({SAVE, "save_interval", "most_recent_k", "on_busy"})
+"""The settings that are accepted or declined together with an optional `save`."""
 
 
 def on_settings(job: JobState, event: ScriptConfigured) -> None:
@@ -102,7 +110,7 @@ def on_unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
     if STANDBY_SAVE not in job.script.asked:  # no problem of the directory may end a job that hardly needs it
         durable = [failed for failed in durable if failed.is_unwritable]
     if durable and job.script.has_optional_save and not job.round.assignments:
-        optional_save.decline(job, f"agent {event.agent} reports: {durable[0].why}")
+        _decline_optional_save(job, f"agent {event.agent} reports: {durable[0].why}")
         _apply(job, ScriptConfigured(job.script.asked))
     if job.script.is_save_declined and job.settings.save is None:
         others = tuple(failed for failed in event.directories if failed not in durable)
@@ -115,7 +123,7 @@ def on_inventory(job: JobState, event: InventoryReceived) -> None:
     problem = event.training.problem if event.training is not None else ""
     is_dispensable = STANDBY_SAVE in job.script.asked and not job.needs_local_tier and not job.round.assignments
     if problem and is_dispensable and job.script.has_optional_save:
-        optional_save.decline(job, f"agent {event.agent} reports: {problem}")
+        _decline_optional_save(job, f"agent {event.agent} reports: {problem}")
         _apply(job, ScriptConfigured(job.script.asked))
     if problem and is_dispensable and job.settings.save is None:
         event = replace(event, reports=(), training=None)
@@ -127,7 +135,7 @@ def _apply(job: JobState, event: ScriptConfigured) -> None:
     sources = {name: source for name, source in job.sources.items() if source not in (SCRIPT, IMPLIED)}
     # Start again from the launcher's settings, so that a value which the script no longer sets returns to its default.
     launchers = replace(before, **{name: KNOBS[name].default for name in job.sources.keys() - sources.keys()})
-    asked = as_fields(optional_save.resolve(job, event.values, sources))
+    asked = as_fields(_resolve_optional_save(job, event.values, sources))
     asked = _without_launch_settings(job, asked, launchers, sources)
     taken = _yield_to_launcher(job, asked, launchers, sources)
     taken |= derived_timeouts(replace(launchers, **taken), {*sources, *taken})
@@ -162,6 +170,52 @@ def _apply(job: JobState, event: ScriptConfigured) -> None:
         job.chaos.waiting += planned
     if {"calc_ft_timeouts", "ft_state_dir"}.intersection(changed):
         job.learning.known = event.limits
+
+
+def _resolve_optional_save(
+    job: JobState, asked: Mapping[str, Value], launchers: Mapping[str, str]
+) -> Mapping[str, Value]:
+    """Accept or decline a `save` that is marked with `OPTIONAL_SAVE`, and return the script's remaining values.
+
+    Such a trainer can also write its checkpoints by itself. So where another `save` would end the job, this one is
+    dropped. The console gets the reason with the cost of a fault (`saves/risk.py`).
+
+    launchers: the source of each setting that the launcher has set.
+    """
+    script = job.script
+    save = job.settings.save
+    has_begun = bool(job.round.assignments)
+    if has_begun and script.has_optional_save and (OPTIONAL_SAVE in asked or SAVE not in asked):
+        asked = {**asked, SAVE: save, OPTIONAL_SAVE: True}  # a running job cannot change its directory
+    script.has_optional_save = False
+    if OPTIONAL_SAVE not in asked:
+        return asked
+    if STANDBY_SAVE in asked and save is None and not _has_use_for_save(job, asked, launchers):
+        return {name: value for name, value in asked.items() if name != SAVE}
+    if save is None and SAVE in asked and (SAVE in launchers or has_begun):
+        late = "the first round began before the script set save (see --no-plain)"
+        _decline_optional_save(job, "the launcher has turned save off" if SAVE in launchers else late)
+    script.has_optional_save = SAVE in asked and SAVE not in launchers and not script.is_save_declined
+    has_save = script.has_optional_save or (SAVE in launchers and save is not None)
+    dropped = WITH_SAVE.intersection(launchers) if has_save else WITH_SAVE
+    return {name: value for name, value in asked.items() if name not in dropped}
+
+
+def _has_use_for_save(job: JobState, asked: Mapping[str, Value], launchers: Mapping[str, str]) -> bool:
+    """Whether a job whose framework writes the checkpoints has standby or local ones, which must reach `save`."""
+    settings = job.settings
+    if asked.get(LOCAL) or job.has_local_tier or implied_tier.is_requested(settings, launchers):
+        return True
+    if "standby_interval" in launchers:
+        return settings.standby_interval is not None
+    return STANDBY_ON_REQUEST not in asked
+
+
+def _decline_optional_save(job: JobState, why: str) -> None:
+    if not job.script.is_save_declined:
+        job.log(SettingsEvent(f"the trainer writes its own checkpoints, because {why}", brief=""))
+        job.risk.declined_save = why
+    job.script.is_save_declined = True
 
 
 def _log_changes(job: JobState, title: str, names: list[str]) -> None:

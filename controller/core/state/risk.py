@@ -124,7 +124,7 @@ class RiskState(msgspec.Struct):
 
     latest: RoundRisk = msgspec.field(default_factory=RoundRisk)
     declined_save: str | None = None
-    """Why the job runs without the script's optional `save`; see `policies/optional_save.py`."""
+    """Why the job runs without the script's optional `save`; see `policies/script_requests.py`."""
     logged: set[Situation] = set()
     """The situations that have had their line."""
     logged_steps: tuple[int | None, int | None] = (None, None)

@@ -36,7 +36,7 @@ class ScriptState(msgspec.Struct):
     """The current value of each setting that the script has ever changed. Every directive carries this dict, so it is
     replaced rather than modified."""
     has_optional_save: bool = False
-    """Whether the job's `save` is the script's optional one; see `policies/optional_save.py`."""
+    """Whether the job's `save` is the script's optional one; see `policies/script_requests.py`."""
     is_save_declined: bool = False
     """Whether the job runs without the script's optional `save`."""
     forbids_restart: str = ""
