@@ -1,7 +1,7 @@
 """Restarts a round that has begun before the script could send its settings.
 
 That happens to a program that was taken for an unmodified script, and after the reload of one that creates its own
-process group (`policies/own_group.py`).
+process group (`planning.py`).
 
 The ranks have just reached their training function, so no work is lost. `policies/script_requests.py` refuses the
 settings that such a restart cannot apply.

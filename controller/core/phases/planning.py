@@ -1,5 +1,7 @@
 """The PLANNING phase: chooses the next round's world size, rank assignment and checkpoint."""
 
+from collections.abc import Mapping
+
 from msgspec.structs import replace
 
 from ....protocol.exit_codes import ExitCode
@@ -18,7 +20,6 @@ from ..policies import (
     learned_limits,
     move_outcome,
     node_replacement,
-    own_group,
     process_replacement,
     resizing,
 )
@@ -121,7 +122,7 @@ def _plan(job: JobState, ready: list[SlotRecord], target: int) -> bool:
         ready = avoid(job, ready, size, _slots_of_dead_ranks(job))
     previous = job.script.intended or job.round.assignments
     assignments = place_in_segments(ready, previous, size, job.settings.segment_size)
-    if own_group.replace_unfit_group(job, assignments) or fixed_ranks.restart_misfits(job, assignments):
+    if _replace_unfit_group(job, assignments) or fixed_ranks.restart_misfits(job, assignments):
         return True
     if write_policy.begin_wait_for_write(job, assignments):
         return False
@@ -132,6 +133,38 @@ def _plan(job: JobState, ready: list[SlotRecord], target: int) -> bool:
     write_policy.keep_writes_for(job, plan)
     _open_round(job, index, assignments, plan)
     return True
+
+
+def _replace_unfit_group(job: JobState, assignments: Mapping[int, SlotRecord]) -> bool:
+    """Replace the live processes unless their group fits the planned `assignments`. Return whether any is replaced.
+
+    This concerns a script that creates its process group before its resilient function, as Megatron's scripts may:
+
+    1. The first processes create that group with the ranks of the preview (`policies/preview.py`), and report it when
+       they reach the restart barrier. From then on, agents start a process only with its round
+       (`agent/machine/late_start.py`).
+    2. Processes that have a group can run only the first round of a function, all together and with the ranks that
+       they have. For any other round they are replaced.
+    """
+    if not job.script.has_own_group or _own_group_fits(job, assignments):
+        return False
+    # A slot that has had a rank may have started a process whose pid is not reported yet.
+    occupied = [record for record in job.roster.slots() if record.state.pid or record.has_run_function]
+    unfit = [record for record in occupied if record.standing is SlotStatus.READY and not record.dismissed]
+    for record in unfit:
+        process_replacement.replace_process(job, record)
+    if unfit:
+        process_replacement.await_new_processes(job)
+    return bool(unfit)
+
+
+def _own_group_fits(job: JobState, assignments: Mapping[int, SlotRecord]) -> bool:
+    if job.round.index + 1 != job.budget.first_round:
+        return False
+    world = job.round if job.round.assignments else job.preview
+    if world is None or world.assignments != assignments:
+        return False
+    return all(record.state.has_own_group for record in assignments.values())
 
 
 def _slots_of_dead_ranks(job: JobState) -> set[SlotRecord]:

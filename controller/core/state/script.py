@@ -76,7 +76,7 @@ class ScriptState(msgspec.Struct):
     spans: tuple[TrainingSpan, ...] = ()
     """When an unmodified script trained in each of its rounds; see `policies/overwrite_guard.py`."""
     has_own_group: bool = False
-    """Whether the script creates its process group before its resilient function; see `policies/own_group.py`."""
+    """Whether the script creates its process group before its resilient function; see `phases/planning.py`."""
     awaits_settings: bool = False
     """Whether such a script was reloaded, so that its settings arrive only after the next round has begun."""
     intended: dict[int, SlotRecord] = {}

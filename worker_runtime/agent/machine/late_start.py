@@ -5,7 +5,7 @@ The slot waits there in its place, *vacant*, with only a port for the next round
 process is started with the round's variables. It runs the script's *prologue*, in which it skips the functions that the
 job has completed, and then enters the round.
 
-The controller sees an ordinary process that is slow to enter its round. `policies/own_group.py` has its rules.
+The controller sees an ordinary process that is slow to enter its round. `phases/planning.py` has its rules.
 """
 
 from ....protocol.messages.agent_rank import Finish
