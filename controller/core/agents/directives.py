@@ -11,8 +11,10 @@ from msgspec.structs import replace
 from ....protocol.checkpoints import (
     Certify,
     DaemonOrders,
+    Prefetch,
     Prune,
     Replicate,
+    Resume,
     ShardTable,
     Sweep,
     Tier,
@@ -22,7 +24,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Directive, Kill, Phase, Stage
 from ....protocol.names import NO_ROUND
 from ....protocol.training import TrainingRecord
-from ..saves import extras, launches, prefetch, restores, shard_replication, standby_history
+from ..saves import extras, launches, restores, shard_replication, standby_history
 from ..saves.orders import first_rank
 from ..state.commands import SendDirective
 from ..state.job_state import JobState
@@ -248,8 +250,32 @@ def _with_ranks(directive: Directive, round: RoundState, agent: AgentRecord) -> 
         assignments=round.assignments_of[agent.name],
         local_world_size=round.ranks_on[node],
         group_rank=round.groups[node],
-        resume=prefetch.resume_for(round, agent),
+        resume=_resume_for(round, agent),
     )
+
+
+def _resume_for(round: RoundState, agent: AgentRecord) -> Resume | None:
+    """Return the checkpoint that the agent's ranks resume from, with the order to prefetch if any has moved.
+
+    During the set-up, the checkpoint daemon fetches the shards of the ranks that have moved away from them; see
+    `checkpoint_io/daemon/prefetch.py`. In a world of another size, only the script knows what a rank reads, so nothing
+    is fetched ahead. Neither is a checkpoint that all ranks read from the durable tier.
+    """
+    plan = round.resumes_from
+    if plan is None:
+        return None
+    ranks = tuple(assignment.rank for assignment in round.assignments_of[agent.name])
+    resume = plan.for_node(agent.node, ranks)
+    if resume.world_size != round.size or not (resume.holders or resume.stagers):
+        return resume
+    on_disk = plan.own.get(agent.node, ())
+    in_memory = dict(resume.staged)
+    moved = tuple(rank for rank in ranks if rank not in on_disk and rank not in in_memory)
+    if not moved:
+        return resume
+    # Several jobs and agents may share a network namespace, even from containers with the same pids.
+    address = f"perdure-prefetch-{resume.save.attempt_id}-{agent.process.pid}-{round.index}-{moved[0]}"
+    return replace(resume, prefetch=Prefetch(address, moved))
 
 
 def _with_slot_orders(directive: Directive, round: RoundState, agent: AgentRecord) -> Directive:
