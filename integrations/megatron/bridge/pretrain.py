@@ -21,6 +21,7 @@ from ....protocol.patching.internals import Internals, members
 from ....protocol.patching.patches import PERMANENT, Patches, ignored
 from ....worker_runtime import Round
 from ....worker_runtime.training.job_requests import configure
+from ....worker_runtime.training.runtime_notes import take_speed_reports
 from ..autograd_graphs import RoundGraphs
 from ..checkpoints.origin import current_split, is_evaluation
 from ..checkpoints.save_workers import kill_workers, tracking_workers
@@ -34,7 +35,6 @@ from ..snapshots import ConfigSnapshot
 from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
 from ..world_sizes import allowed_sizes
 from .checkpointing import Bridge, stage_of
-from .stragglers import log_speed_reports
 
 TRAINING = "megatron.bridge.training"
 LOADERS = "megatron.bridge.data.loaders"
@@ -194,6 +194,24 @@ def _callbacks_before(scripts: Any) -> Any:
             scripts.fire(event_name, context)
 
     return base() if scripts is None else RoundCallbacks()
+
+
+def log_speed_reports(round: Round, block: Any, context: object) -> None:
+    """Pass the controller's reports of the ranks' speeds to the logger of Bridge's block `nvrx_straggler`.
+
+    This is a callback. On rank 0, it logs the reports that have arrived since the last call, at Bridge's levels.
+    """
+    if round.rank != 0:
+        return
+    for report in take_speed_reports(round):
+        logger = logging.getLogger(block.logger_name)
+        for warning in report.warnings:
+            logger.warning(warning)
+        for table in report.tables:
+            logger.info(table)
+        if block.enable_logging:
+            for summary in report.summaries:
+                logger.info(summary)
 
 
 def _follow_loop(patches: Patches, progress: LoopProgress, commands: LoopCommands, state: Any, callbacks: Any) -> None:

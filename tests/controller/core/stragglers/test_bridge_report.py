@@ -8,7 +8,7 @@ import pytest
 
 from perdure.controller.core.state.events import ScriptConfigured, StragglersSearched
 from perdure.controller.core.state.stragglers import Score, Scores, Straggler, Summary
-from perdure.integrations.megatron.bridge.stragglers import log_speed_reports
+from perdure.integrations.megatron.bridge.pretrain import log_speed_reports
 from perdure.protocol.control.script_requests import MEGATRON_BLOCKS
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank.commands.step_orders import StepOrders
