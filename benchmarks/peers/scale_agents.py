@@ -49,10 +49,10 @@ from perdure.protocol.names import AgentName, slot_name
 from perdure.protocol.reports.step_times import StepTimes
 from perdure.protocol.run_files.endpoint import Endpoint
 from perdure.protocol.run_files.keys import JobKeys, load_keys
-from perdure.protocol.transport.beat_times import until_next_beat_s
 from perdure.protocol.transport.delivery import ReceiveWindow, ReliableQueue
 from perdure.protocol.transport.listener import ensure_descriptors
 from perdure.protocol.transport.wire import new_context, ping_peer, set_common_options
+from perdure.worker_runtime.agent.heartbeats import until_next_beat_s
 
 PORT = 29_500
 """An arbitrary port; no store is ever opened on it."""

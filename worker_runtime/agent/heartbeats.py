@@ -1,8 +1,13 @@
-"""Reads the ranks' heartbeat pages, for the machine's hang checks and for the heartbeats to the controller."""
+"""Reads the ranks' heartbeat pages, for the machine's hang checks and for the heartbeats to the controller.
+
+One wake-up costs the controller as much as reading twenty heartbeats, so agents align their heartbeats to *ticks* of
+the wall clock. Correctness does not depend on synchronized clocks: the delay never exceeds the heartbeat interval.
+"""
 
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from math import ceil
 
 import trio
 
@@ -12,7 +17,6 @@ from ...protocol.messages.controller_agent import Heartbeat, RankBeat, Stage, ab
 from ...protocol.names import NO_ROUND, Slot
 from ...protocol.reports.step_times import StepTimes
 from ...protocol.settings import OFF
-from ...protocol.transport.beat_times import until_next_beat_s
 from ..shared.step_times import step_times
 from .context import AgentContext
 from .machine.hang import RankProgress, progress_of
@@ -24,6 +28,10 @@ from .processes.rank_process import Processes, RankProcess
 
 WATCH_S = 0.01
 """The interval between polls for the step at which a fault is to be injected."""
+TICK_S = 0.25
+"""Maximum length of a tick. A heartbeat interval is a whole number of ticks."""
+MIN_TICKS = 4
+"""Minimum number of ticks per interval. Alignment shortens an interval by at most one tick."""
 
 
 class HeartbeatReader:
@@ -135,3 +143,9 @@ class HeartbeatReader:
         for index, process in self._running() if self._machine.job.settings.straggler_detection else ():
             if (times := step_times(process.beats.words, index)) is not None:
                 yield times
+
+
+def until_next_beat_s(interval_s: float, wall: float) -> float:
+    """Return the seconds until the next heartbeat, given that the last one was sent at Unix time `wall`."""
+    tick_s = interval_s / max(ceil(interval_s / TICK_S), MIN_TICKS)
+    return interval_s - wall % tick_s

@@ -6,8 +6,11 @@ from unittest import mock
 import pytest
 import trio
 import trio.testing
+from hypothesis import given
+from hypothesis import strategies as st
 
 from perdure.worker_runtime.agent import heartbeats
+from perdure.worker_runtime.agent.heartbeats import until_next_beat_s
 
 
 @pytest.mark.parametrize("suspended_in", ["wait", "send"])
@@ -39,3 +42,15 @@ def test_the_ranks_silence_counts_from_the_end_of_a_suspension(monkeypatch, susp
 
     trio.run(main, clock=clock)
     assert quiet == [1, 2, 0, 1, 2]
+
+
+@given(st.floats(0.001, 3600), st.floats(-1e10, 1e10))
+def test_alignment_never_lengthens_the_interval_and_shortens_it_by_at_most_a_quarter(
+    interval_s: float, wall: float
+) -> None:
+    assert 0.749 * interval_s <= until_next_beat_s(interval_s, wall) <= interval_s
+
+
+def test_a_thousand_agents_wake_the_controller_four_times_a_second() -> None:
+    sent = [1_800_000_000 + number / 1000 for number in range(1000)]
+    assert len({round(at + until_next_beat_s(30.0, at), 4) for at in sent}) == 4
