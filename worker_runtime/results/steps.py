@@ -13,7 +13,7 @@ Values that are not finite because gradients overflowed under a `GradScaler` are
 
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from math import nan
@@ -21,26 +21,27 @@ from typing import Protocol, TypeVar
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ...protocol.errors import PerdureError
 from ...protocol.host.notes import Note
 from ...protocol.reports.checked_step import OUTCOME, CheckedStep, Rejection
 from ..resume_check.check import current_check
-from . import early_optimizer
 from .agreement import PeerResultRejected, any_rank_in
 from .baseline import Baseline
 from .checks import Checks, Result, Rule, RunResults
 from .determinism import Determinism
 from .device import CPU as CPU
 from .device import compute_device, name_of
-from .fsdp import parameters_of
+from .fsdp import optimized_by, parameters_of
 from .injection import Injection
 from .loss_scaling import LossScaling
 from .outcome import Recorder, Run
 from .rerun_comparison import PeriodicReruns
 from .signature import local_part
 from .step_faults import StepFaults
-from .step_snapshot import Batches, Conditions
+from .step_snapshot import Batches, CannotReplay, Conditions
 
 T = TypeVar("T")
 
@@ -204,7 +205,7 @@ class CheckedSteps:
         self._checks = Checks()
         injection = Injection(self._faults, step, modules, device)
         try:
-            with injection, scaling, recorder or nullcontext(), early_optimizer.refused(step, modules):
+            with injection, scaling, recorder or nullcontext(), _refusing_updates(step, modules):
                 yield
                 results = self._checks.evaluate(self._baselines, injection.value, scaling.scale())
                 if any(result.why for result in results.values()) and not _are_finite(modules):
@@ -227,6 +228,24 @@ class CheckedSteps:
         self, step: int, results: RunResults, device: torch.device, rejected: tuple[Rejection, ...] = ()
     ) -> CheckedStep:
         return CheckedStep(self.round, step, name_of(device), rejected, (*results, PARAMETER, OUTCOME))
+
+
+@contextmanager
+def _refusing_updates(step: int, modules: Iterable[nn.Module]) -> Generator[None]:
+    """Raise CannotReplay if a torch optimizer is about to update parameters of `modules` inside this context.
+
+    A step whose update precedes the check of its results could not be rerun.
+    Optimizers of other parameters are allowed, because a forward pass may run an optimizer of its own.
+    """
+
+    def refuse(optimizer: Optimizer, arguments: object, keywords: object) -> None:
+        changed = set(map(id, optimized_by(optimizer)))
+        if any(id(parameter) in changed for parameter in parameters_of(modules)):
+            text = f"optimizer.step() was called before the results of step {step} were checked"
+            raise CannotReplay(f"{text}: call it after the loop over round.replayable")
+
+    with register_optimizer_step_pre_hook(refuse):
+        yield
 
 
 def _any_rank_rejects(step: int, run: Run, device: torch.device) -> bool:
