@@ -21,7 +21,6 @@ from torch.nn.parallel import DistributedDataParallel
 from ..agent.processes.tree import read_entry
 from .faults import POLL_S
 from .ranks import dist
-from .saved_state import SavedState
 from .trial import STEPS_PER_ROUND, Trial
 
 Blocking = Callable[[], object]
@@ -32,9 +31,38 @@ FAST_STEP_S = 0.02
 SLOW_STEP_S = 0.1
 PF_FORKNOEXEC = 0x40
 """The flag of a process that was forked and has not called exec (linux/sched.h)."""
+TENSOR_ELEMENTS = 1 << 24
+"""64 MiB. No operation needs more temporary memory than one tensor, so the state may nearly fill the device."""
 
 
 # ---- where the healthy ranks are blocked --------------------------------------------------------------------------
+
+
+class SavedState:
+    """The tensors that the ranks save and restore.
+
+    Their values depend on the position, the rank and the step, so that no rank is another's replica.
+    """
+
+    def __init__(self, nbytes: int, rank: int, device: torch.device) -> None:
+        self._rank = rank
+        elements = nbytes // 4
+        self.tensors = {
+            f"rank{rank}-{start}": torch.zeros(min(TENSOR_ELEMENTS, elements - start), dtype=torch.int32, device=device)
+            for start in range(0, elements, TENSOR_ELEMENTS)
+        }
+
+    def fill(self, step: int) -> None:
+        for index, tensor in enumerate(self.tensors.values()):
+            tensor.copy_(self._values(index, tensor, step))
+
+    def holds(self, step: int) -> bool:
+        """Return whether all tensors have the values of `step`."""
+        return all(torch.equal(each, self._values(i, each, step)) for i, each in enumerate(self.tensors.values()))
+
+    def _values(self, index: int, like: Tensor, step: int) -> Tensor:
+        first = step + 10 * index + 30_011 * self._rank
+        return torch.arange(first, first + len(like), dtype=torch.int32, device=like.device)
 
 
 def _item(trial: Trial) -> Blocking:
