@@ -1,4 +1,4 @@
-"""The agent's side of the forks that are held until their slot needs a process; see `machine/successors.py`.
+"""The agent's side of the forks that are held until their slot needs a process; see `machine/slot_table.py`.
 
 A successor is a copy of the fork server with a socket of its own. It answers one fork request, by becoming the rank
 itself. Only that request has the command, the environment and the rank's descriptors. Until then the successor has read
