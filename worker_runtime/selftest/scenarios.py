@@ -35,9 +35,6 @@ TENSOR_ELEMENTS = 1 << 24
 """64 MiB. No operation needs more temporary memory than one tensor, so the state may nearly fill the device."""
 
 
-# ---- where the healthy ranks are blocked --------------------------------------------------------------------------
-
-
 class SavedState:
     """The tensors that the ranks save and restore.
 
@@ -63,6 +60,9 @@ class SavedState:
     def _values(self, index: int, like: Tensor, step: int) -> Tensor:
         first = step + 10 * index + 30_011 * self._rank
         return torch.arange(first, first + len(like), dtype=torch.int32, device=like.device)
+
+
+# ---- where the healthy ranks are blocked --------------------------------------------------------------------------
 
 
 def _item(trial: Trial) -> Blocking:

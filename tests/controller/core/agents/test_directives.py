@@ -1,4 +1,4 @@
-"""No directive is sent before the journal is synced."""
+"""No directive is sent before the journal is synced, and the agent of a moved rank gets the order to prefetch."""
 
 import pytest
 from msgspec.structs import replace
