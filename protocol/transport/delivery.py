@@ -46,15 +46,14 @@ class ReliableQueue:
     def __len__(self) -> int:
         return len(self._sent) + len(self._new)
 
-    def push(self, body: bytes, now: float) -> int:
-        """Queue `body` for immediate sending and return its sequence number. Raises LinkFull."""
+    def push(self, body: bytes, now: float) -> None:
+        """Queue `body` for immediate sending. Raises LinkFull."""
         if len(self) >= self._limit:
             raise LinkFull(f"{self._limit} messages are unacknowledged")
         self._last_seq += 1
         if not self._new:
             self._pushed_at = now
         self._new.append((self._last_seq, body))
-        return self._last_seq
 
     def acknowledge(self, seq: int) -> None:
         """Record that the peer has received all messages up to and including `seq`.

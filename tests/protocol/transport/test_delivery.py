@@ -138,7 +138,8 @@ def test_reset_returns_the_unacknowledged_bodies() -> None:
     queue.push(b"d", 0.0)
     assert queue.reset() == [b"b", b"c", b"d"]
     assert (len(queue), queue.deadline(), queue.reset()) == (0, None, [])
-    assert queue.push(b"e", 1.0) == 1
+    queue.push(b"e", 1.0)
+    assert queue.due(1.0) == [(1, b"e")]
 
 
 def test_acknowledging_an_older_message_keeps_the_newest_pending() -> None:

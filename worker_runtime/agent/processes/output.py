@@ -161,8 +161,6 @@ class RankStream:
 
     def __init__(self, descriptor: int, name: str, outlets: tuple[Outlet, ...] = ()) -> None:
         self.name = name
-        self.total = 0
-        """The number of bytes read."""
         self.fed_at = time.monotonic()
         """When output last arrived, or when the stream was created."""
         self._outlets = outlets
@@ -189,7 +187,6 @@ class RankStream:
         self._flush()
 
     def feed(self, chunk: bytes) -> None:
-        self.total += len(chunk)
         self.fed_at = time.monotonic()
         end = chunk.rfind(b"\n") + 1
         rest = chunk[end:]

@@ -66,13 +66,11 @@ def orphans() -> list[int]:
     return [pid for pid in children() if pid not in _claimed]
 
 
-def reap_orphans() -> int:
-    """Reap all exited children that were not passed to `claim_child`, and return their number."""
-    count = 0
+def reap_orphans() -> None:
+    """Reap all exited children that were not passed to `claim_child`."""
     for pid in orphans():
         with suppress(ChildProcessError):
-            count += os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG) is not None
-    return count
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG)
 
 
 async def reaper(*, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

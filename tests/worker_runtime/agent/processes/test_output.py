@@ -56,7 +56,6 @@ def test_stderr_without_newlines_is_bounded_and_passed_on(
         text = process.stderr.text()
         assert text.endswith("xxx\\xff\\xfe the end")
         assert len(text) <= KEEP_BYTES + 20
-        assert process.stderr.total == 5_000_010
         outlet.close(5.0)
         assert (tmp_path / "n0-3.1.stderr").stat().st_size == 5_000_010
 
