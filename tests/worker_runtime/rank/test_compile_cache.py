@@ -213,9 +213,10 @@ def test_oversized_files_are_not_loaded_and_are_written_again(cluster):
         os.truncate(path, 600_000_000)
     assert cluster.load() == contents(TUNING)
     os.truncate(cluster.store().path, 600_000_000)
-    with pytest.raises(Unusable, match="600,000,000 bytes"):
-        cluster.load()
+    cluster.load()
+    assert "600,000,000 bytes" in cluster.warnings.pop()
     cluster.compile(*FILES)
+    cluster.warnings.clear()
     assert cluster.load() == contents(*FILES)
 
 
