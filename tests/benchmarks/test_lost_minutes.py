@@ -108,9 +108,18 @@ def test_the_manual_has_the_computed_minutes(minutes):
 
 def test_the_readme_has_the_computed_minutes(minutes):
     lost = {key: row["lost"] for key, row in minutes().items()}
-    ours = [("with replicas", "README"), ("fully sharded", "README"), ("fully sharded", "--replication 1")]
-    shown = [float(row[-1]) for row in table_after("Performance", README)]
-    assert shown == [lost[layout, f"perdure, {name}"] for layout, name in ours]
-    peers = re.search("The minutes are computed(.*?)\n\n", README, re.DOTALL)[1]
-    systems = ["torchrun + DCP", "NVRx, replicated local checkpoints", "torchft"]
-    assert re.findall(r"\d+\.\d", peers) == [str(lost["with replicas", system]) for system in systems]
+    shown = re.search(r"\[computed\](.*?)\n\n", README, re.DOTALL)[1]
+    systems = ["perdure, --replication 1", "NVRx, replicated local checkpoints", "torchrun + DCP"]
+    assert re.findall(r"\d+\.\d", shown) == [str(lost["fully sharded", system]) for system in systems]
+
+
+def test_the_readmes_bridge_table_has_the_manuals_figures():
+    expected = []
+    for _, *faults, healthy_step, _ in table_after("One Bridge job under each system", MANUAL):
+        row = []
+        for cell in faults:
+            seconds, *steps = map(float, re.findall(r"[\d.]+", cell))
+            row += [seconds, round(sum(steps) / len(steps))]
+        expected.append([*row, float(re.sub(r"\D", "", healthy_step))])
+    rows = table_after("Compared with NVRx", README)
+    assert [[*map(float, re.findall(r"[\d.]+", " ".join(row[1:])))] for row in rows] == expected
