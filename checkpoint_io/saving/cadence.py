@@ -5,6 +5,9 @@ process may be rank 0 in the next round, and rank 0 decides for all (`due_steps.
 
 An interval is only a forecast. If a checkpoint takes longer, or nothing is measured yet, ranks poll at later steps
 until it is durable, and only then schedule the next one. So every checkpoint finds a free staging buffer.
+
+The local tier's schedule also chooses the standby checkpoints between its writes. With a schedule for each, the two
+would drift against each other, and copy the state up to twice as often as needed.
 """
 
 from collections import deque

@@ -9,6 +9,9 @@ A copy's *stall* has two parts:
 Noise, an evaluation, a compilation or a pause can only lengthen a step. So a delay counts only if it exceeds the noise
 of the untouched steps, and only as far as four of the last five copies have had it. Periodic work may fall into all of
 them, so a delay is also left out if an untouched step has been as slow.
+
+Timing only perdure's own wait would need none of these filters. But a script that synchronizes its GPU then pays about
+30 times the intended share for its copies.
 """
 
 import math

@@ -3,6 +3,8 @@
 The script may keep that value, for example to choose the process that exports the model. So the controller starts such
 a process again before it gets another rank (`controller/core/policies/fixed_ranks.py`). Libraries read RANK in every
 script, and do not count. A read that is counted in error costs only the start of a process.
+
+Starting every process again at a change of its rank would need no detection, but then no hot spare would be hot.
 """
 
 import os

@@ -7,6 +7,9 @@ Rules:
    extra checkpoint then serves only resumes, and gets a second mark (`checkpoint_io/format/marks.py`).
 3. A step is not written twice, so an extra checkpoint may come to stand for one that the script asks for. It is then
    *adopted* as a regular one, and loses its marks at the end of the job.
+
+A name of its own would show the kind without a mark. But frameworks and users' scripts look for `iter_N`, and would
+miss the job's newest work.
 """
 
 from msgspec.structs import replace

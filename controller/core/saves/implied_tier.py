@@ -6,6 +6,10 @@ Rules:
 2. The implied directory is in shared memory (`protocol/host/private_tier.py`). With the automatic interval, that tier
    is *optional*: it never ends a job, and a round does without it if it does not fit or has no second node.
 3. The directory is removed when the job ends, if `save` has its newest state (`phases/last_work.py`).
+
+Sending standby checkpoints straight into a partner's memory would need half the memory. But that path would need its
+own retention, checksums and restore, and it computes to only 0.04 minutes less per fault. Replication is no default,
+because it takes four times the memory of standby checkpoints, and a small job rarely loses a node.
 """
 
 from collections.abc import Mapping

@@ -3,6 +3,9 @@
 Megatron writes `iter_N` in place, so a fault leaves a directory that looks like any other. No round may write that step
 again: the job may resume beyond it, or the save may have been an operator's. So rank 0 records `Origin.uncommitted`
 in `save` before each write, and the next round or job sets those steps aside. No other directory is touched.
+
+Treating every directory beyond the tracker file as unfinished would need no record. But it would also move complete
+checkpoints, such as those that a user has rolled back from.
 """
 
 from collections.abc import Iterable

@@ -5,6 +5,9 @@ the controller if the rank dies. The writer then runs until the controller has n
 
 Once the files can replace its staging buffers, the writer stays only to make the next round's restore faster. The
 script's set-up and the new ranks' buffers come first, so that is subject to `checkpoint_io/memory_budget.py`.
+
+Ending the writer with its write would be simpler. But a large job's set-up outlasts that write, so the ranks would
+nearly always read from `save`.
 """
 
 from collections.abc import Generator
