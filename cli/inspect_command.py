@@ -11,7 +11,7 @@ from ..controller.history.attempt import AttemptHistory, RoundHistory
 from ..controller.history.reader import HistoryReader
 from ..controller.history.records import HistoryError
 from ..controller.model.build import attempts_of_job, build_model
-from ..controller.model.types import JobModel
+from ..controller.model.types import JobModel, Remedy
 from ..controller.views.details import format_history, format_round
 from ..controller.views.json_lines import encode_round
 from ..controller.views.summary import summary
@@ -21,9 +21,6 @@ from ..protocol.host.host_lists import compress, is_plain_name
 from ..protocol.host.text import shell_word
 from .job_selection import add_job_arguments, find_viewed_job
 from .printing import CommandError, print_lines
-
-DRAIN_ADVICE = "drain the node"
-"""How `Incident.action` begins if the node should leave the job."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -99,7 +96,7 @@ def node_advice(model: JobModel, attempt: AttemptHistory, run_dir: Path) -> str:
 
     A running job can drain only the nodes that it still has, and not all of them.
     """
-    nodes = {each.node for each in model.incidents if each.action.startswith(DRAIN_ADVICE)}
+    nodes = {each.node for each in model.incidents if each.remedy is Remedy.DRAIN_NODE}
     for round in attempt.rounds:
         nodes.update(line.fields["node"] for line in round.logged("bad_node"))
         for line in (*round.logged("moved"), *round.logged("not_moved")):

@@ -18,22 +18,20 @@ import msgspec
 from ..controller.history.reader import HistoryReader
 from ..controller.history.records import HistoryError
 from ..controller.model.build import build_model
-from ..controller.model.types import SEVERITY, HealthState, Incident, JobModel
+from ..controller.model.types import SEVERITY, HealthState, Incident, JobModel, Remedy
 from ..protocol.faults import FaultKind
 from ..protocol.host.directory_trial import within
 from ..protocol.host.grouping import grouped
 from ..protocol.host.notes import described
 from ..protocol.run_files.verdict import JobEnd
 from .job_selection import is_run_dir
-from .launch.bad_nodes import FILE_NAME, NODE_ADVICE
+from .launch.bad_nodes import FILE_NAME
 
 READ_TIMEOUT_S = 60.0
 """The time for reading one run directory, whose file system may be frozen."""
 BAD_NODES_BYTES = 1 << 20
 
 _PROGRAM_KINDS = frozenset(kind.value for kind in (FaultKind.EXCEPTION, FaultKind.EXIT, FaultKind.OOM))
-_OTHER_ADVICE = ("none", "fix the program", "check the network", "find out who stopped")
-"""How `Incident.action` begins if the fault was injected, or has a known cause other than the node."""
 
 
 class ListedJob(msgspec.Struct, frozen=True, kw_only=True):
@@ -160,9 +158,9 @@ def _faults_by_node(model: JobModel, run_dir: Path) -> dict[str, int]:
 
 
 def _may_be_the_node(incident: Incident) -> bool:
-    if not incident.node or incident.action.startswith(_OTHER_ADVICE):
+    if not incident.node or incident.remedy in (Remedy.NONE, Remedy.FIX_OTHER_CAUSE):
         return False
-    return incident.kind not in _PROGRAM_KINDS or incident.action.startswith(NODE_ADVICE)
+    return incident.kind not in _PROGRAM_KINDS or incident.remedy.blames_node
 
 
 def failed_nodes(jobs: Sequence[ListedJob], min_jobs: int) -> list[FailedNode]:

@@ -20,8 +20,6 @@ from ...protocol.reports.node_health import Problem
 
 FILE_NAME = "bad-nodes"
 TIMEOUT_S = 5.0
-NODE_ADVICE = ("drain the node", "check the node")
-"""How `Incident.action` begins if the node is at fault, and not the program or an injected fault."""
 
 
 def bad_nodes(state: JobState, incidents: Iterable[Incident]) -> list[str]:
@@ -30,7 +28,7 @@ def bad_nodes(state: JobState, incidents: Iterable[Incident]) -> list[str]:
     broken = {each.node for each in slots if each.has_broken_gpu}
     broken |= {each.node for each, found in state.preventive.by_slot.items() if found.problem is Problem.BROKEN_GPU}
     suspect = {each.node for each in slots if each.suspect or each.failed_starts > START_FAILURES_LIMIT}
-    suspect |= {each.node for each in incidents if each.action.startswith(NODE_ADVICE)}
+    suspect |= {each.node for each in incidents if each.remedy.blames_node}
     suspect.update(state.retries.avoided_nodes)
     # What fails on every node is the program, the network or the whole step.
     is_general = suspect >= {each.node for each in slots}

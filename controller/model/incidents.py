@@ -18,7 +18,7 @@ from ..core.state.script_errors import lacks_memory, may_come_from_node
 from ..history.attempt import AttemptHistory
 from ..history.records import RankFailure
 from .timeline import IncidentCost, started_again_at
-from .types import Incident
+from .types import Incident, Remedy
 
 ATTEMPT_LOST = "attempt_lost"
 
@@ -29,6 +29,12 @@ _IO_ERROR = re.compile(
     r"\[Errno |\(os error \d|\b(OS|\w*Connection\w*|\w*HTTP|Restore)Error\b|Input/output error|No space left on device"
 )
 """Matches the message of an error from a disk, a file server or a service, also if a library has wrapped it."""
+
+_REMEDIES = {
+    FaultKind.NODE_LOST: Remedy.CHECK_NODE,
+    FaultKind.HEALTH_CHECK: Remedy.DRAIN_NODE,
+    FaultKind.WRONG_PARAMETERS: Remedy.DRAIN_NODE,
+}
 
 _ACTIONS = {
     FaultKind.EXCEPTION: "read the traceback; fix the program if the error repeats",
@@ -71,35 +77,36 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
     for cause in real:
         nodes_at.setdefault(cause.place, set()).add(cause.node)
 
-    def action(setback: IncidentCost) -> str:
+    def advise(setback: IncidentCost) -> tuple[Remedy, str]:
         cause = _cause(setback)
         if cause is None:
-            return "find out why the scheduler ended all processes"
+            return Remedy.INVESTIGATE, "find out why the scheduler ended all processes"
         if _is_injected(setback, cause):
-            return "none: the fault was injected"
+            return Remedy.NONE, "none: the fault was injected"
         if _has_node_returned(setback):
-            return "check the network, because the node has returned"
+            return Remedy.FIX_OTHER_CAUSE, "check the network, because the node has returned"
         if cause.kind == FaultKind.EXIT and cause.code == ExitCode.REQUEUE:
-            return "none: the rank asked for a requeue"
+            return Remedy.NONE, "none: the rank asked for a requeue"
         kind = FaultKind(cause.kind)
         times = places[cause.kind, cause.error, cause.place]
         is_bug = times > 1 and kind not in _NODE_KINDS and (len(nodes_at[cause.place]) > 1 or not has_peers)
         if cause.peer_error:
-            return "check the network, because no rank failed by itself"
+            return Remedy.FIX_OTHER_CAUSE, "check the network, because no rank failed by itself"
         if setback.round.failure and STOPPED in setback.round.failure.hang:
-            return "find out who stopped the rank"
+            return Remedy.FIX_OTHER_CAUSE, "find out who stopped the rank"
         is_io_error = kind is FaultKind.EXCEPTION and _IO_ERROR.search(cause.message) is not None
         if is_io_error and (is_bug or cause.node not in repeated or cause in excused):
-            return "check the file and its storage, or the service that the error names"
+            return Remedy.INVESTIGATE, "check the file and its storage, or the service that the error names"
         if is_bug:
-            return f"fix the program, which failed {times} times at this place"
+            return Remedy.FIX_OTHER_CAUSE, f"fix the program, which failed {times} times at this place"
         if cause.node in repeated and not cause.of_job and cause not in excused:
             node = shell_word(cause.node)
             how = f"perdure drain {node} --run-dir {run_dir}" if run_dir else f"pass --exclude={node} to sbatch"
-            return f"drain the node, which failed {repeated[cause.node]} times: {how}"
-        return f"{_ACTIONS[kind]}, or raise the timeout" if advice_for(cause.message) else _ACTIONS[kind]
+            return Remedy.DRAIN_NODE, f"drain the node, which failed {repeated[cause.node]} times: {how}"
+        action = f"{_ACTIONS[kind]}, or raise the timeout" if advice_for(cause.message) else _ACTIONS[kind]
+        return _REMEDIES.get(kind, Remedy.INVESTIGATE), action
 
-    return tuple(_incident(setback, action(setback)) for setback in setbacks), repeated
+    return tuple(_incident(setback, *advise(setback)) for setback in setbacks), repeated
 
 
 def _script_errors(causes: Sequence[RankFailure]) -> set[RankFailure]:
@@ -170,7 +177,7 @@ def _has_several_agents(attempt: AttemptHistory) -> bool:
     )
 
 
-def _incident(setback: IncidentCost, action: str) -> Incident:
+def _incident(setback: IncidentCost, remedy: Remedy, action: str) -> Incident:
     round = setback.round
     incident = Incident(
         attempt=setback.attempt.header.attempt,
@@ -180,6 +187,7 @@ def _incident(setback: IncidentCost, action: str) -> Incident:
         kind=ATTEMPT_LOST,
         summary="the attempt was lost without an exit status",
         step=round.reached if round.reached >= 0 else None,
+        remedy=remedy,
         action=action,
         restart_s=None if setback.entered is None else max(setback.entered - setback.detected, 0.0),
         lost_steps=setback.lost_steps,

@@ -104,6 +104,23 @@ class Rollback(msgspec.Struct, frozen=True):
     to_step: int
 
 
+class Remedy(Enum):
+    """What an incident calls for. Decisions depend on this, and never on the text of `Incident.action`."""
+
+    NONE = "none"
+    """The fault was injected or requested."""
+    INVESTIGATE = "investigate"
+    """The evidence neither blames the node nor clears it."""
+    FIX_OTHER_CAUSE = "fix_other_cause"
+    """The cause is known not to be the node: it is the program, the network, or a signal that stopped the rank."""
+    CHECK_NODE = "check_node"
+    DRAIN_NODE = "drain_node"
+
+    @property
+    def blames_node(self) -> bool:
+        return self in (Remedy.CHECK_NODE, Remedy.DRAIN_NODE)
+
+
 class Incident(msgspec.Struct, frozen=True, kw_only=True):
     """A fault that ended a round, or the loss of a whole attempt."""
 
@@ -127,6 +144,7 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     hang: str = ""
     stacks: dict[int, str] = {}
     """The stacks of hung ranks, by rank."""
+    remedy: Remedy = Remedy.INVESTIGATE
     action: str = ""
     """What the user should do."""
     restart_s: float | None = None
@@ -140,8 +158,9 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     """Whether it stays open, because a rollback or `ckpt_step` has given up those steps."""
 
     def facts(self) -> dict[str, object]:
-        """Return the fields except for the tracebacks and stacks, whose size has no bound."""
-        return {name: getattr(self, name) for name in self.__struct_fields__ if name not in ("detail", "stacks")}
+        """Return the public JSON keys. They omit the tracebacks and stacks, whose size has no bound."""
+        omitted = ("detail", "stacks", "remedy")
+        return {name: getattr(self, name) for name in self.__struct_fields__ if name not in omitted}
 
 
 class RestartOutcome(str, Enum):

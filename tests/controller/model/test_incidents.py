@@ -1,9 +1,15 @@
 """Which incidents count against a node."""
 
 import pytest
+from msgspec.structs import replace
 
+from perdure.cli.inspect_command import node_advice
+from perdure.cli.launch.bad_nodes import bad_nodes
+from perdure.controller.history.reader import HistoryReader
+from perdure.controller.history.records import AttemptEnded
 from perdure.controller.model.build import build_model
 
+from ..core.harness import CoreHarness
 from ..synthetic_history import Past
 
 SCRIPTS = {"error": "RuntimeError", "message": "RuntimeError: on purpose"}
@@ -63,3 +69,15 @@ def test_the_advice_does_not_blame_the_program_for_a_failing_disk(tmp_path, mess
 def test_a_lack_of_memory_counts_against_no_node(tmp_path):
     fault = {"error": "OutOfMemoryError", "message": "OutOfMemoryError: CUDA out of memory"}
     assert model_of(tmp_path, (fault, fault)).repeated_nodes == {}
+
+
+@pytest.mark.parametrize(
+    ("faults", "action", "nodes"), [((SCRIPTS, SCRIPTS), "take it out", ["n0"]), ((SCRIPTS,), "drain the node", [])]
+)
+def test_the_nodes_to_exclude_do_not_depend_on_the_wording_of_the_advice(tmp_path, faults, action, nodes):
+    model = model_of(tmp_path, faults)
+    incidents = [replace(incident, action=action) for incident in model.incidents]
+    assert bad_nodes(CoreHarness((1, 1)).open().state, incidents) == nodes
+    ended = replace(model, incidents=incidents, end=AttemptEnded(0.0, 1, "failed"))
+    advice = node_advice(ended, HistoryReader(tmp_path).read()[-1], tmp_path)
+    assert advice.partition("--exclude=")[2].split() == nodes

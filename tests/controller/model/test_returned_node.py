@@ -1,6 +1,5 @@
 """A node that was given up early is blamed only until it returns."""
 
-from perdure.cli.launch.bad_nodes import NODE_ADVICE
 from perdure.controller.core.state.events import AbortIgnored
 
 from ..synthetic_history import Past
@@ -18,6 +17,6 @@ def test_neither_the_advice_nor_a_requeue_avoids_a_node_that_has_returned(tmp_pa
     past.write(AbortIgnored(("n1",), 12.0), 12.0)
     past.entered(1, 0)
     past.entered(1, 0, agent="n2")
-    assert past.model().incidents[0].action.startswith(NODE_ADVICE)
+    assert past.model().incidents[0].remedy.blames_node
     past.attached("n1", slots=1)
-    assert not past.model().incidents[0].action.startswith(NODE_ADVICE)
+    assert not past.model().incidents[0].remedy.blames_node
