@@ -4,6 +4,8 @@ from typing import TypeVar
 
 E = TypeVar("E", bound=BaseException)
 
+_PERMANENT = "_perdure_is_permanent"
+
 
 class PerdureError(Exception):
     """Base class of perdure's own exceptions.
@@ -22,3 +24,13 @@ def deliberate(error: E) -> E:
 def is_deliberate(error: BaseException) -> bool:
     """Whether perdure has raised `error` on purpose. An internal class declares that with `is_deliberate = True`."""
     return isinstance(error, PerdureError) or getattr(error, "is_deliberate", False)
+
+
+def permanent(error: E) -> E:
+    """Mark an error that no outage has caused, so that a retry is useless; see `Fault.is_permanent`."""
+    vars(error)[_PERMANENT] = True
+    return error
+
+
+def is_permanent(error: BaseException) -> bool:
+    return _PERMANENT in vars(error)

@@ -141,6 +141,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     device_error: What the fault shows about the rank's GPU. By default, it is derived from `error` and `message`.
     is_wait_timeout: The peer error is the timeout of a library's own collective, and is diagnosed like a hang.
     is_gpu_occupied: The rank lacks GPU memory that other processes hold. By default, it is derived from `message`.
+    is_permanent: No outage has caused this RestoreError, so the job does without the checkpoint at once.
     """
 
     slot: Slot
@@ -165,6 +166,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     device_error: DeviceError | None = None
     is_wait_timeout: bool = False
     is_gpu_occupied: bool = False
+    is_permanent: bool = False
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "message", without_hints(self.message))

@@ -31,8 +31,6 @@ MARKS = (
     CONTINUES_PREVIOUS,
 )
 """The entries of `ScriptSettings.values` that are not settings."""
-UNLOADABLE = "cannot load this standby checkpoint"
-"""These words in a RestoreError ask the job to do without the checkpoint at once, because no outage is the cause."""
 MEGATRON_UNTESTED = "PERDURE_MEGATRON_UNTESTED"
 """A rank has this variable only if `megatron_untested` is on. The adapter needs that before its first round."""
 SCRIPT_SAVE = "_PERDURE_SCRIPT_SAVE"

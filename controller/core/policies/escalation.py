@@ -18,7 +18,6 @@ An error in the code (`code_errors.py`) gets only one retry, in new processes.
 from collections.abc import Callable
 from typing import NamedTuple
 
-from ....protocol.control.script_requests import UNLOADABLE
 from ....protocol.exit_codes import ExitCode
 from ....protocol.faults import Fault, FaultKind
 from ....protocol.host.text import counted
@@ -72,9 +71,7 @@ def escalate(job: JobState, blame: RootCause) -> bool:
         if not may_come_from_reuse and may_replace_processes(job):
             return _retry_in_new_processes(job, blame)
     left = budget.restarts_left(job.settings)
-    if quarantine.is_unreadable(job, cause) and (
-        left <= 0 or quarantine.is_damaged(job) or UNLOADABLE in cause.message
-    ):
+    if quarantine.is_unreadable(job, cause) and (left <= 0 or quarantine.is_damaged(job) or cause.is_permanent):
         _skip_unreadable(job, blame)
     elif left > 0 and _has_varying_failures(job) and suspect_nodes.replaceable_slots(job, blame):
         suspect_nodes.replace_suspects(job, blame)

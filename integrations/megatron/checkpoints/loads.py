@@ -17,7 +17,7 @@ import torch.distributed.checkpoint
 
 from ....checkpoint_io.format.names import committed_name
 from ....checkpoint_io.restore.locate import RestoreError
-from ....protocol.control.script_requests import UNLOADABLE
+from ....protocol.errors import permanent
 from ....protocol.host.slurm import runs_in_turn
 from ....protocol.optional.switches import STANDBYS
 from ....protocol.patching.patches import Patches
@@ -253,10 +253,11 @@ class CheckpointLoad:
         except Exception as error:
             if type(error) is RestoreError or is_peer_error(error) or is_device_failure(error):
                 raise
-            why = f"{self._framework.name} {UNLOADABLE}: {error!r}"
+            why = f"{self._framework.name} cannot load this standby checkpoint: {error!r}"
             if saved.attempt == self._origin.attempt:  # the job's later ones would fail in the same way
                 STANDBYS.absorb(RuntimeError(why).with_traceback(error.__traceback__))
-        raise RestoreError(self._round.resume.save, [why])  # without its cause, because a StateMismatch ends the job
+        # The error is raised without its cause, because a StateMismatch ends the job.
+        raise permanent(RestoreError(self._round.resume.save, [why]))
 
     def _load(self, chosen: ResumeCandidate, load: Callable[[], Any], model: list[Any], scheduler: Any) -> Any:
         if not chosen.root:

@@ -9,14 +9,20 @@ from perdure.controller.core.state.budget import LONG_ROUND_S
 from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.retries import AttemptCarryover
+from perdure.protocol.errors import permanent
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import DYING, FaultKind
 from perdure.protocol.messages.controller_agent import SlotState, Stage
+from perdure.worker_runtime.rank.failure import FaultFactory
 
 from ..harness import RANK, CoreHarness
 from ..harness_with_saves import DURABLE, LOCAL, SavingHarness
 from ..saves.after_fault.rescues import offer
 from .repeated_failures import SETTINGS, fail, fail_to_the_end, recover, remedies, trained
+
+
+class RestoreError(Exception):
+    pass
 
 
 def fail_until_quarantined(core, step):
@@ -100,6 +106,21 @@ def test_a_quarantine_stays_once_the_job_gets_further():
     fail_until_quarantined(core, 82)
     fail(core, 90)
     assert (core.resumed, core.state.budget.restarts) == ((60, "durable"), 1)
+
+
+@pytest.mark.parametrize(
+    ("error", "step"),
+    [
+        (permanent(RestoreError("it is of no use")), 60),
+        (RestoreError("Megatron cannot load this standby checkpoint"), 80),
+    ],
+)
+def test_only_a_permanent_restore_error_skips_the_checkpoint_at_once(error, step):
+    fault = FaultFactory("n0/1", 1).exception(error, 1, -1)
+    core = trained(60, 80)
+    fail(core, 95)
+    fail(core, -1, fault.error, message=fault.message, is_permanent=fault.is_permanent)
+    assert core.resumed == (step, "durable")
 
 
 def test_the_quarantine_is_lifted_if_the_older_checkpoint_is_damaged():
