@@ -10,8 +10,6 @@ RUNNER = "perdure.integrations.attach"
 
 LOOP = "loop"
 """Stands for a framework in a script that calls `perdure.steps` or `perdure.epochs` without a decorator."""
-NOT_A_RANK = "cannot save or restart this process"
-"""Part of the error of such a call in a job's process whose script perdure does not run."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -16,13 +16,14 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn
 
-from ...protocol.frameworks import FIRST_TRAINING, FRAMEWORKS, LOOP, NOT_A_RANK
+from ...protocol.frameworks import FIRST_TRAINING, FRAMEWORKS, LOOP
 from ...protocol.patching.patches import Call as MethodCall
 from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.reuse import InitialWeights
 from ...worker_runtime.training.boundary.training import SCRIPT_TRAININGS, FrameworkRound, running
 from ...worker_runtime.training.job_requests import refuse_script
 from ...worker_runtime.training.runtime_notes import is_placeholder, restartable
+from ...worker_runtime.training.script_loops import NotARank
 from .children import Children
 from .execs import Exec, ExecCarrier, refuse_in_round
 from .first_training import LOOP_CALL, Call, FirstTraining, call_with
@@ -133,9 +134,8 @@ class _Script(UneditedScript):
         training = self.training
         if self._framework != LOOP or training.has_trained:
             return
-        if refusal := next((line for line in str(error).splitlines() if NOT_A_RANK in line), ""):
-            # `mp.spawn` has passed a child's traceback on.
-            raise refuse_script(refusal.partition(": ")[2] or refusal) from error
+        if refusal := NotARank.message_in(error):
+            raise refuse_script(refusal) from error
         if isinstance(error, FileExistsError) and (training.resumes or training.round.index > 0):
             text = f"the script runs from the top after each restart, so create {error.filename} with exist_ok=True"
             training.round.log(text, "warning")

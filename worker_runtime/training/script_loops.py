@@ -4,7 +4,7 @@ import os
 from collections.abc import Iterable
 from typing import Any
 
-from ...protocol.frameworks import LOOP, NOT_A_RANK, RUNNER
+from ...protocol.frameworks import LOOP, RUNNER
 from ..rank.entry import unsupervised_round
 from ..rank.link.supervision import NotSupervised
 from ..rank.process_hooks import current_round, set_current_round
@@ -82,6 +82,18 @@ def epochs(epochs: int | range | None = None, *, loader: Iterable[Any], **state:
     return open_loop(_round("perdure.epochs"), EPOCHS, "perdure.epochs", state, loader=loader, epochs=epochs)
 
 
+class NotARank(NotSupervised):
+    """A loop has begun in a job's process whose script perdure does not run, such as a child of a rank."""
+
+    @classmethod
+    def message_in(cls, error: Exception) -> str | None:
+        """Return the message if `error` is of this class, or quotes the traceback of one, as `mp.spawn` does."""
+        if isinstance(error, cls):
+            return str(error)
+        quoted = str(error).partition(f"{cls.__module__}.{cls.__qualname__}: ")[2]
+        return quoted.partition("\n")[0] or None
+
+
 class _Unsupervised:
     round: Round | None = None
     """The round of the latest loop outside of a job and of a resilient function."""
@@ -95,12 +107,12 @@ def _round(name: str) -> Round:
     if "PERDURE_RANK_FD" not in os.environ:
         return _begin_unsupervised_round(name)
     text = (
-        f"{name} {NOT_A_RANK}, because perdure does not run its script. Make the script itself the command of `perdure "
-        f"run --nproc N --framework {LOOP}`, without --plain, and let it start no ranks of its own, as mp.spawn does. "
-        f"In a shell script, write `exec python -m {RUNNER} {LOOP} SCRIPT`"
+        f"{name} cannot save or restart this process, because perdure does not run its script. Make the script itself "
+        f"the command of `perdure run --nproc N --framework {LOOP}`, without --plain, and let it start no ranks of its "
+        f"own, as mp.spawn does. In a shell script, write `exec python -m {RUNNER} {LOOP} SCRIPT`"
     )
     refuse_script(text)
-    raise NotSupervised(text)
+    raise NotARank(text)
 
 
 def _begin_unsupervised_round(name: str) -> Round:
