@@ -10,9 +10,6 @@ import msgspec
 
 from ..checkpoints import Tier
 
-HAS_NAN = "has NaN in its training state"
-"""The `RescueOffer.refusal` of a rank that also drops its standby checkpoints."""
-
 
 class CanRescue(msgspec.Struct, frozen=True, tag="can_rescue"):
     """The trainer marks its optimizer updates in `round`. Rank 0 sends this at its first update."""
@@ -51,6 +48,7 @@ class RescueOffer(msgspec.Struct, frozen=True, tag="rescue_offer", omit_defaults
     writing: The tiers to which the rank is still writing the trainer's checkpoint of `step`.
     attempt: The number of the order that the rank waits for, from 0.
     senders: The replicas that send their per-rank state to this rank.
+    has_nan: The refusal is due to NaN in the training state, so the rank also drops its standby checkpoints.
     """
 
     round: int
@@ -64,6 +62,7 @@ class RescueOffer(msgspec.Struct, frozen=True, tag="rescue_offer", omit_defaults
     writing: tuple[Tier, ...] = ()
     attempt: int = 0
     senders: tuple[int, ...] = ()
+    has_nan: bool = False
 
 
 class RescueOrder(msgspec.Struct, frozen=True, tag="rescue_order", omit_defaults=True):

@@ -9,7 +9,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from ....protocol.lost_work import LossReason, Setback
-from ....protocol.reports.rescue import HAS_NAN
 from ....protocol.reports.risk import Gap, Protection
 from ..state.job_state import JobState
 from ..state.risk import Source, WorkAtRisk
@@ -99,9 +98,8 @@ def has_lost_further_node(job: JobState, setback: Setback) -> bool:
 
 
 def _doubt(job: JobState) -> str | None:
-    obstacle = job.round.rescue.logged_obstacle
-    if obstacle is not None and obstacle.endswith(HAS_NAN):
-        return obstacle
+    if job.round.rescue.is_obstacle_nan:
+        return job.round.rescue.logged_obstacle
     return job.round.standbys.objection or trust.failed_health_check(job)
 
 

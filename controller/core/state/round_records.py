@@ -289,6 +289,8 @@ class RoundRescue(msgspec.Struct):
     """The orders that had something to write."""
     logged_obstacle: str | None = None
     """The reason that the log has given for the lack of a rescue."""
+    is_obstacle_nan: bool = False
+    """Whether `logged_obstacle` is NaN in a rank's state."""
     needs_durable: bool = False
     """Whether the step must reach the durable tier, if that is possible."""
     unsettled: WriteKey | None = None

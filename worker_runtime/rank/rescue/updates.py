@@ -29,7 +29,7 @@ from ....checkpoint_io.state.engines import EngineState
 from ....checkpoint_io.state.fsdp1 import sharded_units
 from ....protocol.errors import deliberate
 from ....protocol.optional.switches import RESCUES
-from ....protocol.reports.rescue import HAS_NAN, RescueOffer
+from ....protocol.reports.rescue import RescueOffer
 from ....protocol.reports.risk import Gap
 from ...collectives.devices import await_queued_work, devices_with_context, used_devices
 from ...collectives.stream_marks import after_backward
@@ -670,7 +670,7 @@ class Updates:
             return replace(offer, refusal=obstacle or "")
         if obstacle is None and has_raised and step.recorded is not None and has_nan(step.recorded.snapshot):
             self.has_found_nan = True
-            obstacle = HAS_NAN
+            return replace(offer, step=step.number, refusal="has NaN in its training state", has_nan=True)
         return replace(offer, step=step.number, refusal=obstacle or "")
 
     def find_obstacle(self) -> str | None:

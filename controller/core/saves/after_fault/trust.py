@@ -45,15 +45,27 @@ def ranks_with_failed_device(round: RoundState) -> set[int]:
     return ranks
 
 
+def _refusing_rank(round: RoundState) -> int | None:
+    """Return the lowest rank with a working GPU that refuses to save its state."""
+    refusing = {rank for rank, offer in round.rescue.offers.items() if offer.refusal}
+    return min(refusing - ranks_with_failed_device(round), default=None)
+
+
+def is_objection_nan(job: JobState) -> bool:
+    """Whether the reason that `objection_to_rescue` gives is NaN in a rank's state."""
+    if wrong_results(job) or failed_health_check(job):
+        return False
+    rank = _refusing_rank(job.round)
+    return rank is not None and job.round.rescue.offers[rank].has_nan
+
+
 def objection_to_rescue(job: JobState, step: int) -> str | None:
     """Return why the survivors' state after `step` must not be saved, or None."""
     round = job.round
     if why := wrong_results(job) or failed_health_check(job):
         return why
-    failed = ranks_with_failed_device(round)
-    for rank, offer in sorted(round.rescue.offers.items()):
-        if offer.refusal and rank not in failed:
-            return f"rank {rank} {offer.refusal}"
+    if (rank := _refusing_rank(round)) is not None:
+        return f"rank {rank} {round.rescue.offers[rank].refusal}"
     if round.faults.findings and not round.rescue.attempts:
         cause = round.faults.attribute().cause.fault
         if _may_come_from_state(cause):

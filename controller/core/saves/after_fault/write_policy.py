@@ -86,6 +86,7 @@ def answer_offers(job: JobState, *, may_wait: bool = True) -> bool:
         is_lost = newest < 0 or (resumable.usable_step(job) < newest and not standbys.holds_step(job, newest))
         if is_lost and not state.attempts:  # or else see `check_rescue`
             _log_no_rescue(job, newest, str(refusal))
+            state.is_obstacle_nan = trust.is_objection_nan(job)
     if plan is None:
         state.decline(round.index, is_saved=is_saved)
     else:

@@ -14,6 +14,7 @@ from perdure.protocol.reports.risk import Gap, Protection, ReplicaReach, RiskRep
 from ....mentions import Mentions
 from ..harness import last_line
 from ..harness_with_operator import OperatedHarness
+from .after_fault.rescues import leave, offer
 
 STANDBYS = Protection(standby_steps=3)
 
@@ -75,6 +76,18 @@ def test_a_failed_check_makes_the_state_suspect():
     core = training()
     core.again(error="ValuesDiffer", step=250)
     assert losses(core) == [(50, 3, "suspect_state")]
+
+
+@pytest.mark.parametrize(
+    ("refusal", "has_nan", "reason"),
+    [("holds no numbers", True, "suspect_state"), ("has NaN in its training state", False, "no_rescue")],
+)
+def test_nan_makes_the_state_suspect_in_any_words(refusal, has_nan, reason):
+    core = training(Protection(ReplicaReach.OTHER_NODE))
+    core.fault("n0/0", step=250)
+    offer(core, step=250, refusal=refusal, has_nan=has_nan)
+    leave(core)
+    assert losses(core) == [(50, 0, reason)]
 
 
 def test_damage_that_a_later_round_finds_counts_for_the_first_fault():
