@@ -12,6 +12,8 @@ from pathlib import Path
 
 import msgspec
 
+from ...controller.history.reader import HistoryReader
+from ...controller.history.records import HistoryError
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.text import counted, excerpt
 from ...protocol.run_files.verdict import JobEnd
@@ -91,7 +93,8 @@ class ScriptLauncher:
         with open(log, errors="replace") as output:
             run.output = "\n".join(excerpt(line.rstrip(), OUTPUT_COLUMNS) for line in deque(output, OUTPUT_LINES))
         ends = [end for path in run_dir.rglob("verdict.json") if (end := JobEnd.read(path))]
-        run.code, run.reason = code or 0, _reason_of(ends[-1]) if ends else run.output.rpartition("\n")[2]
+        run.code = code or 0
+        run.reason = _reason_of(ends[-1], run_dir) if ends else run.output.rpartition("\n")[2]
         if code is None:
             run.code = ExitCode.NO_PROGRESS
             run.reason = f"no rank reported a step for {self.timeout_s:g} s (--timeout)"
@@ -157,7 +160,12 @@ class _RunWatch:
                 print(f"\r\x1b[K{text}" if is_terminal else text, end=end, file=sys.stderr, flush=True)
 
 
-def _reason_of(end: JobEnd) -> str:
+def _reason_of(end: JobEnd, run_dir: Path) -> str:
     if end.code == ExitCode.STATE_MISMATCH and "Traceback" not in end.cause:
         return end.cause.rstrip().removesuffix(":")  # its further lines list the entries and their fixes
-    return end.reason.partition("; no restart is allowed")[0].removesuffix(":")  # that setting is not the user's
+    # The whole reason would name `num_in_job_restarts`, which the rehearsal has set, and not the user.
+    with suppress(HistoryError):
+        recorded = HistoryReader(run_dir).read()[-1].end
+        if recorded is not None and recorded.root_cause is not None:
+            return recorded.root_cause.removesuffix(":")
+    return end.reason.removesuffix(":")

@@ -100,7 +100,7 @@ def judge_case(
 
 
 def unexpected_fault(case: SelftestCase, recovery: LoggedEvent) -> CaseResult:
-    return CaseResult(case.name, "fail", f"an unexpected fault ended a round: {_cause(recovery)}")
+    return CaseResult(case.name, "fail", f"an unexpected fault ended a round: {recovery.cause}")
 
 
 def _owning_round(record: RoundRecord) -> int:
@@ -128,12 +128,7 @@ def wrong_causes(case: SelftestCase, world_size: int, recoveries: Sequence[Logge
         if logged is None:
             yield "a recovery is missing from the log"
         elif logged.kind not in kinds or word not in logged.text or (logged.rank != victim and fault != "node-loss"):
-            yield f"the injected fault ({fault} on rank {victim}) is not the root cause in the log: {_cause(logged)}"
-
-
-def _cause(recovery: LoggedEvent) -> str:
-    """Return the root cause from the log line of a recovery, without the timings before it."""
-    return recovery.text.partition("; after ")[2] or recovery.text
+            yield f"the injected fault ({fault} on rank {victim}) is not the root cause in the log: {logged.cause}"
 
 
 def _wrong_processes(

@@ -10,9 +10,8 @@ from msgspec.structs import replace
 
 from ...protocol.host.text import counted, shortened
 from ..log.lines import one_line
-from ..model.health import shown_reason
 from ..model.incidents import ATTEMPT_LOST
-from ..model.types import HealthState, Incident, JobModel
+from ..model.types import HealthState, Incident, JobModel, Reason
 from ..views.words import describe_goodput, describe_move, duration
 
 SETTLE_S = 10.0
@@ -95,8 +94,8 @@ class NotificationFinder:
 
     def _health(self, model: JobModel) -> Iterator[JobEvent]:
         state = model.health.state
-        reasons = (*model.health.reasons[:3], *model.remarks.values())
-        why = "; ".join(shown_reason(reason, MAX_TEXT) for reason in reasons)
+        reasons = (*model.health.why[:3], *map(Reason, model.remarks.values()))
+        why = "; ".join(reason.shown(MAX_TEXT) for reason in reasons)
         self._degraded_since = min(self._degraded_since, model.now) if state is HealthState.DEGRADED else inf
         is_brief = state is HealthState.DEGRADED and model.now - self._degraded_since < DEGRADED_S
         saves_fail = any(each.is_failing for each in model.failed_saves.values())

@@ -5,6 +5,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from .earlier_wording import with_typed_fields
 from .records import (
     AssignmentRecord,
     AttemptEnded,
@@ -109,6 +110,7 @@ class AttemptHistory:
         self.phase = "forming"
         self.rank_faults = 0
         self.ending_code: int | None = None
+        self.ending_reason: str | None = None
         self.ending = ""
         """The log line that announced the end."""
         self.live: LiveStatus | None = None
@@ -173,6 +175,8 @@ class AttemptHistory:
 
     def add(self, record: HistoryRecord) -> None:
         """Apply the next record."""
+        if not self.header.has_typed_fields:
+            record = with_typed_fields(record)
         match record:
             case LoggedLine():
                 self._add_line(record)
@@ -240,6 +244,7 @@ class AttemptHistory:
             elif line.event == "ending":
                 self.ending = line.text
                 self.ending_code = line.fields.get("code")
+                self.ending_reason = line.fields.get("reason")
         elif line.event == "recovered" and line.round and (before := self._by_index.get(line.round - 1)):
             before.story, before.phases = line.text, line.fields.get("phases", {})
 

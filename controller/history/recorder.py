@@ -21,7 +21,7 @@ from ...protocol.messages.controller_agent import ExitRecord, SlotState, Stage
 from ...protocol.names import AgentName
 from ...protocol.settings import KNOBS, Settings
 from ..core.job import Job
-from ..core.state.blame import Finding, find_root_cause
+from ..core.state.blame import Finding, find_root_cause, is_bare_death
 from ..core.state.commands import Command, Finished, Log
 from ..core.state.events import Attached, Event, Opened, Reported
 from ..core.state.roster import SlotRecord
@@ -125,7 +125,9 @@ class HistoryRecorder:
             if type(command) is Log and self._admits(command, at):
                 records.append(line_record(command, at))
             elif type(command) is Finished:
-                end = AttemptEnded(at, command.code, command.reason, command.completes_training, command.remarks)
+                end = AttemptEnded(
+                    at, command.code, command.reason, command.completes_training, command.remarks, command.root_cause
+                )
         records += self._update_rounds(at, is_last=end is not None)
         records += self._changed_counters(at)
         return records if end is None else [*records, *self._report_omitted(at), end]
@@ -147,7 +149,15 @@ class HistoryRecorder:
         changed = {name: show(value) for name in KNOBS if (value := getattr(settings, name)) != getattr(defaults, name)}
         limits = settings.max_iterations, settings.max_rank_faults, settings.num_in_job_restarts
         return HistoryHeader(
-            at, VERSION, opened.job, opened.attempt, opened.incarnation, changed, *limits, self._has_rounds
+            at,
+            VERSION,
+            opened.job,
+            opened.attempt,
+            opened.incarnation,
+            changed,
+            *limits,
+            self._has_rounds,
+            has_typed_fields=True,
         )
 
     def _changed_counters(self, at: float) -> Iterator[JobCounters]:
@@ -256,7 +266,17 @@ class HistoryRecorder:
         stacks = {rank: at.stacks for rank, at in sorted(round.hang.positions.items()) if at.stacks}
         killed = dict(sorted(round.faults.killed.items())) if is_final or len(round.faults.killed) <= DETAILED else {}
         others = failures[1:split], failures[split:]
-        yield RoundFailed(each.fault_at, round.index, failures[0], *others, killed, round.hang.diagnosis, stacks)
+        yield RoundFailed(
+            each.fault_at,
+            round.index,
+            failures[0],
+            *others,
+            killed,
+            round.hang.diagnosis,
+            stacks,
+            was_stopped=round.hang.was_stopped,
+            awaits_exit=is_bare_death(blame.cause.fault) and blame.cause.rank not in round.faults.notes,
+        )
 
     def _rank_failure(self, each: _OpenRound, finding: Finding, is_detailed: bool) -> RankFailure:
         fault = finding.fault

@@ -43,6 +43,7 @@ class HistoryHeader(_Record, tag="header", frozen=True):
 
     settings: the settings that differ from their defaults, as text.
     has_rounds: whether the controller continues a job that has had a round.
+    has_typed_fields: whether the records have the fields that `earlier_wording.py` derives for older files.
     """
 
     version: int
@@ -54,6 +55,7 @@ class HistoryHeader(_Record, tag="header", frozen=True):
     max_rank_faults: int | None = None
     num_in_job_restarts: int | None = None
     has_rounds: bool = False
+    has_typed_fields: bool = False
 
 
 class LoggedLine(_Record, tag="line", frozen=True):
@@ -175,6 +177,8 @@ class RoundFailed(_Record, tag="failed", frozen=True):
     killed: the reason for each rank that perdure killed.
     hang: the diagnosis of a hang.
     stacks: the stacks of hung ranks, by rank.
+    was_stopped: a signal or a debugger had stopped the rank that the diagnosis names.
+    awaits_exit: the root cause's message only stands in for a signal or exit code that was not known yet.
     """
 
     round: int
@@ -184,6 +188,8 @@ class RoundFailed(_Record, tag="failed", frozen=True):
     killed: dict[int, str] = {}
     hang: str = ""
     stacks: dict[int, str] = {}
+    was_stopped: bool = False
+    awaits_exit: bool = False
 
 
 class ProcessExited(_Record, tag="exited", frozen=True):
@@ -251,12 +257,14 @@ class AttemptEnded(_Record, tag="ended", frozen=True):
 
     completes_training: no later job is expected to continue this training. None if that was not recorded.
     remarks: what the job's last line adds about the result, by topic.
+    root_cause: the fault alone, if it has ended the job because `num_in_job_restarts` is 0.
     """
 
     code: int
     reason: str
     completes_training: bool | None = None
     remarks: dict[str, str] = {}
+    root_cause: str | None = None
 
     @property
     def is_early_stop(self) -> bool:

@@ -16,7 +16,6 @@ from typing import TextIO
 from msgspec.structs import replace
 
 from ...protocol.config.timeout_advice import with_advice
-from ...protocol.faults import DYING
 from ...protocol.host.text import counted
 from ...protocol.log_events.base import LogEvent
 from ...protocol.log_events.catalog import DECLARED
@@ -81,7 +80,7 @@ class Logbook:
         record = self._record(log, text)
         for output in self._readable:
             output.put(readable(record, self._host, more))
-        if event == "fault" and fields.get("message") == DYING:
+        if event == "fault" and fields.get("awaits_exit"):
             self._awaits_signal = True
         kind = DECLARED[event]
         if kind.is_on_console(log.level) and log.brief != "":

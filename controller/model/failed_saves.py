@@ -4,7 +4,6 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from ...protocol.checkpoints import BUSY, SKIPPED
 from ..history.attempt import AttemptHistory
 from ..history.records import LoggedLine
 from .types import FailedSaves
@@ -40,13 +39,10 @@ def _tier_of(line: LoggedLine, attempt: AttemptHistory) -> str:
 
 
 def _after_failure(before: FailedSaves | None, line: LoggedLine, *, is_new: bool, is_failing: bool) -> FailedSaves:
+    latest = FailedSaves(1, line.at, line.text, is_failing, is_busy=line.fields.get("busy", False))
     if before is None:
-        return FailedSaves(1, line.at, line.text, is_failing)
+        return latest
     # Writes that are being retried keep the buffers busy, and the skips that follow must not hide their error.
-    keeps_reason = before.is_failing and is_skip(line.text) and not is_skip(before.reason)
-    reason = before.reason if keeps_reason else line.text
-    return FailedSaves(before.count + is_new, line.at, reason, is_failing or before.is_failing)
-
-
-def is_skip(text: str) -> bool:
-    return any(SKIPPED + why in text for why in BUSY)
+    if before.is_failing and latest.is_busy and not before.is_busy:
+        latest = replace(before, at=line.at)
+    return replace(latest, count=before.count + is_new, is_failing=is_failing or before.is_failing)

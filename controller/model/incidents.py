@@ -9,9 +9,8 @@ from msgspec.structs import replace
 
 from ...protocol.config.timeout_advice import advice_for
 from ...protocol.exit_codes import ExitCode
-from ...protocol.faults import DYING, Fault, FaultKind
+from ...protocol.faults import Fault, FaultKind
 from ...protocol.host.text import shell_word
-from ...protocol.reports.position import STOPPED
 from ..core.state import wording
 from ..core.state.blame import symptom_of
 from ..core.state.script_errors import lacks_memory, may_come_from_node
@@ -92,7 +91,7 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
         is_bug = times > 1 and kind not in _NODE_KINDS and (len(nodes_at[cause.place]) > 1 or not has_peers)
         if cause.peer_error:
             return Remedy.FIX_OTHER_CAUSE, "check the network, because no rank failed by itself"
-        if setback.round.failure and STOPPED in setback.round.failure.hang:
+        if setback.round.failure and setback.round.failure.was_stopped:
             return Remedy.FIX_OTHER_CAUSE, "find out who stopped the rank"
         is_io_error = kind is FaultKind.EXCEPTION and _IO_ERROR.search(cause.message) is not None
         if is_io_error and (is_bug or cause.node not in repeated or cause in excused):
@@ -203,7 +202,7 @@ def _incident(setback: IncidentCost, remedy: Remedy, action: str) -> Incident:
     failure = round.failure
     cause = failure.cause
     exit = setback.attempt.exit_of(cause)
-    if cause.message == DYING and exit is not None:  # the restart was over before the kernel reported the signal
+    if failure.awaits_exit and exit is not None:  # the restart was over before the kernel reported the signal
         how = wording.killed(-exit.code, exit.error) if exit.code < 0 else f"exited with code {exit.code}"
         kind = FaultKind.OOM if exit.oom else FaultKind.SIGNAL if exit.code < 0 else FaultKind.EXIT
         cause = replace(cause, kind=kind.value, message=how, exit=exit)

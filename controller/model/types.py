@@ -29,6 +29,7 @@ from enum import Enum
 import msgspec
 
 from ...protocol.exactness import NO_EVIDENCE, Exactness, ResumeResult
+from ...protocol.host.text import shortened
 from ...protocol.reports.restart_times import RestartPart
 from ..history.records import AttemptEnded, RankTimes, RecordsLost, SlowRank, WorkAtRisk
 
@@ -242,12 +243,14 @@ class FailedSaves(msgspec.Struct, frozen=True):
 
     at, reason: of the latest failure.
     is_failing: whether the tier has stored no checkpoint after it.
+    is_busy: whether `reason` is that earlier checkpoints were still being written.
     """
 
     count: int
     at: float
     reason: str
     is_failing: bool
+    is_busy: bool = False
 
 
 class HealthState(str, Enum):
@@ -277,11 +280,36 @@ SEVERITY = {
 """0 is fine, 1 deserves a look, and 2 needs action."""
 
 
+class Reason(msgspec.Struct, frozen=True):
+    """One reason for a job's state.
+
+    has_path: the text may name a file, so it is never shortened.
+    command: the command that shows more.
+    """
+
+    text: str
+    has_path: bool = False
+    command: str | None = None
+
+    def shown(self, width: int | None = None) -> str:
+        """Return the reason with its command. Without a path or a command, it is shortened to `width`."""
+        if self.command is not None:
+            return f"{self.text}; see {self.command}"
+        if self.has_path or width is None:
+            return self.text
+        return shortened(self.text, width)
+
+
 class Health(msgspec.Struct, frozen=True):
     state: HealthState
-    reasons: tuple[str, ...] = ()
+    why: tuple[Reason, ...] = ()
     problems: tuple[str, ...] = ()
     """One word for each kind of problem that degrades the job, except for failed checkpoints."""
+
+    @property
+    def reasons(self) -> tuple[str, ...]:
+        """The whole text of each reason."""
+        return tuple(reason.shown() for reason in self.why)
 
 
 class BudgetUse(msgspec.Struct, frozen=True):

@@ -119,7 +119,7 @@ def _outcome(
         whom = "the controller"
     outcome = Outcome(fields["number"], kind, whom, chapter.index, fields["step"])
     if fields["missed"]:
-        return replace(outcome, missed=injection.text.partition("did not strike: ")[2])
+        return replace(outcome, missed=fields["cause"])
     warning = next((each for each in after if each.level in ("warning", "error")), None)
     if warning is not None:
         found_ms = _ms(injection.at, warning.at)

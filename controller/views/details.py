@@ -141,7 +141,7 @@ class _Blocks:
         if not is_last:
             return "ended", "for a planned restart" if round.left else "the record of its end is missing"
         if history.ending:
-            return "ended", f"stopped: {history.ending.partition(': ')[2].partition(chr(10))[0]}"
+            return "ended", f"stopped: {history.ending_reason}"
         return "running", "at the end of the history"
 
     def _timed(self, lines: Sequence[LoggedLine], limit: int, round: RoundHistory) -> Iterator[str]:

@@ -8,7 +8,6 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from ...protocol.host.text import counted, shortened
-from ..model.health import SEE_INSPECT, shown_reason
 from ..model.types import PART_LABELS, HealthState, JobModel, Part, SavedStep
 from .terminal import incident_cause, incident_cost, incident_time, labelled, literal, state_style, table, unwrapped
 from .words import describe_move, describe_resumes, duration
@@ -48,8 +47,8 @@ def _rows(model: JobModel) -> Iterator[tuple[str, str]]:
     width = REASON_WIDTH
     if model.health.state in (HealthState.STOPPED, HealthState.FAILED):
         width = END_REASON_WIDTH
-    for reason in model.health.reasons[:REASONS]:  # a table would break the command into several lines
-        yield "why", shown_reason(reason.removesuffix(SEE_INSPECT + model.quoted_run_dir), width)
+    for reason in model.health.why[:REASONS]:  # a table would break the command into several lines
+        yield "why", msgspec.structs.replace(reason, command=None).shown(width)
     for remark in model.remarks.values():
         yield "warning", remark
     yield "step", _step(model)

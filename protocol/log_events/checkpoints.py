@@ -117,6 +117,8 @@ class SaveFailedEvent(LogEvent, tag="save_failed", frozen=True, kw_only=True):
     """`local` or `durable`."""
     skipped: bool | UnsetType = UNSET
     """True if the rank has not tried to write the checkpoint."""
+    busy: bool | UnsetType = UNSET
+    """True if the checkpoint was skipped because earlier ones were still being written."""
 
     @classmethod
     def console_name(cls, fields: Mapping[str, Any]) -> str:

@@ -23,6 +23,8 @@ class FaultEvent(LogEvent, tag="fault", frozen=True, kw_only=True):
     """The file and line, if known."""
     detail: str
     """The traceback or the end of stderr."""
+    awaits_exit: bool = False
+    """Whether the process has died, and its signal or exit code is not known yet."""
 
 
 class HangEvent(LogEvent, tag="hang", frozen=True, kw_only=True):
@@ -257,6 +259,8 @@ class RecoveredEvent(LogEvent, tag="recovered", frozen=True, kw_only=True):
     """The milliseconds of each stage of the restart; empty after a controller failover."""
     resume_step: int | None
     """The step of the checkpoint that the round resumes from, if any."""
+    cause: str
+    """The root cause and the other failed ranks."""
 
 
 class ContinuedEvent(LogEvent, tag="continued", frozen=True, kw_only=True):
@@ -379,6 +383,8 @@ class ChaosEvent(LogEvent, tag="chaos", frozen=True, kw_only=True):
     """The step at which the fault was injected."""
     missed: bool | UnsetType = UNSET
     """Whether the fault could not be injected."""
+    cause: str | UnsetType = UNSET
+    """Why the fault could not be injected."""
     verdict: str | UnsetType = UNSET
     """The diagnosis that corrupted data should get."""
 

@@ -222,6 +222,8 @@ class EndingEvent(LogEvent, tag="ending", frozen=True):
 
     code: int | None = None
     """The exit code, in the controller's line."""
+    reason: str | None = None
+    """The first line of the reason, in the controller's line."""
 
 
 class EndedEvent(LogEvent, tag="ended", frozen=True, kw_only=True):

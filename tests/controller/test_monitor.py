@@ -20,7 +20,7 @@ from perdure.controller.exporter.notifications import NotificationFinder
 from perdure.controller.history.reader import HistoryReader
 from perdure.controller.log.logbook import Logbook
 from perdure.controller.model.build import build_model
-from perdure.controller.model.types import Health
+from perdure.controller.model.types import Health, Reason
 from perdure.controller.monitor import JobMonitor
 from perdure.controller.views.status import status_record, status_screen
 from perdure.controller.views.summary import summary
@@ -389,7 +389,7 @@ def test_a_job_that_has_lost_ranks_is_degraded_and_still_notifies_of_other_probl
     job.trained(1, range(11, 21))
     assert job.health() == ("degraded", "the job has shrunk from 4 ranks to 2")
     model, finder = job.model(), NotificationFinder(job.wall, is_first=False)
-    slow = Health(model.health.state, ("slow rank 1",), (*model.health.problems, "stragglers"))
+    slow = Health(model.health.state, (Reason("slow rank 1"),), (*model.health.problems, "stragglers"))
     healths = [model.health] * 3 + [slow] * 3
     models = [msgspec.structs.replace(model, now=model.now + 11 * n, health=each) for n, each in enumerate(healths)]
     assert [len(finder.news(each)) for each in models] == [0, 1, 0, 0, 1, 0]

@@ -57,6 +57,7 @@ class LoggedEvent(msgspec.Struct, frozen=True):
     phases: dict[str, float | None] = {}
     level: str = "info"
     result: str | None = None
+    cause: str | None = None
 
 
 class JsonLines(Generic[T]):

@@ -441,6 +441,7 @@ def _add_finding(
             message=fault.message,
             place=fault.place,
             detail=fault.detail,
+            awaits_exit=is_bare_death(fault),
         )
     )
 

@@ -195,6 +195,7 @@ def _end_or_choose_remedy(job: JobState, blame: RootCause, too_many_faults: str)
             return True
         return escalation.end_if_out_of_restarts(job, blame)
     if job.settings.num_in_job_restarts == 0:
-        why = f"{wording.root_cause(blame)}; no restart is allowed (num_in_job_restarts=0)"
+        job.root_cause = wording.root_cause(blame)
+        why = f"{job.root_cause}; no restart is allowed (num_in_job_restarts=0)"
         return job.end(ExitCode.BUDGET_SPENT, why, retry=not is_bug(cause, repeated=False))
     return escalation.escalate(job, blame)

@@ -94,6 +94,7 @@ def finish(job: JobState) -> None:
             resumes={result: job.resumes.counts[result] for result in ResumeResult},
             exactness=job.resumes.exactness,
             remarks=dict(job.training.remarks),
+            root_cause=job.root_cause,
         )
     )
 

@@ -79,7 +79,7 @@ def missed(job: JobState, event: InjectionFailed) -> None:
         chaos.last.until_s = 0.0
     if fault is not None:
         rank = fault.rank_in(job.round.size)
-        _log(job, fault, f"did not strike: {event.why}", rank, job.round.assignments.get(rank), missed=True)
+        _log(job, fault, "did not strike", rank, job.round.assignments.get(rank), obstacle=event.why)
 
 
 def on_step_fault(job: JobState, event: StepFaultReport) -> None:
@@ -233,7 +233,7 @@ def _inject_into_node(job: JobState, fault: PlannedFault, rank: int, record: Slo
     node = record.node
     agents = [agent for agent in job.roster.agents.values() if agent.node == node and not agent.lost]
     if all(agent.lost or agent.node == node for agent in job.roster.agents.values()):
-        _log(job, fault, f"did not strike: node {node} is the last one", missed=True)
+        _log(job, fault, "did not strike", obstacle=f"node {node} is the last one")
         return
     _log(job, fault, f"injected into node {node}: {wording.listing(agent.name for agent in agents)}", rank, record)
     for agent in agents:
@@ -247,9 +247,14 @@ def _log(
     rank: int | None = None,
     record: SlotRecord | None = None,
     *,
-    missed: bool = False,
+    obstacle: str | None = None,
 ) -> None:
-    """Log an injected fault. The report of `perdure chaos` is built from these lines."""
+    """Log an injected fault. The report of `perdure chaos` is built from these lines.
+
+    obstacle: why the fault could not be injected.
+    """
+    if obstacle is not None:
+        text = f"{text}: {obstacle}"
     of_step = fault.kind in STEP_FAULTS
     job.log(
         ChaosEvent(
@@ -262,7 +267,8 @@ def _log(
             kind=fault.kind.value,
             node=record.node if record is not None else "",
             step=fault.step if of_step else job.round.checkpoints.furthest_beat,
-            missed=missed,
+            missed=obstacle is not None,
+            cause=obstacle or "",
             verdict=fault.verdict.value if of_step else "",
         )
     )

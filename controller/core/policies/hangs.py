@@ -10,7 +10,7 @@ from ....protocol.faults import FaultKind
 from ....protocol.log_events.faults import HangEvent
 from ....protocol.messages.controller_agent import Stage
 from ....protocol.optional.parts import PARTS, OptionalPart
-from ....protocol.reports.position import Position
+from ....protocol.reports.position import STOPPED, Position
 from ..state import wording
 from ..state.blame import Finding
 from ..state.explanation import Explanation, deadlocked_part
@@ -96,6 +96,7 @@ def log_diagnosis(job: JobState) -> None:
         first = found.culprits[0]
     position = positions.get(first, Position())
     round.hang.diagnosis = format_diagnosis(job, found, first, position) + timeout
+    round.hang.was_stopped = bool(found.culprits) and position.trouble == STOPPED
     round.hang.shown = tuple(round.assignments[rank].slot for rank in dict.fromkeys((first, *found.waiting[:1])))
     record = round.assignments[first] if found.culprits else None
     job.log(

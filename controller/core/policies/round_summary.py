@@ -72,7 +72,8 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
             took = f"{took} until the command started again"
         resumes = "the script must still set up, resume by itself and repeat its unsaved steps"
     details = (resumes, wording.moves(old, new), _budget_use(job, new.index))
-    after, *others = blamed(old, verdict)
+    described, *others = blamed(old, verdict)
+    after = f"after {described}"
     restarted = _started(new, reserves, f"restarted for round {new.index}")
     if total_ms := phases.get("total_ms"):
         restarted += f" in {total_ms / 1000:.2f} s"
@@ -102,6 +103,7 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
             faults=job.budget.rank_faults,
             phases=phases,
             resume_step=new.resumed_step,
+            cause=_clauses(described, *others),
         )
     )
 
@@ -169,7 +171,7 @@ def _budget_use(job: JobState, index: int) -> str:
 
 def blamed(round: RoundState, verdict: RootCause) -> list[str]:
     """Describe the root cause, the concurrent failures, the victims and the killed ranks."""
-    details = [f"after {wording.describe(verdict.cause.fault, verdict.cause.rank, short=True)}"]
+    details = [wording.describe(verdict.cause.fault, verdict.cause.rank, short=True)]
     if verdict.companions:
         details.append(f"also failed: {wording.ranks(f.rank for f in verdict.companions)}")
     if verdict.victims:

@@ -455,7 +455,7 @@ def _log_failure(job: JobState, report: SaveReport, *, logged_count: int, is_rep
     if report.failure.is_skip:
         is_busy = report.failure is ShardFailure.BUSY
         advice = "; if this is frequent, save less often or set on_busy=wait" if is_busy else ""
-        job.log(event(f"{which}: {report.why}; training continues{advice}", skipped=True))
+        job.log(event(f"{which}: {report.why}; training continues{advice}", skipped=True, busy=is_busy))
         return
     if is_replica:
         what = f"could not replicate the shard of rank {report.rank} to {report.node}"

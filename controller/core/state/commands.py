@@ -122,6 +122,7 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
     world: the smallest world size for that line; empty if every round had the full size.
     completes_training: the code is 0, and no later job is expected to continue this training.
     resumes, exactness, remarks: see `JobEnd`.
+    root_cause: the fault alone, if it has ended the job because `num_in_job_restarts` is 0.
     """
 
     code: int
@@ -134,6 +135,7 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
     resumes: dict[ResumeResult, int] = {}
     exactness: Exactness = NO_EVIDENCE
     remarks: Remarks = {}
+    root_cause: str | None = None
 
 
 Command = (

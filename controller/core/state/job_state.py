@@ -264,6 +264,8 @@ class JobState(msgspec.Struct):
     code: int = 0
     """The job's exit code, once it is ending."""
     reason: str = ""
+    root_cause: str | None = None
+    """See `Finished`."""
     completes_training: bool = False
     """The script has run to its own end, and not to a stop or to `exit_interval`."""
     level: str = "info"
@@ -428,6 +430,7 @@ class JobState(msgspec.Struct):
 
     def override_end(self, code: int, reason: str, *, level: str = "error") -> None:
         """Replace the exit code and reason of a job that is already ending."""
+        self.root_cause = None
         self._set_end(code, reason, level)
         self.touch_all()
 
@@ -435,7 +438,8 @@ class JobState(msgspec.Struct):
         self.code = int(code)
         self.reason = reason
         self.level = level
-        self.log(EndingEvent(f"ending the job with code {int(code)}: {reason}", level=level, brief="", code=int(code)))
+        text = f"ending the job with code {self.code}: {reason}"
+        self.log(EndingEvent(text, level=level, brief="", code=self.code, reason=reason.partition("\n")[0]))
 
     def excluded_with(self, record: SlotRecord) -> list[SlotRecord]:
         """Return the slots that are excluded together with `record` under `granularity`, including `record`."""

@@ -172,6 +172,8 @@ class RoundHang(msgspec.Struct):
     """The optional part whose collective is in a deadlock with others."""
     diagnosis: str = ""
     """Why the round hung, as logged."""
+    was_stopped: bool = False
+    """Whether a signal or a debugger had stopped the rank that the diagnosis names."""
     holds_advice: bool = False
     """Whether the console gets the advice to raise the timeout only once the nodes' checks have found nothing."""
     shown: tuple[Slot, ...] = ()

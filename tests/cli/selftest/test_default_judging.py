@@ -16,7 +16,7 @@ FSDP2 = BY_NAME["default-fsdp2-sticky"]
 COSTS = {"plain_step_ms": 20.0, "step_ms": 21.5, "standby_stall_ms": 7.0, "state_bytes": 1e8, "gpu_memory_percent": 97}
 TIMES = {"connect_s": 3.0, "setup_s": 0.5, "restore_s": 0.25, "first_step_s": 1.0}
 PHASES = {"abort_ms": 1500.0, "respawn_ms": 400.0, "plan_ms": 400.0, "enter_ms": 100.0, "total_ms": 2000.0}
-KILLED = LoggedEvent("recovered", "2 s; after rank 1: killed", 1, 1, "signal", phases=PHASES)
+KILLED = LoggedEvent("recovered", "2 s; after rank 1: killed", 1, 1, "signal", phases=PHASES, cause="rank 1: killed")
 RESCUE = LoggedEvent("rescue", round=0, step=34)
 STANDBY = LoggedEvent("standby", round=0, step=32)
 NO_RESCUE = LoggedEvent("no_rescue", "writing it takes 9 s", 0, step=34)
@@ -60,7 +60,12 @@ def test_passes(case, records, events, means):
         (DDP, [before(), after(34, "b")], [RESCUE, KILLED], "instead of 2"),
         (DDP, [before(), after(34)], [RESCUE, replace(KILLED, rank=0)], "is not the root cause"),
         (DDP, [], [KILLED], "an unexpected fault ended a round: rank 1: killed"),
-        (DDP, [before()], [RESCUE, KILLED, replace(KILLED, round=2, text="OutOfMemoryError")], "OutOfMemoryError"),
+        (
+            DDP,
+            [before()],
+            [RESCUE, KILLED, replace(KILLED, round=2, text="OutOfMemoryError", cause="OutOfMemoryError")],
+            "OutOfMemoryError",
+        ),
     ],
 )
 def test_failures(case, records, events, reason):

@@ -18,7 +18,7 @@ def ready(round, processes="abc", *, problems=(), numbers=(), stage="ready", dev
 
 
 def recovered(round, kind="exception", rank=2, text=INJECTED):
-    return LoggedEvent("recovered", text, round, rank, kind, phases={"total_ms": 250.0})
+    return LoggedEvent("recovered", text, round, rank, kind, phases={"total_ms": 250.0}, cause="the logged cause")
 
 
 def test_a_case_passes_with_its_recovery_time_and_survivors():
@@ -39,11 +39,16 @@ def test_a_case_is_running_until_the_ranks_and_the_log_have_both_reported():
         ("sticky-error", ready(1), [recovered(1)], "rank 2 should have been replaced"),
         ("kill-item", ready(1, "ab"), [recovered(1, "signal")], "went on with 2 ranks instead of 3"),
         ("exception-item", ready(1), [recovered(1, rank=0)], "is not the root cause"),
-        ("exception-item", ready(1), [recovered(1, text="; after rank 2: KeyError")], "log: rank 2: KeyError"),
+        ("exception-item", ready(1), [recovered(1, text="; after rank 2: KeyError")], "log: the logged cause"),
         ("hang-barrier", ready(1), [recovered(1)], "(hang on rank 2) is not the root cause"),
         ("hang-item", ready(1), [LoggedEvent("hang", "all hang", 0), recovered(1, "soft_hang")], "does not name"),
         ("checkpoint", ready(1, problems=["differs"]), [recovered(1)], "rank 0: differs"),
-        ("checkpoint", ready(2), [recovered(1), recovered(2, text="RestoreError")], "unexpected fault"),
+        (
+            "checkpoint",
+            ready(2),
+            [recovered(1), recovered(2, text="RestoreError")],
+            "unexpected fault ended a round: the logged cause",
+        ),
     ],
 )
 def test_failures(name, after, events, reason):

@@ -20,7 +20,6 @@ import pytest
 from perdure.controller.core.state.commands import Log
 from perdure.controller.log.logbook import Logbook
 from perdure.controller.log.outputs import QUEUE_LIMIT, Output, target_of
-from perdure.protocol.faults import DYING
 
 
 def log(book, event, text, level="info", round=None, rank=None, slot=None, host=None, **fields):
@@ -138,7 +137,7 @@ def test_debug_lines_are_not_written_to_the_stream(tmp_path: Path) -> None:
 def test_a_rescue_waits_on_the_console_for_the_signal_of_a_death(then, shown) -> None:
     stream = io.StringIO()
     book = Logbook(None, "llama", "head", stream)
-    book.write(Log("fault", DYING, fields={"message": DYING}, brief=""))
+    book.write(Log("fault", "it has died", fields={"awaits_exit": True}, brief=""))
     for event in ("rescue", then, "rescue"):
         log(book, event, "text")
     book.close(20)

@@ -19,7 +19,8 @@ REASON = f"rank 0 could not write its shard: {'/long' * 200}: EACCES"
 def failing(directory):
     past = running(directory)
     for step, text in ((10, REASON), (10, REASON), (20, "skipped: both buffers are in use")):
-        past.store([LoggedLine(past.wall, "save_failed", text, round=0, fields={"step": step, "tier": "durable"})])
+        fields = {"step": step, "tier": "durable", "busy": text != REASON}
+        past.store([LoggedLine(past.wall, "save_failed", text, round=0, fields=fields)])
     past.recover()
     return past
 
@@ -50,7 +51,9 @@ def test_the_next_attempt_is_degraded_and_sends_the_reason(tmp_path):
 
 def test_a_skipped_checkpoint_is_not_called_a_failure(tmp_path):
     past = running(tmp_path)
-    text = "skipped: both buffers are in use"
-    past.store([LoggedLine(past.wall, "save_failed", text, round=0, fields={"step": 10, "tier": "durable"})])
+    text = "no buffer is free"
+    past.store(
+        [LoggedLine(past.wall, "save_failed", text, round=0, fields={"step": 10, "tier": "durable", "busy": True})]
+    )
     past.recover()
     assert any(each.startswith("the latest checkpoint was skipped") for each in past.model().health.reasons)

@@ -9,7 +9,7 @@ from perdure.controller.history.reader import HistoryReader
 from perdure.controller.history.records import AttemptEnded
 from perdure.controller.model.build import build_model
 
-from ..core.harness import CoreHarness
+from ..core.harness_with_saves import SavingHarness
 from ..synthetic_history import Past
 
 SCRIPTS = {"error": "RuntimeError", "message": "RuntimeError: on purpose"}
@@ -77,7 +77,7 @@ def test_a_lack_of_memory_counts_against_no_node(tmp_path):
 def test_the_nodes_to_exclude_do_not_depend_on_the_wording_of_the_advice(tmp_path, faults, action, nodes):
     model = model_of(tmp_path, faults)
     incidents = [replace(incident, action=action) for incident in model.incidents]
-    assert bad_nodes(CoreHarness((1, 1)).open().state, incidents) == nodes
+    assert bad_nodes(SavingHarness((1, 1)).open().state, incidents) == nodes
     ended = replace(model, incidents=incidents, end=AttemptEnded(0.0, 1, "failed"))
     advice = node_advice(ended, HistoryReader(tmp_path).read()[-1], tmp_path)
     assert advice.partition("--exclude=")[2].split() == nodes

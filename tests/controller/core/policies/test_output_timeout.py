@@ -72,6 +72,7 @@ def test_silence_names_the_stopped_rank_or_none(stopped: int | None) -> None:
     core.locate({rank: Position(trouble=STOPPED if rank == stopped else "cannot print its stacks") for rank in (0, 1)})
     cause = core.state.round.faults.attribute().cause
     assert len(core.state.round.faults.findings) == 1
+    assert core.state.round.hang.was_stopped == (stopped is not None)
     core.settle()
     lines = [line for line in core.commands if isinstance(line, Log) and line.event in ("hang", "recovered")]
     assert [line.rank for line in lines] == [stopped, stopped]

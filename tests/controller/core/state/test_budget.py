@@ -69,7 +69,7 @@ def test_without_restarts_the_first_fault_ends_the_job_whatever_was_reached(kind
     core.report("n0/0", step=5)
     assert not fail(core, "a", kind)
     assert core.ending[0] == 90
-    assert core.ending[1].endswith("; no restart is allowed (num_in_job_restarts=0)")
+    assert core.ending[1] == f"{core.state.root_cause}; no restart is allowed (num_in_job_restarts=0)"
 
 
 def test_a_lost_node_is_a_fault_where_no_restart_is_allowed() -> None:
