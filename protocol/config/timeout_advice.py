@@ -9,6 +9,11 @@ The advice is the same for every user, so it names options and no call of a hand
 
 import re
 
+# The situations that have their own advice. A message about one is built from its phrase.
+NO_OPTIMIZER_STEP = "no optimizer step"
+UNANSWERED_ABORT = "no answer to the abort"
+AFTER_PAUSE = "after a pause of"
+
 _DECLARE = "declare the long work as a pause, such as loop.evaluating() (see HANG in docs/log.md)"
 _NO_PROGRESS = (
     "if the job was healthy, raise --soft-timeout and --hard-timeout (both must stay below --barrier-timeout), or "
@@ -48,12 +53,12 @@ def advice_for(message: str) -> str:
     named = _NAMED.search(message)
     if named is None:
         return ""
-    if "no optimizer step" in message:  # an unmodified script cannot declare its work
+    if NO_OPTIMIZER_STEP in message:  # an unmodified script cannot declare its work
         return "if the job was healthy, raise --soft-timeout above the time of its longest save or export"
-    if "no answer to the abort" in message:
+    if UNANSWERED_ABORT in message:
         return "if the node was only slow or briefly unreachable, set --heartbeat-timeout, which then applies in full"
     advice = _ADVICE[named["setting"]].format(section=named["section"] or "NAME")
-    if "after a pause of" in message:
+    if AFTER_PAUSE in message:
         return f"{advice}; {_LONGER_EVALUATION}"
     return advice
 

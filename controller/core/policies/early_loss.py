@@ -18,6 +18,7 @@ from collections.abc import Collection, Set
 
 from msgspec.structs import replace
 
+from ....protocol.config.timeout_advice import UNANSWERED_ABORT
 from ....protocol.faults import FaultKind
 from ....protocol.log_events.faults import NodeBackEvent
 from ....protocol.names import AgentName
@@ -60,7 +61,7 @@ def on_abort_ignored(job: JobState, event: AbortIgnored) -> None:
     if not _can_do_without(job, silent):
         return
     job.round.reported_step = max(job.round.reported_step, event.step)
-    why = f"no answer to the abort for {event.age_s:.1f} s, a part of the default timeout (heartbeat_timeout)"
+    why = f"{UNANSWERED_ABORT} for {event.age_s:.1f} s, a part of the default timeout (heartbeat_timeout)"
     for agent in silent:
         intake.lose_agent(job, agent, why)
         orders.agent_lost(job, agent)

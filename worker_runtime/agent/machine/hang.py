@@ -40,6 +40,7 @@ from typing import NamedTuple
 from ....protocol.config.given_sections import has_total_limit
 from ....protocol.config.knobs import OFF
 from ....protocol.config.section_limits import LearnedLimits, shortest_timeout
+from ....protocol.config.timeout_advice import AFTER_PAUSE
 from ....protocol.names import Slot
 from ....protocol.settings import Settings
 from ...shared.beat_page import SILENT_S, WARM_UP, BeatReading
@@ -462,7 +463,7 @@ def check_hang(
     if progress.collective_limit_s and progress.pause_until > now:
         stale_since = worst.since
     elif progress.pause_max_s and with_ping:
-        paused = f" after a pause of {progress.pause_max_s:g} s expired"
+        paused = f" {AFTER_PAUSE} {progress.pause_max_s:g} s expired"
     return HangCheck(
         soft=now >= min(soft_ends),
         hard=is_hard,
