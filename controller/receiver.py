@@ -279,7 +279,9 @@ class MessageReceiver:
             record = known.slots.get(Slot(line.slot))
             if record is not None:
                 rank = record.rank
-        self._log.write(Log(line.event, line.text, line.level, round, rank, line.slot or None, host, brief=brief))
+        slot = line.slot or None
+        log = Log(line.event, line.text, line.level, round, rank, slot, host, brief=brief, timeout=line.timeout)
+        self._log.write(log)
 
     def detect_silence(self, now: float) -> list[Event]:
         """Return events for the agents that have sent nothing for `heartbeat_timeout`."""

@@ -577,7 +577,7 @@ class Controller:
         if end.level == "error":
             self._log.line(InspectEvent(f"for the job history, run: perdure inspect {self._directory.quoted}"))
         goodput = await self._monitor.goodput()
-        outcome = with_advice(wording.ended(end))
+        outcome = with_advice(wording.ended(end), end.timeout)
         text = f"{outcome}; goodput {describe_goodput(goodput)}"
         ratio = None
         seconds: dict[str, float] = {}
@@ -601,6 +601,7 @@ class Controller:
             resumes=end.resumes,
             exactness=end.exactness,
             remarks=end.remarks,
+            timeout=end.timeout,
         )
         await self._memory.publish(self._directory.verdict, encode_readable(verdict))
 

@@ -119,6 +119,28 @@ def device_error_of(error: str, message: str) -> DeviceError | None:
     return DeviceError.POSSIBLE
 
 
+class TimeoutSituation(str, Enum):
+    """The circumstances of a timeout in which the usual advice for its setting does not fit."""
+
+    NO_OPTIMIZER_STEP = "no_optimizer_step"
+    UNANSWERED_ABORT = "unanswered_abort"
+    AFTER_PAUSE = "after_pause"
+    HOLDS_GIL = "holds_gil"
+
+
+class ExpiredTimeout(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The timeout that a message reports. It is passed on with that message, and stored in the job's history.
+
+    section: The section whose entry in `rank_section_timeouts` has expired.
+    label: The text for a list of killed ranks, such as `hard_timeout=90`; empty if the setting's name is enough.
+    """
+
+    setting: str
+    section: str | None = None
+    situation: TimeoutSituation | None = None
+    label: str = ""
+
+
 class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     """One piece of evidence that a rank failed.
 
@@ -142,6 +164,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     is_wait_timeout: The peer error is the timeout of a library's own collective, and is diagnosed like a hang.
     is_gpu_occupied: The rank lacks GPU memory that other processes hold. By default, it is derived from `message`.
     is_permanent: No outage has caused this RestoreError, so the job does without the checkpoint at once.
+    timeout: The timeout that `message` reports, if raising it may prevent the fault.
     """
 
     slot: Slot
@@ -167,6 +190,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     is_wait_timeout: bool = False
     is_gpu_occupied: bool = False
     is_permanent: bool = False
+    timeout: ExpiredTimeout | None = None
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "message", without_hints(self.message))

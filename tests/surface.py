@@ -185,8 +185,9 @@ def constants():
     yield from (f"exit {code.value} {code.name}" for code in codes)
     for name, event in (find("perdure.protocol.log_events.catalog.DECLARED") or {}).items():
         yield f"event {name}"
-        # `brief` is only for the console, and no key in the JSON log.
-        yield from (f"event {name} {field}" for field in event.__struct_encode_fields__ if field != "brief")
+        # `brief` and `timeout` only shape the text, and are no keys in the JSON log.
+        keys = [field for field in event.__struct_encode_fields__ if field not in ("brief", "timeout")]
+        yield from (f"event {name} {key}" for key in keys)
 
 
 def metrics(sample):

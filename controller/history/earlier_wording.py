@@ -4,20 +4,42 @@ The texts here are stored data, so they stay as they are when a message is rewor
 header has `has_typed_fields`, because a user's exception may contain the same words.
 """
 
+import re
+
 from msgspec.structs import replace
 
-from .records import HistoryRecord, LoggedLine, RoundFailed
+from ...protocol.faults import ExpiredTimeout, TimeoutSituation
+from .records import AttemptEnded, HistoryRecord, LoggedLine, RoundFailed
 
 _DYING = "the process has died; its signal or exit code is not known yet"
 _STOPPED = "is stopped (SIGSTOP, or a debugger)"
 _BUSY = ("skipped: both buffers are in use", "skipped: its only buffer is in use")
+_TIMEOUT = re.compile(
+    r"\((?P<setting>rank_section_timeouts|distributed_timeout_minutes"
+    r"|(?:soft|hard|section_warmup|rank_out_of_section|initial_rank_heartbeat|rank_heartbeat|output|completion|barrier"
+    r"|startup|forming|exit|heartbeat|controller)_timeout)(?:: (?P<section>[\w.-]+))?[=)]"
+)
+"""Matches `(soft_timeout=60)`, `(exit_timeout)` and `(rank_section_timeouts: eval=5)`."""
+_SITUATIONS = {
+    "no optimizer step": TimeoutSituation.NO_OPTIMIZER_STEP,
+    "no answer to the abort": TimeoutSituation.UNANSWERED_ABORT,
+    "after a pause of": TimeoutSituation.AFTER_PAUSE,
+}
 
 
 def with_typed_fields(record: HistoryRecord) -> HistoryRecord:
     """Return the record of an earlier release with the fields that the model and the views read."""
     match record:
         case RoundFailed():
-            return replace(record, was_stopped=_STOPPED in record.hang, awaits_exit=record.cause.message == _DYING)
+            return replace(
+                record,
+                was_stopped=_STOPPED in record.hang,
+                awaits_exit=record.cause.message == _DYING,
+                cause=replace(record.cause, timeout=_timeout_in(record.cause.message)),
+                kill_timeouts={rank: _kill_timeout(why) for rank, why in record.killed.items()},
+            )
+        case AttemptEnded():
+            return _typed_end(record)
         case LoggedLine(event="save_failed"):
             is_busy = any(text in record.text for text in _BUSY)
             return replace(record, fields={**record.fields, "busy": is_busy})
@@ -29,3 +51,29 @@ def with_typed_fields(record: HistoryRecord) -> HistoryRecord:
             return replace(record, fields={**record.fields, "reason": reason})
         case _:
             return record
+
+
+def _typed_end(end: AttemptEnded) -> AttemptEnded:
+    """Return the end of an attempt, from a history or a verdict, with the fields that its reason implies."""
+    if end.completes_training is None:
+        is_complete = not end.code and end.reason.startswith("completed") and "(exit_interval=" not in end.reason
+        end = replace(end, completes_training=is_complete)
+    first_line = end.reason.partition("\n")[0]
+    return replace(end, timeout=_timeout_in(first_line))
+
+
+def _timeout_in(message: str) -> ExpiredTimeout | None:
+    named = _TIMEOUT.search(message)
+    if named is None:
+        return None
+    situation = next((situation for phrase, situation in _SITUATIONS.items() if phrase in message), None)
+    return ExpiredTimeout(named["setting"], named["section"], situation)
+
+
+def _kill_timeout(why: str) -> ExpiredTimeout:
+    """Return the timeout of a kill, labelled with the reason's last parentheses. An unknown setting is empty."""
+    label = why
+    if why.endswith(")"):
+        label = why.removesuffix(")").rpartition("(")[2]
+    timeout = _timeout_in(why) or ExpiredTimeout(setting="")
+    return replace(timeout, label=label)

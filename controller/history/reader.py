@@ -148,7 +148,10 @@ class _AttemptReader:
         if history.end is None and end is not None:
             # A later attempt writes the exit status of a lost one, so its time is not the time of the end.
             reason = end.cause or end.reason
-            history.end = AttemptEnded(history.last, end.code, reason, end.completes_training, end.remarks)
+            ended = AttemptEnded(
+                history.last, end.code, reason, end.completes_training, end.remarks, timeout=end.timeout
+            )
+            history.add(ended)
             history.gaps.append(RecordsLost(history.last, history.last, END_IS_MISSING))
         history.live = _read_live(self._segment.with_suffix(LIVE_SUFFIX)) if self._history else None
         history.is_controller_gone = history.live is not None and _is_gone(history.live, self._directory)

@@ -126,7 +126,13 @@ class HistoryRecorder:
                 records.append(line_record(command, at))
             elif type(command) is Finished:
                 end = AttemptEnded(
-                    at, command.code, command.reason, command.completes_training, command.remarks, command.root_cause
+                    at,
+                    command.code,
+                    command.reason,
+                    command.completes_training,
+                    command.remarks,
+                    command.root_cause,
+                    command.timeout,
                 )
         records += self._update_rounds(at, is_last=end is not None)
         records += self._changed_counters(at)
@@ -276,6 +282,7 @@ class HistoryRecorder:
             stacks,
             was_stopped=round.hang.was_stopped,
             awaits_exit=is_bare_death(blame.cause.fault) and blame.cause.rank not in round.faults.notes,
+            kill_timeouts={rank: round.faults.kill_timeouts[rank] for rank in killed},
         )
 
     def _rank_failure(self, each: _OpenRound, finding: Finding, is_detailed: bool) -> RankFailure:
@@ -313,6 +320,7 @@ class HistoryRecorder:
             reused=fault.reused,
             of_job=fault.of_job,
             is_gpu_occupied=fault.is_gpu_occupied,
+            timeout=fault.timeout,
             exit=end,
         )
 

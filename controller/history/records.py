@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from ...protocol.faults import ExpiredTimeout
 from ...protocol.lost_work import Setback
 from ...protocol.run_files.versions import HISTORY_VERSION
 
@@ -139,7 +140,7 @@ class ProcessEnd(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class RankFailure(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """One rank's fault. The fields from `slot` to `is_gpu_occupied` are those of `protocol.faults.Fault`.
+    """One rank's fault. The fields from `slot` to `timeout` are those of `protocol.faults.Fault`.
 
     at: when the fault was detected; None if an earlier controller detected it.
     exit: how the process ended, if it ended during the round.
@@ -168,6 +169,7 @@ class RankFailure(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     reused: bool = False
     of_job: bool = False
     is_gpu_occupied: bool = False
+    timeout: ExpiredTimeout | None = None
     exit: ProcessEnd | None = None
 
 
@@ -179,6 +181,7 @@ class RoundFailed(_Record, tag="failed", frozen=True):
     stacks: the stacks of hung ranks, by rank.
     was_stopped: a signal or a debugger had stopped the rank that the diagnosis names.
     awaits_exit: the root cause's message only stands in for a signal or exit code that was not known yet.
+    kill_timeouts: the timeout that each reason in `killed` reports.
     """
 
     round: int
@@ -190,6 +193,7 @@ class RoundFailed(_Record, tag="failed", frozen=True):
     stacks: dict[int, str] = {}
     was_stopped: bool = False
     awaits_exit: bool = False
+    kill_timeouts: dict[int, ExpiredTimeout | None] = {}
 
 
 class ProcessExited(_Record, tag="exited", frozen=True):
@@ -258,6 +262,7 @@ class AttemptEnded(_Record, tag="ended", frozen=True):
     completes_training: no later job is expected to continue this training. None if that was not recorded.
     remarks: what the job's last line adds about the result, by topic.
     root_cause: the fault alone, if it has ended the job because `num_in_job_restarts` is 0.
+    timeout: the timeout that `reason` reports.
     """
 
     code: int
@@ -265,18 +270,12 @@ class AttemptEnded(_Record, tag="ended", frozen=True):
     completes_training: bool | None = None
     remarks: dict[str, str] = {}
     root_cause: str | None = None
+    timeout: ExpiredTimeout | None = None
 
     @property
     def is_early_stop(self) -> bool:
         """Whether the job has left with code 0 at a limit, such as `exit_interval`."""
-        return not self.code and not self.is_end_of_training
-
-    @property
-    def is_end_of_training(self) -> bool:
-        if self.completes_training is not None:
-            return self.completes_training
-        # Earlier releases have stored only the reason.
-        return not self.code and self.reason.startswith("completed") and "(exit_interval=" not in self.reason
+        return not self.code and not self.completes_training
 
 
 class ControllerReplaced(_Record, tag="replaced", frozen=True):

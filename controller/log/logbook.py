@@ -28,9 +28,6 @@ from .rotation import ROTATION, Rotation
 READABLE_NAME = "perdure.log"
 STRUCTURED_NAME = "perdure.jsonl"
 
-_TIMEOUT_EVENTS = frozenset({"hang", "fault", "kill", "killed", "observed", "node_lost", "agent_lost", "ending"})
-"""The events that can report an expired timeout. Their messages get the advice for that timeout."""
-
 
 class Logbook:
     """Writes one job's log. `line` and `write` are thread-safe, and never block or raise."""
@@ -68,11 +65,9 @@ class Logbook:
     def write(self, log: Log) -> None:
         """Log one line. Lines of its text after the first, such as a traceback, go to the JSON field `detail`."""
         event = log.event
-        text = log.text
+        text = with_advice(log.text, log.timeout)
         fields = dict(log.fields)
         more = ""
-        if event in _TIMEOUT_EVENTS:
-            text = with_advice(text)
         if self._structured and "\n" in text.strip():
             text, _, detail = text.partition("\n")
             fields.setdefault("detail", detail)

@@ -120,7 +120,7 @@ def _step(attempts: Sequence[AttemptHistory], abandoned: AbandonedSteps) -> int 
 def attempts_of_job(attempts: Sequence[AttemptHistory]) -> Sequence[AttemptHistory]:
     """Return the attempts after the last earlier one that completed its training, which belonged to another job."""
     ends = [attempt.end for attempt in attempts[:-1]]
-    done = [place for place, end in enumerate(ends) if end and end.is_end_of_training]
+    done = [place for place, end in enumerate(ends) if end and end.completes_training]
     return attempts[done[-1] + 1 :] if done else attempts
 
 

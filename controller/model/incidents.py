@@ -7,7 +7,6 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
-from ...protocol.config.timeout_advice import advice_for
 from ...protocol.exit_codes import ExitCode
 from ...protocol.faults import Fault, FaultKind
 from ...protocol.host.text import shell_word
@@ -102,7 +101,7 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
             node = shell_word(cause.node)
             how = f"perdure drain {node} --run-dir {run_dir}" if run_dir else f"pass --exclude={node} to sbatch"
             return Remedy.DRAIN_NODE, f"drain the node, which failed {repeated[cause.node]} times: {how}"
-        action = f"{_ACTIONS[kind]}, or raise the timeout" if advice_for(cause.message) else _ACTIONS[kind]
+        action = f"{_ACTIONS[kind]}, or raise the timeout" if cause.timeout else _ACTIONS[kind]
         return _REMEDIES.get(kind, Remedy.INVESTIGATE), action
 
     return tuple(_incident(setback, *advise(setback)) for setback in setbacks), repeated

@@ -97,7 +97,7 @@ class _Blocks:
             yield f"NO END    {_clock(history.last)}   {history.phase} at its last record"
             return
         code = history.end.code
-        reason, _, detail = with_advice(history.end.reason).partition("\n")
+        reason, _, detail = with_advice(history.end.reason, history.end.timeout).partition("\n")
         yield f"END       {_clock(history.last)}   code {code} ({exit_code_name(history.end)}): {one_line(reason)}"
         if detail.strip() and detail.strip() not in self._printed:
             yield from _rows("detail", self._quoted(detail))
@@ -176,7 +176,7 @@ class _Blocks:
             yield from _rows("", (*cause.message.splitlines(), *_fault_details(cause)))
             if failure.hang:
                 yield _row("hang", failure.hang)
-            if advice := advice_for(cause.message):
+            if advice := advice_for(cause.timeout):
                 yield _row("advice", advice)
             yield from self._details(round, cause)
             yield from self._stacks(failure)
@@ -225,7 +225,8 @@ class _Blocks:
         shown = self._some(killed)
         assignments = self._history.assignments(round) if killed else {}
         for rank, why in shown:
-            yield f"rank {rank}{f' ({assignments[rank].slot})' if rank in assignments else ''}: {with_advice(why)}"
+            reason = with_advice(why, failure.kill_timeouts.get(rank))
+            yield f"rank {rank}{f' ({assignments[rank].slot})' if rank in assignments else ''}: {reason}"
         if rest := [rank for rank, _ in killed[len(shown) :]]:
             yield f"and {len(rest)} more: {wording.ranks(rest)}"
 
@@ -277,7 +278,7 @@ def _blamed(failure: RoundFailed) -> Iterator[str]:
         if others:
             yield f"{label}: {wording.ranks(each.rank for each in others)}"
     if failure.killed:
-        yield f"killed: {wording.given_up(failure.killed)}"
+        yield f"killed: {wording.given_up(failure.killed, failure.kill_timeouts)}"
 
 
 def _describe_process(failure: RankFailure) -> str:

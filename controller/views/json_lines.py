@@ -51,7 +51,7 @@ def encode_round(history: AttemptHistory, round: RoundHistory, incident: Inciden
         "companions": [_failure(history, round, each) for each in failure.companions] if failure else [],
         "victims": [_failure(history, round, each) for each in failure.victims] if failure else [],
         "hang": failure.hang if failure else "",
-        "advice": advice_for(failure.cause.message) if failure else "",
+        "advice": advice_for(failure.cause.timeout) if failure else "",
         "stacks": failure.stacks if failure else {},
         "killed": failure.killed if failure else {},
         "controller_restarted": bool(round.logged("controller_back")),
@@ -89,8 +89,10 @@ def _with_plan_ms(phases: dict[str, float | None]) -> dict[str, float | None]:
 
 
 def _failure(history: AttemptHistory, round: RoundHistory, failure: RankFailure) -> dict[str, Any]:
+    fields = msgspec.structs.asdict(failure)
+    del fields["timeout"]  # the round has the advice for it
     return {
-        **msgspec.structs.asdict(failure),
+        **fields,
         "at": _stamp(failure.at or round.fault),
         "summary": wording.describe(as_fault(failure), failure.rank),
         "life": failure.generation,

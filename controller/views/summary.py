@@ -84,7 +84,7 @@ def _head(model: JobModel) -> Iterator[RenderableType]:
     health = model.health
     age = f" after {duration(model.until - model.began)}"
     yield Text.assemble(literal(f"job {model.job}, attempt {model.attempt}: "), _styled_state(model), age)
-    reasons = [with_advice(end.reason).partition("\n")[0].removesuffix(":")] if end else health.reasons
+    reasons = [with_advice(end.reason, end.timeout).partition("\n")[0].removesuffix(":")] if end else health.reasons
     rows = [("reason", reason) for reason in reasons]
     rows += [("warning", remark) for remark in model.remarks.values()]
     rows.append(("started", date_and_time(model.began)))

@@ -1,18 +1,12 @@
 """What a user can do when a timeout has fired.
 
-A message about an expired timeout names the setting in parentheses, as in `no progress for 61 s (soft_timeout=60)` or
-`no exit within 300 s (exit_timeout)`. The log and `perdure inspect` append the advice for that setting when they show
-the message, so that the advice is not sent and stored once for every rank.
+A message about an expired timeout comes with an `ExpiredTimeout`. The log and `perdure inspect` append the advice for
+it when they show the message, so that the advice is not sent and stored once for every rank.
 
 The advice is the same for every user, so it names options and no call of a hand-written loop.
 """
 
-import re
-
-# The situations that have their own advice. A message about one is built from its phrase.
-NO_OPTIMIZER_STEP = "no optimizer step"
-UNANSWERED_ABORT = "no answer to the abort"
-AFTER_PAUSE = "after a pause of"
+from ..faults import ExpiredTimeout, TimeoutSituation
 
 _DECLARE = "declare the long work as a pause, such as loop.evaluating() (see HANG in docs/log.md)"
 _NO_PROGRESS = (
@@ -45,26 +39,29 @@ _ADVICE = {
     "controller_timeout": "if the controller needs longer to come back, raise --controller-timeout",
 }
 
-_NAMED = re.compile(rf"\((?P<setting>{'|'.join(_ADVICE)})(?:: (?P<section>[\w.-]+))?[=)]")
 
-
-def advice_for(message: str) -> str:
-    """Return advice for the user on the first timeout setting that `message` names; empty if it names none."""
-    named = _NAMED.search(message)
-    if named is None:
+def advice_for(timeout: ExpiredTimeout | None) -> str:
+    """Return advice for the user on `timeout`; empty if there is none."""
+    if timeout is None or timeout.setting not in _ADVICE:
         return ""
-    if NO_OPTIMIZER_STEP in message:  # an unmodified script cannot declare its work
-        return "if the job was healthy, raise --soft-timeout above the time of its longest save or export"
-    if UNANSWERED_ABORT in message:
-        return "if the node was only slow or briefly unreachable, set --heartbeat-timeout, which then applies in full"
-    advice = _ADVICE[named["setting"]].format(section=named["section"] or "NAME")
-    if AFTER_PAUSE in message:
-        return f"{advice}; {_LONGER_EVALUATION}"
-    return advice
+    advice = _ADVICE[timeout.setting].format(section=timeout.section or "NAME")
+    match timeout.situation:
+        case TimeoutSituation.NO_OPTIMIZER_STEP:  # an unmodified script cannot declare its work
+            return "if the job was healthy, raise --soft-timeout above the time of its longest save or export"
+        case TimeoutSituation.UNANSWERED_ABORT:
+            return (
+                "if the node was only slow or briefly unreachable, set --heartbeat-timeout, which then applies in full"
+            )
+        case TimeoutSituation.AFTER_PAUSE:
+            return f"{advice}; {_LONGER_EVALUATION}"
+        case TimeoutSituation.HOLDS_GIL:  # more time would not help
+            return ""
+        case None:
+            return advice
 
 
-def with_advice(message: str) -> str:
-    """Append the advice for the timeout that the first line of `message` names, if any, to that line."""
+def with_advice(message: str, timeout: ExpiredTimeout | None) -> str:
+    """Append the advice for `timeout`, if any, to the first line of `message`."""
     line, newline, rest = message.partition("\n")
-    advice = advice_for(line)
+    advice = advice_for(timeout)
     return f"{line.removesuffix(':')}; {advice}{newline}{rest}" if advice else message

@@ -5,6 +5,8 @@ from typing import Any, ClassVar
 
 import msgspec
 
+from ..faults import ExpiredTimeout
+
 
 class LogEvent(msgspec.Struct, frozen=True):
     """One line of the job's log. Subclasses add keyword-only fields; a field that is `UNSET` is not logged."""
@@ -18,6 +20,8 @@ class LogEvent(msgspec.Struct, frozen=True):
     host: str | None = None
     brief: str | None = None
     """What the console shows in place of `text`. If this is empty, only the log files get the line."""
+    timeout: ExpiredTimeout | None = None
+    """The timeout that `text` reports. The log appends the advice for it."""
 
     shown_as: ClassVar[str] = ""
     """The event's name on the console, if its released name means nothing to a newcomer."""

@@ -43,7 +43,7 @@ from ..control.script_requests import (
     TrainingStage,
 )
 from ..divergence import LossReport
-from ..faults import Fault
+from ..faults import ExpiredTimeout, Fault
 from ..host.process_id import ProcessId
 from ..names import NO_ROUND, AgentName, Slot
 from ..optional.parts import OptionalPart, PartFailure
@@ -117,6 +117,7 @@ class ExitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     stderr: The last lines of its stderr.
     error: The error for which the process has ended itself with a signal, in one line; empty if none is known.
     peer_error: That error is a symptom of another rank's failure.
+    timeout: The timeout that `killed_by` reports.
     """
 
     code: int
@@ -125,6 +126,7 @@ class ExitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     stderr: str = ""
     error: str = ""
     peer_error: bool = False
+    timeout: ExpiredTimeout | None = None
 
 
 class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
@@ -399,6 +401,7 @@ class Kill(msgspec.Struct, frozen=True, array_like=True):
     generation: int
     why: str
     planned: bool = False
+    timeout: ExpiredTimeout | None = None
 
 
 class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True, gc=False):

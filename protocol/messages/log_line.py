@@ -4,6 +4,7 @@ from typing import Self
 
 import msgspec
 
+from ..faults import ExpiredTimeout
 from ..log_events.base import LogEvent
 from ..log_events.catalog import check_declared
 
@@ -20,11 +21,12 @@ class LogLine(msgspec.Struct, frozen=True, tag="log_line", omit_defaults=True):
     """The slot that the line concerns; empty if none."""
     once: bool = False
     """Log only the first copy, because every rank may send the same line."""
+    timeout: ExpiredTimeout | None = None
 
     def __post_init__(self) -> None:
         check_declared(self.event)
 
     @classmethod
     def of(cls, event: LogEvent, *, once: bool = False) -> Self:
-        """Return the message for `event`. Only its text, level and slot are sent."""
-        return cls(event.event_name(), event.text, event.level, event.slot or "", once)
+        """Return the message for `event`. Only its text, level, slot and timeout are sent."""
+        return cls(event.event_name(), event.text, event.level, event.slot or "", once, event.timeout)

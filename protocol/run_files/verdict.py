@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 
 from ..exactness import NO_EVIDENCE, Exactness, ResumeResult
+from ..faults import ExpiredTimeout
 from ..host.limited_reads import read_limited
 from ..remarks import Remarks
 from .versions import decode_versioned
@@ -31,6 +32,7 @@ class JobEnd(msgspec.Struct, frozen=True):
     resumes: The number of this attempt's resumes with each result.
     exactness: What the resumes of the whole training have found, including those of earlier jobs.
     remarks: What the job's last line adds about the result, by topic.
+    timeout: The timeout that `reason` reports.
     """
 
     code: int
@@ -45,6 +47,7 @@ class JobEnd(msgspec.Struct, frozen=True):
     resumes: dict[ResumeResult, int] = {}
     exactness: Exactness = NO_EVIDENCE
     remarks: Remarks = {}
+    timeout: ExpiredTimeout | None = None
 
     @staticmethod
     def read(path: Path) -> "JobEnd | None":

@@ -322,7 +322,7 @@ class RankSupervisor:
             text = f"killing pid {process.pid}: {action.why}"
             # The processes of a job that has failed are often slower to exit than their grace time.
             level = "info" if self._job.is_over else "warning"
-            context.log(LogLine.of(KillEvent(text, level=level, slot=action.slot)))
+            context.log(LogLine.of(KillEvent(text, level=level, slot=action.slot, timeout=action.timeout)))
         if action.hangs:
             await self._log_position(process)
 
@@ -396,9 +396,9 @@ class RankSupervisor:
         context.do(self._machine.spawned(process.slot, process.generation, process.pid, time.monotonic()))
         context.nursery.start_soon(self._receiver.listen, process)
         context.nursery.start_soon(self._reap, process)
-        why = self._machine.table.kill_reason(process.slot, process.generation)
-        if why:
-            self.do(KillProcess(process.slot, process.generation, why))
+        local = self._machine.table.find(process.slot, process.generation)
+        if local is not None and local.killing:
+            self.do(KillProcess(process.slot, process.generation, local.killing, timeout=local.kill_timeout))
 
     async def _reap(self, process: RankProcess) -> None:
         """Wait for a process to exit and report that. Then kill its descendants."""

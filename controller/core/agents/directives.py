@@ -282,7 +282,13 @@ def _with_slot_orders(directive: Directive, round: RoundState, agent: AgentRecor
     """Add to `directive` the processes that `agent` must kill, start or dump stacks of. If none, return it as is."""
     slots = agent.slots.values()
     kill = tuple(
-        Kill(record.slot, record.state.generation, record.condemned, planned=record.makes_room)
+        Kill(
+            record.slot,
+            record.state.generation,
+            record.condemned,
+            planned=record.makes_room,
+            timeout=record.kill_timeout,
+        )
         for record in slots
         if record.condemned and record.state.stage is not Stage.GONE
     )

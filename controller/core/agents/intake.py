@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from ....protocol.exit_codes import POLICY_CODES
-from ....protocol.faults import DEVICE_FAULT, DYING, Fault, FaultKind
+from ....protocol.faults import DEVICE_FAULT, DYING, ExpiredTimeout, Fault, FaultKind
 from ....protocol.log_events.faults import FaultEvent, KilledEvent, SlotGoneEvent
 from ....protocol.log_events.job import ProgramEvent
 from ....protocol.log_events.processes import AgentStatusEvent
@@ -343,7 +343,7 @@ def _record_exit(job: JobState, record: SlotRecord, exit: ExitRecord) -> None:
         if by_itself and rank is not None:
             job.round.faults.add(fault, rank, job.now)
     elif rank is not None:
-        _record_rank_exit(job, record, rank, fault, exit.killed_by)
+        _record_rank_exit(job, record, rank, fault, exit)
     elif not exit.killed_by and not _was_known(job, record, fault):
         _log_exit(job, record, fault)
 
@@ -385,13 +385,14 @@ def _fault_of_exit(state: SlotState, exit: ExitRecord) -> Fault:
     )
 
 
-def _record_rank_exit(job: JobState, record: SlotRecord, rank: int, fault: Fault, killed_by: str) -> None:
+def _record_rank_exit(job: JobState, record: SlotRecord, rank: int, fault: Fault, exit: ExitRecord) -> None:
     round = job.round
     known = round.faults.findings.get((fault.slot, fault.generation))
-    if killed_by:
-        round.faults.killed[rank] = killed_by
-        text = f"rank {rank} ({record.slot}) was killed: {killed_by}"
-        job.log(KilledEvent(text, rank=rank, slot=record.slot, level="warning"))
+    if exit.killed_by:
+        round.faults.killed[rank] = exit.killed_by
+        round.faults.kill_timeouts[rank] = exit.timeout
+        text = f"rank {rank} ({record.slot}) was killed: {exit.killed_by}"
+        job.log(KilledEvent(text, rank=rank, slot=record.slot, level="warning", timeout=exit.timeout))
         if known is not None:
             return  # the kill only follows from the known fault, and must not replace it as the cause
     if known is not None and known.fault.kind not in (fault.kind, FaultKind.SIGNAL):
@@ -433,6 +434,7 @@ def _add_finding(
             wording.describe(fault, rank, short=True),
             level=level,
             brief=None if _is_on_console(job, round, fault) else "",
+            timeout=fault.timeout,
             rank=rank,
             slot=fault.slot,
             host=record.agent.host,
@@ -483,16 +485,21 @@ def _note_death(job: JobState, record: SlotRecord, fault: Fault, *, by_itself: b
 # ---- timeouts and lost agents ---------------------------------------------------------------------------------
 
 
-def give_up(job: JobState, ranks: Iterable[int], why: str, *, kill: bool = True) -> None:
+def give_up(
+    job: JobState, ranks: Iterable[int], why: str, *, kill: bool = True, timeout: ExpiredTimeout | None = None
+) -> None:
     """Record a timeout fault for each rank. With `kill`, also order their processes to be killed."""
     round = job.round
     for rank in sorted(ranks):
         record = round.assignments[rank]
         state = record.state
-        fault = Fault(state.slot, state.generation, round.index, FaultKind.BARRIER_LATE, why, step=state.step)
+        fault = Fault(
+            state.slot, state.generation, round.index, FaultKind.BARRIER_LATE, why, step=state.step, timeout=timeout
+        )
         if kill:
-            record.condemn(why)
+            record.condemn(why, timeout=timeout)
             round.faults.killed[rank] = why
+            round.faults.kill_timeouts[rank] = timeout
             round.to_settle.discard(rank)
             job.touch(record.agent)
             _note_death(job, record, fault, by_itself=False)
@@ -510,18 +517,18 @@ def blame_device(job: JobState, record: SlotRecord, why: str, *, step: int, stal
     _add_finding(job, round, record, fault)
 
 
-def blame_exits(job: JobState, others: str) -> None:
+def blame_exits(job: JobState, others: str, timeout: ExpiredTimeout | None = None) -> None:
     """Record a fault for each rank that has called `sys.exit(0)`. `others` says what the other ranks did instead."""
     round = job.round
     for rank in sorted(round.exited):
         record = round.assignments[rank]
         state = record.state
         why = f"exited with code 0 inside the training code, but {others}"
-        fault = Fault(state.slot, state.generation, round.index, FaultKind.EXIT, why, step=state.step)
+        fault = Fault(state.slot, state.generation, round.index, FaultKind.EXIT, why, step=state.step, timeout=timeout)
         _add_finding(job, round, record, fault)
 
 
-def lose_agent(job: JobState, agent: AgentRecord, why: str) -> None:
+def lose_agent(job: JobState, agent: AgentRecord, why: str, timeout: ExpiredTimeout | None) -> None:
     """Declare an agent and all its ranks lost. If it reconnects later, its processes become hot spares."""
     job.roster.detach(agent)
     job.roster.set_lost(agent, lost=True)
@@ -534,14 +541,16 @@ def lose_agent(job: JobState, agent: AgentRecord, why: str) -> None:
     if agent.drained and not agent.busy:
         job.log(AgentStatusEvent(f"agent {agent.name} left after it was drained: {why}", host=agent.host))
     else:
-        losses.note(job, agent, why)
-    lose_slots(job, agent.slots.values(), kind, f"agent {agent.name} is lost: {why}")
+        losses.note(job, agent, why, timeout)
+    lose_slots(job, agent.slots.values(), kind, f"agent {agent.name} is lost: {why}", timeout)
     if kind is FaultKind.NODE_LOST:
         for sibling in job.roster.on_node(agent.node):
             job.round.faults.blame_node(sibling.slots.values())
 
 
-def lose_slots(job: JobState, records: Iterable[SlotRecord], kind: FaultKind, why: str) -> None:
+def lose_slots(
+    job: JobState, records: Iterable[SlotRecord], kind: FaultKind, why: str, timeout: ExpiredTimeout | None = None
+) -> None:
     """Record a fault for each of these slots that has a rank, because its process is unreachable."""
     round = job.round
     for record in records:
@@ -550,7 +559,9 @@ def lose_slots(job: JobState, records: Iterable[SlotRecord], kind: FaultKind, wh
         if rank is None or state.stage is Stage.GONE:
             continue
         round.to_settle.discard(rank)
-        fault = Fault(state.slot, state.generation, round.index, kind, why, step=_last_step(job, record))
+        fault = Fault(
+            state.slot, state.generation, round.index, kind, why, step=_last_step(job, record), timeout=timeout
+        )
         round.faults.add(fault, rank, job.now)
 
 

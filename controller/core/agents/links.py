@@ -5,7 +5,7 @@ may be cut off. Then no agent is declared lost yet, and all get `heartbeat_timeo
 """
 
 from ....protocol.exit_codes import ExitCode
-from ....protocol.faults import FaultKind
+from ....protocol.faults import ExpiredTimeout, FaultKind
 from ....protocol.host.text import counted
 from ....protocol.log_events.faults import AgentLostEvent
 from ....protocol.log_events.processes import AgentsEvent, AgentStatusEvent, IsolatedEvent, LinkEvent
@@ -142,7 +142,8 @@ def silent(job: JobState, event: Silent) -> None:
     agent = job.roster.agents.get(event.agent)
     if agent is not None and not agent.lost:
         limit = job.settings.heartbeat_timeout
-        _give_up(job, agent, f"no heartbeat for {event.age_s:.1f} s (heartbeat_timeout={limit:g})")
+        why = f"no heartbeat for {event.age_s:.1f} s (heartbeat_timeout={limit:g})"
+        _give_up(job, agent, why, ExpiredTimeout("heartbeat_timeout"))
 
 
 def orphaned(job: JobState, event: Orphaned) -> None:
@@ -204,11 +205,11 @@ def limit_wait(job: JobState, grace_s: float) -> None:
         job.timers[Timer.ATTACH] = min(job.timers[Timer.ATTACH], job.now + max(grace_s, RETURN_S))
 
 
-def _give_up(job: JobState, agent: AgentRecord, why: str) -> None:
+def _give_up(job: JobState, agent: AgentRecord, why: str, timeout: ExpiredTimeout | None = None) -> None:
     """Declare an unreachable agent lost, unless no agent is reachable and this controller may be the one cut off."""
     alone = job.roster.attached <= {agent}
     if not alone or job.phase in ENDING:
-        _lose(job, agent, why)
+        _lose(job, agent, why, timeout)
         return
     job.roster.detach(agent)
     job.links.pop(agent.name, None)
@@ -223,6 +224,6 @@ def _give_up(job: JobState, agent: AgentRecord, why: str) -> None:
     job.log(IsolatedEvent(f"{text}: waiting {job.settings.heartbeat_timeout:g} s for them", level="error"))
 
 
-def _lose(job: JobState, agent: AgentRecord, why: str) -> None:
-    intake.lose_agent(job, agent, why)
+def _lose(job: JobState, agent: AgentRecord, why: str, timeout: ExpiredTimeout | None = None) -> None:
+    intake.lose_agent(job, agent, why, timeout)
     orders.agent_lost(job, agent)

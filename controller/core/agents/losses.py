@@ -4,6 +4,7 @@ A node's agents are declared lost one by one, up to `heartbeat_interval` apart. 
 them are lost, or until one of the others has shown that it is alive. The recovery does not wait.
 """
 
+from ....protocol.faults import ExpiredTimeout
 from ....protocol.host.text import counted
 from ....protocol.log_events.faults import AgentLostEvent, NodeLostEvent
 from ..state.commands import Log
@@ -15,10 +16,10 @@ MARGIN_S = 1.0
 """The lines wait for at most this much longer than `heartbeat_interval`."""
 
 
-def note(job: JobState, agent: AgentRecord, why: str) -> None:
+def note(job: JobState, agent: AgentRecord, why: str, timeout: ExpiredTimeout | None) -> None:
     """Log that `agent` was declared lost, now or once it is known whether its whole node is."""
     round = job.round.index if job.round.assignments else None
-    loss = AgentLoss(agent, why, round, _last_step(job, agent))
+    loss = AgentLoss(agent, why, round, _last_step(job, agent), timeout)
     job.unlogged_losses.setdefault(agent.node, []).append(loss)
     if all(sibling.lost for sibling in job.roster.on_node(agent.node)):
         _log_node(job, agent.node)
@@ -36,7 +37,7 @@ def retract(job: JobState, agent: AgentRecord) -> None:
 def log_agents(job: JobState, node: str) -> None:
     """Log the lost agents of a node that is not lost as a whole."""
     for loss in _take(job, node):
-        event = AgentLostEvent(_describe(loss), level="error", host=loss.agent.host)
+        event = AgentLostEvent(_describe(loss), level="error", host=loss.agent.host, timeout=loss.timeout)
         job.commands.append(Log.of(event, loss.round))
 
 
@@ -62,11 +63,13 @@ def _log_node(job: JobState, node: str) -> None:
     text = _describe(last)
     if len(losses) > 1:
         for loss in losses:
-            job.log(AgentLostEvent(_describe(loss), level="error", host=loss.agent.host, brief=""))
+            job.log(
+                AgentLostEvent(_describe(loss), level="error", host=loss.agent.host, brief="", timeout=loss.timeout)
+            )
         slots = counted(sum(len(loss.agent.slots) for loss in losses), "slot")
         step = max(loss.step for loss in losses)
         text = f"node {node} is lost with {len(losses)} agents and {slots}{_at(step)}: {last.why}"
-    job.log(NodeLostEvent(text, level="error", host=last.agent.host))
+    job.log(NodeLostEvent(text, level="error", host=last.agent.host, timeout=last.timeout))
 
 
 def _describe(loss: AgentLoss) -> str:

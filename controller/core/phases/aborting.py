@@ -1,7 +1,7 @@
 """The ABORTING phase: waits for all ranks to leave the failed round, finds its root cause and charges the budgets."""
 
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
-from ....protocol.faults import REFUSAL, FaultKind
+from ....protocol.faults import REFUSAL, ExpiredTimeout, FaultKind
 from ....protocol.log_events.blame import TracebackEvent
 from ....protocol.log_events.faults import RestartModeEvent
 from ..agents import intake
@@ -37,15 +37,16 @@ def on_barrier_timeout(job: JobState) -> bool:
     """Kill the ranks that have not left the training function within `barrier_timeout`."""
     round = job.round
     limit = f"within {job.settings.barrier_timeout:g} s (barrier_timeout)"
+    timeout = ExpiredTimeout("barrier_timeout")
     # A rank that has offered a rescue is not late: it waits for the controller's order.
     late = round.to_settle.difference(round.rescue.offers)
-    intake.give_up(job, late, f"did not leave the training code {limit}")
+    intake.give_up(job, late, f"did not leave the training code {limit}", timeout=timeout)
     if round.to_settle:  # these have offered a rescue and waited for the others, and get their order now
         job.arm(Timer.BARRIER, job.settings.barrier_timeout)
         write_policy.answer_offers(job, may_wait=False)
     # A rank that fails its health check has left the training function, but the round may wait for its exit status.
     unfit = [rank for rank, record in round.assignments.items() if record.standing is SlotStatus.UNFIT]
-    intake.give_up(job, unfit, f"failed its health check and did not exit {limit}")
+    intake.give_up(job, unfit, f"failed its health check and did not exit {limit}", timeout=timeout)
     node_health.give_up_checks(job, limit)
     return True
 
@@ -187,9 +188,10 @@ def _end_or_choose_remedy(job: JobState, blame: RootCause, too_many_faults: str)
     # Once the job has worked, the type of an error no longer shows that a retry is useless.
     if not job.budget.sound and is_deterministic_error(cause):
         code = cause.code if cause.kind is FaultKind.EXIT else ExitCode.FAILED
-        return job.end(code, wording.hopeless(cause, blame.cause.rank))
+        return job.end(code, wording.hopeless(cause, blame.cause.rank), timeout=cause.timeout)
     if too_many_faults:
-        return job.end(ExitCode.BUDGET_SPENT, f"{too_many_faults}; last: {wording.root_cause(blame)}")
+        why = f"{too_many_faults}; last: {wording.root_cause(blame)}"
+        return job.end(ExitCode.BUDGET_SPENT, why, timeout=cause.timeout)
     if job.round.validation.unaccepted:
         if rerun_elsewhere.choose_remedy(job, job.round, cause):
             return True
@@ -197,5 +199,5 @@ def _end_or_choose_remedy(job: JobState, blame: RootCause, too_many_faults: str)
     if job.settings.num_in_job_restarts == 0:
         job.root_cause = wording.root_cause(blame)
         why = f"{job.root_cause}; no restart is allowed (num_in_job_restarts=0)"
-        return job.end(ExitCode.BUDGET_SPENT, why, retry=not is_bug(cause, repeated=False))
+        return job.end(ExitCode.BUDGET_SPENT, why, retry=not is_bug(cause, repeated=False), timeout=cause.timeout)
     return escalation.escalate(job, blame)

@@ -95,6 +95,7 @@ def finish(job: JobState) -> None:
             exactness=job.resumes.exactness,
             remarks=dict(job.training.remarks),
             root_cause=job.root_cause,
+            timeout=job.end_timeout,
         )
     )
 

@@ -3,6 +3,7 @@
 import math
 
 from ....protocol.exit_codes import ExitCode
+from ....protocol.faults import ExpiredTimeout
 from ....protocol.frameworks import advice_on_lost_adapter, way_in
 from ....protocol.host.text import counted
 from ....protocol.log_events.checkpoints import InventoryLateEvent
@@ -132,7 +133,7 @@ def _end_without_scan(job: JobState) -> bool:
     text = f"no agent could scan {home_of(settings)} within {settings.forming_timeout:g} s (forming_timeout)"
     why = "the job would ignore any checkpoints there"
     reason = f"{text}, so {why}; check the file system, and the agents' errors above"
-    return job.end(ExitCode.NOT_FORMED, reason, retry=True)
+    return job.end(ExitCode.NOT_FORMED, reason, retry=True, timeout=ExpiredTimeout("forming_timeout"))
 
 
 def _inventories_done(job: JobState) -> bool:

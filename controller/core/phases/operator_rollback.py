@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from ....protocol.checkpoints import Resume, SaveId
 from ....protocol.control.rank_orders import StepQuestion
+from ....protocol.faults import ExpiredTimeout
 from ....protocol.log_events.checkpoints import RollbackEvent
 from ....protocol.training import Rollback, new_attempt_id
 from ..saves import carried_writes, quarantine, retention, rollback
@@ -307,7 +308,8 @@ def await_ranks(job: JobState) -> bool:
     if not job.has_waited(Timer.BARRIER, limit_s):
         return False
     for record in filter(is_inside, job.roster.slots()):
-        record.condemn(f"did not leave the training code within {limit_s:g} s (barrier_timeout)", makes_room=True)
+        why = f"did not leave the training code within {limit_s:g} s (barrier_timeout)"
+        record.condemn(why, makes_room=True, timeout=ExpiredTimeout("barrier_timeout"))
         record.await_generation(record.state.generation + 1)
         job.touch(record.agent)
     job.arm(Timer.RESPAWN, job.settings.startup_timeout)

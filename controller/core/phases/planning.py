@@ -200,7 +200,10 @@ def _handle_no_checkpoint(job: JobState, error: NoCheckpoint) -> bool:
     if quarantine.lift(job, "no other checkpoint is left to try", unreadable=False):
         return True
     quarantine.lift(job, "no checkpoint could be read, so the storage may be the cause")
-    return job.end(error.code, f"{error}{_last_cause(job)}")
+    if job.closed is None:
+        return job.end(error.code, str(error))
+    blame = job.closed.faults.attribute()
+    return job.end(error.code, f"{error}; last: {wording.root_cause(blame)}", timeout=blame.cause.fault.timeout)
 
 
 def _handle_too_few(job: JobState, ready: list[SlotRecord], error: CannotPlace) -> bool:
@@ -389,13 +392,6 @@ def _assign_ranks(before: RoundState, assignments: dict[int, SlotRecord]) -> tup
         record.rank = rank
         record.served = generations[rank] = record.state.generation
     return moved, generations
-
-
-def _last_cause(job: JobState) -> str:
-    """Return a suffix for the job's exit reason that names the root cause of the last round."""
-    if job.closed is None:
-        return ""
-    return f"; last: {wording.root_cause(job.closed.faults.attribute())}"
 
 
 def _describe_shortage(job: JobState, ready: list[SlotRecord]) -> str:

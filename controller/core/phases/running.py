@@ -4,6 +4,7 @@ COMPLETING begins when the first rank returns.
 """
 
 from ....protocol.exit_codes import ExitCode
+from ....protocol.faults import ExpiredTimeout
 from ....protocol.log_events.job import CompleteEvent, StopLateEvent, TerminatedEvent, WaitingEvent
 from ....protocol.messages.controller_agent import Activity
 from ....protocol.reports.spares import SpareMode
@@ -106,7 +107,8 @@ def note_all_entered(job: JobState) -> bool:
 def on_entry_timeout(job: JobState) -> bool:
     """Kill the ranks that have not entered the training function in time."""
     limit, name = job.script.entry_timeout(job.settings)
-    intake.give_up(job, job.round.to_enter, f"did not enter the round within {limit:g} s ({name})")
+    why = f"did not enter the round within {limit:g} s ({name})"
+    intake.give_up(job, job.round.to_enter, why, timeout=ExpiredTimeout(name))
     return True
 
 
@@ -232,10 +234,11 @@ def on_completion_timeout(job: JobState) -> bool:
     if round.activities.work is Activity.DECLARED:
         job.arm(Timer.COMPLETION, limit)
         return False
+    timeout = ExpiredTimeout("completion_timeout")
     if round.exited:
         late = wording.ranks(round.to_return)
-        intake.blame_exits(job, f"{late} did not finish within {limit:g} s (completion_timeout)")
+        intake.blame_exits(job, f"{late} did not finish within {limit:g} s (completion_timeout)", timeout)
         return True
     why = f"did not return within {limit:g} s of the first rank (completion_timeout)"
-    intake.give_up(job, round.to_return, why, kill=False)
+    intake.give_up(job, round.to_return, why, kill=False, timeout=timeout)
     return True

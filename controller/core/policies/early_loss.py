@@ -18,8 +18,7 @@ from collections.abc import Collection, Set
 
 from msgspec.structs import replace
 
-from ....protocol.config.timeout_advice import UNANSWERED_ABORT
-from ....protocol.faults import FaultKind
+from ....protocol.faults import ExpiredTimeout, FaultKind, TimeoutSituation
 from ....protocol.log_events.faults import NodeBackEvent
 from ....protocol.names import AgentName
 from ....protocol.reports.rescue import RescueOffer
@@ -61,9 +60,10 @@ def on_abort_ignored(job: JobState, event: AbortIgnored) -> None:
     if not _can_do_without(job, silent):
         return
     job.round.reported_step = max(job.round.reported_step, event.step)
-    why = f"{UNANSWERED_ABORT} for {event.age_s:.1f} s, a part of the default timeout (heartbeat_timeout)"
+    why = f"no answer to the abort for {event.age_s:.1f} s, a part of the default timeout (heartbeat_timeout)"
+    timeout = ExpiredTimeout("heartbeat_timeout", situation=TimeoutSituation.UNANSWERED_ABORT)
     for agent in silent:
-        intake.lose_agent(job, agent, why)
+        intake.lose_agent(job, agent, why, timeout)
         orders.agent_lost(job, agent)
         job.early_losses[agent.name] = EarlyLoss(agent, job.round.index, len(_findings_of_loss(job, agent)))
         job.commands.append(EndSession(agent.name))

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from ....protocol.exit_codes import ExitCode
-from ....protocol.faults import Fault, FaultKind
+from ....protocol.faults import ExpiredTimeout, Fault, FaultKind
 from ....protocol.host.text import counted
 from ....protocol.log_events.faults import RestartModeEvent
 from ..saves import quarantine, resumable
@@ -62,7 +62,7 @@ def escalate(job: JobState, blame: RootCause) -> bool:
         is_reproduced = step == streak.step and not script_errors.may_come_from_node(cause)
         text = "the same failure with an older checkpoint, so the checkpoint is not the cause"
         text += f": {wording.root_cause(blame)}"
-        return _end(job, text, retry=not is_reproduced and _may_be_one_node(job, blame))
+        return _end(job, text, cause.timeout, retry=not is_reproduced and _may_be_one_node(job, blame))
     if is_code_error(job, blame) and not _may_progress_unseen(job):
         if streak.count > 1 and not cause.reused:
             return _end_loop(job, blame)
@@ -93,7 +93,7 @@ def end_if_out_of_restarts(job: JobState, blame: RootCause) -> bool:
     text = job.budget.out_of_restarts(job.settings)
     if not text:
         return False
-    return _end(job, text, retry=not _is_script_error(job, blame))
+    return _end(job, text, job.budget.most_frequent_timeout(), retry=not _is_script_error(job, blame))
 
 
 def _is_loop(job: JobState, cause: Fault) -> bool:
@@ -192,11 +192,11 @@ def _end_loop(job: JobState, blame: RootCause) -> bool:
     text = (
         f"the same failure {counted(job.budget.streak.count, 'time')} in a row{progress}: {wording.root_cause(blame)}"
     )
-    return _end(job, text, retry=_may_be_one_node(job, blame))
+    return _end(job, text, blame.cause.fault.timeout, retry=_may_be_one_node(job, blame))
 
 
-def _end(job: JobState, reason: str, *, retry: bool) -> bool:
-    """End a job that makes no progress. retry: as in `JobState.end`."""
+def _end(job: JobState, reason: str, timeout: ExpiredTimeout | None, *, retry: bool) -> bool:
+    """End a job that makes no progress. timeout, retry: as in `JobState.end`."""
     blame = job.round.faults.attribute()
     if retry:
         suspect_nodes.avoid_suspect(job, blame)
@@ -204,7 +204,7 @@ def _end(job: JobState, reason: str, *, retry: bool) -> bool:
     has_checkpoint = job.round.resumes_from is not None or resumable.last_step(job) >= 0
     if is_error and has_checkpoint:
         reason += "; after a fix, the same command continues from the latest checkpoint"
-    return job.end(ExitCode.NO_PROGRESS, reason, retry=retry)
+    return job.end(ExitCode.NO_PROGRESS, reason, retry=retry, timeout=timeout)
 
 
 def _may_be_one_node(job: JobState, blame: RootCause) -> bool:

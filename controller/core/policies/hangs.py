@@ -5,7 +5,6 @@ hangs, the abort waits up to `LOCATE_S` for the positions. Any other fault abort
 root cause. A timeout in a library's own collective counts as a hang.
 """
 
-from ....protocol.config.timeout_advice import advice_for
 from ....protocol.faults import FaultKind
 from ....protocol.log_events.faults import HangEvent
 from ....protocol.messages.controller_agent import Stage
@@ -74,6 +73,7 @@ def log_diagnosis(job: JobState) -> None:
         round.faults.findings[timed_out.fault.slot, timed_out.fault.generation].common_cause = uneven.text
         _log_undecided(job, uneven, timed_out, timeout="")
         return
+    round.hang.timeout = timed_out.fault.timeout
     if found is not None and found.suspects:
         _log_undecided(job, found, timed_out, timeout)
         return
@@ -91,6 +91,7 @@ def log_diagnosis(job: JobState) -> None:
         alike = sorted(finding.rank for finding in round.faults.findings.values() if _is_like(finding, cause))
         verb = "hangs" if len(alike) == 1 else "hang"
         found = Explanation(tuple(alike), (), f"{verb}: {wording.without_boilerplate(cause.fault.message)}")
+        round.hang.timeout = cause.fault.timeout
     first = cause.rank
     if found.culprits and first not in found.culprits:
         first = found.culprits[0]
@@ -104,6 +105,7 @@ def log_diagnosis(job: JobState) -> None:
             round.hang.diagnosis,
             level="error",
             brief=_without_advice(job),
+            timeout=round.hang.timeout,
             rank=first if record else None,
             slot=record and record.slot,
             host=record and record.agent.host,
@@ -138,7 +140,18 @@ def _log_undecided(job: JobState, found: Explanation, timed_out: Finding, timeou
     kind = timed_out.fault.kind.value
     text = round.hang.diagnosis
     brief = _without_advice(job)
-    job.log(HangEvent(text, level="error", brief=brief, kind=kind, place="", function="", waiting=waiting))
+    job.log(
+        HangEvent(
+            text,
+            level="error",
+            brief=brief,
+            timeout=round.hang.timeout,
+            kind=kind,
+            place="",
+            function="",
+            waiting=waiting,
+        )
+    )
 
 
 def _without_advice(job: JobState) -> str | None:
@@ -155,7 +168,7 @@ def _expired_timeout(finding: Finding) -> str:
     """Return a clause on the timeout that fired, as in `; rank 0 timed out: no progress for 60 s (soft_timeout=60)`."""
     message = wording.without_boilerplate(finding.fault.message)
     who = "the job" if finding.fault.of_job else f"rank {finding.rank}"
-    return f"; {who} timed out: {message}" if advice_for(message) else ""
+    return f"; {who} timed out: {message}" if finding.fault.timeout else ""
 
 
 def _is_like(one: Finding, other: Finding) -> bool:
@@ -185,7 +198,9 @@ def _record_culprit(job: JobState, rank: int, text: str, stale_s: float) -> None
     slot = record.slot
     generation = round.generations[rank]
     if (slot, generation) not in round.faults.findings:
-        fault = round.new_fault(rank, FaultKind.SOFT_HANG, text, place=place, step=state.step, stale_s=stale_s)
+        fault = round.new_fault(
+            rank, FaultKind.SOFT_HANG, text, place=place, step=state.step, stale_s=stale_s, timeout=round.hang.timeout
+        )
         round.faults.add(fault, rank, job.now)
     round.faults.findings[slot, generation].accused = True
     round.faults.blame = None

@@ -8,7 +8,7 @@ silence does not show which rank hangs, so the fault names a rank only if that r
 from msgspec.structs import replace
 
 from ....protocol.config.knobs import OFF
-from ....protocol.faults import FaultKind
+from ....protocol.faults import ExpiredTimeout, FaultKind
 from ....protocol.log_events.job import WatchEvent
 from ....protocol.reports.position import STOPPED
 from ..saves import missed_saves
@@ -72,8 +72,9 @@ def check_output(job: JobState) -> bool:
     if silent_s < limit:
         return False
     text = f"no rank has printed anything for {silent_s:.0f} s (output_timeout={limit:g})"
+    timeout = ExpiredTimeout("output_timeout")
     # Every fault needs a slot, so it is filed under rank 0. `of_job` keeps the blame from that rank.
-    fault = round.new_fault(0, FaultKind.SOFT_HANG, text, stale_s=silent_s, of_job=True)
+    fault = round.new_fault(0, FaultKind.SOFT_HANG, text, stale_s=silent_s, of_job=True, timeout=timeout)
     return round.faults.add(fault, 0, job.now)
 
 

@@ -16,6 +16,7 @@ from math import inf
 from msgspec.structs import replace
 
 from ....protocol.exit_codes import ExitCode
+from ....protocol.faults import ExpiredTimeout
 from ....protocol.frameworks import advice_on_lost_adapter, way_in
 from ....protocol.host.text import counted
 from ....protocol.log_events.job import FormingLateEvent, ProgramEvent
@@ -79,7 +80,8 @@ def start_without_missing(job: JobState, ready: int, late: list[SlotRecord]) -> 
     text = f"missing after {settings.forming_timeout:g} s (forming_timeout): {' and '.join(who)}"
     needed = max(settings.min_world_size, settings.active_world_size or 1)
     if ready < needed:
-        job.end(ExitCode.NOT_FORMED, f"{text}; ready: {counted(ready, 'rank')}, needed: at least {needed}", retry=True)
+        reason = f"{text}; ready: {counted(ready, 'rank')}, needed: at least {needed}"
+        job.end(ExitCode.NOT_FORMED, reason, retry=True, timeout=ExpiredTimeout("forming_timeout"))
         return False
     job.log(FormingLateEvent(f"starting with {counted(ready, 'rank')}; {text}", level="warning"))
     return True

@@ -90,7 +90,7 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
     elif verdict.companions:
         brief += f"; the root cause is rank {cause.rank}; {others[0]}"
     if old.hang.holds_advice and cause.fault.kind in HANGS:
-        brief = _clauses(brief, advice_for(old.hang.diagnosis))
+        brief = _clauses(brief, advice_for(old.hang.timeout))
     job.log(
         RecoveredEvent(
             _clauses(took, world(old, new, reserves), *details, after, *others),
@@ -177,7 +177,7 @@ def blamed(round: RoundState, verdict: RootCause) -> list[str]:
     if verdict.victims:
         details.append(f"victims: {wording.ranks(f.rank for f in verdict.victims)}")
     if round.faults.killed:
-        details.append(f"killed: {wording.given_up(round.faults.killed)}")
+        details.append(f"killed: {wording.given_up(round.faults.killed, round.faults.kill_timeouts)}")
     return details
 
 

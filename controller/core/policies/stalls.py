@@ -8,8 +8,7 @@ round ends in two cases:
 2. A signal has kept some ranks stopped for `soft_timeout`, while others run. If all are stopped, the job is paused.
 """
 
-from ....protocol.config.timeout_advice import NO_OPTIMIZER_STEP
-from ....protocol.faults import FaultKind
+from ....protocol.faults import ExpiredTimeout, FaultKind, TimeoutSituation
 from ....protocol.host.text import lasting
 from ....protocol.log_events.faults import StallEvent
 from ....protocol.reports.observation import StallPositions, StallReport
@@ -93,8 +92,9 @@ def _blame_stopped(job: JobState, report: StallReport) -> bool:
 def _time_out(job: JobState) -> None:
     round = job.round
     idle_s = round.stall.idle_s
-    text = f"{NO_OPTIMIZER_STEP}, batch or collective for {idle_s:.0f} s (soft_timeout={job.settings.soft_timeout:g})"
-    fault = round.new_fault(0, FaultKind.SOFT_HANG, text, stale_s=idle_s, of_job=True)
+    text = f"no optimizer step, batch or collective for {idle_s:.0f} s (soft_timeout={job.settings.soft_timeout:g})"
+    timeout = ExpiredTimeout("soft_timeout", situation=TimeoutSituation.NO_OPTIMIZER_STEP)
+    fault = round.new_fault(0, FaultKind.SOFT_HANG, text, stale_s=idle_s, of_job=True, timeout=timeout)
     round.faults.add(fault, 0, job.now)
 
 

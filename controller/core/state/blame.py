@@ -26,7 +26,16 @@ from enum import IntEnum
 
 import msgspec
 
-from ....protocol.faults import DEVICE_FAULT, GIL_HELD, LINK_FLAP, RECOVERY_FAILED, DeviceError, Fault, FaultKind
+from ....protocol.faults import (
+    DEVICE_FAULT,
+    GIL_HELD,
+    LINK_FLAP,
+    RECOVERY_FAILED,
+    DeviceError,
+    ExpiredTimeout,
+    Fault,
+    FaultKind,
+)
 from .script_errors import cannot_restore
 
 HANGS = frozenset({FaultKind.SOFT_HANG, FaultKind.HARD_HANG, FaultKind.BARRIER_LATE})
@@ -150,20 +159,21 @@ def find_root_cause(findings: Sequence[Finding], notes: Mapping[int, set[str]] |
     common_cause = next((finding.common_cause for finding in findings if finding.common_cause), None)
     is_undecided = cause.fault.is_wait_timeout or any(finding.is_undecided for finding in findings)
     if cause.strength is not Strength.CULPRIT and common_cause is not None:
-        cause = _of_job(cause, common_cause)
+        cause = _of_job(cause, common_cause, timeout=None)
     elif cause.strength is not Strength.CULPRIT and is_undecided:
-        cause = _of_job(cause, f"a hang of an unknown rank: {cause.fault.message}")
+        cause = _of_job(cause, f"a hang of an unknown rank: {cause.fault.message}", cause.fault.timeout)
     elif cause.strength is Strength.VICTIM and any(finding.fault.error == GIL_HELD for finding in findings):
-        cause = _of_job(cause, cause.fault.message)
+        cause = _of_job(cause, cause.fault.message, cause.fault.timeout)
     elif notes and cause.rank in notes:
         message = f"{', '.join(sorted(notes[cause.rank]))}: {cause.fault.message}"
         cause = replace(cause, fault=msgspec.structs.replace(cause.fault, message=message))
     return RootCause(cause, companions, victims)
 
 
-def _of_job(finding: Finding, message: str) -> Finding:
+def _of_job(finding: Finding, message: str, timeout: ExpiredTimeout | None) -> Finding:
     """Return a copy of `finding` that names neither its rank nor its place as the cause."""
-    return replace(finding, fault=msgspec.structs.replace(finding.fault, message=message, place="", of_job=True))
+    fault = msgspec.structs.replace(finding.fault, message=message, timeout=timeout, place="", of_job=True)
+    return replace(finding, fault=fault)
 
 
 def _order(finding: Finding) -> tuple[Strength, tuple[float, ...], float, int]:

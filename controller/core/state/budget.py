@@ -21,7 +21,7 @@ from collections import deque
 from dataclasses import dataclass
 from math import inf
 
-from ....protocol.faults import Fault, FaultKind
+from ....protocol.faults import ExpiredTimeout, Fault, FaultKind
 from ....protocol.host.text import counted
 from ....protocol.settings import Settings
 from . import wording
@@ -128,6 +128,8 @@ class Budget:
         self.rounds_without_progress = 0
         self._causes: dict[str, list[int | None]] = {}
         """For each cause of a round without progress, the rank that failed each time, if it is known."""
+        self._timeouts: dict[str, ExpiredTimeout] = {}
+        """The timeouts that those causes report."""
         self._lost: set[str] = set()
         """Agents that were lost since the last progress."""
         self._failed_steps: deque[int] = deque(maxlen=_CAUSES_LIMIT)
@@ -324,6 +326,7 @@ class Budget:
         self.restarts = self.rounds_without_progress = 0
         self._repeated_setups = 0
         self._causes.clear()
+        self._timeouts.clear()
         self._signatures.clear()
         self._lost.clear()
 
@@ -332,6 +335,8 @@ class Budget:
         message = wording.without_boilerplate(finding.fault.message)
         if message not in self._causes and len(self._causes) >= _CAUSES_LIMIT:
             message = "others"
+        elif finding.fault.timeout is not None:
+            self._timeouts[message] = finding.fault.timeout
         self._causes.setdefault(message, []).append(None if finding.fault.of_job else finding.rank)
 
     def out_of_restarts(self, settings: Settings) -> str:
@@ -342,12 +347,22 @@ class Budget:
         beyond = "a step"
         if self.furthest_step >= 0:
             beyond += f" beyond {self.furthest_step}"
-        seen = sorted(self._causes.items(), key=lambda item: -len(item[1]))
+        seen = self._causes_by_frequency()
         parts = [f"{len(ranks)}x {text}{_in_ranks(ranks)}" for text, ranks in seen[:_CAUSES_LOGGED]]
         if len(seen) > _CAUSES_LOGGED:
             parts.append(f"{sum(len(ranks) for _, ranks in seen[_CAUSES_LOGGED:])}x other causes")
         restarts = counted(limit, "restart")
         return f"{restarts} without {beyond} or a new checkpoint (num_in_job_restarts={limit}): {', '.join(parts)}"
+
+    def most_frequent_timeout(self) -> ExpiredTimeout | None:
+        """Return the first timeout among the causes that `out_of_restarts` lists."""
+        for message, _ in self._causes_by_frequency()[:_CAUSES_LOGGED]:
+            if message in self._timeouts:
+                return self._timeouts[message]
+        return None
+
+    def _causes_by_frequency(self) -> list[tuple[str, list[int | None]]]:
+        return sorted(self._causes.items(), key=lambda item: -len(item[1]))
 
     def backoff_s(self, settings: Settings, ran_s: float) -> float:
         """Return the delay of the next round in seconds, given that the last one ran for `ran_s`.

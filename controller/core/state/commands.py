@@ -8,6 +8,7 @@ import msgspec
 from ....protocol.config.section_limits import LearnedLimits
 from ....protocol.control.chaos import PlannedFault
 from ....protocol.exactness import NO_EVIDENCE, Exactness, ResumeResult
+from ....protocol.faults import ExpiredTimeout
 from ....protocol.log_events.base import LogEvent
 from ....protocol.log_events.catalog import check_declared
 from ....protocol.messages.controller_agent import Directive
@@ -82,6 +83,7 @@ class Log(msgspec.Struct, frozen=True, tag="tell", omit_defaults=True):
     host: str | None = None
     fields: dict[str, Any] = {}
     brief: str | None = None
+    timeout: ExpiredTimeout | None = None
 
     def __post_init__(self) -> None:
         check_declared(self.event)
@@ -91,7 +93,16 @@ class Log(msgspec.Struct, frozen=True, tag="tell", omit_defaults=True):
         slot = event.slot or None
         host = event.host or None
         return cls(
-            event.event_name(), event.text, event.level, round, event.rank, slot, host, event.fields(), event.brief
+            event.event_name(),
+            event.text,
+            event.level,
+            round,
+            event.rank,
+            slot,
+            host,
+            event.fields(),
+            event.brief,
+            event.timeout,
         )
 
 
@@ -123,6 +134,7 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
     completes_training: the code is 0, and no later job is expected to continue this training.
     resumes, exactness, remarks: see `JobEnd`.
     root_cause: the fault alone, if it has ended the job because `num_in_job_restarts` is 0.
+    timeout: the timeout that `reason` reports.
     """
 
     code: int
@@ -136,6 +148,7 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
     exactness: Exactness = NO_EVIDENCE
     remarks: Remarks = {}
     root_cause: str | None = None
+    timeout: ExpiredTimeout | None = None
 
 
 Command = (

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from ....protocol.checkpoints import SaveId
 from ....protocol.control.script_requests import CommandLimits
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
-from ....protocol.faults import Fault
+from ....protocol.faults import ExpiredTimeout, Fault
 from ....protocol.log_events.base import LogEvent
 from ....protocol.log_events.faults import NodeHealthEvent, SuspectEvent
 from ....protocol.log_events.job import EndingEvent, OperatorEvent, StopStepEvent
@@ -81,6 +81,7 @@ class AgentLoss:
     """The round at that time; None before the first."""
     step: int
     """The last step that the round was known to have reached, or -1."""
+    timeout: ExpiredTimeout | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,6 +267,8 @@ class JobState(msgspec.Struct):
     reason: str = ""
     root_cause: str | None = None
     """See `Finished`."""
+    end_timeout: ExpiredTimeout | None = None
+    """The timeout that `reason` reports."""
     completes_training: bool = False
     """The script has run to its own end, and not to a stop or to `exit_interval`."""
     level: str = "info"
@@ -408,11 +411,14 @@ class JobState(msgspec.Struct):
         self.phase = phase
         self.touch_all()
 
-    def end(self, code: int, reason: str, *, level: str = "", retry: bool = False) -> bool:
+    def end(
+        self, code: int, reason: str, *, level: str = "", retry: bool = False, timeout: ExpiredTimeout | None = None
+    ) -> bool:
         """Begin to end the job. Return False if it is already ending.
 
         level: the log level; by default an error unless `code` is 0.
         retry: another attempt might succeed, so exit with REQUEUE if `num_job_retries_on_failure` allows it.
+        timeout: the timeout that `reason` reports.
         """
         if self.phase in ENDING:
             return False
@@ -422,7 +428,7 @@ class JobState(msgspec.Struct):
             if again:
                 code = ExitCode.REQUEUE
             reason = reason + suffix
-        self._set_end(code, reason, level or ("error" if code else "info"))
+        self._set_end(code, reason, level or ("error" if code else "info"), timeout)
         self.timers = {timer: at for timer, at in self.timers.items() if timer is Timer.ATTACH}
         self.arm(Timer.STOP, self.settings.termination_grace_time + STOP_GRACE_S)
         self.move(JobPhase.STOPPING)
@@ -434,12 +440,14 @@ class JobState(msgspec.Struct):
         self._set_end(code, reason, level)
         self.touch_all()
 
-    def _set_end(self, code: int, reason: str, level: str) -> None:
+    def _set_end(self, code: int, reason: str, level: str, timeout: ExpiredTimeout | None = None) -> None:
         self.code = int(code)
         self.reason = reason
+        self.end_timeout = timeout
         self.level = level
         text = f"ending the job with code {self.code}: {reason}"
-        self.log(EndingEvent(text, level=level, brief="", code=self.code, reason=reason.partition("\n")[0]))
+        first_line = reason.partition("\n")[0]
+        self.log(EndingEvent(text, level=level, brief="", timeout=timeout, code=self.code, reason=first_line))
 
     def excluded_with(self, record: SlotRecord) -> list[SlotRecord]:
         """Return the slots that are excluded together with `record` under `granularity`, including `record`."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
 from functools import cached_property
 
-from ....protocol.faults import RECOVERY_FAILED, FaultKind
+from ....protocol.faults import RECOVERY_FAILED, ExpiredTimeout, FaultKind
 from ....protocol.host.process_id import ProcessId
 from ....protocol.messages.controller_agent import Hello, SlotState, Stage
 from ....protocol.names import NO_ROUND, AgentName, Slot
@@ -197,6 +197,8 @@ class SlotRecord:
         """The rank of the slot's process in the current round; None if it has none."""
         self.condemned = ""
         """Why the process is being killed; empty if it is not."""
+        self.kill_timeout: ExpiredTimeout | None = None
+        """The timeout that `condemned` reports."""
         self.makes_room = False
         """Whether the process is healthy and is being killed only for a planned restart or a drain."""
         self.renewed_by = 0
@@ -298,9 +300,10 @@ class SlotRecord:
         """Whether the slot is excluded but usable if needed, because it is only slow or being drained."""
         return self.suspect and self.left_out <= {LeftOut.SLOW}
 
-    def condemn(self, why: str, *, makes_room: bool = False) -> None:
+    def condemn(self, why: str, *, makes_room: bool = False, timeout: ExpiredTimeout | None = None) -> None:
         """Order the slot's process to be killed."""
         self.condemned = why
+        self.kill_timeout = timeout
         self.makes_room = makes_room
         self.agent.has_slot_orders = True
         self.update_standing()

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from ....protocol.checkpoints import SaveId
 from ....protocol.control.rank_orders import SpeedReport, StepOrder, StepQuestion
-from ....protocol.faults import DEVICE_FAULT, GIL_HELD, LINK_FLAP, RECOVERY_FAILED, Fault, FaultKind
+from ....protocol.faults import DEVICE_FAULT, GIL_HELD, LINK_FLAP, RECOVERY_FAILED, ExpiredTimeout, Fault, FaultKind
 from ....protocol.messages.controller_agent import RankBeat
 from ....protocol.names import AgentName, Slot
 from ....protocol.optional.parts import OptionalPart
@@ -58,6 +58,8 @@ class RoundFaults(msgspec.Struct):
     """Keys of the findings that only report a lost connection to another rank."""
     killed: dict[int, str] = {}
     """Ranks that perdure had to kill, with the reason."""
+    kill_timeouts: dict[int, ExpiredTimeout | None] = {}
+    """The timeout that each reason in `killed` reports."""
     lost_agents: list[AgentRecord] = []
     notes: dict[int, set[str]] = {}
     """What the health checks have noticed about each rank's hardware, short of a fault."""
@@ -172,6 +174,8 @@ class RoundHang(msgspec.Struct):
     """The optional part whose collective is in a deadlock with others."""
     diagnosis: str = ""
     """Why the round hung, as logged."""
+    timeout: ExpiredTimeout | None = None
+    """The timeout that the diagnosis reports."""
     was_stopped: bool = False
     """Whether a signal or a debugger had stopped the rank that the diagnosis names."""
     holds_advice: bool = False

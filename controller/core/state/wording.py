@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from ....protocol.checkpoints import SaveId, Tier
-from ....protocol.faults import Fault, FaultKind
+from ....protocol.faults import ExpiredTimeout, Fault, FaultKind
 from ....protocol.host.text import (
     USER_TEXT_LIMIT,
     and_more,
@@ -228,12 +228,14 @@ def _slots(run: list[Move]) -> str:
     return first.slot if first is last else f"{first.slot}-{last.state.index}"
 
 
-def given_up(late: Mapping[int, str]) -> str:
-    """List killed ranks by the setting in their reason, or else by the reason: `ranks 3, 5-7 (barrier_timeout)`."""
+def given_up(late: Mapping[int, str], timeouts: Mapping[int, ExpiredTimeout | None]) -> str:
+    """List killed ranks by their timeout, or else by their reason: `ranks 3, 5-7 (barrier_timeout)`."""
     by_reason: dict[str, list[int]] = {}
     for rank, why in sorted(late.items()):
-        knob = why.removesuffix(")").rpartition("(")[2] if why.endswith(")") else why
-        by_reason.setdefault(knob, []).append(rank)
+        label = why
+        if timeout := timeouts.get(rank):
+            label = timeout.label or timeout.setting
+        by_reason.setdefault(label, []).append(rank)
     return listing(f"{ranks(numbers)} ({why})" for why, numbers in by_reason.items())
 
 

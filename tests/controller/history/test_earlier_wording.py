@@ -3,9 +3,12 @@
 import pytest
 
 from perdure.controller.history.reader import HistoryReader
-from perdure.controller.history.records import LoggedLine, ProcessEnd, RankFailure, RoundFailed
+from perdure.controller.history.records import AttemptEnded, LoggedLine, ProcessEnd, RankFailure, RoundFailed
 from perdure.controller.model.build import build_model
 from perdure.controller.model.types import Remedy
+from perdure.protocol.faults import ExpiredTimeout, TimeoutSituation
+from perdure.protocol.run_files.verdict import JobEnd
+from perdure.protocol.run_files.versions import encode_readable
 
 from ..synthetic_history import running
 
@@ -69,3 +72,38 @@ def test_the_words_for_the_end(tmp_path, is_earlier):
     text = "ending the job with code 1: rank 0: KeyError\nTraceback"
     (attempt,) = stored(tmp_path, is_earlier, lambda at: LoggedLine(at, "ending", text, round=0))
     assert attempt.ending_reason == ("rank 0: KeyError" if is_earlier else None)
+
+
+def test_the_words_for_a_timeout(tmp_path, is_earlier):
+    incident = incident_of(tmp_path, is_earlier, failure("soft_hang", "no progress (soft_timeout=60)"))
+    assert ("raise the timeout" in incident.action) == is_earlier
+
+
+def test_the_words_for_the_timeout_of_a_kill(tmp_path, is_earlier):
+    label = "rank_section_timeouts: eval=5, hard_timeout=9"
+    killed = {1: f"in section 'eval' for 9 s after a pause of 3 s expired ({label})"}
+    (attempt,) = stored(tmp_path, is_earlier, lambda at: RoundFailed(at, 0, failure("hard_hang", ""), killed=killed))
+    timeout = ExpiredTimeout("rank_section_timeouts", "eval", TimeoutSituation.AFTER_PAUSE, label)
+    assert attempt.round(0).failure.kill_timeouts == ({1: timeout} if is_earlier else {})
+
+
+def test_the_words_for_the_timeout_that_ends_a_job(tmp_path, is_earlier):
+    (attempt,) = stored(tmp_path, is_earlier, lambda at: AttemptEnded(at, 1, "missing after 9 s (forming_timeout)"))
+    assert attempt.end.timeout == (ExpiredTimeout("forming_timeout") if is_earlier else None)
+
+
+@pytest.mark.parametrize("reason", ["completed", "completed (exit_interval=5)", "stopped"])
+def test_the_words_for_the_end_of_a_training(tmp_path, is_earlier, reason):
+    (attempt,) = stored(tmp_path, is_earlier, lambda at: AttemptEnded(at, 0, reason))
+    assert bool(attempt.end.completes_training) == (is_earlier and reason == "completed")
+
+
+def test_a_verdict_has_the_timeout_if_the_history_lacks_its_end(tmp_path, is_earlier):
+    timeout = ExpiredTimeout("forming_timeout")
+    verdict = (
+        JobEnd(1, "late (forming_timeout)", "", 0.0) if is_earlier else JobEnd(1, "late", "", 0.0, timeout=timeout)
+    )
+    stored(tmp_path, is_earlier, lambda at: LoggedLine(at, "rank", "a note"))
+    (tmp_path / "verdict.json").write_bytes(encode_readable(verdict))
+    (attempt,) = HistoryReader(tmp_path).read()
+    assert attempt.end.timeout == timeout

@@ -8,7 +8,7 @@ import pytest
 from perdure.controller.core.state.events import InventoryReceived, StopAsked
 from perdure.controller.views.details import format_history, format_round
 from perdure.controller.views.json_lines import encode_round
-from perdure.protocol.faults import FaultKind
+from perdure.protocol.faults import ExpiredTimeout, FaultKind
 from perdure.protocol.names import AgentName
 
 from ..synthetic_history import Past, running
@@ -77,7 +77,8 @@ def test_killed_process_shows_its_signal_and_stderr_tail(past: Past) -> None:
 
 def test_process_killed_by_perdure_shows_the_reason(past: Past) -> None:
     past.failed(0, 1, kind=FaultKind.SOFT_HANG, message="no progress for 2 s (soft_timeout=2)", detail="", stale_s=2.0)
-    past.died(0, 1, code=-15, killed_by="no progress for 4 s (hard_timeout=4)")
+    timeout = ExpiredTimeout("hard_timeout", label="hard_timeout=4")
+    past.died(0, 1, code=-15, killed_by="no progress for 4 s (hard_timeout=4)", timeout=timeout)
     past.gathered(0, 0, 2)
     text = render(past.read())
     assert "2.00 s without progress at detection" in text

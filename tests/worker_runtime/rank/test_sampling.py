@@ -66,7 +66,7 @@ def test_each_step_is_extended_once(rank, mode, has_compiled):
             within = rank.run(650)
             beyond = rank.run(70)
         assert (within.soft, within.hard, beyond.soft, beyond.hard) == (False, False, True, False)
-        assert advice_for(beyond.text) == Mentions("loop.evaluating()", "eval=SECONDS")
+        assert advice_for(beyond.timeout) == Mentions("loop.evaluating()", "eval=SECONDS")
 
 
 @pytest.mark.parametrize("has_compiled", [False, True])

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ....protocol.checkpoints import DaemonOrders, SaveReports
+from ....protocol.faults import ExpiredTimeout
 from ....protocol.messages.agent_rank import ToRank
 from ....protocol.messages.controller_agent import Report, StopRequest
 from ....protocol.messages.log_line import LogLine
@@ -75,6 +76,8 @@ class KillProcess(SlotAction):
     """Log the kill. False for routine kills."""
     hangs: bool = False
     """The process is hung in the training function, so first log where it is blocked."""
+    timeout: ExpiredTimeout | None = None
+    """The timeout that `why` reports."""
 
 
 @dataclass(frozen=True, slots=True)

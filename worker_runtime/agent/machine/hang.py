@@ -37,10 +37,12 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from ....protocol.config.given_sections import has_total_limit
 from ....protocol.config.knobs import OFF
 from ....protocol.config.section_limits import LearnedLimits, shortest_timeout
-from ....protocol.config.timeout_advice import AFTER_PAUSE
+from ....protocol.faults import ExpiredTimeout, TimeoutSituation
 from ....protocol.names import Slot
 from ....protocol.settings import Settings
 from ...shared.beat_page import SILENT_S, WARM_UP, BeatReading
@@ -262,15 +264,15 @@ class RunningTimeout(NamedTuple):
     since: when the timeout started.
     soft_s, hard_s: seconds after `since` at which the rank is interrupted, and killed.
     what: the rank's activity, for the log.
-    soft, hard: the names and values of the settings that apply, for the log.
+    soft, hard: what is reported at those times. Each label has the names and values of the settings that apply.
     """
 
     since: float
     soft_s: float
     hard_s: float
     what: str
-    soft: str
-    hard: str
+    soft: ExpiredTimeout
+    hard: ExpiredTimeout
 
 
 def running_timeouts(
@@ -281,7 +283,7 @@ def running_timeouts(
     if hangs_since is not None and has_longer_limits:
         # The rank was interrupted as hung, so it must reach the restart barrier whatever its current activity is.
         general = _general_timeout(hangs_since - limits.soft_s, limits)
-        return [general._replace(what="hung despite the interrupt", soft="")]
+        return [general._replace(what="hung despite the interrupt", soft=ExpiredTimeout("soft_timeout"))]
     # An interrupted rank cannot ping and must leave its sections, so their timeouts no longer protect it.
     if not with_ping:
         return [_general_timeout(progress.last(with_ping=False), limits)]
@@ -326,13 +328,13 @@ def _collective_timeout(progress: RankProgress, limits: Limits) -> RunningTimeou
     """Return the timeout of a rank that is in a collective, which it has entered when it last executed Python."""
     since = max(progress.auto or 0.0, progress.watched_since)
     limit_s = progress.collective_limit_s
-    setting = f"distributed_timeout_minutes={limit_s / 60:g}"
-    return RunningTimeout(since, *limits.escalation_s(limit_s), "in a collective of the set-up", setting, setting)
+    expired = ExpiredTimeout("distributed_timeout_minutes", label=f"distributed_timeout_minutes={limit_s / 60:g}")
+    return RunningTimeout(since, *limits.escalation_s(limit_s), "in a collective of the set-up", expired, expired)
 
 
 def _activity_timeout(progress: RankProgress, limits: Limits, what: str) -> RunningTimeout:
     since = max(progress.active or 0.0, progress.ping or 0.0, progress.pause_until, progress.left)
-    return _timeout(since, limits.activity_s, limits, what, "rank_section_timeouts: setup")
+    return _timeout(since, limits.activity_s, limits, what, "rank_section_timeouts", "setup")
 
 
 def _timeout_after_training(progress: RankProgress, limits: Limits) -> RunningTimeout:
@@ -351,9 +353,13 @@ def _progress_timeouts(progress: RankProgress, limits: Limits) -> list[RunningTi
     since = progress.setup_since
     if since == -OFF:
         return [general]
-    setup = _timeout(since, limits.setup_s, limits, "in setup, before the first step,", "rank_section_timeouts: setup")
-    also = f"; no first step within {setup.soft}"
-    return [setup, general._replace(soft=general.soft + also, hard=general.hard + also)]
+    setup = _timeout(
+        since, limits.setup_s, limits, "in setup, before the first step,", "rank_section_timeouts", "setup"
+    )
+    also = f"; no first step within {setup.soft.label}"
+    soft = replace(general.soft, label=general.soft.label + also)
+    hard = replace(general.hard, label=general.hard.label + also)
+    return [setup, general._replace(soft=soft, hard=hard)]
 
 
 def _before_first_section(progress: RankProgress, limits: Limits) -> list[RunningTimeout]:
@@ -370,8 +376,8 @@ def _before_first_section(progress: RankProgress, limits: Limits) -> list[Runnin
 
 
 def _general_timeout(last: float, limits: Limits) -> RunningTimeout:
-    soft = f"soft_timeout={limits.soft_s:g}"
-    hard = f"hard_timeout={limits.hard_s:g}"
+    soft = ExpiredTimeout("soft_timeout", label=f"soft_timeout={limits.soft_s:g}")
+    hard = ExpiredTimeout("hard_timeout", label=f"hard_timeout={limits.hard_s:g}")
     return RunningTimeout(last, limits.soft_s, limits.hard_s, "no progress", soft, hard)
 
 
@@ -399,23 +405,27 @@ def _report_timeouts(progress: RankProgress, limits: Limits) -> list[RunningTime
     return timeouts
 
 
-def _timeout(since: float, limit_s: float, limits: Limits, what: str, setting: str) -> RunningTimeout:
-    setting = f"{setting}={limit_s:g}"
-    hard = f"{setting}, hard_timeout={limits.hard_s:g}"
-    return RunningTimeout(since, *limits.escalation_s(limit_s), what, setting, hard)
+def _timeout(
+    since: float, limit_s: float, limits: Limits, what: str, setting: str, section: str | None = None
+) -> RunningTimeout:
+    name = setting if section is None else f"{setting}: {section}"
+    soft = ExpiredTimeout(setting, section, label=f"{name}={limit_s:g}")
+    hard = replace(soft, label=f"{soft.label}, hard_timeout={limits.hard_s:g}")
+    return RunningTimeout(since, *limits.escalation_s(limit_s), what, soft, hard)
 
 
 def _section_timeout(section: RankSection, progress: RankProgress, limits: Limits) -> RunningTimeout:
     limit_s = limits.of_section(section)
-    # Name the warm-up timeout only if it has extended the section's own.
-    is_warm = limit_s == limits.sections.get(section.name, OFF)
-    setting = f"rank_section_timeouts: {section.name}" if is_warm else "section_warmup_timeout"
-    is_default_step = section.name == "step" and "step" not in limits.chosen_sections
-    if progress.active is not None and is_default_step and limits.soft_s > limit_s:
-        limit_s = limits.soft_s  # a default must not undercut the user's timeout
-        setting = "soft_timeout"
     since = max(section.entered, progress.pause_until)
-    return _timeout(since, limit_s, limits, f"in section {section.name!r}", setting)
+    what = f"in section {section.name!r}"
+    is_default_step = section.name == "step" and "step" not in limits.chosen_sections
+    # A default must not undercut the user's timeout.
+    if progress.active is not None and is_default_step and limits.soft_s > limit_s:
+        return _timeout(since, limits.soft_s, limits, what, "soft_timeout")
+    # Name the warm-up timeout only if it has extended the section's own.
+    if limit_s != limits.sections.get(section.name, OFF):
+        return _timeout(since, limit_s, limits, what, "section_warmup_timeout")
+    return _timeout(since, limit_s, limits, what, "rank_section_timeouts", section.name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -430,6 +440,8 @@ class HangCheck:
     """The earliest time at which the next timeout can expire."""
     text: str
     """A description of the most overdue timeout, for the log."""
+    timeout: ExpiredTimeout | None = None
+    """The timeout that `text` describes."""
 
 
 def check_hang(
@@ -457,17 +469,20 @@ def check_hang(
     hard_ends = [timeout.since + timeout.hard_s for timeout in timeouts]
     is_hard = now >= min(hard_ends)
     worst = max(timeouts, key=lambda timeout: now - timeout.since - min(timeout.soft_s, timeout.hard_s))
-    limit = worst.hard if is_hard else worst.soft
+    expired = worst.hard if is_hard else worst.soft
     paused = ""
     stale_since = progress.last(with_ping=with_ping)
     if progress.collective_limit_s and progress.pause_until > now:
         stale_since = worst.since
     elif progress.pause_max_s and with_ping:
-        paused = f" {AFTER_PAUSE} {progress.pause_max_s:g} s expired"
+        paused = f" after a pause of {progress.pause_max_s:g} s expired"
+        expired = replace(expired, situation=TimeoutSituation.AFTER_PAUSE)
+    thread = progress.describe_thread(now, limits)
     return HangCheck(
         soft=now >= min(soft_ends),
         hard=is_hard,
         stale_s=max(now - stale_since, 0.0),
         again_at=min((end for end in soft_ends + hard_ends if end > now), default=now + limits.shortest_s),
-        text=f"{worst.what} for {now - worst.since:.2f} s{paused}{progress.describe_thread(now, limits)} ({limit})",
+        text=f"{worst.what} for {now - worst.since:.2f} s{paused}{thread} ({expired.label})",
+        timeout=expired,
     )

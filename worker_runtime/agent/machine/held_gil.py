@@ -18,7 +18,7 @@ towards the fallback to process restarts.
 
 from msgspec.structs import replace
 
-from ....protocol.faults import GIL_HELD, FaultKind
+from ....protocol.faults import GIL_HELD, ExpiredTimeout, FaultKind
 from ....protocol.messages.controller_agent import Stage
 from ....protocol.reports.position import STOPPED, Position
 from .actions import Action, LocateRank
@@ -65,13 +65,12 @@ def judge_stacks(local: LocalSlot, position: Position, stacks: str) -> list[Acti
         return _replace_stopped(local)
     if not position.may_wait_for_gpu or not position.place:
         return []
-    return replace_holder(local, local.inspected_at, limit="recovery_timeout", place=position.place)
+    return replace_holder(local, local.inspected_at, timeout=ExpiredTimeout("recovery_timeout"), place=position.place)
 
 
-def replace_holder(local: LocalSlot, now: float, *, limit: str, place: str = "") -> list[Action]:
+def replace_holder(local: LocalSlot, now: float, *, timeout: ExpiredTimeout, place: str = "") -> list[Action]:
     """Kill a process that holds the GIL, and report it as a victim unless it has a fault already.
 
-    limit: the timeout that has expired, for the log
     place: where the main thread is blocked; if it is unknown, the kill logs it
     """
     assert local.stage is Stage.RUNNING, "only a process in a round has an interrupt to obey"
@@ -81,11 +80,13 @@ def replace_holder(local: LocalSlot, now: float, *, limit: str, place: str = "")
         actions = local.report_change(fault=replace(fault, error=GIL_HELD, place=place, peer_error=True))
     where = f", at {place}" if place else ""
     held = f"it still held the GIL {now - local.interrupted_at:.0f} s after the interrupt{where}, so it could not abort"
-    return [*actions, *local.kill(f"{held}; {ADVICE} ({limit})", hangs=not place, logs=False)]
+    why = f"{held}; {ADVICE} ({timeout.label or timeout.setting})"
+    return [*actions, *local.kill(why, hangs=not place, logs=False, timeout=timeout)]
 
 
 def _replace_stopped(local: LocalSlot) -> list[Action]:
     actions: list[Action] = []
     if local.state.fault is None:
         actions = local.report_change(fault=local.new_fault(FaultKind.BARRIER_LATE, f"{STOPPED}, and is replaced"))
-    return [*actions, *local.kill(f"it {STOPPED}, so it could not abort (recovery_timeout)", hangs=False, logs=False)]
+    why = f"it {STOPPED}, so it could not abort (recovery_timeout)"
+    return [*actions, *local.kill(why, hangs=False, logs=False, timeout=ExpiredTimeout("recovery_timeout"))]

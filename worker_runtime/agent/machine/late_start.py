@@ -8,6 +8,7 @@ job has completed, and then enters the round.
 The controller sees an ordinary process that is slow to enter its round. `phases/planning.py` has its rules.
 """
 
+from ....protocol.faults import ExpiredTimeout
 from ....protocol.messages.agent_rank import Finish
 from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, Stage
 from ...shared.torchrun_variables import round_variables
@@ -21,7 +22,7 @@ def reconcile_slot(local: LocalSlot, directive: Directive, terms: JobTerms) -> l
     """Return the actions that move a live slot with a `late_start` toward the desired state `directive`."""
     for kill in directive.kill:
         if kill.slot == local.slot and kill.generation == local.generation:
-            return _retire(local, kill.why, logs=not kill.planned)
+            return _retire(local, kill.why, logs=not kill.planned, timeout=kill.timeout)
     if directive.phase is Phase.END:
         return _retire(local, OVER, logs=False)
     if local.late_start is LateStart.VACANT:
@@ -31,12 +32,12 @@ def reconcile_slot(local: LocalSlot, directive: Directive, terms: JobTerms) -> l
     return vacate(local)
 
 
-def _retire(local: LocalSlot, why: str, *, logs: bool) -> list[Action]:
+def _retire(local: LocalSlot, why: str, *, logs: bool, timeout: ExpiredTimeout | None = None) -> list[Action]:
     is_vacant = local.late_start is LateStart.VACANT
     local.late_start = None
     if is_vacant:
-        return local.report_change(stage=Stage.GONE, exit=ExitRecord(0, killed_by=why))
-    return local.kill(why, hangs=False, logs=logs)
+        return local.report_change(stage=Stage.GONE, exit=ExitRecord(0, killed_by=why, timeout=timeout))
+    return local.kill(why, hangs=False, logs=logs, timeout=timeout)
 
 
 def _reconcile_vacant(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Action]:

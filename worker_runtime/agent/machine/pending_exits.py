@@ -4,6 +4,7 @@ A script may keep running after its function for any length of time. It is logge
 the job is waiting for. An interpreter that has started to exit must finish within `exit_timeout`.
 """
 
+from ....protocol.faults import ExpiredTimeout
 from ....protocol.messages.agent_rank import Exiting, StillRunning
 from ....protocol.messages.controller_agent import Stage
 from .actions import Action, LogLingering
@@ -64,12 +65,13 @@ def check_lingering(local: LocalSlot, now: float, limit_s: float, *, observe_onl
     where = f": {state.where}" if state.where else ""
     if state.exits and elapsed >= limit_s:
         text = f"no exit within {limit_s:g} s (exit_timeout){where}"
+        timeout = ExpiredTimeout("exit_timeout", label=text if where else "")
         if observe_only:
             state.since = now
             state.remind_at = now + _first_pause(limit_s)
-            return [local.observed(text)]
+            return [local.observed(text, timeout)]
         state.overdue = True
-        return local.kill(text)
+        return local.kill(text, timeout=timeout)
     if now < state.remind_at:
         return []
     # Waiting for as long as has elapsed doubles the interval.

@@ -45,7 +45,7 @@ def reconcile_slot(local: LocalSlot, directive: Directive, terms: JobTerms) -> l
     # A directive may be older than the slot's process, and its kill must not hit the replacement of its target.
     for kill in directive.kill:
         if kill.slot == local.slot and kill.generation == local.generation:
-            actions += local.kill(kill.why, hangs=not kill.planned, logs=not kill.planned)
+            actions += local.kill(kill.why, hangs=not kill.planned, logs=not kill.planned, timeout=kill.timeout)
     # An operator's orders come first, because they may name the directory for a rescue.
     if directive.orders is not None and _is_in_round_of(local, directive):
         actions += _send_if_new(local, directive.orders)

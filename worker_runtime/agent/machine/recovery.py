@@ -4,7 +4,7 @@ The rank reports the step that it is in (`collectives/deadlines.py`), and the ag
 controller gets ranks below the one that ended the round, so a rank that is replaced here is not blamed for that.
 """
 
-from ....protocol.faults import RECOVERY_FAILED, Fault, FaultKind
+from ....protocol.faults import RECOVERY_FAILED, ExpiredTimeout, Fault, FaultKind
 from ....protocol.messages.agent_rank import Entered, Ready, Recovering
 from ....protocol.messages.controller_agent import Directive
 from ....protocol.settings import Settings
@@ -65,14 +65,14 @@ def check_step(local: LocalSlot, now: float, limit: float, *, observe_only: bool
     why = f"{recovering.step} did not finish within {limit:g} s (recovery_timeout)"
     if observe_only:
         return [local.observed(why)]
-    return _replace_process(local, why, hangs=True)
+    return _replace_process(local, why, hangs=True, timeout=ExpiredTimeout("recovery_timeout"))
 
 
-def _replace_process(local: LocalSlot, why: str, *, hangs: bool) -> list[Action]:
+def _replace_process(local: LocalSlot, why: str, *, hangs: bool, timeout: ExpiredTimeout | None = None) -> list[Action]:
     """Kill a process that cannot recover, and report that as its fault unless a failed health check is reported."""
     state = local.state
     if is_failed_health_check(state.fault):
-        return local.kill(why)
+        return local.kill(why, timeout=timeout)
     fault = Fault(
         slot=state.slot,
         generation=state.generation,
@@ -83,7 +83,7 @@ def _replace_process(local: LocalSlot, why: str, *, hangs: bool) -> list[Action]
         error=RECOVERY_FAILED,
         in_collective=True,
     )
-    return local.report_change(fault=fault) + local.kill(why, hangs=hangs, logs=False)
+    return local.report_change(fault=fault) + local.kill(why, hangs=hangs, logs=False, timeout=timeout)
 
 
 def is_failed_health_check(fault: Fault | None) -> bool:

@@ -1,6 +1,7 @@
 """Decides how and when the agent stops: after a signal, at the end of the job, or without a controller. Pure."""
 
 from ....protocol.exit_codes import ExitCode
+from ....protocol.faults import ExpiredTimeout
 from ....protocol.host.signals import REPEAT_WINDOW_S
 from ....protocol.log_events.job import EndingEvent
 from ....protocol.messages.controller_agent import Directive, Phase, StopRequest
@@ -137,14 +138,14 @@ class Shutdown:
         timeout_s = self._job.settings.controller_timeout
         if since is not None and now >= since + timeout_s:
             reason = f"no controller for {timeout_s:g} s (controller_timeout)"
-            self.stop_locally(int(ExitCode.CONTROLLER_LOST), reason, now)
+            self.stop_locally(int(ExitCode.CONTROLLER_LOST), reason, now, ExpiredTimeout("controller_timeout"))
         if self.deadline is not None and now >= self.deadline:
             reason = "no controller answered the stop request"
             if self._eviction is not None and self._job.directive.drained:
                 reason = f"{self._eviction.reason}, and its ranks have not stopped in time (preempt_time)"
             self.stop_locally(self._deadline_code, reason, now)
 
-    def stop_locally(self, code: int, reason: str, now: float) -> None:
+    def stop_locally(self, code: int, reason: str, now: float, timeout: ExpiredTimeout | None = None) -> None:
         """Stop the ranks without the controller. If they are already stopping, end their grace period."""
         job = self._job
         self.deadline = None
@@ -153,7 +154,7 @@ class Shutdown:
         if not job.is_over:
             asked = code in (ExitCode.HANGUP, ExitCode.INTERRUPTED, ExitCode.TERMINATED, ExitCode.REQUEUE)
             text = f"stopping this agent's ranks with exit code {code}: {reason}"
-            self._outbox.add(LogLine.of(EndingEvent(text, level="warning" if asked else "error")))
+            self._outbox.add(LogLine.of(EndingEvent(text, level="warning" if asked else "error", timeout=timeout)))
             last = job.directive
             job.directive = Directive(last.round, Phase.END, cause=reason, code=code, drained=last.drained)
         else:

@@ -7,7 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from ....protocol.checkpoints import SaveId
-from ....protocol.faults import Fault, FaultKind
+from ....protocol.faults import ExpiredTimeout, Fault, FaultKind
 from ....protocol.log_events.faults import ObservedEvent
 from ....protocol.messages.agent_rank import Recovering, ToRank
 from ....protocol.messages.controller_agent import ExitRecord, Report, SlotState, Stage
@@ -78,6 +78,8 @@ class LocalSlot:
     """Set while the process is past its resilient function."""
     killing: str = ""
     """Why the process is being killed; empty if it is not."""
+    kill_timeout: ExpiredTimeout | None = None
+    """The timeout that `killing` reports."""
     stuck: bool = False
     """Whether the process cannot be killed because it is blocked in the kernel (a driver, a dead file server)."""
 
@@ -207,30 +209,42 @@ class LocalSlot:
             reused=self.rounds > 1,
         )
 
-    def observed(self, problem: str) -> LogLine:
+    def observed(self, problem: str, timeout: ExpiredTimeout | None = None) -> LogLine:
         """Return the warning that replaces the response to `problem` under `observe_only`."""
-        return LogLine.of(ObservedEvent(f"{problem}; no action taken (observe_only)", level="warning", slot=self.slot))
+        text = f"{problem}; no action taken (observe_only)"
+        return LogLine.of(ObservedEvent(text, level="warning", slot=self.slot, timeout=timeout))
 
     def exit_record(self, record: ExitRecord) -> ExitRecord:
         """Add to `record` why the process was killed. After a kill for a slow exit, restore the intended exit code."""
         after = self.after_function
         if after is None or not after.overdue or after.code is None:
-            return replace(record, killed_by=self.killing)
+            return replace(record, killed_by=self.killing, timeout=self.kill_timeout)
         if after.code == 0:
-            return replace(record, code=0, killed_by=self.killing)
+            return replace(record, code=0, killed_by=self.killing, timeout=self.kill_timeout)
         return replace(record, code=after.code, killed_by="")  # the process had failed by itself
 
-    def kill(self, why: str, *, hangs: bool = True, logs: bool = True, grace_s: float | None = None) -> list[Action]:
+    def kill(
+        self,
+        why: str,
+        *,
+        hangs: bool = True,
+        logs: bool = True,
+        grace_s: float | None = None,
+        timeout: ExpiredTimeout | None = None,
+    ) -> list[Action]:
         """Return the action that kills the process, unless the process is already being killed.
 
         Args:
             hangs: Treat a process that is still in the training function as hung, and log where it is blocked.
             logs: Log the kill.
-            grace_s: See `KillProcess`.
+            grace_s, timeout: See `KillProcess`.
         """
         if self.killing:
             return []
         self.killing = why
+        self.kill_timeout = timeout
         self.check_at = None
         is_hung = hangs and self.is_in_round
-        return [KillProcess(self.slot, self.generation, why, logs=logs, hangs=is_hung, grace_s=grace_s)]
+        return [
+            KillProcess(self.slot, self.generation, why, logs=logs, hangs=is_hung, grace_s=grace_s, timeout=timeout)
+        ]

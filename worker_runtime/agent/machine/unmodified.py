@@ -9,7 +9,7 @@ round, and every round uses a new generation of processes.
 from msgspec.structs import replace
 
 from ....protocol.exit_codes import ExitCode
-from ....protocol.faults import Fault, FaultKind
+from ....protocol.faults import ExpiredTimeout, Fault, FaultKind
 from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, Report, Stage
 from ....protocol.names import NO_ROUND
 from ...shared.torchrun_variables import round_variables
@@ -31,7 +31,7 @@ def reconcile_slot(local: LocalSlot, directive: Directive, terms: JobTerms) -> l
     """Return the actions that move `local`, which is not GONE, toward the desired state `directive`."""
     for kill in directive.kill:
         if kill.slot == local.slot and kill.generation == local.generation:
-            return _retire(local, kill.why)
+            return _retire(local, kill.why, timeout=kill.timeout)
     if directive.phase is Phase.END:
         return _retire(local, OVER, logs=False)
     current = local.current_round
@@ -87,11 +87,11 @@ def _stop(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Actio
     return local.kill("the job is stopping", hangs=False, logs=False, grace_s=terms.settings.lead_s)
 
 
-def _retire(local: LocalSlot, why: str, *, logs: bool = True) -> list[Action]:
+def _retire(local: LocalSlot, why: str, *, logs: bool = True, timeout: ExpiredTimeout | None = None) -> list[Action]:
     """Retire the slot: kill its process, or report the slot as gone if it has none."""
     if _has_process(local):
-        return local.kill(why, hangs=False, logs=logs)
-    return local.report_change(stage=Stage.GONE, exit=ExitRecord(0, killed_by=why))
+        return local.kill(why, hangs=False, logs=logs, timeout=timeout)
+    return local.report_change(stage=Stage.GONE, exit=ExitRecord(0, killed_by=why, timeout=timeout))
 
 
 def _release(local: LocalSlot) -> list[Action]:
@@ -234,7 +234,7 @@ def exited(local: LocalSlot, record: ExitRecord, directive: Directive) -> list[A
             if record.code >= 0:
                 local.left = record
             else:
-                local.left = replace(record, killed_by=local.killing)
+                local.left = replace(record, killed_by=local.killing, timeout=local.kill_timeout)
             signalled = record.code < 0 or record.code == ExitCode.TERMINATED  # a shell reports SIGTERM as 143
             return local.report_change(
                 stage=Stage.RETURNED, round=current, pid=0, exit_code=record.code if signalled else None
@@ -260,5 +260,8 @@ def exited(local: LocalSlot, record: ExitRecord, directive: Directive) -> list[A
                 fault, origin=local.unwinding.origin, device_error=local.unwinding.device_error or fault.device_error
             )
         local.change(fault=fault)
-    record = replace(record, killed_by="" if by_itself else local.killing)
+    if by_itself:
+        record = replace(record, killed_by="", timeout=None)
+    else:
+        record = replace(record, killed_by=local.killing, timeout=local.kill_timeout)
     return local.report_change(stage=Stage.GONE, round=current, exit=record)

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import msgspec
 
-from ....protocol.faults import FaultKind
+from ....protocol.faults import ExpiredTimeout, FaultKind, TimeoutSituation
 from ....protocol.messages.controller_agent import Phase, Stage
 from ....protocol.reports.debugger import DebuggerState
 from ....protocol.settings import OFF
@@ -61,7 +61,7 @@ class SlotWatchdog:
         if (due := self._startup_deadline(local)) is None or now < due:
             return []
         limit = f"within {self._job.settings.startup_timeout:g} s (startup_timeout)"
-        return local.kill(f"did not reach the training code {limit}")
+        return local.kill(f"did not reach the training code {limit}", timeout=ExpiredTimeout("startup_timeout"))
 
     def check_recovery(self, local: LocalSlot, now: float) -> list[Action]:
         """Return the actions for a recovery step that has failed or is overdue."""
@@ -161,19 +161,22 @@ class SlotWatchdog:
         if not result.soft and not result.hard:
             return False
         if self._job.settings.observe_only:
-            self._outbox.add(local.observed(result.text))
+            self._outbox.add(local.observed(result.text, result.timeout))
             local.check_at = soonest
             return False
         if held_gil.ignores_interrupt(local, progress, now) and not progress.stopped:
             # The rank probably waits for the one that ended the round, so it is not reported as hung.
             if result.hard:
-                self._outbox.add(*held_gil.replace_holder(local, now, limit="at hard_timeout"))
+                timeout = ExpiredTimeout("hard_timeout", situation=TimeoutSituation.HOLDS_GIL, label="at hard_timeout")
+                self._outbox.add(*held_gil.replace_holder(local, now, timeout=timeout))
             return False
         # The first fault of a round stands, so a rank that hangs after an exception is not reported again.
         if fault is None:
             found = local.new_fault(FaultKind.SOFT_HANG if result.soft else FaultKind.HARD_HANG, result.text)
             runs = progress.interpreter_runs(now, limits)
-            found = msgspec.structs.replace(found, stale_s=result.stale_s, step=progress.step, interpreter_runs=runs)
+            found = msgspec.structs.replace(
+                found, stale_s=result.stale_s, step=progress.step, interpreter_runs=runs, timeout=result.timeout
+            )
             local.hangs_since = now
             local.change(fault=found)
             self._outbox.report(local)
@@ -183,7 +186,7 @@ class SlotWatchdog:
         if is_hung and not progress.stopped and now < (spared_until := self._spared_until(local)):
             local.check_at = None if local.killing else min(spared_until, now + limits.hard_s - limits.soft_s)
         else:
-            self._outbox.add(*local.kill(result.text))
+            self._outbox.add(*local.kill(result.text, timeout=result.timeout))
         return fault is None
 
     def _spared_until(self, local: LocalSlot) -> float:

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from perdure.controller.clock import Clock
-from perdure.controller.core.state.commands import EndSession
+from perdure.controller.core.state.commands import EndSession, Log
 from perdure.controller.core.state.events import AbortIgnored, Opened, ScriptConfigured
 from perdure.controller.options import ControllerOptions
 from perdure.controller.peers import Peers
@@ -47,7 +47,8 @@ def test_a_spare_takes_over_after_a_fifth_of_the_timeout():
     assert gives_up(job)
     job.settle()
     assert job.seats == ["n0/0", "n2/0"]
-    assert "set --heartbeat-timeout" in advice_for(job.logged("node_lost")[0])
+    (lost,) = (log for log in job.commands if isinstance(log, Log) and log.event == "node_lost")
+    assert "set --heartbeat-timeout" in advice_for(lost.timeout)
 
 
 def test_a_round_that_has_not_failed_loses_no_node():

@@ -5,7 +5,7 @@ import pytest
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.history.waits import waiting_for
-from perdure.protocol.faults import FaultKind
+from perdure.protocol.faults import ExpiredTimeout, FaultKind
 from perdure.protocol.messages.controller_agent import Stage
 from perdure.protocol.reports.node_health import HealthFinding, Problem
 from perdure.protocol.settings import Settings
@@ -136,7 +136,12 @@ def test_a_later_fault_of_the_rank_replaces_a_flap_but_not_an_xid(finding, is_na
 @pytest.mark.parametrize("findings", [[], [XID]])
 def test_the_console_advises_a_longer_timeout_only_if_the_check_finds_no_broken_gpu(findings):
     core = start()
-    core.fault("n1/0", FaultKind.SOFT_HANG, message="no progress for 60 s (soft_timeout=60)")
+    core.fault(
+        "n1/0",
+        FaultKind.SOFT_HANG,
+        message="no progress for 60 s (soft_timeout=60)",
+        timeout=ExpiredTimeout("soft_timeout"),
+    )
     check_all(core, n1=findings)
     core.settle()
     console = {line.event: line.brief for line in core.commands if isinstance(line, Log)}

@@ -2,7 +2,7 @@
 
 from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.faults import DYING, Fault, FaultKind
+from perdure.protocol.faults import DYING, ExpiredTimeout, Fault, FaultKind
 from perdure.protocol.messages.controller_agent import Activity, Stage
 from perdure.protocol.names import Slot
 from perdure.protocol.reports.position import Operation, Position
@@ -53,11 +53,13 @@ def test_agents_learn_that_the_out_of_section_timeout_was_set_even_to_its_defaul
 def test_a_rank_that_loops_in_setup_is_blamed_with_the_timeout_and_the_wait_is_no_work():
     core = CoreHarness((2,)).form()
     message = "in setup, before the first step, for 600.00 s (rank_section_timeouts: setup=600)"
-    core.report("n0/1", fault=Fault(Slot("n0/1"), 1, core.index, FaultKind.SOFT_HANG, message, stale_s=600.0))
+    timeout = ExpiredTimeout("rank_section_timeouts", "setup")
+    fault = Fault(Slot("n0/1"), 1, core.index, FaultKind.SOFT_HANG, message, stale_s=600.0, timeout=timeout)
+    core.report("n0/1", fault=fault)
     barrier = Operation("0", "", "barrier", 1, ((0, 1, 1),))
     core.locate({0: Position("train.py:8"), 1: Position("train.py:9", begun=(barrier,), entered=(("0", 1),))})
     cause = core.state.round.faults.attribute().cause
-    assert (cause.rank, cause.fault.stale_s) == (0, 600.0)
+    assert (cause.rank, cause.fault.stale_s, cause.fault.timeout) == (0, 600.0, timeout)
     assert cause.fault.message.endswith(f"rank 1 timed out: {message}")
     assert core.logged("hang")[0].endswith(f"rank 1 timed out: {message}")
 

@@ -10,7 +10,7 @@ from perdure.controller.core.state.commands import Finished
 from perdure.controller.core.state.roster import AgentRecord, Census, SlotRecord
 from perdure.controller.core.state.round import RoundState
 from perdure.controller.core.state.round_records import Times
-from perdure.protocol.faults import Fault, FaultKind
+from perdure.protocol.faults import ExpiredTimeout, Fault, FaultKind
 from perdure.protocol.host.process_id import ProcessId
 from perdure.protocol.host.text import clip
 from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Hello, SlotState, Stage
@@ -95,9 +95,10 @@ def test_killed_ranks_are_grouped_by_the_timeout_that_expired() -> None:
     late = {
         3: "not out within 120 s (barrier_timeout)",
         5: "not out within 120 s (barrier_timeout)",
-        0: "why",
+        0: "failed (why)",
     }
-    assert wording.given_up(late) == "rank 0 (why), ranks 3, 5 (barrier_timeout)"
+    timeouts = dict.fromkeys((3, 5), ExpiredTimeout("barrier_timeout"))
+    assert wording.given_up(late, timeouts) == "rank 0 (failed (why)), ranks 3, 5 (barrier_timeout)"
 
 
 def test_the_first_line_of_a_message_and_the_place_are_never_truncated() -> None:

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from perdure.protocol.config.timeout_advice import advice_for
+from perdure.protocol.config.timeout_advice import with_advice
 from perdure.protocol.faults import GIL_HELD, FaultKind
 from perdure.protocol.messages.agent_rank import Ready
 from perdure.protocol.messages.controller_agent import Directive, Phase
@@ -34,7 +34,7 @@ def first_kill(page, position=HOLDS, stacks="", *, abort_at=10, **settings):
             actions += agent.located(S0, 1, 0, position, stacks)
         for action in actions:
             if isinstance(action, KillProcess):
-                return now, action.why, agent.slots[S0].state.fault
+                return now, with_advice(action.why, action.timeout), agent.slots[S0].state.fault
     return None, "", agent.slots[S0].state.fault
 
 
@@ -44,7 +44,7 @@ def test_a_rank_that_holds_the_gil_is_replaced_as_a_victim_after_the_recovery_ti
     assert at == abort_at + 10
     assert "held the GIL 10 s after the interrupt, at train.py:19" in why
     assert "n.item()" in why
-    assert advice_for(why) == ""
+    assert why.endswith("(recovery_timeout)")
     assert (fault.error, fault.peer_error) == (GIL_HELD, True)
 
 
@@ -89,7 +89,7 @@ def test_a_pause_lasts_until_its_end():
 def test_a_section_does_not_delay_the_replacement():
     at, why, fault = first_kill(IN_SECTION)
     assert at == 20
-    assert advice_for(why) == ""
+    assert why.endswith("(recovery_timeout)")
     assert fault.error == GIL_HELD
 
 
