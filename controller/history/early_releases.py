@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ...protocol.host.grouping import grouped
+from ...protocol.host.limited_reads import limited_lines
 from ..journal.format import JournalError, RecordReader
 from ..journal.journal import read_header, reading
 from ..log.logbook import STRUCTURED_NAME
@@ -182,7 +183,7 @@ def read_early_release(directory: Path) -> AttemptHistory | None:
 
 def _lines(log: Path, history: AttemptHistory) -> Iterator[LoggedLine]:
     with open(log, "rb") as file:
-        for raw in file:
+        for raw in limited_lines(file):
             try:
                 line = msgspec.json.decode(raw, type=dict[str, Any])
                 fields = {name: value for name, value in line.items() if name not in _COLUMNS}

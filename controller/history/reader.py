@@ -17,6 +17,7 @@ from typing import BinaryIO
 import msgspec
 
 from ...protocol.exit_codes import ExitCode
+from ...protocol.host.limited_reads import RECORD_LIMIT, FileTooLarge, check_size, read_limited
 from ...protocol.host.process_id import ProcessId, boot_id, is_alive, pid_namespace
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import NewerFormat
@@ -154,6 +155,9 @@ class _AttemptReader:
             history.add(ended)
             history.gaps.append(RecordsLost(history.last, history.last, END_IS_MISSING))
         history.live = _read_live(self._segment.with_suffix(LIVE_SUFFIX)) if self._history else None
+        _note_if_oversized(history, self._directory / "verdict.json")
+        if self._history:
+            _note_if_oversized(history, self._segment.with_suffix(LIVE_SUFFIX))
         history.is_controller_gone = history.live is not None and _is_gone(history.live, self._directory)
         if self._directory.name.startswith("attempt-") and history.end is not None:
             self._archived = history
@@ -274,6 +278,15 @@ def _is_gone(live: LiveStatus, directory: Path) -> bool:
     return time.time() - live.at > OVERDUE_S
 
 
+def _note_if_oversized(history: AttemptHistory, path: Path) -> None:
+    try:
+        check_size(path, path.stat().st_size, RECORD_LIMIT)
+    except FileTooLarge as error:
+        history.damage = history.damage or str(error)
+    except OSError:
+        pass  # the file is optional
+
+
 def _read_verdict(directory: Path) -> JobEnd | None:
     try:
         return JobEnd.read(directory / "verdict.json")
@@ -285,6 +298,6 @@ def _read_verdict(directory: Path) -> JobEnd | None:
 
 def _read_live(path: Path) -> LiveStatus | None:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=LiveStatus)
+        return msgspec.json.decode(read_limited(path), type=LiveStatus)
     except (OSError, msgspec.DecodeError, UnicodeError):
         return None

@@ -35,6 +35,13 @@ def test_a_long_line_is_reported_and_the_others_are_read(segment, tmp_path):
     assert len(history.gaps) == 1
 
 
+@pytest.mark.parametrize("name", ["verdict.json", "history/1.live.json"])
+def test_an_oversized_status_is_reported(segment, tmp_path, name):
+    with open(tmp_path / name, "wb") as file:
+        file.truncate(600_000_000)
+    assert f"{name} has 600,000,000 bytes" in HistoryReader(tmp_path).read()[0].damage
+
+
 def test_a_long_header_is_refused(segment, tmp_path):
     segment.write_bytes(bytes(2000))
     with pytest.raises(HistoryError, match="limit of 1,000 bytes"):
