@@ -74,7 +74,7 @@ NO_STANDBY = Patch(
 )
 NO_STAGING = Patch("controller/core/saves/after_fault/rescue.py", "_is_staged", "return False")
 NO_CARRYING = Patch("controller/core/saves/after_fault/writes.py", "allows_carrying", "return False")
-NO_SPILLS = Patch("controller/core/saves/spills.py", "_next_spill", "return 0")
+NO_SPILLS = Patch("controller/core/saves/tiers/spills.py", "_next_spill", "return 0")
 NO_EARLY_WRITER = Patch("worker_runtime/rank/preloading/preparation.py", "_start_writer", "return")
 
 SCRIPT = (f"--nproc={RANKS}", "--framework=loop")

@@ -1,4 +1,4 @@
-"""Asks Slurm which nodes of the job it has in the state DRAIN or FAIL; see `core/policies/early_findings.py`.
+"""Asks Slurm which nodes of the job it has in the state DRAIN or FAIL; see `core/policies/nodes/early_findings.py`.
 
 Only the controller asks, and rarely, because `scontrol` fetches the records of all nodes of the cluster. A failed or
 late answer changes nothing, and doubles the interval. One warning reports that `scontrol` is missing, as in most

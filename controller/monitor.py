@@ -23,8 +23,8 @@ from ..protocol.reports.restart_times import RanksStarted
 from ..protocol.reports.round_progress import RanksStopped, RoundProgress
 from ..protocol.reports.stacks import AgentStacks, RequestStacks
 from .core.job import Job
-from .core.policies import stop_cause
-from .core.policies.stragglers import is_severe
+from .core.policies.nodes.stragglers import is_severe
+from .core.policies.stops import stop_cause
 from .core.state.commands import Command, Log
 from .core.state.events import Event, SetbackFound
 from .core.state.phase import IN_THE_FUNCTION

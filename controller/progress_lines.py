@@ -58,7 +58,7 @@ class ProgressLines:
         if live.waiting_for:
             yield from self._about_wait(job, live.waiting_for, live.waiting_since, live.at)
         elif job.phase is not JobPhase.RUNNING or job.round.is_unmodified_script:
-            return  # for an unmodified script, `policies/stalls.py` has a better line
+            return  # for an unmodified script, `policies/diagnosis/stalls.py` has a better line
         elif live.is_after_training:
             since = live.progress_at or live.waiting_since
             yield from self._about_wait(job, "the script to end after its training", since, live.at)

@@ -35,7 +35,7 @@ from ..protocol.reports.round_progress import RanksStopped, RoundProgress
 from ..protocol.reports.stacks import AgentStacks
 from ..protocol.transport.wire import Disconnected, Received
 from .clock import Clock
-from .core.policies import early_loss
+from .core.policies.nodes import early_loss
 from .core.replicas.comparison import ReplicaComparison
 from .core.state.commands import Answer, Log
 from .core.state.events import (

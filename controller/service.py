@@ -61,9 +61,9 @@ from ..protocol.transport.router import AuthenticatedRouter
 from ..protocol.transport.wire import Disconnected, Received
 from .clock import Clock
 from .core.phases.failover import AGE_TICK_S
-from .core.policies import stored_cases
-from .core.policies.script_requests import merged
-from .core.saves import lead_time
+from .core.policies.requests.script_requests import merged
+from .core.policies.results import stored_cases
+from .core.saves.tracking import lead_time
 from .core.state import wording
 from .core.state.commands import (
     Accept,

@@ -1,4 +1,4 @@
-"""Asks Slurm for the job's state when a signal stops the job; see `core/policies/stop_cause.py`."""
+"""Asks Slurm for the job's state when a signal stops the job; see `core/policies/stops/stop_cause.py`."""
 
 import os
 import time

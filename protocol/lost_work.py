@@ -1,4 +1,4 @@
-"""What a fault has cost, for the comparison with the stated risk (`controller/core/saves/lost_work.py`)."""
+"""What a fault has cost, for the comparison with the stated risk (`controller/core/saves/risk/lost_work.py`)."""
 
 from enum import StrEnum
 

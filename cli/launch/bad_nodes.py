@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from ...controller.core.policies.deaths import START_FAILURES_LIMIT
+from ...controller.core.policies.processes.deaths import START_FAILURES_LIMIT
 from ...controller.core.state.job_state import JobState
 from ...controller.history.reader import HistoryReader
 from ...controller.history.records import HistoryError

@@ -45,49 +45,21 @@ from .phases import (
     tentative_restart,
     unreliable_devices,
 )
-from .policies import (
-    chaos,
-    deaths,
-    debuggers,
-    directory_move,
-    early_findings,
-    early_loss,
-    edited_code,
-    hangs,
-    learned_limits,
-    move_conditions,
-    node_health,
-    node_replacement,
-    optional_parts,
-    output_timeout,
-    overwrite_guard,
-    preview,
-    process_replacement,
-    replica_mismatch,
-    resume_checks,
-    script_requests,
-    stalls,
-    stop_deadline,
-    stop_rescue,
-    stopping,
-    stored_cases,
-    stragglers,
-)
-from .saves import (
-    divergence,
-    framework,
-    implied_tier,
-    launches,
-    lost_work,
-    missed_saves,
-    repeated_save,
-    restores,
-    retention,
-    risk,
-    shard_replication,
-    training,
-)
+from .policies.diagnosis import debuggers, hangs, learned_limits, output_timeout, stalls
+from .policies.nodes import early_findings, early_loss, move_conditions, node_health, node_replacement, stragglers
+from .policies.processes import deaths, edited_code, preview, process_replacement
+from .policies.requests import chaos, directory_move, script_requests
+from .policies.results import replica_mismatch, resume_checks, stored_cases
+from .policies.retries import optional_parts, overwrite_guard
+from .policies.stops import stop_deadline, stop_rescue, stopping
+from .saves import retention
 from .saves.after_fault import standbys, write_policy
+from .saves.ownership import framework, launches, training
+from .saves.resume import restores
+from .saves.risk import lost_work, risk
+from .saves.tiers import implied_tier, shard_replication
+from .saves.tracking import missed_saves, repeated_save
+from .saves.trust import divergence
 from .state.commands import Command
 from .state.events import (
     AbortIgnored,

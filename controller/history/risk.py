@@ -4,8 +4,8 @@ from pathlib import Path
 
 from ...protocol.lost_work import Setback
 from ...protocol.optional.switches import RISK_REPORT
-from ..core.saves import lost_work
-from ..core.saves.risk import assess
+from ..core.saves.risk import lost_work
+from ..core.saves.risk.risk import assess
 from ..core.state.job_state import JobState
 from .reader import last_status
 from .records import FaultLoss, WorkAtRisk

@@ -1,4 +1,4 @@
-"""The file beside the checkpoints with the cases of rejected results; see `core/policies/stored_cases.py`.
+"""The file beside the checkpoints with the cases of rejected results; see `core/policies/results/stored_cases.py`.
 
 The file exists only between a job that has exited with 16 or 17 and the job that settles its cases. Without it, a job
 diagnoses the result from the beginning, so a problem with the file is only a warning.

@@ -19,7 +19,7 @@ from ...protocol.host.limited_reads import limited_lines, read_limited
 from ...protocol.log_events.processes import JournalEvent
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import decode_versioned, encode_readable
-from ..core.policies.stored_cases import REJECTED_RESULT_CODES
+from ..core.policies.results.stored_cases import REJECTED_RESULT_CODES
 from ..core.state.job_state import JobState
 from ..core.state.retries import AttemptCarryover, Retries
 from ..log.logbook import Logbook

@@ -20,7 +20,7 @@ from ..model.incidents import as_fault
 from ..model.types import Incident
 
 INJECTION_EVENT = "chaos"
-"""Log event that records a fault injection; see `controller/core/policies/chaos.py`."""
+"""Log event that records a fault injection; see `controller/core/policies/requests/chaos.py`."""
 
 BAD_CHECKPOINT_EVENTS = ("bad_save", "struck")
 """Log events that report an unusable checkpoint."""

@@ -1,6 +1,6 @@
 """The table of the *optional parts*, without which a training has the same result, and the report of a failed one.
 
-`switches.py` catches their errors. `controller/core/policies/optional_parts.py` keeps them off for the attempt.
+`switches.py` catches their errors. `controller/core/policies/retries/optional_parts.py` keeps them off for the attempt.
 """
 
 import traceback

@@ -1,7 +1,7 @@
 """What an agent's health check has found.
 
-`controller/core/policies/node_health.py` acts on a `NodeHealth`, and `controller/core/phases/preventive_moves.py` on a
-`HealthUpdate`.
+`controller/core/policies/nodes/node_health.py` acts on a `NodeHealth`, and `controller/core/phases/preventive_moves.py`
+on a `HealthUpdate`.
 """
 
 from enum import Enum, IntEnum

@@ -1,7 +1,7 @@
 """What a rank finds when it compares the first steps after a resume with their earlier run.
 
 Ranks only report, and train on. One rank's batch can change another rank's loss, so only the controller can decide what
-a difference means (`controller/core/policies/resume_checks.py`).
+a difference means (`controller/core/policies/results/resume_checks.py`).
 """
 
 from enum import IntEnum

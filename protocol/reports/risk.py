@@ -1,4 +1,4 @@
-"""The facts from which the controller derives what a fault would cost (`controller/core/saves/risk.py`)."""
+"""The facts from which the controller derives what a fault would cost (`controller/core/saves/risk/risk.py`)."""
 
 from enum import StrEnum
 

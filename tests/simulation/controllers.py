@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from perdure.controller.core.job import Job
-from perdure.controller.core.policies import early_loss
+from perdure.controller.core.policies.nodes import early_loss
 from perdure.controller.core.state.commands import Accept, Command, EndSession, Finished, Log, Refuse, SendDirective
 from perdure.controller.core.state.events import (
     Attached,

@@ -3,7 +3,7 @@
 A step contains collectives, so all ranks must rerun it together. After each run, and before the optimizer step, one
 collective determines whether any rank rejected a result. If so, all ranks rerun the step with the same batches, RNG
 state and buffers, and repeat every check, including those that passed. A result that is rejected in both runs ends the
-round, and the controller decides what follows (`controller/core/policies/rerun_elsewhere.py`).
+round, and the controller decides what follows (`controller/core/policies/results/rerun_elsewhere.py`).
 
 With `replay_every`, some steps are rerun although nothing was rejected, and run a third time if the two runs differ
 (`rerun_comparison.py`). Training continues with the gradients of the last run.

@@ -1,8 +1,8 @@
 """Notices whether the script's own code reads RANK outside of the function that a framework's adapter runs in rounds.
 
 The script may keep that value, for example to choose the process that exports the model. So the controller starts such
-a process again before it gets another rank (`controller/core/policies/fixed_ranks.py`). Libraries read RANK in every
-script, and do not count. A read that is counted in error costs only the start of a process.
+a process again before it gets another rank (`controller/core/policies/processes/fixed_ranks.py`). Libraries read RANK
+in every script, and do not count. A read that is counted in error costs only the start of a process.
 
 Starting every process again at a change of its rank would need no detection, but then no hot spare would be hot.
 """

@@ -59,7 +59,7 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
     nbytes: the size of the data files.
     digest: the digest of the shard's sidecar, or of all the checkpoint's sidecars.
     complete: no file is missing.
-    bad, certified: it has that mark; see `controller/core/saves/certification.py`.
+    bad, certified: it has that mark; see `controller/core/saves/trust/certification.py`.
     is_kept, is_extra, is_resume_only: it has the mark KEEP, EXTRA or RESUME_ONLY.
     set_aside: it is committed, and another checkpoint has taken its name.
     is_uploaded: another tool has copied it into an object store as a plain directory.

@@ -24,8 +24,12 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Directive, Kill, Phase, Stage
 from ....protocol.names import NO_ROUND
 from ....protocol.training import TrainingRecord
-from ..saves import extras, launches, restores, shard_replication, standby_history
 from ..saves.orders import first_rank
+from ..saves.ownership import launches
+from ..saves.resume import restores
+from ..saves.risk import standby_history
+from ..saves.tiers import shard_replication
+from ..saves.tracking import extras
 from ..state.commands import SendDirective
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase

@@ -167,7 +167,7 @@ def _updated(job: JobState, agent: AgentRecord, state: SlotState) -> SlotRecord 
 
 
 def _ends_during_adoption(job: JobState, record: SlotRecord) -> bool:
-    """Handle an unmodified script that exits with 0 before its agent knows the round; see `policies/preview.py`."""
+    """Handle an unmodified script that exits with 0 before its agent knows the round; see `processes/preview.py`."""
     state = record.state
     if record.rank is None or state.round != NO_ROUND:
         return False
@@ -300,9 +300,10 @@ def _level_of(round: RoundState, fault: Fault) -> str:
     """Return the log level of a fault, so that one failure produces one error line.
 
     - Only the first victim is a warning. The round's summary counts the others.
-    - Hangs and rejected results are debug lines, because `policies/hangs.py` and `results.py` log their diagnosis.
+    - Hangs and rejected results are debug lines, because `policies/diagnosis/hangs.py` and `results.py` log their
+      diagnosis.
     - A dying process is a warning. The error follows when its signal or exit code is known.
-    - The fault of an optional part is a debug line, because `policies/optional_parts.py` logs a warning.
+    - The fault of an optional part is a debug line, because `policies/retries/optional_parts.py` logs a warning.
     """
     if fault.kind is FaultKind.OPTIONAL_PART:
         return "debug"

@@ -5,21 +5,19 @@ from ....protocol.faults import REFUSAL, ExpiredTimeout, FaultKind
 from ....protocol.log_events.blame import TracebackEvent
 from ....protocol.log_events.faults import RestartModeEvent
 from ..agents import intake
-from ..policies import (
-    debuggers,
-    escalation,
-    learned_limits,
-    node_health,
-    optional_parts,
-    process_replacement,
-    rerun_elsewhere,
-    resizing,
-    resume_checks,
-    round_summary,
-    stopping,
-)
-from ..saves import carried_writes, certification, final_choice, quarantine, restores, standby_history
-from ..saves.after_fault import standbys, write_policy
+from ..policies import round_summary
+from ..policies.diagnosis import debuggers, learned_limits
+from ..policies.nodes import node_health
+from ..policies.placement import resizing
+from ..policies.processes import process_replacement
+from ..policies.results import rerun_elsewhere, resume_checks
+from ..policies.retries import escalation, optional_parts
+from ..policies.stops import stopping
+from ..saves.after_fault import carried_writes, standbys, write_policy
+from ..saves.resume import restores
+from ..saves.risk import standby_history
+from ..saves.tiers import final_choice
+from ..saves.trust import certification, quarantine
 from ..state import node_checks, wording
 from ..state.blame import RootCause, is_bare_death
 from ..state.job_state import JobState
@@ -84,7 +82,7 @@ def close_when_all_left(job: JobState) -> bool:
         quarantine.lift(job, "the job got no further without it")
         return True
     _choose_processes(job, round)
-    # The backoff counts towards the time for which `policies/escalation.py` waits out a possible outage.
+    # The backoff counts towards the time for which `policies/retries/escalation.py` waits out a possible outage.
     job.budget.streak.lasted_s += job.budget.backoff_s(job.settings, round.times.ran_s)
     planning.await_ranks(job)
     job.move(JobPhase.PLANNING)

@@ -6,8 +6,16 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import StopLateEvent, StoppedEvent
 from ....protocol.optional.parts import OptionalPart
 from ..agents import sizing
-from ..policies import learned_limits, optional_parts, stop_cause
-from ..saves import carried_writes, divergence, lost_work, missed_saves, orders, outcomes, resumable, shard_replication
+from ..policies.diagnosis import learned_limits
+from ..policies.retries import optional_parts
+from ..policies.stops import stop_cause
+from ..saves import orders
+from ..saves.after_fault import carried_writes
+from ..saves.resume import resumable
+from ..saves.risk import lost_work
+from ..saves.tiers import shard_replication
+from ..saves.tracking import missed_saves, outcomes
+from ..saves.trust import divergence
 from ..state import wording
 from ..state.commands import Finished
 from ..state.job_state import JobState

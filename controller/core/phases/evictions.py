@@ -12,7 +12,7 @@ Rules:
 from collections.abc import Iterable
 
 from ....protocol.names import AgentName
-from ..policies import stopping
+from ..policies.stops import stopping
 from ..state import wording
 from ..state.events import StopAsked
 from ..state.job_state import JobState

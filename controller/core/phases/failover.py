@@ -5,19 +5,15 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.processes import ControllerBackEvent
 from ....protocol.names import NO_ROUND
 from ..agents import configuration, links
-from ..policies import (
-    chaos,
-    early_loss,
-    hangs,
-    operator_settings,
-    overwrite_guard,
-    process_replacement,
-    script_requests,
-    stalls,
-    stop_cause,
-    stopping,
-)
-from ..saves import progress, shard_replication, standby_history
+from ..policies.diagnosis import hangs, stalls
+from ..policies.nodes import early_loss
+from ..policies.processes import process_replacement
+from ..policies.requests import chaos, operator_settings, script_requests
+from ..policies.retries import overwrite_guard
+from ..policies.stops import stop_cause, stopping
+from ..saves.risk import standby_history
+from ..saves.tiers import shard_replication
+from ..saves.tracking import progress
 from ..state.commands import Refuse
 from ..state.events import Attached, Opened
 from ..state.job_state import STOP_GRACE_S, JobState

@@ -11,9 +11,10 @@ from ....protocol.log_events.job import FormingLateEvent
 from ....protocol.training import home_of
 from ..agents.intake import exit_status
 from ..agents.links import log_newcomers
-from ..policies import preview
-from ..saves import directories, orders, training
-from ..saves.resume_wait import INVENTORY_TIMEOUT_S, give_up_inventories
+from ..policies.processes import preview
+from ..saves import orders
+from ..saves.ownership import directories, training
+from ..saves.resume.resume_wait import INVENTORY_TIMEOUT_S, give_up_inventories
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer

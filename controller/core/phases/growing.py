@@ -13,8 +13,8 @@ Rules:
 
 from ....protocol.log_events.job import PlannedEvent
 from ..agents import sizing
-from ..policies.placement import world_size
-from ..policies.segments import count_usable
+from ..policies.placement.placement import world_size
+from ..policies.placement.segments import count_usable
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer

@@ -2,12 +2,12 @@
 
 Rules:
 1. The writer processes first finish the checkpoints that can still complete, also those of dead ranks.
-2. If the local tier then has a newer checkpoint than `save` (`saves/final_choice.py`), the checkpoint daemons copy it.
-   That *final copy* needs no rank. The agents stop their ranks meanwhile, and stay until it is committed.
+2. If the local tier then has a newer checkpoint than `save` (`saves/tiers/final_choice.py`), the checkpoint daemons
+   copy it. That *final copy* needs no rank. The agents stop their ranks meanwhile, and stay until it is committed.
 3. The daemons retry transient errors, within `save_timeout` and the deadline of a stop. A second signal ends the copy.
 4. A failed copy does not change the exit code. The job's last line names the step and the nodes that have it.
-5. A private local directory (`saves/implied_tier.py`) occupies the nodes' memory, so the agents remove it if `save` has
-   its newest state. Otherwise the last line names it.
+5. A private local directory (`saves/tiers/implied_tier.py`) occupies the nodes' memory, so the agents remove it if
+   `save` has its newest state. Otherwise the last line names it.
 """
 
 from ....protocol.checkpoints import Tier
@@ -17,9 +17,11 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.checkpoints import FinalCopyEvent
 from ....protocol.progress import is_log_due
 from ....protocol.remarks import Topic
-from ..policies import stop_deadline
-from ..saves import final_choice, final_copy, outcomes, retention
+from ..policies.stops import stop_deadline
+from ..saves import retention
 from ..saves.after_fault import write_policy
+from ..saves.tiers import final_choice, final_copy
+from ..saves.tracking import outcomes
 from ..state import wording
 from ..state.final_copy import CopyStage
 from ..state.job_state import STOP_GRACE_S, JobState

@@ -3,13 +3,13 @@
 That happens to a program that was taken for an unmodified script, and after the reload of one that creates its own
 process group (`planning.py`).
 
-The ranks have just reached their training function, so no work is lost. `policies/script_requests.py` refuses the
-settings that such a restart cannot apply.
+The ranks have just reached their training function, so no work is lost. `policies/requests/script_requests.py` refuses
+the settings that such a restart cannot apply.
 """
 
 from msgspec.structs import replace
 
-from ..policies import script_requests
+from ..policies.requests import script_requests
 from ..state.events import ScriptConfigured
 from ..state.job_state import JobState
 from ..state.phase import JobPhase

@@ -8,8 +8,8 @@ from ....protocol.control.operator_request import Action, OperatorRequest
 from ....protocol.host.grouping import grouped
 from ....protocol.host.host_lists import BadHostList, expand
 from ....protocol.host.text import counted, excerpt
-from ..policies import stopping
-from ..policies.placement import CannotPlace
+from ..policies.placement.placement import CannotPlace
+from ..policies.stops import stopping
 from ..state import wording
 from ..state.commands import Answer
 from ..state.events import OperatorAsked, StopAsked

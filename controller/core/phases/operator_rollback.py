@@ -3,9 +3,10 @@
 Rules:
 1. Nothing is given up before the checkpoint is verified. The round continues while the checkpoint is searched, if it is
    too old for the ledger, and while the ranks read its bytes.
-2. The attempt continues with a new ID, so the result is that of a requeue with `ckpt_step` (`saves/rollback.py`).
-   The rollback takes effect when the ranks have finished a step, because only that proves that the trainer can use the
-   checkpoint. It is undone if the checkpoint is lost before that, or may have caused a failure.
+2. The attempt continues with a new ID, so the result is that of a requeue with `ckpt_step`
+   (`saves/resume/rollback.py`). The rollback takes effect when the ranks have finished a step, because only that proves
+   that the trainer can use the checkpoint. It is undone if the checkpoint is lost before that, or may have caused a
+   failure.
 3. The steps since the newest checkpoint are not saved. Later checkpoints are abandoned, not deleted, and a rollback to
    one of them returns to its branch.
 4. The steps after the checkpoint count as progress again.
@@ -23,7 +24,10 @@ from ....protocol.control.rank_orders import StepQuestion
 from ....protocol.faults import ExpiredTimeout
 from ....protocol.log_events.checkpoints import RollbackEvent
 from ....protocol.training import Rollback, new_attempt_id
-from ..saves import carried_writes, quarantine, retention, rollback
+from ..saves import retention
+from ..saves.after_fault import carried_writes
+from ..saves.resume import rollback
+from ..saves.trust import quarantine
 from ..state import wording
 from ..state.blame import RootCause
 from ..state.job_state import JobState

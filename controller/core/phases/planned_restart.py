@@ -2,8 +2,8 @@
 
 Rules:
 1. Both operator requests and the job's own policies start a planned restart through `plan_restart`.
-2. All ranks stop after a common step (`policies/stopping.py`) and save it. The next round begins when that checkpoint
-   is usable, so no step is lost. If it fails, the restart is called off (`tentative_restart.py`).
+2. All ranks stop after a common step (`policies/stops/stopping.py`) and save it. The next round begins when that
+   checkpoint is usable, so no step is lost. If it fails, the restart is called off (`tentative_restart.py`).
 3. If no rank ever checks whether to stop, the round ends right after its next complete checkpoint instead.
 4. A training function that completes first is not run again.
 5. A fault in the meantime ends the round as usual, and the next round includes the planned changes.
@@ -15,10 +15,14 @@ from collections.abc import Collection
 from ....protocol.log_events.checkpoints import LastCommitLateEvent
 from ....protocol.log_events.job import LeftEvent, PlannedEvent
 from ..agents import intake
-from ..policies import node_replacement, stopping, stragglers
-from ..policies.placement import CannotPlace, world_size
-from ..policies.segments import count_usable
-from ..saves import orders, outcomes, resumable, shard_replication
+from ..policies.nodes import node_replacement, stragglers
+from ..policies.placement.placement import CannotPlace, world_size
+from ..policies.placement.segments import count_usable
+from ..policies.stops import stopping
+from ..saves import orders
+from ..saves.resume import resumable
+from ..saves.tiers import shard_replication
+from ..saves.tracking import outcomes
 from ..state import wording
 from ..state.job_state import JobState, StopState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer

@@ -14,21 +14,20 @@ from ....protocol.log_events.processes import RelaysEvent, WarmUpEvent
 from ....protocol.reports.reuse import Reuse
 from ..agents import sizing
 from ..agents.intake import exit_status
-from ..policies import (
-    early_findings,
-    fixed_ranks,
-    learned_limits,
-    move_outcome,
-    node_replacement,
-    process_replacement,
-    resizing,
-)
-from ..policies.placement import CannotPlace, world_size
+from ..policies.diagnosis import learned_limits
+from ..policies.nodes import early_findings, move_outcome, node_replacement
+from ..policies.placement import resizing
+from ..policies.placement.placement import CannotPlace, world_size
+from ..policies.placement.segments import avoid, by_domain, count_usable, place_in_segments
+from ..policies.processes import fixed_ranks, process_replacement
 from ..policies.round_summary import NO_CHECKPOINT, framework_resumes
-from ..policies.segments import avoid, by_domain, count_usable, place_in_segments
-from ..saves import quarantine, resume_wait, retention, rollback, spills, standby_history
+from ..saves import retention
 from ..saves.after_fault import write_policy
 from ..saves.choose import NoCheckpoint, choose, log_unreachable_checkpoint
+from ..saves.resume import resume_wait, rollback
+from ..saves.risk import standby_history
+from ..saves.tiers import spills
+from ..saves.trust import quarantine
 from ..state import script_errors, wording
 from ..state.job_state import JobState, StopState
 from ..state.phase import JobPhase, Timer
@@ -140,8 +139,8 @@ def _replace_unfit_group(job: JobState, assignments: Mapping[int, SlotRecord]) -
 
     This concerns a script that creates its process group before its resilient function, as Megatron's scripts may:
 
-    1. The first processes create that group with the ranks of the preview (`policies/preview.py`), and report it when
-       they reach the restart barrier. From then on, agents start a process only with its round
+    1. The first processes create that group with the ranks of the preview (`policies/processes/preview.py`), and report
+       it when they reach the restart barrier. From then on, agents start a process only with its round
        (`agent/machine/late_start.py`).
     2. Processes that have a group can run only the first round of a function, all together and with the ranks that
        they have. For any other round they are replaced.

@@ -2,11 +2,11 @@
 
 Rules:
 1. Ranks move for a broken GPU that one of them uses. With `preventive_moves=all`, they also move for a lesser finding.
-2. `policies/move_conditions.py` has the conditions. While one fails, the ranks stay, the log says why, and the job
-   saves a checkpoint once, unless the state may be wrong.
+2. `policies/nodes/move_conditions.py` has the conditions. While one fails, the ranks stay, the log says why, and the
+   job saves a checkpoint once, unless the state may be wrong.
 3. A move never goes to a slot that an earlier one has left. If a fault has brought ranks back there, only a broken GPU
    moves them again.
-4. A move uses no restart budget, and `policies/move_outcome.py` keeps the world's size.
+4. A move uses no restart budget, and `policies/nodes/move_outcome.py` keeps the world's size.
 5. A rank fails at once if it has stalled after a fatal error of its GPU. So does one whose GPU has an uncorrectable
    memory error, if a hot spare can take over.
 6. If ranks train on after such an error, the attempt keeps its newest durable checkpoint, and its verdict says so.
@@ -17,8 +17,8 @@ from ....protocol.log_events.faults import NotMovedEvent
 from ....protocol.remarks import Topic
 from ....protocol.reports.node_health import Damage, HealthFinding, HealthUpdate, Problem
 from ..agents import intake
-from ..policies import early_findings, move_conditions, node_health
-from ..policies.move_conditions import MOVES_LIMIT, Findings
+from ..policies.nodes import early_findings, move_conditions, node_health
+from ..policies.nodes.move_conditions import MOVES_LIMIT, Findings
 from ..state.job_state import JobState
 from ..state.operator import PendingRequest
 from ..state.phase import JobPhase, Timer

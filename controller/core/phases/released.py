@@ -7,9 +7,13 @@ phase ends.
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import LastCommitLateEvent
 from ....protocol.messages.controller_agent import Stage
-from ..policies import directory_move, stopping
-from ..saves import final_choice, launches, missed_saves, orders, shard_replication
+from ..policies.requests import directory_move
+from ..policies.stops import stopping
+from ..saves import orders
 from ..saves.after_fault import write_policy
+from ..saves.ownership import launches
+from ..saves.tiers import final_choice, shard_replication
+from ..saves.tracking import missed_saves
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer

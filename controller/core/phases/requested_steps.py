@@ -16,8 +16,10 @@ from ....protocol.config.knobs import Value
 from ....protocol.control.operator_request import Action
 from ....protocol.control.rank_orders import StepAnswer, StepOrder, StepQuestion
 from ....protocol.settings import SAVE
-from ..policies import directory_move, move_conditions, operator_settings
-from ..saves import outcomes, progress, retention
+from ..policies.nodes import move_conditions
+from ..policies.requests import directory_move, operator_settings
+from ..saves import retention
+from ..saves.tracking import outcomes, progress
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.operator import PendingRequest, RequestStage

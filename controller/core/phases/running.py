@@ -9,17 +9,13 @@ from ....protocol.log_events.job import CompleteEvent, StopLateEvent, Terminated
 from ....protocol.messages.controller_agent import Activity
 from ....protocol.reports.spares import SpareMode
 from ..agents import intake
-from ..policies import (
-    code_errors,
-    hangs,
-    output_timeout,
-    overwrite_guard,
-    round_summary,
-    stop_rescue,
-    stopping,
-    stragglers,
-)
-from ..saves import launches, outcomes
+from ..policies import round_summary
+from ..policies.diagnosis import hangs, output_timeout
+from ..policies.nodes import stragglers
+from ..policies.retries import code_errors, overwrite_guard
+from ..policies.stops import stop_rescue, stopping
+from ..saves.ownership import launches
+from ..saves.tracking import outcomes
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer

@@ -14,9 +14,10 @@ from collections.abc import Iterator
 from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import lasting
 from ....protocol.log_events.faults import StragglerEvent
-from ..policies import stopping, suspect_nodes
-from ..policies.placement import CannotPlace
-from ..policies.stragglers import is_severe
+from ..policies.nodes import suspect_nodes
+from ..policies.nodes.stragglers import is_severe
+from ..policies.placement.placement import CannotPlace
+from ..policies.stops import stopping
 from ..state.events import StopAsked
 from ..state.job_state import JobState
 from ..state.roster import LeftOut, SlotRecord

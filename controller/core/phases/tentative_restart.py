@@ -16,8 +16,9 @@ Rules:
 from ....protocol.checkpoints import Tier
 from ....protocol.log_events.job import CalledOffEvent
 from ..agents import sizing
-from ..policies import move_conditions, move_outcome, stopping
-from ..saves import outcomes
+from ..policies.nodes import move_conditions, move_outcome
+from ..policies.stops import stopping
+from ..saves.tracking import outcomes
 from ..state import wording
 from ..state.commands import Answer
 from ..state.job_state import JobState, StopState

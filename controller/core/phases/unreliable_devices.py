@@ -12,7 +12,7 @@ Such a device probably also makes errors that pass every check. Rules:
 from ....protocol.host.text import first_few
 from ....protocol.log_events.faults import SuspectEvent
 from ....protocol.remarks import Topic
-from ..policies.placement import CannotPlace
+from ..policies.placement.placement import CannotPlace
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer

@@ -8,7 +8,7 @@ from ....protocol.log_events.faults import RecoveredEvent
 from ....protocol.log_events.job import RunningEvent
 from ....protocol.reports.checked_step import REJECTED
 from ....protocol.reports.risk import Gap
-from ..saves import outcomes
+from ..saves.tracking import outcomes
 from ..state import wording
 from ..state.blame import HANGS, RootCause, is_told_later
 from ..state.job_state import JobState

@@ -31,7 +31,8 @@ from ..state.job_state import JobState
 from ..state.resume_plan import ResumePlan
 from ..state.roster import SlotRecord
 from ..state.saves import Age, CheckpointRecord, age_of
-from . import carried_writes, locations, partial_checkpoints, rollback, stages
+from .after_fault import carried_writes
+from .resume import locations, partial_checkpoints, rollback, stages
 
 
 class NoCheckpoint(Exception):

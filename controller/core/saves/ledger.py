@@ -34,29 +34,22 @@ from ..state.operator import RequestStage
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
 from ..state.saves import CheckpointKind, CheckpointRecord, PendingCommit, TierState
-from . import (
+from . import orders, retention
+from .after_fault import carried_writes, standbys
+from .tiers import disk_space, final_copy, replication_time, shard_replication, spills, untracked
+from .tracking import (
     cancellation,
-    carried_writes,
-    certification,
-    disk_space,
     extras,
-    final_copy,
     lead_time,
     local_log,
     lower_steps,
-    orders,
     outcomes,
     progress,
     record_limits,
     repeated_save,
-    replication_time,
-    retention,
-    shard_replication,
     speeds,
-    spills,
-    untracked,
 )
-from .after_fault import standbys
+from .trust import certification
 
 MAX_LOGGED_ERRORS = 4
 """Distinct errors logged per checkpoint and tier. Errors that name a file differ for every rank."""

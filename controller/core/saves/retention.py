@@ -11,8 +11,8 @@ There are thus more than two only while replication is in progress.
 
 An extra checkpoint, such as a rescue (`CheckpointKind`), is kept in addition to these, until there is a newer one. A
 newer rescue counts only once the ranks have passed their health checks. Checkpoints of `perdure checkpoint --keep`, and
-those in a directory that the job has left (`policies/directory_move.py`), always stay. So does one that an array
-element has inherited from a killed sibling (`inherited.py`), and the last one before a GPU's memory error
+those in a directory that the job has left (`policies/requests/directory_move.py`), always stay. So does one that an
+array element has inherited from a killed sibling (`inherited.py`), and the last one before a GPU's memory error
 (`phases/preventive_moves.py`). An earlier job's extra checkpoint is retained like a regular one, but it displaces only
 its like (`extras.py`).
 
@@ -27,7 +27,12 @@ from ....protocol.checkpoints import SaveId, SaveReport, Tier
 from ..state.job_state import JobState
 from ..state.phase import ENDING
 from ..state.saves import Age, CheckpointRecord, OnTier, TierState
-from . import divergence, extras, inherited, orders, partial_checkpoints, record_limits, shard_replication
+from . import orders
+from .ownership import inherited
+from .resume import partial_checkpoints
+from .tiers import shard_replication
+from .tracking import extras, record_limits
+from .trust import divergence
 
 LOCAL_KEPT = 2
 """Complete checkpoints kept on the local tier. Two, because the newest may turn out to be bad."""

@@ -1,4 +1,4 @@
-"""The processes of a job that are in a debugger; see `policies/debuggers.py`."""
+"""The processes of a job that are in a debugger; see `policies/diagnosis/debuggers.py`."""
 
 import msgspec
 

@@ -53,7 +53,7 @@ STOP_GRACE_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """A process that has died or been given up, and that `policies/deaths.py` has yet to handle.
+    """A process that has died or been given up, and that `policies/processes/deaths.py` has yet to handle.
 
     The same report may already describe the slot's next process, so the facts about the dead one are copied here.
     """
@@ -86,7 +86,7 @@ class AgentLoss:
 
 @dataclass(frozen=True, slots=True)
 class EarlyLoss:
-    """An agent that was given up before `heartbeat_timeout`; see `policies/early_loss.py`."""
+    """An agent that was given up before `heartbeat_timeout`; see `policies/nodes/early_loss.py`."""
 
     agent: AgentRecord
     round: int
@@ -111,7 +111,7 @@ class StopState(msgspec.Struct):
     request: StopAsked | None = None
     """The request to end the job, if any."""
     cause: str | None = None
-    """Why Slurm has sent the signal behind `request`, if that is known; see `policies/stop_cause.py`."""
+    """Why Slurm has sent the signal behind `request`, if that is known; see `policies/stops/stop_cause.py`."""
     awaits_cause: bool = False
     held_effect: str | None = None
     """The end of the stop's first log line, while that waits for the cause."""
@@ -130,7 +130,7 @@ class StopState(msgspec.Struct):
     reasons: dict[str, float] = {}
     """When each request to end the job first arrived, by its reason."""
     until: float = 0.0
-    """The deadline for the whole stop; see `policies/stop_deadline.py`."""
+    """The deadline for the whole stop; see `policies/stops/stop_deadline.py`."""
     began: float = 0.0
     """When that deadline was started."""
     is_extended: bool = False
@@ -148,7 +148,7 @@ class StopState(msgspec.Struct):
     own_handlers: bool = False
     """Whether a trainer handles the stop signal itself, so that ranks may exit without calling `should_stop`."""
     parked: set[int] = set()
-    """Ranks that are blocked in a repeated call of `should_stop`; see `policies/parked_ranks.py`."""
+    """Ranks that are blocked in a repeated call of `should_stop`; see `policies/stops/parked_ranks.py`."""
     repeats: int = 0
     """How many repeated calls of `should_stop` return without blocking."""
     park_stage: int = 0
@@ -215,7 +215,7 @@ class JobState(msgspec.Struct):
     round: RoundState = field(default_factory=before_the_first)
     """The current round, or the last one while no round runs."""
     preview: RoundState | None = None
-    """The expected first round, before it begins; see `policies/preview.py`."""
+    """The expected first round, before it begins; see `policies/processes/preview.py`."""
     unmodified_script: bool | None = None
     """See `Directive.plain`."""
     closed: RoundState | None = None

@@ -125,7 +125,7 @@ class OperatorState(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class DirectoryMove:
-    """From the checkpoint `first` on, the job no longer saves to `former`; see `policies/directory_move.py`."""
+    """From the checkpoint `first` on, the job no longer saves to `former`; see `requests/directory_move.py`."""
 
     first: SaveId
     former: str

@@ -1,4 +1,4 @@
-"""The optional parts that the attempt has switched off; see `policies/optional_parts.py`."""
+"""The optional parts that the attempt has switched off; see `policies/retries/optional_parts.py`."""
 
 import msgspec
 

@@ -7,10 +7,11 @@ In-process recovery is an optimisation, and it can fail in two ways:
 - *Visibly*: the abort or the teardown fails or blocks on FAILED_SHARE of the ranks. After FAILURES_LIMIT such
   recoveries in a row the job falls back to restarting its processes for good.
 - *Afterwards*: a process that has trained before fails again before its first step, perhaps because of something that
-  the last round left behind. If it is always one process, only that is replaced (`policies/process_replacement.py`).
-  Otherwise all processes are replaced after FAILURES_LIMIT such rounds. That happens once, because a bad checkpoint or
-  a file server looks the same. If it is needed a second time, the job falls back for good. A replacement does not count
-  if the new processes fail before their first step too, as they do during an outage.
+  the last round left behind. If it is always one process, only that is replaced
+  (`policies/processes/process_replacement.py`). Otherwise all processes are replaced after FAILURES_LIMIT such rounds.
+  That happens once, because a bad checkpoint or a file server looks the same. If it is needed a second time, the job
+  falls back for good. A replacement does not count if the new processes fail before their first step too, as they do
+  during an outage.
 """
 
 from ....protocol.faults import RECOVERY_FAILED, Fault, FaultKind

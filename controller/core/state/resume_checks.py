@@ -1,4 +1,4 @@
-"""The ranks' comparisons of a resume, and what the job keeps of them; see `policies/resume_checks.py`."""
+"""The ranks' comparisons of a resume, and what the job keeps of them; see `policies/results/resume_checks.py`."""
 
 from collections import Counter
 from dataclasses import dataclass, field

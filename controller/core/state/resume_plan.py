@@ -3,7 +3,7 @@
 A shard that exists only on the reader's own node is omitted. If the shard has other locations, all are sent, including
 the reader's, because its own file may turn out to be damaged.
 
-`saves/locations.py` decides which locations are sent in a large job.
+`saves/resume/locations.py` decides which locations are sent in a large job.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the ranks have reported about the cost of a fault; see `saves/risk.py`."""
+"""What the ranks have reported about the cost of a fault; see `saves/risk/risk.py`."""
 
 from enum import StrEnum
 from typing import NamedTuple
@@ -124,7 +124,7 @@ class RiskState(msgspec.Struct):
 
     latest: RoundRisk = msgspec.field(default_factory=RoundRisk)
     declined_save: str | None = None
-    """Why the job runs without the script's optional `save`; see `policies/script_requests.py`."""
+    """Why the job runs without the script's optional `save`; see `policies/requests/script_requests.py`."""
     logged: set[Situation] = set()
     """The situations that have had their line."""
     logged_steps: tuple[int | None, int | None] = (None, None)
@@ -134,7 +134,7 @@ class RiskState(msgspec.Struct):
     reviewed: tuple[int, ...] = ()
     """The inputs of the latest assessment; see `risk.needs_review`."""
     setback: Setback | None = None
-    """The latest one; see `saves/lost_work.py`."""
+    """The latest one; see `saves/risk/lost_work.py`."""
     found: Setback | None = None
     """That of a killed attempt in the same run directory."""
     ended_round: int = NO_ROUND

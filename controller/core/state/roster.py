@@ -204,17 +204,17 @@ class SlotRecord:
         self.renewed_by = 0
         """The generation that was last requested in place of a healthy process; 0 if none was."""
         self.start_rank: int | None = None
-        """The RANK with which the slot's next process must start; see `policies/fixed_ranks.py`."""
+        """The RANK with which the slot's next process must start; see `policies/processes/fixed_ranks.py`."""
         self.ready_since: float | None = None
         """When the process first reached the restart barrier."""
         self.failed_starts = 0
-        """The number of consecutive processes that died soon after their start; see `policies/deaths.py`."""
+        """The number of consecutive processes that died soon after their start; see `policies/processes/deaths.py`."""
         self.left_out: frozenset[LeftOut] = _NO_REASON
         """The reasons, other than `dismissed`, for which the slot is excluded from later rounds."""
         self.dismissed = ""
         """Why the slot is drained; empty if it is not. Its process is ended for good when the next round starts."""
         self.defect: HealthFinding | None = None
-        """Why the slot stays empty for the rest of the job; see `policies/node_health.py`."""
+        """Why the slot stays empty for the rest of the job; see `policies/nodes/node_health.py`."""
         self.served = 0
         """The generation of the slot's last process that had a rank; 0 if none had."""
         self.outside = False

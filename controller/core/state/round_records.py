@@ -160,7 +160,7 @@ def _follows_from(fault: Fault, earlier: Fault) -> bool:
 
 
 class RoundHang(msgspec.Struct):
-    """What is needed to detect and diagnose a hang; see `policies/hangs.py` and `policies/output_timeout.py`."""
+    """What is needed to detect and diagnose a hang; see `diagnosis/hangs.py` and `diagnosis/output_timeout.py`."""
 
     printed_at: float
     """The last time at which any rank is known to have written output."""
@@ -185,7 +185,7 @@ class RoundHang(msgspec.Struct):
 
 
 class RoundStall(msgspec.Struct):
-    """What is known about an unmodified script that makes no progress; see `policies/stalls.py`."""
+    """What is known about an unmodified script that makes no progress; see `policies/diagnosis/stalls.py`."""
 
     reports: dict[AgentName, StallReport] = {}
     level: int = 0
@@ -204,7 +204,7 @@ class RoundStall(msgspec.Struct):
 
 @dataclass(slots=True)
 class RoundRestart:
-    """Whether a restarted unmodified script has resumed; see `policies/overwrite_guard.py`."""
+    """Whether a restarted unmodified script has resumed; see `policies/retries/overwrite_guard.py`."""
 
     may_overwrite: bool = False
     overwrites: str = ""
@@ -245,13 +245,13 @@ class RoundCheckpoints(msgspec.Struct):
     saved_step: int = -1
     """The highest step with a complete checkpoint from this round, on any tier."""
     own_start: int | None = None
-    """The step from which the trainer has started instead of the round's checkpoint; see `saves/lower_steps.py`."""
+    """The step from which the trainer has started instead of the round's checkpoint; see `tracking/lower_steps.py`."""
     shard_steps: dict[int, int] = {}
     """The highest step for which each rank has written a shard. It can exceed the rank's last reported step."""
     awaited: dict[SaveId, CheckpointRecord] = {}
     """Checkpoints for which only some ranks have reported their shards."""
     cancelled: tuple[SaveId, ...] = ()
-    """Checkpoints that the ranks must abandon, sorted; see `saves/cancellation.py`."""
+    """Checkpoints that the ranks must abandon, sorted; see `saves/tracking/cancellation.py`."""
     beats: dict[int, RankBeat] = {}
     """The last heartbeat of each rank."""
     furthest_beat: int = -1
@@ -259,11 +259,11 @@ class RoundCheckpoints(msgspec.Struct):
     pinged: dict[int, int] = {}
     """For each checkpoint's step, the highest step that any rank had passed to `ping` when it called `save`."""
     local_logged_at: float | None = None
-    """See `saves/local_log.py`."""
+    """See `saves/tracking/local_log.py`."""
     called_off: int = 0
     """How many planned restarts have been called off; see `phases/tentative_restart.py`."""
     repeating: set[int] = set()
-    """The ranks that wait in a repeated `save` of `repeated_step`; see `saves/repeated_save.py`."""
+    """The ranks that wait in a repeated `save` of `repeated_step`; see `saves/tracking/repeated_save.py`."""
     repeated_step: int = -1
     verdict: tuple[int, bool] | None = None
     """See `Directive.save_verdict`."""
@@ -308,7 +308,7 @@ class RoundRescue(msgspec.Struct):
     is_checked: bool = False
     """Whether all ranks have left the round, so that no further health check can put the rescue in doubt."""
     is_asked: bool = False
-    """Whether a stop has asked the ranks which step they could save; see `policies/stop_rescue.py`."""
+    """Whether a stop has asked the ranks which step they could save; see `policies/stops/stop_rescue.py`."""
     are_answers_due: bool = False
     """Whether the time for their first answer is over."""
     step_of: dict[int, int] = {}

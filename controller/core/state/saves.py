@@ -184,7 +184,7 @@ class OnTier(msgspec.Struct):
 
 
 class CheckpointKind(str, Enum):
-    """Why a checkpoint was saved. Those of an earlier job count as REGULAR, except in `saves/extras.py`."""
+    """Why a checkpoint was saved. Those of an earlier job count as REGULAR, except in `saves/tracking/extras.py`."""
 
     REGULAR = "regular"
     """It was due, the trainer or an operator asked for it, or it replaces one that a fault has prevented."""
@@ -195,7 +195,7 @@ class CheckpointKind(str, Enum):
     PRECAUTION = "precaution"
     """The next step was expected to evaluate or save; see `checkpoint_io/saving/precautions.py`."""
     SPILL = "spill"
-    """It also went to the durable tier, because the local tier was failing; see `saves/spills.py`."""
+    """It also went to the durable tier, because the local tier was failing; see `saves/tiers/spills.py`."""
     FINAL_COPY = "final_copy"
     """It was copied to the durable tier only because the job ended; see `phases/last_work.py`."""
 
@@ -222,9 +222,9 @@ class CheckpointRecord:
     set_aside: bool = False
     """Whether another function's checkpoint has taken the final name. This one stays committed and usable."""
     is_untracked: bool = False
-    """Whether it stays outside the tracker file on the durable tier; see `saves/untracked.py`."""
+    """Whether it stays outside the tracker file on the durable tier; see `saves/tiers/untracked.py`."""
     certified: bool = False
-    """Whether model replicas still agreed well after this step; see `saves/certification.py`."""
+    """Whether model replicas still agreed well after this step; see `saves/trust/certification.py`."""
     confirmed: bool = False
     """Whether a shard was found in a local directory that once held a complete checkpoint, perhaps this one."""
     is_partial: bool = False
@@ -232,7 +232,7 @@ class CheckpointRecord:
     is_kept: bool = False
     """Whether it is exempt from retention, because `perdure checkpoint --keep` has saved it."""
     is_marked_extra: bool = False
-    """Whether this job or an earlier one has stored it as an extra checkpoint; see `saves/extras.py`."""
+    """Whether this job or an earlier one has stored it as an extra checkpoint; see `saves/tracking/extras.py`."""
     is_adopted: bool = False
     """Whether it was saved as an extra checkpoint, but stands for one that the script has asked for."""
     is_last: bool = False
@@ -360,7 +360,7 @@ class Suspicion:
 
 
 class Suspicions(msgspec.Struct):
-    """Evidence against checkpoints that rounds have resumed from; see `saves/quarantine.py`."""
+    """Evidence against checkpoints that rounds have resumed from; see `saves/trust/quarantine.py`."""
 
     known: list[Suspicion] = []
     """The latest quarantines, some of which may have been confirmed since."""
@@ -419,7 +419,7 @@ class StepTally(msgspec.Struct):
 
 @dataclass(slots=True)
 class DiskGrowth:
-    """The commits from which `saves/disk_space.py` forecasts, and the step and time of the first of them."""
+    """The commits from which `saves/tiers/disk_space.py` forecasts, and the step and time of the first of them."""
 
     first_step: int = 0
     first_at: float = 0.0
@@ -431,7 +431,7 @@ class Saves(msgspec.Struct):
     """The checkpoints, and all pending orders about them. An order stays pending until a report ends it."""
 
     records: dict[SaveId, CheckpointRecord] = {}
-    """Change it only with `add` and `forget`. `saves/record_limits.py` bounds its size."""
+    """Change it only with `add` and `forget`. `saves/tracking/record_limits.py` bounds its size."""
     by_step: dict[int, list[SaveId]] = {}
     """The keys of `records`, by step."""
     dropped: dict[tuple[SaveId, Tier], None] = {}

@@ -1,4 +1,4 @@
-"""What the training script has asked of the job; see `policies/script_requests.py`."""
+"""What the training script has asked of the job; see `policies/requests/script_requests.py`."""
 
 import math
 
@@ -13,7 +13,7 @@ from .roster import SlotRecord
 SCRIPT = "script"
 """The source of a setting that the script has set."""
 IMPLIED = "replication"
-"""The source of a setting that the launcher's `replication` implies; see `saves/implied_tier.py`."""
+"""The source of a setting that the launcher's `replication` implies; see `saves/tiers/implied_tier.py`."""
 
 
 class ScriptState(msgspec.Struct):
@@ -36,7 +36,7 @@ class ScriptState(msgspec.Struct):
     """The current value of each setting that the script has ever changed. Every directive carries this dict, so it is
     replaced rather than modified."""
     has_optional_save: bool = False
-    """Whether the job's `save` is the script's optional one; see `policies/script_requests.py`."""
+    """Whether the job's `save` is the script's optional one; see `policies/requests/script_requests.py`."""
     is_save_declined: bool = False
     """Whether the job runs without the script's optional `save`."""
     forbids_restart: str = ""
@@ -70,17 +70,17 @@ class ScriptState(msgspec.Struct):
     last_relaunch: tuple[int, ...] = ()
     """Where the trainer has last asked to be launched again; see `planned_restart.relaunch`."""
     required_size: int = 0
-    """The only world size at which the ranks can continue their data, or 0; see `policies/resizing.py`."""
+    """The only world size at which the ranks can continue their data, or 0; see `policies/placement/resizing.py`."""
     required_function: int = -1
     """The index of the resilient function that `required_size` belongs to."""
     spans: tuple[TrainingSpan, ...] = ()
-    """When an unmodified script trained in each of its rounds; see `policies/overwrite_guard.py`."""
+    """When an unmodified script trained in each of its rounds; see `policies/retries/overwrite_guard.py`."""
     has_own_group: bool = False
     """Whether the script creates its process group before its resilient function; see `phases/planning.py`."""
     awaits_settings: bool = False
     """Whether such a script was reloaded, so that its settings arrive only after the next round has begun."""
     intended: dict[int, SlotRecord] = {}
-    """The plan of the next round, while processes start again for it; see `policies/fixed_ranks.py`."""
+    """The plan of the next round, while processes start again for it; see `policies/processes/fixed_ranks.py`."""
     spares_wait: bool = False
     """Whether hot spares stay in the latest completed function; see `SpareMode.WAITS`."""
     has_exited: bool = False

@@ -1,4 +1,4 @@
-"""The evidence against nodes on which failures recur; see `policies/suspect_nodes.py`."""
+"""The evidence against nodes on which failures recur; see `policies/nodes/suspect_nodes.py`."""
 
 from dataclasses import dataclass
 

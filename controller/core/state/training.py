@@ -1,4 +1,4 @@
-"""The controller's knowledge of the training that the job belongs to; see `saves/training.py`."""
+"""The controller's knowledge of the training that the job belongs to; see `saves/ownership/training.py`."""
 
 import msgspec
 from msgspec.structs import replace
@@ -13,7 +13,7 @@ from .saves import CheckpointRecord
 
 
 class Losses(msgspec.Struct):
-    """What the ranks have reported about losses that are not finite; see `saves/divergence.py`."""
+    """What the ranks have reported about losses that are not finite; see `saves/trust/divergence.py`."""
 
     by_function: dict[int, Divergence | None] = {}
     """None if the loss is finite. For a function without a report, the training's record applies."""
@@ -28,7 +28,7 @@ class Losses(msgspec.Struct):
 
 
 class CodeVersions(msgspec.Struct):
-    """The versions of the user's source files; see `policies/edited_code.py`."""
+    """The versions of the user's source files; see `policies/processes/edited_code.py`."""
 
     first_round: int = 0
     """The first round after the latest `perdure reload`."""

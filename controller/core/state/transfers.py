@@ -1,4 +1,4 @@
-"""The checkpoint writes that are under way, and the measured speeds of storage and training; see `saves/speeds.py`."""
+"""The checkpoint writes that are under way, and the measured speeds of storage and training; see `speeds.py`."""
 
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -42,7 +42,7 @@ class Write(msgspec.Struct):
 
 @dataclass(slots=True)
 class CarriedWrite:
-    """A write that continues beyond its round; see `saves/carried_writes.py`."""
+    """A write that continues beyond its round; see `saves/after_fault/carried_writes.py`."""
 
     write: Write
     nodes: dict[int, str]
@@ -61,7 +61,7 @@ class CarriedWrite:
 
 @dataclass(slots=True)
 class TimedReplication:
-    """A checkpoint whose replication is being timed; see `saves/replication_time.py`."""
+    """A checkpoint whose replication is being timed; see `saves/tiers/replication_time.py`."""
 
     save: SaveId
     since: float
@@ -100,10 +100,10 @@ class RoundTransfers(msgspec.Struct):
     released_step: int = -1
     """The highest step of which a rank has written its local shard, which releases its staging buffer."""
     spills: tuple[int, ...] = ()
-    """The latest steps whose local checkpoints also go to the durable tier; see `saves/spills.py`."""
+    """The latest steps whose local checkpoints also go to the durable tier; see `saves/tiers/spills.py`."""
     replication: TimedReplication | None = None
     tier_obstacle: TierObstacle | None = None
-    """Why the rest of the round does without its optional local tier; see `saves/implied_tier.py`."""
+    """Why the rest of the round does without its optional local tier; see `saves/tiers/implied_tier.py`."""
 
 
 class ForgoneWork(NamedTuple):

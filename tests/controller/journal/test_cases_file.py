@@ -6,8 +6,8 @@ import msgspec
 import pytest
 import trio
 
-from perdure.controller.core.policies.stored_cases import directory_of, to_store
-from perdure.controller.core.saves.after_fault.trust import may_be_corrupted
+from perdure.controller.core.policies.results.stored_cases import directory_of, to_store
+from perdure.controller.core.saves.trust.trust import may_be_corrupted
 from perdure.controller.core.state.events import CasesRead, CasesSought, Opened, ScriptConfigured
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.journal.cases_file import NAME, CasesFile

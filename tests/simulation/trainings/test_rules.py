@@ -8,17 +8,12 @@ import pytest
 
 from perdure.controller.core.job import RULES
 from perdure.controller.core.phases import operator_rollback, planning, tentative_restart
-from perdure.controller.core.policies import escalation
-from perdure.controller.core.saves import (
-    final_choice,
-    lower_steps,
-    outcomes,
-    quarantine,
-    repeated_save,
-    rollback,
-    spills,
-)
-from perdure.controller.core.saves.after_fault import rescue, trust, write_policy, writes
+from perdure.controller.core.policies.retries import escalation
+from perdure.controller.core.saves.after_fault import rescue, write_policy, writes
+from perdure.controller.core.saves.resume import rollback
+from perdure.controller.core.saves.tiers import final_choice, spills
+from perdure.controller.core.saves.tracking import lower_steps, outcomes, repeated_save
+from perdure.controller.core.saves.trust import quarantine, trust
 from perdure.controller.core.state.budget import Budget
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol import training

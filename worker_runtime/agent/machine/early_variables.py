@@ -1,10 +1,11 @@
 """The torchrun variables with which a process is started before it has a rank in a round. Pure.
 
-- The first processes get the controller's preview of the first round (`controller/core/policies/preview.py`).
+- The first processes get the controller's preview of the first round (`controller/core/policies/processes/preview.py`).
 - Every later process gets the same sizes, whatever the world has become, because a script may derive its
   configuration from them.
 - A replacement gets the rank that its slot had in the latest round, if that is a rank of the first world.
-- A process that the controller starts again for a rank gets that rank (`controller/core/policies/fixed_ranks.py`).
+- A process that the controller starts again for a rank gets that rank
+  (`controller/core/policies/processes/fixed_ranks.py`).
 - Any other process is a hot spare. It gets a RANK beyond the world, and a MASTER_PORT on which no store is served. So
   it cannot be mistaken for an active rank, and cannot join their rendezvous.
 """

@@ -2,7 +2,7 @@
 
 A step, a batch of a DataLoader and a finished collective all count as progress, so an evaluation is no stall. So does a
 compilation within its timeout. A save or an export shows none of them. A stall is therefore only logged, unless the
-user has set a timeout (`controller/core/policies/stalls.py`).
+user has set a timeout (`controller/core/policies/diagnosis/stalls.py`).
 """
 
 from collections.abc import Mapping

@@ -38,8 +38,8 @@ Parking
 -------
 A trainer may call `should_stop` again with a step that it has passed, for example in each batch of an evaluation. The
 rank then *parks*: it waits in that call and reports that it does. If all ranks are parked at once, the controller
-lowers the stop step to the finished step (`controller/core/policies/parked_ranks.py`). Otherwise they continue to the
-agreed step.
+lowers the stop step to the finished step (`controller/core/policies/stops/parked_ranks.py`). Otherwise they continue to
+the agreed step.
 
 Some loops call `should_stop` several times in every step and do not save after the later calls. So a rank parks only in
 a call beyond the number that every earlier step had, or in a repeated call during declared long work.

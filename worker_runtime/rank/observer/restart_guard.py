@@ -2,7 +2,8 @@
 
 The guard reports that the script has resumed (`resume_watch.py`), or that it is about to overwrite or delete an earlier
 round's checkpoint. Another rank may have loaded the checkpoint for all, so the controller decides
-(`controller/core/policies/overwrite_guard.py`), and the write waits until the agent permits it or kills the process.
+(`controller/core/policies/retries/overwrite_guard.py`), and the write waits until the agent permits it or kills the
+process.
 
 An audit hook sees what Python opens, renames and deletes. `torch.save` and safetensors open files in native code, so
 they are wrapped. The guard exists only in restarted processes, and does nothing once the script has resumed.

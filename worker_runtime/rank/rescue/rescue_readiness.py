@@ -1,4 +1,4 @@
-"""Reports which step this rank could save if a stop interrupted it now (`controller/core/policies/stop_rescue.py`).
+"""Reports which step this rank could save if a stop interrupted it now (`stops/stop_rescue.py`).
 
 A report must still be true when the interrupt arrives. So a rank that has been asked waits for the interrupt before its
 next update. The vote spreads the question, so that all ranks wait before the same update. They wait only once and

@@ -1,4 +1,4 @@
-"""Reports the facts from which the controller derives what a fault would cost (`controller/core/saves/risk.py`).
+"""Reports the facts from which the controller derives what a fault would cost (`controller/core/saves/risk/risk.py`).
 
 A report is sent only if a fact has changed. Rank 0 reports what is the same on all ranks, so in most jobs no other rank
 sends anything. A gap is reported at once, because a fault in the next step may need it as its reason. The `Protection`

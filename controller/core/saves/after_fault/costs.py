@@ -11,7 +11,7 @@ Steps are worth the time to compute them again, with these exceptions:
 5. A standby checkpoint that a replicated local tier takes is worth no wait for the durable tier, if the job continues.
    Waiting would protect it sooner against the loss of several nodes, but every restart would last as long as a save.
 
-Without a measurement (`saves/speeds.py`), the estimates favour keeping the steps.
+Without a measurement (`saves/tracking/speeds.py`), the estimates favour keeping the steps.
 """
 
 from collections.abc import Collection, Sequence
@@ -22,8 +22,10 @@ from .....protocol.checkpoints import Tier
 from ...state.job_state import JobState
 from ...state.roster import ALIVE, SlotStatus
 from ...state.transfers import ForgoneWork, WriteKey
-from .. import resumable, speeds
-from . import standbys, trust, writes
+from ..resume import resumable
+from ..tracking import speeds
+from ..trust import trust
+from . import standbys, writes
 
 ALWAYS_PAYS_S = 5.0
 """A delay this short is always accepted. Restarts vary by as much, and repeated steps repeat their side effects."""

@@ -21,8 +21,12 @@ from .....protocol.reports.rescue import RescueOffer, RescueOrder
 from ...state import wording
 from ...state.job_state import JobState
 from ...state.transfers import WriteKey
-from .. import extras, lower_steps, record_limits, resumable, retention, risk, speeds
-from . import costs, trust, writes
+from .. import retention
+from ..resume import resumable
+from ..risk import risk
+from ..tracking import extras, lower_steps, record_limits, speeds
+from ..trust import trust
+from . import costs, writes
 
 STAGED_BYTES = 8 << 20
 STAGED_S = 1.0

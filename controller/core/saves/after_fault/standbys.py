@@ -10,8 +10,11 @@ from .....protocol.log_events.checkpoints import NoRescueEvent, StandbyEvent
 from .....protocol.reports.standby import StandbyCost
 from ...state.job_state import JobState
 from ...state.saves import CheckpointKind, CheckpointRecord
-from .. import resumable, retention, standby_history, untracked
-from . import trust
+from .. import retention
+from ..resume import resumable
+from ..risk import standby_history
+from ..tiers import untracked
+from ..trust import trust
 
 
 def on_cost(job: JobState, cost: StandbyCost) -> None:

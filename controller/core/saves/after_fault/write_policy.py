@@ -17,8 +17,8 @@ closing of the round. So budgets, quarantine and the checks for corruption treat
 or carried as if it had been complete at the fault.
 
 `rescue.py` finds what the survivors can save, `writes.py` which writes can complete, and `trust.py` whether the state
-may be wrong. `saves/carried_writes.py` keeps the records of the carried writes. Without a rescue, the ranks begin to
-write their standby checkpoints (`standbys.py`), which are then unfinished writes like any other.
+may be wrong. `saves/after_fault/carried_writes.py` keeps the records of the carried writes. Without a rescue, the ranks
+begin to write their standby checkpoints (`standbys.py`), which are then unfinished writes like any other.
 """
 
 from collections.abc import Mapping
@@ -35,8 +35,11 @@ from ...state.phase import JobPhase, Timer
 from ...state.resume_plan import ResumePlan
 from ...state.roster import SlotRecord
 from ...state.transfers import WriteKey
-from .. import carried_writes, choose, ledger, progress, record_limits, resumable, resume_wait, retention
-from . import costs, rescue, standbys, trust, writes
+from .. import choose, ledger, retention
+from ..resume import resumable, resume_wait
+from ..tracking import progress, record_limits
+from ..trust import trust
+from . import carried_writes, costs, rescue, standbys, writes
 from .rescue import NoRescue, Unsettled
 
 LONGEST_WRITE_S = 86_400.0

@@ -5,7 +5,8 @@ from ...state.job_state import JobState
 from ...state.roster import ALIVE
 from ...state.round import RoundState
 from ...state.transfers import WriteKey
-from .. import retention, untracked
+from .. import retention
+from ..tiers import untracked
 
 MAX_FAILED_RESTORES = 2
 """After this many failed restores from memory, the trainer is taken to read shards of other nodes, and no write is

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from perdure.controller.core.policies.deaths import START_FAILURES_LIMIT, STARTED_AFTER_S
+from perdure.controller.core.policies.processes.deaths import START_FAILURES_LIMIT, STARTED_AFTER_S
 from perdure.controller.core.state.budget import FIRST_STEPS_S, SAME_FAILURE_LIMIT, SAME_FAILURE_LIMIT_WITHOUT_STEPS
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import LinkLost, Opened

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from perdure.controller.core.policies.move_conditions import FIRST_RETRY_S, MOVES_LIMIT, MOVES_PERIOD_S
+from perdure.controller.core.policies.nodes.move_conditions import FIRST_RETRY_S, MOVES_LIMIT, MOVES_PERIOD_S
 from perdure.controller.core.state.commands import Answer
 from perdure.controller.core.state.events import NodesDrained, Opened, OperatorAsked, RestartRestricted, Tick
 from perdure.controller.core.state.phase import JobPhase

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from perdure.controller.core.saves import outcomes
+from perdure.controller.core.saves.tracking import outcomes
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, StagedShard

@@ -1,0 +1,1 @@
+"""Detects and explains hangs: timeouts, stalls, and the debuggers that suspend them."""

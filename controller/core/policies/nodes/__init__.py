@@ -1,0 +1,1 @@
+"""Decides which nodes the job suspects, leaves or waits for."""

@@ -1,0 +1,125 @@
+"""Records the findings about nodes that have not failed, logs each once, and orders the hot spares by them.
+
+The findings come from the agents' checks and from Slurm. `phases/preventive_moves.py` decides whether ranks move.
+"""
+
+from collections.abc import Iterable, Mapping
+
+from .....protocol.host.grouping import grouped
+from .....protocol.host.text import first_few
+from .....protocol.log_events.faults import NodeHealthEvent
+from .....protocol.reports.node_health import LASTING, HealthFinding, Problem
+from ...state import wording
+from ...state.events import NodesDrained
+from ...state.job_state import JobState
+from ...state.preventive_moves import severity
+from ...state.roster import AgentRecord, SlotRecord
+from ..placement.segments import avoid, count_usable
+
+FINDINGS_NAMED = 3
+
+
+def record(job: JobState, agent: AgentRecord, findings: Iterable[HealthFinding]) -> None:
+    """Replace the findings about the agent's slots."""
+    state = job.preventive
+    lasting = sorted((finding for finding in findings if finding.problem in LASTING), key=severity)
+    if not lasting and not state.by_slot:
+        return
+    for slot in agent.slots.values():
+        before = state.by_slot.pop(slot, None)
+        worst = next((finding for finding in lasting if finding.index == slot.index), None)
+        if worst is not None:
+            state.by_slot[slot] = worst
+        if worst != before:
+            state.reviewed = ()
+        if worst is not None and (before is None or severity(worst) < severity(before)):
+            state.explained.discard(slot)
+
+
+def log_once(job: JobState, agent: AgentRecord, finding: HealthFinding) -> None:
+    if (agent.node, finding.text) in job.preventive.logged:
+        return
+    job.preventive.logged.add((agent.node, finding.text))
+    text = f"node {agent.node}: {finding.text}"
+    if finding.problem is Problem.MINOR:
+        text += _consequence_of_minor(job, [agent.node])
+    job.log(NodeHealthEvent(text, level="warning", host=agent.host))
+
+
+def on_drained(job: JobState, event: NodesDrained) -> None:
+    """Record Slurm's answer. Nodes with the same reason share a line, because administrators drain whole racks."""
+    state = job.preventive
+    added = grouped((text, node) for node, text in event.nodes.items() if node not in state.drained)
+    state.drained = event.nodes
+    state.reviewed = ()
+    for text, nodes in added.items():
+        line = f"{name_nodes(nodes)}: {text}{_consequence_of_minor(job, nodes)}"
+        job.log(NodeHealthEvent(line, level="warning"))
+
+
+def _consequence_of_minor(job: JobState, nodes: Iterable[str]) -> str:
+    if not any(node in job.round.ranks_on for node in nodes):
+        return "; other nodes are preferred"
+    if job.settings.preventive_moves == "all":
+        return ""
+    return f"; the ranks stay, unless you run {job.recommended('set preventive_moves=all')} and have a hot spare"
+
+
+def nodes_of(slots: Iterable[SlotRecord]) -> list[str]:
+    return list(dict.fromkeys(slot.node for slot in slots))
+
+
+def name_nodes(nodes: list[str]) -> str:
+    noun = "node" if len(nodes) == 1 else "nodes"
+    return f"{noun} {wording.listing(nodes)}"
+
+
+def describe(findings: Mapping[SlotRecord, HealthFinding]) -> str:
+    """Format `node n1: GPU 0 needs a reset`, for the first few findings."""
+    distinct = dict.fromkeys((finding.text, slot.node) for slot, finding in findings.items())
+    return first_few([f"{name_nodes(nodes)}: {text}" for text, nodes in grouped(distinct).items()], FINDINGS_NAMED)
+
+
+# ---- the order of the hot spares ------------------------------------------------------------------------------
+
+
+def prefer_healthy(job: JobState, ready: list[SlotRecord], size: int) -> list[SlotRecord]:
+    """Return the slots from which a round of `size` ranks chooses."""
+    ready = _without_broken(job, ready, size)
+    if job.roster.doubted:
+        ready = avoid(job, ready, size, job.roster.doubted)
+    return _without_worse_spares(job, ready, size)
+
+
+def _without_broken(job: JobState, ready: list[SlotRecord], size: int) -> list[SlotRecord]:
+    """Return `ready` without as many slots with a broken GPU as `size` ranks allow."""
+    findings = job.preventive.findings(job.roster)
+    broken = [slot for slot, finding in findings.items() if finding.problem is Problem.BROKEN_GPU]
+    if job.settings.preventive_moves == "off":
+        broken = [slot for slot in broken if _is_spare(job, slot)]
+    return _without(job, ready, size, broken)
+
+
+def _without_worse_spares(job: JobState, ready: list[SlotRecord], size: int) -> list[SlotRecord]:
+    """Return `ready` without as many hot spares that have or had a finding as `size` ranks allow."""
+    state = job.preventive
+    worst_first = [*state.findings(job.roster), *sorted(state.left, key=lambda slot: slot.slot)]
+    return _without(job, ready, size, [slot for slot in worst_first if _is_spare(job, slot)])
+
+
+def _is_spare(job: JobState, slot: SlotRecord) -> bool:
+    return not any(other in job.round.rank_of for other in job.excluded_with(slot))
+
+
+def _without(job: JobState, ready: list[SlotRecord], size: int, worst_first: list[SlotRecord]) -> list[SlotRecord]:
+    if not worst_first:
+        return ready
+    kept = set(ready)
+    for slot in worst_first:
+        group = kept.intersection(job.excluded_with(slot))
+        if not group or len(kept) - len(group) < size:
+            continue
+        kept -= group
+        if count_usable(kept, job.settings.segment_size) < size:
+            kept |= group
+    return [slot for slot in ready if slot in kept]

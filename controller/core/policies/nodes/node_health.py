@@ -1,0 +1,145 @@
+"""Acts on the agents' health checks.
+
+Rules:
+1. A failed round is closed only when every node that checks itself has done so, or after `barrier_timeout`. A job that
+   is stopping does not wait.
+2. A slot with a broken GPU, or on a node whose `node_health_command` has failed, stays empty for the rest of the job.
+   Its rank first leaves the round in the usual way, because it may have a checkpoint to write.
+3. A doubt excludes nothing. Until the next check, `phases/planning.py` prefers other slots if there are enough.
+   A broken GPU that a slot is only guessed to use is a doubt too, until the slot's rank fails with an error of CUDA:
+   a process cannot report a GPU on which it gets no context.
+4. A rank's broken GPU is the root cause of the round, and its link flap can be. Other findings only annotate the cause.
+"""
+
+from msgspec.structs import replace
+
+from .....protocol.faults import DEVICE_FAULT, LINK_FLAP, DeviceError, Fault, FaultKind
+from .....protocol.log_events.faults import NodeHealthEvent, SlotEmptyEvent
+from .....protocol.reports.node_health import HealthFinding, NodeHealth, Problem
+from ...state import wording
+from ...state.job_state import JobState
+from ...state.node_checks import is_unchecked
+from ...state.phase import JobPhase
+from ...state.roster import ALIVE, SlotRecord, SlotStatus
+from . import early_findings
+
+_EXCLUDING = (Problem.BROKEN_GPU, Problem.BAD_NODE)
+_DOUBTS = (Problem.DOUBT, Problem.SUSPECT_GPU)
+_FAULT_ERRORS = {Problem.BROKEN_GPU: DEVICE_FAULT, Problem.LINK_FLAP: LINK_FLAP}
+_GPU_ERRORS = (DeviceError.POSSIBLE, DeviceError.FAILED)
+
+
+def on_report(job: JobState, report: NodeHealth) -> None:
+    """Record the result of an agent's health check."""
+    roster = job.roster
+    agent = roster.agents.get(report.agent)
+    if agent is None or agent.lost:
+        return
+    known = agent.health.findings if agent.health is not None else ()
+    agent.health = report
+    early_findings.record(job, agent, report.findings)
+    for finding in {each.text: each for each in report.findings}.values():  # several slots may share a finding
+        if finding.problem is Problem.MINOR:
+            early_findings.log_once(job, agent, finding)
+        elif finding.problem not in _EXCLUDING and finding not in known:
+            text = f"node {agent.node}: {finding.text}"
+            if finding.problem in _DOUBTS:
+                text += "; a hot spare is preferred if there is one"
+            job.log(NodeHealthEvent(text, level="warning", host=agent.host))
+
+    # A finding about the node also concerns its other agents, whichever of them has joined first.
+    agents = [each for each in roster.on_node(agent.node) if not each.lost]
+    slots = [record for each in agents for record in each.slots.values()]
+    roster.doubted.difference_update(slots)
+    for health in filter(None, (each.health for each in agents)):
+        for finding in health.findings:
+            if finding.problem is Problem.MINOR:
+                continue
+            concerned = [record for record in slots if finding.index in (None, record.index)]
+            if finding.problem in _EXCLUDING:
+                exclude(job, concerned, finding)
+            elif finding.problem in _DOUBTS:
+                roster.doubted.update(concerned)
+                continue
+            if job.phase is JobPhase.ABORTING and health.round == job.round.index:
+                _explain_fault(job, concerned, finding)
+
+
+def exclude(job: JobState, records: list[SlotRecord], finding: HealthFinding) -> None:
+    """Keep the slots empty for the rest of the job."""
+    records = [record for record in records if record.defect is None]
+    if not records:
+        return
+    for record in records:
+        record.defect = finding
+    job.roster.defective += records
+    first = records[0]
+    who = first.slot
+    if finding.index is None:
+        who = f"node {first.node}"
+    why = finding.text
+    if first.has_broken_gpu and job.settings.granularity == "node":
+        why += f"; so node {first.node} is excluded from the next round (granularity=node)"
+    brief = f"{who} is no longer used: {why}"
+    if first in job.round.rank_of and job.has_spare_for(first):
+        brief += "; a hot spare is ready to take over"
+    text = f"{who} stays empty: {why}"
+    job.log(SlotEmptyEvent(text, level="error", slot=first.slot, host=first.agent.host, brief=brief))
+
+
+def _explain_fault(job: JobState, records: list[SlotRecord], finding: HealthFinding) -> None:
+    """Add a finding to the evidence about the failed round, for those of `records` that had a rank in it."""
+    round = job.round
+    for record in records:
+        rank = round.rank_of.get(record)
+        if rank is None:
+            continue
+        error = _FAULT_ERRORS.get(finding.problem)
+        if error is None:
+            round.faults.annotate(rank, finding.text)
+            continue
+        fault = Fault(
+            slot=record.slot,
+            generation=round.generations[rank],
+            round=round.index,
+            kind=FaultKind.HEALTH_CHECK,
+            message=finding.text,
+            error=error,
+            step=record.state.step,
+        )
+        round.faults.add(fault, rank, job.now)
+
+
+def confirm_suspects(job: JobState) -> None:
+    """Exclude the slots with a suspect GPU whose ranks have failed on their GPU. Call this when a round is closed."""
+    for failure in list(job.round.faults.findings.values()):
+        record = job.round.assignments[failure.rank]
+        if record.agent.health is None or failure.fault.device_error not in _GPU_ERRORS:
+            continue
+        for finding in record.agent.health.findings:
+            if finding.problem is Problem.SUSPECT_GPU and finding.index == record.index:
+                broken = replace(finding, problem=Problem.BROKEN_GPU)
+                exclude(job, [record], broken)
+                _explain_fault(job, [record], broken)
+
+
+def empty_defective_slots(job: JobState) -> bool:
+    """End the processes in defective slots, unless they are in a round. Runs in every phase of the job."""
+    roster = job.roster
+    # A slot stays in the list until it is empty, because a new process may be on its way.
+    roster.defective = [record for record in roster.defective if record.standing is not SlotStatus.DEAD]
+    for record in roster.defective:
+        if record.standing in ALIVE and (record.rank is None or job.phase is JobPhase.PLANNING):
+            record.rank = None
+            record.condemn("its slot has failed the health check", makes_room=True)
+            job.touch(record.agent)
+    return False
+
+
+def give_up_checks(job: JobState, limit: str) -> None:
+    """Name the nodes that have not reported their check, and prefer others to them."""
+    late = [record for record in job.roster.slots() if is_unchecked(record, job.round)]
+    if late:
+        job.roster.doubted.update(late)
+        nodes = wording.listing(dict.fromkeys(record.node for record in late))
+        job.log(NodeHealthEvent(f"no result of the health check from {nodes} {limit}", level="warning"))

@@ -1,0 +1,245 @@
+"""Suspects the node on which failures keep occurring, and clears it if they continue without it.
+
+`escalation.py` decides when a suspect is excluded. Rules:
+1. A failure points to a node if no rank of another node has failed in the same way. A lack of memory points to none,
+   unless other processes hold the GPU's memory. Neither does a timeout, which the healthy side reports.
+2. A node is suspect if all of the repeated failures point to it, whichever of its ranks was first.
+3. An exclusion is an experiment, because an error in the code or the data can also hit only one node's ranks. Progress
+   confirms it. It is refuted if the failure follows the ranks to another node, in this attempt or after a requeue.
+   Until the job makes progress, that failure then makes no further node suspect.
+4. A slot that always fails first is suspect even if other nodes fail similarly. A job of one node has only this rule.
+"""
+
+import re
+
+from msgspec.structs import replace
+
+from .....protocol.faults import Fault, FaultKind
+from .....protocol.host.text import counted
+from .....protocol.log_events.blame import BadNodeEvent, NodeClearedEvent
+from ...state.blame import RootCause, symptom_of
+from ...state.budget import LONG_ROUND_S
+from ...state.job_state import JobState
+from ...state.roster import LeftOut, SlotRecord
+from ...state.script_errors import is_bug, lacks_memory, may_come_from_node
+from ...state.suspect_nodes import Exclusion, NodeStreak
+from ..placement.segments import keeps_segments
+
+EXCLUSIONS_KEPT = 8
+"""How many unconfirmed exclusions are remembered."""
+
+_TIMEOUT = re.compile("timeout|timed out|monitoredBarrier", re.IGNORECASE)
+_CONNECTION_TIMEOUT = re.compile("ibv_|client socket has timed out")
+"""A timeout in InfiniBand's library or in connecting to the store, which a node with a bad network reports itself."""
+_MODEL_ERROR = re.compile(r"\bshapes?\b|size of tensor|size mismatch|dimension|dtype|same device|device-side assert")
+"""torch's words for mistakes in a model or its data, which often hit only one stage of a pipeline."""
+
+
+def has_one_node(job: JobState) -> bool:
+    """Whether all of the job's agents, including those with hot spares, are on one node."""
+    return len(job.roster.on_node(job.round.assignments[0].node)) == len(job.roster.agents)
+
+
+# ---- the evidence ---------------------------------------------------------------------------------------------
+
+
+def note_failure(job: JobState, blame: RootCause) -> None:
+    """Count the round's failure against its node, and clear the excluded nodes without which it has recurred."""
+    if has_one_node(job):
+        return
+    symptom = symptom_of(blame.cause.fault)
+    _extend_streak(job, _node_of(job, blame), symptom)
+    exclusions = [exclusion for exclusion in job.retries.exclusions if not _is_confirmed(job, exclusion)]
+    job.retries.exclusions = exclusions
+    if not any(exclusion.symptom == symptom and _refutes(job, blame, exclusion) for exclusion in exclusions):
+        return
+    job.budget.node_streak.node = None
+    for index, exclusion in enumerate(exclusions):
+        if exclusion.symptom == symptom and not exclusion.is_refuted:
+            exclusions[index] = replace(exclusion, is_refuted=True)
+            _clear(job, blame, exclusion)
+
+
+def suspect_node(job: JobState) -> str | None:
+    """Return the node to which the repeated failures point."""
+    streak = job.budget.node_streak
+    return streak.node if streak.count > 1 else None
+
+
+def _node_of(job: JobState, blame: RootCause) -> str | None:
+    """Return the node to which the round's failure points."""
+    if _points_nowhere(blame.cause.fault):
+        return None
+    nodes = {job.round.assignments[rank].node for rank in blame.ranks_like_cause()}
+    return nodes.pop() if len(nodes) == 1 else None
+
+
+def _points_nowhere(cause: Fault) -> bool:
+    return cause.of_job or lacks_memory(cause) or _has_waited(cause)
+
+
+def _has_waited(cause: Fault) -> bool:
+    """Whether the rank has only given up waiting for another one."""
+    if not cause.peer_error or _CONNECTION_TIMEOUT.search(cause.message):
+        return False
+    return _TIMEOUT.search(cause.message) is not None
+
+
+def _may_suspect_slot(job: JobState, cause: Fault) -> bool:
+    if has_one_node(job):
+        return True
+    symptom = symptom_of(cause)
+    is_refuted = any(exclusion.is_refuted and exclusion.symptom == symptom for exclusion in job.retries.exclusions)
+    return not is_refuted and not _points_nowhere(cause)
+
+
+def _extend_streak(job: JobState, node: str | None, symptom: str) -> None:
+    streak = job.budget.node_streak
+    is_identical = streak.count > 0 and _repeats_last_failure(job)
+    if not is_identical and (node, symptom) != (streak.node, streak.symptom):
+        job.budget.node_streak = NodeStreak(node, symptom, count=1)
+        return
+    streak.count += 1
+    streak.symptom = symptom
+    if node != streak.node:
+        streak.node = None
+
+
+def _repeats_last_failure(job: JobState) -> bool:
+    return job.budget.streak.first_round < job.round.index
+
+
+def _is_confirmed(job: JobState, exclusion: Exclusion) -> bool:
+    if job.budget.reached < 0 and job.round.times.ran_s >= LONG_ROUND_S:
+        return True  # the trainer reports no steps
+    return (job.completed, job.budget.reached) > exclusion.reached
+
+
+def _refutes(job: JobState, blame: RootCause, exclusion: Exclusion) -> bool:
+    """Whether a further failure with the symptom of `exclusion` shows that its node was not the cause."""
+    node = job.budget.node_streak.node
+    if exclusion.is_refuted or node is None:
+        return True
+    if node == exclusion.node:
+        return False  # the hot spare is on the same node, or the scheduler had no other
+    # A second bad node may explain an error of a device, a file or the network in other ranks.
+    return blame.cause.rank in exclusion.ranks or not may_come_from_node(blame.cause.fault)
+
+
+def _clear(job: JobState, blame: RootCause, exclusion: Exclusion) -> None:
+    for record in _slots_on(job, exclusion.node):
+        if record.slot in exclusion.slots:
+            record.left_out -= {LeftOut.FAILS}
+    # An error in the code needs no further retries on the hot spare.
+    if _repeats_last_failure(job) and is_bug(blame.cause.fault, repeated=True):
+        job.budget.streak.count += exclusion.failures
+    text = f"node {exclusion.node} is no longer suspect: the same failure has occurred on another node"
+    job.log(NodeClearedEvent(text, level="warning", node=exclusion.node))
+
+
+# ---- excluding a suspect --------------------------------------------------------------------------------------
+
+
+def replaceable_slots(job: JobState, blame: RootCause) -> list[SlotRecord]:
+    """Return the slots that the repeated failures come from, if hot spares can replace them."""
+    record = job.round.assignments.get(blame.cause.rank)
+    if record is None or record.suspect or blame.cause.fault.of_job:
+        return []
+    node = suspect_node(job)
+    if _is_one_slot(job, blame) and _may_suspect_slot(job, blame.cause.fault):
+        slots = job.excluded_with(record)
+        has_spares = job.has_spare_for(record)
+    elif node is not None:
+        slots = _slots_on(job, node)
+        spares = [spare for spare in job.reserves if spare.node != node and spare not in job.round.rank_of]
+        has_spares = sum(not spare.suspect for spare in spares) >= job.round.ranks_on[node]
+    else:
+        return []
+    return slots if has_spares and keeps_segments(job, slots) else []
+
+
+def replace_suspects(job: JobState, blame: RootCause) -> None:
+    """Exclude the `replaceable_slots`."""
+    budget = job.budget
+    slots = replaceable_slots(job, blame)
+    why = _describe_streak(job)
+    if _is_one_slot(job, blame):
+        why = f"{counted(budget.streak.count, 'identical failure')} in {blame.cause.fault.slot} without progress"
+    if not has_one_node(job):
+        _note_exclusion(job, slots)
+    job.leave_out(slots, why + _note_on_memory(blame))
+    # The hot spare has not failed yet, so it gets its own retries.
+    budget.streak.count = 0
+    budget.node_streak = NodeStreak()
+    budget.skip_backoff()
+
+
+def node_to_avoid(job: JobState, blame: RootCause) -> str | None:
+    """Return the suspect node, if the evidence suffices for a requeue without it. That costs more than a hot spare."""
+    cause = blame.cause.fault
+    is_lost_connection = cause.peer_error and not cause.has_failed_device
+    if is_lost_connection or len(job.round.ranks_on) == 1:
+        return None
+    if _MODEL_ERROR.search(cause.message) or _is_work_of_rank_0(job, blame):
+        return None
+    return suspect_node(job)
+
+
+def _is_work_of_rank_0(job: JobState, blame: RootCause) -> bool:
+    """Whether only rank 0 raises, and not for its GPU. It alone writes files and logs in to trackers."""
+    cause = blame.cause.fault
+    is_alone = blame.cause.rank == 0 and job.budget.streak.same_slot and not blame.companions
+    return is_alone and cause.kind in (FaultKind.EXCEPTION, FaultKind.EXIT) and cause.device_error is None
+
+
+def avoid_suspect(job: JobState, blame: RootCause) -> None:
+    """Record the `node_to_avoid` of a job that is about to end, if there is one."""
+    node = node_to_avoid(job, blame)
+    if node is not None:
+        _note_exclusion(job, _slots_on(job, node))
+        avoid_node(job, node, _describe_streak(job) + _note_on_memory(blame))
+
+
+def avoid_node(job: JobState, node: str, why: str) -> None:
+    """Record that the next attempt should run without `node`; see `cli/launch/bad_nodes.py`."""
+    job.retries.avoided_nodes.add(node)
+    job.log(BadNodeEvent(f"{why}: the next attempt should avoid {node}", level="warning", node=node))
+
+
+def _is_one_slot(job: JobState, blame: RootCause) -> bool:
+    """Whether one slot always fails first, and no rank that would remain without that slot has the same failure."""
+    streak = job.budget.streak
+    if not streak.same_slot or streak.count < job.budget.node_streak.count:
+        return False
+    signature = blame.cause.fault.signature
+    alike = {finding.fault.slot for finding in blame.companions if finding.fault.signature == signature}
+    return alike <= {record.slot for record in job.excluded_with(job.round.assignments[blame.cause.rank])}
+
+
+def _note_exclusion(job: JobState, slots: list[SlotRecord]) -> None:
+    streak = job.budget.node_streak
+    exclusion = Exclusion(
+        node=slots[0].node,
+        # A slot that is already excluded stays so if the node is cleared.
+        slots=tuple(record.slot for record in slots if LeftOut.FAILS not in record.left_out),
+        ranks=tuple(job.round.rank_of[record] for record in slots if record in job.round.rank_of),
+        symptom=streak.symptom,
+        failures=streak.count,
+        # One more step, because a rank may or may not report the next step before the failure interrupts it.
+        reached=(job.completed, job.budget.reached + 1),
+    )
+    job.retries.exclusions.append(exclusion)
+    del job.retries.exclusions[:-EXCLUSIONS_KEPT]
+
+
+def _describe_streak(job: JobState) -> str:
+    streak = job.budget.node_streak
+    return f"{counted(streak.count, 'failure')} in a row on node {streak.node} without progress"
+
+
+def _note_on_memory(blame: RootCause) -> str:
+    return " (other processes hold the GPU's memory)" if blame.cause.fault.is_gpu_occupied else ""
+
+
+def _slots_on(job: JobState, node: str) -> list[SlotRecord]:
+    return [record for agent in job.roster.on_node(node) for record in agent.slots.values()]

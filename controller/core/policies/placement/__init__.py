@@ -1,0 +1,1 @@
+"""Assigns ranks to slots, and chooses the size of the world."""

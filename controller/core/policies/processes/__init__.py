@@ -1,0 +1,1 @@
+"""Decides when processes start, end or are replaced, and which rank each expects at its start."""

@@ -1,0 +1,138 @@
+"""Predicts the first round's ranks before any process starts, so that scripts get torchrun's variables at once.
+
+Rules:
+1. The preview is made when all agents have joined and checked their nodes, or when the job stops waiting for them
+   (`elastic_wait`, `forming_timeout`). It uses the placement of a real round, so the first round equals it unless
+   processes or agents join or leave in between. The processes then have `forming_timeout` to reach the restart
+   barrier.
+2. A script that opens the previewed store before any process has reached the restart barrier is an unmodified script.
+   Its running processes become the first round.
+3. All later processes start with the preview's world size too, because a script may derive its configuration from it.
+   In a job without a preview, that is the first round's size.
+"""
+
+from math import inf
+
+from msgspec.structs import replace
+
+from .....protocol.exit_codes import ExitCode
+from .....protocol.faults import ExpiredTimeout
+from .....protocol.frameworks import advice_on_lost_adapter, way_in
+from .....protocol.host.text import counted
+from .....protocol.log_events.job import FormingLateEvent, ProgramEvent
+from .....protocol.messages.controller_agent import Stage
+from .....protocol.names import NO_ROUND
+from .....protocol.reports.node_health import checks_node
+from .....protocol.settings import Settings
+from ...agents import sizing
+from ...saves import orders
+from ...state import wording
+from ...state.job_state import JobState
+from ...state.phase import Timer
+from ...state.roster import SlotRecord, SlotStatus
+from ...state.round import RoundState
+from ...state.round_records import Times
+from ..nodes.early_findings import prefer_healthy
+from ..placement.placement import CannotPlace, place, world_size
+from ..placement.segments import avoid, count_usable, place_in_segments
+
+
+def announce(job: JobState) -> bool:
+    """Predict the first round's rank assignment as soon as it is known which agents take part."""
+    roster = job.roster
+    settings = job.settings
+    if job.preview is not None or not roster.wants_preview or job.awaits_reconnection:
+        return False
+    slots = roster.not_lost()
+    missing = job.expected - roster.agents_not_lost()
+    is_late = job.now >= job.timers.get(Timer.FORMING, inf)
+    if slots and missing <= 0:
+        job.disarm(Timer.PREVIEW)
+        if not is_late and roster.has_any(_awaits_first_check, settings):
+            return False
+        return _announce(job)
+    if is_late:
+        if start_without_missing(job, slots, []):
+            _announce(job)
+        return True
+    if slots < max(settings.min_world_size, 1) or settings.elastic_wait >= settings.forming_timeout:
+        job.disarm(Timer.PREVIEW)
+    elif Timer.PREVIEW not in job.timers:
+        job.arm(Timer.PREVIEW, settings.elastic_wait)
+    elif job.is_due(Timer.PREVIEW):
+        text = f"no more joined within {settings.elastic_wait:g} s (elastic_wait)"
+        job.log(FormingLateEvent(f"starting with {counted(slots, 'rank')}: {text}", level="warning"))
+        return _announce(job)
+    return False
+
+
+def start_without_missing(job: JobState, ready: int, late: list[SlotRecord]) -> bool:
+    """Name who is missing after `forming_timeout`. End the job and return False if the `ready` ranks are too few."""
+    settings = job.settings
+    there = job.roster.agents_not_lost()
+    who: list[str] = []
+    if there < job.expected:
+        who.append(f"{job.expected - there} of {counted(job.expected, 'agent')}")
+    elif not there:
+        who.append("every agent")
+    if late:
+        who.append(f"ranks {wording.missing(late)}")
+    text = f"missing after {settings.forming_timeout:g} s (forming_timeout): {' and '.join(who)}"
+    needed = max(settings.min_world_size, settings.active_world_size or 1)
+    if ready < needed:
+        reason = f"{text}; ready: {counted(ready, 'rank')}, needed: at least {needed}"
+        job.end(ExitCode.NOT_FORMED, reason, retry=True, timeout=ExpiredTimeout("forming_timeout"))
+        return False
+    job.log(FormingLateEvent(f"starting with {counted(ready, 'rank')}; {text}", level="warning"))
+    return True
+
+
+def _awaits_first_check(record: SlotRecord, settings: Settings) -> bool:
+    agent = record.agent
+    return not agent.lost and agent.health is None and checks_node(settings, has_nvml=agent.has_nvml)
+
+
+def _announce(job: JobState) -> bool:
+    settings = job.settings
+    slots = [record for record in job.roster.slots() if not record.agent.lost]
+    slots = avoid(job, slots, 1, {record for record in slots if record.defect})
+    usable = count_usable(slots, settings.segment_size)
+    try:
+        size = world_size(usable, sizing.largest(job), settings.min_world_size, *job.script.size_rules(settings))
+    except CannotPlace:  # planning ends the job for that, unless more agents come
+        assignments = place(slots, {}, len(slots))
+    else:
+        slots = prefer_healthy(job, slots, size)
+        assignments = place_in_segments(slots, {}, size, settings.segment_size)
+    generations = {rank: record.state.generation for rank, record in assignments.items()}
+    job.preview = RoundState(NO_ROUND, assignments, generations, Times(job.now), master_port=assignments[0].agent.port)
+    job.script.first_world = job.preview.size, len(job.preview.groups)
+    job.expected = min(job.expected, job.roster.agents_not_lost())  # do not wait for the others a second time
+    job.disarm(Timer.PREVIEW)
+    job.arm(Timer.FORMING, settings.forming_timeout)
+    job.touch_all()
+    return True
+
+
+def adopt_unmodified_script(job: JobState) -> bool:
+    """Treat all starting processes as waiting at the restart barrier, so that they become the first round."""
+    roster = job.roster
+    if job.preview is None or not job.preview.assignments[0].state.port or job.awaits_reconnection:
+        return False
+    starting = roster.census.of[SlotStatus.STARTING]
+    dead = roster.census.of[SlotStatus.DEAD]
+    if len(starting) + len(dead) < roster.not_lost() or not job.preview.rank_of.keys().isdisjoint(dead):
+        return False  # only a hot spare may be missing
+    if job.preview.assignments[0] not in starting:
+        return False
+    if job.keeps_saves and (roster.without_inventory or orders.committers(job)):
+        return False  # the round could not be planned at once
+    for record in list(starting):
+        state = record.state
+        record.take(replace(state, stage=Stage.GATE, plain=True, change=state.change + 1))
+    job.unmodified_script = True
+    job.log(ProgramEvent("the script has opened its rendezvous outside perdure's control: it runs unmodified"))
+    if framework := job.preview.assignments[0].agent.framework:
+        text = f"{way_in(framework)} has no effect on a script that runs unmodified"
+        job.log(ProgramEvent(f"{text}; {advice_on_lost_adapter(framework)}", level="warning"))
+    return True

@@ -1,0 +1,132 @@
+"""Decides where to rerun a step whose result was rejected twice, or how the job ends.
+
+1. The suspects are the ranks of the check that failed on the fewest ranks, because one rank's wrong loss corrupts the
+   gradients of all ranks.
+2. A hot spare on another device replaces each suspect. Without one, the step is rerun in place from the checkpoint,
+   because the device's memory may have been corrupt. Before the job ends for lack of a hot spare, it waits for any that
+   is starting.
+3. A wrong result right after a restart may come from the checkpoint. If several ranks have one, or there is only one
+   rank, another checkpoint is tried first. If only one of several ranks has one, another device is tried first, because
+   the other ranks trained correctly from the same checkpoint.
+4. If no device is the cause, another checkpoint is tried.
+5. Retries are bounded. If no other device was available, the job exits with code 16 and the next attempt inherits the
+   case. If the result is also wrong on another device or in a second attempt, the job exits with code 17.
+6. A device that is known to be faulty may rejoin with another agent or attempt. It is excluded again at once.
+"""
+
+from msgspec.structs import replace
+
+from .....protocol.checkpoints import Tier
+from .....protocol.exit_codes import ExitCode
+from .....protocol.faults import Fault
+from .....protocol.host.grouping import grouped
+from .....protocol.log_events.faults import SuspectEvent
+from ...saves.choose import has_other
+from ...saves.trust import quarantine
+from ...state import wording
+from ...state.job_state import JobState
+from ...state.roster import LeftOut, SlotRecord, is_on_its_way
+from ...state.round import RoundState
+from ...state.verdicts import Case, CaseKey
+from ..placement.segments import keeps_segments
+
+TRIES = 2
+"""The number of rounds in which a case may fail before no further hot spare is tried."""
+
+FIRST_STEPS = 2
+"""Steps after a restart that may expose a bad checkpoint: the first for parameters, the second for optimizer state."""
+
+CHECKPOINTS_TRIED = 2
+"""The most older checkpoints that are tried for one case."""
+
+
+def choose_remedy(job: JobState, round: RoundState, cause: Fault) -> bool:
+    """Choose a remedy for the rejected results, such as a loss, that ended `round`. Return whether the job ends."""
+    keys = _narrowest(list(round.validation.unaccepted))
+    known = job.verdicts.cases
+    for key in round.validation.unaccepted.keys() - keys:
+        if known[key].is_open:
+            del known[key]  # a consequence of the suspects' results
+    cases = [known[key] for key in keys]
+    may_go_on = job.settings.num_in_job_restarts != 0
+    is_broken = all(case.is_known_of(round.validation.unaccepted[key]) for key, case in zip(keys, cases, strict=True))
+    settled = next((key for key, case in zip(keys, cases, strict=True) if not case.is_open), None)
+    # The diagnosis is final and blames no device of this round, so only another checkpoint can help.
+    if settled is not None and not is_broken:
+        if may_go_on and _try_another_checkpoint(job, round, [settled], cause):
+            return False
+        why = f"{_describe(settled, known[settled])}; the diagnosis is {known[settled].verdict.value}"
+        return job.end(ExitCode.FAILED_VALIDATION, f"{why}: a restart would reject it again")
+
+    rounds = max(case.rounds for case in cases)
+    inherited = any(case.inherited for case in cases)
+    suspects = [round.assignments[key.rank] for key in keys]
+
+    def try_spares(*, coming: bool = False) -> bool:
+        return (is_broken or rounds <= TRIES) and _replace_with_spares(job, suspects, keys[0].step, coming=coming)
+
+    def try_checkpoint() -> bool:
+        return _has_just_resumed(round, keys[0].step) and _try_another_checkpoint(job, round, keys, cause)
+
+    tries_again = rounds < TRIES and not inherited and not is_broken
+    others_accept = len(keys) == 1 < round.size
+    remedies = (try_spares, try_checkpoint) if others_accept or is_broken else (try_checkpoint, try_spares)
+    if may_go_on:
+        if any(remedy() for remedy in remedies):
+            return False
+        # A rerun in place needs no wait, so it comes before a hot spare that is still starting.
+        if tries_again or try_spares(coming=True):
+            return False
+    why = f"{_describe(keys[0], cases[0])} each time, and no hot spare is available to recompute it on another device"
+    if inherited:
+        return job.end(ExitCode.FAILED_VALIDATION, f"{why}, in a second attempt")
+    return job.end(ExitCode.RESUME_TO_DISAMBIGUATE, f"{why}: start the job again on other nodes")
+
+
+def _has_just_resumed(round: RoundState, step: int) -> bool:
+    return round.resumes_from is not None and step <= round.resumes_from.resume.step + FIRST_STEPS
+
+
+def _try_another_checkpoint(job: JobState, round: RoundState, keys: list[CaseKey], cause: Fault) -> bool:
+    """Quarantine the checkpoint that `round` resumed from, if another one can be tried. Return whether it was."""
+    plan = round.resumes_from
+    verdicts = job.verdicts
+    if plan is None or verdicts.checkpoints_tried[keys[0]] >= CHECKPOINTS_TRIED or not has_other(job, plan.resume.save):
+        return False
+    for key in keys:
+        verdicts.checkpoints_tried[key] += 1
+        if verdicts.cases[key].is_open:
+            verdicts.cases[key] = replace(verdicts.cases[key], from_other_checkpoint=True)
+    # Digests were checked when it was read, so the other tier has the same bytes.
+    quarantine.quarantine_checkpoint(job, plan, (Tier.LOCAL, Tier.DURABLE), "steps after it fail validation", cause)
+    job.budget.refund()
+    return True
+
+
+def _replace_with_spares(job: JobState, suspects: list[SlotRecord], step: int, *, coming: bool) -> bool:
+    """Exclude the slots suspected of wrong results if hot spares can replace them all. Return whether they can.
+
+    coming: also count hot spares that are still starting.
+    """
+    reserves = set(job.reserves)
+    if coming:
+        unassigned = (record for record in job.roster.slots() if record.rank is None)
+        reserves |= {record for record in unassigned if is_on_its_way(record, job.completed, job.settings.respawn)}
+    if sum(not reserve.suspect for reserve in reserves) < len(suspects) or not keeps_segments(job, suspects):
+        return False
+    for record in suspects:
+        record.left_out |= {LeftOut.DOUBTED}
+        job.verdicts.left_out.append(record)
+    slots = wording.listing(record.slot for record in suspects)
+    job.log(SuspectEvent(f"rerunning step {step} on another device: a hot spare replaces {slots}"))
+    return True
+
+
+def _narrowest(keys: list[CaseKey]) -> list[CaseKey]:
+    """Return the case keys of the result check that failed on the fewest ranks."""
+    by_check = grouped(((key.step, key.check), key) for key in sorted(keys))
+    return min(by_check.values(), key=len)
+
+
+def _describe(key: CaseKey, case: Case) -> str:
+    return f"step {key.step} failed a check ({key.check}: {case.again}) on rank {key.rank}"

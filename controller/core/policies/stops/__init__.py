@@ -1,0 +1,1 @@
+"""Orderly stops: their step, their deadline and their cause. Read `stopping.py` first."""

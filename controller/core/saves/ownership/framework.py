@@ -1,0 +1,89 @@
+"""Records the durable checkpoints that the script's framework writes and loads by itself, such as Megatron's.
+
+The controller neither chooses nor deletes them. It needs their steps to report which work is safe.
+"""
+
+from .....protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
+from .....protocol.control.script_requests import (
+    CommandLimits,
+    FrameworkCheckpoint,
+    OwnCheckpointsDeclared,
+    PlannedSteps,
+)
+from .....protocol.host.text import size
+from .....protocol.log_events.checkpoints import CheckpointEvent, FrameworkCheckpointEvent
+from ...state.job_state import JobState
+from ..tiers import disk_space, untracked
+from ..tracking import lead_time, outcomes, progress
+from . import launches
+
+
+def is_progress(report: SaveReport) -> bool:
+    """Whether `report` says that a save by the script, its framework or the drop-in functions has advanced."""
+    return report.drop_in and report.event is SaveEvent.PROGRESS
+
+
+def note_progress(job: JobState, reports: tuple[SaveReport, ...]) -> None:
+    """Let a stop wait for such saves, as it does for perdure's."""
+    stop = job.stop
+    if not stop.holds:
+        return
+    for report in filter(is_progress, reports):
+        if report.save.step in stop.advancing or len(stop.advancing) < progress.STOP_STEPS:
+            stop.advancing.add(report.save.step)
+            stop.advanced_at = job.now
+
+
+def on_declared(job: JobState, event: OwnCheckpointsDeclared) -> None:
+    job.script.own_saves_round = max(job.script.own_saves_round, event.round)
+    if event.new_processes:
+        job.budget.recovery.renew_after(event.round)
+
+
+def on_limits(job: JobState, event: CommandLimits) -> None:
+    if event.round >= job.script.limits.round:
+        job.script.limits = event
+
+
+def on_planned_steps(job: JobState, event: PlannedSteps) -> None:
+    if event.round >= job.script.plan.round:
+        job.script.plan = event
+
+
+def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
+    save = SaveId(event.step, job.attempt_id, event.round)
+    script = job.script
+    function = job.function_of(save)
+    if event.is_unfinished:
+        job.saves.tallies[Tier.DURABLE].note(function, event.step, tried=True)
+        return
+    # Without a duration, the framework has only loaded the checkpoint.
+    if event.seconds is not None:
+        outcomes.note_stored(job, save)
+        launches.note_saved(job)
+        untracked.drop_superseded(job, save)
+        job.saves.tallies[Tier.DURABLE].note(function, event.step, tried=True, saved=True)
+        lead_time.note_stored(job, event.seconds)
+        if event.round == job.round.index:
+            script.framework_size = job.round.size
+    if (script.framework_function, script.framework_step) == (function, event.step):
+        return
+    script.framework_function, script.framework_step = function, event.step
+    if event.seconds is None:
+        text = f"the framework's newest usable checkpoint is of step {event.step}"
+        job.log(FrameworkCheckpointEvent(text, step=event.step))
+        return
+    amount = f"{size(event.nbytes)}; " if event.nbytes else ""
+    job.log(
+        CheckpointEvent(
+            f"{save} is committed, written by the framework: {amount}took {event.seconds:.2f} s",
+            step=event.step,
+            save_round=event.round,
+            ranks=job.round.size,
+            nbytes=event.nbytes,
+            local_s=None,
+            durable_s=event.seconds,
+            digest="",
+        )
+    )
+    disk_space.note_commit(job, event.step, event.nbytes, event.free_bytes)

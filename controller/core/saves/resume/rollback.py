@@ -1,0 +1,115 @@
+"""Makes the rollback that `ckpt_step` asks for happen once, although the setting stays in the batch script.
+
+A rollback takes effect when its attempt completes a checkpoint on any tier. Until then it is pending, so a job that
+only evaluates an old checkpoint abandons nothing. Afterwards no job resumes from the abandoned branch, and jobs with
+the same `ckpt_step` and `rollback_id` continue the new one. Another value of either setting asks for a new rollback.
+
+The rollback of `perdure rollback` is pending until the ranks have finished a step, and can be undone until then.
+"""
+
+from msgspec.structs import replace
+
+from .....protocol.checkpoints import SaveId
+from .....protocol.control.script_requests import STANDBY_SAVE
+from .....protocol.log_events.checkpoints import RollbackEvent
+from .....protocol.training import Rollback, TrainingRecord
+from ...state.job_state import JobState
+from ...state.operator import PendingRequest
+from ...state.saves import CheckpointRecord
+
+ROLLBACKS_KEPT = 32
+
+
+def wanted_step(job: JobState) -> int | None:
+    """Return the step that this attempt rolls back to, or None if it does not roll back."""
+    return None if job.training.is_rollback_done else job.settings.ckpt_step
+
+
+def inherit(job: JobState, record: TrainingRecord, *, is_copy: bool) -> TrainingRecord:
+    """Apply the rollbacks of earlier jobs, once all checkpoints are known. Return this attempt's record."""
+    if (pending := record.pending) is not None:  # the attempt may have been killed before it updated the record
+        saved = (
+            checkpoint for checkpoint in job.saves.records.values() if checkpoint.save.attempt_id == pending.attempt_id
+        )
+        if any(checkpoint.durable.complete or checkpoint.local.complete or checkpoint.spent for checkpoint in saved):
+            record = take_effect(record)
+    job.training.rollbacks = record.rollbacks
+    job.training.is_rollback_done = is_done = not is_copy and _is_rollback_done(job, record)
+    if is_done and (step := job.settings.ckpt_step) is not None:
+        again = (job.settings.rollback_id or 0) + 1
+        text = f"ckpt_step = {step}: an earlier job has rolled back to that step, and this job continues its work"
+        job.log(RollbackEvent(f"{text}; to roll back again, set rollback_id = {again}", step=step))
+    if _is_left_to_framework(job):
+        job.training.is_rollback_done = True
+    # Another rollback replaces the last one only when it takes effect.
+    is_step_used = record.is_step_used and not is_copy and job.settings.ckpt_step is not None
+    return replace(record, pending=None, is_step_used=is_step_used)
+
+
+def _is_left_to_framework(job: JobState) -> bool:
+    """Whether `ckpt_step` can only name a checkpoint that the framework has written, and will load by itself."""
+    step = job.settings.ckpt_step
+    if step is None or STANDBY_SAVE not in job.script.asked:
+        return False
+    return all(record.step != step for record in usable_checkpoints(job))
+
+
+def _is_rollback_done(job: JobState, record: TrainingRecord) -> bool:
+    asked = job.settings.ckpt_step, job.settings.rollback_id
+    return record.is_step_used and any(_served(last) == asked for last in record.rollbacks[-1:])
+
+
+def _served(rollback: Rollback) -> tuple[int | None, int | None]:
+    """Return the `ckpt_step` and `rollback_id` that `rollback` has carried out or superseded."""
+    return rollback.launched_with or (rollback.step, rollback.rollback_id)
+
+
+def begin(job: JobState, base: SaveId) -> None:
+    """Record that the first round goes back to the checkpoint `base`."""
+    training = job.training
+    if training.record is None:
+        return
+    pending = Rollback(base.step, base.attempt_id, job.attempt_id, job.settings.rollback_id)
+    training.record = replace(training.record, pending=pending)
+    training.rollbacks = take_effect(training.record).rollbacks
+    text = f"rolling back to step {base.step} (ckpt_step); this job's first checkpoint abandons all later steps"
+    job.log(RollbackEvent(text, step=base.step))
+
+
+def take_effect(record: TrainingRecord) -> TrainingRecord:
+    """Return `record` with its pending rollback in effect. That undoes the rollbacks since its base was saved."""
+    if (pending := record.pending) is None:
+        return record
+    earlier = (rollback for rollback in record.rollbacks if rollback.attempt_id <= pending.base_attempt_id)
+    return replace(record, rollbacks=(*earlier, pending)[-ROLLBACKS_KEPT:], pending=None, is_step_used=True)
+
+
+def undo(job: JobState, pending: PendingRequest, why: str) -> bool:
+    """Return to the branch that an operator's tentative rollback has left, and fail its request. Returns True."""
+    training = job.training
+    assert training.record is not None, "a rollback is applied only to a training that has a record"
+    earlier, training.rollbacks = training.before_rollback
+    training.revise(training.record, pending=earlier)
+    step = max(_best_step(job), 0)
+    job.budget.go_back(step, job.round.index + 1)
+    job.log(RollbackEvent(f"{pending.title} is undone: returning to step {step}", step=step))
+    job.touch_all()
+    return job.conclude(pending, f"{why}; the rollback is undone, and the job continues from its newest checkpoint")
+
+
+def undo_if_unusable(job: JobState) -> bool:
+    """Undo a tentative rollback if the next round cannot resume from its checkpoint. Return whether it is undone."""
+    pending = job.operator.tentative_rollback
+    if pending is None or _best_step(job) >= pending.request.step:
+        return False
+    return undo(job, pending, f"the checkpoint of step {pending.request.step} is damaged or out of reach")
+
+
+def usable_checkpoints(job: JobState) -> list[CheckpointRecord]:
+    """Return the usable checkpoints of the first resilient function, which is the only one that can be rolled back."""
+    reachable = job.daemons.reachable()
+    return [record for record in job.saves.records.values() if record.function == 0 and record.is_usable(reachable)]
+
+
+def _best_step(job: JobState) -> int:
+    return max((record.step for record in usable_checkpoints(job) if not job.training.abandons(record)), default=-1)

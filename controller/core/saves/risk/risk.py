@@ -1,0 +1,343 @@
+"""Derives from the ranks' reports how much work a fault would lose, for the log and for `perdure status`.
+
+Rules:
+1. A failed process or GPU loses no finished step if every rank has a replica, and no rank reports a gap. Otherwise the
+   job goes back to the most frequent kind of checkpoint. Standby checkpoints count only if all ranks keep them.
+2. A lost node needs replicas on other nodes, or else a replicated local checkpoint or a durable one. Local
+   checkpoints count only once one has been replicated, because the time for that is part of the cost.
+3. A cause is what a rank has observed or a setting states. Without one, none is named.
+4. The steps during a write are at risk too. A shorter interval counts only from the tier's next checkpoint on.
+5. Each situation is logged once for the job. The line is repeated if a figure has changed by a large factor.
+
+No decision depends on the result. `lost_work.py` compares it with what a fault has lost.
+"""
+
+import math
+from typing import NamedTuple
+
+from .....protocol.checkpoints import Tier
+from .....protocol.log_events.checkpoints import AtRiskEvent
+from .....protocol.optional.parts import OptionalPart
+from .....protocol.reports.risk import Gap, Protection, ReplicaReach, RiskReport
+from ...state.job_state import JobState
+from ...state.risk import Promise, RoundRisk, Situation, Source, WorkAtRisk
+from ..tiers import implied_tier, replication_time
+from ..tracking import speeds
+
+REPEAT_FACTOR = 3
+REPEAT_WORK_S = 5.0
+"""The line is repeated if a figure has changed by this factor, and by this much work."""
+FIRST_REPEATS = 8
+REPEAT_INTERVAL_S = 3600.0
+"""An attempt may have FIRST_REPEATS such lines, and one more for each such period."""
+BRIEF_WRITE_S = 2.0
+"""The time of a shorter write is mostly noise, so the figures leave it out."""
+
+_CHOSEN_GAPS = (Gap.UNMARKED, Gap.NO_REPLICA)
+"""These follow from the kind of training that the user has chosen, so they need no warning."""
+_CHECKPOINT_NAMES = {
+    Source.STANDBY: "the standby checkpoint",
+    Source.LOCAL: "the last local checkpoint",
+    Source.DURABLE: "the last durable checkpoint",
+}
+
+
+class Risk(NamedTuple):
+    """What a failed process or GPU and a lost node would lose, why, and what helps.
+
+    awaits_replica: `node` will fall once a local checkpoint has been replicated.
+    caveat: Why a fault that all processes survive may lose finished steps too.
+    """
+
+    promise: Promise
+    cause: str | None
+    advice: str | None
+    is_warning: bool
+    awaits_replica: bool = False
+    caveat: str | None = None
+
+    @property
+    def process(self) -> WorkAtRisk:
+        return self.promise.process[0]
+
+    @property
+    def node(self) -> WorkAtRisk:
+        return self.promise.node[0]
+
+    def describe(self, step_s: float | None) -> str:
+        process = self.process.describe(step_s)
+        text = f"a failed process or GPU loses {process}, and a lost node {self.node.describe(step_s)}"
+        if self.process == self.node and not self.awaits_replica:
+            text = f"a failed process, GPU or node loses {process}"
+        if self.awaits_replica:
+            text += " until a local checkpoint has been replicated"
+        if self.cause is not None:
+            text += f", because {self.cause}"
+        if self.advice is not None:
+            text += f"; {self.advice}"
+        if self.caveat is not None:
+            text += f"; {self.caveat}"
+        return text
+
+
+def on_report(job: JobState, report: RiskReport) -> None:
+    if report.round != job.round.index:
+        return
+    facts = job.risk.of_round(report.round)
+    facts.note(report)
+    job.risk.latest = facts
+    review(job)
+
+
+def needs_review(job: JobState) -> bool:
+    """Whether the risk of a healthy round may have changed without a report. Runs per event, in constant time."""
+    if job.risk.latest.round != job.round.index or job.links or job.round.faults.findings:
+        return False
+    return job.risk.reviewed != _inputs(job)
+
+
+def _inputs(job: JobState) -> tuple[int, ...]:
+    # The time stands for the settings and the measured speeds, which are thus read at most once per second.
+    is_tier_off = job.round.transfers.tier_obstacle is not None
+    return int(job.now), len(job.operator.pending), len(job.speeds.failing), job.speeds.is_replicating, is_tier_off
+
+
+def review(job: JobState) -> bool:
+    """Record what the status states now, and log it if it is news."""
+    job.risk.reviewed = _inputs(job)
+    risk = assess(job)
+    facts = job.risk.latest
+    if risk is None or facts.protection is None:
+        return False
+    facts.promise = risk.promise
+    for tier in Tier:
+        if steps := _interval(job, facts, facts.protection, tier):
+            facts.intervals[tier] = job.saves.tallies[tier].saved_count, steps
+    _log_if_new(job, facts, risk)
+    return False
+
+
+def _log_if_new(job: JobState, facts: RoundRisk, risk: Risk) -> None:
+    situation = Situation(
+        gap=facts.first_gap,
+        survives_node=risk.node.source is Source.RESCUE,
+        survives_process=risk.process.source is Source.RESCUE,
+        lacks_standbys=risk.process.source is Source.DURABLE and bool(facts.standby_obstacles),
+        awaits_replica=risk.awaits_replica,
+        lacks_tier=implied_tier.obstacle(job) is not None,
+        has_caveat=risk.caveat is not None,
+    )
+    level = "info"
+    if situation in job.risk.logged:
+        if not _deserves_repeat(job, risk, facts.step_s):
+            return
+        job.risk.repeats += 1
+    elif risk.is_warning:
+        level = "warning"
+    job.risk.logged.add(situation)
+    job.risk.logged_steps = risk.process.steps, risk.node.steps
+    text = risk.describe(facts.step_s)
+    if _has_automatic_interval(job, risk.node):
+        text += f"; the automatic interval grows while no fault occurs, so see {job.recommended('status')} later"
+    job.log(AtRiskEvent(text, level=level, process_steps=risk.process.steps, node_steps=risk.node.steps))
+
+
+def _deserves_repeat(job: JobState, risk: Risk, step_s: float | None) -> bool:
+    if job.risk.repeats >= FIRST_REPEATS + (job.now - job.began) // REPEAT_INTERVAL_S:
+        return False
+    process_steps, node_steps = job.risk.logged_steps
+    return _differ_much(process_steps, risk.process.steps, step_s) or _differ_much(node_steps, risk.node.steps, step_s)
+
+
+def _differ_much(old: int | None, new: int | None, step_s: float | None) -> bool:
+    if old is None or new is None:
+        return old != new
+    if step_s is not None and abs(new - old) * step_s < REPEAT_WORK_S:
+        return False
+    return max(old, new) >= REPEAT_FACTOR * max(min(old, new), 1)
+
+
+def _has_automatic_interval(job: JobState, work: WorkAtRisk) -> bool:
+    settings = job.settings
+    intervals = {Source.LOCAL: settings.non_persistent_save_interval, Source.DURABLE: settings.save_interval}
+    return intervals.get(work.source) == "auto"
+
+
+def assess(job: JobState) -> Risk | None:
+    """Return what a fault would cost now, or None until the round has measured that."""
+    facts = job.risk.of_round(job.round.index)
+    protection = facts.protection
+    if protection is None or OptionalPart.RISK_REPORT in job.parts.off:
+        return None
+    on_node, off_node = _sources(job, facts, protection)
+    promise = Promise(_best_first([*on_node, *off_node]), _best_first(off_node))
+    process = promise.process[0]
+    node = promise.node[0]
+    if process.source is Source.START:
+        return Risk(promise, "the job has no checkpoint directory", "add --save DIRECTORY", is_warning=True)
+
+    gap = facts.first_gap
+    is_warning = gap is not None and gap not in _CHOSEN_GAPS
+    if process.source is Source.DURABLE and facts.standby_obstacles:
+        is_warning = True
+    if node.steps is None and not protection.is_hand_written:
+        is_warning = True
+    advice = _advice(job, facts, protection, process, node)
+    if node.source is Source.DURABLE and (shortfall := _shortfall_of_replication(job, protection, advice)):
+        advice = shortfall
+        is_warning = True
+    awaits_replica = node.source is Source.LOCAL and not job.speeds.is_replicating
+    if awaits_replica:
+        promise = promise._replace(node=_best_first([work for work in off_node if work.source is not Source.LOCAL]))
+    caveat = _caveat(protection, promise)
+    return Risk(promise, _cause(job, facts, protection), advice, is_warning, awaits_replica, caveat)
+
+
+def why_no_copy(job: JobState, rank: int, *, has_any_replicas: bool) -> str | None:
+    """Return why no replica keeps the state of `rank`, if that has been reported.
+
+    Only the lowest rank without a replica reports its cause. That stands for the others if no rank has a replica.
+    """
+    facts = job.risk.of_round(job.round.index)
+    for gap in (Gap.NO_BACKUP, Gap.DIFFERING_ENTRY, Gap.NO_REPLICA):
+        if rank in facts.gaps.get(gap, {}):
+            return facts.gaps[gap][rank]
+    if has_any_replicas:
+        return None
+    return facts.cause_of(Gap.DIFFERING_ENTRY) or facts.cause_of(Gap.NO_REPLICA)
+
+
+def _sources(job: JobState, facts: RoundRisk, protection: Protection) -> tuple[list[WorkAtRisk], list[WorkAtRisk]]:
+    """Return the sources of a resume that are lost with a node, and those that survive it."""
+    settings = job.settings
+    if facts.first_gap is Gap.NO_BOUNDARY and job.keeps_saves:
+        return [], [WorkAtRisk(Source.DURABLE)]
+    off_node: list[WorkAtRisk] = []
+    on_node: list[WorkAtRisk] = []
+    if settings.save is not None or facts.first_gap is Gap.OWN_CHECKPOINTS:
+        steps = _steps_until_written(job, facts, protection, Tier.DURABLE)
+        off_node.append(WorkAtRisk(Source.DURABLE, steps))
+    if job.has_local_tier and protection.has_local_tier and job.round.transfers.tier_obstacle is None:
+        steps = _steps_until_written(job, facts, protection, Tier.LOCAL)
+        on_node.append(WorkAtRisk(Source.LOCAL, steps))
+        if settings.replication and _has_other_node(job):
+            off_node.append(WorkAtRisk(Source.LOCAL, replication_time.steps_at_risk(job, steps, facts.step_s)))
+    if protection.standby_steps and not facts.standby_obstacles:
+        on_node.append(WorkAtRisk(Source.STANDBY, protection.standby_steps))
+    if facts.first_gap is None and protection.replicas is ReplicaReach.OTHER_NODE:
+        off_node.append(WorkAtRisk(Source.RESCUE, 0))
+    elif facts.first_gap is None and protection.replicas is ReplicaReach.SAME_NODE:
+        on_node.append(WorkAtRisk(Source.RESCUE, 0))
+    return on_node, off_node
+
+
+def _interval(job: JobState, facts: RoundRisk, protection: Protection, tier: Tier) -> int | None:
+    """Return the longest interval that `tier` has had since its last checkpoint."""
+    setting = job.settings.save_interval
+    steps = protection.durable_steps
+    if tier is Tier.LOCAL:
+        setting = job.settings.non_persistent_save_interval
+        steps = protection.local_steps
+    if isinstance(setting, int):
+        steps = setting
+    if steps is None or tier in job.speeds.failing:
+        return None
+    saved_count, longest = facts.intervals.get(tier, (0, 0))
+    if saved_count == job.saves.tallies[tier].saved_count:
+        return max(steps, longest)
+    return steps
+
+
+def _steps_until_written(job: JobState, facts: RoundRisk, protection: Protection, tier: Tier) -> int | None:
+    """Return how many steps old the newest complete checkpoint of `tier` gets."""
+    interval = _interval(job, facts, protection, tier)
+    times = job.speeds.write_s[tier] or [speeds.write_s(job, tier) or 0.0]
+    if tier is Tier.DURABLE:  # these include the wait for the local tier, and a framework's own saves
+        times = [*times, *job.speeds.stored_s]
+    write_s = max(times)
+    step_s = facts.step_s
+    if interval is None or not step_s or write_s < BRIEF_WRITE_S:
+        return interval
+    steps = math.ceil(write_s / step_s)
+    if steps <= interval:
+        return interval + steps
+    return interval + 2 * steps  # its own write, and that of the next checkpoint that is not skipped
+
+
+def _best_first(options: list[WorkAtRisk]) -> tuple[WorkAtRisk, ...]:
+    ordered = sorted(options, key=lambda work: (work.steps is None, work.steps or 0))
+    return *ordered, WorkAtRisk(Source.START)
+
+
+def _has_other_node(job: JobState) -> bool:
+    """Whether a second node could keep replicas of local checkpoints. It may have only hot spares."""
+    nodes = job.round.ranks_on
+    return len(nodes) > 1 or any(job.daemons.partners(node, 1) for node in nodes)
+
+
+def _cause(job: JobState, facts: RoundRisk, protection: Protection) -> str | None:
+    """Return why a rescue would not cover both kinds of fault."""
+    gap = facts.first_gap
+    if gap is Gap.OWN_CHECKPOINTS and job.risk.declined_save is not None:
+        return f"{facts.cause_of(gap)}: {job.risk.declined_save}"
+    if gap is not None:
+        return facts.cause_of(gap)
+    if job.round.size == 1:
+        return "the job has only one rank"
+    if protection.replicas is not ReplicaReach.SAME_NODE:
+        return None
+    if len(job.round.ranks_on) == 1:
+        return "all ranks are on one node"
+    return "a rank has replicas only on its own node"
+
+
+def _caveat(protection: Protection, promise: Promise) -> str | None:
+    """Return where an exception or a hang goes back to if a blocked kernel prevents its rescue."""
+    if not protection.blocking_features:
+        return None
+    fallback = next(work.source for work in promise.process if work.source is not Source.RESCUE)
+    target = _CHECKPOINT_NAMES.get(fallback, "the first step")
+    features = " and ".join(protection.blocking_features)
+    return f"an exception or a hang may go back to {target}, because no abort releases the kernels of {features}"
+
+
+def _advice(
+    job: JobState, facts: RoundRisk, protection: Protection, process: WorkAtRisk, node: WorkAtRisk
+) -> str | None:
+    """Return the setting that helps most, if a fault loses a whole interval of the durable tier or more."""
+    settings = job.settings
+    if node.source in (Source.RESCUE, Source.LOCAL) and node.steps is not None:
+        return None
+    if facts.first_gap is Gap.NO_BOUNDARY:
+        return None
+    if job.speeds.failing:
+        return f"the {min(tier.value for tier in job.speeds.failing)} tier is failing"
+    if settings.save is None and node.steps is None:
+        return "add --save DIRECTORY"
+    if node.steps is None:
+        return "add --save-interval STEPS"
+    if process.source is Source.DURABLE and protection.advice is not None:
+        return protection.advice
+    if process.source is Source.DURABLE and facts.standby_obstacles:
+        return f"there are no standby checkpoints: {next(iter(facts.standby_obstacles.values()))}"
+    if process.source is Source.DURABLE and protection.standby_steps:
+        return "to lose less, set a shorter standby_interval or save_interval"
+    if not protection.has_local_tier or not _has_other_node(job):
+        return "to lose less, lower save_interval"
+    if not (settings.replication and job.has_local_tier):
+        return "to lose less, add --replication 1"
+    return "to lose less, lower non_persistent_save_interval"
+
+
+def _shortfall_of_replication(job: JobState, protection: Protection, advice: str | None) -> str | None:
+    """Return what replaces `advice` if `replication` should have implied a local tier, and none protects the job."""
+    if advice is None or not implied_tier.is_requested(job.settings, job.sources):
+        return None
+    text = "replication has no effect"
+    if not (job.has_local_tier or job.settings.save) or not protection.has_local_tier:  # the trainer saves by itself
+        return f"{text} on these checkpoints; {advice}"
+    if obstacle := implied_tier.obstacle(job):
+        return f"{text}, because {obstacle.why}; to lose less, {obstacle.fix}"
+    if protection.is_hand_written and protection.local_steps is None and job.settings.has_optional_tier:
+        return f"{text}, because the loop does not call checkpointer.due; to lose less, save whenever that is true"
+    return None

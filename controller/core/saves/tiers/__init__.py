@@ -1,0 +1,1 @@
+"""Copies checkpoints between nodes and tiers, and checks that they fit."""

@@ -1,0 +1,219 @@
+"""Tracks whether the job's work is stored, so that exit code 0 can be trusted.
+
+Rules:
+1. A checkpoint is *stored* once it is committed. In a job without a durable tier, a complete local checkpoint counts.
+2. A failure stands, across rounds, until that checkpoint or a newer one is stored. A checkpoint that a fault has
+   interrupted, that `on_busy=skip` has left out, or that a newer one has replaced, has not failed.
+3. The checkpoint of `last=True` is required. So is that of a stop, unless the trainer may save without a report.
+4. With a failure or without a required checkpoint, the job ends with NOT_STORED. That code replaces only 0.
+"""
+
+from .....protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, Tier
+from .....protocol.exit_codes import ExitCode
+from .....protocol.log_events.checkpoints import DropInSavedEvent, SaveFailedEvent
+from .....protocol.messages.controller_agent import Stage
+from ...state.job_state import JobState
+from ...state.phase import JobPhase
+from ...state.roster import ALIVE, SlotRecord
+from ...state.storage import NO_SAVE, RoundAndStep, SaveOutcomes
+from ..resume import resumable
+
+
+def storing_tier(job: JobState) -> Tier:
+    """Return the tier on which a checkpoint counts as stored."""
+    return Tier.LOCAL if job.settings.save is None else Tier.DURABLE
+
+
+def of(job: JobState, save: SaveId) -> SaveOutcomes:
+    """Return the outcomes that `save` belongs to. Those of an earlier job's checkpoint are not kept."""
+    function = job.function_of(save)
+    if function < 0:
+        return SaveOutcomes()
+    return job.outcomes.get(function) or job.outcomes.setdefault(function, SaveOutcomes())
+
+
+def current(job: JobState) -> SaveOutcomes:
+    """Return the outcomes of the resilient function that the latest round has run."""
+    return of(job, job.save_id(0))
+
+
+def note_begun(job: JobState, save: SaveId, *, last: bool = False) -> None:
+    outcomes = of(job, save)
+    outcomes.begun = max(outcomes.begun, (save.round, save.step))
+    if last:
+        outcomes.required = max(outcomes.required, (save.round, save.step))
+
+
+def note_stored(job: JobState, save: SaveId) -> None:
+    outcomes = of(job, save)
+    outcomes.stored = max(outcomes.stored, (save.round, save.step))
+
+
+def note_failed(job: JobState, save: SaveId, why: str, *, is_refused: bool = False) -> None:
+    outcomes = of(job, save)
+    if (save.round, save.step) > outcomes.failed:
+        outcomes.failed = (save.round, save.step)
+        outcomes.why = why
+        outcomes.is_refused = is_refused
+
+
+def note_shard_failed(job: JobState, report: SaveReport) -> None:
+    save = report.save
+    outcomes = of(job, report.save)
+    if report.failure.is_harmless_skip:
+        outcomes.skipped = max(outcomes.skipped, (save.round, save.step))
+    elif not (job.round.faults.findings and report.failure is ShardFailure.WRITER_GONE):
+        # The exception is a writer that is gone after a fault: an interrupted checkpoint has not failed (rule 2).
+        why = f"rank {report.rank} could not write its shard: {report.why}"
+        note_failed(job, save, why, is_refused=report.failure is ShardFailure.REFUSED)
+
+
+def take_drop_ins(job: JobState, reports: tuple[SaveReport, ...]) -> list[SaveReport]:
+    """Record the outcomes of saves by the drop-in functions, and return the other reports."""
+    for report in (report for report in reports if report.drop_in):
+        errors = current(job).drop_in_errors
+        if report.event is not SaveEvent.FAILED:
+            if errors.pop(report.rank, None) and not errors:
+                job.log(DropInSavedEvent("the script's checkpoints are being saved again"))
+        elif not job.round.faults.findings and errors.get(report.rank) != report.why:
+            errors[report.rank] = report.why
+            if next(iter(errors)) == report.rank:
+                job.log(SaveFailedEvent(report.why, level="warning", step=-1, tier=Tier.DURABLE.value))
+    return [report for report in reports if not report.drop_in]
+
+
+def note_repeated(job: JobState, save: SaveId) -> None:
+    """Forget how the first attempt at `save` has ended, because the ranks write it again."""
+    outcomes = of(job, save)
+    key = (save.round, save.step)
+    outcomes.skipped = NO_SAVE
+    if outcomes.failed == key:
+        outcomes.failed = NO_SAVE
+
+
+def note_returned(job: JobState) -> None:
+    """Require the step after which `exit_interval` has stopped the ranks, now that all of them have returned."""
+    step = job.round.highest_step()
+    every = job.settings.exit_interval
+    if every is not None and step % every == 0:
+        _require_stop(job, step)
+
+
+def error_of(job: JobState, step: int) -> str | None:
+    """Return why the current round's checkpoint of `step` cannot be stored any more, or None."""
+    return _error(current(job), (job.round.index, step))
+
+
+def _error(outcomes: SaveOutcomes, key: RoundAndStep) -> str | None:
+    if outcomes.stored >= key:
+        return None
+    if outcomes.failed == key:
+        return outcomes.why
+    if outcomes.skipped == key:
+        return "it was skipped, because the staging buffers were in use (pass last=True)"
+    return None
+
+
+def is_stored(job: JobState, step: int) -> bool:
+    """Whether the current round has stored `step` or a later step."""
+    return current(job).stored >= (job.round.index, step)
+
+
+def uses_checkpointer(job: JobState) -> bool:
+    """Whether the trainer is known to rely on the checkpoints that the controller tracks."""
+    round = job.round
+    outcomes = current(job)
+    if outcomes.is_attempted or outcomes.begun != NO_SAVE:
+        return True
+    return round.resumes_from is not None or bool(round.checkpoints.shard_steps)
+
+
+def may_be_writing(job: JobState) -> bool:
+    """Whether ranks that have completed the function may still be writing a checkpoint.
+
+    A checkpoint is unknown until a shard is written, so any step after the last known outcome may have one.
+    """
+    return uses_checkpointer(job) and job.roster.has_any(_is_beyond, _last_settled(job))
+
+
+def _may_have_died_writing(job: JobState) -> bool:
+    """Like `may_be_writing`, for ranks whose processes have failed after the function."""
+    failed = (record.state for record in job.late_codes if record.rank is not None)
+    return uses_checkpointer(job) and any((state.round, state.step) > _last_settled(job) for state in failed)
+
+
+def _last_settled(job: JobState) -> RoundAndStep:
+    """Return the last checkpoint with a known outcome, or NO_SAVE if a later one has begun."""
+    outcomes = current(job)
+    settled = max(outcomes.stored, outcomes.failed, outcomes.skipped)
+    if outcomes.begun > settled:
+        return NO_SAVE
+    return settled
+
+
+def _is_beyond(record: SlotRecord, save: RoundAndStep) -> bool:
+    state = record.state
+    has_returned = record.rank is not None and state.stage in (Stage.RETURNED, Stage.OUTSIDE)
+    return has_returned and record.standing in ALIVE and (state.round, state.step) > save
+
+
+def _require_stop(job: JobState, step: int) -> None:
+    outcomes = current(job)
+    round = job.round
+    resumed = 0
+    # `resumable.last_step` ignores the local tier, which stores the work of a job without `save`.
+    if round.resumes_from is not None and job.settings.save is None:
+        resume = round.resumes_from.resume
+        # A checkpoint that was restored from memory counts only once its write has finished.
+        if resume.writing is None or outcomes.stored >= (resume.save.round, resume.step):
+            resumed = resume.step
+    may_have_its_own = job.settings.save is None and not round.to_return
+    is_expected = (uses_checkpointer(job) and not may_have_its_own) or job.script.own_saves_round == round.index
+    if step > max(resumed, resumable.last_step(job)) and is_expected:
+        outcomes.required = max(outcomes.required, (round.index, step))
+
+
+def _conclude(job: JobState) -> None:
+    """Account for the checkpoints of the last round, now that the job waits for none of them."""
+    outcomes = current(job)
+    round = job.round
+    if round.index < job.training.first_round:
+        return  # a rollback has abandoned the round's steps
+    is_cut_short = round.to_return or round.has_any_left()
+    may_lack_last = job.phase is JobPhase.RELEASED and (may_be_writing(job) or _may_have_died_writing(job))
+    if job.stop.request is not None and (is_cut_short or may_lack_last):
+        resumed = round.resumed_step or 0
+        pinged = [record.state.step for record in round.assignments.values() if record.state.round == round.index]
+        pinged += [finding.fault.step for finding in round.faults.findings.values()]  # of processes that are replaced
+        reached = max(resumed, round.checkpoints.saved_step, *pinged)  # if no step was agreed, as between rounds
+        if round.rescue.step > 0:
+            _require_stop(job, round.rescue.step)
+        elif job.stop.step > 0:
+            _require_stop(job, job.stop.step)
+        else:
+            _require_stop(job, reached)
+    begun_round, begun_step = outcomes.begun
+    is_unfinished = outcomes.begun != outcomes.skipped and outcomes.begun > outcomes.stored
+    if not round.to_return and begun_round == round.index and is_unfinished:
+        note_failed(job, job.save_id(begun_step), "it was unfinished when the job ended")
+
+
+def unstored(job: JobState) -> str | None:
+    """Return why the job's work is not stored, or None."""
+    for outcomes in job.outcomes.values():
+        if outcomes.required > outcomes.stored:
+            text = f"the checkpoint of the last step, {outcomes.required[1]}, is missing"
+            why = _error(outcomes, outcomes.required)
+            return f"{text}: {why}" if why else text
+        if outcomes.failure:  # another function's checkpoints do not contain this one's work
+            return outcomes.failure
+    return None
+
+
+def checked_end(job: JobState, reason: str) -> tuple[int, str]:
+    """Return the exit code and reason of a job that would end with code 0 for `reason`."""
+    _conclude(job)
+    if job.settings.require_stored and (why := unstored(job)):
+        early_end = "" if job.completes_training else f" ({reason})"
+        return ExitCode.NOT_STORED, f"the work is not stored{early_end}: {why}"
+    return ExitCode.COMPLETED, reason
