@@ -10,7 +10,7 @@ from perdure.controller.core.state.events import Attached, Event, LinkLost, Open
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.host.process_id import ProcessId
-from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Hello, Phase, SlotState, Stage
+from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Hello, Phase, SlotPhase, SlotState
 from perdure.protocol.names import AgentName, slot_name
 from perdure.protocol.settings import Settings
 
@@ -25,7 +25,7 @@ class Crowd:
         self.settings = settings or Settings()
         self.agents = [AgentName(f"n{number:04}") for number in range(agents)]
         self.states: dict[AgentName, tuple[SlotState, ...]] = {
-            name: tuple(SlotState(slot_name(name, index), index, 1, Stage.STARTING) for index in range(per_agent))
+            name: tuple(SlotState(slot_name(name, index), index, 1, SlotPhase.STARTING) for index in range(per_agent))
             for name in self.agents
         }
         self.lost: set[AgentName] = set()
@@ -50,7 +50,7 @@ class Crowd:
     def form(self) -> None:
         """Connect all agents and enter round 0."""
         self.join()
-        self.take(self.change(stage=Stage.GATE, port=9000))
+        self.take(self.change(phase=SlotPhase.AT_BARRIER, port=9000))
         self.take(self.enter())
 
     def _hello(self, number: int, name: AgentName) -> Hello:
@@ -96,10 +96,10 @@ class Crowd:
 
     def settle(self) -> list[Event]:
         """Return reports that all ranks have left the training function."""
-        return self.change(stage=Stage.GATE, round=self.job.state.round.index, port=9000)
+        return self.change(phase=SlotPhase.AT_BARRIER, round=self.job.state.round.index, port=9000)
 
     def enter(self, **changes: object) -> list[Event]:
-        return self.change(stage=Stage.RUNNING, round=self.job.state.round.index, port=0, fault=None, **changes)
+        return self.change(phase=SlotPhase.RUNNING, round=self.job.state.round.index, port=0, fault=None, **changes)
 
     def decided(self, index: int) -> bool:
         """Whether round `index` is running and every connected agent was sent its rank assignments."""

@@ -38,7 +38,7 @@ from perdure.controller.journal.snapshot import take_snapshot
 from perdure.controller.log.logbook import Logbook
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.host.process_id import ProcessId
-from perdure.protocol.messages.controller_agent import SlotState, Stage
+from perdure.protocol.messages.controller_agent import SlotPhase, SlotState
 from perdure.protocol.names import AgentName
 from perdure.protocol.reports.round_progress import RoundProgress
 from perdure.protocol.settings import Settings
@@ -85,12 +85,12 @@ class ModelledJob:
         crowd, others = self._crowd, set(self._crowd.agents).difference(names)
         self._processes += 1
         for name in names:
-            crowd.states[name] = tuple(SlotState(s.slot, s.index, 1, Stage.STARTING) for s in crowd.states[name])
+            crowd.states[name] = tuple(SlotState(s.slot, s.index, 1, SlotPhase.STARTING) for s in crowd.states[name])
         hellos = [hello for hello in crowd.hellos() if hello.agent not in others]
         await self._take([Attached(replace(h, process=ProcessId("boot", h.order, self._processes))) for h in hellos])
         await self._take([InventoryReceived(name, f"tcp://{name}:1", ()) for name in names])
         crowd.lost = others
-        await self._take(crowd.change(stage=Stage.GATE, port=9000))
+        await self._take(crowd.change(phase=SlotPhase.AT_BARRIER, port=9000))
         crowd.lost = set()
 
     async def _restart(self, cause: list[Event]) -> None:

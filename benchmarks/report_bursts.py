@@ -27,11 +27,11 @@ from perdure.controller.core.state.events import (
     SavesReported,
     StopAsked,
 )
-from perdure.controller.core.state.final_copy import CopyStage
+from perdure.controller.core.state.final_copy import CopyPhase
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.faults import Fault, FaultKind
-from perdure.protocol.messages.controller_agent import ExitRecord, RankBeat, Stage
+from perdure.protocol.messages.controller_agent import ExitRecord, RankBeat, SlotPhase
 from perdure.protocol.reports.position import Operation, Position
 from perdure.protocol.settings import Settings
 
@@ -48,7 +48,7 @@ Storm = Iterator[tuple[Crowd, list[Event]]]
 def running(agents: int, **settings: Any) -> Crowd:
     crowd = Crowd(agents, PER_AGENT, Settings(**settings))
     crowd.join()
-    crowd.take([*inventories(crowd), *crowd.change(stage=Stage.GATE, port=9000)])
+    crowd.take([*inventories(crowd), *crowd.change(phase=SlotPhase.AT_BARRIER, port=9000)])
     crowd.take(crowd.enter())
     return crowd
 
@@ -100,20 +100,23 @@ def faults(crowd: Crowd, kind: FaultKind, *, peer_error: bool = False) -> list[E
 
 def start_with_slow_disks(agents: int) -> Storm:
     crowd = Crowd(agents, PER_AGENT, Settings(**SAVING))
-    yield crowd, [*crowd.greet(), *crowd.change(stage=Stage.GATE, port=9000), *inventories(crowd)]
+    yield crowd, [*crowd.greet(), *crowd.change(phase=SlotPhase.AT_BARRIER, port=9000), *inventories(crowd)]
     assert crowd.decided(0)
 
 
 def elastic_start(agents: int) -> Storm:
     crowd = Crowd(agents, PER_AGENT, Settings(elastic_wait=30.0, min_world_size=(agents - 1) * PER_AGENT))
-    yield crowd, [*crowd.greet(), *crowd.change(stage=Stage.GATE, port=9000)]
+    yield crowd, [*crowd.greet(), *crowd.change(phase=SlotPhase.AT_BARRIER, port=9000)]
     assert crowd.decided(0)
 
 
 def stop_before_the_start(agents: int) -> Storm:
     crowd = Crowd(agents, PER_AGENT, Settings(**SAVING))
     crowd.join()
-    yield crowd, [StopAsked(143, "SIGTERM"), *crowd.change(stage=Stage.GONE, exit=ExitRecord(-15, killed_by="the end"))]
+    yield (
+        crowd,
+        [StopAsked(143, "SIGTERM"), *crowd.change(phase=SlotPhase.GONE, exit=ExitRecord(-15, killed_by="the end"))],
+    )
     assert crowd.job.state.phase is JobPhase.ENDED
 
 
@@ -161,9 +164,9 @@ def hang(agents: int) -> Storm:
 
 def all_ranks_die(agents: int) -> Storm:
     crowd = running(agents, respawn=True)
-    yield crowd, [*crowd.fault(1), *crowd.change(stage=Stage.DYING)]
-    yield crowd, crowd.change(stage=Stage.GONE, exit=ExitRecord(-9))
-    yield crowd, crowd.change(generation=2, stage=Stage.GATE, round=-1, port=9000, exit=None, fault=None)
+    yield crowd, [*crowd.fault(1), *crowd.change(phase=SlotPhase.DYING)]
+    yield crowd, crowd.change(phase=SlotPhase.GONE, exit=ExitRecord(-9))
+    yield crowd, crowd.change(generation=2, phase=SlotPhase.AT_BARRIER, round=-1, port=9000, exit=None, fault=None)
     assert crowd.decided(1)
 
 
@@ -202,11 +205,14 @@ def another_controller(agents: int) -> Storm:
 
 def end_with_a_last_save(agents: int) -> Storm:
     crowd = running(agents, **SAVING)
-    yield crowd, [*shards(crowd, 1, Tier.LOCAL), *crowd.change(stage=Stage.RETURNED)]
-    yield crowd, [*crowd.change(stage=Stage.OUTSIDE, functions=1), *crowd.change(stage=Stage.GONE, exit=ExitRecord(0))]
+    yield crowd, [*shards(crowd, 1, Tier.LOCAL), *crowd.change(phase=SlotPhase.RETURNED)]
+    yield (
+        crowd,
+        [*crowd.change(phase=SlotPhase.OUTSIDE, functions=1), *crowd.change(phase=SlotPhase.GONE, exit=ExitRecord(0))],
+    )
     yield crowd, daemons_finish(crowd)
     yield crowd, final_copies(crowd)
-    assert crowd.job.state.final_copy.stage is CopyStage.COMMITTING
+    assert crowd.job.state.final_copy.phase is CopyPhase.COMMITTING
 
 
 STORMS: tuple[Callable[[int], Storm], ...] = (

@@ -86,8 +86,8 @@ def is_after_training(job: JobState) -> bool:
     """Whether the ranks run the part of the script that follows its training."""
     if job.phase is JobPhase.RELEASED:
         return not job.gathered  # the wait for another resilient function has its own deadline
-    stage = job.script.stage
-    return job.phase in IN_THE_FUNCTION and stage.is_after_loop and stage.round == job.round.index
+    phase = job.script.phase
+    return job.phase in IN_THE_FUNCTION and phase.is_after_loop and phase.round == job.round.index
 
 
 def _is_awaited(job: JobState, group: StackGroup) -> bool:

@@ -6,7 +6,7 @@ is a failover, and must continue that journal. But a continued attempt ignores a
 
 Rules:
 1. An unchanged command always continues the journal, because restarted pods repeat their command.
-2. Otherwise the launch first holds a *roll call*: it listens for agents without accepting any. One agent that an
+2. Otherwise the launch first listens for agents without accepting any. One agent that an
    earlier controller has accepted shows that the attempt is alive.
 3. The attempt was killed if new agents have replaced all of its own, or if none has called within `heartbeat_timeout`.
    It is then archived, as for a requeue. The training's record keeps an unchanged `ckpt_step` from applying again.

@@ -86,7 +86,7 @@ class Rollback(msgspec.Struct, frozen=True, omit_defaults=True):
         )
 
 
-class StageHome(msgspec.Struct, frozen=True, omit_defaults=True):
+class FunctionHome(msgspec.Struct, frozen=True, omit_defaults=True):
     """Since the attempt `attempt_id`, a later resilient function saves to `directory`, relative to the home.
 
     continues: The function continues the steps of the previous one.
@@ -122,7 +122,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         divergences: The resilient functions whose loss is no longer finite.
         longest_setup_s: The longest time from the start of a round to its training; 0 if all were short.
         setback: The last finished step and the stated risk of an attempt that has ended early.
-        stages: The `trainer_save_dir` of the resilient functions after the first.
+        function_homes: The `trainer_save_dir` of the resilient functions after the first.
         home_age: Only on a node that also stores the record in the home: the greatest `age` that it has stored there.
     """
 
@@ -136,7 +136,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     has_committed: bool = False
     has_ended: bool = False
     element: str = ""
-    stages: tuple[StageHome, ...] = ()
+    function_homes: tuple[FunctionHome, ...] = msgspec.field(default=(), name="stages")
     home_age: tuple[int, int] | None = None
     ended_early: bool = False
     exactness: Exactness = NO_EVIDENCE

@@ -41,8 +41,8 @@ from perdure.protocol.messages.controller_agent import (
     Phase,
     RankBeat,
     Report,
+    SlotPhase,
     SlotState,
-    Stage,
     abridged,
 )
 from perdure.protocol.names import AgentName, slot_name
@@ -86,7 +86,9 @@ class Agent:
         self.reports = ReliableQueue(RESEND_AFTER_S)
         self.orders = ReceiveWindow(ordered=False)
         self.slots = [
-            SlotState(slot_name(self.name, index), index, 1, Stage.GATE, port=PORT, pid=100_000 + index, change=2)
+            SlotState(
+                slot_name(self.name, index), index, 1, SlotPhase.AT_BARRIER, port=PORT, pid=100_000 + index, change=2
+            )
             for index in range(ranks)
         ]
         self.directive = Directive(-1, Phase.HOLD)
@@ -115,20 +117,20 @@ class Agent:
             self.send(0, Acknowledge())
 
     def reconcile(self, directive: Directive) -> None:
-        gate, running, round = Stage.GATE, Stage.RUNNING, directive.round
+        gate, running, round = SlotPhase.AT_BARRIER, SlotPhase.RUNNING, directive.round
         if directive.phase is Phase.RUN:
             seated = {seat.slot for seat in directive.assignments}
-            waiting = [s for s in self.slots if s.stage is gate and s.slot in seated]
+            waiting = [s for s in self.slots if s.phase is gate and s.slot in seated]
             self.report(
                 [
-                    replace(s, stage=running, round=round, port=0, step=-1, fault=None, change=s.change + 1)
+                    replace(s, phase=running, round=round, port=0, step=-1, fault=None, change=s.change + 1)
                     for s in waiting
                 ]
             )
         elif directive.phase is Phase.ABORT:
             self.step += 1  # repeated failures without progress would end the job
-            inside = [s for s in self.slots if s.stage is running]
-            self.report([replace(s, stage=gate, port=PORT, step=self.step, change=s.change + 1) for s in inside])
+            inside = [s for s in self.slots if s.phase is running]
+            self.report([replace(s, phase=gate, port=PORT, step=self.step, change=s.change + 1) for s in inside])
 
     def fail(self) -> None:
         """Report an exception in this agent's first rank."""
@@ -157,7 +159,7 @@ class Agent:
         self.step += 1
         step, at = self.step, self.step * STEP_US
         saves = tuple((100 * number, 100 * number) for number in range(SAVES_REMEMBERED))
-        inside = [slot for slot in self.slots if slot.stage is Stage.RUNNING]
+        inside = [slot for slot in self.slots if slot.phase is SlotPhase.RUNNING]
         ranks = abridged(RankBeat(slot.index, slot.round, step, saves) for slot in inside)
         times = tuple(StepTimes(slot.index, slot.round, step, at, at // 10, at // 100, at // 1000) for slot in inside)
         self.send(0, Heartbeat(ranks, 0.0, times))

@@ -216,7 +216,7 @@ class TrainingKeeper:
                 if tier not in self._stored:
                     storage(directory).make()  # on a new node, this may precede the claim and the first shard
             elif training_file.real_path(directory) != record.directory:
-                return  # a later stage of the script saves elsewhere, or a symbolic link has been changed
+                return  # a later function of the script saves elsewhere, or a symbolic link has been changed
             else:
                 path, had_checkpoint = directory / IN_HOME, (directory / TRACKER).exists()
                 if self._begin.save is None and tier not in self._stored:

@@ -17,16 +17,16 @@ Ranks = Sequence[RankObservation]
 
 STEP_FIGURES = ("plain_step_ms", "step_ms", "standby_stall_ms", "state_bytes", "gpu_memory_percent")
 CONTROLLER_PARTS = ("abort", "respawn", "backoff", "checkpoint", "enter")
-"""The stages of a restart in the log event `recovered`."""
+"""The phases of a restart in the log event `recovered`."""
 SCRIPT_PARTS = ("connect", "setup", "restore", "first_step")
-"""The stages that follow, which the script measures."""
+"""The phases that follow, which the script measures."""
 
 
 def judge_default_case(
     case: SelftestCase, round: int, records: Sequence[RoundRecord], events: Sequence[LoggedEvent]
 ) -> CaseResult | None:
     """Like `judge_case`, for the case whose fault ends `round` of a default job."""
-    trained = {record.round: record.ranks for record in records if record.stage == "trained"}
+    trained = {record.round: record.ranks for record in records if record.phase == "trained"}
     recoveries = {event.round: event for event in events if event.event == "recovered"}
     for index in (round, round + 1):
         if index not in trained and index + 1 in recoveries:

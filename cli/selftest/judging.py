@@ -48,7 +48,7 @@ class CaseResult(msgspec.Struct):
     log_tail: list[str] = []
     """The last lines of the job's log, if the case has failed."""
     recovery_parts_s: dict[str, float] = {}
-    """In a default job, the stages from the detection of the fault to the end of the next step."""
+    """In a default job, the phases from the detection of the fault to the end of the next step."""
     restart: Restart | None = None
     """In a default job, the restart after the case's fault, as `perdure inspect` shows it."""
 
@@ -65,7 +65,7 @@ def judge_case(
         events: The job's log so far.
     """
     end = first_round + case.rounds
-    ready = {each.round: each.ranks for each in records if each.stage == "ready"}
+    ready = {each.round: each.ranks for each in records if each.phase == "ready"}
     recoveries = {each.round: each for each in events if each.event == "recovered" and each.round is not None}
     if end not in ready or first_round not in ready:
         extra = recoveries.get(end + 1 if first_round in ready else first_round + 1)
@@ -105,7 +105,7 @@ def unexpected_fault(case: SelftestCase, recovery: LoggedEvent) -> CaseResult:
 
 def _owning_round(record: RoundRecord) -> int:
     """Return the round that a self-test record is about. A `ready` record verifies the previous round, if any."""
-    return max(record.round - 1, 0) if record.stage == "ready" else record.round
+    return max(record.round - 1, 0) if record.phase == "ready" else record.round
 
 
 def replaced_ranks(before: Sequence[RankObservation], after: Sequence[RankObservation]) -> set[int]:

@@ -130,7 +130,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     PartFailure: optional_parts.switch_off,
     StandbyCost: standbys.on_cost,
     NoRoomForTier: implied_tier.on_no_room,
-    launches.TrainingStage: launches.on_stage,
+    launches.TrainingPhase: launches.on_phase,
     StallReport: stalls.on_report,
     StallPositions: stalls.on_positions,
     TrainingSpan: overwrite_guard.on_span,

@@ -56,7 +56,7 @@ class RoundHistory(msgspec.Struct, eq=False):
     story: str = ""
     """The log line that describes the recovery into the next round."""
     phases: dict[str, float | None] = {}
-    """The duration of each stage of that recovery, in milliseconds."""
+    """The duration of each phase of that recovery, in milliseconds."""
     lines: list[LoggedLine] = []
     omitted: dict[str, int] = {}
     """The number of lines of each event that the rate limit left out."""

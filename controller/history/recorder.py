@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from ...protocol.config.knobs import show
 from ...protocol.log_events.faults import FaultEvent
-from ...protocol.messages.controller_agent import ExitRecord, SlotState, Stage
+from ...protocol.messages.controller_agent import ExitRecord, SlotPhase, SlotState
 from ...protocol.names import AgentName
 from ...protocol.settings import KNOBS, Settings
 from ..core.job import Job
@@ -57,7 +57,7 @@ LINES_PER_ROUND, FAULT_LINES_PER_ROUND, LINE_INTERVAL_S = 2000, 64, 20.0
 """Each event may have this many lines in a round, and then one per interval. Failures have records of their own."""
 
 _FAULT = FaultEvent.event_name()
-_RETURNED = Stage.RETURNED
+_RETURNED = SlotPhase.RETURNED
 
 Process = tuple[SlotRecord, int]
 """A slot and a generation. A restarted agent has new slot records with the same names."""
@@ -206,7 +206,7 @@ class HistoryRecorder:
 
     def _note_states(self, name: AgentName, states: Iterable[SlotState], at: float) -> Iterator[ProcessExited]:
         for state in states:
-            if state.stage is _RETURNED:
+            if state.phase is _RETURNED:
                 self._returned = max(self._returned, (state.round, state.step))
             elif state.exit is not None:
                 agent = self._job.state.roster.agents.get(name)

@@ -81,11 +81,11 @@ _INCIDENT_KEYS = ("cost_s", "restart_s", "lost_steps", "is_open", "action")
 
 
 def _with_plan_ms(phases: dict[str, float | None]) -> dict[str, float | None]:
-    """Add the key `plan_ms` to the stages of a recovery, if the release that wrote them had dropped it."""
+    """Add the key `plan_ms` to the phases of a recovery, if the release that wrote them had dropped it."""
     if not phases or "plan_ms" in phases:
         return phases
-    stages = (phases.get(name) or 0.0 for name in ("respawn_ms", "backoff_ms", "checkpoint_ms"))
-    return {**phases, "plan_ms": round(sum(stages), 1)}
+    durations = (phases.get(name) or 0.0 for name in ("respawn_ms", "backoff_ms", "checkpoint_ms"))
+    return {**phases, "plan_ms": round(sum(durations), 1)}
 
 
 def _failure(history: AttemptHistory, round: RoundHistory, failure: RankFailure) -> dict[str, Any]:

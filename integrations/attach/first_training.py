@@ -1,7 +1,7 @@
 """Decides whether a call of a trainer gets the job's checkpoints, in a script that may train several times.
 
 perdure saves only a script's first training. Once that has ended, a restarted script may skip it, so its first call of
-`train` can be a later fold or stage, which must not receive the first one's weights. perdure does not try to recognize
+`train` can be a later fold or phase, which must not receive the first one's weights. perdure does not try to recognize
 folds. It restores a training that has ended only if the script repeats a call that can run only once.
 
 | the first training | the round's first call |

@@ -42,7 +42,7 @@ def run_as_round(framework: str, program: Program, carrier: ExecCarrier) -> None
         carrier.replace_process(script.last_exec)
 
 
-class _Stage(enum.Enum):
+class _Phase(enum.Enum):
     """Where the program is, relative to its first training."""
 
     OUTSIDE_TRAINING = enum.auto()
@@ -64,7 +64,7 @@ class _Script(UneditedScript):
         self._carrier = carrier
         self._first = FirstTraining()
         self._children = Children()
-        self._stage = _Stage.OUTSIDE_TRAINING
+        self._phase = _Phase.OUTSIDE_TRAINING
         self._first_call = LOOP_CALL
         self._guarded: set[type] = set()
 
@@ -95,7 +95,7 @@ class _Script(UneditedScript):
 
     def _defer_exec(self, call: Exec) -> NoReturn:
         """End the run, if its training is over. Before that, `launchers.py` has not foreseen the call."""
-        if not self.training.has_trained or self._stage is _Stage.IN_TRAINING:
+        if not self.training.has_trained or self._phase is _Phase.IN_TRAINING:
             refuse_in_round(call)
         self.last_exec = call
         raise SystemExit(0)
@@ -142,7 +142,7 @@ class _Script(UneditedScript):
 
     def _end_script(self) -> None:
         self._first.end_script()
-        if self.training.has_trained or self._stage is _Stage.DETACHED:
+        if self.training.has_trained or self._phase is _Phase.DETACHED:
             return
         if self.training.round.index > 0:
             return  # an earlier round may have trained, which the controller knows
@@ -164,7 +164,7 @@ class _Script(UneditedScript):
 
     def _train(self, method: TrainingMethod, original: Any, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Run the first training with the adapter, and any other without it."""
-        if self._stage is _Stage.IN_TRAINING:
+        if self._phase is _Phase.IN_TRAINING:
             return original(trainer, *args, **kwargs)
         directory = method.output_directory(trainer)
         call = call_with(directory)
@@ -174,17 +174,17 @@ class _Script(UneditedScript):
             self.detach("trains a second time")
         elif not self._is_first(call):
             self.detach("may have skipped the first of its trainings")
-        if self._stage is _Stage.DETACHED:
+        if self._phase is _Phase.DETACHED:
             requested = method.requested_checkpoint(trainer, MethodCall(original, list(args), kwargs))
             _refuse_extra(self.training, directory, requested)
             return getattr(method.owner, method.name)(trainer, *args, **kwargs)
         self._first_call = call
         try:
-            self._stage = _Stage.IN_TRAINING
+            self._phase = _Phase.IN_TRAINING
             result = original(trainer, *args, **kwargs)
         finally:
-            if self._stage is _Stage.IN_TRAINING:
-                self._stage = _Stage.OUTSIDE_TRAINING
+            if self._phase is _Phase.IN_TRAINING:
+                self._phase = _Phase.OUTSIDE_TRAINING
         if self.training.has_trained:
             self._first.note(0, call)
         return result
@@ -197,8 +197,8 @@ class _Script(UneditedScript):
 
     def detach(self, reason: str) -> None:
         training = self.training
-        self._stage = _Stage.DETACHED
-        training.report_stage(has_ended=True)
+        self._phase = _Phase.DETACHED
+        training.report_phase(has_ended=True)
         training.patches.close()
         training.phases.suspend_timeouts()
         if training.round.rank == 0:

@@ -133,7 +133,7 @@ class _TrainCalls:
         original(trainer, *args, **kwargs)
 
     def train_base(self, original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        if self._has_looped:  # a subclass trains in several stages, which is refused like a second training
+        if self._has_looped:  # a subclass trains in several phases, which is refused like a second training
             self._running = None
         try:
             return self.train(original, trainer, *args, **kwargs)

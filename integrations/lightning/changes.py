@@ -70,8 +70,8 @@ class FitChanges:
         self._trainer = trainer
         self._package = package
         self._patches = patches
-        self._stage = ExitStack()
-        """The stage of the set-up that is running. Lightning has no method that spans one."""
+        self._phase = ExitStack()
+        """The phase of the set-up that is running. Lightning has no method that spans one."""
         self._load_weights: Callable[[], None] = ignored
         """Lightning's load of the module's state dict, if it has to wait."""
 
@@ -112,12 +112,12 @@ class FitChanges:
         connector = trainer._checkpoint_connector
         patches = self._patches
         patches.wrap(trainer.strategy, "load_model_state_dict", partial(self._load_or_postpone, entry))
-        patches.after(connector, "restore_callbacks", self._stage.close)
+        patches.after(connector, "restore_callbacks", self._phase.close)
         patches.inside(trainer.strategy, "setup", lambda: self._setting_up(entry))
-        patches.before(trainer.strategy, "setup_optimizers", self._stage.close)
+        patches.before(trainer.strategy, "setup_optimizers", self._phase.close)
         patches.after(trainer.strategy, "setup_optimizers", self.watch_optimizers)
         patches.inside(connector, "restore_training_state", entry.loading)
-        patches.before(connector, "restore_training_state", self._stage.close)
+        patches.before(connector, "restore_training_state", self._phase.close)
         patches.inside(trainer.fit_loop, "on_run_start", lambda: entry.repeatable(is_start=True))
 
     def _load_or_postpone(self, entry: FrameworkChanges, original: Any, *args: Any, **kwargs: Any) -> None:
@@ -127,9 +127,9 @@ class FitChanges:
         else:
             original(*args, **kwargs)
 
-    def _enter(self, stage: AbstractContextManager[None]) -> None:
-        self._stage.close()
-        self._stage.enter_context(stage)
+    def _enter(self, phase: AbstractContextManager[None]) -> None:
+        self._phase.close()
+        self._phase.enter_context(phase)
 
     @contextmanager
     def _setting_up(self, entry: FrameworkChanges) -> Generator[None]:

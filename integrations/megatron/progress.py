@@ -24,7 +24,7 @@ from ...worker_runtime.training.runtime_notes import (
     cycle_of,
     declare_boundaries,
     note_steps_begin,
-    report_training_stage,
+    report_training_phase,
 )
 from ...worker_runtime.training.script_group import ScriptGroup
 from .checkpoints.records import follow_passes
@@ -135,7 +135,7 @@ class LoopProgress:
     def on_train_end(self) -> None:
         """Megatron has left its loop. Callbacks may now export the model, and the last evaluations follow."""
         if self._step is not None and not self._has_trained and self.round.rank == 0:
-            report_training_stage(has_ended=True)
+            report_training_phase(has_ended=True)
         self._has_trained = True
         self._report_activity()
         self._leave("relaxed setup", "setup")

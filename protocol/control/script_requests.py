@@ -116,7 +116,7 @@ class InexactResumes(msgspec.Struct, frozen=True, tag="inexact_resumes"):
     reason: str = ""
 
 
-class TrainingStage(msgspec.Struct, frozen=True, tag="training_stage"):
+class TrainingPhase(msgspec.Struct, frozen=True, tag="training_stage"):
     """perdure's loop or a framework has begun to train in `round`, or has ended its training.
 
     step: The step at which it has begun or finished. -1 if further steps may follow its end.

@@ -256,7 +256,7 @@ class RecoveredEvent(LogEvent, tag="recovered", frozen=True, kw_only=True):
     faults: int
     """The number of rank faults so far."""
     phases: dict[str, float | None]
-    """The milliseconds of each stage of the restart; empty after a controller failover."""
+    """The milliseconds of each phase of the restart; empty after a controller failover."""
     resume_step: int | None
     """The step of the checkpoint that the round resumes from, if any."""
     cause: str

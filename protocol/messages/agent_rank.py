@@ -17,7 +17,7 @@ from ..control.script_requests import (
     PlannedSteps,
     RestartRequest,
     ScriptSettings,
-    TrainingStage,
+    TrainingPhase,
 )
 from ..divergence import LossReport
 from ..faults import Fault
@@ -431,7 +431,7 @@ FromRank = (
     | RiskReport
     | StandbyCost
     | NoRoomForTier
-    | TrainingStage
+    | TrainingPhase
     | InexactResumes
     | CanRescue
     | Rescuable

@@ -40,7 +40,7 @@ from ..control.script_requests import (
     PlannedSteps,
     RestartRequest,
     ScriptSettings,
-    TrainingStage,
+    TrainingPhase,
 )
 from ..divergence import LossReport
 from ..faults import ExpiredTimeout, Fault
@@ -77,12 +77,12 @@ SAVES_REMEMBERED = 8
 """The number of most recent `save` calls per round that a rank's heartbeat page records."""
 
 
-class Stage(str, Enum):
-    """The lifecycle stage of the process in a slot."""
+class SlotPhase(str, Enum):
+    """The lifecycle phase of the process in a slot."""
 
     STARTING = "starting"
     """Spawned, but not yet at the restart barrier."""
-    GATE = "gate"
+    AT_BARRIER = "gate"
     """Idle at the restart barrier: a new process, a hot spare, or a rank that has cleaned up after `round`."""
     RUNNING = "running"
     """Inside the training function, in `round`."""
@@ -134,10 +134,10 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
 
     generation: The number of the slot's current process, from 1.
     round: The last round that the process entered.
-    port: A TCP port that the process holds open for the next round's store; valid at stage GATE.
+    port: A TCP port that the process holds open for the next round's store; valid at phase AT_BARRIER.
     step: The last step reached, or -1.
     fault: The process's first fault in `round`, kept until it enters another round.
-    exit: Set at stage GONE.
+    exit: Set at phase GONE.
     position: Where the rank was blocked when `round` hung, kept until it enters another round. None if it was not asked
         or did not reply.
     passed: The last step passed in `round` when HoldSteps arrived, or -1. None if it was not asked or did not reply.
@@ -148,7 +148,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     checked: The last step whose results were rejected, or had been rejected earlier.
     activity: WAITING at any time; long work only while `Directive.waiting` is set.
     change: A counter of state changes; the state with the higher value is newer.
-    exit_code: At stage RETURNED, the code of the `sys.exit` that left the function, or the negated signal that ended an
+    exit_code: At phase RETURNED, the code of the `sys.exit` that left the function, or the negated signal that ended an
         unmodified script during a stop; None otherwise.
     repeats, own_handler, called_off, unwritable, uncompilable, ignores_stop: See `Passed`; valid when `passed` is set.
     awaits_stop, awaits_repeat: The step of the last `AwaitsSave` of each kind in `round`, or -1.
@@ -158,7 +158,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     before_restore: See `Fault.before_restore`; valid with a fault or an exit.
     answer: The reply to the latest `StepQuestion`, until the rank enters another round.
     rescuable: The step of the rank's latest `Rescuable` in `round`; None if it has sent none.
-    exit_step: At stage RETURNED, see `Returned`.
+    exit_step: At phase RETURNED, see `Returned`.
     reuse: As of the process's latest arrival at the restart barrier.
     resume_check: The rank's latest comparison of a repeated step in `round`.
     debugger: What the process has last reported about a debugger.
@@ -169,7 +169,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     slot: Slot
     index: int
     generation: int
-    stage: Stage
+    phase: SlotPhase
     round: int = NO_ROUND
     port: int = 0
     step: int = -1
@@ -610,7 +610,7 @@ Notice = (
     | RestoreReport
     | StandbyCost
     | NoRoomForTier
-    | TrainingStage
+    | TrainingPhase
     | InexactResumes
     | NodeHealth
     | HealthUpdate

@@ -9,7 +9,7 @@ Every entry into a part's code passes one of three guards:
                 such as a cleanup
     shared      the other ranks count on, such as a collective   ends the round       once the part is off on all ranks
 
-A part with both kinds of code leaves in two stages. A rank whose local code has failed still enters the part's next
+A part with both kinds of code leaves in two phases. A rank whose local code has failed still enters the part's next
 collective, and votes there to end it. If that is impossible, the job restarts without the part.
 
 Deliberate errors and interrupts pass every guard. The process's `Handler` decides about all others.

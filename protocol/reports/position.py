@@ -53,7 +53,7 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ranks: tuple[Run, ...] = ()
 
 
-class DataStage(StrEnum):
+class DataPhase(StrEnum):
     READING = "reading"
     EPOCH_ENDED = "epoch_ended"
     """The rank is in the script's code after its batch loop."""
@@ -68,7 +68,7 @@ class BatchCount(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     read: int
     skipped: int
-    stage: DataStage
+    phase: DataPhase
 
     @property
     def used(self) -> int:

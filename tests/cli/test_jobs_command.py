@@ -11,7 +11,7 @@ from perdure.cli import job_list
 from perdure.cli.main import main
 from perdure.controller.journal.run_directory import RunDirectory
 from perdure.protocol.faults import FaultKind
-from perdure.protocol.messages.controller_agent import ExitRecord, Stage
+from perdure.protocol.messages.controller_agent import ExitRecord, SlotPhase
 
 from ..controller.synthetic_history import Past, running
 
@@ -34,7 +34,7 @@ def job(name, killed_on=None, age_s=1000, parent="perdure-runs"):
     past.entered(0, 0, agent=other)
     past.trained(0, range(1, 11))
     if killed_on:
-        past.reported(past.state(other, 0, Stage.GONE, round=0, step=10, exit=ExitRecord(-9)))
+        past.reported(past.state(other, 0, SlotPhase.GONE, round=0, step=10, exit=ExitRecord(-9)))
         past.gathered(0, 0, 1, 2)
         past.tick(1.0)
     past.read()

@@ -16,7 +16,7 @@ from perdure.controller.model.types import JobModel
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.host.process_id import ProcessId
-from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, ExitRecord, Hello, SlotState, Stage
+from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, ExitRecord, Hello, SlotPhase, SlotState
 from perdure.protocol.names import AgentName, Slot, slot_name
 from perdure.protocol.reports.round_progress import RoundProgress
 from perdure.protocol.settings import Settings
@@ -97,20 +97,20 @@ class Past:
         )
         self.write(Attached(hello), after)
 
-    def state(self, agent: str, index: int, stage: Stage = Stage.GATE, **rest: Any) -> SlotState:
+    def state(self, agent: str, index: int, phase: SlotPhase = SlotPhase.AT_BARRIER, **rest: Any) -> SlotState:
         self._change += 1
         rest.setdefault("generation", 1)
         rest["pid"] = self._pids[agent, index] = rest.get("pid") or self._pids.get((agent, index), 0)
-        return SlotState(slot_name(AgentName(agent), index), index, stage=stage, port=9000, change=self._change, **rest)
+        return SlotState(slot_name(AgentName(agent), index), index, phase=phase, port=9000, change=self._change, **rest)
 
     def reported(self, *states: SlotState, after: float = 0.01) -> None:
         self.write(Reported(AgentName(states[0].slot.partition("/")[0]), states), after)
 
     def entered(self, round: int, *indices: int, agent: str = "n0", after: float = 0.003) -> None:
-        self.reported(*(self.state(agent, i, Stage.RUNNING, round=round) for i in indices), after=after)
+        self.reported(*(self.state(agent, i, SlotPhase.RUNNING, round=round) for i in indices), after=after)
 
     def gathered(self, round: int, *indices: int, agent: str = "n0", after: float = 0.007) -> None:
-        self.reported(*(self.state(agent, i, Stage.GATE, round=round) for i in indices), after=after)
+        self.reported(*(self.state(agent, i, SlotPhase.AT_BARRIER, round=round) for i in indices), after=after)
 
     def failed(self, round: int, index: int, after: float = 1.0, **fault: Any) -> None:
         """Record an exception in a rank of agent n0."""
@@ -121,13 +121,13 @@ class Past:
                "step": 7, **fault},
         )  # fmt: skip
         self.reported(
-            self.state("n0", index, Stage.RUNNING, round=round, step=failure.step, fault=failure), after=after
+            self.state("n0", index, SlotPhase.RUNNING, round=round, step=failure.step, fault=failure), after=after
         )
 
     def died(self, round: int, index: int, code: int = -9, after: float = 1.0, **exit: Any) -> None:
         """Record the exit of a rank process of agent n0."""
         record = ExitRecord(code, stderr=exit.pop("stderr", "stderr tail"), **exit)
-        self.reported(self.state("n0", index, Stage.GONE, round=round, step=8, exit=record), after=after)
+        self.reported(self.state("n0", index, SlotPhase.GONE, round=round, step=8, exit=record), after=after)
 
     def saved(self, step: int, round: int, ranks: int = 3, attempt_id: int = 1_800_000_000) -> None:
         """Record that the ranks of agent n0 wrote a checkpoint to the durable tier and that it was committed."""
@@ -150,8 +150,8 @@ class Past:
         self.entered(round + 1, 0, 1, 2)
 
     def complete(self, round: int, step: int = 99, after: float = 5.0) -> None:
-        self.reported(*(self.state("n0", i, Stage.RETURNED, round=round, step=step) for i in range(3)), after=after)
-        self.reported(*(self.state("n0", i, Stage.OUTSIDE, round=round) for i in range(3)))
+        self.reported(*(self.state("n0", i, SlotPhase.RETURNED, round=round, step=step) for i in range(3)), after=after)
+        self.reported(*(self.state("n0", i, SlotPhase.OUTSIDE, round=round) for i in range(3)))
         for index in range(3):
             self.died(round, index, code=0)
 

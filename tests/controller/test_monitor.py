@@ -26,7 +26,7 @@ from perdure.controller.views.status import status_record, status_screen
 from perdure.controller.views.summary import summary
 from perdure.controller.views.terminal import console_for, render
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
-from perdure.protocol.control.script_requests import TrainingStage
+from perdure.protocol.control.script_requests import TrainingPhase
 from perdure.protocol.reports.round_progress import RanksStopped, RoundProgress
 from perdure.protocol.reports.step_times import StepTimes
 
@@ -189,14 +189,14 @@ def test_a_recurring_evaluation_is_logged_only_if_it_takes_much_longer_than_befo
 
 
 @pytest.mark.parametrize("is_restart", [False, True])
-@pytest.mark.parametrize("stage", [None, TrainingStage(0, may_be_training=True)], ids=["loop", "megatron"])
-def test_the_setup_of_a_new_training_is_logged_whenever_it_has_doubled(watch, is_restart, stage):
+@pytest.mark.parametrize("phase", [None, TrainingPhase(0, may_be_training=True)], ids=["loop", "megatron"])
+def test_the_setup_of_a_new_training_is_logged_whenever_it_has_doubled(watch, is_restart, phase):
     job = watch()
     job.opened()
     job.attached()
     job.entered(0, 0, 1, 2)
-    if stage is not None:
-        job.write(stage)
+    if phase is not None:
+        job.write(phase)
     if is_restart:
         job.recover(step=-1)
     job.monitor.refresh()
@@ -209,7 +209,7 @@ def test_the_setup_of_a_new_training_is_logged_whenever_it_has_doubled(watch, is
 
 
 def test_the_wait_after_the_training_is_not_called_a_declared_pause(training):
-    training.write(TrainingStage(0, has_ended=True, step=10))
+    training.write(TrainingPhase(0, has_ended=True, step=10))
     since_first_s = training.wall - training._first_pings[0][0]
     training.wait(40.0)
     training.ping(RoundProgress(0, 10, 1, since_first_s, 40.0, 1, activity="pause"))

@@ -17,7 +17,7 @@ from perdure.controller.views.details import format_round
 from perdure.controller.views.json_lines import encode_round
 from perdure.controller.views.summary import summary
 from perdure.controller.views.terminal import console_for, render
-from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.messages.controller_agent import SlotPhase
 from perdure.protocol.optional.switches import Handler, reset_switches
 from perdure.protocol.reports.restart_times import RanksStarted, RankStart
 from perdure.worker_runtime.shared import beat_page, start_times
@@ -131,7 +131,7 @@ def test_a_slow_new_process_is_named_with_the_setting_that_would_help(failed, pr
     job.gathered(0, 0, 2)
     job.reported(job.state("n0", 1, generation=2), after=20)
     job.entered(1, 0, 2)
-    job.reported(job.state("n0", 1, Stage.RUNNING, generation=2, round=1))
+    job.reported(job.state("n0", 1, SlotPhase.RUNNING, generation=2, round=1))
     report(job, USUAL, USUAL, USUAL)
     assert restart_of(job).slowest == LateRank(1, "n0", "processes", 20)
     assert restart_of(job).advice == advice

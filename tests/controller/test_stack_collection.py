@@ -9,7 +9,7 @@ from perdure.controller.stack_collection import DIGESTS_S, GROUPS_SHOWN, STACKS_
 from perdure.controller.views.stacks import stack_lines
 from perdure.protocol.host.process_id import ProcessId
 from perdure.protocol.messages.codec import decode_from_controller, encode_body
-from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Done, Hello, SlotState, Stage
+from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Done, Hello, SlotPhase, SlotState
 from perdure.protocol.reports.stacks import Call, StackReport, bounded
 from perdure.worker_runtime.agent.stack_snapshots import reply_to, snapshot_of, stack_of
 
@@ -27,7 +27,7 @@ def roster_of(nodes, name=lambda number: f"n{number:04}"):
         node = name(number)
         agent, _ = roster.admit(Hello(PROTOCOL_VERSION, node, node, node, "", 0, 0, ProcessId("", number, 1), 0, ()))
         for index in range(8):
-            roster.add(agent, SlotState(f"{node}/{index}", index, 1, Stage.RUNNING)).rank = number * 8 + index
+            roster.add(agent, SlotState(f"{node}/{index}", index, 1, SlotPhase.RUNNING)).rank = number * 8 + index
     return roster
 
 

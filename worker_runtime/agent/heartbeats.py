@@ -13,7 +13,7 @@ import trio
 
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, SaveReports, Tier
 from ...protocol.host.process_id import is_stopped
-from ...protocol.messages.controller_agent import Heartbeat, RankBeat, Stage, abridged
+from ...protocol.messages.controller_agent import Heartbeat, RankBeat, SlotPhase, abridged
 from ...protocol.names import NO_ROUND, Slot
 from ...protocol.reports.step_times import StepTimes
 from ...protocol.settings import OFF
@@ -131,7 +131,7 @@ class HeartbeatReader:
         """Yield the local rank and the process of each slot that is in its training function."""
         for slot, local in self._machine.slots.items():
             process = self._processes.get(slot)
-            if local.stage is Stage.RUNNING and process is not None and not process.finished:
+            if local.phase is SlotPhase.RUNNING and process is not None and not process.finished:
                 yield local.state.index, process
 
     def _rank_beats(self) -> Iterator[RankBeat]:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from ...protocol.config.knobs import MAX_SECTIONS
 from ...protocol.host.process_id import is_stopped
-from ...protocol.messages.controller_agent import Phase, Report, Stage
+from ...protocol.messages.controller_agent import Phase, Report, SlotPhase
 from ...protocol.names import NO_ROUND, Slot
 from ...protocol.reports.round_progress import RanksStopped, RoundProgress
 from ..shared.beat_page import (
@@ -69,7 +69,7 @@ class ProgressReporter:
 
     def slots_changed(self, report: Report) -> None:
         """Report at once if a rank has failed or left the round, because the next round resets the pages."""
-        is_leaving = any(state.stage is not Stage.RUNNING or state.fault is not None for state in report.slots)
+        is_leaving = any(state.phase is not SlotPhase.RUNNING or state.fault is not None for state in report.slots)
         self._starts.poll(is_leaving=is_leaving)
         if not self._is_reporter() or not is_leaving:
             return
@@ -98,7 +98,7 @@ class ProgressReporter:
     def _running(self) -> dict[Slot, RankProcess]:
         slots = self._machine.slots
         alive = ((slot, process) for slot, process in self._processes.items() if not process.finished)
-        return {slot: process for slot, process in alive if slot in slots and slots[slot].stage is Stage.RUNNING}
+        return {slot: process for slot, process in alive if slot in slots and slots[slot].phase is SlotPhase.RUNNING}
 
     def _report_stopped(self) -> None:
         before = self._stopped

@@ -16,7 +16,7 @@ from ...protocol.control.script_requests import (
     PlannedSteps,
     RestartRequest,
     ScriptSettings,
-    TrainingStage,
+    TrainingPhase,
 )
 from ...protocol.divergence import LossReport
 from ...protocol.messages.agent_rank import (
@@ -32,7 +32,7 @@ from ...protocol.messages.agent_rank import (
     UsesGpu,
 )
 from ...protocol.messages.codec import BadMessage, decode_from_rank
-from ...protocol.messages.controller_agent import Delivered, Stage
+from ...protocol.messages.controller_agent import Delivered, SlotPhase
 from ...protocol.names import Slot
 from ...protocol.optional.parts import PartFailure
 from ...protocol.reports.loaded_code import LoadedCode
@@ -132,7 +132,7 @@ class RankReceiver:
                 | RiskReport()
                 | StandbyCost()
                 | NoRoomForTier()
-                | TrainingStage()
+                | TrainingPhase()
                 | InexactResumes()
                 | RestoreReport()
                 | ResumeEvidence()
@@ -188,7 +188,7 @@ class RankReceiver:
         if local is None:
             return
         has_trained = self._returned.get(process.slot) == (process.generation, self._machine.job.directive.round)
-        if not (has_trained or local.stage is Stage.RUNNING or local.is_unmodified):
+        if not (has_trained or local.phase is SlotPhase.RUNNING or local.is_unmodified):
             message = replace(message, function=local.next_function)
         if self._script_settings is not None:
             sent, sender = self._script_settings

@@ -7,7 +7,7 @@ import trio
 
 from ...protocol.host.process_id import is_stopped
 from ...protocol.log_events.faults import StandsEvent
-from ...protocol.messages.controller_agent import Directive, Phase, Stage
+from ...protocol.messages.controller_agent import Directive, Phase, SlotPhase
 from ...protocol.messages.log_line import LogLine
 from ...protocol.names import NO_ROUND, Slot
 from ...protocol.reports.observation import StallPositions, TrainingSpan
@@ -86,7 +86,7 @@ class ScriptWatch:
             slot: process
             for slot, process in self._processes.items()
             if process.code is None and not process.finished and (state := machine.slots[slot].state).plain
-            if state.stage is Stage.RUNNING and state.round == machine.directive.round
+            if state.phase is SlotPhase.RUNNING and state.round == machine.directive.round
         }
 
     async def _answer(self, round: int, inquiry: int) -> None:

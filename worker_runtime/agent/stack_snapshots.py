@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from ...protocol.host.process_id import identify, state_of
 from ...protocol.messages.codec import encode_rank
-from ...protocol.messages.controller_agent import Stage
+from ...protocol.messages.controller_agent import SlotPhase
 from ...protocol.names import Slot
 from ...protocol.reports.position import STOPPED
 from ...protocol.reports.stacks import (
@@ -51,8 +51,8 @@ NO_THREAD = "cannot reply (it is starting, outside the training code, or not obs
 NO_SPY = "its stack needs `pip install py-spy`"
 SPY_FAILED = "py-spy could not read its stack"
 
-_LISTENING = (Stage.GATE, Stage.RUNNING, Stage.RETURNED)
-"""The stages in which a resilient function's runtime thread reads the socket."""
+_LISTENING = (SlotPhase.AT_BARRIER, SlotPhase.RUNNING, SlotPhase.RETURNED)
+"""The phases in which a resilient function's runtime thread reads the socket."""
 _FORK_SERVER = f"{Path(__file__).parent}/"
 _PERDURE = tuple(f"{Path(__file__).parents[2] / name}/" for name in ("worker_runtime", "checkpoint_io"))
 
@@ -99,7 +99,7 @@ class StackSnapshots:
             return None, ENDED
         local = self._context.machine.slots[process.slot]
         state = local.state
-        listens = bool(process.beats.words[W_OBSERVED_ROUND]) or (not state.plain and state.stage in _LISTENING)
+        listens = bool(process.beats.words[W_OBSERVED_ROUND]) or (not state.plain and state.phase in _LISTENING)
         if listens and not _is_stopped(process.trainer_pid) and (threads := await _ask(process)):
             return stack_of(threads, all_threads=all_threads), ""
         if process.is_exiting():

@@ -13,7 +13,7 @@ from ...protocol.host.process_id import this_process
 from ..rank.round import Round
 from ..results.device import kind_of, name_of
 from .cases import SelftestJob
-from .records import RECORDS_NAME, RankObservation, RoundRecord, Stage
+from .records import RECORDS_NAME, RankObservation, RoundRecord, TrialPhase
 
 dist: Any = torch.distributed
 """torch.distributed is not fully typed."""
@@ -44,14 +44,14 @@ def new_observation() -> RankObservation:
     return RankObservation(msgspec.json.encode(this_process()).decode(), node)
 
 
-def publish(round: Round, job: SelftestJob, stage: Stage, found: RankObservation) -> None:
+def publish(round: Round, job: SelftestJob, phase: TrialPhase, found: RankObservation) -> None:
     """Record the observations of all ranks. This is a barrier through the store, independent of the backend."""
-    store = sign_from_environment(dist.PrefixStore(f"selftest/{stage}", dist.distributed_c10d._get_default_store()))
+    store = sign_from_environment(dist.PrefixStore(f"selftest/{phase}", dist.distributed_c10d._get_default_store()))
     store.set(str(round.rank), msgspec.json.encode(found))
     if round.rank == 0:
         encoded = (store.get(str(rank)) for rank in range(round.world_size))
         ranks = [msgspec.json.decode(observation, type=RankObservation) for observation in encoded]
         with open(Path(job.run_dir, RECORDS_NAME), "ab") as file:
-            file.write(msgspec.json.encode(RoundRecord(round.index, stage, ranks)) + b"\n")
+            file.write(msgspec.json.encode(RoundRecord(round.index, phase, ranks)) + b"\n")
         store.set("written", b"")
     store.get("written")

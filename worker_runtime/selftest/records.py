@@ -10,7 +10,7 @@ LOG_NAME = "perdure.jsonl"
 
 T = TypeVar("T")
 
-Stage = Literal["ready", "armed", "trained"]
+TrialPhase = Literal["ready", "armed", "trained"]
 """When the ranks report.
 
 ready: A collective has worked, and the previous case is verified.
@@ -40,7 +40,7 @@ class RoundRecord(msgspec.Struct, frozen=True):
     """One self-test report of all ranks, in rank order. Rank 0 appends it to `RECORDS_NAME` in the run directory."""
 
     round: int
-    stage: Stage
+    phase: TrialPhase = msgspec.field(name="stage")
     ranks: list[RankObservation]
 
 

@@ -11,7 +11,7 @@ from ..rank.round import Round
 from .cases import SelftestCase, SelftestJob
 from .faults import idle, inject
 from .ranks import dist, new_observation, publish, select_device
-from .records import LOG_NAME, JsonLines, LoggedEvent, Stage
+from .records import LOG_NAME, JsonLines, LoggedEvent, TrialPhase
 
 STEPS_PER_ROUND = 100_000
 """Step numbers grow from round to round, so that every round counts as progress."""
@@ -74,8 +74,8 @@ class Trial:
             if outcome := self.sum(1.0 if found else -1.0 if late else 0.0):
                 return outcome > 0
 
-    def report(self, stage: Stage) -> None:
-        publish(self.round, self.job, stage, self.found)
+    def report(self, phase: TrialPhase) -> None:
+        publish(self.round, self.job, phase, self.found)
         self.found = new_observation()
 
     def fail(self, case: SelftestCase, operation: Callable[[], object]) -> NoReturn:

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import ClassVar
 
-from ...protocol.reports.position import BatchCount, DataStage
+from ...protocol.reports.position import BatchCount, DataPhase
 
 
 @dataclass
@@ -15,11 +15,11 @@ class BatchCounter:
 
     read: int = 0
     skipped: int = 0
-    stage: DataStage = DataStage.READING
+    phase: DataPhase = DataPhase.READING
 
     def note_batches(self, count: int) -> None:
         self.read += count
-        self.stage = DataStage.READING
+        self.phase = DataPhase.READING
 
     def __enter__(self) -> None:
         BatchCounter.current = self
@@ -33,4 +33,4 @@ def count_batches() -> BatchCount | None:
     counter = BatchCounter.current
     if counter is None:
         return None
-    return BatchCount(counter.read, counter.skipped, counter.stage)
+    return BatchCount(counter.read, counter.skipped, counter.phase)

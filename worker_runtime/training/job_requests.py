@@ -20,7 +20,7 @@ from ...protocol.control.script_requests import (
     PlannedSteps,
     RestartRequest,
     ScriptSettings,
-    TrainingStage,
+    TrainingPhase,
 )
 from ...protocol.errors import PerdureError
 from ...protocol.host.files import free_space
@@ -39,7 +39,7 @@ _Request = (
     | OwnCheckpointsDeclared
     | CommandLimits
     | PlannedSteps
-    | TrainingStage
+    | TrainingPhase
     | InexactResumes
     | LogLine
 )
@@ -170,9 +170,9 @@ def report_last_step(step: int) -> None:
     _send_if_supervised(PlannedSteps(_round(), step))
 
 
-def report_training_stage(*, has_ended: bool, step: int = -1, may_be_training: bool = False) -> None:
+def report_training_phase(*, has_ended: bool, step: int = -1, may_be_training: bool = False) -> None:
     """Report that the training has begun or ended, so that the job notices a restart that skips the rest of it."""
-    _send_if_supervised(TrainingStage(_round(), has_ended, index(step), may_be_training))
+    _send_if_supervised(TrainingPhase(_round(), has_ended, index(step), may_be_training))
 
 
 def report_inexact_resumes(reason: str) -> None:

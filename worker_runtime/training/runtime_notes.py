@@ -13,7 +13,7 @@ from .job_requests import (
     report_added_checkpoint,
     report_inexact_resumes,
     report_last_step,
-    report_training_stage,
+    report_training_phase,
     report_warning,
 )
 
@@ -35,7 +35,7 @@ __all__ = [
     "report_added_checkpoint",
     "report_inexact_resumes",
     "report_last_step",
-    "report_training_stage",
+    "report_training_phase",
     "report_warning",
     "request_relaunch",
     "restartable",

@@ -21,7 +21,7 @@ from ....protocol.checkpoints import (
 )
 from ....protocol.control.rank_orders import RankOrders
 from ....protocol.exit_codes import ExitCode
-from ....protocol.messages.controller_agent import Directive, Kill, Phase, Stage
+from ....protocol.messages.controller_agent import Directive, Kill, Phase, SlotPhase
 from ....protocol.names import NO_ROUND
 from ....protocol.training import TrainingRecord
 from ..saves.orders import first_rank
@@ -294,7 +294,7 @@ def _with_slot_orders(directive: Directive, round: RoundState, agent: AgentRecor
             timeout=record.kill_timeout,
         )
         for record in slots
-        if record.condemned and record.state.stage is not Stage.GONE
+        if record.condemned and record.state.phase is not SlotPhase.GONE
     )
     generations = {record.slot: record.wanted for record in slots if record.wanted > record.state.generation}
     ranks = {record.slot: record.start_rank for record in slots if record.start_rank is not None}

@@ -13,7 +13,7 @@ from ....protocol.faults import DEVICE_FAULT, DYING, ExpiredTimeout, Fault, Faul
 from ....protocol.log_events.faults import FaultEvent, KilledEvent, SlotGoneEvent
 from ....protocol.log_events.job import ProgramEvent
 from ....protocol.log_events.processes import AgentStatusEvent
-from ....protocol.messages.controller_agent import Activity, ExitRecord, SlotState, Stage
+from ....protocol.messages.controller_agent import Activity, ExitRecord, SlotPhase, SlotState
 from ....protocol.names import NO_ROUND
 from ....protocol.reports.checked_step import PEER_REJECTED, REJECTED
 from ....protocol.reports.debugger import DebuggerState
@@ -31,8 +31,8 @@ NEVER_BEGAN = frozenset({2, 126, 127})
 """The exit codes of a script with bad arguments and of a command that cannot be run."""
 
 # Aliases for code that runs per rank and round, because enum member lookup is slow in Python 3.11.
-_GATE = Stage.GATE
-_RUNNING = Stage.RUNNING
+_AT_BARRIER = SlotPhase.AT_BARRIER
+_RUNNING = SlotPhase.RUNNING
 _SPENT = Reuse.SPENT
 _READY = SlotStatus.READY
 _INSIDE = SlotStatus.INSIDE
@@ -77,16 +77,16 @@ def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState])
             or state.debugger is not record.state.debugger
             or (state.resume_check is not None and state.resume_check != record.state.resume_check)
             or not (state.fault is None and state.position is None and state.checked is None)
-            or (state.stage is _RUNNING and (state.passed is not None or state.can_rescue or state.rescue is not None))
+            or (state.phase is _RUNNING and (state.passed is not None or state.can_rescue or state.rescue is not None))
         ):
             _record_slot(job, agent, state)
-        elif state.stage is _GATE and record.standing is _INSIDE:
+        elif state.phase is _AT_BARRIER and record.standing is _INSIDE:
             record.state = state
             record.standing = _READY
             record.left_round = state.round
             census.ready += 1
             round.to_settle.discard(record.rank)
-        elif state.stage is _RUNNING and record.standing is _READY:
+        elif state.phase is _RUNNING and record.standing is _READY:
             record.state = state
             record.standing = _INSIDE
             record.left_round = NO_ROUND
@@ -112,7 +112,7 @@ def _record_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
     if state.step > budget.furthest_step and state.round >= budget.counts_from:
         budget.furthest_step = state.step
         budget.sound = True
-    if record.ready_since is None and state.stage is _GATE:
+    if record.ready_since is None and state.phase is _AT_BARRIER:
         record.ready_since = job.now
     if state.has_own_group and not job.script.has_own_group:
         job.script.has_own_group = True
@@ -138,7 +138,7 @@ def _record_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
         results.record_checks(job, record, state.checked)
     if state.fault is not None:
         _record_fault(job, record, state.fault)
-    if state.stage is Stage.GONE:
+    if state.phase is SlotPhase.GONE:
         assert state.exit is not None, "a slot that is GONE has an exit record"
         _record_exit(job, record, state.exit)
 
@@ -158,7 +158,7 @@ def _updated(job: JobState, agent: AgentRecord, state: SlotState) -> SlotRecord 
     # The rest concerns a process that was taken for an unmodified script, and has turned out not to be one.
     if not before.plain or state.plain or state.generation != before.generation:
         return record
-    if state.stage in (_GATE, _RUNNING) and job.unmodified_script is not False:
+    if state.phase in (_AT_BARRIER, _RUNNING) and job.unmodified_script is not False:
         job.unmodified_script = False  # an agent that has only hot spares cannot see this by itself
         job.touch_all()
     if _ends_during_adoption(job, record):
@@ -171,7 +171,7 @@ def _ends_during_adoption(job: JobState, record: SlotRecord) -> bool:
     state = record.state
     if record.rank is None or state.round != NO_ROUND:
         return False
-    if state.stage is Stage.DYING or (state.exit is not None and state.exit.code == 0):
+    if state.phase is SlotPhase.DYING or (state.exit is not None and state.exit.code == 0):
         record.state = replace(state, plain=True)
         if state.exit is not None:
             job.round.to_enter.discard(record.rank)
@@ -189,9 +189,9 @@ def _pass_barriers(round: RoundState, record: SlotRecord) -> None:
         return
     if record.left_round >= round.index:
         round.to_settle.discard(rank)
-    if state.round == round.index and state.stage in (Stage.RUNNING, Stage.RETURNED):
+    if state.round == round.index and state.phase in (SlotPhase.RUNNING, SlotPhase.RETURNED):
         round.to_enter.discard(rank)
-        if state.stage is Stage.RETURNED:
+        if state.phase is SlotPhase.RETURNED:
             round.to_return.discard(rank)
             if state.exit_code is not None:
                 round.exited.add(rank)
@@ -256,7 +256,7 @@ def _record_position(job: JobState, record: SlotRecord) -> None:
         return
     if state.position is not None and state.round == round.index:
         round.hang.positions[rank] = state.position.within(rank, round.size)
-    if round.hang.to_locate and (state.position is not None or state.stage is not Stage.RUNNING):
+    if round.hang.to_locate and (state.position is not None or state.phase is not SlotPhase.RUNNING):
         round.hang.to_locate.discard(rank)
 
 
@@ -281,19 +281,19 @@ def _record_fault(job: JobState, record: SlotRecord, fault: Fault) -> None:
     """Add the fault that a rank has reported to the round's findings, if it belongs to this round."""
     round = job.round
     rank = record.rank
-    stage = record.state.stage
+    phase = record.state.phase
     if rank is None or fault.generation != record.state.generation:
         return
     if job.phase in ENDING and job.closed is round and is_bare_death(fault):
         return  # the rank exits because the job ends, which must not replace the root cause of the last round
-    if stage is Stage.DYING and rank in round.to_enter and fault.round < round.index:
+    if phase is SlotPhase.DYING and rank in round.to_enter and fault.round < round.index:
         # The process is dying before it entered this round. Its reported fault belongs to the previous round.
         fault = Fault(
             fault.slot, fault.generation, round.index, FaultKind.SIGNAL, DYING, step=fault.step, entered=fault.entered
         )
     if fault.round == round.index:
         job.budget.recovery.note(fault, rank)
-        _add_finding(job, round, record, fault, answered=stage is Stage.GATE, level=_level_of(round, fault))
+        _add_finding(job, round, record, fault, answered=phase is SlotPhase.AT_BARRIER, level=_level_of(round, fault))
 
 
 def _level_of(round: RoundState, fault: Fault) -> str:
@@ -557,7 +557,7 @@ def lose_slots(
     for record in records:
         state = record.state
         rank = record.rank
-        if rank is None or state.stage is Stage.GONE:
+        if rank is None or state.phase is SlotPhase.GONE:
             continue
         round.to_settle.discard(rank)
         fault = Fault(

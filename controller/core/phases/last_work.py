@@ -23,7 +23,7 @@ from ..saves.after_fault import write_policy
 from ..saves.tiers import final_choice, final_copy
 from ..saves.tracking import outcomes
 from ..state import wording
-from ..state.final_copy import CopyStage
+from ..state.final_copy import CopyPhase
 from ..state.job_state import STOP_GRACE_S, JobState
 from ..state.phase import Timer
 from ..state.saves import CheckpointRecord, TierState
@@ -32,26 +32,26 @@ from ..state.saves import CheckpointRecord, TierState
 def advance(job: JobState) -> bool:
     """Begin, supervise or end the final copy. Return whether the job has changed."""
     copy = job.final_copy
-    if copy.stage is CopyStage.UNDECIDED:
+    if copy.phase is CopyPhase.UNDECIDED:
         return _decide(job)
     record = copy.record
     if record is None or not copy.is_active:
         return False
     if job.code in final_choice.NO_COPY_CODES:
         copy.fail(f"the job ends with code {job.code}")
-    if copy.stage is CopyStage.COPYING:
+    if copy.phase is CopyPhase.COPYING:
         final_copy.reassign_lost(job, record)
     until, limit = _deadline(job)
     if job.now >= until:
         copy.fail(f"{awaited(job)} did not finish {limit}")
 
     is_committing = record.durable.state in (TierState.QUEUED, TierState.COMMITTING)
-    if copy.stage is CopyStage.COMMITTING and is_committing and not job.roster.agents_not_lost():
+    if copy.phase is CopyPhase.COMMITTING and is_committing and not job.roster.agents_not_lost():
         copy.fail("no agent is left to commit it")
-    if copy.failure is not None or (copy.stage is CopyStage.COMMITTING and not is_committing):
+    if copy.failure is not None or (copy.phase is CopyPhase.COMMITTING and not is_committing):
         _end(job, record)
         return True
-    if copy.stage is CopyStage.CLEARING and not retention.is_being_deleted(job, record.save, Tier.DURABLE):
+    if copy.phase is CopyPhase.CLEARING and not retention.is_being_deleted(job, record.save, Tier.DURABLE):
         final_copy.order_all(job, record)
         return True
     _log_progress(job, record)
@@ -67,12 +67,12 @@ def _decide(job: JobState) -> bool:
         return True
     if job.saves.carried:
         return False
-    copy.stage = CopyStage.OVER
+    copy.phase = CopyPhase.OVER
     if may_copy:
         copy.record = final_choice.choose(job)
     if copy.record is None or copy.failure is not None:
         return False
-    copy.stage = CopyStage.CLEARING
+    copy.phase = CopyPhase.CLEARING
     copy.began = job.now
     step = copy.record.step
     text = f"copying step {step} from the local tier to {job.settings.save} before the job ends"
@@ -98,9 +98,9 @@ def _deadline(job: JobState) -> tuple[float, str]:
 def awaited(job: JobState) -> str:
     """Name what the active copy waits for."""
     copy = job.final_copy
-    if copy.stage is CopyStage.CLEARING:
+    if copy.phase is CopyPhase.CLEARING:
         return "the deletion of its failed write"
-    if copy.stage is CopyStage.COMMITTING:
+    if copy.phase is CopyPhase.COMMITTING:
         return "the commit"
     return f"the copies on {wording.listing(sorted({job.roster.agents[name].node for name in copy.orders}))}"
 
@@ -119,9 +119,9 @@ def _log_progress(job: JobState, record: CheckpointRecord) -> None:
 def _end(job: JobState, record: CheckpointRecord) -> None:
     """Let the agents exit. An ordered commit remains, because it may succeed while they do."""
     copy = job.final_copy
-    if copy.stage is CopyStage.COPYING:
+    if copy.phase is CopyPhase.COPYING:
         retention.drop(job, record, Tier.DURABLE)
-    copy.stage = CopyStage.OVER
+    copy.phase = CopyPhase.OVER
     copy.orders = {}
     if _is_stored(job, record) and record.function == job.function_of(job.save_id(0)):
         # A stop requires this step of the current round, although an earlier round may have saved it.

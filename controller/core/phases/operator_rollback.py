@@ -31,7 +31,7 @@ from ..saves.trust import quarantine
 from ..state import wording
 from ..state.blame import RootCause
 from ..state.job_state import JobState
-from ..state.operator import PendingRequest, RequestStage
+from ..state.operator import PendingRequest, RequestPhase
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
 from ..state.roster import is_inside
 from ..state.saves import CheckpointRecord, Suspicions, age_of
@@ -44,12 +44,12 @@ SLOWEST_READ = 10_000_000
 
 def advance(job: JobState, pending: PendingRequest) -> bool:
     """Take the rollback's next step, if any. Return whether something has changed."""
-    match pending.stage:
-        case RequestStage.QUEUED if not pending.is_applied:
+    match pending.phase:
+        case RequestPhase.QUEUED if not pending.is_applied:
             return _leave_queue(job, pending)
-        case RequestStage.RESTARTING:
+        case RequestPhase.RESTARTING:
             return _follow_round(job, pending)
-        case RequestStage.RECORDING:
+        case RequestPhase.RECORDING:
             return _confirm_record(job, pending)
         case _:  # the ranks verify the checkpoint, or the rollback has happened and needs a new one
             return requested_steps.advance(job, pending)
@@ -105,7 +105,7 @@ def _have_verified(job: JobState, pending: PendingRequest, base: CheckpointRecor
     is_local = base.local_is_good(job.daemons.reachable())
     checkpoint = Resume(base.save, base.world_size, durable=base.durable_is_good, local=is_local, directory=directory)
     requested_steps.put_question(job, StepQuestion(0, verifies=checkpoint))
-    pending.move_to(RequestStage.CHECKING)
+    pending.move_to(RequestPhase.CHECKING)
     pending.wait(job.now, _read_limit_s(job, base))
     return True
 
@@ -183,7 +183,7 @@ def _roll_back(job: JobState, pending: PendingRequest, base: SaveId) -> None:
     job.budget.go_back(base.step, next_round)
     job.retries.go_back()
     pending.first_save = SaveId(base.step, job.attempt_id, next_round)
-    pending.move_to(RequestStage.RESTARTING)
+    pending.move_to(RequestPhase.RESTARTING)
     pending.wait(job.now, job.settings.barrier_timeout + job.settings.startup_timeout + read_s)
     job.log(RollbackEvent(f"{pending.title}: abandoning all steps after step {base.step}", step=base.step))
     job.touch_all()
@@ -266,10 +266,10 @@ def _take_effect(job: JobState, pending: PendingRequest) -> None:
         return
     pending.note_applied(f"{done}, and round {round.index} {plan.text}")
     if pending.needs_checkpoint:
-        pending.move_to(RequestStage.QUEUED)
+        pending.move_to(RequestPhase.QUEUED)
     else:
         job.training.revise(rollback.take_effect(record))
-        pending.move_to(RequestStage.RECORDING)
+        pending.move_to(RequestPhase.RECORDING)
     pending.wait(job.now, job.settings.save_timeout)
     pending.scan = None
     job.operator.search = None

@@ -121,8 +121,8 @@ def _keep_earlier_checkpoint(job: JobState) -> None:
 
 
 def _is_training(job: JobState) -> bool:
-    stage = job.script.stage
-    has_finished = stage.round == job.round.index and stage.is_after_loop
+    phase = job.script.phase
+    has_finished = phase.round == job.round.index and phase.is_after_loop
     return job.phase is JobPhase.RUNNING and job.round.times.entered is not None and not has_finished
 
 

@@ -6,7 +6,7 @@ phase ends.
 
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import LastCommitLateEvent
-from ....protocol.messages.controller_agent import Stage
+from ....protocol.messages.controller_agent import SlotPhase
 from ..policies.requests import directory_move
 from ..policies.stops import stopping
 from ..saves import orders
@@ -49,7 +49,7 @@ def end_when_all_exited(job: JobState) -> bool:
     else:
         job.completes_training = True
     if launches.has_run_no_step(job):
-        reason += f", but no step ran: the training had already ended at step {job.script.stage.step}"
+        reason += f", but no step ran: the training had already ended at step {job.script.phase.step}"
     return job.end(*final_choice.checked_end(job, reason))
 
 
@@ -58,8 +58,8 @@ def _was_cut_off(job: JobState, record: SlotRecord) -> bool:
     state = record.state
     if not record.agent.lost or record.condemned:
         return False
-    returned = state.stage is Stage.RETURNED and state.round == job.round.index
-    return returned or (state.stage is Stage.OUTSIDE and state.functions >= job.completed)
+    returned = state.phase is SlotPhase.RETURNED and state.round == job.round.index
+    return returned or (state.phase is SlotPhase.OUTSIDE and state.functions >= job.completed)
 
 
 def _awaits_last_checkpoints(job: JobState) -> bool:

@@ -22,7 +22,7 @@ from ..saves import retention
 from ..saves.tracking import outcomes, progress
 from ..state import wording
 from ..state.job_state import JobState
-from ..state.operator import PendingRequest, RequestStage
+from ..state.operator import PendingRequest, RequestPhase
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase
 from ..state.roster import SlotRecord
 from ..state.storage import RoundAndStep
@@ -63,10 +63,10 @@ def change_at_once(job: JobState, pending: PendingRequest) -> bool:
 
 def advance(job: JobState, pending: PendingRequest) -> bool:
     """Take the request's next step, if any. Return whether something has changed."""
-    match pending.stage:
-        case RequestStage.CHECKING | RequestStage.AGREEING:
+    match pending.phase:
+        case RequestPhase.CHECKING | RequestPhase.AGREEING:
             return _collect_answers(job, pending)
-        case RequestStage.SAVING:
+        case RequestPhase.SAVING:
             return _follow_checkpoint(job, pending)
         case _:
             return _leave_queue(job, pending)
@@ -114,11 +114,11 @@ def _ask(job: JobState, pending: PendingRequest) -> None:
     if isinstance(directory, str) and directory and not pending.real_path:
         sizes = (record.durable.nbytes for record in reversed(job.saves.records.values()) if record.durable_is_good)
         put_question(job, StepQuestion(0, directory, next(sizes, 0), directory_move.is_own(job, directory)))
-        pending.move_to(RequestStage.CHECKING)
+        pending.move_to(RequestPhase.CHECKING)
         pending.wait(job.now, CHECK_S)
     else:
         put_question(job, StepQuestion(0))
-        pending.move_to(RequestStage.AGREEING)
+        pending.move_to(RequestPhase.AGREEING)
         pending.wait(job.now, ANSWER_S)
 
 
@@ -137,7 +137,7 @@ def _collect_answers(job: JobState, pending: PendingRequest) -> bool:
     """Close the request's question once all ranks have answered, its time is up, or the round is over."""
     question = job.round.orders.question
     if question is None:  # the round that was asked has been replaced
-        pending.move_to(RequestStage.QUEUED)
+        pending.move_to(RequestPhase.QUEUED)
         return True
     is_running = job.phase in IN_THE_FUNCTION
     if is_running and job.now < pending.until and job.roster.has_any(owes_an_answer, question.number):
@@ -155,13 +155,13 @@ def _collect_answers(job: JobState, pending: PendingRequest) -> bool:
             answers[rank] = answer
     if len(answers) < job.round.size:
         return _fail_for_silence(job, pending, question, job.round.assignments.keys() - answers.keys())
-    if pending.stage is RequestStage.CHECKING:
+    if pending.phase is RequestPhase.CHECKING:
         return _take_check(job, pending, question, answers)
     return _order(job, pending, question, list(answers.values()))
 
 
 def _requeue(job: JobState, pending: PendingRequest) -> None:
-    pending.move_to(RequestStage.QUEUED)
+    pending.move_to(RequestPhase.QUEUED)
     pending.wait(job.now, job.settings.save_timeout)
 
 
@@ -233,7 +233,7 @@ def _order(job: JobState, pending: PendingRequest, question: StepQuestion, answe
         later = "the trainer decides when to save, and later attempts inherit save once a checkpoint is committed there"
         return job.conclude(pending, text=f"{pending.changes}; {later}")
     pending.first_save = first
-    pending.move_to(RequestStage.SAVING)
+    pending.move_to(RequestPhase.SAVING)
     return True
 
 

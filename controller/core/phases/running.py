@@ -164,8 +164,8 @@ def complete_when_all_returned(job: JobState) -> bool:
 
 def _has_skipped_training(job: JobState) -> bool:
     """Whether the ranks have returned before the loop of a training that an earlier round has left unfinished."""
-    stage = job.script.stage
-    if stage.has_ended or not job.budget.first_round <= stage.round < job.round.index:
+    phase = job.script.phase
+    if phase.has_ended or not job.budget.first_round <= phase.round < job.round.index:
         return False
     # This round's report may still be on its way. But a loop reports a step even if it has none left to run.
     return job.round.highest_step() < 0
@@ -173,7 +173,7 @@ def _has_skipped_training(job: JobState) -> bool:
 
 def _describe_skipped_training(job: JobState) -> str:
     return (
-        f"the training that round {job.script.stage.round} has begun is not finished, but round {job.round.index} has "
+        f"the training that round {job.script.phase.round} has begun is not finished, but round {job.round.index} has "
         "ended before its loop: each restart repeats the set-up, so let the set-up continue if it finds its own output"
     )
 

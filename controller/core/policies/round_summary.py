@@ -16,14 +16,14 @@ from ..state.round import RoundState
 
 NO_CHECKPOINT = "perdure has no complete checkpoint"
 
-_STAGES = {
+_PHASES = {
     "abort_ms": "to stop the ranks",
     "respawn_ms": "to start processes",
     "backoff_ms": "of delay after repeated faults",
     "checkpoint_ms": "waiting for a checkpoint",
     "enter_ms": "to start the round",
 }
-"""What the job does in each stage of `phase_times`."""
+"""What the job does in each phase of `phase_times`."""
 
 
 def log_running(job: JobState) -> None:
@@ -188,7 +188,7 @@ def world(old: RoundState, new: RoundState, reserves: int) -> str:
 
 
 def phase_times(old: RoundState, new: RoundState) -> dict[str, float | None]:
-    """Return the milliseconds of each stage from the first fault until all ranks run again; empty after a failover."""
+    """Return the milliseconds of each phase from the first fault until all ranks run again; empty after a failover."""
     if old.times.untimed or new.times.untimed:
         return {}
     manned = old.times.quiesced if old.times.staffed is None else old.times.staffed
@@ -198,18 +198,18 @@ def phase_times(old: RoundState, new: RoundState) -> dict[str, float | None]:
         "respawn_ms": wording.milliseconds(old.times.quiesced, manned),
         "backoff_ms": wording.milliseconds(manned, new.times.planned if waited is None else waited),
         **({} if waited is None else {"checkpoint_ms": wording.milliseconds(waited, new.times.planned)}),
-        "plan_ms": wording.milliseconds(old.times.quiesced, new.times.planned),  # the sum of the three stages above
+        "plan_ms": wording.milliseconds(old.times.quiesced, new.times.planned),  # the sum of the three phases above
         "enter_ms": wording.milliseconds(new.times.planned, new.times.entered),
         "total_ms": wording.milliseconds(old.times.fault, new.times.entered),
     }
 
 
 def timing(phases: dict[str, float | None]) -> str:
-    """Format the stages that took time: `9.0 ms (6.2 ms to stop the ranks, 2.8 ms to start the round)`."""
+    """Format the phases that took time: `9.0 ms (6.2 ms to stop the ranks, 2.8 ms to start the round)`."""
     if not phases:
         return "not timed because of a controller failover"
-    stages = ", ".join(f"{phases[key]} ms {purpose}" for key, purpose in _STAGES.items() if phases.get(key))
-    details = f" ({stages})" if stages else ""
+    durations = ", ".join(f"{phases[key]} ms {purpose}" for key, purpose in _PHASES.items() if phases.get(key))
+    details = f" ({durations})" if durations else ""
     if phases["total_ms"] is None:
         return f"ended before all ranks had entered{details}"
     return f"{phases['total_ms']} ms{details}"

@@ -7,7 +7,7 @@ abandoned (`rollback.py`). If a job saved lower steps without a recorded rollbac
 
 Each resilient function counts its own steps, so it resumes only from its own checkpoints, of this job or an earlier
 one. It ignores those that are older than the results of the preceding functions, which have been retrained since.
-`stages.py` has the exception: functions that continue one another.
+`later_functions.py` has the exception: functions that continue one another.
 """
 
 from collections.abc import Mapping
@@ -32,7 +32,7 @@ from ..state.resume_plan import ResumePlan
 from ..state.roster import SlotRecord
 from ..state.saves import Age, CheckpointRecord, age_of
 from .after_fault import carried_writes
-from .resume import locations, partial_checkpoints, rollback, stages
+from .resume import later_functions, locations, partial_checkpoints, rollback
 
 
 class NoCheckpoint(Exception):
@@ -51,7 +51,7 @@ def choose(job: JobState, assignments: Mapping[int, SlotRecord], *, first: bool)
     """
     if job.completed and job.round.index + 1 == job.budget.first_round:
         _note_result(job)
-        stages.note_directory(job)
+        later_functions.note_directory(job)
     allowed = _allowed(job, first=first)
     rollback_step = rollback.wanted_step(job) if first else None
     for record in _best_first(job, allowed):
@@ -239,7 +239,7 @@ def _allowed(job: JobState, *, first: bool) -> list[CheckpointRecord]:
         own = [record for record in own if record.age > base_age]
 
     def is_allowed(record: CheckpointRecord) -> bool:
-        if not stages.is_current(job, record):
+        if not later_functions.is_current(job, record):
             return False
         if wanted_step is not None and first:
             return record.step == wanted_step
@@ -247,7 +247,7 @@ def _allowed(job: JobState, *, first: bool) -> list[CheckpointRecord]:
             return False
         return wanted_step is None or record.step == wanted_step or record.save.attempt_id == job.attempt_id
 
-    return [record for record in (*own, *stages.shared_checkpoints(job)) if is_allowed(record)]
+    return [record for record in (*own, *later_functions.shared_checkpoints(job)) if is_allowed(record)]
 
 
 def _note_result(job: JobState) -> None:

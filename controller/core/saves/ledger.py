@@ -30,7 +30,7 @@ from ....protocol.log_events.checkpoints import (
 from ..state import wording
 from ..state.events import InventoryReceived, SavesReported
 from ..state.job_state import JobState
-from ..state.operator import RequestStage
+from ..state.operator import RequestPhase
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
 from ..state.saves import CheckpointKind, CheckpointRecord, PendingCommit, TierState
@@ -538,7 +538,7 @@ def _mark_if_asked_to_keep(job: JobState, record: CheckpointRecord) -> None:
     """Exempt the first checkpoint from retention that fulfils a `perdure checkpoint --keep`."""
     save = record.save
     for pending in job.operator.pending:
-        if not pending.request.keeps or pending.stage is not RequestStage.SAVING or pending.kept is not None:
+        if not pending.request.keeps or pending.phase is not RequestPhase.SAVING or pending.kept is not None:
             continue
         first = pending.first_save
         if (save.attempt_id, save.round) == (first.attempt_id, first.round) and save.step >= first.step:

@@ -9,7 +9,7 @@ from ....protocol.names import AgentName
 from .saves import CheckpointRecord
 
 
-class CopyStage(Enum):
+class CopyPhase(Enum):
     UNDECIDED = auto()
     """The job has not begun to end, or still waits for its writer processes."""
     CLEARING = auto()
@@ -20,13 +20,13 @@ class CopyStage(Enum):
     """The copy is committed, has failed, or was not needed."""
 
 
-_ACTIVE = frozenset({CopyStage.CLEARING, CopyStage.COPYING, CopyStage.COMMITTING})
+_ACTIVE = frozenset({CopyPhase.CLEARING, CopyPhase.COPYING, CopyPhase.COMMITTING})
 
 
 class FinalCopy(msgspec.Struct):
     """See `phases/last_work.py` for the rules. Times are on the controller's clock."""
 
-    stage: CopyStage = CopyStage.UNDECIDED
+    phase: CopyPhase = CopyPhase.UNDECIDED
     record: CheckpointRecord | None = None
     """The checkpoint that `save` lacks."""
     orders: dict[AgentName, dict[int, CopyShard]] = {}
@@ -48,7 +48,7 @@ class FinalCopy(msgspec.Struct):
 
     @property
     def is_active(self) -> bool:
-        return self.stage in _ACTIVE
+        return self.phase in _ACTIVE
 
     def fail(self, why: str) -> None:
         if self.failure is None:

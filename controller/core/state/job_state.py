@@ -151,7 +151,7 @@ class StopState(msgspec.Struct):
     """Ranks that are blocked in a repeated call of `should_stop`; see `policies/stops/parked_ranks.py`."""
     repeats: int = 0
     """How many repeated calls of `should_stop` return without blocking."""
-    park_stage: int = 0
+    park_phase: int = 0
     tentative: TentativeRestart | None = None
     """Set while the planned restart can be called off; see `phases/tentative_restart.py`."""
     operators: list[str] = []

@@ -14,8 +14,8 @@ from .commands import Answer
 from .phase import IllegalTransition
 
 
-class RequestStage(str, Enum):
-    """What an operator's request waits for. It can be concluded in any stage.
+class RequestPhase(str, Enum):
+    """What an operator's request waits for. It can be concluded in any phase.
 
     checkpoint, set:   QUEUED -> AGREEING -> SAVING
     set save=...:      QUEUED -> CHECKING -> QUEUED -> AGREEING -> SAVING
@@ -23,7 +23,7 @@ class RequestStage(str, Enum):
     """
 
     QUEUED = "queued"
-    """It waits until the job can take its next step. A fault returns a request for a checkpoint to this stage."""
+    """It waits until the job can take its next step. A fault returns a request for a checkpoint to this phase."""
     CHECKING = "checking"
     """The ranks are checking a new directory, or the checkpoint of a rollback."""
     AGREEING = "agreeing"
@@ -36,13 +36,13 @@ class RequestStage(str, Enum):
     """They have finished it, and no scan has yet found the rollback in the training's record."""
 
 
-REQUEST_TRANSITIONS: dict[RequestStage, set[RequestStage]] = {
-    RequestStage.QUEUED: {RequestStage.CHECKING, RequestStage.AGREEING, RequestStage.RESTARTING},
-    RequestStage.CHECKING: {RequestStage.QUEUED},
-    RequestStage.AGREEING: {RequestStage.QUEUED, RequestStage.SAVING},
-    RequestStage.SAVING: {RequestStage.QUEUED},
-    RequestStage.RESTARTING: {RequestStage.QUEUED, RequestStage.RECORDING},
-    RequestStage.RECORDING: set(),
+REQUEST_TRANSITIONS: dict[RequestPhase, set[RequestPhase]] = {
+    RequestPhase.QUEUED: {RequestPhase.CHECKING, RequestPhase.AGREEING, RequestPhase.RESTARTING},
+    RequestPhase.CHECKING: {RequestPhase.QUEUED},
+    RequestPhase.AGREEING: {RequestPhase.QUEUED, RequestPhase.SAVING},
+    RequestPhase.SAVING: {RequestPhase.QUEUED},
+    RequestPhase.RESTARTING: {RequestPhase.QUEUED, RequestPhase.RECORDING},
+    RequestPhase.RECORDING: set(),
 }
 
 _NOT_AGREED = SaveId(-1, -1, -1)
@@ -57,7 +57,7 @@ class PendingRequest:
     """The command and its user, for the log."""
     is_automatic: bool = False
     """Whether the job has made the request itself, for a failing GPU, so that no command waits for the outcome."""
-    stage: RequestStage = RequestStage.QUEUED
+    phase: RequestPhase = RequestPhase.QUEUED
     """Change it only with `move_to`."""
     limit_s: float = 0.0
     until: float = 0.0
@@ -79,11 +79,11 @@ class PendingRequest:
     kept: SaveId | None = None
     """The checkpoint that is being committed with the mark to keep it."""
 
-    def move_to(self, stage: RequestStage) -> None:
-        """Set the request's stage. Raise IllegalTransition, a bug, if that change is forbidden."""
-        if stage not in REQUEST_TRANSITIONS[self.stage]:
-            raise IllegalTransition(f"a request cannot go from {self.stage.value} to {stage.value}")
-        self.stage = stage
+    def move_to(self, phase: RequestPhase) -> None:
+        """Set the request's phase. Raise IllegalTransition, a bug, if that change is forbidden."""
+        if phase not in REQUEST_TRANSITIONS[self.phase]:
+            raise IllegalTransition(f"a request cannot go from {self.phase.value} to {phase.value}")
+        self.phase = phase
 
     def note_applied(self, changes: str) -> None:
         """Record that the request's settings or its rollback are in effect, as described by `changes`."""
@@ -116,7 +116,7 @@ class OperatorState(msgspec.Struct):
     @property
     def tentative_rollback(self) -> PendingRequest | None:
         """The rollback that can still be undone, if any."""
-        return next((pending for pending in self.pending if pending.stage is RequestStage.RESTARTING), None)
+        return next((pending for pending in self.pending if pending.phase is RequestPhase.RESTARTING), None)
 
     def restart_waits(self, now: float) -> None:
         for pending in self.pending:

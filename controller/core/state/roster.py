@@ -11,7 +11,7 @@ from functools import cached_property
 
 from ....protocol.faults import RECOVERY_FAILED, ExpiredTimeout, FaultKind
 from ....protocol.host.process_id import ProcessId
-from ....protocol.messages.controller_agent import Hello, SlotState, Stage
+from ....protocol.messages.controller_agent import Hello, SlotPhase, SlotState
 from ....protocol.names import NO_ROUND, AgentName, Slot
 from ....protocol.reports.node_health import HealthFinding, NodeHealth, Problem
 from ....protocol.reports.reuse import Reuse
@@ -41,28 +41,28 @@ class SlotStatus(str, Enum):
 
 
 _STANDING = {
-    Stage.STARTING: SlotStatus.STARTING,
-    Stage.GATE: SlotStatus.READY,
-    Stage.RUNNING: SlotStatus.INSIDE,
-    Stage.RETURNED: SlotStatus.INSIDE,
-    Stage.OUTSIDE: SlotStatus.OUTSIDE,
-    Stage.DYING: SlotStatus.DYING,
-    Stage.GONE: SlotStatus.DEAD,
+    SlotPhase.STARTING: SlotStatus.STARTING,
+    SlotPhase.AT_BARRIER: SlotStatus.READY,
+    SlotPhase.RUNNING: SlotStatus.INSIDE,
+    SlotPhase.RETURNED: SlotStatus.INSIDE,
+    SlotPhase.OUTSIDE: SlotStatus.OUTSIDE,
+    SlotPhase.DYING: SlotStatus.DYING,
+    SlotPhase.GONE: SlotStatus.DEAD,
 }
-"""The standing for each stage, if none of the conditions in `standing_of` overrides it."""
+"""The standing for each phase, if none of the conditions in `standing_of` overrides it."""
 
-_ENDS = frozenset({Stage.DYING, Stage.GONE})
+_ENDS = frozenset({SlotPhase.DYING, SlotPhase.GONE})
 
 # Aliases for code that runs per rank and round, because enum member lookup is slow in Python 3.11.
-_GATE = Stage.GATE
-_GONE = Stage.GONE
+_AT_BARRIER = SlotPhase.AT_BARRIER
+_GONE = SlotPhase.GONE
 _READY = SlotStatus.READY
 
 EVERY_ROUND = sys.maxsize
 
 
-def standing_of(stage: Stage, *, lost: bool, awaited: bool, condemned: bool, unfit: bool) -> SlotStatus:
-    """Return the standing of a slot whose process has reached `stage`.
+def standing_of(phase: SlotPhase, *, lost: bool, awaited: bool, condemned: bool, unfit: bool) -> SlotStatus:
+    """Return the standing of a slot whose process has reached `phase`.
 
     lost: the slot's agent was declared lost.
     awaited: a newer process has been requested for the slot.
@@ -73,11 +73,11 @@ def standing_of(stage: Stage, *, lost: bool, awaited: bool, condemned: bool, unf
         return SlotStatus.LOST
     if awaited:
         return SlotStatus.AWAITED
-    if condemned and stage not in _ENDS:
+    if condemned and phase not in _ENDS:
         return SlotStatus.CONDEMNED
-    if unfit and stage is Stage.GATE:
+    if unfit and phase is SlotPhase.AT_BARRIER:
         return SlotStatus.UNFIT
-    return _STANDING[stage]
+    return _STANDING[phase]
 
 
 ALIVE = frozenset({SlotStatus.STARTING, SlotStatus.READY, SlotStatus.UNFIT, SlotStatus.INSIDE, SlotStatus.OUTSIDE})
@@ -235,7 +235,7 @@ class SlotRecord:
         """
         known = self.state
         if state.generation == known.generation:
-            if known.stage is _GONE or state.change < known.change:
+            if known.phase is _GONE or state.change < known.change:
                 return False
         elif state.generation < known.generation:
             return False
@@ -253,12 +253,12 @@ class SlotRecord:
         state = self.state
         agent = self.agent
         was = self.standing
-        stage = state.stage
-        # The stage of a dead process no longer shows whether it had left the function, so keep the last answer.
-        if stage not in _ENDS:
-            self.outside = stage is Stage.OUTSIDE
+        phase = state.phase
+        # The phase of a dead process no longer shows whether it had left the function, so keep the last answer.
+        if phase not in _ENDS:
+            self.outside = phase is SlotPhase.OUTSIDE
         self.standing = standing_of(
-            stage,
+            phase,
             lost=agent.lost,
             awaited=self.wanted > state.generation,
             condemned=bool(self.condemned),
@@ -269,7 +269,7 @@ class SlotRecord:
         if self.outside or self.standing not in ALIVE:
             self.left_round = EVERY_ROUND
         else:
-            self.left_round = state.round if stage is _GATE else NO_ROUND
+            self.left_round = state.round if phase is _AT_BARRIER else NO_ROUND
 
     @property
     def suspect(self) -> bool:
@@ -327,7 +327,7 @@ class SlotRecord:
 
 def has_process(record: SlotRecord) -> bool:
     """Whether the slot has a process that is not known to be dead."""
-    return record.state.stage is not Stage.GONE and not record.agent.lost
+    return record.state.phase is not SlotPhase.GONE and not record.agent.lost
 
 
 def is_inside(record: SlotRecord) -> bool:

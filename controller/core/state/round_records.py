@@ -28,7 +28,7 @@ from .verdicts import CaseKey, Verdict
 
 @dataclass(slots=True)
 class Times:
-    """When each stage of a round began; None if the round has not reached that stage."""
+    """When each phase of a round began; None if the round has not reached that phase."""
 
     planned: float
     entered: float | None = None

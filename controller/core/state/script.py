@@ -5,7 +5,7 @@ import math
 import msgspec
 
 from ....protocol.config.knobs import Value
-from ....protocol.control.script_requests import CommandLimits, InexactResumes, PlannedSteps, TrainingStage
+from ....protocol.control.script_requests import CommandLimits, InexactResumes, PlannedSteps, TrainingPhase
 from ....protocol.reports.observation import TrainingSpan
 from ....protocol.settings import Settings
 from .roster import SlotRecord
@@ -55,7 +55,7 @@ class ScriptState(msgspec.Struct):
     """The latest limits that a trainer has sent; see `JobState.command_limits`."""
     plan: PlannedSteps = msgspec.field(default_factory=PlannedSteps)
     """The latest length that a trainer has reported for its training."""
-    stage: TrainingStage = msgspec.field(default_factory=TrainingStage)
+    phase: TrainingPhase = msgspec.field(default_factory=TrainingPhase)
     """The latest report of a training's beginning or end."""
     inexact: InexactResumes = msgspec.field(default_factory=InexactResumes)
     """The latest such report."""

@@ -6,7 +6,7 @@ Every rank must be waiting for others. A rank that is blocked anywhere else is t
 from collections.abc import Mapping
 
 from ....protocol.host.grouping import grouped
-from ....protocol.reports.position import BatchCount, DataStage, Position
+from ....protocol.reports.position import BatchCount, DataPhase, Position
 from . import wording
 from .explanation import Explanation
 
@@ -22,11 +22,11 @@ def explain_uneven_data(positions: Mapping[int, Position], world_size: int) -> E
     counts = _counts_of(positions)
     if len(counts) < world_size or _joined(counts):
         return None
-    if not all(positions[rank].begun or count.stage is DataStage.LOOP_ENDED for rank, count in counts.items()):
+    if not all(positions[rank].begun or count.phase is DataPhase.LOOP_ENDED for rank, count in counts.items()):
         return None
-    reading = [rank for rank, count in counts.items() if count.stage is DataStage.READING]
+    reading = [rank for rank, count in counts.items() if count.phase is DataPhase.READING]
     most = max((counts[rank].used for rank in reading), default=0)
-    short = [rank for rank, count in counts.items() if count.stage is not DataStage.READING and count.used < most]
+    short = [rank for rank, count in counts.items() if count.phase is not DataPhase.READING and count.used < most]
     if not short:
         return None
     problem = f"{wording.ranks(short)} ran out of batches before {wording.ranks(reading)}"
@@ -52,7 +52,7 @@ def _counts_of(positions: Mapping[int, Position]) -> dict[int, BatchCount]:
 
 
 def _joined(counts: Mapping[int, BatchCount]) -> list[int]:
-    return [rank for rank, count in counts.items() if count.stage is DataStage.JOINED]
+    return [rank for rank, count in counts.items() if count.phase is DataPhase.JOINED]
 
 
 def _format_counts(counts: Mapping[int, BatchCount]) -> str:

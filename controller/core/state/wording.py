@@ -246,4 +246,4 @@ def milliseconds(start: float | None, end: float | None) -> float | None:
 
 
 def missing(records: Iterable[SlotRecord]) -> str:
-    return listing(f"{record.slot} ({record.state.stage.value})" for record in records)
+    return listing(f"{record.slot} ({record.state.phase.value})" for record in records)

@@ -1,4 +1,4 @@
-"""Routes Megatron Bridge's loads and saves to the round's checkpoints (`checkpoints/stage.py`)."""
+"""Routes Megatron Bridge's loads and saves to the round's checkpoints (`checkpoints/call.py`)."""
 
 import inspect
 import os
@@ -15,6 +15,7 @@ from ....protocol.patching.patches import Patches, argument, ignored
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.runtime_notes import timed_restore
+from ..checkpoints.call import CallCheckpoints, RoundCheckpoints
 from ..checkpoints.directory import RUN_CONFIG, save_roots
 from ..checkpoints.earlier_bridge import version_obstacle
 from ..checkpoints.fp8_state import check_before_first_step, note_fp8_state
@@ -31,7 +32,6 @@ from ..checkpoints.origin import (
     origin_of,
 )
 from ..checkpoints.ranks import from_rank_zero
-from ..checkpoints.stage import RoundCheckpoints, StageCheckpoints
 from ..checkpoints.standby_rules import StandbySupport, standby_support
 from ..checkpoints.state import WrittenState
 from ..checkpoints.versions import (
@@ -77,7 +77,7 @@ WRITER_INTERNALS = Internals(
 )
 
 
-def stage_of(config: Any, callbacks: Any) -> StageCheckpoints:
+def checkpoints_of(config: Any, callbacks: Any) -> CallCheckpoints:
     """Return the checkpoints of a call of `pretrain()` with this configuration and `CallbackManager`."""
     manager = getattr(config.checkpoint, "custom_manager_class", None)
     if manager == MANAGER:
@@ -95,7 +95,7 @@ def stage_of(config: Any, callbacks: Any) -> StageCheckpoints:
         return version_obstacle(config)
 
     support = _standby_support(config, callbacks)
-    return StageCheckpoints(config.checkpoint, choice, find_objection, support, has_peft=config.peft is not None)
+    return CallCheckpoints(config.checkpoint, choice, find_objection, support, has_peft=config.peft is not None)
 
 
 def _standby_support(config: Any, callbacks: Any) -> StandbySupport:
@@ -159,8 +159,8 @@ class Bridge(Framework):
             return f"checkpoint.{name}"
         return f"checkpoint.{name}={value}"
 
-    def origin(self, round: Round, *, stage: int, call: int) -> Origin:
-        return origin_of(self.config, stage, f"{round.attempt_id:x}/{call}", round.settings.rollback_id)
+    def origin(self, round: Round, *, repeat: int, call: int) -> Origin:
+        return origin_of(self.config, repeat, f"{round.attempt_id:x}/{call}", round.settings.rollback_id)
 
     def checkpoints_at_urls(self, current: Origin) -> list[ResumeCandidate]:
         bridge = self._bridge

@@ -34,7 +34,7 @@ from ..settings import adopt_job_settings, first_start_time, in_rounds, is_enabl
 from ..snapshots import ConfigSnapshot
 from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
 from ..world_sizes import allowed_sizes
-from .checkpointing import Bridge, stage_of
+from .checkpointing import Bridge, checkpoints_of
 
 TRAINING = "megatron.bridge.training"
 LOADERS = "megatron.bridge.data.loaders"
@@ -124,9 +124,9 @@ def _run_resiliently(
     use_jobs_paths(config.checkpoint)
     blocks = {name: getattr(config, name, None) for name in BLOCKS}
     sizes = allowed_sizes(*(getattr(config, name, None) for name in ("model", "train", "validation", "ddp", "dist")))
-    stage = stage_of(config, given.get("callback_manager"))
+    call_checkpoints = checkpoints_of(config, given.get("callback_manager"))
     fields = TrainingFields({name: getattr(config, name, None) for name in FIELDS}, config.checkpoint.save)
-    configure(script_settings(blocks) | sizes | stage.settings() | fields.settings())
+    configure(script_settings(blocks) | sizes | call_checkpoints.settings() | fields.settings())
     first_size = first_world_size()
     snapshot = ConfigSnapshot(config)
 
@@ -159,7 +159,7 @@ def _run_resiliently(
             latest.cfg = config
             latest.start_time = first_start_time(round, config.train, state.start_time)
             bridge = Bridge(latest, callbacks)
-            if checkpoints := stage.begin_round(round, bridge):
+            if checkpoints := call_checkpoints.begin_round(round, bridge):
                 bridge.connect(checkpoints, patches)
             log_features(blocks, round, checkpoints)
             finalize_config(config)

@@ -47,10 +47,10 @@ class Framework(ABC):
     # ---- loading --------------------------------------------------------------------------------------------------
 
     @abstractmethod
-    def origin(self, round: Round, *, stage: int, call: int) -> Origin:
+    def origin(self, round: Round, *, repeat: int, call: int) -> Origin:
         """Return the origin of the round's checkpoints.
 
-        stage: the number of earlier calls of `pretrain()` in the script with this `save`.
+        repeat: the number of earlier calls of `pretrain()` in the script with this `save`.
         call: the number of all earlier calls.
         """
 

@@ -135,18 +135,18 @@ def is_same_directory(one: object, other: object) -> bool:
     return bool(one and other) and os.path.realpath(str(one)) == os.path.realpath(str(other))
 
 
-def first_load_options(checkpoint: Any, stage: int, rollback_id: object = None) -> dict[str, Any]:
+def first_load_options(checkpoint: Any, repeat: int, rollback_id: object = None) -> dict[str, Any]:
     """Return the options that keep Bridge from resuming in full from `save`. Empty if there are none.
 
-    stage: the number of earlier calls of `pretrain()` in the script with this `save`.
+    repeat: the number of earlier calls of `pretrain()` in the script with this `save`.
     """
     options = {name: getattr(checkpoint, name) for name, full in FULL_LOAD.items() if getattr(checkpoint, name) != full}
     if not is_same_directory(checkpoint.load, checkpoint.save):
         options |= {name: _path_text(getattr(checkpoint, name)) for name in ("load", "pretrained_checkpoint")}
     if options and rollback_id:
         options["rollback_id"] = rollback_id
-    if options and stage:
-        options["stage"] = stage
+    if options and repeat:
+        options["stage"] = repeat
     return options
 
 
@@ -159,9 +159,9 @@ def _path_text(path: object) -> str | None:
     return os.path.normpath(str(path))
 
 
-def origin_of(config: Any, stage: int, attempt: str, rollback_id: object) -> Origin:
+def origin_of(config: Any, repeat: int, attempt: str, rollback_id: object) -> Origin:
     """Return the origin of a round's checkpoints, given Bridge's configuration before it is finalized."""
-    options = first_load_options(config.checkpoint, stage, rollback_id)
+    options = first_load_options(config.checkpoint, repeat, rollback_id)
     model = config.model
     if "load_optim" in options and "load" not in options:  # each change of the layout needs that option again
         options["layout"] = f"TP {model.tensor_model_parallel_size}, PP {model.pipeline_model_parallel_size}"

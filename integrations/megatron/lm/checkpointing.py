@@ -1,4 +1,4 @@
-"""Routes Megatron-LM's loads and saves to the round's checkpoints (`checkpoints/stage.py`).
+"""Routes Megatron-LM's loads and saves to the round's checkpoints (`checkpoints/call.py`).
 
 Every version gets the choice of a checkpoint, the fallback from a damaged one and the safe commit. perdure's writer
 needs the configuration container, the `TrainState` and the callbacks of version 0.21.
@@ -16,6 +16,7 @@ from ....protocol.patching.patches import Patches, argument, ignored, imported_v
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.runtime_notes import timed_restore
+from ..checkpoints.call import CallCheckpoints, RoundCheckpoints
 from ..checkpoints.fp8_state import check_before_first_step, note_fp8_state
 from ..checkpoints.framework import Framework
 from ..checkpoints.loads import LOCAL_MANAGER, WITHOUT_FILES
@@ -32,7 +33,6 @@ from ..checkpoints.origin import (
 )
 from ..checkpoints.ranks import from_rank_zero, refuse_resume
 from ..checkpoints.save_workers import tracking_workers
-from ..checkpoints.stage import RoundCheckpoints, StageCheckpoints
 from ..checkpoints.standby_rules import StandbySupport, standby_support
 from ..checkpoints.state import WrittenState
 from ..checkpoints.versions import unknown_option
@@ -89,7 +89,7 @@ UNCOVERED_ARGUMENTS = ("pg_collection", "next_train_iterator", "run_train_loop_w
 """The arguments of `pretrain()` for a loop with state or groups of its own, as in reinforcement learning."""
 
 
-def stage_of(config: Any, container: Any, given: Mapping[str, Any], callbacks: Any) -> StageCheckpoints:
+def checkpoints_of(config: Any, container: Any, given: Mapping[str, Any], callbacks: Any) -> CallCheckpoints:
     """Return the checkpoints of a call of `pretrain()`.
 
     config: see `Framework.config`.
@@ -120,7 +120,7 @@ def stage_of(config: Any, container: Any, given: Mapping[str, Any], callbacks: A
     else:
         is_tested = lm_release().startswith("Megatron-LM 0.21.")
         support = standby_support(config, callback=callback or _wrapped_save(), is_tested=is_tested)
-    return StageCheckpoints(config.checkpoint, choice, find_objection, support)
+    return CallCheckpoints(config.checkpoint, choice, find_objection, support)
 
 
 def _uncovered_setup(container: Any, given: Mapping[str, Any]) -> str | None:
@@ -181,10 +181,10 @@ class MegatronLM(Framework):
             return f"--{flag}"
         return f"--{flag} {value}"
 
-    def origin(self, round: Round, *, stage: int, call: int) -> Origin:
+    def origin(self, round: Round, *, repeat: int, call: int) -> Origin:
         checkpoint = self.config.checkpoint
         train = self.config.train
-        options = first_load_options(checkpoint, stage, round.settings.rollback_id)
+        options = first_load_options(checkpoint, repeat, round.settings.rollback_id)
         for name, full in MORE_FULL_LOAD.items():
             if getattr(checkpoint, name, full) != full:
                 options[name] = getattr(checkpoint, name)

@@ -28,10 +28,10 @@ from ....worker_runtime import Round
 from ....worker_runtime.training.job_requests import configure, report_detail
 from ....worker_runtime.training.runtime_notes import current_run, request_relaunch
 from ..autograd_graphs import RoundGraphs
+from ..checkpoints.call import CallCheckpoints, RoundCheckpoints
 from ..checkpoints.origin import BatchSplit, current_split, split_of
 from ..checkpoints.ranks import from_rank_zero
 from ..checkpoints.save_workers import kill_workers, schedule_async_save, tracking_workers
-from ..checkpoints.stage import RoundCheckpoints, StageCheckpoints
 from ..commands import LIVE_SETTINGS, SAVE_NOW, LoopCommands, declare_limits
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
 from ..features import log_features
@@ -41,7 +41,7 @@ from ..settings import Blocks, adopt_job_settings, first_start_time, in_rounds, 
 from ..snapshots import ConfigSnapshot, GlobalsSnapshot
 from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
 from ..world_sizes import allowed_sizes
-from .checkpointing import MegatronLM, is_frozen, stage_of
+from .checkpointing import MegatronLM, checkpoints_of, is_frozen
 from .options import TRAINING, as_bridge_config, global_variable
 
 HOOKS = (*STEP_HOOKS, *EVAL_HOOKS, *SAVE_HOOKS)
@@ -136,10 +136,10 @@ class _Pretraining:
         self._first_size = first_world_size()
         self._fields = TrainingFields({name: getattr(config, name) for name in FIELDS}, config.checkpoint.save)
         self.settings = script_settings(blocks) | self._fields.settings() | self._size_settings(arguments)
-        self._stage: StageCheckpoints | None = None
+        self._call_checkpoints: CallCheckpoints | None = None
         if not is_frozen(config):
-            self._stage = stage_of(config, self._container, given, self._callbacks)
-            self.settings |= self._stage.settings()
+            self._call_checkpoints = checkpoints_of(config, self._container, given, self._callbacks)
+            self.settings |= self._call_checkpoints.settings()
         if global_variable("_GLOBAL_TIMERS") is not None:
             self.settings["restart_mode"] = "process"
         self._snapshots = GlobalsSnapshot(TRAINING), ConfigSnapshot(self._container)
@@ -205,11 +205,11 @@ class _Pretraining:
         if config.checkpoint.async_save and not was_async:  # the launcher has turned it on
             config.checkpoint.use_persistent_ckpt_worker = True  # newer versions require that
         checkpoints = None
-        if self._stage is None:
+        if self._call_checkpoints is None:
             _leave_saves_alone(patches, round, config)
         else:
             megatron = MegatronLM(round, config, callbacks)
-            checkpoints = self._stage.begin_round(round, megatron)
+            checkpoints = self._call_checkpoints.begin_round(round, megatron)
             if checkpoints is not None:
                 megatron.connect(checkpoints, patches)
         log_features(blocks, round, checkpoints)

@@ -80,14 +80,14 @@ def test_a_node_without_the_mount_does_not_start_a_new_training():
 
 
 @pytest.mark.parametrize(("directory", "step"), [("tuned", 7), ("other", 0)])
-def test_a_later_stage_with_another_directory_starts_anew(directory, step):
-    def second_stage(job, directory):
+def test_a_later_function_with_another_directory_starts_anew(directory, step):
+    def second_function(job, directory):
         job.do(ScriptConfigured({"trainer_save_dir": directory}, ()))
         job.next_function()
         job.obey()
         return job
 
-    def first_stage(shards=()):
+    def first_function(shards=()):
         job = Attempt(None, starts=False)
         job.attach()
         job.do(ScriptConfigured({"trainer_save_dir": "base"}, ()))
@@ -98,9 +98,9 @@ def test_a_later_stage_with_another_directory_starts_anew(directory, step):
         job.obey()
         return job
 
-    job = second_stage(first_stage(), "tuned")
+    job = second_function(first_function(), "tuned")
     shards = tuple(job.save_report(job.save(7), SaveEvent.WRITTEN, LOCAL, rank, "host0", function=1) for rank in (0, 1))
-    assert [second_stage(first_stage(shards), directory).step for _ in range(2)] == [step, step]
+    assert [second_function(first_function(shards), directory).step for _ in range(2)] == [step, step]
 
 
 def earlier_release(save, attempt_id, *steps):

@@ -18,7 +18,7 @@ from perdure.controller.journal.replay import ReplayedJob
 from perdure.controller.journal.run_directory import RunDirectory
 from perdure.controller.log.logbook import Logbook
 from perdure.protocol.host.process_id import ProcessId, this_process
-from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Hello, SlotState, Stage
+from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Hello, SlotPhase, SlotState
 from perdure.protocol.run_files.endpoint import Endpoint
 from perdure.protocol.run_files.keys import create_keys
 from perdure.protocol.settings import Settings
@@ -35,7 +35,7 @@ def job(path, agents, controller=DEAD, attempt=1):
     events = [Opened("gpt", attempt, 1, len(agents), Settings())]
     for index, (host, process) in enumerate(agents):
         name = f"n{index}"
-        slots = (SlotState(f"{name}/0", 0, generation=1, stage=Stage.GATE, port=9000, change=1),)
+        slots = (SlotState(f"{name}/0", 0, generation=1, phase=SlotPhase.AT_BARRIER, port=9000, change=1),)
         events.append(Attached(Hello(PROTOCOL_VERSION, name, name, host, "127.0.0.1", index, 1, process, 0, slots)))
     memory.take(events, 0.0)
     memory.close()

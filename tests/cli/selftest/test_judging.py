@@ -9,12 +9,12 @@ from perdure.worker_runtime.selftest.records import LoggedEvent, RankObservation
 INJECTED = "9 ms; after rank 2 (n0/2): SelftestFault: injected"
 
 
-def ready(round, processes="abc", *, problems=(), numbers=(), stage="ready", devices="012"):
+def ready(round, processes="abc", *, problems=(), numbers=(), phase="ready", devices="012"):
     ranks = [
         RankObservation(name, "n0", [*problems], {"connect_s": 0.5, **dict(numbers)}, {"device": f"GPU-{device}"})
         for name, device in zip(processes, devices, strict=False)
     ]
-    return RoundRecord(round, stage, ranks)
+    return RoundRecord(round, phase, ranks)
 
 
 def recovered(round, kind="exception", rank=2, text=INJECTED):
@@ -63,7 +63,7 @@ def test_ranks_that_share_a_gpu_are_found():
 
 
 def test_a_problem_counts_for_its_own_case_only():
-    records = [ready(0), ready(1, problems=["of the first"]), ready(2), ready(2, problems=["later"], stage="armed")]
+    records = [ready(0), ready(1, problems=["of the first"]), ready(2), ready(2, problems=["later"], phase="armed")]
     assert judge_case(BY_NAME["rerun"], 1, records, [recovered(1), recovered(2)]).status == "pass"
 
 

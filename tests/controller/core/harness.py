@@ -26,7 +26,14 @@ from perdure.controller.core.state.roster import SlotStatus
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.host.process_id import ProcessId
 from perdure.protocol.host.signals import REPEAT_WINDOW_S
-from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Directive, ExitRecord, Hello, SlotState, Stage
+from perdure.protocol.messages.controller_agent import (
+    PROTOCOL_VERSION,
+    Directive,
+    ExitRecord,
+    Hello,
+    SlotPhase,
+    SlotState,
+)
 from perdure.protocol.names import AgentName, Slot, slot_name
 from perdure.protocol.reports.node_health import HealthFinding, NodeHealth
 from perdure.protocol.reports.position import Position
@@ -77,7 +84,7 @@ class CoreHarness:
             self.processes[name] = number + 1
             for index in range(slots):
                 slot = slot_name(name, index)
-                self.states[slot] = SlotState(slot, index, 1, Stage.STARTING)
+                self.states[slot] = SlotState(slot, index, 1, SlotPhase.STARTING)
         agents = len(layout) if expected is None else expected
         self.do(Opened("job", 1, 1, agents, settings, wall=wall, past=past or AttemptCarryover()))
 
@@ -139,20 +146,26 @@ class CoreHarness:
     def _reach_barrier(self, slot: str, **changes: object) -> None:
         state = self.states[slot]
         reuse = state.reuse
-        if self.is_single_use and state.stage is not Stage.GATE:
-            reuse = Reuse.SINGLE_USE if state.stage is Stage.STARTING else Reuse.SPENT
-        self.report(slot, stage=Stage.GATE, port=9000, functions=self.state.completed, reuse=reuse, **changes)
+        if self.is_single_use and state.phase is not SlotPhase.AT_BARRIER:
+            reuse = Reuse.SINGLE_USE if state.phase is SlotPhase.STARTING else Reuse.SPENT
+        self.report(slot, phase=SlotPhase.AT_BARRIER, port=9000, functions=self.state.completed, reuse=reuse, **changes)
 
     def enter(self, *slots: str) -> None:
         for slot in slots:
             self.report(
-                slot, stage=Stage.RUNNING, round=self.state.round.index, fault=None, port=0, passed=None, position=None
+                slot,
+                phase=SlotPhase.RUNNING,
+                round=self.state.round.index,
+                fault=None,
+                port=0,
+                passed=None,
+                position=None,
             )
 
     def returns(self, *slots: str, left: bool = False, exit_step: int = 0) -> None:
         """Report that the ranks have returned. `left` means that they stopped after the agreed step."""
         for slot in slots:
-            self.report(slot, stage=Stage.RETURNED, left=left, exit_step=exit_step)
+            self.report(slot, phase=SlotPhase.RETURNED, left=left, exit_step=exit_step)
 
     def fault(self, slot: str, kind: FaultKind = FaultKind.EXCEPTION, **changes: object) -> Fault:
         """Report a fault of the slot's process."""
@@ -173,12 +186,12 @@ class CoreHarness:
 
     def gone(self, slot: str, code: int = -9, **record: object) -> list[Command]:
         exit = msgspec.structs.replace(ExitRecord(code), **record)
-        return self.report(slot, stage=Stage.GONE, exit=exit)
+        return self.report(slot, phase=SlotPhase.GONE, exit=exit)
 
     def respawn(self, slot: str) -> None:
         """Start the slot's next process and bring it to the restart barrier."""
         state = self.states[slot]
-        self.states[slot] = SlotState(Slot(slot), state.index, state.generation + 1, Stage.STARTING)
+        self.states[slot] = SlotState(Slot(slot), state.index, state.generation + 1, SlotPhase.STARTING)
         self.report(slot)
         self._reach_barrier(slot)
 

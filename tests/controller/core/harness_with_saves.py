@@ -9,7 +9,7 @@ import msgspec
 from perdure.controller.core.state.events import InventoryReceived, SavesReported
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import DaemonOrders, Resume, SaveEvent, SaveId, SaveReport, Tier
-from perdure.protocol.messages.controller_agent import Phase, Stage
+from perdure.protocol.messages.controller_agent import Phase, SlotPhase
 from perdure.protocol.names import AgentName
 from perdure.protocol.settings import Settings
 
@@ -107,7 +107,7 @@ class SavingHarness(CoreHarness):
         """Let all ranks return and call another resilient function."""
         self.returns(*self.seats)
         for slot, state in self.states.items():
-            self.report(slot, stage=Stage.OUTSIDE, functions=state.functions + 1, step=-1)
+            self.report(slot, phase=SlotPhase.OUTSIDE, functions=state.functions + 1, step=-1)
         self.gate(*self.states)
         self.enter(*self.seats)
 
@@ -142,5 +142,5 @@ class SingleUseHarness(SavingHarness):
 
 def leave(core: SavingHarness) -> None:
     for slot in core.states:
-        core.report(slot, stage=Stage.OUTSIDE, functions=1)
+        core.report(slot, phase=SlotPhase.OUTSIDE, functions=1)
         core.gone(slot, 0)

@@ -27,7 +27,7 @@ from perdure.controller.core.state.job_state import JobState
 from perdure.controller.core.state.phase import TRANSITIONS, IllegalTransition, JobPhase, Timer
 from perdure.controller.core.state.stragglers import Score, Scores, Straggler
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, UnusableDirectory
-from perdure.protocol.messages.controller_agent import RankBeat, SlotState, Stage
+from perdure.protocol.messages.controller_agent import RankBeat, SlotPhase, SlotState
 from perdure.protocol.names import AgentName, Slot
 
 from .harness import RANK, CoreHarness
@@ -66,7 +66,7 @@ def core_in(phase: JobPhase) -> CoreHarness:
 
 def stale_report(core: CoreHarness) -> Event:
     """Return a report about a process that was replaced long ago."""
-    return Reported(AgentName("n0"), (SlotState(Slot("n0/0"), 0, 0, Stage.GATE, 7, port=1),))
+    return Reported(AgentName("n0"), (SlotState(Slot("n0/0"), 0, 0, SlotPhase.AT_BARRIER, 7, port=1),))
 
 
 def reports_of_everything() -> tuple[SaveReport, ...]:

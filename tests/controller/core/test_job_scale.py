@@ -26,7 +26,7 @@ from perdure.controller.core.state.stragglers import Straggler
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, Tier
 from perdure.protocol.control.operator_request import Action, OperatorRequest
 from perdure.protocol.faults import Fault, FaultKind
-from perdure.protocol.messages.controller_agent import ExitRecord, Stage
+from perdure.protocol.messages.controller_agent import ExitRecord, SlotPhase
 from perdure.protocol.names import NO_ROUND
 from perdure.protocol.reports.resume_check import Comparison, ResumeCheck
 from perdure.protocol.reports.reuse import Reuse
@@ -79,7 +79,7 @@ def saving_crowd(agents: int, **knobs: Any) -> Any:
     crowd = benchmark("agent_events").Crowd(agents, 8, settings)
     crowd.join()
     crowd.take([InventoryReceived(name, f"tcp://{name}", ()) for name in crowd.agents])
-    crowd.take(crowd.change(stage=Stage.GATE, port=9000))
+    crowd.take(crowd.change(phase=SlotPhase.AT_BARRIER, port=9000))
     crowd.take(crowd.enter())
     assert crowd.job.state.phase is JobPhase.RUNNING
     return crowd
@@ -109,13 +109,13 @@ def forming_and_leaving_one_by_one(agents: int) -> Any:
     """Single reports, in the order in which a walk over all slots is longest."""
     crowd = benchmark("agent_events").Crowd(agents, 8)
     crowd.join()
-    yield from one_by_one(crowd, stage=Stage.GATE, port=9000)
+    yield from one_by_one(crowd, phase=SlotPhase.AT_BARRIER, port=9000)
     yield crowd, crowd.enter()
     assert crowd.job.state.phase is JobPhase.RUNNING
-    yield from one_by_one(crowd, stage=Stage.RETURNED)
+    yield from one_by_one(crowd, phase=SlotPhase.RETURNED)
     assert crowd.job.state.phase is JobPhase.RELEASED
-    yield from one_by_one(crowd, stage=Stage.OUTSIDE, functions=1)
-    yield from one_by_one(crowd, stage=Stage.GONE, exit=ExitRecord(0))
+    yield from one_by_one(crowd, phase=SlotPhase.OUTSIDE, functions=1)
+    yield from one_by_one(crowd, phase=SlotPhase.GONE, exit=ExitRecord(0))
     assert crowd.job.state.phase is JobPhase.ENDED
 
 
@@ -126,9 +126,9 @@ def planned_restart_with_stragglers(agents: int) -> Any:
     yield crowd, [StragglersSearched(0, slow, start_s=20.0)]
     yield crowd, [OperatorAsked(OperatorRequest("1", Action.DRAIN, "ada", "5"))]
     yield from one_by_one(crowd, passed=7)
-    yield from one_by_one(crowd, stage=Stage.RETURNED, left=True)
+    yield from one_by_one(crowd, phase=SlotPhase.RETURNED, left=True)
     assert job.phase is JobPhase.PLANNING
-    yield from one_by_one(crowd, stage=Stage.GATE, port=9000)
+    yield from one_by_one(crowd, phase=SlotPhase.AT_BARRIER, port=9000)
     assert (job.phase, job.round.index) == (JobPhase.RUNNING, 1)
 
 
@@ -138,8 +138,8 @@ def new_processes_one_by_one(agents: int) -> Any:
     job = crowd.job.state
     drained = crowd.agents[: agents // 8]
     crowd.take([OperatorAsked(OperatorRequest(name, Action.DRAIN, "ada", name)) for name in drained])
-    crowd.take([*crowd.change(passed=7), *crowd.change(stage=Stage.RETURNED, left=True)])
-    yield from one_by_one(crowd, stage=Stage.GATE, port=9000, reuse=Reuse.SPENT)
+    crowd.take([*crowd.change(passed=7), *crowd.change(phase=SlotPhase.RETURNED, left=True)])
+    yield from one_by_one(crowd, phase=SlotPhase.AT_BARRIER, port=9000, reuse=Reuse.SPENT)
     assert job.phase is JobPhase.PLANNING
     crowd.agents = crowd.agents[len(drained) :]
     yield from one_by_one(crowd, generation=2, round=NO_ROUND, reuse=Reuse.SINGLE_USE)
@@ -229,7 +229,7 @@ def test_the_end_waits_for_delayed_replacement_of_a_lost_spares_replicas() -> No
     crowd = storms.running(126, active_world_size=1_000, **storms.SAVING)
     crowd.take(storms.shards(crowd, 1, Tier.LOCAL))
     crowd.take([*storms.daemons_finish(crowd), LinkLost(crowd.agents[-1], dead=True)])
-    crowd.take([*crowd.change(stage=Stage.RETURNED), *crowd.change(stage=Stage.GONE, exit=ExitRecord(0))])
+    crowd.take([*crowd.change(phase=SlotPhase.RETURNED), *crowd.change(phase=SlotPhase.GONE, exit=ExitRecord(0))])
     assert (crowd.job.state.phase, crowd.job.state.saves.copying.total()) == (JobPhase.RELEASED, 0)
     crowd.take(crowd.wait(1.0))
     assert crowd.job.state.saves.copying.total() == 8
@@ -244,7 +244,7 @@ def test_a_drain_waits_for_delayed_replicas_even_if_an_agent_stays_disconnected(
     crowd = storms.running(100 + away, active_world_size=800, **storms.SAVING)
     job = crowd.job.state
     crowd.take([OperatorAsked(OperatorRequest("1", Action.DRAIN, "ada", "n0003")), *crowd.change(passed=0)])
-    crowd.change(stage=Stage.RETURNED, left=True)
+    crowd.change(phase=SlotPhase.RETURNED, left=True)
     saved = zip(crowd.hellos(), storms.shards(crowd, 1, Tier.LOCAL), strict=False)
     crowd.take([Opened("job", 1, 2, 100 + away, crowd.settings)])
     crowd.take([Attached(msgspec.structs.replace(hello, saves=each.reports)) for hello, each in saved])

@@ -10,7 +10,7 @@ from perdure.controller.history.attempt import failures_of
 from perdure.controller.history.reader import HistoryReader
 from perdure.controller.history.recorder import DETAILED, FAULT_LINES_PER_ROUND, NO_DETAIL
 from perdure.controller.history.records import ControllerReplaced, LoggedLine
-from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.messages.controller_agent import SlotPhase
 
 from ..synthetic_history import START, Past, running
 
@@ -50,7 +50,7 @@ def test_a_failover_during_a_restart_keeps_the_first_controllers_times(past):
 def test_what_a_replaced_controller_decided_afterwards_is_not_history(past):
     old = past.file
     past.opened(past.wall + 5)
-    past.attached(stage=Stage.RUNNING, round=0)
+    past.attached(phase=SlotPhase.RUNNING, round=0)
     past._incarnation = 1
     past.store([LoggedLine(past.wall + 60, "isolated", "cut off", round=0), ControllerReplaced(past.wall + 70)])
     assert b"cut off" in old.read_bytes()

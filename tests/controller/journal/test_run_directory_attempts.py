@@ -14,7 +14,7 @@ from perdure.controller.journal.replay import ReplayedJob
 from perdure.controller.journal.run_directory import RunDirectory, attempt_number
 from perdure.controller.log.logbook import Logbook
 from perdure.protocol.exit_codes import ExitCode
-from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.messages.controller_agent import SlotPhase
 from perdure.protocol.names import AgentName
 from perdure.protocol.run_files.verdict import JobEnd
 
@@ -125,7 +125,7 @@ def test_a_journal_that_crashed_its_controller_does_not_crash_the_next_attempt(t
     first = ReplayedJob(run, "llama", 1, logbook)
     for now, event in core.journal:
         first.take([event], now)
-    impossible = msgspec.structs.replace(core.states["n0/0"], stage=Stage.GONE, change=99)
+    impossible = msgspec.structs.replace(core.states["n0/0"], phase=SlotPhase.GONE, change=99)
     with pytest.raises(AssertionError):
         first.take([Reported(AgentName("n0"), (impossible,))], core.now)
     first.journal.close()

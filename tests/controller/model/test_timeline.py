@@ -17,7 +17,7 @@ from perdure.controller.history.records import HistoryRecord, ProgressSample
 from perdure.controller.model.build import build_model
 from perdure.controller.model.types import MAX_POINTS, Part
 from perdure.protocol.faults import DEVICE_FAULT, FaultKind
-from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.messages.controller_agent import SlotPhase
 from perdure.protocol.reports.round_progress import RoundProgress
 
 from ..synthetic_history import START, running
@@ -207,7 +207,7 @@ def play(folder, rounds, step_s):
         else:
             if end == "failover":
                 past.opened()
-                past.attached(after=0.0, stage=Stage.RUNNING, round=index)
+                past.attached(after=0.0, phase=SlotPhase.RUNNING, round=index)
             hang = {"kind": FaultKind.SOFT_HANG, "stale_s": 9.0} if end == "hang" else {}
             past.failed(index, 1, after=9.0 if hang else 0.0, step=step, place=f"train.py:{number}", **hang)
             past.tick(5.0)

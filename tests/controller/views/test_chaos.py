@@ -8,7 +8,7 @@ import pytest
 from perdure.controller.core.state.events import Planned
 from perdure.controller.views.chaos import Outcome, format_outcomes, outcomes
 from perdure.protocol.control.chaos import ChaosKind, ChaosPlan, PlannedFault, Recurrence, StepFaultReport
-from perdure.protocol.messages.controller_agent import InjectionFailed, Stage
+from perdure.protocol.messages.controller_agent import InjectionFailed, SlotPhase
 from perdure.protocol.reports.checked_step import REJECTED, CheckedStep, Rejection
 
 from ...mentions import Mentions
@@ -76,7 +76,7 @@ def test_corrupted_step_reports_its_diagnosis(past: Past) -> None:
     past.write(Planned(ChaosPlan("a", (wrong,))), 1.0)
     past.write(StepFaultReport(1, "gpu-a"), 0.0)
     checked = CheckedStep(0, 5, "gpu-a", (NAN,))
-    past.reported(past.state("n0", 1, Stage.RUNNING, round=0, checked=checked))
+    past.reported(past.state("n0", 1, SlotPhase.RUNNING, round=0, checked=checked))
     (outcome,) = report(past)
     assert (outcome.step, outcome.blamed, outcome.rightly) == (5, "transient", False)
 
@@ -96,7 +96,7 @@ def test_the_corruption_that_ends_a_round_bears_its_lost_steps(past: Past) -> No
 def test_corruption_that_shows_in_a_later_step_counts_as_detected(past: Past) -> None:
     past.write(Planned(ChaosPlan("a", (PlannedFault(1, ChaosKind.WRONG_GRADIENTS, step=5, rank=1),))), 1.0)
     past.write(StepFaultReport(1, "gpu-a"), 0.0)
-    past.reported(past.state("n0", 0, Stage.RUNNING, round=0, checked=CheckedStep(0, 6, "gpu-b", (NAN,))))
+    past.reported(past.state("n0", 0, SlotPhase.RUNNING, round=0, checked=CheckedStep(0, 6, "gpu-b", (NAN,))))
     (outcome,) = report(past)
     assert "step 6 failed a check (loss: " in outcome.found
     assert outcome.rightly is None

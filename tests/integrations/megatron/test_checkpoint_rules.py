@@ -21,16 +21,16 @@ def choose_candidate(checkpoints, options, attempt="new/0"):
     return choose([as_candidate(checkpoint, Origin(options, attempt=attempt)) for checkpoint in checkpoints]).checkpoint
 
 
-def options(stage=0, rollback_id=None, **fields):
+def options(repeat=0, rollback_id=None, **fields):
     given = {**FULL_LOAD, "save": "run", "load": "./run/", "pretrained_checkpoint": None, **fields}
-    return first_load_options(SimpleNamespace(**given), stage, rollback_id)
+    return first_load_options(SimpleNamespace(**given), repeat, rollback_id)
 
 
 def test_changed_options_for_the_first_load_apply_again():
     different = [
         *(options(load=each) for each in (None, "other")),
         options(load=None, pretrained_checkpoint="base"),
-        options(load=None, stage=1),
+        options(load=None, repeat=1),
         *(options(**{name: not FULL_LOAD[name]}) for name in ("finetune", "load_optim", "load_rng")),
         *(options(ckpt_step=4, rollback_id=each) for each in (None, "again")),
     ]

@@ -43,7 +43,7 @@ def run(tmp_path, monkeypatch):
         round = MagicMock(attempt_id=attempt, rank=1, world_size=2, resume=local, settings=settings)
         block = SimpleNamespace(**options)
         megatron = MegatronLM(round, SimpleNamespace(checkpoint=block, train=block, model=block, peft=None), None)
-        origin = megatron.origin(round, stage=0, call=0)
+        origin = megatron.origin(round, repeat=0, call=0)
         load = checkpoint_loads.CheckpointLoad(round, megatron, origin, is_restart=False)
         saved = origin.stamped(lacks=omitted_state(block))
         load.begin()

@@ -23,8 +23,8 @@ from perdure.protocol.messages.controller_agent import (
     RankBeat,
     Report,
     SlotAssignment,
+    SlotPhase,
     SlotState,
-    Stage,
 )
 from perdure.protocol.names import AgentName, Slot
 
@@ -37,7 +37,9 @@ def a_fault(**changes: object) -> Fault:
 
 
 def a_state(**changes: object) -> SlotState:
-    state = SlotState(slot=Slot("n0/1"), index=1, generation=2, stage=Stage.GATE, round=3, port=4242, fault=a_fault())
+    state = SlotState(
+        slot=Slot("n0/1"), index=1, generation=2, phase=SlotPhase.AT_BARRIER, round=3, port=4242, fault=a_fault()
+    )
     return msgspec.structs.replace(state, **changes)
 
 
@@ -145,7 +147,7 @@ def test_unencodable_values_are_sanitized() -> None:
     assert received.fault.message == "file \\udcff"
     assert math.isnan(received.fault.stale_s)
     assert (received.step, received.fault.code) == (2**63 - 1, -(2**63))
-    assert (received.slot, received.stage, received.fault.kind) == (state.slot, state.stage, FaultKind.EXCEPTION)
+    assert (received.slot, received.phase, received.fault.kind) == (state.slot, state.phase, FaultKind.EXCEPTION)
 
 
 def test_long_texts_are_cut_with_a_mark_and_the_rest_is_kept() -> None:

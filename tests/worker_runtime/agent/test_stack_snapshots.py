@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from perdure.protocol.messages.controller_agent import SlotState, Stage
+from perdure.protocol.messages.controller_agent import SlotPhase, SlotState
 from perdure.protocol.reports.stacks import Frame, RequestStacks
 from perdure.worker_runtime.agent import stack_snapshots
 from perdure.worker_runtime.agent.processes import fork_child, locating
@@ -31,12 +31,12 @@ def silent():
         child.communicate(b"\n", 60)
 
 
-def replies(process, stage, *names):
+def replies(process, phase, *names):
     found = []
 
     async def ask():
         machine = SimpleNamespace(
-            slots={"n0/0": SimpleNamespace(after_function=None, state=SlotState("n0/0", 0, 1, stage))}
+            slots={"n0/0": SimpleNamespace(after_function=None, state=SlotState("n0/0", 0, 1, phase))}
         )
         async with trio.open_nursery() as nursery:
             link = SimpleNamespace(send_unreliable=found.append)
@@ -58,7 +58,7 @@ def without_spy(monkeypatch):
 @pytest.mark.usefixtures("without_spy")
 def test_repeated_commands_do_not_fill_the_socket_of_a_rank_that_does_not_read(silent):
     process, theirs = silent
-    groups = replies(process, Stage.RUNNING, "a", "a", "b") + replies(process, Stage.RUNNING, "c")
+    groups = replies(process, SlotPhase.RUNNING, "a", "a", "b") + replies(process, SlotPhase.RUNNING, "c")
     assert [(each.digest, each.trouble) for each in groups] == [(b"", f"{NO_GIL}; {NO_SPY}")] * 3
     theirs.recv(100)
     with pytest.raises(BlockingIOError):
@@ -68,14 +68,14 @@ def test_repeated_commands_do_not_fill_the_socket_of_a_rank_that_does_not_read(s
 @pytest.mark.usefixtures("without_spy")
 def test_a_starting_process_gets_no_message(silent):
     process, theirs = silent
-    assert [each.trouble for each in replies(process, Stage.STARTING, "a")] == [f"{NO_THREAD}; {NO_SPY}"]
+    assert [each.trouble for each in replies(process, SlotPhase.STARTING, "a")] == [f"{NO_THREAD}; {NO_SPY}"]
     with pytest.raises(BlockingIOError):
         theirs.recv(100)
 
 
 def test_an_error_does_not_end_the_agent(silent, monkeypatch):
     monkeypatch.setattr(locating, "find_spy", lambda: "/no/such/py-spy")
-    [group] = replies(silent[0], Stage.STARTING, "a")
+    [group] = replies(silent[0], SlotPhase.STARTING, "a")
     assert group.trouble == "could not be examined (FileNotFoundError in its agent)"
 
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from ....protocol.messages.controller_agent import Directive, Phase, SlotAssignment, Stage
+from ....protocol.messages.controller_agent import Directive, Phase, SlotAssignment, SlotPhase
 from ....protocol.names import NO_ROUND, RESERVE, Slot
 from ...shared.torchrun_variables import FIRST_PORT, SPARE, torchrun_variables
 from . import unmodified
@@ -104,7 +104,7 @@ class EarlyVariables:
 
     def may_open_store(self, local: LocalSlot) -> bool:
         """Whether the process is expected to be the first round's rank 0, and has not reached a resilient function."""
-        return local.stage is Stage.STARTING and self._has_first_store(local)
+        return local.phase is SlotPhase.STARTING and self._has_first_store(local)
 
     def opened_store(self, local: LocalSlot) -> list[Action]:
         """Report to the controller that the user's script serves the first round's torch store by itself."""
@@ -112,7 +112,7 @@ class EarlyVariables:
 
     def adopt(self, local: LocalSlot, directive: Directive, check_at: float) -> list[Action]:
         """Treat a process that has not reached the restart barrier as an unmodified script from now on."""
-        if local.stage is not Stage.STARTING or local.is_unmodified or local.killing:
+        if local.phase is not SlotPhase.STARTING or local.is_unmodified or local.killing:
             return []
         assignment = assignment_of(local, directive)
         # An unmodified script reads its rank from the environment, which cannot be changed after the start.

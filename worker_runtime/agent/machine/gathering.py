@@ -8,7 +8,7 @@ per agent instead of one per rank. A report that may change a decision is never 
 from collections.abc import Iterable
 
 from ....protocol.messages.agent_rank import Entered, Raised, Ready
-from ....protocol.messages.controller_agent import Directive, Phase, Report, Stage
+from ....protocol.messages.controller_agent import Directive, Phase, Report, SlotPhase
 from ....protocol.reports.resume_check import ResumeCheck
 from .actions import Action
 from .slot import LocalSlot
@@ -30,10 +30,10 @@ def may_wait(message: object, local: LocalSlot, slots: Iterable[LocalSlot], dire
     if directive.phase is Phase.RUN and isinstance(message, Entered):
         return any(slot.entering == directive.round for slot in living)
     if directive.phase is Phase.RUN and isinstance(message, ResumeCheck) and not message.comparison.differs:
-        checks = (slot.state.resume_check for slot in living if slot.stage is Stage.RUNNING)
+        checks = (slot.state.resume_check for slot in living if slot.phase is SlotPhase.RUNNING)
         return any(check is None or (check.count < message.count and not check.is_final) for check in checks)
     if directive.phase is Phase.ABORT and isinstance(message, Raised | Ready):
-        return any(slot.stage is Stage.RUNNING and slot.state.round == directive.round for slot in living)
+        return any(slot.phase is SlotPhase.RUNNING and slot.state.round == directive.round for slot in living)
     return False
 
 

@@ -19,7 +19,7 @@ towards the fallback to process restarts.
 from msgspec.structs import replace
 
 from ....protocol.faults import GIL_HELD, ExpiredTimeout, FaultKind
-from ....protocol.messages.controller_agent import Stage
+from ....protocol.messages.controller_agent import SlotPhase
 from ....protocol.reports.position import STOPPED, Position
 from .actions import Action, LocateRank
 from .hang import RankProgress
@@ -36,7 +36,7 @@ ADVICE = (
 
 def ignores_interrupt(local: LocalSlot, progress: RankProgress, now: float) -> bool:
     """Whether a GPU process runs no Python thread, although it was interrupted and may leave its function now."""
-    is_interrupted = local.stage is Stage.RUNNING and local.interrupted >= local.state.round
+    is_interrupted = local.phase is SlotPhase.RUNNING and local.interrupted >= local.state.round
     return is_interrupted and progress.uses_nccl and progress.is_runtime_silent(now) and not progress.defers_interrupt
 
 
@@ -59,7 +59,7 @@ def check_silence(
 def judge_stacks(local: LocalSlot, position: Position, stacks: str) -> list[Action]:
     """Replace the process whose stacks `check_silence` has requested, unless it has recovered or is in an import."""
     local.is_inspected = False
-    if local.stage is not Stage.RUNNING or local.check_at is None or IMPORT_FRAME in stacks:
+    if local.phase is not SlotPhase.RUNNING or local.check_at is None or IMPORT_FRAME in stacks:
         return []
     if position.trouble == STOPPED:
         return _replace_stopped(local)
@@ -73,7 +73,7 @@ def replace_holder(local: LocalSlot, now: float, *, timeout: ExpiredTimeout, pla
 
     place: where the main thread is blocked; if it is unknown, the kill logs it
     """
-    assert local.stage is Stage.RUNNING, "only a process in a round has an interrupt to obey"
+    assert local.phase is SlotPhase.RUNNING, "only a process in a round has an interrupt to obey"
     actions: list[Action] = []
     if local.state.fault is None:
         fault = local.new_fault(FaultKind.BARRIER_LATE, "is replaced, because it cannot abort with the GIL held")

@@ -10,7 +10,7 @@ The controller sees an ordinary process that is slow to enter its round. `phases
 
 from ....protocol.faults import ExpiredTimeout
 from ....protocol.messages.agent_rank import Finish
-from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, Stage
+from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, SlotPhase
 from ...shared.torchrun_variables import round_variables
 from .actions import Action, SendToRank, Spawn
 from .reconcile import JobTerms, assignment_of, enter_message, skip_round
@@ -36,15 +36,15 @@ def _retire(local: LocalSlot, why: str, *, logs: bool, timeout: ExpiredTimeout |
     is_vacant = local.late_start is LateStart.VACANT
     local.late_start = None
     if is_vacant:
-        return local.report_change(stage=Stage.GONE, exit=ExitRecord(0, killed_by=why, timeout=timeout))
+        return local.report_change(phase=SlotPhase.GONE, exit=ExitRecord(0, killed_by=why, timeout=timeout))
     return local.kill(why, hangs=False, logs=logs, timeout=timeout)
 
 
 def _reconcile_vacant(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Action]:
     if directive.phase is Phase.RELEASE:
-        # The job ends once all processes have exited, so report both stages of a hot spare's regular exit.
-        left = local.report_change(stage=Stage.OUTSIDE)
-        return left + local.report_change(stage=Stage.GONE, exit=ExitRecord(0))
+        # The job ends once all processes have exited, so report both phases of a hot spare's regular exit.
+        left = local.report_change(phase=SlotPhase.OUTSIDE)
+        return left + local.report_change(phase=SlotPhase.GONE, exit=ExitRecord(0))
     actions: list[Action] = []
     if local.state.functions != directive.completed:
         actions += local.report_change(functions=directive.completed)
@@ -75,9 +75,9 @@ def is_stranded(local: LocalSlot, directive: Directive) -> bool:
     """Whether the process was started as a hot spare, and so can never join the script's process group."""
     if not directive.has_own_group or local.late_start is not None or local.is_unmodified or local.killing:
         return False
-    if local.stage is Stage.OUTSIDE:
+    if local.phase is SlotPhase.OUTSIDE:
         return local.state.round != directive.round
-    return local.stage is Stage.STARTING and assignment_of(local, directive) is None
+    return local.phase is SlotPhase.STARTING and assignment_of(local, directive) is None
 
 
 def vacate(local: LocalSlot) -> list[Action]:
@@ -90,5 +90,5 @@ def vacate(local: LocalSlot) -> list[Action]:
 
 def is_needed_again(local: LocalSlot, directive: Directive) -> bool:
     """Whether a vacant slot was reported as gone at the end of a function, and the script has called another one."""
-    was_released = local.late_start is LateStart.VACANT and local.stage is Stage.GONE
+    was_released = local.late_start is LateStart.VACANT and local.phase is SlotPhase.GONE
     return was_released and directive.phase in (Phase.RUN, Phase.ABORT)

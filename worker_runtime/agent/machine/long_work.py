@@ -24,7 +24,7 @@ from dataclasses import replace
 
 from ....protocol.config.knobs import OFF
 from ....protocol.log_events.faults import StallEvent
-from ....protocol.messages.controller_agent import Activity, Directive, Phase, Report, Stage
+from ....protocol.messages.controller_agent import Activity, Directive, Phase, Report, SlotPhase
 from ....protocol.messages.log_line import LogLine
 from .actions import Action
 from .hang import Limits, ProgressBySlot, RankProgress, check_hang, running_timeouts
@@ -59,7 +59,7 @@ def sample(
         for local in slots
         if local.slot in pages
         and local.state.round == directive.round
-        and local.stage in (Stage.RUNNING, Stage.RETURNED)
+        and local.phase in (SlotPhase.RUNNING, SlotPhase.RETURNED)
     ]
     found = {local.slot: _activity(local, pages[local.slot], limits, now) for local in inside}
     # Without a controller, work on other nodes cannot be ruled out, and no hang could be recovered from anyway.
@@ -117,7 +117,7 @@ def _warn_of_polling(local: LocalSlot, progress: RankProgress, limits: Limits, n
 
 
 def _activity(local: LocalSlot, progress: RankProgress, limits: Limits, now: float) -> Activity:
-    if local.stage is Stage.RETURNED:
+    if local.phase is SlotPhase.RETURNED:
         # The rank waits for the others to return, which the controller limits by `completion_timeout`.
         local.returned_at = local.returned_at or now
         is_late = not local.is_unmodified and now - local.returned_at >= limits.completion_s * ASK_SHARE

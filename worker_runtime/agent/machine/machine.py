@@ -24,7 +24,7 @@ from ....protocol.log_events.faults import UnkillableEvent
 from ....protocol.log_events.job import NoticeEvent
 from ....protocol.log_events.processes import FrozenEvent, LinkEvent, StaleEvent
 from ....protocol.messages.agent_rank import Entered, Exiting, Ready, Recovering, StillRunning
-from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, SlotState, Stage
+from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, SlotPhase, SlotState
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import AgentName, Slot
 from ....protocol.reports.debugger import Debugging
@@ -198,8 +198,8 @@ class AgentMachine:
         if local.is_unmodified or local.late_start is LateStart.VACATING:
             return self._outbox.flush()
         # An exit after the resilient function is normal, and a kill by this agent is no new fault.
-        is_expected = local.stage is Stage.OUTSIDE or bool(local.killing)
-        local.change(stage=Stage.DYING, step=step)
+        is_expected = local.phase is SlotPhase.OUTSIDE or bool(local.killing)
+        local.change(phase=SlotPhase.DYING, step=step)
         if local.state.fault is None and not is_expected:
             local.change(fault=local.new_fault(FaultKind.SIGNAL, DYING))
         self._outbox.report(local)
@@ -208,7 +208,7 @@ class AgentMachine:
     def exited(self, slot: Slot, generation: int, record: ExitRecord, step: int, now: float) -> list[Action]:
         """Handle a process that has exited or could not be started."""
         local = self.table.find(slot, generation)
-        if local is None or local.stage is Stage.GONE:
+        if local is None or local.phase is SlotPhase.GONE:
             return self._outbox.flush()
         local.check_at = None
         if local.late_start is LateStart.VACATING:
@@ -217,7 +217,7 @@ class AgentMachine:
         if local.is_unmodified:
             self._outbox.add(*unmodified.exited(local, record, self.job.directive))
         else:
-            local.change(stage=Stage.GONE, step=step, exit=local.exit_record(record))
+            local.change(phase=SlotPhase.GONE, step=step, exit=local.exit_record(record))
             self._outbox.report(local)
         self.table.reconcile(local, now)
         self._shutdown.leave_if_over()
@@ -245,7 +245,7 @@ class AgentMachine:
     def outlived(self, slot: Slot, generation: int, now: float) -> list[Action]:
         """Handle a killed or dying process that does not exit. Its slot stays occupied until the job ends."""
         local = self.table.find(slot, generation)
-        if local is not None and local.stage is not Stage.GONE and not local.stuck:
+        if local is not None and local.phase is not SlotPhase.GONE and not local.stuck:
             local.stuck = True
             why = "it is blocked in the kernel (in a driver or on an unresponsive file server)"
             text = f"pid {local.state.pid} cannot be killed: {why}; this node may be faulty"

@@ -6,7 +6,7 @@ the job is waiting for. An interpreter that has started to exit must finish with
 
 from ....protocol.faults import ExpiredTimeout
 from ....protocol.messages.agent_rank import Exiting, StillRunning
-from ....protocol.messages.controller_agent import Stage
+from ....protocol.messages.controller_agent import SlotPhase
 from .actions import Action, LogLingering
 from .slot import LocalSlot, PendingExit
 
@@ -25,10 +25,10 @@ LONGEST_S = 1800.0
 
 def track_lingering(local: LocalSlot, now: float) -> None:
     """Start or stop timing the process when it leaves or re-enters a resilient function."""
-    # An exit cannot be undone, so `exit_timeout` keeps running whatever the slot's stage is.
+    # An exit cannot be undone, so `exit_timeout` keeps running whatever the slot's phase is.
     if local.after_function is not None and local.after_function.exits:
         return
-    if local.stage is not Stage.OUTSIDE:
+    if local.phase is not SlotPhase.OUTSIDE:
         local.after_function = None
     elif local.after_function is None:
         local.after_function = PendingExit(now, now + AFTER_S)

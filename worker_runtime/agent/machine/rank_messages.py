@@ -6,7 +6,7 @@ from ....protocol.control.rank_orders import StepAnswer
 from ....protocol.faults import Fault, FaultKind
 from ....protocol.log_events.faults import SlowEvent, StandsEvent, SwallowedEvent
 from ....protocol.messages.agent_rank import AwaitsSave, Entered, Leaving, Parked, Passed, Raised, Ready, Returned
-from ....protocol.messages.controller_agent import Activity, Report, Stage
+from ....protocol.messages.controller_agent import Activity, Report, SlotPhase
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND
 from ....protocol.reports.checked_step import CheckedStep
@@ -20,7 +20,7 @@ SLOW_S = 1.0
 """A phase of a recovery that takes at least this long is logged."""
 
 _Recorded = Parked | AwaitsSave | StepAnswer | CheckedStep | CanRescue | Rescuable | RescueOffer | ResumeCheck
-"""Messages that do not change the slot's stage."""
+"""Messages that do not change the slot's phase."""
 LiveMessage = Ready | Entered | Raised | Returned | Passed | Leaving | LogLine | _Recorded
 """Messages that are ignored once their process has died. Checkpoint reports are always forwarded."""
 
@@ -50,7 +50,7 @@ def apply_message(local: LocalSlot, message: LiveMessage, step: int, check_at: f
 
 
 def _record(local: LocalSlot, message: _Recorded, step: int) -> list[Action]:
-    """Copy a message that does not change the slot's stage into the slot's state."""
+    """Copy a message that does not change the slot's phase into the slot's state."""
     match message:
         case Parked():
             return local.report_change(parked=message.repeat)
@@ -97,7 +97,7 @@ def _ready(local: LocalSlot, message: Ready, step: int) -> list[Action]:
     else:
         step = max(step, local.state.step)
     local.change(
-        stage=Stage.GATE,
+        phase=SlotPhase.AT_BARRIER,
         # In a second resilient function the process starts at NO_ROUND again, but the job's round numbers continue.
         round=max(local.state.round, message.round),
         port=message.port,
@@ -116,28 +116,28 @@ def _describe_hang(local: LocalSlot, fault: Fault) -> LogLine:
 
 
 SLOW_UNWIND_S = 10.0
-"""A rank that takes this long to leave the training code gets a warning. Users cannot shorten the other stages."""
+"""A rank that takes this long to leave the training code gets a warning. Users cannot shorten the other phases."""
 
-_STAGES = {
+_PHASES = {
     "unwind": "to leave the training code",
     "abort": "to abort its collectives",
     "finalize": "to destroy its process groups and clean up",
     "health": "to check its health and free memory",
     "total": "in total",
 }
-"""What a rank does in each stage of `Ready.timings`."""
+"""What a rank does in each phase of `Ready.timings`."""
 
 
 def _warn_of_delays(local: LocalSlot, message: Ready) -> list[LogLine]:
     """Return log lines about what has delayed the process on its way to the restart barrier."""
     lines: list[LogLine] = []
-    slow_stages = [
-        f"{seconds:.1f} s {_STAGES.get(stage, stage)}"
-        for stage, seconds in message.timings.items()
+    slow_phases = [
+        f"{seconds:.1f} s {_PHASES.get(phase, phase)}"
+        for phase, seconds in message.timings.items()
         if seconds >= SLOW_S
     ]
-    if slow_stages:
-        text = f"slow to get ready for the restart: {', '.join(slow_stages)}"
+    if slow_phases:
+        text = f"slow to get ready for the restart: {', '.join(slow_phases)}"
         level = "warning" if message.timings.get("unwind", 0.0) >= SLOW_UNWIND_S else "info"
         lines.append(LogLine.of(SlowEvent(text, level=level, slot=local.slot)))
     if message.swallowed:
@@ -159,7 +159,7 @@ def _entered(local: LocalSlot, message: Entered, step: int, check_at: float) -> 
     local.returned_at = 0.0
     # Overwrite the step, because another resilient function may count its steps from the start.
     return local.report_change(
-        stage=Stage.RUNNING,
+        phase=SlotPhase.RUNNING,
         round=message.round,
         step=step,
         fault=None,
@@ -179,7 +179,7 @@ def _entered(local: LocalSlot, message: Entered, step: int, check_at: float) -> 
 def _returned(local: LocalSlot, message: Returned, step: int) -> list[Action]:
     local.check_at = None
     return local.report_change(
-        stage=Stage.RETURNED,
+        phase=SlotPhase.RETURNED,
         round=message.round,
         step=step,
         left=message.left,

@@ -19,7 +19,7 @@ from ....protocol.messages.agent_rank import (
     ToRank,
     TrainOn,
 )
-from ....protocol.messages.controller_agent import Directive, Phase, Report, SlotAssignment, Stage
+from ....protocol.messages.controller_agent import Directive, Phase, Report, SlotAssignment, SlotPhase
 from ....protocol.names import RESERVE
 from ....protocol.reports.rescue import AskRescuable, RescueOffer, RescueOrder
 from ....protocol.reports.spares import SpareMode
@@ -87,7 +87,7 @@ def has_read_others_rank(local: LocalSlot, directive: Directive) -> bool:
 
 def position_actions(local: LocalSlot, directive: Directive) -> list[Action]:
     """Return the actions for the controller's unanswered requests for a rank's position and stacks in a hung round."""
-    is_running = local.stage is Stage.RUNNING and local.state.round == directive.round
+    is_running = local.phase is SlotPhase.RUNNING and local.state.round == directive.round
     if directive.locate and is_running and local.located < directive.round:
         local.located = directive.round
         return [LocateRank(local.slot, local.generation, directive.round)]
@@ -116,7 +116,7 @@ def may_leave_function(local: LocalSlot, directive: Directive) -> bool:
     if local.state.functions >= directive.completed:
         return False
     # A return counts only in the round that has completed the function. An earlier round was aborted.
-    if local.stage is Stage.RETURNED:
+    if local.phase is SlotPhase.RETURNED:
         return directive.phase is Phase.RELEASE and local.state.round == directive.round
     if local.state.spare_mode is SpareMode.WAITS and directive.phase is Phase.RELEASE:
         return False  # the ranks may be running the end of the script
@@ -134,7 +134,7 @@ def _release(local: LocalSlot, directive: Directive) -> list[Action]:
     exits = directive.exits and (is_latest or directive.phase is Phase.RELEASE)
     order = Finish(0, "complete", exits, world, _take_rank_back(local, directive))
     local.check_at = None
-    local.change(stage=Stage.OUTSIDE, functions=local.state.functions + 1)
+    local.change(phase=SlotPhase.OUTSIDE, functions=local.state.functions + 1)
     return [_send(local, order), Report((local.state,))]
 
 
@@ -295,7 +295,7 @@ def _finish(local: LocalSlot, directive: Directive) -> list[Action]:
         return local.kill("the job is over", hangs=False, logs=False)
     order = Finish(directive.code, directive.cause, spare_rank=_take_rank_back(local, directive))
     # At code 0, a process at the restart barrier would otherwise return from its function.
-    may_wait = local.state.spare_mode is SpareMode.WAITS or local.stage is Stage.STARTING
+    may_wait = local.state.spare_mode is SpareMode.WAITS or local.phase is SlotPhase.STARTING
     if may_wait and (local.is_spare or directive.code == 0):
         order = replace(order, dismisses=True)
     return [_send(local, order)]

@@ -10,7 +10,7 @@ from ....protocol.checkpoints import SaveId
 from ....protocol.faults import ExpiredTimeout, Fault, FaultKind
 from ....protocol.log_events.faults import ObservedEvent
 from ....protocol.messages.agent_rank import Recovering, ToRank
-from ....protocol.messages.controller_agent import ExitRecord, Report, SlotState, Stage
+from ....protocol.messages.controller_agent import ExitRecord, Report, SlotPhase, SlotState
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND, Slot
 from .actions import Action, KillProcess
@@ -135,7 +135,7 @@ class LocalSlot:
 
     @classmethod
     def new(cls, slot: Slot, index: int, generation: int, now: float, *, is_unmodified: bool = False) -> "LocalSlot":
-        return cls(SlotState(slot, index, generation, Stage.STARTING, plain=is_unmodified), spawned=now)
+        return cls(SlotState(slot, index, generation, SlotPhase.STARTING, plain=is_unmodified), spawned=now)
 
     @property
     def slot(self) -> Slot:
@@ -146,8 +146,8 @@ class LocalSlot:
         return self.state.generation
 
     @property
-    def stage(self) -> Stage:
-        return self.state.stage
+    def phase(self) -> SlotPhase:
+        return self.state.phase
 
     @property
     def is_unmodified(self) -> bool:
@@ -161,12 +161,12 @@ class LocalSlot:
 
     @property
     def alive(self) -> bool:
-        return self.state.stage not in (Stage.DYING, Stage.GONE)
+        return self.state.phase not in (SlotPhase.DYING, SlotPhase.GONE)
 
     @property
     def is_in_round(self) -> bool:
         """Whether the process has entered the round `state.round`, and has not left it."""
-        return self.state.stage in (Stage.RUNNING, Stage.RETURNED)
+        return self.state.phase in (SlotPhase.RUNNING, SlotPhase.RETURNED)
 
     @property
     def current_round(self) -> int | None:
@@ -180,7 +180,7 @@ class LocalSlot:
     @property
     def is_at_barrier(self) -> bool:
         """Whether the slot waits at the restart barrier, and was not ordered to enter a round."""
-        return self.state.stage is Stage.GATE and self.entering is None
+        return self.state.phase is SlotPhase.AT_BARRIER and self.entering is None
 
     def poses_as_rank(self, world_size: int) -> bool:
         """Whether this is a hot spare whose RANK belongs to another process."""

@@ -5,7 +5,7 @@ from math import inf
 
 from ....protocol.log_events.faults import UnkillableEvent
 from ....protocol.log_events.job import ProgramEvent
-from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, Stage
+from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, SlotPhase
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND, AgentName, Slot, slot_name
 from ....protocol.reports.reuse import Reuse
@@ -43,7 +43,7 @@ class SlotTable:
 
     @property
     def all_gone(self) -> bool:
-        return all(local.stage is Stage.GONE for local in self.slots.values())
+        return all(local.phase is SlotPhase.GONE for local in self.slots.values())
 
     def create(self, agent: AgentName, indices: range) -> None:
         for index in indices:
@@ -109,12 +109,12 @@ class SlotTable:
         generation = directive.generations.get(local.slot, 0)
         # After the function has completed, the job also waits for every process that is not going to be replaced.
         is_awaited = over or (directive.phase is Phase.RELEASE and generation <= local.generation)
-        if local.stage is Stage.GONE and generation > local.generation and not over:
+        if local.phase is SlotPhase.GONE and generation > local.generation and not over:
             # Only once the old process is gone, because until then it may hold the slot's GPU.
             self._replace(local, generation, now)
         elif late_start.is_needed_again(local, directive):
             self._replace(local, local.generation + 1, now)
-        elif local.stuck and local.stage is not Stage.GONE and is_awaited:
+        elif local.stuck and local.phase is not SlotPhase.GONE and is_awaited:
             self._leave_behind(local)
         elif not self.is_unmodified and unmodified.is_idle(local) and not over:
             # The script has turned out to call a resilient function, so an idle slot can hold a hot spare.
@@ -146,7 +146,7 @@ class SlotTable:
 
     def finish_vacating(self, local: LocalSlot, now: float) -> None:
         """Handle the exit of a process that `late_start.vacate` has killed."""
-        local.change(stage=Stage.GONE)
+        local.change(phase=SlotPhase.GONE)
         self._replace(local, local.generation + 1, now)
         self.slots[local.slot].is_spare = local.is_spare
 
@@ -176,8 +176,8 @@ class SlotTable:
             return
         record = ExitRecord(0, killed_by="the job ended before this process was started")
         for local in self.slots.values():
-            if local.stage is not Stage.GONE:
-                local.change(stage=Stage.GONE, exit=record)
+            if local.phase is not SlotPhase.GONE:
+                local.change(phase=SlotPhase.GONE, exit=record)
                 self._outbox.report(local)
 
     def _fill(self, local: LocalSlot, *, spare: bool) -> None:
@@ -192,7 +192,7 @@ class SlotTable:
             self._outbox.add(Spawn(local.slot, local.generation, spare))
 
     def _replace(self, local: LocalSlot, generation: int, now: float) -> None:
-        assert local.stage is Stage.GONE, "a slot has one process at a time"
+        assert local.phase is SlotPhase.GONE, "a slot has one process at a time"
         assert generation > local.generation, "late events of the old process must not match the new one"
         new = self.slots[local.slot] = LocalSlot.new(
             local.slot, local.state.index, generation, now, is_unmodified=self.is_unmodified
@@ -213,7 +213,7 @@ class SlotTable:
             # A process that had chosen its exit code is not reported as killed.
             if local.after_function is None or local.after_function.code is None:
                 local.killing = why
-        local.change(stage=Stage.GONE, exit=local.exit_record(ExitRecord(-signal.SIGKILL)))
+        local.change(phase=SlotPhase.GONE, exit=local.exit_record(ExitRecord(-signal.SIGKILL)))
         self._outbox.report(local)
 
 
@@ -249,7 +249,7 @@ def _expects_new_process(local: LocalSlot, directive: Directive, settings: Setti
         return False
     if local.late_start is LateStart.VACANT:
         return True
-    if not local.is_in_round and local.stage is not Stage.DYING:
+    if not local.is_in_round and local.phase is not SlotPhase.DYING:
         return False
     return local.state.reuse is Reuse.SINGLE_USE or settings.restart_mode == "process"
 
@@ -258,6 +258,6 @@ def _may_use_successor(local: LocalSlot, directive: Directive) -> bool:
     if directive.drained:
         return False
     if directive.phase is Phase.RUN:
-        is_starting = local.stage is Stage.STARTING or local.late_start is LateStart.PROLOGUE
+        is_starting = local.phase is SlotPhase.STARTING or local.late_start is LateStart.PROLOGUE
         return is_starting and not local.state.pid
     return directive.phase in (Phase.ABORT, Phase.HOLD)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from ....protocol.exit_codes import ExitCode
 from ....protocol.faults import ExpiredTimeout, Fault, FaultKind
-from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, Report, Stage
+from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, Report, SlotPhase
 from ....protocol.names import NO_ROUND
 from ...shared.torchrun_variables import round_variables
 from .actions import Action, HoldPort, SendToRank, Spawn
@@ -58,12 +58,12 @@ def _last_ended_round(directive: Directive) -> int:
 
 def _has_process(local: LocalSlot) -> bool:
     """Whether a process is running or being started."""
-    return local.entering is not None or local.stage is Stage.RUNNING
+    return local.entering is not None or local.phase is SlotPhase.RUNNING
 
 
 def _enter_round(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Action]:
     assignment = assignment_of(local, directive)
-    if assignment is None or local.stage is not Stage.GATE or local.state.round >= directive.round:
+    if assignment is None or local.phase is not SlotPhase.AT_BARRIER or local.state.round >= directive.round:
         return []
     local.entering = directive.round
     # The first process is started by exec, because the fork server learns from it which modules to preload.
@@ -91,15 +91,15 @@ def _retire(local: LocalSlot, why: str, *, logs: bool = True, timeout: ExpiredTi
     """Retire the slot: kill its process, or report the slot as gone if it has none."""
     if _has_process(local):
         return local.kill(why, hangs=False, logs=logs, timeout=timeout)
-    return local.report_change(stage=Stage.GONE, exit=ExitRecord(0, killed_by=why, timeout=timeout))
+    return local.report_change(phase=SlotPhase.GONE, exit=ExitRecord(0, killed_by=why, timeout=timeout))
 
 
 def _release(local: LocalSlot) -> list[Action]:
     """Report that the slot has completed the job, with the exit status of its script."""
-    # Report both stages, as for a process that leaves its resilient function and then exits.
-    local.change(stage=Stage.OUTSIDE, functions=local.state.functions + 1)
+    # Report both phases, as for a process that leaves its resilient function and then exits.
+    local.change(phase=SlotPhase.OUTSIDE, functions=local.state.functions + 1)
     outside = local.state
-    local.change(stage=Stage.GONE, exit=local.left or ExitRecord(0))
+    local.change(phase=SlotPhase.GONE, exit=local.left or ExitRecord(0))
     return [Report((outside, local.state))]
 
 
@@ -121,14 +121,14 @@ def is_idle(local: LocalSlot) -> bool:
 def make_room(local: LocalSlot) -> list[Action]:
     """Report an idle slot as gone, so that a hot spare process can be started in it."""
     assert not _has_process(local), "a process that is reported as gone without a kill would keep running"
-    return local.report_change(stage=Stage.GONE, exit=ExitRecord(0, killed_by="replaced by a hot spare process"))
+    return local.report_change(phase=SlotPhase.GONE, exit=ExitRecord(0, killed_by="replaced by a hot spare process"))
 
 
 def port_held(local: LocalSlot, port: int) -> list[Action]:
     """Mark the slot as idle and ready for a rank assignment."""
-    if local.stage is not Stage.STARTING:
+    if local.phase is not SlotPhase.STARTING:
         return []
-    return local.report_change(stage=Stage.GATE, port=port)
+    return local.report_change(phase=SlotPhase.AT_BARRIER, port=port)
 
 
 def spawned(local: LocalSlot, pid: int, check_at: float) -> list[Action]:
@@ -137,7 +137,7 @@ def spawned(local: LocalSlot, pid: int, check_at: float) -> list[Action]:
     round = local.entering
     local.entering = None
     return local.report_change(
-        stage=Stage.RUNNING, pid=pid, round=local.state.round if round is None else round, port=0
+        phase=SlotPhase.RUNNING, pid=pid, round=local.state.round if round is None else round, port=0
     )
 
 
@@ -237,7 +237,7 @@ def exited(local: LocalSlot, record: ExitRecord, directive: Directive) -> list[A
                 local.left = replace(record, killed_by=local.killing, timeout=local.kill_timeout)
             signalled = record.code < 0 or record.code == ExitCode.TERMINATED  # a shell reports SIGTERM as 143
             return local.report_change(
-                stage=Stage.RETURNED, round=current, pid=0, exit_code=record.code if signalled else None
+                phase=SlotPhase.RETURNED, round=current, pid=0, exit_code=record.code if signalled else None
             )
         # The agent has killed the script to end the round, which is no fault.
         if local.interrupted == current and not by_itself:
@@ -264,4 +264,4 @@ def exited(local: LocalSlot, record: ExitRecord, directive: Directive) -> list[A
         record = replace(record, killed_by="", timeout=None)
     else:
         record = replace(record, killed_by=local.killing, timeout=local.kill_timeout)
-    return local.report_change(stage=Stage.GONE, round=current, exit=record)
+    return local.report_change(phase=SlotPhase.GONE, round=current, exit=record)

@@ -6,7 +6,7 @@ from dataclasses import replace
 import msgspec
 
 from ....protocol.faults import ExpiredTimeout, FaultKind, TimeoutSituation
-from ....protocol.messages.controller_agent import Phase, Stage
+from ....protocol.messages.controller_agent import Phase, SlotPhase
 from ....protocol.reports.debugger import DebuggerState
 from ....protocol.settings import OFF
 from . import held_gil
@@ -91,7 +91,7 @@ class SlotWatchdog:
         """Exclude from all timeouts the `gap_s` for which this agent, and perhaps its ranks, were suspended."""
         self._resumed_at = now
         for local in self._table.slots.values():
-            if local.stage is Stage.STARTING:
+            if local.phase is SlotPhase.STARTING:
                 local.spawned += gap_s
             if local.after_function is not None:
                 local.after_function.since += gap_s
@@ -115,7 +115,7 @@ class SlotWatchdog:
         return any(local.alive and local.state.debugger is DebuggerState.AT_PROMPT for local in slots)
 
     def _startup_deadline(self, local: LocalSlot) -> float | None:
-        if local.stage is not Stage.STARTING or local.killing:
+        if local.phase is not SlotPhase.STARTING or local.killing:
             return None
         return local.spawned + self._job.settings.startup_timeout
 

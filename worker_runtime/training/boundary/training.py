@@ -36,7 +36,7 @@ from ...resume_check.records import native_id
 from ..checkpointer import checkpointer_of
 from ..data.histories import LoaderHistories, patch_dataloader
 from ..job_requests import declare_own_checkpoints, refuse_script, report_detail
-from ..runtime_notes import ResizingState, note_training, refusal_in, report_last_step, report_training_stage
+from ..runtime_notes import ResizingState, note_training, refusal_in, report_last_step, report_training_phase
 from ..state.random_state import preserved_random
 from .fallback import NativeCheckpoints
 from .files import FrameworkSaves, is_url
@@ -63,7 +63,7 @@ class StepSource(Protocol):
         ...
 
 
-class _Stage(enum.Enum):
+class _Phase(enum.Enum):
     """How far the training has come in this round."""
 
     SETUP = enum.auto()
@@ -128,7 +128,7 @@ class FrameworkRound:
         self._call = call
         self._initial = initial
         self._can_fall_back = can_fall_back
-        self._stage = _Stage.SETUP
+        self._phase = _Phase.SETUP
         self._output_directory = ""
         self._is_under_way = False
         """Whether the training has begun, and its end is not reported yet."""
@@ -149,7 +149,7 @@ class FrameworkRound:
     @property
     def has_trained(self) -> bool:
         """Whether the script has asked the framework to train in this round."""
-        return self._stage is not _Stage.SETUP
+        return self._phase is not _Phase.SETUP
 
     def record(self, directory: str) -> FrameworkSaves:
         """Return the record of the framework's own checkpoints."""
@@ -191,7 +191,7 @@ class FrameworkRound:
                 f"{self._framework} is asked to train a second time in one resilient function, so a restart could not "
                 "know which training a checkpoint belongs to: give each training a resilient function of its own"
             )
-        self._stage = _Stage.FIRST_STEP
+        self._phase = _Phase.FIRST_STEP
         if directory is not None:
             self._output_directory = directory
             self.native.open(directory)
@@ -207,14 +207,14 @@ class FrameworkRound:
     def begin_loop(self) -> None:
         """Like `begin_training`, for perdure's own loop, which has no fallback level."""
         self.phases.resume_timeouts()
-        self._stage = _Stage.FIRST_STEP
+        self._phase = _Phase.FIRST_STEP
         self._can_fall_back = False
         if self.saves:
             self.patches.enter_context(LoaderHistories().following())
 
     def cancel_training(self) -> None:
         """Undo `begin_training`, because the framework will fail before its first step. The script may try again."""
-        self._stage = _Stage.SETUP
+        self._phase = _Phase.SETUP
 
     def _log_level(self) -> None:
         if self.saves:
@@ -306,7 +306,7 @@ class FrameworkRound:
         self.round.resumed_after(self.step)
         self._cycle.begin(self.step, self._restored_checkpoint())
         self._is_under_way = True
-        self.report_stage(has_ended=False, step=self.step)
+        self.report_phase(has_ended=False, step=self.step)
         if model is not None and self.step == 0:
             self._initial.check(model)
         report_early = functools.partial(self._report_early, finished_steps)
@@ -319,10 +319,10 @@ class FrameworkRound:
             return native_id(self.native.chosen.step)
         return None
 
-    def report_stage(self, *, has_ended: bool, step: int = -1) -> None:
+    def report_phase(self, *, has_ended: bool, step: int = -1) -> None:
         """Report the training's beginning or end. Until its end, a round that skips the training is a failure."""
         if self.round.rank == 0:
-            report_training_stage(has_ended=has_ended, step=step)
+            report_training_phase(has_ended=has_ended, step=step)
 
     def plan_steps(self, last_step: float | None) -> None:
         """Note the step at which the training will end, if that is known, for the warning of a full disk."""
@@ -413,7 +413,7 @@ class FrameworkRound:
         self.phases.end_training()
         if is_stop:
             self._cycle.finish()
-            self.report_stage(has_ended=True)
+            self.report_phase(has_ended=True)
         else:
             self.finish()
 
@@ -423,7 +423,7 @@ class FrameworkRound:
             return
         self._is_under_way = False
         self._cycle.finish()
-        self.report_stage(has_ended=True, step=self.step)
+        self.report_phase(has_ended=True, step=self.step)
 
     # ---- for the cycle; see `DeclaredLoop` --------------------------------------------------------------------
 
@@ -431,8 +431,8 @@ class FrameworkRound:
         self.phases.leave_step()
 
     def savable(self, source: StepSource) -> Savable | None:
-        if self._stage is not _Stage.LATER_STEPS:
-            self._stage = _Stage.LATER_STEPS
+        if self._phase is not _Phase.LATER_STEPS:
+            self._phase = _Phase.LATER_STEPS
             self._check_state(source)
         if not self.saves:
             return None

@@ -26,7 +26,7 @@ from weakref import WeakMethod
 import torch
 
 from ....protocol.patching.patches import Patches
-from ....protocol.reports.position import DataStage
+from ....protocol.reports.position import DataPhase
 from ...cpython.control_flow import ForStatement, assignments_in, consumer, is_for_statement, running_statements
 from ...cpython.frames import FrameId
 from ...cpython.self_test import Feature, works
@@ -576,9 +576,9 @@ class EpochLoop(TrainingLoop):
             return
         batches.is_exhausted = True
         if self._ranks.is_in_join:
-            self._counter.stage = DataStage.JOINED
+            self._counter.phase = DataPhase.JOINED
         else:
-            self._counter.stage = DataStage.EPOCH_ENDED
+            self._counter.phase = DataPhase.EPOCH_ENDED
         self._release_wrappers()
         if is_main_thread():
             self._introduce()

@@ -21,7 +21,7 @@ import torch
 from torch.utils.data import dataloader
 
 from ....protocol.patching.patches import Patches
-from ....protocol.reports.position import DataStage
+from ....protocol.reports.position import DataPhase
 from ....protocol.reports.risk import Gap
 from ...cpython.control_flow import ForStatement, consumer, is_breaking, running_statements, skips_no_code, uses_length
 from ...cpython.self_test import Feature, works
@@ -58,12 +58,12 @@ PROGRESS_EVERY_S = 0.25
 """Progress within a step is reported at most this often."""
 ONE_LOOP = (
     "there can be only one, because a restart would run the code between two loops again. For a loop over epochs, use "
-    "perdure.epochs. For stages, switch with `if step > N:` in one loop, or give each stage a resilient function or a "
+    "perdure.epochs. For phases, switch with `if step > N:` in one loop, or give each phase a resilient function or a "
     "job of its own"
 )
 
 
-class _Stage(enum.Enum):
+class _Phase(enum.Enum):
     NEW = enum.auto()
     """The `for` statement has not begun."""
     BETWEEN_STEPS = enum.auto()
@@ -116,7 +116,7 @@ class TrainingLoop:
         self._progress = LoopProgress()
         self._counter = BatchCounter()
         self._bars = UpdatedBars()
-        self._stage = _Stage.NEW
+        self._phase = _Phase.NEW
         self._error: BaseException | None = None
         """An error that Python would have discarded, or that the trainer must not suppress."""
         self._continues_after_break = False
@@ -169,10 +169,10 @@ class TrainingLoop:
 
     @property
     def ends_epoch(self) -> bool:
-        return self._batches is not None and self._stage is _Stage.IN_STEP and self._batches.ends_epoch()
+        return self._batches is not None and self._phase is _Phase.IN_STEP and self._batches.ends_epoch()
 
     def evaluating(self) -> AbstractContextManager[None]:
-        if self._stage is _Stage.IN_STEP and self._observer.has_updated:  # before the update, a rescue is possible
+        if self._phase is _Phase.IN_STEP and self._observer.has_updated:  # before the update, a rescue is possible
             self._forecast.note_evaluation(self._job_step)
         return self._training.phases.evaluating()
 
@@ -180,7 +180,7 @@ class TrainingLoop:
         self._training.framework_saved = True
 
     def continue_after_break(self) -> None:
-        if self._stage is not _Stage.NEW:
+        if self._phase is not _Phase.NEW:
             raise RuntimeError("the loop has begun: call continue_after_break before the for statement")
         self._continues_after_break = True
 
@@ -194,7 +194,7 @@ class TrainingLoop:
         while True:
             next_item = self._begin_item()
             if not next_item:
-                if self._stage is not _Stage.ENDED:
+                if self._phase is not _Phase.ENDED:
                     self._end()
                 return
             try:
@@ -280,7 +280,7 @@ class TrainingLoop:
             self._refuse(f"a second loop begins with {self._name}, but {ONE_LOOP}")
         scope.on_loop()
         scope.has_loop = True
-        self._stage = _Stage.BETWEEN_STEPS
+        self._phase = _Phase.BETWEEN_STEPS
         scope.push(self._at_exit)
         self._hooks.callback(self._leave_scope)
         scope.is_in_step = self._is_in_step
@@ -289,7 +289,7 @@ class TrainingLoop:
         self._scope.is_in_step = lambda: False
 
     def _is_in_step(self) -> bool:
-        return self._stage is _Stage.IN_STEP
+        return self._phase is _Phase.IN_STEP
 
     def _refuse_used_iterator(self) -> None:
         loader = self._loader
@@ -391,7 +391,7 @@ class TrainingLoop:
         return self.step + steps
 
     def _has_ended(self) -> bool:
-        return self._stage is _Stage.ENDED
+        return self._phase is _Phase.ENDED
 
     @property
     def _job_step(self) -> int:
@@ -400,13 +400,13 @@ class TrainingLoop:
 
     def _finished_steps(self) -> int:
         """Return the job's number of the latest step whose optimizer has run."""
-        if self._stage is _Stage.IN_STEP and not self._observer.has_updated:
+        if self._phase is _Phase.IN_STEP and not self._observer.has_updated:
             return self._job_step - 1
         return self._job_step
 
     def _begin_item(self) -> list[tuple[int, Any]]:
         """Return a list with the next item of the `for` statement, or an empty list if there is none."""
-        if self._stage is _Stage.ENDED or self._is_complete():
+        if self._phase is _Phase.ENDED or self._is_complete():
             return []
         batches: list[Any] = [None]
         self._reported_at = monotonic()
@@ -428,7 +428,7 @@ class TrainingLoop:
 
     def _begin_step(self) -> None:
         self.step += 1
-        self._stage = _Stage.IN_STEP
+        self._phase = _Phase.IN_STEP
         self._observer.begin_step(self.step)
         self._ranks.begin_step(self.step)
 
@@ -441,7 +441,7 @@ class TrainingLoop:
         is_captured = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
         if self._is_updating_without_boundary:
             return
-        if is_main_thread() and not is_captured and self._stage is _Stage.IN_STEP:
+        if is_main_thread() and not is_captured and self._phase is _Phase.IN_STEP:
             self._introduce()
             self._ranks.begin_update()
 
@@ -454,7 +454,7 @@ class TrainingLoop:
         """Note that the `for` statement asks for the next item."""
         if self._error is not None:
             raise self._error
-        if self._stage is _Stage.ENDED:  # the body has called `finish`
+        if self._phase is _Phase.ENDED:  # the body has called `finish`
             return
         is_last_epoch = self.epoch + 1 == self._epochs
         self._progress.ended_last_epoch = is_last_epoch and self.ends_epoch
@@ -469,7 +469,7 @@ class TrainingLoop:
         is_boundary: finds out with the other ranks whether the step has one.
         compares_ends: this rank has further batches, but the step may be another rank's last one.
         """
-        self._stage = _Stage.BETWEEN_STEPS
+        self._phase = _Phase.BETWEEN_STEPS
         self._is_updating_without_boundary = False
         if self._counter.read > self._counter.skipped and not self._observer.has_computed:
             self._counter.skipped += self._global_batch.accumulation
@@ -507,7 +507,7 @@ class TrainingLoop:
 
     def _skip_boundary(self) -> None:
         """End a step after which the state cannot be saved. No step is rescued until the next boundary."""
-        self._stage = _Stage.BETWEEN_STEPS
+        self._phase = _Phase.BETWEEN_STEPS
         self._is_updating_without_boundary |= self._observer.has_updated
         self._ranks.skip_boundary()
 
@@ -524,7 +524,7 @@ class TrainingLoop:
 
     def _leave(self, *, is_step_finished: bool) -> None:
         """End the loop from within its body. is_step_finished: the trainer skips no code of the body."""
-        if self._stage is not _Stage.IN_STEP or self._error is not None:
+        if self._phase is not _Phase.IN_STEP or self._error is not None:
             return
         if not self._scope.is_leaving():
             self._progress.was_left = True
@@ -532,7 +532,7 @@ class TrainingLoop:
         elif is_step_finished and not self._observer.is_accumulating:
             self._end(is_stop=True)
         else:
-            self._stage = _Stage.ENDED
+            self._phase = _Phase.ENDED
             self._ranks.leave()
             if self._training.saves:
                 self._warn(
@@ -542,17 +542,17 @@ class TrainingLoop:
 
     def _end(self, *, is_stop: bool = False) -> None:
         """Save the last step. is_stop: the trainer is following a stop, so the next launch continues."""
-        self._stage = _Stage.BETWEEN_STEPS
+        self._phase = _Phase.BETWEEN_STEPS
         self._introduce()
         self._hooks.close()
         if self._ranks.is_in_join:
-            self._counter.stage = DataStage.JOINED
+            self._counter.phase = DataPhase.JOINED
         elif not self._progress.was_left:
-            self._counter.stage = DataStage.LOOP_ENDED
+            self._counter.phase = DataPhase.LOOP_ENDED
         self._ranks.end_loop(self.step, is_planned=self.step in (self._resumed_step, self._total))
         self._read_variables()
         self._training.end_last_step(self._job_step, self._state, is_stop=is_stop)
-        self._stage = _Stage.ENDED
+        self._phase = _Phase.ENDED
         if self._batches is not None:
             self._batches.loader.close()
         self._scope.after_loop()
@@ -570,18 +570,18 @@ class TrainingLoop:
                 raise self._error
         finally:
             self._error = None
-        if self._stage is _Stage.ENDED:
+        if self._phase is _Phase.ENDED:
             if isinstance(error, NameError) and self.step == self._resumed_step > 0:
                 error.add_note(
                     f"The training had ended at step {self.step}, so the loop has set no variable in this round. After "
                     f"the loop, use only the state and the variables that you pass to {self._name}."
                 )
             return
-        if self._scope.is_leaving() and (has_returned or exits_with_0) and self._stage is _Stage.IN_STEP:
+        if self._scope.is_leaving() and (has_returned or exits_with_0) and self._phase is _Phase.IN_STEP:
             self._ranks.leave()
         if not self._training.saves or self._scope.is_leaving():
             return
-        if has_returned or (exits_with_0 and self._stage is _Stage.IN_STEP):
+        if has_returned or (exits_with_0 and self._phase is _Phase.IN_STEP):
             raise RuntimeError(
                 f"the training has ended, but step {self.step} of {self._name} is neither finished nor saved. If your "
                 "code catches errors, raise them again. To end the training, use break in `for step, batch in "

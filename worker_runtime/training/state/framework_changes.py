@@ -1,4 +1,4 @@
-"""`FrameworkChanges`: the `Changes` of an adapter, whose framework builds, loads and starts its objects in stages.
+"""`FrameworkChanges`: the `Changes` of an adapter, whose framework builds, loads and starts its objects in phases.
 
 In every round, the adapter creates it at the same point of the set-up, adds the objects that are built later, and wraps
 the hooks that a resume repeats. In a resume it also passes the entry to `restore`, wraps each load of state dicts in
@@ -22,9 +22,9 @@ from ....protocol.optional.switches import STATE_SEARCH
 from ...rank.round import Round
 from ..data.resizing import is_later_job, is_resized, log_once, read_entry
 from ..walk.earlier_values import Values, assigned, changed_values
+from ..walk.phased_restoring import PhasedRestoration
 from ..walk.record import Aspect, Record, Severity, UnsavedChange
 from ..walk.repeats import RepeatedHooks, Timing
-from ..walk.stages import StagedRestoration
 from .changes import Changes, LocalFields, lost_change
 from .doubts import refuse_lost_change
 
@@ -63,7 +63,7 @@ class FrameworkChanges(Changes):
         self._entries = set(entries)
         self._launch = round.world_size, length
         self._hooks = RepeatedHooks(self._tracker)
-        self._stages: StagedRestoration | None = None
+        self._phased: PhasedRestoration | None = None
         self._saved: Mapping[str, Any] = {}
         self._data: list[Node] | None = None
         self.follows_pause = False
@@ -93,8 +93,8 @@ class FrameworkChanges(Changes):
     def repeatable(self, *, is_start: bool) -> Generator[None]:
         """Wrap hooks that a resume repeats. is_start: they run once per training. Raises StateMismatch."""
         weights = None
-        if self._stages is not None:
-            weights = self._stages.loaded_weights(self._entries)
+        if self._phased is not None:
+            weights = self._phased.loaded_weights(self._entries)
         with self._hooks.running(is_start=is_start):
             yield
         if weights is not None and (overwritten := weights.put_back()):
@@ -115,7 +115,7 @@ class FrameworkChanges(Changes):
     @property
     def is_restoring(self) -> bool:
         """Whether the checkpoint has this entry, and `complete` has yet to be called."""
-        return self._stages is not None
+        return self._phased is not None
 
     def read_record(self) -> None:
         """Read the record before the restore, so that `loading` can prepare that too. Raises StateMismatch."""
@@ -123,62 +123,62 @@ class FrameworkChanges(Changes):
         if record is not None:
             self.prepare(record)
 
-    def _new_restoration(self, record: Record) -> StagedRestoration:
-        self._stages = StagedRestoration(self._tracker, record)
-        return self._stages
+    def _new_restoration(self, record: Record) -> PhasedRestoration:
+        self._phased = PhasedRestoration(self._tracker, record)
+        return self._phased
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if not state:
             return
         require_format("the record of the hooks", state["hooks"][0], FORMAT)
         self.prepare(state[self.RECORD])
-        if self._stages is None:  # the search has failed
+        if self._phased is None:  # the search has failed
             return
-        self._stages.receive(state["tensors"])
+        self._phased.receive(state["tensors"])
         self._saved = state
 
     def loading(self) -> AbstractContextManager[None]:
         """Wrap a load of state dicts. It must follow `read_record`."""
-        if self._stages is None:
+        if self._phased is None:
             return nullcontext()
-        return self._stages.loading(is_same_world=not is_resized())
+        return self._phased.loading(is_same_world=not is_resized())
 
     def postpone_layers(self, *, is_postponed: bool) -> None:
         """Decide whether `loading` leaves the model's layers and parameters as they were built."""
-        if self._stages is not None:
-            self._stages.postpones_layers = is_postponed
+        if self._phased is not None:
+            self._phased.postpones_layers = is_postponed
 
     def lacks_layers(self) -> bool:
         """Return whether the model's state dict needs the postponed layers or parameters."""
-        return self._stages is not None and self._stages.lacks_layers()
+        return self._phased is not None and self._phased.lacks_layers()
 
     def unfrozen(self) -> list[Tensor]:
         """Return the tensors that are frozen now, and that the saved run has trained."""
-        if self._stages is None:
+        if self._phased is None:
             return []
-        return self._stages.unfrozen()
+        return self._phased.unfrozen()
 
     def complete(self) -> None:
         """End the restore, if there is one. The repeated hooks must have run."""
-        stages = self._stages
-        if stages is None:
+        phased = self._phased
+        if phased is None:
             return
         saved = self._saved
-        self._stages = None
+        self._phased = None
         self._restoration = None
         self._saved = {}
         hooks = self._hooks
         _, launch, saved_held = saved["hooks"]
         held = hooks.slots_of(saved_held)
         kept = hooks.staying(held, is_same_launch=launch == self._launch)
-        kept.update(_signal_flags(stages.values()))
-        self._log_start_values(stages.values(), held, kept)
+        kept.update(_signal_flags(phased.values()))
+        self._log_start_values(phased.values(), held, kept)
         # A closure of the hook may refer to an object that the hook has created.
         with self._numbers.restoring():
-            stages.complete(overwritten=hooks.changed, kept=kept, filled=held.keys() & hooks.assigned.keys())
+            phased.complete(overwritten=hooks.changed, kept=kept, filled=held.keys() & hooks.assigned.keys())
         self._warn_of_stoppers()
         hooks.continue_with(held)
-        self._end_restore(stages, saved["built"])
+        self._end_restore(phased, saved["built"])
 
     def _warn_of_stoppers(self) -> None:
         if self.follows_pause and (names := self._numbers.of_stoppers()):

@@ -7,19 +7,19 @@ The objects are walked once, as the set-up has built them, and each gets a path.
 that walk. Another process builds the same objects, finds them by their paths, and applies the record. Only differences
 are saved, so constant data costs no storage, and a later job keeps the options that it sets differently.
 
-| Stage | Module | Its helpers |
+| Phase | Module | Its helpers |
 |---|---|---|
 | Walk the built objects | `checkpoint_io/state/objects/` | |
 | Find the differences | `tracker` | `contents`, `following` |
 | Decide what is saved | `recording` | `encoding`, `record`, `caches`, `lazy_setup`, `severities`, `worker_copies` |
 | Apply the record | `restoring` | `decoding` |
-| The same in a framework's order | `stages` | `repeats`, `earlier_values` |
+| The same in a framework's order | `phased_restoring` | `repeats`, `earlier_values` |
 | The same before an epoch's code runs again | `earlier_states` | |
 | Check what a resume lacks | `presence` | |
 | Reset what outlives a round | `survivors` | |
 | Continue after an error | `failures` | |
 
-`worker_runtime/training/state/changes.py` connects the stages to a round. The terms are:
+`worker_runtime/training/state/changes.py` connects the phases to a round. The terms are:
 
 - *Built*: as the set-up has left it, before the restore and the first step.
 - *Slot*: an attribute of an object, or an entry of a container.

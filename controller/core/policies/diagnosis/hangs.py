@@ -7,7 +7,7 @@ root cause. A timeout in a library's own collective counts as a hang.
 
 from .....protocol.faults import FaultKind
 from .....protocol.log_events.faults import HangEvent
-from .....protocol.messages.controller_agent import Stage
+from .....protocol.messages.controller_agent import SlotPhase
 from .....protocol.optional.parts import PARTS, OptionalPart
 from .....protocol.reports.position import STOPPED, Position
 from ...state import wording
@@ -37,7 +37,7 @@ def await_positions(job: JobState) -> bool:
 
 
 def _can_report(job: JobState, rank: int, record: SlotRecord) -> bool:
-    inside = record.state.stage is Stage.RUNNING and record.state.round == job.round.index
+    inside = record.state.phase is SlotPhase.RUNNING and record.state.round == job.round.index
     return inside and record.rank == rank and record.agent.attached and not record.condemned
 
 
@@ -180,7 +180,7 @@ def _positions(job: JobState) -> dict[int, Position]:
     """Return the reported positions, and one for each rank that has returned."""
     positions = dict(job.round.hang.positions)
     for rank, record in job.round.assignments.items():
-        if record.state.stage is Stage.RETURNED:
+        if record.state.phase is SlotPhase.RETURNED:
             reported = positions.get(rank, Position())
             positions[rank] = Position(trouble=RETURNED, entered=reported.entered, step=record.state.step)
     return positions

@@ -20,7 +20,7 @@ from .....protocol.faults import ExpiredTimeout
 from .....protocol.frameworks import advice_on_lost_adapter, way_in
 from .....protocol.host.text import counted
 from .....protocol.log_events.job import FormingLateEvent, ProgramEvent
-from .....protocol.messages.controller_agent import Stage
+from .....protocol.messages.controller_agent import SlotPhase
 from .....protocol.names import NO_ROUND
 from .....protocol.reports.node_health import checks_node
 from .....protocol.settings import Settings
@@ -129,7 +129,7 @@ def adopt_unmodified_script(job: JobState) -> bool:
         return False  # the round could not be planned at once
     for record in list(starting):
         state = record.state
-        record.take(replace(state, stage=Stage.GATE, plain=True, change=state.change + 1))
+        record.take(replace(state, phase=SlotPhase.AT_BARRIER, plain=True, change=state.change + 1))
     job.unmodified_script = True
     job.log(ProgramEvent("the script has opened its rendezvous outside perdure's control: it runs unmodified"))
     if framework := job.preview.assignments[0].agent.framework:

@@ -16,7 +16,7 @@ from .....protocol.log_events.job import SettingsEvent
 from .....protocol.settings import SAVE
 from ...saves.tracking import outcomes
 from ...state.job_state import JobState
-from ...state.operator import DirectoryMove, RequestStage
+from ...state.operator import DirectoryMove, RequestPhase
 from . import operator_settings
 
 
@@ -62,7 +62,7 @@ def confirm(job: JobState) -> bool:
 
 def is_awaited(job: JobState) -> bool:
     """Whether an operator waits for the first checkpoint in a new directory."""
-    saving = [pending for pending in job.operator.pending if pending.stage is RequestStage.SAVING]
+    saving = [pending for pending in job.operator.pending if pending.phase is RequestPhase.SAVING]
     return any(SAVE in pending.request.values for pending in saving)
 
 

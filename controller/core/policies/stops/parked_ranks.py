@@ -4,7 +4,7 @@ A rank that repeats `should_stop` with the step before the agreed one *parks*: i
 ranks are parked at once, none is in a collective or in the next step, so all can stop. A parked rank continues only
 when `StopState.repeats` reaches the number of its call, so its report stays true until this module decides.
 
-Stages, starting when the first rank parks:
+Phases, starting when the first rank parks:
 1. Ranks park in their next call. That suffices if they are in the same batch, or use no collectives.
 2. A rank may have passed one more call and now wait in a collective for the parked ranks. So all ranks continue to the
    first call that no rank has passed, and park there.
@@ -19,11 +19,11 @@ from ...state.phase import JobPhase, Timer
 ANY_CALL, SAME_CALL, DECIDED = range(3)
 
 ANY_CALL_S = 1.0
-"""The longest duration of stage 1."""
+"""The longest duration of phase 1."""
 SHARE = 0.2
-"""The largest fraction of the stop's time limit that one stage may take."""
+"""The largest fraction of the stop's time limit that one phase may take."""
 SAME_CALL_S = 30.0
-"""The longest duration of stage 2."""
+"""The longest duration of phase 2."""
 ALL_CALLS = 1 << 62
 
 
@@ -31,21 +31,21 @@ def decide(job: JobState, lead_s: float) -> None:
     """Stop a step early if all ranks block in `should_stop` at the finished step. `lead_s` is their time to stop."""
     stop = job.stop
     round = job.round
-    if stop.park_stage == DECIDED or not stop.parked or job.phase is not JobPhase.RUNNING:
+    if stop.park_phase == DECIDED or not stop.parked or job.phase is not JobPhase.RUNNING:
         job.disarm(Timer.PARKED)
-        if stop.park_stage != DECIDED and stop.parked and job.phase is JobPhase.COMPLETING:
+        if stop.park_phase != DECIDED and stop.parked and job.phase is JobPhase.COMPLETING:
             _give_up(job, "some ranks have left the training code")
     elif len(stop.parked) == round.size:
         stop.step -= 1
         _close(job)
         job.log(StopStepEvent(f"all ranks stop after step {stop.step}, which they have finished", step=stop.step))
     elif Timer.PARKED not in job.timers:
-        stage_s = ANY_CALL_S if stop.park_stage == ANY_CALL else SAME_CALL_S
-        job.arm(Timer.PARKED, min(SHARE * lead_s, stage_s))
+        phase_s = ANY_CALL_S if stop.park_phase == ANY_CALL else SAME_CALL_S
+        job.arm(Timer.PARKED, min(SHARE * lead_s, phase_s))
     elif not job.is_due(Timer.PARKED):
         return
-    elif stop.park_stage == ANY_CALL:
-        stop.park_stage = SAME_CALL
+    elif stop.park_phase == ANY_CALL:
+        stop.park_phase = SAME_CALL
         states = [record.state for record in round.assignments.values()]
         stop.repeats = max((state.repeats for state in states if state.passed == stop.step - 1), default=0)
         stop.parked = {rank for rank in stop.parked if round.assignments[rank].state.parked > stop.repeats}
@@ -66,8 +66,8 @@ def _give_up(job: JobState, why: str) -> None:
 
 
 def _close(job: JobState) -> None:
-    assert job.stop.park_stage != DECIDED, "the stop step is lowered or confirmed only once"
-    job.stop.park_stage = DECIDED
+    assert job.stop.park_phase != DECIDED, "the stop step is lowered or confirmed only once"
+    job.stop.park_phase = DECIDED
     job.stop.parked.clear()
     job.disarm(Timer.PARKED)
     job.touch_all()

@@ -23,7 +23,7 @@ Rules:
 from .....protocol.exit_codes import POLICY_CODES, ExitCode
 from .....protocol.host.signals import REPEAT_WINDOW_S
 from .....protocol.log_events.job import StopLateEvent, StopStepEvent, StopWaitsEvent
-from .....protocol.messages.controller_agent import Stage
+from .....protocol.messages.controller_agent import SlotPhase
 from ...agents import links
 from ...saves import orders
 from ...saves.after_fault import carried_writes, costs, write_policy
@@ -175,7 +175,7 @@ def _is_working(record: SlotRecord, round: RoundState) -> bool:
     """Return whether the slot's process is in the training function of `round` and has not failed."""
     state = record.state
     is_inside = record.rank is not None and record.standing in ALIVE and state.round == round.index
-    return is_inside and state.stage is Stage.RUNNING and state.fault is None
+    return is_inside and state.phase is SlotPhase.RUNNING and state.fault is None
 
 
 def agree(job: JobState) -> bool:

@@ -8,7 +8,7 @@ evaluation looks the same, so the launch is warned and not refused.
 from .....protocol.arguments import changed_names
 from .....protocol.checkpoints import SaveId
 from .....protocol.config.given_sections import DEFAULT_LIMITS
-from .....protocol.control.script_requests import TrainingStage
+from .....protocol.control.script_requests import TrainingPhase
 from .....protocol.exit_codes import ExitCode
 from .....protocol.log_events.checkpoints import TrainingEvent
 from .....protocol.remarks import Topic
@@ -35,11 +35,11 @@ def note_saved(job: JobState) -> None:
         job.touch_all()
 
 
-def on_stage(job: JobState, event: TrainingStage) -> None:
+def on_phase(job: JobState, event: TrainingPhase) -> None:
     script = job.script
-    if event.round < script.stage.round:
+    if event.round < script.phase.round:
         return
-    script.stage = event
+    script.phase = event
     has_set_up = not event.has_ended or event.may_be_training
     if has_set_up and event.round == job.round.index:
         _note_setup(job)
@@ -77,14 +77,14 @@ def _has_earlier_model(job: JobState) -> bool:
     """Whether all trainings so far have only restored what a launch with other arguments has finished."""
     script = job.script
     is_idle = script.idle_functions.issuperset(script.first_steps)
-    return is_idle and script.stage.step > 0 and bool(script.changed_arguments)
+    return is_idle and script.phase.step > 0 and bool(script.changed_arguments)
 
 
 def _warn_of_earlier_model(job: JobState) -> None:
     names = wording.listing(job.script.changed_arguments)
     remark = f"the script has the earlier training's model, which was trained with other arguments ({names})"
     job.training.remarks[Topic.EARLIER_MODEL] = remark
-    cause = f"no step is left after step {job.script.stage.step}"
+    cause = f"no step is left after step {job.script.phase.step}"
     fix = "if this launch is a new experiment, give it its own --save"
     job.log(TrainingEvent(f"{cause}, so {remark}; {fix}", level="warning"))
 
@@ -103,9 +103,9 @@ def note_returned(job: JobState) -> None:
 
 def _is_finished(job: JobState) -> bool:
     """Whether the latest round has reported the end of its training."""
-    stage = job.script.stage
+    phase = job.script.phase
     # A script's own handler of the stop signal may end its framework's training early.
-    return stage.is_finished and stage.round == job.round.index and not job.stop.own_handlers
+    return phase.is_finished and phase.round == job.round.index and not job.stop.own_handlers
 
 
 def is_paused(job: JobState) -> bool:

@@ -234,9 +234,9 @@ def _first_step(job: JobState, setback: Setback) -> int | None:
     if setback.round != NO_ROUND or not setback.framework_chooses:
         return step
     # A new attempt learns of a framework's checkpoints only when the ranks load one.
-    stage = job.script.stage
-    if stage.round == round.index and not stage.has_ended:
-        return max(step, stage.step)
+    phase = job.script.phase
+    if phase.round == round.index and not phase.has_ended:
+        return max(step, phase.step)
     if job.risk.of_round(round.index).step_s is not None:
         return step
     return None

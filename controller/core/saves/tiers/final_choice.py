@@ -9,7 +9,7 @@ from .....protocol.checkpoints import abandoned_by_rollback
 from .....protocol.exit_codes import ExitCode
 from ...state.job_state import JobState
 from ...state.saves import CheckpointRecord
-from ..resume import stages
+from ..resume import later_functions
 from ..tracking import outcomes
 from ..trust import divergence, trust
 
@@ -26,7 +26,7 @@ def choose(job: JobState) -> CheckpointRecord | None:
     """Return the checkpoint to copy if the job ends now, or None."""
     if job.settings.save is None or not job.has_local_tier or not job.round.assignments:
         return None
-    if _is_in_later_stage(job):
+    if _is_in_later_function(job):
         return None
     for record in newer_than_save(job):
         if _can_be_copied(job, record) and _is_trusted(job, record):
@@ -70,7 +70,7 @@ def _position(record: CheckpointRecord) -> tuple[int, int]:
     return record.function, record.step
 
 
-def _is_in_later_stage(job: JobState) -> bool:
+def _is_in_later_function(job: JobState) -> bool:
     """Whether `save` is the directory that a framework has offered only for the script's first function."""
     return job.script.has_optional_save and job.function_of(job.save_id(0)) > 0
 
@@ -82,7 +82,9 @@ def _on_current_branch(job: JobState) -> list[CheckpointRecord]:
     on_branch: list[CheckpointRecord] = []
     for function in range(last_function + 1):
         own = [record for record in job.saves.records.values() if record.function == function and record.was_saved]
-        own = [record for record in own if stages.is_current(job, record) and not job.training.abandons(record)]
+        own = [
+            record for record in own if later_functions.is_current(job, record) and not job.training.abandons(record)
+        ]
         abandoned = abandoned_by_rollback((record.save for record in own), youngest=job.attempt_id)
         on_branch += [record for record in own if record.save not in abandoned]
     return [record for record in on_branch if base_age is None or record.age >= base_age]

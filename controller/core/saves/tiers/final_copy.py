@@ -5,7 +5,7 @@ Only the daemons' reports count for it. A daemon confirms a shard that a writer 
 """
 
 from .....protocol.checkpoints import CopyShard, SaveEvent, SaveReport, Tier
-from ...state.final_copy import CopyStage
+from ...state.final_copy import CopyPhase
 from ...state.job_state import JobState
 from ...state.roster import AgentRecord
 from ...state.saves import CheckpointKind, CheckpointRecord
@@ -18,7 +18,7 @@ def order_all(job: JobState, record: CheckpointRecord) -> None:
     copy = job.final_copy
     was_begun = record.durable.in_use or record.durable.dropped
     copy.follows_writers = was_begun or (job.is_of_round(record.save) and record.alone is not Tier.LOCAL)
-    copy.stage = CopyStage.COPYING
+    copy.phase = CopyPhase.COPYING
     retention.reopen(job, record.save, Tier.DURABLE)
     job.saves.tallies[Tier.DURABLE].note(record.function, record.step, tried=record.ours)
     job.round.checkpoints.awaited.pop(record.save, None)
@@ -69,7 +69,7 @@ def concerns(job: JobState, report: SaveReport) -> bool:
     copy = job.final_copy
     if report.is_copy:
         return True
-    if copy.record is None or copy.stage not in (CopyStage.COPYING, CopyStage.COMMITTING):
+    if copy.record is None or copy.phase not in (CopyPhase.COPYING, CopyPhase.COMMITTING):
         return False
     return report.save == copy.record.save and report.tier is Tier.DURABLE
 
@@ -96,7 +96,7 @@ def take(job: JobState, report: SaveReport, agent: AgentRecord) -> CheckpointRec
     if len(record.durable.digests) < record.world_size:
         return None
     record.durable.seconds = job.now - copy.began
-    copy.stage = CopyStage.COMMITTING
+    copy.phase = CopyPhase.COMMITTING
     return record
 
 

@@ -11,7 +11,7 @@ Rules:
 from .....protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, Tier
 from .....protocol.exit_codes import ExitCode
 from .....protocol.log_events.checkpoints import DropInSavedEvent, SaveFailedEvent
-from .....protocol.messages.controller_agent import Stage
+from .....protocol.messages.controller_agent import SlotPhase
 from ...state.job_state import JobState
 from ...state.phase import JobPhase
 from ...state.roster import ALIVE, SlotRecord
@@ -153,7 +153,7 @@ def _last_settled(job: JobState) -> RoundAndStep:
 
 def _is_beyond(record: SlotRecord, save: RoundAndStep) -> bool:
     state = record.state
-    has_returned = record.rank is not None and state.stage in (Stage.RETURNED, Stage.OUTSIDE)
+    has_returned = record.rank is not None and state.phase in (SlotPhase.RETURNED, SlotPhase.OUTSIDE)
     return has_returned and record.standing in ALIVE and (state.round, state.step) > save
 
 

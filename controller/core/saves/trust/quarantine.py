@@ -67,8 +67,8 @@ def note_error(job: JobState, cause: Fault) -> None:
     # The signature of a crash has no place, so it would also match a later crash in the restore.
     if cause.error == RESTORE_ERROR or cause.kind not in (FaultKind.EXCEPTION, FaultKind.EXIT):
         return
-    stage = job.script.stage
-    is_after_training = stage.is_finished and stage.round == round.index
+    phase = job.script.phase
+    is_after_training = phase.is_finished and phase.round == round.index
     if cause.origin is None and not is_after_training and not is_unrelated_to_state(cause):
         return
     restored = None

@@ -10,7 +10,7 @@ from perdure.controller.core.state.blame import find_root_cause
 from perdure.controller.core.state.events import Reported
 from perdure.controller.core.state.phase import ENDING, JobPhase
 from perdure.protocol.faults import FaultKind
-from perdure.protocol.messages.controller_agent import ExitRecord, SlotState, Stage
+from perdure.protocol.messages.controller_agent import ExitRecord, SlotPhase, SlotState
 from perdure.protocol.names import AgentName
 
 from ..harness import RANK, CoreHarness
@@ -113,7 +113,7 @@ def test_a_death_during_a_stop_does_not_change_the_exit_code() -> None:
 def test_a_policy_exit_between_the_two_reports_of_a_death() -> None:
     """A death is reported twice. In between, another rank may exit with a policy code."""
     core = CoreHarness((1, 1, 1)).form()
-    core.report("n0/0", stage=Stage.DYING)
+    core.report("n0/0", phase=SlotPhase.DYING)
     core.gone("n1/0", 75)
     core.gone("n0/0", 17)
     assert core.ending[0] == 17
@@ -124,7 +124,7 @@ def test_a_death_before_entering_a_round_is_not_the_previous_exception() -> None
     core.fault("n0/0")
     core.gate("n0/0", "n0/1")
     assert (core.index, core.phase) == (1, JobPhase.RUNNING)
-    core.report("n0/0", stage=Stage.DYING)
+    core.report("n0/0", phase=SlotPhase.DYING)
     assert core.phase is JobPhase.ABORTING
     core.gone("n0/0")
     assert core.state.round.faults.attribute().cause.fault.message == "killed by SIGKILL"
@@ -134,11 +134,11 @@ def test_one_report_may_contain_a_death_and_the_next_process() -> None:
     """The new process is the requested one, so the job does not wait for a third."""
     core = CoreHarness((2,), msgspec.structs.replace(RANK, respawn=True)).form()
     old = core.states["n0/1"]
-    dead = msgspec.structs.replace(old, stage=Stage.GONE, exit=ExitRecord(-9), change=old.change + 1)
-    new = SlotState(old.slot, old.index, old.generation + 1, Stage.STARTING)
+    dead = msgspec.structs.replace(old, phase=SlotPhase.GONE, exit=ExitRecord(-9), change=old.change + 1)
+    new = SlotState(old.slot, old.index, old.generation + 1, SlotPhase.STARTING)
     core.do(Reported(AgentName("n0"), (dead, new)))
     core.gate("n0/0")
     core.states["n0/1"] = new
-    core.report("n0/1", stage=Stage.GATE, port=9000)
+    core.report("n0/1", phase=SlotPhase.AT_BARRIER, port=9000)
     assert (core.phase, core.seats) == (JobPhase.RUNNING, ["n0/0", "n0/1"])
     assert core.order("n0").generations == {}

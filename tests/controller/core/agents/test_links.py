@@ -6,7 +6,7 @@ import pytest
 from perdure.controller.core.agents.links import LINK_GRACE_WITH_PEER_ERRORS_S, RETURN_S
 from perdure.controller.core.state.events import Attached, Opened, Silent, StopAsked
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.messages.controller_agent import Phase, Stage
+from perdure.protocol.messages.controller_agent import Phase, SlotPhase
 from perdure.protocol.settings import Settings
 
 from ..harness import RANK, CoreHarness
@@ -49,8 +49,8 @@ def test_the_processes_of_a_lost_agent_that_reconnects_become_spares() -> None:
     core.attach("n1")
     assert core.order("n1").phase is Phase.RUN
     assert core.order("n1").assignments == ()
-    core.report("n1/0", stage=Stage.GATE)
-    core.report("n1/1", stage=Stage.GATE)
+    core.report("n1/0", phase=SlotPhase.AT_BARRIER)
+    core.report("n1/1", phase=SlotPhase.AT_BARRIER)
     core.gone("n0/0")
     core.settle()
     assert core.seats == ["n1/0", "n0/1", "n1/1"], "the world grows again, up to active_world_size"
@@ -102,7 +102,7 @@ def test_a_new_agent_process_replaces_one_that_is_gone() -> None:
     core.link_lost("n0")
     core.processes["n0"] = 77
     for slot in ("n0/0", "n0/1"):
-        core.states[slot] = msgspec.structs.replace(core.states[slot], stage=Stage.STARTING, round=-1, change=0)
+        core.states[slot] = msgspec.structs.replace(core.states[slot], phase=SlotPhase.STARTING, round=-1, change=0)
     core.do(Attached(core.hello("n0")))
     assert core.phase is JobPhase.ABORTING
     core.gate("n1/0", "n1/1")
@@ -202,7 +202,7 @@ def test_the_next_controller_repeats_the_end_of_the_job() -> None:
     """The previous controller may have died before it wrote the exit status."""
     core = CoreHarness((1,)).form()
     core.returns("n0/0")
-    core.report("n0/0", stage=Stage.OUTSIDE, functions=1)
+    core.report("n0/0", phase=SlotPhase.OUTSIDE, functions=1)
     core.gone("n0/0", 0)
     assert core.phase is JobPhase.ENDED
     core.commands.clear()
@@ -254,7 +254,9 @@ def test_peer_errors_shorten_the_time_to_reconnect(errors_come_first: bool) -> N
 
 def test_joining_agents_of_a_large_job_are_all_logged_in_batches() -> None:
     core = CoreHarness((1,) * 70, RANK)
-    core.states = {slot: msgspec.structs.replace(state, stage=Stage.GATE) for slot, state in core.states.items()}
+    core.states = {
+        slot: msgspec.structs.replace(state, phase=SlotPhase.AT_BARRIER) for slot, state in core.states.items()
+    }
     names = [f"n{number}" for number in range(70)]
     for name in names[:3]:
         core.do(Attached(core.hello(name)), after_s=0.0)

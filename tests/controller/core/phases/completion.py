@@ -1,7 +1,7 @@
 """Drives a job to its completion."""
 
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.messages.controller_agent import Phase, Stage
+from perdure.protocol.messages.controller_agent import Phase, SlotPhase
 
 from ..harness import CoreHarness
 
@@ -12,4 +12,4 @@ def complete(core: CoreHarness) -> None:
     assert core.phase is JobPhase.RELEASED
     for slot, state in core.states.items():
         assert core.order(slot.split("/")[0]).phase is Phase.RELEASE
-        core.report(slot, stage=Stage.OUTSIDE, functions=state.functions + 1)
+        core.report(slot, phase=SlotPhase.OUTSIDE, functions=state.functions + 1)

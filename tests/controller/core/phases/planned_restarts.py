@@ -6,7 +6,7 @@ from perdure.controller.core.state.commands import Answer
 from perdure.controller.core.state.events import OperatorAsked
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.control.operator_request import Action, OperatorRequest
-from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.messages.controller_agent import SlotPhase
 from perdure.protocol.settings import Settings
 
 from ..harness import RANK, CoreHarness
@@ -35,6 +35,6 @@ def leave(core: SavingHarness, step: int) -> None:
 
 
 def come_back(core: CoreHarness) -> None:
-    core.gate(*[slot for slot, state in core.states.items() if state.stage is Stage.RETURNED])
+    core.gate(*[slot for slot, state in core.states.items() if state.phase is SlotPhase.RETURNED])
     if core.phase is JobPhase.RUNNING:
         core.enter(*core.seats)

@@ -5,7 +5,7 @@ import pytest
 
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.faults import Fault, FaultKind
-from perdure.protocol.messages.controller_agent import Phase, Stage
+from perdure.protocol.messages.controller_agent import Phase, SlotPhase
 from perdure.protocol.names import Slot
 from perdure.protocol.reports.position import Operation, Position, runs_of
 from perdure.protocol.settings import Settings
@@ -130,7 +130,7 @@ def test_a_report_of_an_earlier_generation_or_round_is_ignored() -> None:
     assert (core.index, core.phase) == (1, JobPhase.RUNNING)
     new = core.states["n0/0"]
     assert new.generation == 2
-    for late in (old, msgspec.structs.replace(old, stage=Stage.GATE, change=99)):
+    for late in (old, msgspec.structs.replace(old, phase=SlotPhase.AT_BARRIER, change=99)):
         core.states["n0/0"] = late
         core.report("n0/0")
     core.states["n0/0"] = old
@@ -208,7 +208,7 @@ def test_a_slot_whose_processes_never_become_ready_stays_empty() -> None:
     for generation in (2, 3, 4):
         state = core.states["n0/0"]
         core.states["n0/0"] = msgspec.structs.replace(
-            state, generation=generation, stage=Stage.STARTING, exit=None, round=-1
+            state, generation=generation, phase=SlotPhase.STARTING, exit=None, round=-1
         )
         core.report("n0/0")
         core.gone("n0/0")
@@ -222,7 +222,7 @@ def test_a_rank_that_dies_before_entering_ends_the_round_at_once() -> None:
     core.attach()
     core.gate(*core.states)
     core.fault("n0/0", FaultKind.SIGNAL, round=-1)
-    core.report("n0/0", stage=Stage.DYING)
+    core.report("n0/0", phase=SlotPhase.DYING)
     assert core.phase is JobPhase.ABORTING
 
 

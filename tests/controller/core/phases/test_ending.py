@@ -11,7 +11,7 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.host.text import counted
-from perdure.protocol.messages.controller_agent import Phase, SlotState, Stage
+from perdure.protocol.messages.controller_agent import Phase, SlotPhase, SlotState
 from perdure.protocol.names import AgentName, Slot
 from perdure.protocol.settings import Settings
 
@@ -182,14 +182,14 @@ def test_a_checkpoint_or_a_long_round_shows_that_a_function_works_without_pings(
     assert core.index == 2
 
 
-@pytest.mark.parametrize("stage", [Stage.STARTING, Stage.GATE])
-def test_a_spare_that_exits_does_not_affect_a_running_job(stage: Stage) -> None:
+@pytest.mark.parametrize("phase", [SlotPhase.STARTING, SlotPhase.AT_BARRIER])
+def test_a_spare_that_exits_does_not_affect_a_running_job(phase: SlotPhase) -> None:
     """For example, a node that joins late may be unable to import the program."""
     core = CoreHarness((1,), with_(respawn=True, active_world_size=1), expected=1).form()
     core.nodes["n1"], core.groups["n1"], core.processes["n1"] = "host1", "", 2
-    core.states["n1/0"] = SlotState(Slot("n1/0"), 0, 1, Stage.STARTING)
+    core.states["n1/0"] = SlotState(Slot("n1/0"), 0, 1, SlotPhase.STARTING)
     core.attach("n1")
-    if stage is Stage.GATE:
+    if phase is SlotPhase.AT_BARRIER:
         core.gate("n1/0")
     core.gone("n1/0", 1)
     assert core.phase is JobPhase.RUNNING
@@ -215,7 +215,7 @@ def test_a_rank_replaced_before_its_exit_is_reported_is_not_a_failed_start() -> 
     core = CoreHarness((2,), with_(respawn=True, active_world_size=1)).form()
     for step in range(2 * (START_FAILURES_LIMIT + 1)):
         [slot] = core.seats
-        core.report(slot, step=step, stage=Stage.DYING)
+        core.report(slot, step=step, phase=SlotPhase.DYING)
         core.fault(slot, FaultKind.SIGNAL, error="")
         core.settle()
         assert core.seats != [slot]
@@ -303,7 +303,7 @@ def test_an_exit_code_after_completion_becomes_the_jobs(codes: tuple[int, int], 
     core = CoreHarness((2,)).form()
     complete(core)
     for slot, code in zip(core.states, codes, strict=True):
-        core.report(slot, stage=Stage.DYING)
+        core.report(slot, phase=SlotPhase.DYING)
         core.gone(slot, code)
     assert core.finished is not None
     assert core.finished.code == expected
@@ -313,7 +313,7 @@ def test_an_exit_code_after_completion_becomes_the_jobs(codes: tuple[int, int], 
 def test_the_job_waits_for_the_exit_status_of_a_dying_process_after_completion() -> None:
     core = CoreHarness((1,)).form()
     complete(core)
-    core.report("n0/0", stage=Stage.DYING)
+    core.report("n0/0", phase=SlotPhase.DYING)
     assert core.phase is JobPhase.RELEASED
 
 
@@ -333,12 +333,12 @@ def test_a_starting_process_is_waited_for_if_too_few_are_ready() -> None:
     core = CoreHarness((2,), with_(respawn=True, min_world_size=2)).form()
     core.gone("n0/1")
     core.gate("n0/0")
-    core.states["n0/1"] = SlotState(Slot("n0/1"), 1, 2, Stage.STARTING)
+    core.states["n0/1"] = SlotState(Slot("n0/1"), 1, 2, SlotPhase.STARTING)
     core.report("n0/1")
     for _ in range(3):
         core.wait()
     assert core.phase is JobPhase.PLANNING
-    core.report("n0/1", stage=Stage.GATE, port=9000)
+    core.report("n0/1", phase=SlotPhase.AT_BARRIER, port=9000)
     assert core.phase is JobPhase.RUNNING
 
 
@@ -346,7 +346,7 @@ def test_a_starting_process_is_waited_for_if_too_few_are_ready() -> None:
 def test_a_late_exit_status_from_an_earlier_round_does_not_fail_the_job(when: str) -> None:
     """The kernel reports the exit status after freeing the memory, which may take longer than the next round."""
     core = CoreHarness((2, 2)).form()
-    core.report("n0/1", stage=Stage.DYING)
+    core.report("n0/1", phase=SlotPhase.DYING)
     core.fault("n0/1", FaultKind.SIGNAL, error="")
     core.settle()
     assert core.seats == ["n0/0", "n1/1", "n1/0"]
@@ -357,7 +357,7 @@ def test_a_late_exit_status_from_an_earlier_round_does_not_fail_the_job(when: st
         core.gone("n0/1", -9)
     assert core.phase is JobPhase.RELEASED
     for slot in core.seats:
-        core.report(slot, stage=Stage.OUTSIDE, functions=1)
+        core.report(slot, phase=SlotPhase.OUTSIDE, functions=1)
     for slot in core.seats:
         core.gone(slot, 0)
     assert core.finished is not None
@@ -389,14 +389,14 @@ def test_a_process_that_starts_late_skips_the_completed_functions() -> None:
     assert core.phase is JobPhase.PLANNING
     state = core.states["n0/0"]
     core.states["n0/0"] = msgspec.structs.replace(
-        state, generation=2, stage=Stage.STARTING, round=-1, exit=None, functions=0
+        state, generation=2, phase=SlotPhase.STARTING, round=-1, exit=None, functions=0
     )
     core.report("n0/0")
-    core.report("n0/0", stage=Stage.GATE)
+    core.report("n0/0", phase=SlotPhase.AT_BARRIER)
     assert core.phase is JobPhase.PLANNING, "it waits for the first function, the others for the second"
     assert core.order("n0").completed == 1
-    core.report("n0/0", stage=Stage.OUTSIDE, functions=1)
-    core.report("n0/0", stage=Stage.GATE)
+    core.report("n0/0", phase=SlotPhase.OUTSIDE, functions=1)
+    core.report("n0/0", phase=SlotPhase.AT_BARRIER)
     assert (core.phase, core.seats) == (JobPhase.RUNNING, ["n0/0", "n0/1", "n1/0", "n1/1"])
 
 
@@ -508,6 +508,6 @@ def test_scripts_without_a_resilient_function_get_a_warning_with_the_fix() -> No
 def test_a_completed_job_names_the_spares_that_it_waits_for() -> None:
     core = CoreHarness((2,), Settings(granularity="rank", active_world_size=1)).form()
     core.gone("n0/1")
-    core.report("n0/1", generation=2, stage=Stage.STARTING, exit=None)
+    core.report("n0/1", generation=2, phase=SlotPhase.STARTING, exit=None)
     core.returns("n0/0")
     assert core.logged("waiting") == ["waiting for hot spares that are still starting (startup_timeout): n0/1"]

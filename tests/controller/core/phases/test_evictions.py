@@ -7,7 +7,7 @@ from perdure.controller.core.phases.evictions import GATHER_S
 from perdure.controller.core.state.events import Opened, StopAsked
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.exit_codes import ExitCode
-from perdure.protocol.messages.controller_agent import Phase, SlotState, Stage
+from perdure.protocol.messages.controller_agent import Phase, SlotPhase, SlotState
 
 from ..harness import RANK, CoreHarness
 
@@ -35,7 +35,7 @@ def leave(core, agent):
 def replace(core, agent):
     slot = f"{agent}/0"
     core.processes[agent] += 100
-    core.states[slot] = SlotState(slot, 0, 1, Stage.STARTING)
+    core.states[slot] = SlotState(slot, 0, 1, SlotPhase.STARTING)
     core.attach(agent)
 
 
@@ -67,7 +67,7 @@ def test_sigterm_to_all_agents_stops_the_job(is_slow):
         core.passed(slot, 7)
     core.returns(*core.seats, left=True)
     for slot in core.seats:
-        core.report(slot, stage=Stage.OUTSIDE)
+        core.report(slot, phase=SlotPhase.OUTSIDE)
         core.gone(slot, 0)
     assert (core.ending[0], core.index) == (ExitCode.TERMINATED, 0)
 
@@ -182,5 +182,5 @@ def test_an_unmodified_script_that_exits_with_0_on_sigterm_is_not_complete():
     evict(core, "n1")
     core.wait()
     core.returns("n0/0")
-    core.report("n1/0", stage=Stage.RETURNED, exit_code=-15)
+    core.report("n1/0", phase=SlotPhase.RETURNED, exit_code=-15)
     assert (core.phase, core.logged("fault"), core.logged("complete")) == (JobPhase.PLANNING, [], [])

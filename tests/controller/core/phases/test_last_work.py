@@ -10,7 +10,7 @@ from perdure.protocol.checkpoints import SaveEvent, StagedShard, UnusableDirecto
 from perdure.protocol.control.script_requests import CommandLimits
 from perdure.protocol.divergence import LossReport, LossState
 from perdure.protocol.exit_codes import ExitCode
-from perdure.protocol.messages.controller_agent import Phase, Stage
+from perdure.protocol.messages.controller_agent import Phase, SlotPhase
 
 from ....mentions import Mentions
 from ..harness import LATER_S
@@ -225,7 +225,7 @@ def test_the_end_waits_for_the_writer_of_a_rank_that_was_killed_after_the_traini
     save = job.written(20, DURABLE, [0])
     job.returns(*job.seats)
     for slot in job.states:
-        job.report(slot, stage=Stage.OUTSIDE, functions=1)
+        job.report(slot, phase=SlotPhase.OUTSIDE, functions=1)
     job.gone("n0/0", 0)
     job.report_saves("n1", job.save_report(save, SaveEvent.PROGRESS, DURABLE, 1, staged=StagedShard(writer=7)))
     job.gone("n1/0")

@@ -9,7 +9,7 @@ from perdure.controller.core.state.events import Opened, Tick
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, Tier
 from perdure.protocol.control.operator_request import Action
-from perdure.protocol.messages.controller_agent import Phase, Stage
+from perdure.protocol.messages.controller_agent import Phase, SlotPhase
 
 from ..harness_with_saves import SavingHarness
 from .planned_restarts import SAVING, ask, come_back, leave, running
@@ -17,7 +17,7 @@ from .planned_restarts import SAVING, ask, come_back, leave, running
 
 def exit_for_relaunch(core: SavingHarness, step: int) -> None:
     for slot in core.seats:
-        core.report(slot, stage=Stage.RETURNED, left=True, step=step, exit_step=step, exit_code=0)
+        core.report(slot, phase=SlotPhase.RETURNED, left=True, step=step, exit_step=step, exit_code=0)
 
 
 def test_a_relaunch_is_a_fault_only_without_progress() -> None:
@@ -40,7 +40,7 @@ def test_a_stop_during_the_save_for_a_relaunch_ends_the_job_at_that_step() -> No
     core.published(3)
     exit_for_relaunch(core, 3)
     for slot in core.seats:
-        core.report(slot, stage=Stage.OUTSIDE, functions=1)
+        core.report(slot, phase=SlotPhase.OUTSIDE, functions=1)
         core.gone(slot, 0)
     assert (core.index, core.ending[0]) == (0, 0)
     assert "exit_interval" not in core.ending[1]

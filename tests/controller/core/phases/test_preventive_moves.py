@@ -13,7 +13,7 @@ from perdure.protocol.control.script_requests import (
     CommandLimits,
     InexactResumes,
     OwnCheckpointsDeclared,
-    TrainingStage,
+    TrainingPhase,
 )
 from perdure.protocol.exactness import Exactness
 from perdure.protocol.reports.node_health import Damage, HealthFinding, HealthUpdate, Problem
@@ -111,7 +111,7 @@ def test_a_move_waits_until_the_loop_is_known():
 
 def test_nothing_moves_after_the_training():
     core = training()
-    core.do(TrainingStage(0, has_ended=True, step=9))
+    core.do(TrainingPhase(0, has_ended=True, step=9))
     find(core, "n1", MEMORY, stalled={0: 9.0})
     assert (core.phase, is_moving(core)) == (JobPhase.RUNNING, False)
 

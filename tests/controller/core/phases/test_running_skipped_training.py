@@ -3,19 +3,19 @@
 import pytest
 
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.control.script_requests import TrainingStage
+from perdure.protocol.control.script_requests import TrainingPhase
 from perdure.protocol.exit_codes import ExitCode
 
 from ....mentions import Mentions
 from ..harness_with_saves import SavingHarness, SingleUseHarness
 
-BEGUN, ENDED = TrainingStage(0, has_ended=False), TrainingStage(0, has_ended=True)
+BEGUN, ENDED = TrainingPhase(0, has_ended=False), TrainingPhase(0, has_ended=True)
 
 
-def restarted(*stages):
+def restarted(*phases):
     core = SingleUseHarness().open()
-    for stage in stages:
-        core.do(stage)
+    for phase in phases:
+        core.do(phase)
     core.report("n0/0", step=5)
     core.restart()
     return core
@@ -29,9 +29,9 @@ def test_a_restart_that_skips_the_rest_of_the_training_fails():
     assert reason == Mentions("round 0", "not finished", "round 1", "before its loop")
 
 
-@pytest.mark.parametrize("stages", [(), (BEGUN, ENDED)], ids=["without perdure's loop", "finished"])
-def test_a_restart_may_skip_any_other_training(stages):
-    core = restarted(*stages)
+@pytest.mark.parametrize("phases", [(), (BEGUN, ENDED)], ids=["without perdure's loop", "finished"])
+def test_a_restart_may_skip_any_other_training(phases):
+    core = restarted(*phases)
     core.returns(*core.seats)
     assert core.phase is JobPhase.RELEASED
 
@@ -40,7 +40,7 @@ def test_a_restart_may_skip_any_other_training(stages):
 def test_a_restart_that_reaches_the_loop_completes(is_reported):
     core = restarted(BEGUN)
     if is_reported:
-        core.do(TrainingStage(1, has_ended=False))
+        core.do(TrainingPhase(1, has_ended=False))
         core.do(BEGUN)  # sent again after a failover
     else:
         core.report("n1/0", step=5)

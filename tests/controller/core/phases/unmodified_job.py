@@ -2,7 +2,7 @@
 
 import msgspec
 
-from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.messages.controller_agent import SlotPhase
 
 from ..harness import RANK, CoreHarness
 
@@ -19,6 +19,8 @@ def renew(core: CoreHarness, *slots: str) -> None:
     """Start a new process in the slot, after the agent ended the old one or the controller requested it."""
     for slot in slots:
         state = core.states[slot]
-        fresh = type(state)(state.slot, state.index, state.generation + 1, Stage.GATE, round=core.index, plain=True)
+        fresh = type(state)(
+            state.slot, state.index, state.generation + 1, SlotPhase.AT_BARRIER, round=core.index, plain=True
+        )
         core.states[slot] = fresh
         core.report(slot, port=9000)

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from perdure.protocol.checkpoints import SaveEvent, SaveReport
-from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.messages.controller_agent import SlotPhase
 
 from ..harness_with_saves import BOTH, SavingHarness
 
@@ -17,7 +17,7 @@ def code_after(core, step, left=False):
         core.report(slot, step=step)
     core.returns(*core.seats, left=left)
     for slot, state in core.states.items():
-        core.report(slot, stage=Stage.OUTSIDE, functions=state.functions + 1)
+        core.report(slot, phase=SlotPhase.OUTSIDE, functions=state.functions + 1)
         core.gone(slot, 0)
     core.report_saves("n0", *(SaveReport(old.save, SaveEvent.PRUNED, old.tier) for old in core.orders("n0").prune))
     # A final copy would make up for a missing checkpoint.

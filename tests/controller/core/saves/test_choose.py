@@ -11,7 +11,7 @@ from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.host.process_id import ProcessId
 from perdure.protocol.messages.agent_rank import RANK_MESSAGE_LIMIT, Enter
 from perdure.protocol.messages.codec import encode_rank
-from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.messages.controller_agent import SlotPhase
 from perdure.protocol.names import Slot
 
 from ....mentions import Mentions
@@ -357,10 +357,12 @@ def test_a_round_planned_right_after_failover_uses_checkpoints_written_during_th
     core.do(Opened("job", 1, 2, 2, BOTH))
     save, of_agent = core.save(150), {"n0": (0, 1), "n1": (2, 3)}
     core.states["n1/0"] = msgspec.structs.replace(
-        core.states["n1/0"], stage=Stage.GATE, fault=Fault(Slot("n1/0"), 1, 0, FaultKind.EXCEPTION, "no", step=160)
+        core.states["n1/0"],
+        phase=SlotPhase.AT_BARRIER,
+        fault=Fault(Slot("n1/0"), 1, 0, FaultKind.EXCEPTION, "no", step=160),
     )
     for slot in ("n0/0", "n0/1", "n1/1"):
-        core.states[slot] = msgspec.structs.replace(core.states[slot], stage=Stage.GATE)
+        core.states[slot] = msgspec.structs.replace(core.states[slot], phase=SlotPhase.AT_BARRIER)
     for agent, ranks in of_agent.items():
         shards = (core.save_report(save, SaveEvent.WRITTEN, LOCAL, rank, core.nodes[agent]) for rank in ranks)
         core.do(Attached(core.hello(agent, saves=tuple(shards))))

@@ -9,7 +9,7 @@ from perdure.controller.core.state.budget import BACKOFF_LIMIT_S, FIRST_STEPS_S,
 from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.faults import FaultKind
-from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.messages.controller_agent import SlotPhase
 from perdure.protocol.settings import Settings
 
 from ..harness import RANK, CoreHarness
@@ -203,11 +203,11 @@ def test_a_second_function_counts_its_own_steps() -> None:
         fail(core, place)
     core.returns("n0/0", "n0/1")
     for slot in ("n0/0", "n0/1"):
-        core.report(slot, stage=Stage.OUTSIDE)
+        core.report(slot, phase=SlotPhase.OUTSIDE)
     core.gate("n0/0", "n0/1")
     assert core.states["n0/0"].step == 1000, "the last report is of the first function"
     for slot in core.seats:
-        core.report(slot, stage=Stage.RUNNING, round=core.index, port=0, step=-1)
+        core.report(slot, phase=SlotPhase.RUNNING, round=core.index, port=0, step=-1)
     for number in range(30):
         core.report("n0/0", step=number)
         assert fail(core, "x"), f"step {4 + number} is further than any before it in this function"
@@ -220,7 +220,7 @@ def test_an_error_after_the_first_function_has_trained_is_retried() -> None:
     core.returns("n0/0", "n0/1")
     core.gate("n0/0", "n0/1")
     for slot in core.seats:
-        core.report(slot, stage=Stage.RUNNING, round=core.index, port=0, step=-1)
+        core.report(slot, phase=SlotPhase.RUNNING, round=core.index, port=0, step=-1)
     assert fail(core, "x", error="ImportError")
 
 

@@ -3,7 +3,7 @@
 from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.faults import DYING, ExpiredTimeout, Fault, FaultKind
-from perdure.protocol.messages.controller_agent import Activity, Stage
+from perdure.protocol.messages.controller_agent import Activity, SlotPhase
 from perdure.protocol.names import Slot
 from perdure.protocol.reports.position import Operation, Position
 from perdure.protocol.settings import Settings
@@ -70,5 +70,5 @@ def test_a_hang_that_ends_the_job_stays_the_cause_when_the_ranks_exit():
     core.locate()
     core.gate("n0/0", "n0/1")
     assert core.phase is JobPhase.STOPPING
-    core.report("n0/1", stage=Stage.DYING, fault=Fault(Slot("n0/1"), 1, core.index, FaultKind.SIGNAL, DYING))
+    core.report("n0/1", phase=SlotPhase.DYING, fault=Fault(Slot("n0/1"), 1, core.index, FaultKind.SIGNAL, DYING))
     assert core.state.round.faults.attribute().cause.rank == 0

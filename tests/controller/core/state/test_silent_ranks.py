@@ -5,7 +5,7 @@ import pytest
 
 from perdure.controller.core.state.commands import Log
 from perdure.protocol.faults import GIL_HELD, Fault, FaultKind
-from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.messages.controller_agent import SlotPhase
 from perdure.protocol.names import Slot
 from perdure.protocol.reports.position import STOPPED, Operation, Position
 
@@ -93,7 +93,7 @@ def test_a_rank_that_is_ahead_but_hung_stays_a_suspect():
 @pytest.mark.parametrize(("step", "culprit"), [(7, 1), (8, None)])
 def test_a_rank_that_has_returned_is_the_cause_only_if_it_is_behind(step, culprit):
     core = respawning((2,))
-    core.report("n0/1", stage=Stage.RETURNED, step=step)
+    core.report("n0/1", phase=SlotPhase.RETURNED, step=step)
     hang(core, [SILENT, None])
     assert named(core, "recovered") == [culprit]
 
@@ -137,7 +137,7 @@ def test_after_a_network_error_neither_rank_is_named():
 
 def test_the_replacement_does_not_hide_an_expired_completion_timeout():
     core = respawning((2,))
-    core.report("n0/1", stage=Stage.RETURNED, step=8)
+    core.report("n0/1", phase=SlotPhase.RETURNED, step=8)
     core.wait()
     core.locate({0: SILENT})
     replace_as_holder(core, "n0/0")

@@ -13,7 +13,7 @@ from perdure.controller.core.state.round_records import Times
 from perdure.protocol.faults import ExpiredTimeout, Fault, FaultKind
 from perdure.protocol.host.process_id import ProcessId
 from perdure.protocol.host.text import clip
-from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Hello, SlotState, Stage
+from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Hello, SlotPhase, SlotState
 from perdure.protocol.names import AgentName, Slot, slot_name
 
 
@@ -41,7 +41,7 @@ def agent(name: str, slots: int) -> list[SlotRecord]:
     hello = Hello(PROTOCOL_VERSION, AgentName(name), name, name, "127.0.0.1", 0, 0, ProcessId("boot", 1, 1), 0, ())
     record = AgentRecord(hello)
     return [
-        SlotRecord(record, SlotState(slot_name(AgentName(name), index), index, 1, Stage.GATE), Census())
+        SlotRecord(record, SlotState(slot_name(AgentName(name), index), index, 1, SlotPhase.AT_BARRIER), Census())
         for index in range(slots)
     ]
 

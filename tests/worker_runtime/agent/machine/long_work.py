@@ -1,6 +1,6 @@
 """Asks whether long work covers a rank's silence."""
 
-from perdure.protocol.messages.controller_agent import Directive, Phase, SlotAssignment, Stage
+from perdure.protocol.messages.controller_agent import Directive, Phase, SlotAssignment, SlotPhase
 from perdure.protocol.names import Slot
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent.machine.hang import Limits
@@ -14,7 +14,7 @@ NOW = 1000.0
 def sampled(*pages, connected=True, **directive):
     slots = [LocalSlot.new(Slot(f"n0/{index}"), index, 1, 0.0) for index in range(len(pages))]
     for local in slots:
-        local.change(stage=Stage.RUNNING, round=0)
+        local.change(phase=SlotPhase.RUNNING, round=0)
     seats = tuple(SlotAssignment(local.slot, 1, rank) for rank, local in enumerate(slots))
     order = Directive(0, Phase.RUN, seats, **{"world_size": len(slots), **directive})
     by_slot = {local.slot: page for local, page in zip(slots, pages, strict=True)}

@@ -4,7 +4,7 @@ import pytest
 
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.messages.agent_rank import Entered, Raised, Ready
-from perdure.protocol.messages.controller_agent import Directive, Kill, Phase, Report, SlotAssignment, Stage
+from perdure.protocol.messages.controller_agent import Directive, Kill, Phase, Report, SlotAssignment, SlotPhase
 from perdure.protocol.names import Slot
 from perdure.protocol.reports.resume_check import Comparison, ResumeCheck
 from perdure.worker_runtime.agent.machine.actions import Action
@@ -16,8 +16,8 @@ from .driving import S0, S1, machine, running
 BACK = Ready(port=9000, round=0)
 
 
-def reports(actions: list[Action]) -> list[list[tuple[Slot, Stage]]]:
-    return [[(state.slot, state.stage) for state in each.slots] for each in actions if isinstance(each, Report)]
+def reports(actions: list[Action]) -> list[list[tuple[Slot, SlotPhase]]]:
+    return [[(state.slot, state.phase) for state in each.slots] for each in actions if isinstance(each, Report)]
 
 
 def aborting(world_size: int = GATHER_FROM, kill: tuple[Kill, ...] = ()) -> AgentMachine:
@@ -30,7 +30,9 @@ def test_entry_reports_are_batched_until_the_last_rank_enters() -> None:
     agent = machine()
     agent.directed(1, Directive(0, Phase.RUN, (SlotAssignment(S0, 1, 0), SlotAssignment(S1, 1, 1)), GATHER_FROM), 2.0)
     assert not agent.rank_message(S0, 1, Entered(0), -1, 2.0)
-    assert reports(agent.rank_message(S1, 1, Entered(0), -1, 2.0)) == [[(S0, Stage.RUNNING), (S1, Stage.RUNNING)]]
+    assert reports(agent.rank_message(S1, 1, Entered(0), -1, 2.0)) == [
+        [(S0, SlotPhase.RUNNING), (S1, SlotPhase.RUNNING)]
+    ]
 
 
 def test_comparisons_are_batched_unless_they_differ() -> None:
@@ -46,7 +48,9 @@ def test_comparisons_are_batched_unless_they_differ() -> None:
 def test_exit_reports_are_batched_until_the_last_rank_leaves() -> None:
     agent = aborting()
     assert not agent.rank_message(S0, 1, BACK, 5, 3.0)
-    assert reports(agent.rank_message(S1, 1, BACK, 5, 3.0)) == [[(S0, Stage.GATE), (S1, Stage.GATE)]]
+    assert reports(agent.rank_message(S1, 1, BACK, 5, 3.0)) == [
+        [(S0, SlotPhase.AT_BARRIER), (S1, SlotPhase.AT_BARRIER)]
+    ]
     assert agent.deadline() is None
 
 
@@ -54,13 +58,13 @@ def test_a_late_rank_delays_the_batch_only_briefly() -> None:
     agent = aborting()
     agent.rank_message(S0, 1, BACK, 5, 3.0)
     assert agent.deadline() == 3.0 + GATHER_S
-    assert reports(agent.tick({}, 3.0 + GATHER_S)) == [[(S0, Stage.GATE)]]
+    assert reports(agent.tick({}, 3.0 + GATHER_S)) == [[(S0, SlotPhase.AT_BARRIER)]]
 
 
 def test_a_death_flushes_the_batch() -> None:
     agent = aborting()
     agent.rank_message(S0, 1, BACK, 5, 3.0)
-    assert reports(agent.dying(S1, 1, 5)) == [[(S0, Stage.GATE), (S1, Stage.DYING)]]
+    assert reports(agent.dying(S1, 1, 5)) == [[(S0, SlotPhase.AT_BARRIER), (S1, SlotPhase.DYING)]]
 
 
 @pytest.mark.parametrize("is_victim", [False, True])
@@ -71,4 +75,4 @@ def test_only_faults_caused_by_peers_are_batched(is_victim: bool) -> None:
 
 def test_no_batching_in_a_small_job_or_for_a_rank_that_is_being_killed() -> None:
     for agent in (aborting(GATHER_FROM - 1), aborting(kill=(Kill(S1, 1, "late"),))):
-        assert reports(agent.rank_message(S0, 1, BACK, 5, 3.0)) == [[(S0, Stage.GATE)]]
+        assert reports(agent.rank_message(S0, 1, BACK, 5, 3.0)) == [[(S0, SlotPhase.AT_BARRIER)]]

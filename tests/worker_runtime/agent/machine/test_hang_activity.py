@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from perdure.protocol.config.given_sections import SECTIONS, as_fields
-from perdure.protocol.messages.controller_agent import Directive, Phase, Stage
+from perdure.protocol.messages.controller_agent import Directive, Phase, SlotPhase
 from perdure.protocol.messages.log_line import LogLine
 from perdure.protocol.names import Slot
 from perdure.protocol.settings import OFF, Settings
@@ -129,7 +129,7 @@ POLLING_IN_STEP = replace(POLLING, uses_sections=True, sections=(RankSection("st
 def warnings_about(page, limits, *, others_wait=True):
     """Return the log lines of two samples of a node's only rank."""
     local = LocalSlot.new(Slot("n0/0"), 0, 1, 0.0)
-    local.change(stage=Stage.RUNNING, round=0)
+    local.change(phase=SlotPhase.RUNNING, round=0)
     directive = Directive(0, Phase.RUN, waiting=others_wait)
     actions = []
     for now in (NOW, NOW + 1):

@@ -39,7 +39,7 @@ from perdure.protocol.messages.controller_agent import (
     Phase,
     Report,
     SlotAssignment,
-    Stage,
+    SlotPhase,
     StopRequest,
 )
 from perdure.protocol.messages.log_line import LogLine
@@ -64,8 +64,8 @@ from ....mentions import Mentions
 from .driving import HOLD, S0, S1, SETTINGS, kinds, lines_of, machine, run_order, running, sent, stuck
 
 
-def stage(agent: AgentMachine, slot: Slot = S0) -> Stage:
-    return agent.slots[slot].stage
+def phase(agent: AgentMachine, slot: Slot = S0) -> SlotPhase:
+    return agent.slots[slot].phase
 
 
 def test_a_duplicate_directive_is_applied_once() -> None:
@@ -163,7 +163,7 @@ def test_an_abort_reaches_a_process_that_is_still_entering() -> None:
     agent.rank_message(S0, 1, Entered(0), -1, 2.4)
     agent.rank_message(S0, 1, Ready(round=0, port=9001), -1, 2.5)
     assert agent.slots[S0].state.round == 0
-    assert stage(agent) is Stage.GATE
+    assert phase(agent) is SlotPhase.AT_BARRIER
 
 
 def test_an_idle_process_skips_an_aborted_round() -> None:
@@ -181,7 +181,7 @@ def test_only_ranks_that_returned_in_the_completed_round_are_released() -> None:
     assert sent(actions) == [Interrupt(0, "the job's round is complete")]
     actions = agent.rank_message(S0, 1, Ready(round=0, port=9000), 5, 4.1)
     assert sent(actions) == [Finish(0, "complete")]
-    assert stage(agent) is Stage.OUTSIDE
+    assert phase(agent) is SlotPhase.OUTSIDE
 
 
 def test_a_late_process_skips_completed_functions_and_then_waits() -> None:
@@ -294,7 +294,7 @@ def test_a_process_that_recovers_while_being_killed_gets_no_rank() -> None:
     agent.directed(1, Directive(0, Phase.ABORT), 62.0)
     assert KillProcess in kinds(agent.tick(stuck(2.0), 92.0))
     assert agent.rank_message(S0, 1, Ready(round=0, port=9000), 7, 92.1) == []
-    assert stage(agent) is Stage.RUNNING
+    assert phase(agent) is SlotPhase.RUNNING
 
 
 def test_a_process_that_never_reaches_the_restart_barrier_is_killed() -> None:
@@ -317,7 +317,10 @@ def test_a_kill_is_for_one_process_only_and_the_next_one_is_spawned_when_it_is_g
     actions = agent.exited(S0, 1, ExitRecord(-9), 5, 4.0)
     assert Spawn(S0, 2, spare=True) in actions
     [reported] = [action for action in actions if isinstance(action, Report)]
-    assert [(state.generation, state.stage) for state in reported.slots] == [(1, Stage.GONE), (2, Stage.STARTING)]
+    assert [(state.generation, state.phase) for state in reported.slots] == [
+        (1, SlotPhase.GONE),
+        (2, SlotPhase.STARTING),
+    ]
     assert reported.slots[0].exit == ExitRecord(-9, killed_by="late")
     assert agent.rank_message(S0, 1, Returned(0), 5, 4.1) == [], "messages of a dead process are ignored"
 
@@ -534,7 +537,7 @@ def test_an_unkillable_process_is_left_behind_at_the_end(known_before: bool) -> 
         assert kinds(agent.outlived(S0, 1, 3.1)) == [LogLine]
         assert agent.outlived(S0, 1, 3.2) == [], "logged once"
         agent.directed(1, msgspec.structs.replace(wanted, phase=Phase.RELEASE), 3.3)
-        assert stage(agent) is Stage.RUNNING, "the slot stays occupied"
+        assert phase(agent) is SlotPhase.RUNNING, "the slot stays occupied"
     agent.exited(S1, 1, ExitRecord(7), 5, 3.4)
     actions = agent.directed(1, end, 3.5)
     if not known_before:
@@ -551,7 +554,7 @@ def test_a_finished_but_unkillable_script_keeps_its_exit_code() -> None:
     agent.rank_message(S0, 1, Exiting(0), 7, 10.0)
     agent.dying(S0, 1, 7)
     agent.outlived(S0, 1, 70.0)
-    assert stage(agent) is Stage.GONE
+    assert phase(agent) is SlotPhase.GONE
     assert agent.slots[S0].state.exit == ExitRecord(0)
 
 
@@ -634,7 +637,7 @@ def released(settings: Settings = SETTINGS) -> AgentMachine:
     for slot in (S0, S1):
         agent.rank_message(slot, 1, Returned(0), 7, 3.0)
     agent.directed(1, Directive(0, Phase.RELEASE, completed=1), 4.0)
-    assert stage(agent) is Stage.OUTSIDE
+    assert phase(agent) is SlotPhase.OUTSIDE
     return agent
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from perdure.protocol.messages.controller_agent import Directive, Phase, SlotAssignment, Stage
+from perdure.protocol.messages.controller_agent import Directive, Phase, SlotAssignment, SlotPhase
 from perdure.protocol.names import RESERVE
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent.machine.early_variables import EarlyPorts, EarlyVariables
@@ -25,6 +25,6 @@ def test_a_process_learns_once_that_another_has_taken_its_rank(earlier_slot, nex
     early.follow(running(0, earlier_slot))
     local = LocalSlot.new("n0/0", 0, 2, 0.0, is_unmodified=False)
     early.for_process(local, TERMS, 2)
-    local.change(stage=Stage.GATE)
+    local.change(phase=SlotPhase.AT_BARRIER)
     assert [action.message.rank for action in reconcile_slot(local, running(1, next_slot), TERMS)] == ranks
     assert reconcile_slot(local, running(1, next_slot), TERMS) == []

@@ -14,8 +14,8 @@ from perdure.protocol.messages.controller_agent import (
     Phase,
     Report,
     SlotAssignment,
+    SlotPhase,
     SlotState,
-    Stage,
 )
 from perdure.protocol.names import NO_ROUND, AgentName, Slot
 from perdure.protocol.settings import Settings
@@ -81,8 +81,8 @@ def exit_(agent: AgentMachine, slot: Slot, code: int, stderr: str = "", generati
 
 def test_a_waiting_slot_has_a_port_and_no_process() -> None:
     agent = waiting()
-    assert [(state.stage, state.port, state.pid, state.plain) for state in agent.states()] == [
-        (Stage.GATE, 9001, 0, True)
+    assert [(state.phase, state.port, state.pid, state.plain) for state in agent.states()] == [
+        (SlotPhase.AT_BARRIER, 9001, 0, True)
     ] * 2
 
 
@@ -93,7 +93,7 @@ def test_a_slot_without_a_port_gets_no_rank() -> None:
     agent.welcomed(1, TERMS.settings)
     agent.directed(1, Directive(NO_ROUND, Phase.HOLD), 0.0)
     (state,) = reported(agent.exited(S0, 1, ExitRecord(127, stderr="no port"), -1, 0.0))
-    assert (state.stage, state.exit) == (Stage.GONE, ExitRecord(127, stderr="no port"))
+    assert (state.phase, state.exit) == (SlotPhase.GONE, ExitRecord(127, stderr="no port"))
 
 
 def test_a_rank_assignment_starts_a_process_with_torchruns_environment() -> None:
@@ -121,7 +121,9 @@ def test_a_rank_assignment_starts_a_process_with_torchruns_environment() -> None
         "PERDURE_ROUND": "0",
     }
     assert of(agent.directed(1, order(0), 1.1), Spawn) == [], "the same order again"
-    assert [(s.stage, s.round, s.pid) for s in reported(agent.spawned(S0, 1, 1000, 0.0))] == [(Stage.RUNNING, 0, 1000)]
+    assert [(s.phase, s.round, s.pid) for s in reported(agent.spawned(S0, 1, 1000, 0.0))] == [
+        (SlotPhase.RUNNING, 0, 1000)
+    ]
 
 
 def test_an_interrupted_process_is_ended_and_its_slot_waits_again() -> None:
@@ -130,7 +132,9 @@ def test_an_interrupted_process_is_ended_and_its_slot_waits_again() -> None:
     killed = of(agent.directed(1, order(0, Phase.ABORT, cause="x"), 2.0), KillProcess)
     assert killed == [KillProcess(S0, 1, "x", logs=False)]
     states = reported(exit_(agent, S0, -signal.SIGTERM))
-    assert [(s.generation, s.stage, s.round, s.port, s.fault) for s in states] == [(2, Stage.GATE, 0, 9002, None)]
+    assert [(s.generation, s.phase, s.round, s.port, s.fault) for s in states] == [
+        (2, SlotPhase.AT_BARRIER, 0, 9002, None)
+    ]
 
 
 def test_a_script_with_a_heartbeat_client_is_checked_for_hangs() -> None:
@@ -152,16 +156,16 @@ def test_the_end_of_a_program_is_no_fault_before_its_code_is_known() -> None:
     """With a heartbeat client, the agent detects early that the process is dying."""
     agent = running()
     assert agent.dying(S0, 1, -1) == []
-    assert [(state.stage, state.fault) for state in reported(exit_(agent, S0, 0))] == [(Stage.RETURNED, None)]
+    assert [(state.phase, state.fault) for state in reported(exit_(agent, S0, 0))] == [(SlotPhase.RETURNED, None)]
 
 
 def test_a_death_is_reported_and_the_process_is_replaced() -> None:
     agent = running()
     (state,) = reported(exit_(agent, S1, -signal.SIGKILL))
-    assert (state.stage, state.round, state.exit) == (Stage.GONE, 0, ExitRecord(-signal.SIGKILL))
+    assert (state.phase, state.round, state.exit) == (SlotPhase.GONE, 0, ExitRecord(-signal.SIGKILL))
     abort = order(0, Phase.ABORT, generations={S1: 2})
     states = reported(follow(agent, agent.directed(1, abort, 2.0)))
-    assert [(s.slot, s.generation, s.stage) for s in states][-1] == (S1, 2, Stage.GATE)
+    assert [(s.slot, s.generation, s.phase) for s in states][-1] == (S1, 2, SlotPhase.AT_BARRIER)
 
 
 def test_an_exception_is_read_from_stderr_and_a_victim_is_known() -> None:
@@ -180,18 +184,20 @@ def test_a_handled_traceback_does_not_replace_the_exit_code() -> None:
 
 
 def test_an_exception_during_a_kill_counts_only_if_it_is_the_scripts_own() -> None:
-    for stderr, stage in ((PEER_GONE, Stage.GATE), (TOLD, Stage.GATE), (OWN, Stage.GONE)):
+    for stderr, phase in ((PEER_GONE, SlotPhase.AT_BARRIER), (TOLD, SlotPhase.AT_BARRIER), (OWN, SlotPhase.GONE)):
         agent = running()
         agent.directed(1, order(0, Phase.ABORT), 2.0)
-        assert reported(exit_(agent, S0, 1, stderr))[-1].stage is stage
+        assert reported(exit_(agent, S0, 1, stderr))[-1].phase is phase
 
 
 def test_code_0_is_a_return_and_slots_are_released_when_all_have_returned() -> None:
     agent = running()
-    assert reported(exit_(agent, S0, 0))[0].stage is Stage.RETURNED
+    assert reported(exit_(agent, S0, 0))[0].phase is SlotPhase.RETURNED
     exit_(agent, S1, 0)
     states = reported(agent.directed(1, order(0, Phase.RELEASE), 3.0))
-    assert [(s.slot, s.stage) for s in states] == [(s, g) for s in (S0, S1) for g in (Stage.OUTSIDE, Stage.GONE)]
+    assert [(s.slot, s.phase) for s in states] == [
+        (s, g) for s in (S0, S1) for g in (SlotPhase.OUTSIDE, SlotPhase.GONE)
+    ]
     assert states[1].exit == ExitRecord(0)
     assert of(agent.directed(1, Directive(0, Phase.END), 4.0), Leave) == [Leave(0, "")]
 
@@ -203,9 +209,9 @@ def test_an_exit_is_reported_only_when_its_code_is_known(code: int) -> None:
     assert reported(agent.dying(S0, 1, -1)) == []
     (state,) = reported(exit_(agent, S0, code))
     if code:
-        assert (state.stage, state.round, state.fault, state.exit) == (Stage.GONE, 0, None, ExitRecord(code))
+        assert (state.phase, state.round, state.fault, state.exit) == (SlotPhase.GONE, 0, None, ExitRecord(code))
     else:
-        assert (state.stage, state.round, state.fault) == (Stage.RETURNED, 0, None)
+        assert (state.phase, state.round, state.fault) == (SlotPhase.RETURNED, 0, None)
 
 
 def test_a_process_that_is_done_and_hangs_in_its_exit_keeps_its_code() -> None:
@@ -215,21 +221,21 @@ def test_a_process_that_is_done_and_hangs_in_its_exit_keeps_its_code() -> None:
     for second in range(2, 4 + int(TERMS.settings.exit_timeout)):
         agent.tick(dict.fromkeys((S0, S1), silent), float(second))
     assert agent.table.kill_reason(S0, 1)
-    assert [state.stage for state in reported(exit_(agent, S0, -signal.SIGKILL))] == [Stage.RETURNED]
+    assert [state.phase for state in reported(exit_(agent, S0, -signal.SIGKILL))] == [SlotPhase.RETURNED]
 
 
 def test_a_finished_rank_runs_again_after_another_ranks_fault() -> None:
     agent = running()
     exit_(agent, S0, 0)
     states = reported(follow(agent, agent.directed(1, order(0, Phase.ABORT), 3.0)))
-    assert [(s.slot, s.generation, s.stage) for s in states] == [(S0, 2, Stage.GATE)]
+    assert [(s.slot, s.generation, s.phase) for s in states] == [(S0, 2, SlotPhase.AT_BARRIER)]
 
 
 def test_a_stop_sends_sigterm_and_any_end_is_a_return() -> None:
     agent = running()
     hold = order(0, hold=True)
     assert [type(a) for a in agent.directed(1, hold, 2.0)] == [KillProcess, KillProcess]
-    assert [s.stage for s in reported(exit_(agent, S0, 75))] == [Stage.RETURNED]
+    assert [s.phase for s in reported(exit_(agent, S0, 75))] == [SlotPhase.RETURNED]
     exit_(agent, S1, -signal.SIGTERM)
     ends = [s.exit for s in reported(agent.directed(1, order(0, Phase.RELEASE), 3.0)) if s.exit]
     assert [(end.code, bool(end.killed_by)) for end in ends] == [(75, False), (-signal.SIGTERM, True)]
@@ -238,7 +244,7 @@ def test_a_stop_sends_sigterm_and_any_end_is_a_return() -> None:
 def test_an_idle_slot_is_gone_when_it_is_killed_or_the_job_ends() -> None:
     agent = waiting()
     (state,) = reported(agent.directed(1, Directive(NO_ROUND, Phase.HOLD, kill=(Kill(S0, 1, "late"),)), 1.0))
-    assert (state.slot, state.stage, state.exit) == (S0, Stage.GONE, ExitRecord(0, killed_by="late"))
+    assert (state.slot, state.phase, state.exit) == (S0, SlotPhase.GONE, ExitRecord(0, killed_by="late"))
     assert of(agent.directed(1, Directive(NO_ROUND, Phase.END, code=1), 2.0), Leave) == [Leave(1, "")]
 
 

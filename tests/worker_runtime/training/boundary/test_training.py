@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from perdure.protocol.control.script_requests import TrainingStage
+from perdure.protocol.control.script_requests import TrainingPhase
 from perdure.protocol.messages.agent_rank import Raised, Returned
 from perdure.worker_runtime.training.boundary.reuse import InitialWeights
 
@@ -69,7 +69,7 @@ def test_a_step_is_reported_before_its_evaluation_and_save():
     with trainer(EVALUATES, torch=True) as rank:
         for index, reported in enumerate([-1, 4, 5]):  # an evaluation before the first step belongs to the setup
             rank.start(index)
-            assert rank.expect(TrainingStage) == TrainingStage(index, has_ended=False, step=3)
+            assert rank.expect(TrainingPhase) == TrainingPhase(index, has_ended=False, step=3)
             assert rank.expect(Raised).fault.step == reported
 
 

@@ -5,7 +5,7 @@ from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.faults import Fault, FaultKind
-from perdure.protocol.messages.controller_agent import Phase, Stage
+from perdure.protocol.messages.controller_agent import Phase, SlotPhase
 from perdure.protocol.names import Slot
 from perdure.protocol.reports.position import Operation, Position
 
@@ -77,7 +77,7 @@ def test_a_rank_that_has_returned_can_hold_up_the_others() -> None:
     for slot in ("n0/0", "n0/1", "n0/2"):
         hang(core, slot)
     core.locate({0: WAITS, 1: WAITS, 2: WAITS})
-    assert core.states["n0/3"].stage is Stage.RETURNED
+    assert core.states["n0/3"].phase is SlotPhase.RETURNED
     assert core.logged("hang") == [
         Mentions("rank 3 (n0/3)", "never entered", "all_reduce 9", "dp", "finished", "ranks 0-2")
     ]

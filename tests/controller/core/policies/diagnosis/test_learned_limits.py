@@ -8,7 +8,7 @@ from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.config.section_limits import LearnedLimits, SeenTime, limits_in
 from perdure.protocol.faults import FaultKind
-from perdure.protocol.messages.controller_agent import SectionTimes, Stage
+from perdure.protocol.messages.controller_agent import SectionTimes, SlotPhase
 from perdure.protocol.settings import Settings
 
 from .....mentions import Mentions
@@ -24,7 +24,7 @@ def see(core: CoreHarness, usual_s: float, *, world_size: int = 4) -> None:
 def finish(core: CoreHarness) -> None:
     core.returns(*core.states)
     for slot in core.states:
-        core.report(slot, stage=Stage.OUTSIDE, functions=1)
+        core.report(slot, phase=SlotPhase.OUTSIDE, functions=1)
         core.gone(slot, 0)
     assert core.phase is JobPhase.ENDED
 

@@ -6,7 +6,7 @@ from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.history.waits import waiting_for
 from perdure.protocol.faults import ExpiredTimeout, FaultKind
-from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.messages.controller_agent import SlotPhase
 from perdure.protocol.reports.node_health import HealthFinding, Problem
 from perdure.protocol.settings import Settings
 
@@ -104,7 +104,7 @@ def test_a_process_that_was_started_before_the_finding_gets_no_rank():
     core.gone("n1/0")
     check_all(core, n1=[XID])
     core.respawn("n1/0")
-    core.report("n1/0", stage=Stage.GATE)
+    core.report("n1/0", phase=SlotPhase.AT_BARRIER)
     core.settle()
     assert core.seats == ["n0/0", "n2/0"]
     core.gone("n1/0", killed_by="the controller")

@@ -8,7 +8,7 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.control.script_requests import TRAINING_FIELDS, FrameworkCheckpoint
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import WORLD_SIZE_MISMATCH
-from perdure.protocol.messages.controller_agent import SlotState, Stage
+from perdure.protocol.messages.controller_agent import SlotPhase, SlotState
 from perdure.protocol.settings import Settings
 
 from ...harness import CoreHarness
@@ -37,7 +37,7 @@ def test_the_job_waits_for_a_replacement_and_spends_no_budget():
     refuse(core)
     assert core.phase is JobPhase.PLANNING
     core.processes["n2"] += 100
-    core.states["n2/0"] = SlotState("n2/0", 0, 1, Stage.STARTING)
+    core.states["n2/0"] = SlotState("n2/0", 0, 1, SlotPhase.STARTING)
     core.attach("n2")
     core.take_stock("n2")
     core.gate("n2/0")

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.messages.controller_agent import SlotPhase
 from perdure.protocol.names import RESERVE
 from perdure.protocol.reports.spares import SpareMode
 
@@ -39,13 +39,13 @@ def released():
         core.report(slot, spare_mode=SpareMode.WAITS)
     core.returns(*core.seats)
     for slot in core.seats:
-        core.report(slot, stage=Stage.OUTSIDE, functions=1)
+        core.report(slot, phase=SlotPhase.OUTSIDE, functions=1)
     return core
 
 
 def test_the_job_ends_with_its_ranks_although_a_spare_is_still_starting():
     core = released()
-    core.report("n3/0", generation=2, stage=Stage.STARTING)
+    core.report("n3/0", generation=2, phase=SlotPhase.STARTING)
     for slot in core.seats:
         core.gone(slot, 0)
     assert core.ending == (0, "completed")
@@ -56,10 +56,10 @@ def test_the_job_ends_with_its_ranks_although_a_spare_is_still_starting():
 def test_a_spare_that_is_slow_or_fails_between_two_functions_does_not_concern_the_job():
     core = released()
     for slot in core.seats:
-        core.report(slot, stage=Stage.GATE)
+        core.report(slot, phase=SlotPhase.AT_BARRIER)
     assert (core.phase, core.index) == (JobPhase.RUNNING, 1)
     core.enter(*core.seats)
-    core.report("n2/0", stage=Stage.OUTSIDE, functions=1)
+    core.report("n2/0", phase=SlotPhase.OUTSIDE, functions=1)
     core.gone("n2/0", 1)
     core.returns(*core.seats)
     for slot in core.seats:

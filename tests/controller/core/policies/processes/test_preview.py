@@ -6,7 +6,7 @@ import pytest
 from perdure.controller.core.state.events import Attached
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.exit_codes import ExitCode
-from perdure.protocol.messages.controller_agent import Phase, Stage
+from perdure.protocol.messages.controller_agent import Phase, SlotPhase
 from perdure.protocol.reports.node_health import UNKNOWN_DOMAIN, HealthFinding, Problem
 
 from ...harness import RANK, CoreHarness
@@ -90,9 +90,9 @@ def test_a_script_that_opens_the_store_becomes_the_first_round_even_without_its_
 def test_a_script_that_ends_before_its_agent_knows_of_the_adoption_is_complete():
     core = joined("n0", layout=(2,))
     core.report("n0/0", port=7000)
-    core.report("n0/1", stage=Stage.DYING)
+    core.report("n0/1", phase=SlotPhase.DYING)
     core.gone("n0/1", 0)
-    core.report("n0/0", stage=Stage.RETURNED, round=0, plain=True)
+    core.report("n0/0", phase=SlotPhase.RETURNED, round=0, plain=True)
     assert core.logged("fault") == []
     assert core.phase is JobPhase.RELEASED
 

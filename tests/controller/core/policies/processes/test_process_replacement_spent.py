@@ -7,7 +7,7 @@ from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.control.operator_request import Action
 from perdure.protocol.faults import RECOVERY_FAILED, FaultKind
-from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.messages.controller_agent import SlotPhase
 from perdure.protocol.reports.reuse import Reuse
 
 from ...harness import doomed
@@ -49,7 +49,7 @@ def test_only_the_spent_one_of_reusable_processes_is_replaced():
     core = running(harness=SavingHarness)
     core.fault("n0/0")
     core.gate("n0/0")
-    core.report("n1/0", stage=Stage.GATE, reuse=Reuse.SPENT)
+    core.report("n1/0", phase=SlotPhase.AT_BARRIER, reuse=Reuse.SPENT)
     assert core.renew() == ["n1/0"]
     assert (core.index, core.seats, core.state.budget.rank_faults) == (1, RANKS, 1)
 

@@ -3,7 +3,7 @@
 import pytest
 
 from perdure.protocol.checkpoints import SaveEvent, Tier
-from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.messages.controller_agent import SlotPhase
 
 from ...harness_with_operator import OperatedHarness
 from ...phases.failing import fail
@@ -110,7 +110,7 @@ def test_the_next_function_waits_for_the_first_checkpoint_in_the_new_directory()
     core.report("n0/0", step=8)
     core.returns(*core.seats)
     for slot in core.seats:
-        core.report(slot, stage=Stage.GATE, functions=1)
+        core.report(slot, phase=SlotPhase.AT_BARRIER, functions=1)
     assert core.index == 0
     core.report_saves("n0", core.save_report(save, SaveEvent.COMMITTED, Tier.DURABLE))
     assert (core.index, core.inherited) == (1, {"save": "/new"})
@@ -125,7 +125,7 @@ def test_the_next_function_also_waits_for_a_checkpoint_that_the_trainer_has_chos
     core.written(9, Tier.DURABLE, written)
     core.returns(*core.seats)
     for slot in core.seats:
-        core.report(slot, stage=Stage.GATE, functions=1)
+        core.report(slot, phase=SlotPhase.AT_BARRIER, functions=1)
     assert core.index == 0
     core.published(9)
     assert (core.index, core.inherited) == (1, {"save": "/new"})

@@ -7,7 +7,7 @@ from perdure.controller.core.policies.retries.code_errors import OTHER_RANKS_S
 from perdure.controller.core.policies.retries.escalation import OUTAGE_S
 from perdure.controller.core.state.phase import JobPhase, Timer
 from perdure.controller.core.state.retries import ERRORS_KEPT, AttemptCarryover
-from perdure.protocol.control.script_requests import TrainingStage
+from perdure.protocol.control.script_requests import TrainingPhase
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import ErrorOrigin, FaultKind
 
@@ -101,7 +101,7 @@ def test_the_job_goes_back_only_for_an_error_that_began_with_the_restore(origin,
 @pytest.mark.parametrize("fault", [{}, {"kind": FaultKind.EXIT, "code": 1}])
 def test_the_reported_end_of_the_training_protects_the_final_checkpoint(fault):
     core = trained(60, 80)
-    core.do(TrainingStage(0, has_ended=True, step=80))
+    core.do(TrainingPhase(0, has_ended=True, step=80))
     fail_to_the_end(core, 80, **fault)
     assert (core.logged("struck"), core.ending[0]) == ([], ExitCode.NO_PROGRESS)
 

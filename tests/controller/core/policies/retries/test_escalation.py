@@ -12,7 +12,7 @@ from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.protocol.errors import permanent
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import DYING, FaultKind
-from perdure.protocol.messages.controller_agent import SlotState, Stage
+from perdure.protocol.messages.controller_agent import SlotPhase, SlotState
 from perdure.worker_runtime.rank.failure import FaultFactory
 
 from ...harness import RANK, CoreHarness
@@ -238,7 +238,7 @@ def test_the_rescue_of_a_step_that_was_reached_before_waits_for_the_signal(code,
     core = trained(20, non_persistent_local_ckpt_dir=None)
     rescue(core, 24)
     fail_until_quarantined(core, 24)
-    core.report("n0/1", stage=Stage.DYING)
+    core.report("n0/1", phase=SlotPhase.DYING)
     core.fault("n0/1", FaultKind.SIGNAL, message=DYING, error="")
     offer(core, "n0/0", step=24, backups=((1, 24),))
     assert core.order("n0").rescue is None
@@ -293,7 +293,7 @@ def test_a_script_that_no_longer_starts_is_not_requeued(slots, error, code):
     core.settle()
     for slot in slots * 3:
         state = core.states[slot]
-        core.states[slot] = SlotState(slot, state.index, state.generation + 1, Stage.STARTING)
+        core.states[slot] = SlotState(slot, state.index, state.generation + 1, SlotPhase.STARTING)
         core.fault(slot, FaultKind.SIGNAL, message=DYING, error="")
         core.gone(slot, 1, stderr=f"Traceback\n{error}: the text")
     assert core.ending[0] == code

@@ -11,7 +11,7 @@ from perdure.controller.core.state.events import Attached, Opened, StopAsked
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, Tier
 from perdure.protocol.faults import FaultKind
-from perdure.protocol.messages.controller_agent import Phase, Stage
+from perdure.protocol.messages.controller_agent import Phase, SlotPhase
 from perdure.protocol.settings import Settings
 
 from .....mentions import Mentions
@@ -38,7 +38,7 @@ def leave(core: CoreHarness) -> None:
     """Let all ranks return and continue with the rest of the script."""
     core.returns(*core.seats)
     for slot in core.states:
-        core.report(slot, stage=Stage.OUTSIDE, functions=1)
+        core.report(slot, phase=SlotPhase.OUTSIDE, functions=1)
 
 
 @pytest.mark.parametrize("order", list(permutations(range(3))))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from perdure.protocol.control.script_requests import TrainingStage
+from perdure.protocol.control.script_requests import TrainingPhase
 from perdure.protocol.remarks import Topic
 
 from .....mentions import Mentions
@@ -11,10 +11,10 @@ from ..chains import FINISHED, Element
 
 def launched(stored, arguments, first_step, last_step):
     core = Element("", stored, arguments).open()
-    core.do(TrainingStage(0, False, first_step))
+    core.do(TrainingPhase(0, False, first_step))
     if last_step > first_step:
         core.published(last_step)
-    core.do(TrainingStage(0, True, last_step))
+    core.do(TrainingPhase(0, True, last_step))
     return core
 
 
@@ -58,23 +58,23 @@ def test_a_training_that_was_killed_after_its_last_checkpoint_counts_too():
 def test_a_restart_after_the_jobs_own_last_step_gets_no_warning(trained):
     core = launched(trained, "--fold 1", 10, 20)
     core.restart()
-    core.do(TrainingStage(1, False, 20))
-    core.do(TrainingStage(1, True, 20))
+    core.do(TrainingPhase(1, False, 20))
+    core.do(TrainingPhase(1, True, 20))
     assert core.complete().ending == (0, "completed")
     assert (core.warnings, core.finished.remarks) == ([], {})
 
 
-def test_a_later_stage_that_trains_withdraws_the_remark(trained):
+def test_a_later_phase_that_trains_withdraws_the_remark(trained):
     core = launched(trained, "--fold 1", 20, 20)
     core.next_function()
-    core.do(TrainingStage(1, False, 0))
-    core.do(TrainingStage(1, True, 5))
+    core.do(TrainingPhase(1, False, 0))
+    core.do(TrainingPhase(1, True, 5))
     assert core.state.training.remarks == {}
 
 
-@pytest.mark.parametrize("stage", [TrainingStage(0, False, 0), TrainingStage(0, True, -1, may_be_training=True)])
-def test_a_later_job_knows_the_longest_set_up(stage):
+@pytest.mark.parametrize("phase", [TrainingPhase(0, False, 0), TrainingPhase(0, True, -1, may_be_training=True)])
+def test_a_later_job_knows_the_longest_set_up(phase):
     first = Element("", None, "").open()
-    first.do(stage, after_s=7200.0)
+    first.do(phase, after_s=7200.0)
     first.published(20)
     assert Element("", first.record, "").open().order("n0").longest_setup_s == pytest.approx(7200, abs=1)

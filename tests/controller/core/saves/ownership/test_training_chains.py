@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from perdure.protocol.control.script_requests import MEGATRON_BLOCKS, TrainingStage
+from perdure.protocol.control.script_requests import MEGATRON_BLOCKS, TrainingPhase
 from perdure.protocol.exit_codes import ExitCode
 
 from .....mentions import Mentions
@@ -83,10 +83,10 @@ def test_other_arguments_continue_a_killed_sibling_with_a_warning(before):
 )
 def test_the_ranks_report_whether_exit_interval_has_left_steps(exit_step, has_ended, expected):
     core = Element("80_1%1", None, exit_interval=5).open()
-    core.do(TrainingStage(0, False, 0))
+    core.do(TrainingPhase(0, False, 0))
     core.published(10)
     if has_ended:
-        core.do(TrainingStage(0, True, 10))
+        core.do(TrainingPhase(0, True, 10))
     assert followers(core.complete(exit_step).record) == expected
 
 

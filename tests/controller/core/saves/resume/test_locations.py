@@ -9,7 +9,7 @@ from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardPla
 from perdure.protocol.messages.agent_daemon import FRAME_LIMIT, Order, encode, in_parts
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.messages.codec import encode_body, encode_rank
-from perdure.protocol.messages.controller_agent import InventoryPart, Phase, Stage
+from perdure.protocol.messages.controller_agent import InventoryPart, Phase, SlotPhase
 from perdure.protocol.settings import Settings
 
 from ...harness_with_saves import LOCAL, SavingHarness
@@ -39,7 +39,7 @@ def test_many_nodes_with_long_names_resume_from_the_local_tier(nodes, copies, mo
         ranks = [(number + 1 + copy) % nodes for copy in range(copies)]
         reports = tuple(SaveReport(SAVE, SaveEvent.WRITTEN, Tier.LOCAL, rank, name, nodes) for rank in ranks)
         crowd.take([InventoryReceived(name, address_of(number), reports)])
-    crowd.take(crowd.change(stage=Stage.GATE, port=9000))
+    crowd.take(crowd.change(phase=SlotPhase.AT_BARRIER, port=9000))
     sent = crowd.job.state.sent
     assert {(each.phase, each.resume.save, each.resume.local) for each in sent.values()} == {(Phase.RUN, SAVE, True)}
     tables = {}

@@ -9,7 +9,7 @@ from perdure.controller.core.state.events import Attached, InventoryReceived, Op
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent
 from perdure.protocol.control.operator_request import Action, OperatorRequest
-from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.messages.controller_agent import SlotPhase
 from perdure.protocol.names import AgentName
 
 from .....mentions import Mentions
@@ -318,7 +318,7 @@ def test_a_stop_waits_for_replicas_even_if_the_script_calls_another_function() -
     save(core, 1)
     core.returns(*core.seats)
     for slot in core.seats:
-        core.report(slot, stage=Stage.GATE, functions=1)
+        core.report(slot, phase=SlotPhase.AT_BARRIER, functions=1)
     assert core.phase is JobPhase.RELEASED
     copy(core)
     assert core.ending[0] == 143

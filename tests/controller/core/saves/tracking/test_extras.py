@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from perdure.controller.core.saves.tracking import extras
 from perdure.protocol.checkpoints import SaveEvent, ShardFailure
-from perdure.protocol.control.script_requests import TrainingStage
+from perdure.protocol.control.script_requests import TrainingPhase
 from perdure.protocol.exit_codes import ExitCode
 
 from ...harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
@@ -123,7 +123,7 @@ def test_a_rescue_is_adopted_if_it_stands_for_the_scripts_checkpoint(how):
     if how == "saves that step":
         write(job, 18, DURABLE)
     else:
-        job.do(TrainingStage(job.index, has_ended=True, step=18))
+        job.do(TrainingPhase(job.index, has_ended=True, step=18))
     assert extras.to_unmark(job.state) == (job.save(18, round=0),)
     job.gone("n1/0")
     job.settle()

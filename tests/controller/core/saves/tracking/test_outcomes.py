@@ -3,7 +3,7 @@
 import pytest
 
 from perdure.protocol.checkpoints import SaveEvent, ShardFailure
-from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.messages.controller_agent import SlotPhase
 
 from ...harness_with_saves import DURABLE, LOCAL
 from ..outcomes import code_after, running
@@ -159,7 +159,7 @@ def test_a_stop_requires_the_last_step_of_a_rank_that_is_killed_after_the_functi
         core.report(slot, step=25)
     core.returns(*core.seats)
     for slot, state in core.states.items():
-        core.report(slot, stage=Stage.OUTSIDE, functions=state.functions + 1)
+        core.report(slot, phase=SlotPhase.OUTSIDE, functions=state.functions + 1)
     core.stop(0)
     for slot in core.states:
         core.gone(slot, -9)

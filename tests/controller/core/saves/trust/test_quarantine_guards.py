@@ -64,7 +64,7 @@ def test_a_restore_error_after_a_step_concerns_another_checkpoint():
 )
 def test_an_exception_after_the_training_excuses_a_later_restore(fault, is_finished, round, is_excused):
     job = running()
-    job.script.stage = replace(job.script.stage, round=round, step=10, has_ended=is_finished)
+    job.script.phase = replace(job.script.phase, round=round, step=10, has_ended=is_finished)
     cause = fault_of(job, **fault)
     quarantine.note_error(job, cause)
     resume_from(job, checkpoint(job, 10))

@@ -15,7 +15,7 @@ from ....protocol.control.script_requests import CONTINUES_PREVIOUS, LOADS_PREVI
 from ....protocol.patching.patches import imported_value
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
-from ....worker_runtime.training.runtime_notes import report_training_stage, risk_of
+from ....worker_runtime.training.runtime_notes import report_training_phase, risk_of
 from ..commands import OWN_ROLLBACK, declare_limits
 from ..settings import has_automatic_local_interval, warn_of_failing_resumes, warn_once
 from ..training_fields import jobs_path
@@ -57,7 +57,7 @@ class RoundCheckpoints:
         if not is_evaluation(self._framework.config):  # the training may be writing at this moment
             self.saves.clear_interrupted(chosen)
         if self._round.rank == 0:
-            report_training_stage(has_ended=True, step=self.load.finished_step(), may_be_training=True)
+            report_training_phase(has_ended=True, step=self.load.finished_step(), may_be_training=True)
         note_load(self._round, self._framework.step, self.load.own_checkpoint, self._framework.config)
         if chosen is None:
             return
@@ -81,23 +81,23 @@ class RoundCheckpoints:
             self.writer.repeat_lost_save()
 
 
-class StageCheckpoints:
-    """The checkpoints of one call of `pretrain()`, which is a *stage* of the script.
+class CallCheckpoints:
+    """The checkpoints of one call of `pretrain()`.
 
     Args:
         checkpoint: The checkpoint options as the script has built them.
         choice: The writer that the script asks for.
         find_objection: Returns why perdure's writer cannot be used, as far as that is known before the first round.
-        support: Whether the stage can keep standby checkpoints without that writer.
-        has_peft: The stage trains adapters, whose base weights are in no local checkpoint.
+        support: Whether the call can keep standby checkpoints without that writer.
+        has_peft: The call trains adapters, whose base weights are in no local checkpoint.
     """
 
-    _stages: ClassVar[list[object]] = []
-    """The `save` of each stage so far."""
+    _saves: ClassVar[list[object]] = []
+    """The `save` of each call so far."""
     _local_directories: ClassVar[list[object]] = []
-    """The directory for local checkpoints of each stage so far, or None."""
+    """The directory for local checkpoints of each call so far, or None."""
     _job_save: ClassVar[str | None] = None
-    """The directory that the first stage has given to `CheckpointManager`. A running job cannot change it."""
+    """The directory that the first call has given to `CheckpointManager`. A running job cannot change it."""
 
     def __init__(
         self,
@@ -112,9 +112,9 @@ class StageCheckpoints:
         self._choice = choice
         self._save = checkpoint.save
         self._load = checkpoint.load
-        self._earlier = [jobs_path(save) for save in self._stages]
-        StageCheckpoints._job_save = jobs_path(self._job_save)
-        self._stages.append(self._save)
+        self._earlier = [jobs_path(save) for save in self._saves]
+        CallCheckpoints._job_save = jobs_path(self._job_save)
+        self._saves.append(self._save)
         self._local = None
         if checkpoint.non_persistent_ckpt_type == "local":
             self._local = checkpoint.non_persistent_local_ckpt_dir
@@ -130,10 +130,10 @@ class StageCheckpoints:
         else:
             self._objection = find_objection()
         if choice is WriterChoice.ASKED_FOR and self._save and not is_url(self._save) and not self._objection:
-            StageCheckpoints._job_save = os.path.abspath(self._save)
+            CallCheckpoints._job_save = os.path.abspath(self._save)
 
     def _find_use_of_previous(self) -> str | None:
-        """Return the mark for how Megatron would use the previous stage's local checkpoints, or None if not at all."""
+        """Return the mark for how Megatron would use the previous call's local checkpoints, or None if not at all."""
         checkpoint = self._checkpoint
         if not self._earlier or not is_same_directory(self._local, self._local_directories[-1]):
             return None
@@ -148,7 +148,7 @@ class StageCheckpoints:
         return CONTINUES_PREVIOUS
 
     def settings(self) -> dict[str, Any]:
-        """Return this stage's additions to the argument of `perdure.configure`."""
+        """Return this call's additions to the argument of `perdure.configure`."""
         checkpoint = self._checkpoint
         settings = dict[str, Any]()
         local_interval = checkpoint.non_persistent_ckpt_type == "local" and checkpoint.non_persistent_save_interval
@@ -193,8 +193,8 @@ class StageCheckpoints:
             declare_limits(round, checkpoint, {}, saves_itself=True)
             return None
         is_restart = round.index > len(self._earlier)
-        stage = sum(is_same_directory(save, self._save) for save in self._earlier)
-        origin = framework.origin(round, stage=stage, call=len(self._earlier))
+        repeat = sum(is_same_directory(save, self._save) for save in self._earlier)
+        origin = framework.origin(round, repeat=repeat, call=len(self._earlier))
         if self._local and not is_same_directory(self._local, self._local_directories[0]):
             fix = "a job has one local directory, so set it in the first call of pretrain()"
             warn_once(round, f"no local checkpoints go to {self._local}: {fix}")

@@ -20,7 +20,7 @@ from .tracker import Tracker
 _EMPTY = (description(None), description(MISSING))
 
 
-class StagedRestoration(Restoration):
+class PhasedRestoration(Restoration):
     """Call `receive`, `loading` around each load, and `complete` at the end.
 
     Attributes:

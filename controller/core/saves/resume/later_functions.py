@@ -1,28 +1,28 @@
-"""Decides which checkpoints the *stages* of a script share. A stage is a call of a resilient function.
+"""Decides which checkpoints the resilient functions of a script share, if it calls several in turn.
 
-1. A later stage does not resume the local checkpoints that it saved with another `trainer_save_dir`. The first stage's
-   directory identifies the training, and two experiments may share it and differ only in a later stage.
-2. A stage may declare that it starts from the previous one's checkpoints, as a second `pretrain()` of Megatron does.
-3. If it also continues their steps, its local checkpoints displace the previous stage's. In a later attempt, that stage
-   then resumes from them. Training it again would discard the work of both.
+1. A later function does not resume the local checkpoints that it saved with another `trainer_save_dir`. The first
+   function's directory identifies the training, and two experiments may share it and differ only in a later function.
+2. A function may declare that it starts from the previous one's checkpoints, as a second `pretrain()` of Megatron does.
+3. If it also continues their steps, its local checkpoints displace the previous function's. In a later attempt, that
+   function then resumes from them. Training it again would discard the work of both.
 """
 
 from .....protocol.control.script_requests import CONTINUES_PREVIOUS, LOADS_PREVIOUS
-from .....protocol.training import StageHome
+from .....protocol.training import FunctionHome
 from ...state.job_state import JobState
 from ...state.saves import CheckpointRecord
 
 
 def note_directory(job: JobState) -> None:
-    """Record where the stage that is about to run saves its own durable checkpoints, and what it continues."""
+    """Record where the function that is about to run saves its own durable checkpoints, and what it continues."""
     record = job.training.record
     home = job.training.home
     directory = job.settings.trainer_save_dir
     if record is None or not job.completed:
         return
-    known = _stage(job, job.completed)
+    known = _home_of(job, job.completed)
     continues = CONTINUES_PREVIOUS in job.script.asked
-    has_save = job.settings.save is not None and not job.script.has_optional_save  # that serves only the first stage
+    has_save = job.settings.save is not None and not job.script.has_optional_save  # that serves only the first function
     if has_save or directory is None:
         if known is None and not continues:
             return
@@ -32,20 +32,20 @@ def note_directory(job: JobState) -> None:
     attempt_id = 0
     if known is not None:
         attempt_id = known.attempt_id if known.directory == directory else job.attempt_id
-    stage = StageHome(job.completed, directory, attempt_id, continues)
-    if stage != known:
-        stages = (*(other for other in record.stages if other is not known), stage)
-        job.training.revise(record, stages=stages)
+    current = FunctionHome(job.completed, directory, attempt_id, continues)
+    if current != known:
+        homes = (*(other for other in record.function_homes if other is not known), current)
+        job.training.revise(record, function_homes=homes)
 
 
 def is_current(job: JobState, record: CheckpointRecord) -> bool:
-    """Whether the checkpoint's stage has kept its directory since it saved the checkpoint."""
-    stage = _stage(job, record.function)
-    return stage is None or record.save.attempt_id >= stage.attempt_id
+    """Whether the checkpoint's function has kept its directory since it saved the checkpoint."""
+    home = _home_of(job, record.function)
+    return home is None or record.save.attempt_id >= home.attempt_id
 
 
 def shared_checkpoints(job: JobState) -> list[CheckpointRecord]:
-    """Return the checkpoints of other stages that the current one may resume from."""
+    """Return the checkpoints of other functions that the current one may resume from."""
     records = job.saves.records.values()
     first = job.completed
     if LOADS_PREVIOUS in job.script.asked or CONTINUES_PREVIOUS in job.script.asked:
@@ -61,7 +61,7 @@ def shared_checkpoints(job: JobState) -> list[CheckpointRecord]:
     own = [record for record in records if record.function == job.completed]
     if any(record.durable_is_good for record in own):
         return earlier
-    # A later stage's checkpoint is outdated if any stage before it has trained since.
+    # A later function's checkpoint is outdated if any function before it has trained since.
     ages = [record.age for record in (*earlier, *own) if record.was_saved]
     if job.saves.base_age is not None:
         ages.append(job.saves.base_age)
@@ -70,13 +70,13 @@ def shared_checkpoints(job: JobState) -> list[CheckpointRecord]:
 
 
 def _continues(job: JobState, function: int) -> bool:
-    stage = _stage(job, function)
-    return stage is not None and stage.continues
+    home = _home_of(job, function)
+    return home is not None and home.continues
 
 
-def _stage(job: JobState, function: int) -> StageHome | None:
-    stages = job.training.record.stages if job.training.record else ()
-    return next((stage for stage in stages if stage.function == function), None)
+def _home_of(job: JobState, function: int) -> FunctionHome | None:
+    homes = job.training.record.function_homes if job.training.record else ()
+    return next((home for home in homes if home.function == function), None)
 
 
 def _relative(directory: str, home: str) -> str:
