@@ -197,7 +197,7 @@ class Controller:
         self._learned: tuple[LearnedLimits, ...] = ()
         """Learned timeouts for the next job."""
         self._read_limits = functools.lru_cache(1)(self._read_limits_file)
-        self._case_directories = set(memory.job.state.verdicts.read_directories)
+        self._case_directories = set(memory.job.state.diagnoses.read_directories)
         """The checkpoint directories whose rejected results have been sought."""
         self._incarnation = memory.incarnation
         self._refusals = Refusals(logbook)

@@ -33,7 +33,7 @@ def mark_bad(directory: Location, why: str, rank: int = -1) -> None:
         storage(directory).sync()
 
 
-def verdicts_among(names: Iterable[str]) -> list[str]:
+def judgements_among(names: Iterable[str]) -> list[str]:
     """Return the file names that mark a checkpoint or a shard as bad, as certified or as extra."""
     return [name for name in names if name in (CERTIFIED, EXTRA, RESUME_ONLY) or _ANY_BAD.fullmatch(name)]
 

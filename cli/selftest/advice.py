@@ -23,11 +23,11 @@ class TimeoutAdvice(msgspec.Struct, frozen=True):
     reason: str
 
     def __str__(self) -> str:
-        verdict = ""
+        comparison = ""
         if self.default_s is not None:
             fits = self.at_least_s <= self.default_s
-            verdict = f", {'within' if fits else 'ABOVE'} the default of {self.default_s:g} s"
-        return f"{self.setting}: at least {self.at_least_s} s{verdict} ({self.reason})"
+            comparison = f", {'within' if fits else 'ABOVE'} the default of {self.default_s:g} s"
+        return f"{self.setting}: at least {self.at_least_s} s{comparison} ({self.reason})"
 
 
 def advise(results: Sequence[CaseResult], *, is_sized: bool) -> Iterator[TimeoutAdvice]:

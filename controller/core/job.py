@@ -186,7 +186,7 @@ _IN_EVERY_PHASE = (
     Rule(stalls.conclude, when=lambda job: _STALL in job.timers),
     Rule(overwrite_guard.decide, when=lambda job: _OVERWRITE in job.timers),
     Rule(resume_checks.decide, when=lambda job: job.round.resume.is_open),
-    Rule(unreliable_devices.decide, when=lambda job: job.verdicts.counts.uncounted),
+    Rule(unreliable_devices.decide, when=lambda job: job.diagnoses.counts.uncounted),
     Rule(preventive_moves.review, when=preventive_moves.is_needed),
     # 4. Further work on checkpoints, on which requests and stops depend.
     Rule(shard_replication.order_missing_replicas, when=lambda job: job.settings.replication),

@@ -14,7 +14,7 @@ from ...protocol.host.files import sync_directory, write_atomic
 from ...protocol.host.limited_reads import read_limited
 from ...protocol.host.notes import Warn
 from ...protocol.run_files.versions import NewerFormat, decode_versioned, encode_readable
-from ..core.state.verdicts import Cases
+from ..core.state.diagnoses import Cases
 
 NAME = "perdure_rejected_results.json"
 TIMEOUT_S = 10.0

@@ -36,7 +36,7 @@ class Problem(str):
 
 
 class Outage(Problem):
-    """The message of a check that has no verdict, because the storage has failed in a way that may pass."""
+    """The message of a check that has no result, because the storage has failed in a way that may pass."""
 
 
 def problem_of(message: str, error: OSError) -> Problem:

@@ -124,7 +124,7 @@ class Passed(msgspec.Struct, frozen=True, tag="passed"):
 class AwaitsSave(msgspec.Struct, frozen=True, tag="awaits_save"):
     """The rank waits, with its training state, for the outcome of the checkpoint of `step`.
 
-    again: The rank waits in a repeated `save` for a `SaveVerdict`. Otherwise it waits in `should_stop`, until its
+    again: The rank waits in a repeated `save` for a `SaveReply`. Otherwise it waits in `should_stop`, until its
         tentative stop is confirmed or called off.
     """
 
@@ -329,7 +329,7 @@ class TrainOn(msgspec.Struct, frozen=True, tag="train_on"):
     called_off: int
 
 
-class SaveVerdict(msgspec.Struct, frozen=True, tag="save_verdict"):
+class SaveReply(msgspec.Struct, frozen=True, tag="save_verdict"):
     """The reply to a repeated `save` of `step`: whether all ranks write that checkpoint again."""
 
     round: int
@@ -447,7 +447,7 @@ ToRank = (
     | HoldSteps
     | StopAt
     | TrainOn
-    | SaveVerdict
+    | SaveReply
     | RankOrders
     | Locate
     | DumpStacks

@@ -497,8 +497,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The first round that has `attempt_id`. Only `perdure rollback` changes the attempt ID within an attempt."""
     first_attempt_id: int = msgspec.field(default=0, name="first_epoch")
     """The ID with which the attempt began, or 0 if that is `attempt_id`."""
-    save_verdict: tuple[int, bool] | None = None
-    """The step and the answer of the latest `SaveVerdict` of `round`."""
+    save_reply: tuple[int, bool] | None = msgspec.field(default=None, name="save_verdict")
+    """The step and the answer of the latest `SaveReply` of `round`."""
     rescue: RescueOrder | None = None
     """The answer to the ranks' offers to save the last finished step of `round`, once it is decided."""
     own_handlers: bool = False

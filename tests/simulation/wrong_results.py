@@ -16,8 +16,8 @@ from collections.abc import Callable
 from enum import Enum
 from random import Random
 
+from perdure.controller.core.state.diagnoses import Case, Diagnosis
 from perdure.controller.core.state.retries import AttemptCarryover
-from perdure.controller.core.state.verdicts import Case, Verdict
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.reports.checked_step import PEER_REJECTED, REJECTED, CheckedStep, Rejection
 
@@ -38,12 +38,12 @@ LATE_S = 0.02
 class Kind(Enum):
     """The cause of the bad result. The value is the expected diagnosis."""
 
-    TRANSIENT = Verdict.TRANSIENT
-    PERSISTENT = Verdict.PERSISTENT
+    TRANSIENT = Diagnosis.TRANSIENT
+    PERSISTENT = Diagnosis.PERSISTENT
     """One faulty device."""
-    CORRECT = Verdict.CORRECT
+    CORRECT = Diagnosis.CORRECT
     """The data causes the result, so every device reproduces it."""
-    INCONCLUSIVE = Verdict.INCONCLUSIVE
+    INCONCLUSIVE = Diagnosis.INCONCLUSIVE
     """The result differs on every run."""
 
 
@@ -66,10 +66,10 @@ class WrongResult:
         """Number of times the step gave a corrupted result."""
 
     @property
-    def truth(self) -> Verdict:
+    def truth(self) -> Diagnosis:
         """The diagnosis that the evidence so far supports."""
         is_new = self.kind is Kind.PERSISTENT and self._worsens and self.hits == 1
-        return Verdict.TRANSIENT if is_new else self.kind.value
+        return Diagnosis.TRANSIENT if is_new else self.kind.value
 
     def device_in(self, slot: str) -> str:
         return f"gpu {slot} of site {self.site}"
@@ -167,8 +167,8 @@ class Owner:
         world.run(60.0)
         world.run_to_the_end(300.0)
         assert world.last_round < TROUBLED_ROUNDS, f"{world.last_round + 1} rounds"
-        for case in world.controller.job.state.verdicts.cases.values():
-            if case.verdict is Verdict.PERSISTENT:
+        for case in world.controller.job.state.diagnoses.cases.values():
+            if case.diagnosis is Diagnosis.PERSISTENT:
                 assert self.wrong.kind is Kind.PERSISTENT, f"no device is broken: {case}"
                 assert case.device == self.wrong.device, f"it is {self.wrong.device}: {case}"
         self._end(world)
@@ -190,27 +190,27 @@ class Owner:
         """Check that the attempt reached the correct diagnosis, or reported that it needs another device."""
         job = world.controller.job.state
         assert world.last_round < ROUNDS, f"{world.last_round + 1} rounds"
-        (case,) = job.verdicts.cases.values()
+        (case,) = job.diagnoses.cases.values()
         before = next((case for _, case in self.past.cases), None)
-        assert (job.code, case.verdict) == self._expected(before), job.reason
-        if before is not None and before.verdict is case.verdict:
+        assert (job.code, case.diagnosis) == self._expected(before), job.reason
+        if before is not None and before.diagnosis is case.diagnosis:
             assert not any(line.event == "result" for line in world.controller.log), "it was judged before"
-        guilty = {case.slot} if case.is_open or case.verdict is Verdict.PERSISTENT else set[str]()
+        guilty = {case.slot} if case.is_open or case.diagnosis is Diagnosis.PERSISTENT else set[str]()
         left_out = {record.slot for record in job.roster.slots() if record.suspect}
         assert left_out <= guilty, f"{left_out} is left out, and {guilty} should be"
 
-    def _expected(self, before: Case | None) -> tuple[int, Verdict]:
+    def _expected(self, before: Case | None) -> tuple[int, Diagnosis]:
         """Return the expected exit code and diagnosis. `before` is the case as the previous attempt left it."""
         wrong, truth = self.wrong, self.wrong.truth
-        if truth is Verdict.TRANSIENT:
+        if truth is Diagnosis.TRANSIENT:
             return 0, truth
         is_open = before is not None and before.is_open
         is_settled = before is not None and not before.went_on and not is_open
         has_moved = is_open and before.device != wrong.device_in(before.slot)
         if self.has_reserve or is_settled or has_moved:
-            return (0 if truth is Verdict.PERSISTENT else ExitCode.FAILED_VALIDATION), truth
+            return (0 if truth is Diagnosis.PERSISTENT else ExitCode.FAILED_VALIDATION), truth
         code = ExitCode.FAILED_VALIDATION if is_open else ExitCode.RESUME_TO_DISAMBIGUATE
-        return code, Verdict.NEEDS_OTHER_DEVICE
+        return code, Diagnosis.NEEDS_OTHER_DEVICE
 
 
 def run_case(kind: Kind, seed: int, *, troubled: bool = False, tracing: bool = False) -> Owner:

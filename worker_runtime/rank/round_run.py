@@ -41,7 +41,7 @@ from ...protocol.messages.agent_rank import (
     Raised,
     Ready,
     Returned,
-    SaveVerdict,
+    SaveReply,
     Signalled,
     StopAt,
     TrainOn,
@@ -324,7 +324,7 @@ class RoundRun:
     def _is_forked_child(self) -> bool:
         return os.getpid() != self._runtime.pid
 
-    def obey(self, order: RankOrders | AskRescuable | RescueOrder | HoldSteps | StopAt | TrainOn | SaveVerdict) -> None:
+    def obey(self, order: RankOrders | AskRescuable | RescueOrder | HoldSteps | StopAt | TrainOn | SaveReply) -> None:
         """Handle a message from the agent about this round, in the runtime thread."""
         match order:
             case RankOrders():

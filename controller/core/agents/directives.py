@@ -144,7 +144,7 @@ def _with_round(directive: Directive, job: JobState, round: RoundState) -> Direc
         orders=_rank_orders(job, round),
         first_round=job.training.first_round,
         first_attempt_id=job.training.first_attempt_id,
-        save_verdict=round.checkpoints.verdict,
+        save_reply=round.checkpoints.reply,
         carried=job.saves.carried_saves,
         has_lacked_memory=job.saves.has_lacked_memory,
         may_overwrite=round.restart.may_overwrite,

@@ -218,7 +218,7 @@ def _record_stop_reply(job: JobState, record: SlotRecord) -> None:
 
 
 def _record_repeated_save(job: JobState, record: SlotRecord) -> None:
-    """Record that a rank waits for the verdict on a step that it has saved before."""
+    """Record that a rank waits for the reply on a step that it has saved before."""
     checkpoints = job.round.checkpoints
     step = record.state.awaits_repeat
     if record.rank is None or record.state.round != job.round.index:
@@ -226,7 +226,7 @@ def _record_repeated_save(job: JobState, record: SlotRecord) -> None:
     if step > checkpoints.repeated_step:
         checkpoints.repeated_step = step
         checkpoints.repeating = {record.rank}
-    # The set is empty once the verdict is given, and a repeated report must not reopen it.
+    # The set is empty once the reply is given, and a repeated report must not reopen it.
     elif step == checkpoints.repeated_step and checkpoints.repeating:
         checkpoints.repeating.add(record.rank)
 

@@ -1,13 +1,13 @@
-"""Applies the ranks' validation reports to the cases in `state/verdicts.py`, and logs each new diagnosis."""
+"""Applies the ranks' validation reports to the cases in `state/diagnoses.py`, and logs each new diagnosis."""
 
 from ....protocol.host.text import USER_TEXT_LIMIT, shortened
 from ....protocol.log_events.faults import ResultEvent
 from ....protocol.reports.checked_step import CheckedStep, Rejection
+from ..state.diagnoses import CASES_KEPT, Case, CaseKey, Diagnosis, RejectedStep, begin, follow
 from ..state.job_state import JobState
 from ..state.roster import LeftOut, SlotRecord
-from ..state.verdicts import CASES_KEPT, Case, CaseKey, RejectedStep, Verdict, begin, follow
 
-_Outcome = Verdict | tuple[bool, bool]
+_Outcome = Diagnosis | tuple[bool, bool]
 """The diagnosis of a check that now passes. Otherwise, whether the rerun failed too, and whether the round ends."""
 
 
@@ -21,7 +21,7 @@ def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> No
     _forget_old_cases(job)
     _collect(job, record, checked)
     rejected = {found.check: found for found in checked.rejected}
-    cases = job.verdicts.cases
+    cases = job.diagnoses.cases
     doubted = round.validation.doubted.get((checked.step, rank), ())
     judged = [check for check in doubted if check in checked.checks or not checked.checks]
     explained: set[_Outcome] = set()
@@ -40,12 +40,12 @@ def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> No
         # only the first check with each outcome, except that one which another rank has failed too may hide the cause.
         outcome = _outcome(case, found)
         is_consequence = outcome in explained
-        if (key.step, check, case.verdict) not in round.validation.logged:
+        if (key.step, check, case.diagnosis) not in round.validation.logged:
             explained.add(outcome)
-        if known is None or case.verdict is not known.verdict:
+        if known is None or case.diagnosis is not known.diagnosis:
             _log(job, record, key, case, _describe(key, case, checked.device, found), is_consequence=is_consequence)
             # A faulty device may have corrupted checkpoints. A case of another job proves no fault.
-            if case.verdict is Verdict.PERSISTENT and not case.from_other_job:
+            if case.diagnosis is Diagnosis.PERSISTENT and not case.from_other_job:
                 job.saves.doubted = True
             if not case.is_open:
                 readmit_cleared(job)
@@ -53,13 +53,13 @@ def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> No
 
 def _outcome(case: Case, found: Rejection | None) -> _Outcome:
     if found is None:
-        return case.verdict
+        return case.diagnosis
     return bool(found.again), found.ends_round
 
 
 def _collect(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
     """Keep the rank's rejected results until `phases/unreliable_devices.py` counts them."""
-    counts = job.verdicts.counts
+    counts = job.diagnoses.counts
     key = checked.round, checked.step
     if key == counts.last_counted:
         return  # the report is too late to be compared with those of the other ranks
@@ -74,7 +74,7 @@ def _collect(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
 
 def _forget_old_cases(job: JobState) -> None:
     """Keep the state bounded in a job that often rejects a result and continues. Other cases each cost a restart."""
-    cases = job.verdicts.cases
+    cases = job.diagnoses.cases
     validation = job.round.validation
     if len(cases) > 2 * CASES_KEPT:
         for key, case in list(cases.items())[:-CASES_KEPT]:
@@ -86,14 +86,14 @@ def _forget_old_cases(job: JobState) -> None:
 
 def readmit_cleared(job: JobState) -> None:
     """Readmit slots excluded to rerun a rejected result elsewhere, unless their case is open or their device faulty."""
-    if not job.verdicts.left_out:
+    if not job.diagnoses.left_out:
         return
-    cases = job.verdicts.cases.values()
-    stay = {case.slot for case in cases if case.is_open or case.verdict is Verdict.PERSISTENT}
-    for record in job.verdicts.left_out:
+    cases = job.diagnoses.cases.values()
+    stay = {case.slot for case in cases if case.is_open or case.diagnosis is Diagnosis.PERSISTENT}
+    for record in job.diagnoses.left_out:
         if record.slot not in stay:
             record.left_out -= {LeftOut.DOUBTED}
-    job.verdicts.left_out = [record for record in job.verdicts.left_out if record.slot in stay]
+    job.diagnoses.left_out = [record for record in job.diagnoses.left_out if record.slot in stay]
 
 
 def _log(job: JobState, record: SlotRecord, key: CaseKey, case: Case, text: str, *, is_consequence: bool) -> None:
@@ -101,9 +101,9 @@ def _log(job: JobState, record: SlotRecord, key: CaseKey, case: Case, text: str,
 
     is_consequence: an earlier check of the same step explains this one, so only the log files get the line.
     """
-    alike = key.step, key.check, case.verdict
+    alike = key.step, key.check, case.diagnosis
     level = "warning"
-    if case.verdict is Verdict.PERSISTENT and not case.from_other_job:
+    if case.diagnosis is Diagnosis.PERSISTENT and not case.from_other_job:
         level = "error"
     if alike in job.round.validation.logged:
         level = "debug"
@@ -119,7 +119,7 @@ def _log(job: JobState, record: SlotRecord, key: CaseKey, case: Case, text: str,
             step=key.step,
             check=key.check,
             value=case.again or case.value,
-            verdict=case.verdict.value,
+            verdict=case.diagnosis.value,
             device=case.device,
         )
     )
@@ -135,21 +135,21 @@ def _describe(key: CaseKey, case: Case, device: str, found: Rejection | None) ->
     suspect = f"the CPU of {case.slot}"
     if case.device.startswith("GPU"):
         suspect = f"{case.device} of {case.slot}"
-    match case.verdict:
-        case Verdict.TRANSIENT if case.inherited or case.from_other_job:
+    match case.diagnosis:
+        case Diagnosis.TRANSIENT if case.inherited or case.from_other_job:
             return f"{failed} in an earlier job, but has now passed it on the same device"
-        case Verdict.TRANSIENT:
+        case Diagnosis.TRANSIENT:
             return f"{failed}, but passed when it ran again: a transient error"
-        case Verdict.PERSISTENT if case.from_other_job:
+        case Diagnosis.PERSISTENT if case.from_other_job:
             before = f"{failed} on {suspect} in an earlier job"
             return f"{before}, but passed on another device: unless the training has changed, the first one is faulty"
-        case Verdict.PERSISTENT:
+        case Diagnosis.PERSISTENT:
             return f"{failed}, but passed on another device, so {suspect} computes wrong results and is excluded"
-        case Verdict.CORRECT if case.from_other_checkpoint:
+        case Diagnosis.CORRECT if case.from_other_checkpoint:
             return f"{failed} because of the previous checkpoint: it passed with another one"
-        case Verdict.CORRECT:
+        case Diagnosis.CORRECT:
             return f"{failed} on another device too, so the hardware is not the cause{goes_on}"
-        case Verdict.INCONCLUSIVE if device != case.device:
+        case Diagnosis.INCONCLUSIVE if device != case.device:
             return f"{failed} on another device too, but {suspect} had the value {case.again}: inconclusive{goes_on}"
-        case Verdict.INCONCLUSIVE | Verdict.NEEDS_OTHER_DEVICE:
+        case Diagnosis.INCONCLUSIVE | Diagnosis.NEEDS_OTHER_DEVICE:
             return f"{failed}, also when it ran again{goes_on}"

@@ -39,7 +39,7 @@ def on_opened(job: JobState, event: Opened) -> None:
     # All deadlines are on the previous controller's clock. `_restart_timers` sets those that are still needed.
     job.timers.clear()
     job.links.clear()
-    job.verdicts.awaited_directories.clear()  # the previous controller's reads have ended with it
+    job.diagnoses.awaited_directories.clear()  # the previous controller's reads have ended with it
     job.chaos.runs_since = None  # the old value is on the previous controller's clock
     _translate_start(job, event.wall, first=first)
     if first:
@@ -49,7 +49,7 @@ def on_opened(job: JobState, event: Opened) -> None:
         job.retries.follow(past)
         job.budget.inherit(past.rank_faults, past.restarts or past.carried_restarts, (past.function, past.step))
         job.speeds.inherited_stop_s = job.speeds.next_stop_s = past.stop_s
-        job.verdicts.inherit(past.cases)
+        job.diagnoses.inherit(past.cases)
         chaos.simulate(job, was_injected=past.simulated)
         job.learning.known = event.limits  # only the first controller loads these
         job.arm(Timer.FORMING, job.settings.forming_timeout)

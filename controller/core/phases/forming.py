@@ -84,7 +84,7 @@ def start_when_complete(job: JobState) -> bool:
     if _durable_tier_unknown(job):
         job.disarm(Timer.STOCK)
         return job.is_due(Timer.FORMING) and _end_without_scan(job)
-    if job.verdicts.awaited_directories and not job.is_due(Timer.FORMING):  # the read has a deadline of its own
+    if job.diagnoses.awaited_directories and not job.is_due(Timer.FORMING):  # the read has a deadline of its own
         job.disarm(Timer.STOCK)
         return False
     if not _inventories_done(job):

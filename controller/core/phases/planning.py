@@ -367,7 +367,7 @@ def _next_validation(job: JobState, index: int, size: int) -> RoundValidation:
     # Which ranks are replicas is known only for the same world size and the same resilient function.
     if len(replicas) != size or index <= job.budget.first_round:
         replicas = ()
-    return RoundValidation(job.verdicts.doubted(job.completed, size), replicas)
+    return RoundValidation(job.diagnoses.doubted(job.completed, size), replicas)
 
 
 def _reset_highest_step(job: JobState, plan: ResumePlan | None) -> None:

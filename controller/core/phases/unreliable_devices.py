@@ -14,10 +14,10 @@ from ....protocol.log_events.faults import SuspectEvent
 from ....protocol.remarks import Topic
 from ..policies.placement.placement import CannotPlace
 from ..state import wording
+from ..state.diagnoses import Device, RejectedStep
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
 from ..state.roster import LeftOut, SlotRecord
-from ..state.verdicts import Device, RejectedStep
 from . import planned_restart
 
 COLLECT_S = 1.0
@@ -29,7 +29,7 @@ DEVICES_NAMED = 4
 
 def decide(job: JobState) -> bool:
     """Count the oldest step with rejected results once its reports are in. Return whether it is counted."""
-    counts = job.verdicts.counts
+    counts = job.diagnoses.counts
     is_latest = len(counts.uncounted) == 1
     may_get_reports = job.phase in (JobPhase.RUNNING, JobPhase.COMPLETING, JobPhase.ABORTING)
     if is_latest and may_get_reports and not job.has_waited(Timer.REJECTIONS, COLLECT_S):
@@ -46,7 +46,7 @@ def decide(job: JobState) -> bool:
 
 def _count(job: JobState, step: RejectedStep) -> dict[SlotRecord, int]:
     """Count the step for its suspects. Return those that should leave, with their numbers of corrected steps."""
-    counts = job.verdicts.counts
+    counts = job.diagnoses.counts
     suspects = min(step.by_check.values(), key=len)
     is_cause_unknown = 1 < job.round.size <= len(suspects)
     unreliable: dict[SlotRecord, int] = {}

@@ -62,8 +62,8 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
 
     The failed ranks come last because earlier lines have already described them in detail.
     """
-    verdict = old.faults.attribute()
-    cause = verdict.cause
+    blame = old.faults.attribute()
+    cause = blame.cause
     phases = phase_times(old, new)
     took = timing(phases)
     resumes = _resumes(job, new)
@@ -72,7 +72,7 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
             took = f"{took} until the command started again"
         resumes = "the script must still set up, resume by itself and repeat its unsaved steps"
     details = (resumes, wording.moves(old, new), _budget_use(job, new.index))
-    described, *others = blamed(old, verdict)
+    described, *others = blamed(old, blame)
     after = f"after {described}"
     restarted = _started(new, reserves, f"restarted for round {new.index}")
     if total_ms := phases.get("total_ms"):
@@ -85,9 +85,9 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
         brief += f"; {after}"
     elif cause.fault.error == REJECTED:  # a diagnosis is logged only once, but may end several rounds
         brief += f"; the root cause is a rejected result of rank {cause.rank}"
-        if verdict.companions:
+        if blame.companions:
             brief += f"; {others[0]}"
-    elif verdict.companions:
+    elif blame.companions:
         brief += f"; the root cause is rank {cause.rank}; {others[0]}"
     if old.hang.holds_advice and cause.fault.kind in HANGS:
         brief = _clauses(brief, advice_for(old.hang.timeout))
@@ -169,13 +169,13 @@ def _budget_use(job: JobState, index: int) -> str:
     return ", ".join(details)
 
 
-def blamed(round: RoundState, verdict: RootCause) -> list[str]:
+def blamed(round: RoundState, blame: RootCause) -> list[str]:
     """Describe the root cause, the concurrent failures, the victims and the killed ranks."""
-    details = [wording.describe(verdict.cause.fault, verdict.cause.rank, short=True)]
-    if verdict.companions:
-        details.append(f"also failed: {wording.ranks(f.rank for f in verdict.companions)}")
-    if verdict.victims:
-        details.append(f"victims: {wording.ranks(f.rank for f in verdict.victims)}")
+    details = [wording.describe(blame.cause.fault, blame.cause.rank, short=True)]
+    if blame.companions:
+        details.append(f"also failed: {wording.ranks(f.rank for f in blame.companions)}")
+    if blame.victims:
+        details.append(f"victims: {wording.ranks(f.rank for f in blame.victims)}")
     if round.faults.killed:
         details.append(f"killed: {wording.given_up(round.faults.killed, round.faults.kill_timeouts)}")
     return details

@@ -19,10 +19,10 @@ from ....protocol.reports.slurm_job import SlurmJobState
 from ....protocol.run_files.changed_settings import ChangedSetting
 from ....protocol.settings import Settings
 from ....protocol.training import TrainingScan
+from .diagnoses import Case, CaseKey
 from .replicas import ReplicaMismatch
 from .retries import AttemptCarryover
 from .stragglers import Scores, Straggler
-from .verdicts import Case, CaseKey
 
 CLOCK = "clock"
 """The sender of a time limit's stop request. A later controller's repeat of one does not count as a second request."""

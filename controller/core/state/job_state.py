@@ -28,6 +28,7 @@ from .chaos import Chaos
 from .commands import Answer, Command, Log
 from .daemons import CheckpointDaemons
 from .debuggers import Debuggers
+from .diagnoses import Diagnoses
 from .events import StopAsked
 from .final_copy import FinalCopy
 from .learning import Learning
@@ -45,7 +46,6 @@ from .script import ScriptState
 from .storage import SaveOutcomes, TentativeRestart
 from .training import TrainingState
 from .transfers import Speeds, TierObstacle
-from .verdicts import Verdicts
 
 STOP_GRACE_S = 10.0
 """How long agents may take to stop their ranks, in addition to `termination_grace_time`."""
@@ -239,7 +239,7 @@ class JobState(msgspec.Struct):
     budget: Budget = field(default_factory=Budget)
     retries: Retries = field(default_factory=Retries)
     chaos: Chaos = field(default_factory=Chaos)
-    verdicts: Verdicts = field(default_factory=Verdicts)
+    diagnoses: Diagnoses = field(default_factory=Diagnoses)
     learning: Learning = field(default_factory=Learning)
     stop: StopState = field(default_factory=StopState)
     evictions: dict[AgentName, StopAsked] = {}
@@ -371,7 +371,7 @@ class JobState(msgspec.Struct):
         if times.runs_since is not None and budget.counts_time(self.round, self.settings):
             worked_s = times.ran_s or self.now - times.runs_since
         retries = self.retries.for_next_attempt(self._reached, budget.restarts_at(-1, worked_s))
-        cases = self.verdicts.for_next_attempt()
+        cases = self.diagnoses.for_next_attempt()
         return replace(retries, simulated=self.chaos.has_simulated, cases=cases, stop_s=self.speeds.next_stop_s)
 
     @property

@@ -13,8 +13,8 @@ import msgspec
 
 from ....protocol.host.text import counted
 from .budget import LONG_ROUND_S
+from .diagnoses import Cases
 from .suspect_nodes import Exclusion
-from .verdicts import Cases
 
 ERRORS_KEPT = 16
 """For how many distinct errors the first occurrence is remembered."""

@@ -18,12 +18,12 @@ from ....protocol.reports.observation import StallReport
 from ....protocol.reports.position import Position
 from ....protocol.reports.rescue import RescueOffer, RescueOrder
 from .blame import HANGS, Finding, RootCause, find_root_cause, is_bare_death
+from .diagnoses import CaseKey, Diagnosis
 from .replicas import ReplicaMismatch
 from .roster import AgentRecord, SlotRecord
 from .saves import Age, CheckpointRecord
 from .stragglers import Straggler
 from .transfers import WriteKey
-from .verdicts import CaseKey, Verdict
 
 
 @dataclass(slots=True)
@@ -224,7 +224,7 @@ class RoundValidation(msgspec.Struct):
     """The last validation report of each rank."""
     unaccepted: dict[CaseKey, str] = {}
     """Results that were rejected again in an in-place rerun, with the device that computed each."""
-    logged: set[tuple[int, str, Verdict]] = set()
+    logged: set[tuple[int, str, Diagnosis]] = set()
     """The step, check and diagnosis of each result that has been logged."""
     replicas: tuple[int, ...] = ()
     """For each rank, the lowest rank with the same parameters; empty until known."""
@@ -265,8 +265,8 @@ class RoundCheckpoints(msgspec.Struct):
     repeating: set[int] = set()
     """The ranks that wait in a repeated `save` of `repeated_step`; see `saves/tracking/repeated_save.py`."""
     repeated_step: int = -1
-    verdict: tuple[int, bool] | None = None
-    """See `Directive.save_verdict`."""
+    reply: tuple[int, bool] | None = None
+    """See `Directive.save_reply`."""
 
 
 class RoundStandbys(msgspec.Struct):

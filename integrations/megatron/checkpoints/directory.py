@@ -18,7 +18,7 @@ import torch
 from ....checkpoint_io.directory.catalog import inspect_committed
 from ....checkpoint_io.directory.verify import verify_shard
 from ....checkpoint_io.format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
-from ....checkpoint_io.format.marks import KEEP, verdicts_among
+from ....checkpoint_io.format.marks import KEEP, judgements_among
 from ....checkpoint_io.format.names import (
     BUNDLE,
     DCP_METADATA,
@@ -246,7 +246,7 @@ def remove_stale_files(root: Path) -> list[Path]:
     overwritten = [checkpoint for checkpoint in checkpoints if is_overwritten(checkpoint)]
     for checkpoint in overwritten:
         names = os.listdir(checkpoint)
-        stale = [ORIGIN_FILE, MANIFEST, BUNDLE, *verdicts_among(names)]
+        stale = [ORIGIN_FILE, MANIFEST, BUNDLE, *judgements_among(names)]
         if _has_common_entry(checkpoint):  # otherwise Megatron has replaced the file
             stale.append(COMMON)
         stale += [sidecar_name(rank) for rank in sidecar_ranks(names) if rank != 0]

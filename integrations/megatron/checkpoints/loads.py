@@ -31,7 +31,7 @@ from .option import has_foreign_manager
 from .origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_evaluation
 from .packing import PackedState
 from .ranks import CannotResume, from_rank_zero, gathered, refuse_resume
-from .rules import Verdict, is_of_other_call, judge
+from .rules import LoadDecision, is_of_other_call, judge
 from .search import ResumeSearch
 from .state import WrittenState
 
@@ -157,27 +157,27 @@ class CheckpointLoad:
     def _accepts(self, found: ResumeCandidate) -> bool:
         """Return whether the round resumes from `found`, rather than doing the first load. Raises ScriptRefused."""
         option = self._framework.option
-        verdict = from_rank_zero(partial(self._judge, found))
+        decision = from_rank_zero(partial(self._judge, found))
         saved = found.origin or Origin()
-        if verdict is Verdict.REFUSE_SIBLING:
+        if decision is LoadDecision.REFUSE_SIBLING:
             save = self._config.checkpoint.save
             fix = f"put $SLURM_ARRAY_TASK_ID into {option('save')}, or pass --job NAME if the elements are one training"
             raise refuse_resume(f"{save} holds the training of array element {saved.element[1]}: {fix}")
-        if verdict is Verdict.REFUSE_INEXACT:
+        if decision is LoadDecision.REFUSE_INEXACT:
             not_saved = " and ".join(option(f"save_{part}", value=False) for part in saved.lacks)
             not_loaded = " and ".join(option(f"load_{part}", value=False) for part in saved.lacks)
             raise refuse_resume(
                 f"step {found.step} was saved with {not_saved}, so the training cannot continue exactly; to continue "
                 f"without that state, start a job with {option('load', found.root)} and {not_loaded}"
             )
-        return verdict is Verdict.RESUME
+        return decision is LoadDecision.RESUME
 
-    def _judge(self, found: ResumeCandidate) -> Verdict:
+    def _judge(self, found: ResumeCandidate) -> LoadDecision:
         if is_evaluation(self._config):  # it always loads what its options name
-            return Verdict.FIRST_LOAD if self._origin.options else Verdict.RESUME
+            return LoadDecision.FIRST_LOAD if self._origin.options else LoadDecision.RESUME
         last_step = self._config.train.train_iters
         decide = partial(judge, found, self._origin, is_restart=self._is_restart, last_step=last_step)
-        if decide() is Verdict.REFUSE_SIBLING:  # Slurm is asked only if its answer matters
+        if decide() is LoadDecision.REFUSE_SIBLING:  # Slurm is asked only if its answer matters
             return decide(is_chain=bool(runs_in_turn(os.environ)))
         return decide()
 

@@ -18,7 +18,7 @@ from .origin import Origin, ResumeCandidate
 ROLLBACK_OPTIONS = {"ckpt_step", "rollback_id"}
 
 
-class Verdict(Enum):
+class LoadDecision(Enum):
     """What a round does with the checkpoint that the chooser has found."""
 
     RESUME = auto()
@@ -80,7 +80,7 @@ def _order_of(saved: Origin) -> tuple[float, ...]:
 
 def judge(
     found: ResumeCandidate, current: Origin, *, is_restart: bool, last_step: int | None = None, is_chain: bool = False
-) -> Verdict:
+) -> LoadDecision:
     """Decide about the checkpoint that the chooser has found.
 
     is_restart: an earlier round of this attempt has run. This matters only if the checkpoint names no attempt.
@@ -89,19 +89,19 @@ def judge(
     """
     saved = found.origin
     if saved is None:
-        return Verdict.RESUME
+        return LoadDecision.RESUME
     if _is_siblings(saved, found.step, current, is_chain=is_chain):
-        return Verdict.REFUSE_SIBLING
+        return LoadDecision.REFUSE_SIBLING
     if _ends_other_experiment(saved, found.step, current):
-        return Verdict.FIRST_LOAD
+        return LoadDecision.FIRST_LOAD
     if not saved.lacks:
-        return Verdict.RESUME
+        return LoadDecision.RESUME
     is_of_this_attempt = saved.attempt == current.attempt if saved.attempt else is_restart
     if not is_of_this_attempt and _does_without(saved.lacks, current):
-        return Verdict.FIRST_LOAD
+        return LoadDecision.FIRST_LOAD
     if found.step == last_step:
-        return Verdict.RESUME
-    return Verdict.REFUSE_INEXACT
+        return LoadDecision.RESUME
+    return LoadDecision.REFUSE_INEXACT
 
 
 def _is_siblings(saved: Origin, step: int, current: Origin, *, is_chain: bool) -> bool:

@@ -14,7 +14,7 @@ from perdure.controller.journal.cases_file import NAME, CasesFile
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.settings import Settings
 
-from ..core.agents.rejections import STEP, TWO, check, job, reject, verdicts
+from ..core.agents.rejections import STEP, TWO, check, diagnoses, job, reject
 from ..core.harness import CoreHarness
 
 SAMPLE = Path(__file__).parents[2] / "stored" / "rejected-results-1"
@@ -67,7 +67,7 @@ def test_a_case_that_may_be_another_experiments_does_not_end_the_saves_at_a_faul
 def test_the_next_job_continues_the_case_and_stores_it_again():
     core = next_job()
     reject(core, "n1/0", device="gpu of another node")
-    assert (core.ending[0], verdicts(core)) == (17, ["correct"])
+    assert (core.ending[0], diagnoses(core)) == (17, ["correct"])
     assert len(to_store(core.state)) == 1
 
 
@@ -79,7 +79,7 @@ def test_a_case_is_kept_until_a_job_has_settled_it():
     core = next_job()
     check(core, "n1/0", device="gpu of another node")
     core.stop_at_once()
-    assert (verdicts(core), to_store(core.state)) == (["persistent"], ())
+    assert (diagnoses(core), to_store(core.state)) == (["persistent"], ())
 
 
 def test_a_job_without_cases_leaves_the_directory_alone():

@@ -12,7 +12,7 @@ from perdure.integrations.megatron.checkpoints.origin import (
     decode_origin,
     first_load_options,
 )
-from perdure.integrations.megatron.checkpoints.rules import Verdict, as_candidate, judge
+from perdure.integrations.megatron.checkpoints.rules import LoadDecision, as_candidate, judge
 from perdure.protocol.training import new_attempt_id
 from perdure.worker_runtime.training.boundary.checkpoint_choice import choose
 
@@ -89,13 +89,13 @@ def test_an_attempt_resumes_its_checkpoints_although_a_new_process_has_other_opt
 )
 def test_an_array_element_does_not_take_over_a_siblings_training(element, step, first_load, is_refused):
     saved = ResumeCandidate(step, Origin(first_load, element=("7", "1", "one")), "run")
-    verdict = judge(saved, Origin(first_load, last_step=20, element=element), is_restart=False)
-    assert verdict is (Verdict.REFUSE_SIBLING if is_refused else Verdict.RESUME)
+    decision = judge(saved, Origin(first_load, last_step=20, element=element), is_restart=False)
+    assert decision is (LoadDecision.REFUSE_SIBLING if is_refused else LoadDecision.RESUME)
 
 
 @pytest.mark.parametrize(
     ("step", "recipe", "expected"),
-    [(8, "a", Verdict.RESUME), (8, "b", Verdict.REFUSE_SIBLING), (20, "a", Verdict.REFUSE_SIBLING)],
+    [(8, "a", LoadDecision.RESUME), (8, "b", LoadDecision.REFUSE_SIBLING), (20, "a", LoadDecision.REFUSE_SIBLING)],
 )
 def test_a_chain_continues_an_unfinished_fine_tuning_with_the_same_recipe(step, recipe, expected):
     options = {"load": "pretrained", "finetune": True}
@@ -117,33 +117,33 @@ def test_a_rollback_may_name_a_step_that_only_perdure_has(fields, step, is_chose
 NO_OPTIMIZER = {"lacks": ("optim",)}
 FINISHED = {"recipe": "other", "last_step": 8}
 VERDICTS = {
-    "a whole checkpoint": ({}, {}, {}, Verdict.RESUME),
-    "another experiment's end": (FINISHED, {"load": None}, {}, Verdict.FIRST_LOAD),
-    "another experiment's end, as load": (FINISHED, {}, {}, Verdict.RESUME),
-    "another experiment's middle": (FINISHED | {"last_step": 20}, {"load": None}, {}, Verdict.RESUME),
-    "this attempt's end": (FINISHED | {"attempt": "new"}, {"load": None}, {}, Verdict.RESUME),
-    "no optimizer": (NO_OPTIMIZER, {}, {}, Verdict.REFUSE_INEXACT),
-    "no optimizer, at the end": (NO_OPTIMIZER, {}, {"last_step": 8}, Verdict.RESUME),
-    "no optimizer, as asked": (NO_OPTIMIZER, {"load_optim": False}, {}, Verdict.FIRST_LOAD),
-    "no optimizer, and another load": (NO_OPTIMIZER, {"load": "base"}, {}, Verdict.FIRST_LOAD),
+    "a whole checkpoint": ({}, {}, {}, LoadDecision.RESUME),
+    "another experiment's end": (FINISHED, {"load": None}, {}, LoadDecision.FIRST_LOAD),
+    "another experiment's end, as load": (FINISHED, {}, {}, LoadDecision.RESUME),
+    "another experiment's middle": (FINISHED | {"last_step": 20}, {"load": None}, {}, LoadDecision.RESUME),
+    "this attempt's end": (FINISHED | {"attempt": "new"}, {"load": None}, {}, LoadDecision.RESUME),
+    "no optimizer": (NO_OPTIMIZER, {}, {}, LoadDecision.REFUSE_INEXACT),
+    "no optimizer, at the end": (NO_OPTIMIZER, {}, {"last_step": 8}, LoadDecision.RESUME),
+    "no optimizer, as asked": (NO_OPTIMIZER, {"load_optim": False}, {}, LoadDecision.FIRST_LOAD),
+    "no optimizer, and another load": (NO_OPTIMIZER, {"load": "base"}, {}, LoadDecision.FIRST_LOAD),
     "no optimizer, after a fault": (
         NO_OPTIMIZER | {"attempt": "new"},
         {"load_optim": False},
         {},
-        Verdict.REFUSE_INEXACT,
+        LoadDecision.REFUSE_INEXACT,
     ),
-    "no attempt, in a new job": (NO_OPTIMIZER | {"attempt": ""}, {"load_optim": False}, {}, Verdict.FIRST_LOAD),
+    "no attempt, in a new job": (NO_OPTIMIZER | {"attempt": ""}, {"load_optim": False}, {}, LoadDecision.FIRST_LOAD),
     "no attempt, after a fault": (
         NO_OPTIMIZER | {"attempt": ""},
         {"load_optim": False},
         {"is_restart": True},
-        Verdict.REFUSE_INEXACT,
+        LoadDecision.REFUSE_INEXACT,
     ),
 }
 
 
 @pytest.mark.parametrize("case", VERDICTS)
-def test_the_verdict_on_the_chosen_checkpoint(case):
+def test_the_decision_on_the_chosen_checkpoint(case):
     saved, first_load, facts, expected = VERDICTS[case]
     found = ResumeCandidate(8, Origin(**{"attempt": "old"} | saved), "run")
     assert judge(found, Origin(first_load, attempt="new"), **{"is_restart": False} | facts) is expected

@@ -52,7 +52,7 @@ from perdure.protocol.messages.agent_rank import (
     LocalTierCondition,
     Passed,
     Returned,
-    SaveVerdict,
+    SaveReply,
     StopAt,
     ToRank,
     TrainOn,
@@ -173,7 +173,7 @@ class Trainer(SimRank):
         self._left = self._passed = None
         self._stop_order: StopAt | None = None
         self._rescue_order: RescueOrder | None = None
-        self._verdict: SaveVerdict | None = None
+        self._verdict: SaveReply | None = None
         self._called_off = 0
         self._is_asked = self._is_requested = False
         self._spills: tuple[int, ...] = ()
@@ -218,7 +218,7 @@ class Trainer(SimRank):
             case AskRescuable(round=self.round) if self.alive:
                 self._is_asked = True
                 self.say(Rescuable(self.round, self.step))
-            case SaveVerdict(round=self.round):
+            case SaveReply(round=self.round):
                 self._verdict = message
             case LocalTierCondition(round=self.round):
                 self._spills = message.steps
@@ -397,7 +397,7 @@ class Trainer(SimRank):
             self.clock.after(self.order.settings.save_timeout, self._in_function(give_up))
 
         def give_up() -> None:
-            self._verdict = self._verdict or SaveVerdict(self.round, self.step, again=False)
+            self._verdict = self._verdict or SaveReply(self.round, self.step, again=False)
             self._wake()
 
         def repeat() -> None:

@@ -14,7 +14,7 @@ from ....protocol.messages.agent_rank import (
     HoldSteps,
     Interrupt,
     LocalTierCondition,
-    SaveVerdict,
+    SaveReply,
     StopAt,
     ToRank,
     TrainOn,
@@ -224,8 +224,8 @@ def _steer_round(local: LocalSlot, directive: Directive) -> list[Action]:
     )
     if spills != LocalTierCondition(round, ()) or LocalTierCondition in local.sent:
         actions += _send_if_new(local, spills)
-    if directive.save_verdict is not None:
-        actions += _send_if_new(local, SaveVerdict(round, *directive.save_verdict))
+    if directive.save_reply is not None:
+        actions += _send_if_new(local, SaveReply(round, *directive.save_reply))
     return actions
 
 

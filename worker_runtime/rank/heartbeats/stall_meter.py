@@ -100,13 +100,13 @@ class StallMeter:
 
     def _judge_newest(self) -> tuple[int, int]:
         windows = list(self._windows)
-        verdicts = _judge(windows, range(len(windows) - self._unsettled, len(windows)))
-        stalled = self._stalled + sum(each for each, _ in verdicts)
-        irregular = self._irregular + sum(each for _, each in verdicts)
+        results = _judge(windows, range(len(windows) - self._unsettled, len(windows)))
+        stalled = self._stalled + sum(each for each, _ in results)
+        irregular = self._irregular + sum(each for _, each in results)
         if self._unsettled > NEIGHBOURS:
             self._unsettled -= 1
-            self._stalled += verdicts[0][0]
-            self._irregular += verdicts[0][1]
+            self._stalled += results[0][0]
+            self._irregular += results[0][1]
         return stalled, irregular
 
 
@@ -127,7 +127,7 @@ def _judge(windows: list[_Times], places: range) -> list[tuple[int, int]]:
     computed = _median(each.computed / each.steps for each in windows)
     loading = _median(each.loading / each.steps for each in windows)
 
-    def verdict(place: int) -> tuple[int, int]:
+    def judged(place: int) -> tuple[int, int]:
         window = windows[place]
         steps = window.steps
         shortest = max(SHORTEST_NS, SHORTEST_SHARE * step * steps)
@@ -145,4 +145,4 @@ def _judge(windows: list[_Times], places: range) -> list[tuple[int, int]]:
         )
         return int(excess) if excess > shortest and not is_work else 0, irregular
 
-    return [verdict(place) for place in places]
+    return [judged(place) for place in places]

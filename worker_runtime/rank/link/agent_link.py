@@ -43,7 +43,7 @@ from ....protocol.messages.agent_rank import (
     LocalTierCondition,
     Locate,
     Located,
-    SaveVerdict,
+    SaveReply,
     StopAt,
     ToRank,
     TrainOn,
@@ -81,7 +81,7 @@ RuntimeOrder = (
     HoldSteps
     | StopAt
     | TrainOn
-    | SaveVerdict
+    | SaveReply
     | RankOrders
     | AskRescuable
     | RescueOrder

@@ -9,7 +9,7 @@ from queue import Empty, SimpleQueue
 from msgspec.structs import replace
 
 from ....protocol.host.background import start_thread
-from ....protocol.messages.agent_rank import AwaitsSave, HoldSteps, Passed, SaveVerdict, StopAt, TrainOn
+from ....protocol.messages.agent_rank import AwaitsSave, HoldSteps, Passed, SaveReply, StopAt, TrainOn
 from ..checkpoints import Checkpoints
 from ..interrupts.interrupt import FunctionCall
 from .stop_signal import StopSignal
@@ -30,9 +30,9 @@ class StopOrders:
         self._checkpoints = checkpoints
         self._send = send
         self._job_ends = False
-        self._verdicts: SimpleQueue[SaveVerdict] = SimpleQueue()
+        self._replies: SimpleQueue[SaveReply] = SimpleQueue()
 
-    def obey(self, order: HoldSteps | StopAt | TrainOn | SaveVerdict) -> None:
+    def obey(self, order: HoldSteps | StopAt | TrainOn | SaveReply) -> None:
         """Handle a stop message from the agent. Messages for another round are ignored."""
         if order.round != self._call.index:
             return
@@ -44,8 +44,8 @@ class StopOrders:
                 stop.settle(order.step, order.repeats, tentative=order.tentative, own_handlers=order.own_handlers)
             case TrainOn():
                 stop.call_off(order.called_off)
-            case SaveVerdict():
-                self._verdicts.put(order)
+            case SaveReply():
+                self._replies.put(order)
 
     def _hold(self, order: HoldSteps) -> None:
         stop = self._call.stop
@@ -76,11 +76,11 @@ class StopOrders:
         self._send(AwaitsSave(self._call.index, step, again=True))
         while True:
             try:
-                verdict = self._verdicts.get(timeout=limit_s)
+                reply = self._replies.get(timeout=limit_s)
             except Empty:
                 return False
-            if verdict.step == step:
-                return verdict.again
+            if reply.step == step:
+                return reply.again
 
     def signal_trainer(self) -> None:
         """Send the stop signal once, as soon as the job is to end and the trainer has its own handler."""

@@ -115,7 +115,7 @@ def inspect(directory: Path, *, reads_shards: bool = True) -> FoundSave | None:
     except OSError as error:
         return found.after_error(error, "cannot be read: ")
     found = replace(found, age=age, is_kept=KEEP in names)
-    if has_other_writer:  # the other marks are verdicts on the overwritten checkpoint
+    if has_other_writer:  # the other marks are judgements of the overwritten checkpoint
         return replace(found, kind=FoundKind.FOREIGN, complete=True, why=OVERWRITTEN)
     found = replace(found, certified=CERTIFIED in names, is_extra=EXTRA in names, is_resume_only=RESUME_ONLY in names)
     if MANIFEST in names or sidecar_ranks(names):

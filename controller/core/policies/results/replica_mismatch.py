@@ -14,19 +14,19 @@ from .....protocol.log_events.faults import ReplicasEvent
 from ...agents import results
 from ...saves.trust import certification
 from ...state import wording
+from ...state.diagnoses import Case, CaseKey, Diagnosis
 from ...state.events import ReplicasCompared
 from ...state.job_state import JobState
 from ...state.phase import IN_THE_FUNCTION
 from ...state.replicas import ReplicaMismatch
 from ...state.roster import LeftOut, SlotRecord
 from ...state.round import RoundState
-from ...state.verdicts import Case, CaseKey, Verdict
 from ..placement.segments import keeps_segments
 
 CHECK = "parameters"
 """The `CaseKey.check` of replica mismatches."""
 
-BLAMED = (Verdict.TRANSIENT, Verdict.PERSISTENT)
+BLAMED = (Diagnosis.TRANSIENT, Diagnosis.PERSISTENT)
 
 
 def on_comparison(job: JobState, event: ReplicasCompared) -> None:
@@ -68,13 +68,13 @@ def _handle_mismatch(job: JobState, round: RoundState, step: int, dispute: Repli
     key = CaseKey(job.completed, step, CHECK, rank=0, world_size=0)
     device = dispute.device or record.slot
     has_reserve = any(not reserve.suspect for reserve in job.reserves) and keeps_segments(job, [record])
-    verdict = _diagnose(job, job.verdicts.cases.get(key), device, dispute, has_reserve=has_reserve)
-    job.verdicts.cases[key] = Case(verdict, record.slot, device, "", "")
-    if verdict is Verdict.PERSISTENT and has_reserve:
+    diagnosis = _diagnose(job, job.diagnoses.cases.get(key), device, dispute, has_reserve=has_reserve)
+    job.diagnoses.cases[key] = Case(diagnosis, record.slot, device, "", "")
+    if diagnosis is Diagnosis.PERSISTENT and has_reserve:
         record.left_out |= {LeftOut.DOUBTED}
-        job.verdicts.left_out.append(record)
-    _log(job, step, dispute, record, device, verdict)
-    if verdict is Verdict.CORRECT:
+        job.diagnoses.left_out.append(record)
+    _log(job, step, dispute, record, device, diagnosis)
+    if diagnosis is Diagnosis.CORRECT:
         job.replicas_drift = True
         results.readmit_cleared(job)
         return
@@ -92,17 +92,19 @@ def _handle_mismatch(job: JobState, round: RoundState, step: int, dispute: Repli
 
 def _diagnose(
     job: JobState, before: Case | None, device: str, dispute: ReplicaMismatch, *, has_reserve: bool
-) -> Verdict:
+) -> Diagnosis:
     """Diagnose a mismatch of data-parallel replicas. `before` is the earlier case at the same step, if any."""
-    if before is not None and not (before.device == device and before.verdict in BLAMED and has_reserve):
-        return Verdict.CORRECT
+    if before is not None and not (before.device == device and before.diagnosis in BLAMED and has_reserve):
+        return Diagnosis.CORRECT
     if not dispute.peers:
-        return Verdict.INCONCLUSIVE
-    known = (case for key, case in job.verdicts.cases.items() if key.check == CHECK and case.device == device)
-    return Verdict.PERSISTENT if any(case.verdict in BLAMED for case in known) else Verdict.TRANSIENT
+        return Diagnosis.INCONCLUSIVE
+    known = (case for key, case in job.diagnoses.cases.items() if key.check == CHECK and case.device == device)
+    return Diagnosis.PERSISTENT if any(case.diagnosis in BLAMED for case in known) else Diagnosis.TRANSIENT
 
 
-def _log(job: JobState, step: int, dispute: ReplicaMismatch, record: SlotRecord, device: str, verdict: Verdict) -> None:
+def _log(
+    job: JobState, step: int, dispute: ReplicaMismatch, record: SlotRecord, device: str, diagnosis: Diagnosis
+) -> None:
     rank = dispute.ranks[0]
     one = len(dispute.ranks) == 1
     who = f"rank {rank} ({record.slot}) has" if one else f"{wording.ranks(dispute.ranks)} have"
@@ -110,12 +112,16 @@ def _log(job: JobState, step: int, dispute: ReplicaMismatch, record: SlotRecord,
     where = f"at step {step}{f', first in {dispute.parameter}' if dispute.parameter else ''}"
     becomes = "which is now excluded" if record.suspect else "for which there is no hot spare"
     why = {
-        Verdict.TRANSIENT: f"because of {device} or its memory",
-        Verdict.PERSISTENT: f"again because of {device}, {becomes}",
-        Verdict.INCONCLUSIVE: "and no value has a majority",
-        Verdict.CORRECT: "as before: the program causes the difference, so replicas are no longer compared",
-    }[verdict]
-    back = f"; rolling back to before step {job.round.validation.agreed_step}" if verdict is not Verdict.CORRECT else ""
+        Diagnosis.TRANSIENT: f"because of {device} or its memory",
+        Diagnosis.PERSISTENT: f"again because of {device}, {becomes}",
+        Diagnosis.INCONCLUSIVE: "and no value has a majority",
+        Diagnosis.CORRECT: "as before: the program causes the difference, so replicas are no longer compared",
+    }[diagnosis]
+    back = (
+        f"; rolling back to before step {job.round.validation.agreed_step}"
+        if diagnosis is not Diagnosis.CORRECT
+        else ""
+    )
     job.log(
         ReplicasEvent(
             f"{who} {what} {where}, {why}{back}",
@@ -127,6 +133,6 @@ def _log(job: JobState, step: int, dispute: ReplicaMismatch, record: SlotRecord,
             ranks=dispute.ranks,
             parameter=dispute.parameter,
             device=device,
-            verdict=verdict.value,
+            verdict=diagnosis.value,
         )
     )

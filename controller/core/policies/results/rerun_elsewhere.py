@@ -24,10 +24,10 @@ from .....protocol.log_events.faults import SuspectEvent
 from ...saves.choose import has_other
 from ...saves.trust import quarantine
 from ...state import wording
+from ...state.diagnoses import Case, CaseKey
 from ...state.job_state import JobState
 from ...state.roster import LeftOut, SlotRecord, is_on_its_way
 from ...state.round import RoundState
-from ...state.verdicts import Case, CaseKey
 from ..placement.segments import keeps_segments
 
 TRIES = 2
@@ -43,7 +43,7 @@ CHECKPOINTS_TRIED = 2
 def choose_remedy(job: JobState, round: RoundState, cause: Fault) -> bool:
     """Choose a remedy for the rejected results, such as a loss, that ended `round`. Return whether the job ends."""
     keys = _narrowest(list(round.validation.unaccepted))
-    known = job.verdicts.cases
+    known = job.diagnoses.cases
     for key in round.validation.unaccepted.keys() - keys:
         if known[key].is_open:
             del known[key]  # a consequence of the suspects' results
@@ -55,7 +55,7 @@ def choose_remedy(job: JobState, round: RoundState, cause: Fault) -> bool:
     if settled is not None and not is_broken:
         if may_go_on and _try_another_checkpoint(job, round, [settled], cause):
             return False
-        why = f"{_describe(settled, known[settled])}; the diagnosis is {known[settled].verdict.value}"
+        why = f"{_describe(settled, known[settled])}; the diagnosis is {known[settled].diagnosis.value}"
         return job.end(ExitCode.FAILED_VALIDATION, f"{why}: a restart would reject it again")
 
     rounds = max(case.rounds for case in cases)
@@ -90,13 +90,17 @@ def _has_just_resumed(round: RoundState, step: int) -> bool:
 def _try_another_checkpoint(job: JobState, round: RoundState, keys: list[CaseKey], cause: Fault) -> bool:
     """Quarantine the checkpoint that `round` resumed from, if another one can be tried. Return whether it was."""
     plan = round.resumes_from
-    verdicts = job.verdicts
-    if plan is None or verdicts.checkpoints_tried[keys[0]] >= CHECKPOINTS_TRIED or not has_other(job, plan.resume.save):
+    diagnoses = job.diagnoses
+    if (
+        plan is None
+        or diagnoses.checkpoints_tried[keys[0]] >= CHECKPOINTS_TRIED
+        or not has_other(job, plan.resume.save)
+    ):
         return False
     for key in keys:
-        verdicts.checkpoints_tried[key] += 1
-        if verdicts.cases[key].is_open:
-            verdicts.cases[key] = replace(verdicts.cases[key], from_other_checkpoint=True)
+        diagnoses.checkpoints_tried[key] += 1
+        if diagnoses.cases[key].is_open:
+            diagnoses.cases[key] = replace(diagnoses.cases[key], from_other_checkpoint=True)
     # Digests were checked when it was read, so the other tier has the same bytes.
     quarantine.quarantine_checkpoint(job, plan, (Tier.LOCAL, Tier.DURABLE), "steps after it fail validation", cause)
     job.budget.refund()
@@ -116,7 +120,7 @@ def _replace_with_spares(job: JobState, suspects: list[SlotRecord], step: int, *
         return False
     for record in suspects:
         record.left_out |= {LeftOut.DOUBTED}
-        job.verdicts.left_out.append(record)
+        job.diagnoses.left_out.append(record)
     slots = wording.listing(record.slot for record in suspects)
     job.log(SuspectEvent(f"rerunning step {step} on another device: a hot spare replaces {slots}"))
     return True

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from .....protocol.exit_codes import ExitCode
 from .....protocol.settings import Settings
+from ...state.diagnoses import Cases
 from ...state.events import CasesRead, CasesSought
 from ...state.job_state import JobState
-from ...state.verdicts import Cases
 
 REJECTED_RESULT_CODES = (ExitCode.RESUME_TO_DISAMBIGUATE, ExitCode.FAILED_VALIDATION)
 """Exit codes for a rejected result. The next attempt inherits only the suspected silent data corruption cases."""
@@ -30,23 +30,23 @@ def directory_of(settings: Settings) -> str | None:
 
 
 def on_sought(job: JobState, event: CasesSought) -> None:
-    job.verdicts.awaited_directories.add(event.directory)
+    job.diagnoses.awaited_directories.add(event.directory)
 
 
 def on_read(job: JobState, event: CasesRead) -> None:
-    job.verdicts.awaited_directories.discard(event.directory)
-    job.verdicts.read_directories.add(event.directory)
-    job.verdicts.inherit(tuple((key, replace(case, from_other_job=True)) for key, case in event.cases))
+    job.diagnoses.awaited_directories.discard(event.directory)
+    job.diagnoses.read_directories.add(event.directory)
+    job.diagnoses.inherit(tuple((key, replace(case, from_other_job=True)) for key, case in event.cases))
 
 
 def to_store(job: JobState) -> Cases | None:
     """Return the cases that replace the stored ones at the end of the job, or None to leave those unchanged."""
     if not job.round.assignments:
         return None
-    lasting = tuple((key, case) for key, case in job.verdicts.for_next_attempt() if case.comes_again)
+    lasting = tuple((key, case) for key, case in job.diagnoses.for_next_attempt() if case.comes_again)
     if lasting and job.code in REJECTED_RESULT_CODES:
         return lasting
-    inherited = [case for case in job.verdicts.cases.values() if case.inherited]
+    inherited = [case for case in job.diagnoses.cases.values() if case.inherited]
     if not inherited:
         return None
     if job.code != ExitCode.COMPLETED and any(case.is_open for case in inherited):

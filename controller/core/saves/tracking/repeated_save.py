@@ -1,7 +1,7 @@
 """Answers ranks that call `save(step, state, last=True)` for a step that they have already saved in this round.
 
 The first attempt may have gone to the local tier only, or any one rank may have skipped it or failed. Only the
-controller knows, so each rank finishes its own part of the first attempt and then waits for a verdict.
+controller knows, so each rank finishes its own part of the first attempt and then waits for a reply.
 
 Both attempts have the same name. The second therefore begins only when all ranks wait, so that no report on the first
 is still to come, and when the files of the first are deleted. The ranks limit their wait to `save_timeout`.
@@ -16,7 +16,7 @@ from . import outcomes
 
 
 def decide(job: JobState) -> bool:
-    """Send the verdict to the waiting ranks, once it is known."""
+    """Send the reply to the waiting ranks, once it is known."""
     checkpoints = job.round.checkpoints
     save = job.save_id(checkpoints.repeated_step)
     outcomes.note_begun(job, save, last=True)
@@ -43,7 +43,7 @@ def drop_first_attempt(job: JobState, record: CheckpointRecord) -> None:
 
 def _answer(job: JobState, *, again: bool) -> None:
     checkpoints = job.round.checkpoints
-    checkpoints.verdict = checkpoints.repeated_step, again
+    checkpoints.reply = checkpoints.repeated_step, again
     checkpoints.repeating.clear()
     job.touch_all()
 

@@ -33,5 +33,5 @@ def reject(core: CoreHarness, slot: str, *rejected: Rejection, device: str = "")
     core.settle()
 
 
-def verdicts(core: CoreHarness) -> list[str]:
-    return [case.verdict.value for case in core.state.verdicts.cases.values()]
+def diagnoses(core: CoreHarness) -> list[str]:
+    return [case.diagnosis.value for case in core.state.diagnoses.cases.values()]

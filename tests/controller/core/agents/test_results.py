@@ -14,14 +14,14 @@ from perdure.protocol.reports.checked_step import OUTCOME, CheckedStep, Rejectio
 from ....mentions import Mentions
 from ..harness import RANK
 from ..harness_with_saves import SavingHarness
-from .rejections import NAN, STEP, TWO, check, job, reject, verdicts
+from .rejections import NAN, STEP, TWO, check, diagnoses, job, reject
 
 
 def test_a_transient_fault_costs_no_round() -> None:
     core = job()
     check(core, "n1/0", msgspec.structs.replace(NAN, again=""))
     core.report("n1/0", step=STEP)  # the same state, reported again
-    assert (core.phase, core.index, verdicts(core)) == (JobPhase.RUNNING, 0, ["transient"])
+    assert (core.phase, core.index, diagnoses(core)) == (JobPhase.RUNNING, 0, ["transient"])
     assert len(core.logged("result")) == 1
 
 
@@ -72,9 +72,9 @@ def test_a_faulty_device_is_excluded() -> None:
     assert core.seats == ["n0/0", "n2/0"]
     assert core.order("n2").doubted == (STEP,)
     check(core, "n0/0")  # rank 0 had no open case
-    assert verdicts(core) == ["needs another device"]
+    assert diagnoses(core) == ["needs another device"]
     check(core, "n2/0")
-    assert verdicts(core) == ["persistent"]
+    assert diagnoses(core) == ["persistent"]
     core.fault("n2/0")
     core.settle()
     assert (core.seats, core.order("n2").doubted) == (["n0/0", "n2/0"], ()), "n1/0 stays excluded although it is ready"
@@ -85,7 +85,7 @@ def test_a_valid_model_does_not_clear_another_model_in_the_same_step() -> None:
     reject(core, "n1/0")
     for checks, rejected in ((("other loss",), ()), (("loss",), (NAN,))):
         core.report("n2/0", checked=CheckedStep(core.index, STEP, "gpu of n2/0", rejected, checks))
-    assert verdicts(core) == ["correct"]
+    assert diagnoses(core) == ["correct"]
 
 
 def test_a_cleared_slot_on_a_drained_node_stays_excluded() -> None:
@@ -93,7 +93,7 @@ def test_a_cleared_slot_on_a_drained_node_stays_excluded() -> None:
     reject(core, "n1/0")
     core.do(OperatorAsked(OperatorRequest("1", Action.DRAIN, "ada", "host1")))
     check(core, "n2/0", NAN)
-    assert verdicts(core) == ["correct"]
+    assert diagnoses(core) == ["correct"]
     assert [record.slot for record in core.state.roster.slots() if record.suspect] == ["n1/0"]
 
 
@@ -101,7 +101,7 @@ def test_a_result_that_all_devices_compute_ends_the_job_and_clears_the_first_dev
     core = job()
     reject(core, "n1/0")
     reject(core, "n2/0")
-    assert verdicts(core) == ["correct"]
+    assert diagnoses(core) == ["correct"]
     assert core.ending[0] == 17
     assert not any(record.suspect for record in core.state.roster.slots())
 
@@ -111,7 +111,7 @@ def test_training_continues_with_a_reproducible_result_if_the_trainer_allows_it(
     reject(core, "n1/0")
     assert core.order("n2").doubted == (STEP,), "so the rank knows that another device was asked"
     check(core, "n2/0", msgspec.structs.replace(NAN, let_pass=True))
-    assert (core.phase, verdicts(core)) == (JobPhase.RUNNING, ["correct"])
+    assert (core.phase, diagnoses(core)) == (JobPhase.RUNNING, ["correct"])
     core.fault("n0/0")
     core.settle()
     assert core.order("n2").doubted == (STEP,), "the step may run again, and is no case again"
@@ -134,7 +134,7 @@ def test_without_a_spare_the_step_is_rerun_from_the_checkpoint_then_on_other_nod
     elsewhere = job((1, 1), past=past)
     assert elsewhere.order("n1").doubted == (STEP,)
     check(elsewhere, "n1/0", device="gpu of another node")
-    assert verdicts(elsewhere) == ["persistent"]
+    assert diagnoses(elsewhere) == ["persistent"]
 
 
 def test_the_job_waits_for_a_spare_that_is_starting() -> None:
@@ -148,14 +148,14 @@ def test_the_job_waits_for_a_spare_that_is_starting() -> None:
     core.enter(*core.seats)
     assert core.seats == ["n0/0", "n2/0"]
     check(core, "n2/0")
-    assert verdicts(core) == ["persistent"]
+    assert diagnoses(core) == ["persistent"]
 
 
 def test_a_result_that_was_wrong_in_memory_only_is_transient() -> None:
     core = job((1, 1))
     reject(core, "n1/0")
     check(core, "n1/0")
-    assert (core.phase, verdicts(core)) == (JobPhase.RUNNING, ["transient"])
+    assert (core.phase, diagnoses(core)) == (JobPhase.RUNNING, ["transient"])
 
 
 def test_the_next_attempt_does_not_reopen_a_closed_case() -> None:
@@ -173,7 +173,7 @@ def test_a_result_of_an_earlier_attempt_is_not_reported_as_a_new_one() -> None:
     reject(core, "n1/0")
     again = job(past=core.state.past)
     check(again, "n1/0")
-    assert verdicts(again) == ["transient"]
+    assert diagnoses(again) == ["transient"]
     assert again.logged("result") == [Mentions(f"step {STEP}", "earlier job")]
 
 
@@ -189,7 +189,7 @@ def test_nondeterministic_training_excludes_no_device() -> None:
     core = job()
     reject(core, "n1/0", differs)
     check(core, "n2/0", msgspec.structs.replace(differs, value="5", again="6", harmless=True))
-    assert (core.phase, core.index, verdicts(core)) == (JobPhase.RUNNING, 1, ["inconclusive"])
+    assert (core.phase, core.index, diagnoses(core)) == (JobPhase.RUNNING, 1, ["inconclusive"])
     assert not any(record.suspect for record in core.state.roster.slots())
 
 
@@ -204,7 +204,7 @@ def test_the_rank_whose_wrong_loss_corrupts_all_gradients_is_found(order: tuple[
         core.fault(slot, error="ResultRejected", step=STEP)
     core.settle()
     assert core.seats == ["n0/0", "n3/0", "n2/0"]
-    assert [key.check for key in core.state.verdicts.cases] == ["loss"]
+    assert [key.check for key in core.state.diagnoses.cases] == ["loss"]
 
 
 SAVING = msgspec.structs.replace(TWO, save="/save")
@@ -242,7 +242,7 @@ def test_the_checkpoint_is_suspected_first_if_all_ranks_fail_right_after_it() ->
     assert (core.resumed, core.seats) == ((2, "durable"), seats), "the two spares are not needed"
     for slot in seats:
         check(core, slot)
-    assert verdicts(core) == ["correct", "correct"]
+    assert diagnoses(core) == ["correct", "correct"]
     assert "because of the previous checkpoint" in core.logged("result")[-1]
     assert not any(record.suspect for record in core.state.roster.slots())
 
@@ -255,14 +255,14 @@ def test_the_device_is_suspected_first_if_one_rank_fails_right_after_a_checkpoin
     reject(alone, "n1/0")
     assert (alone.resumed, alone.seats) == ((2, "durable"), ["n0/0", "n1/0"]), "no other device is available"
     check(alone, "n1/0")
-    assert verdicts(alone) == ["correct"]
+    assert diagnoses(alone) == ["correct"]
 
 
 def test_a_faulty_device_that_rejoins_is_excluded_at_once() -> None:
     core = job()
     reject(core, "n1/0")
     check(core, "n2/0")
-    assert verdicts(core) == ["persistent"]
+    assert diagnoses(core) == ["persistent"]
     again = job(past=core.state.past)
     reject(again, "n1/0")
     assert (again.seats, again.logged("result")) == (["n0/0", "n2/0"], [])
@@ -280,7 +280,7 @@ def test_a_result_at_another_world_size_does_not_diagnose_a_device() -> None:
     core.settle()
     assert core.seats == ["n0/0", "n3/0"]
     check(core, "n3/0")
-    assert verdicts(core) == ["needs another device"]
+    assert diagnoses(core) == ["needs another device"]
 
 
 def test_the_same_rejection_on_many_ranks_is_logged_once() -> None:
@@ -299,4 +299,4 @@ def test_steps_checked_during_a_failover_are_diagnosed() -> None:
         for step in (1, 2)
     )
     core.do(Attached(core.hello("n1", pending=pending, slots=pending[-1:])))
-    assert verdicts(core) == ["transient", "transient"]
+    assert diagnoses(core) == ["transient", "transient"]

@@ -64,7 +64,7 @@ def ranks(count: int, settings: Settings = RANK) -> HashedRanks:
 
 
 def diagnoses(job: HashedRanks) -> list[str]:
-    return [case.verdict.value for case in job.core.state.verdicts.cases.values()]
+    return [case.diagnosis.value for case in job.core.state.diagnoses.cases.values()]
 
 
 @pytest.mark.parametrize("model", ["aaa", "aaabbb", "abcaabc"])

@@ -133,9 +133,9 @@ def test_a_step_is_written_again_when_all_ranks_wait_and_its_files_are_deleted()
     fail(core, 20)
     for slot in core.seats:
         core.report(slot, awaits_repeat=20)
-    assert core.order("n1").save_verdict is None
+    assert core.order("n1").save_reply is None
     core.report_saves("n0", core.save_report(core.save(20), SaveEvent.PRUNED, DURABLE))
-    assert core.order("n1").save_verdict == (20, True)
+    assert core.order("n1").save_reply == (20, True)
     assert core.pruned("n0", LOCAL) == []
     core.published(20)
     assert core.pruned("n0", LOCAL) == [20]
@@ -148,7 +148,7 @@ def test_a_step_that_is_being_committed_is_not_written_again():
     for slot in core.seats:
         core.report(slot, awaits_repeat=20)
     core.report_saves("n0", core.save_report(save, SaveEvent.COMMITTED, DURABLE))
-    assert core.order("n1").save_verdict == (20, False)
+    assert core.order("n1").save_reply == (20, False)
 
 
 @pytest.mark.parametrize(("saved", "code"), [(20, 99), (25, 0)])

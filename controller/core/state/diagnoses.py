@@ -34,7 +34,7 @@ CASES_KEPT = 256
 """How many of the most recent cases are passed to the next attempt."""
 
 
-class Verdict(str, Enum):
+class Diagnosis(str, Enum):
     """The diagnosis of a rejected result. The values appear in the log."""
 
     NEEDS_OTHER_DEVICE = "needs another device"
@@ -73,7 +73,7 @@ class Case(msgspec.Struct, frozen=True, omit_defaults=True):
     from_other_job: whether it was found beside the checkpoints. The job that opened it may have trained something else.
     """
 
-    verdict: Verdict
+    diagnosis: Diagnosis = msgspec.field(name="verdict")
     slot: str
     device: str
     value: str
@@ -85,22 +85,22 @@ class Case(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def is_open(self) -> bool:
-        return self.verdict is Verdict.NEEDS_OTHER_DEVICE
+        return self.diagnosis is Diagnosis.NEEDS_OTHER_DEVICE
 
     @property
     def comes_again(self) -> bool:
         """Whether the result is expected to be rejected whenever its step runs."""
-        lasts = self.verdict in (Verdict.CORRECT, Verdict.INCONCLUSIVE) and self.rounds > 0
+        lasts = self.diagnosis in (Diagnosis.CORRECT, Diagnosis.INCONCLUSIVE) and self.rounds > 0
         return self.is_open or (lasts and not self.from_other_checkpoint)
 
     @property
     def went_on(self) -> bool:
         """Whether training went on past the rejected result: it ended no round, or the same device later passed it."""
-        return self.verdict is Verdict.TRANSIENT or (self.verdict is Verdict.INCONCLUSIVE and not self.rounds)
+        return self.diagnosis is Diagnosis.TRANSIENT or (self.diagnosis is Diagnosis.INCONCLUSIVE and not self.rounds)
 
     def is_known_of(self, device: str) -> bool:
         """Whether `device` has been diagnosed as computing this result incorrectly."""
-        return self.verdict is Verdict.PERSISTENT and device == self.device
+        return self.diagnosis is Diagnosis.PERSISTENT and device == self.device
 
 
 Cases = tuple[tuple[CaseKey, Case], ...]
@@ -109,12 +109,12 @@ Cases = tuple[tuple[CaseKey, Case], ...]
 
 def begin(slot: str, device: str, found: Rejection) -> Case:
     """Return a new case (investigation) for a step's result that is rejected for the first time."""
-    verdict = Verdict.NEEDS_OTHER_DEVICE
+    diagnosis = Diagnosis.NEEDS_OTHER_DEVICE
     if not found.again:
-        verdict = Verdict.TRANSIENT
+        diagnosis = Diagnosis.TRANSIENT
     elif found.harmless:
-        verdict = Verdict.INCONCLUSIVE
-    return Case(verdict, slot, device, found.value, found.again, int(verdict is Verdict.NEEDS_OTHER_DEVICE))
+        diagnosis = Diagnosis.INCONCLUSIVE
+    return Case(diagnosis, slot, device, found.value, found.again, int(diagnosis is Diagnosis.NEEDS_OTHER_DEVICE))
 
 
 def follow(case: Case, slot: str, device: str, found: Rejection | None) -> Case:
@@ -128,21 +128,21 @@ def follow(case: Case, slot: str, device: str, found: Rejection | None) -> Case:
         return case
     # A training that is not deterministic gives no evidence against the first device.
     if found is not None and found.check == OUTCOME and found.harmless:
-        return replace(case, verdict=Verdict.INCONCLUSIVE)
+        return replace(case, diagnosis=Diagnosis.INCONCLUSIVE)
     elsewhere = device != case.device
     if rejected is None:
         if case.from_other_checkpoint:  # the checkpoint was the cause, whichever device has passed the step now
-            verdict = Verdict.CORRECT
+            diagnosis = Diagnosis.CORRECT
         elif elsewhere:
-            verdict = Verdict.PERSISTENT
+            diagnosis = Diagnosis.PERSISTENT
         else:
-            verdict = Verdict.TRANSIENT
-        return replace(case, verdict=verdict)
-    verdict = Verdict.INCONCLUSIVE if rejected.let_pass else case.verdict
+            diagnosis = Diagnosis.TRANSIENT
+        return replace(case, diagnosis=diagnosis)
+    diagnosis = Diagnosis.INCONCLUSIVE if rejected.let_pass else case.diagnosis
     if elsewhere:
         values = {case.value, case.again, rejected.value, rejected.again}
-        verdict = Verdict.CORRECT if len(values) == 1 else Verdict.INCONCLUSIVE
-    return replace(case, verdict=verdict, rounds=case.rounds + 1, from_other_checkpoint=False)
+        diagnosis = Diagnosis.CORRECT if len(values) == 1 else Diagnosis.INCONCLUSIVE
+    return replace(case, diagnosis=diagnosis, rounds=case.rounds + 1, from_other_checkpoint=False)
 
 
 Device = tuple[str, str]
@@ -169,7 +169,7 @@ class RejectionCounts(msgspec.Struct):
     last_counted: tuple[int, int] | None = None
 
 
-class Verdicts:
+class Diagnoses:
     """The cases (rejected results and their diagnoses) of a job, and of its earlier attempts."""
 
     def __init__(self) -> None:
