@@ -70,8 +70,8 @@ class Peers:
         self._pending_hellos: dict[AgentName, deque[Peer]] = {}
         """Peers with an unanswered Hello, by agent name and in arrival order. One batch may contain several per
         name."""
-        self._claims: dict[AgentName, tuple[ProcessId, float]] = {}
-        """For each contested agent name: the second process that claims it, and the time of its first Hello."""
+        self._rivals: dict[AgentName, tuple[ProcessId, float]] = {}
+        """For each contested agent name: the second process that uses it, and the time of its first Hello."""
         self._acks_owed: dict[bytes, Peer] = {}
         """Peers whose reports the controller has not acknowledged yet."""
         self._acks_owed_since = 0.0
@@ -117,12 +117,12 @@ class Peers:
             or former.identity == process
             or former.identity.boot == process.boot
         ):
-            self._claims.pop(agent, None)
+            self._rivals.pop(agent, None)
             return False
-        claimant, since = self._claims.get(agent, (process, now))
-        if claimant != process:
+        rival, since = self._rivals.get(agent, (process, now))
+        if rival != process:
             since = now
-        self._claims[agent] = process, since
+        self._rivals[agent] = process, since
         return former.last_received_at <= since
 
     def is_replaced(self, agent: AgentName, process: ProcessId) -> bytes | None:

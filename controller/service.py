@@ -316,7 +316,7 @@ class Controller:
             await trio.sleep(pause_s)
 
     async def _maintain(self) -> None:
-        """Repair the run directory, and raise Superseded as soon as a newer controller has claimed it."""
+        """Repair the run directory, and raise Superseded as soon as a newer controller has taken it over."""
         settings = self._options.settings
         began = trio.current_time()
         tick_at = began + AGE_TICK_S

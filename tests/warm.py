@@ -278,7 +278,7 @@ def _become(request: dict[str, Any], descriptors: list[int], said: int) -> list[
                 os.close(descriptor)
             return _serve(theirs)
         theirs.close()
-        reaper.claim_child(template)  # keeps the agent from treating it as a rank's orphan
+        reaper.register_child(template)  # keeps the agent from treating it as a rank's orphan
 
         class OfParent(WarmPopen):
             imports = WITH_TORCH if "torch" in sys.modules else LIGHT

@@ -66,7 +66,7 @@ class _LayoutRequest:
     done: set when `layout` or `error` is set.
     thread: builds the layout, and holds the state until it ends.
     layout: the layout with all tensors.
-    is_claimed: a save has used the request, so a late prediction must not change the buffers.
+    is_taken: a save has used the request, so a late prediction must not change the buffers.
     """
 
     signature: object
@@ -74,7 +74,7 @@ class _LayoutRequest:
     done: threading.Event = field(default_factory=threading.Event)
     thread: threading.Thread | None = None
     layout: Layout | None = None
-    is_claimed: bool = False
+    is_taken: bool = False
     prepared: Prepared | None = None
     error: BaseException | None = None
 
@@ -166,13 +166,13 @@ class Buffers:
         """Find out whether the ranks of the node divide the flattened state, which is about to be staged."""
         self.is_divided = self.sharing is not None and self.sharing.applies_to(flat)
 
-    def claim(self, omitted: Set[str]) -> Prepared:
+    def take_prepared(self, omitted: Set[str]) -> Prepared:
         """Return staging buffers for the layout that `wait` has returned, without `omitted`. Raises StagingError."""
         request = self._request
         assert request is not None
         assert request.layout is not None
         with self._using:
-            request.is_claimed = True
+            request.is_taken = True
             if request.prepared is None or request.omitted != omitted:
                 request.prepared = None  # in case `_use` raises
                 request.omitted = omitted
@@ -255,10 +255,10 @@ class Buffers:
             request.done.set()
 
     def _allocate(self, request: _LayoutRequest, over: threading.Event, omitted: Set[str] | None = None) -> None:
-        """Start allocating once both the layout and the omitted tensors are known. `claim` reports any failure."""
+        """Start allocating once both the layout and the omitted tensors are known. `take_prepared` reports failures."""
         with self._using, suppress(StagingError):
             # A prediction may arrive after the state has changed, a save has begun, or the round has ended.
-            if request is not self._request or request.is_claimed or over.is_set():
+            if request is not self._request or request.is_taken or over.is_set():
                 return
             if omitted is not None:
                 request.omitted = omitted

@@ -95,7 +95,7 @@ class Stager:
         omitted = shard.omitted_names
         try:
             with request.context.atomic():
-                prepared = pipeline.buffers.claim(omitted)
+                prepared = pipeline.buffers.take_prepared(omitted)
             buffer = pipeline.await_writer(prepared.staging.acquire, limit_s)
         except StagingError as error:
             raise NoStagingMemory(str(error)) from error

@@ -72,7 +72,7 @@ class StandbyShards:
             omitted = buffers.sharing.agree(f"{request.save.step}-standby", flat, shard.layout)
             shard = Shard(flat, shard.layout, omitted, buffers.sharing.checksums)
         with context.atomic():
-            staging = buffers.claim(shard.omitted_names).staging
+            staging = buffers.take_prepared(shard.omitted_names).staging
         self.give_way(request.save)
         if not staging.await_allocation(patience_s):
             raise Unavailable("the staging buffers are still being allocated")

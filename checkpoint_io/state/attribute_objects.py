@@ -274,12 +274,10 @@ class _Update:
         entries = {at: self.merged(own.get(at), each, f"{name}.{at}") for at, each in enumerate(saved)}
         made = with_entries(copy(saved), entries)
         return (
-            given
-            if given.__class__ is saved.__class__ and self._claim(given) and update_in_place(given, made)
-            else made
+            given if given.__class__ is saved.__class__ and self._take(given) and update_in_place(given, made) else made
         )
 
-    def _claim(self, given: object) -> bool:
+    def _take(self, given: object) -> bool:
         """Return whether `given` is free to take a saved value. A fresh object may use one list for two attributes."""
         is_free = id(given) not in self._updated
         self._updated.setdefault(id(given), given)
@@ -303,7 +301,7 @@ class _Update:
             if _is_reference(key):
                 raise CannotUpdate(f"{name!r} has the key {key!r}; restore it together with that entry of the state")
             made[key] = self.merged(own.get(key), each, f"{name}.{label}")
-        if not issubclass(given.__class__, Mapping) or not self._claim(given):
+        if not issubclass(given.__class__, Mapping) or not self._take(given):
             return _container_like(saved, made)
         if list(map(id, given.values())) != list(map(id, made.values())) or given.keys() != made.keys():
             given.clear()
@@ -316,7 +314,7 @@ class _Update:
             if isinstance(kind, str):
                 raise CannotUpdate(f"{name!r} was saved as a {kind}; create it before the restore")
             given = given if is_attribute_object(given) and not self._updated else kind.__new__(kind)
-        self._claim(given)
+        self._take(given)
         own = attributes_of(given)
         for key, value in saved.items():
             if key == CLASS:

@@ -1,18 +1,19 @@
 """Keeps an older controller from writing into the run directory, without relying on file locks.
 
 A file server drops the locks of a node that is cut off, and a mount may have local locks or none. So each controller
-also creates a *claim*, the directory `leaders/ATTEMPT.INCARNATION`. This needs only an atomic mkdir and rename:
+also creates a *ticket*, the directory `leaders/ATTEMPT.INCARNATION`. This needs only an atomic mkdir and rename:
 
-1. A new controller creates its claim, deletes all older claims, and only then reads the journal.
-2. A controller replaces a file by writing it inside its claim and renaming it into place. Once the claim is deleted,
+1. A new controller creates its ticket, deletes all older tickets, and only then reads the journal.
+2. A controller replaces a file by writing it inside its ticket and renaming it into place. Once the ticket is deleted,
    the file server refuses that rename, however long the controller was suspended just before it.
 3. A new controller replaces the journal too, so its predecessor can append only to a file without a name.
-4. A controller lists the claims after each sync, before it acts, and once per second. If it finds a newer one, it steps
-   down. Either the new controller reads an event, or the old one sees the new claim and does not act on that event.
+4. A controller lists the tickets after each sync, before it acts, and once per second. If it finds a newer one, it
+   steps down. Either the new controller reads an event, or the old one sees the new ticket and does not act on that
+   event.
 
-A claim that is missing while there is no newer one was purged, and is created again.
+A ticket that is missing while there is no newer one was purged, and is created again.
 
-The file `holder` in the claim has a heartbeat counter. No controller takes over while the counter advances. Otherwise
+The file `holder` in the ticket has a heartbeat counter. No controller takes over while the counter advances. Otherwise
 the two halves of a partitioned job, whose locks do not exclude each other, would take the job from each other in turns.
 """
 
@@ -45,8 +46,8 @@ class Superseded(Exception):
     """A newer controller leads the job, so this one must stop at once."""
 
 
-class ClaimHolder(msgspec.Struct, frozen=True):
-    """The content of a claim's `holder` file."""
+class TicketHolder(msgspec.Struct, frozen=True):
+    """The content of a ticket's `holder` file."""
 
     process: ProcessId
     pid_namespace: int
@@ -60,14 +61,14 @@ class ClaimHolder(msgspec.Struct, frozen=True):
         return here and not is_alive(self.process)
 
 
-def _read_holder(claim: Path) -> ClaimHolder | None:
+def _read_holder(ticket: Path) -> TicketHolder | None:
     try:
-        return decode_versioned(read_limited(claim / "holder"), ClaimHolder, claim)
+        return decode_versioned(read_limited(ticket / "holder"), TicketHolder, ticket)
     except (OSError, msgspec.MsgspecError):
         return None
 
 
-def _list_claims(directory: Path) -> dict[str, Term]:
+def _list_tickets(directory: Path) -> dict[str, Term]:
     """Return the term of each entry by its name. The remains of an interrupted deletion count as the oldest."""
     try:
         names = os.listdir(directory)
@@ -77,10 +78,10 @@ def _list_claims(directory: Path) -> dict[str, Term]:
     return {name: (int(m[1]), int(m[2])) if (m := re.fullmatch(r"(\d+)\.(\d+)", name)) else (0, 0) for name in names}
 
 
-def read_heartbeats(run_dir: Path) -> dict[str, ClaimHolder | None]:
-    """Return the holder of each claim by the claim's name. The result changes with every heartbeat of a leader."""
+def read_heartbeats(run_dir: Path) -> dict[str, TicketHolder | None]:
+    """Return the holder of each ticket by the ticket's name. The result changes with every heartbeat of a leader."""
     directory = run_dir / NAME
-    return {name: _read_holder(directory / name) for name in _list_claims(directory)}
+    return {name: _read_holder(directory / name) for name in _list_tickets(directory)}
 
 
 def live_leader(run_dir: Path, attempt: int, watch_s: float = STALE_S, now: float = 0.0) -> Term | None:
@@ -92,16 +93,16 @@ def live_leader(run_dir: Path, attempt: int, watch_s: float = STALE_S, now: floa
     """
     directory = run_dir / NAME
     deadline = time.monotonic() + watch_s
-    first: tuple[str, ClaimHolder | None] | None = None
-    while claims := {name: term for name, term in _list_claims(directory).items() if term[0] >= attempt}:
-        name = max(claims, key=claims.__getitem__)
+    first: tuple[str, TicketHolder | None] | None = None
+    while tickets := {name: term for name, term in _list_tickets(directory).items() if term[0] >= attempt}:
+        name = max(tickets, key=tickets.__getitem__)
         holder = _read_holder(directory / name)
         is_gone = holder is not None and (holder.is_dead or holder.process == this_process())
         if is_gone or (run_dir / "verdict.json").exists():
             break
         first = first or (name, holder)
         if first != (name, holder):
-            return claims[name]
+            return tickets[name]
         with contextlib.suppress(OSError):
             if now - (directory / name / "holder").stat().st_mtime > 2 * watch_s:  # allows for cached attributes
                 break
@@ -112,35 +113,35 @@ def live_leader(run_dir: Path, attempt: int, watch_s: float = STALE_S, now: floa
 
 
 class Leadership:
-    """This controller's claim on a run directory. All methods block, and raise Superseded or OSError."""
+    """This controller's ticket on a run directory. All methods block, and raise Superseded or OSError."""
 
     def __init__(self, run_dir: Path, attempt: int, above: int = 0, *, is_first: bool = False) -> None:
-        """Claim the next incarnation of `attempt`. On a full disk the claim may be incomplete until a later `verify`.
+        """Take the next incarnation of `attempt`. On a full disk the ticket may be incomplete until a later `verify`.
 
         Args:
             above: The highest incarnation that is known from elsewhere.
-            is_first: The attempt has no journal yet, so claims of other attempts are stale even with a higher number.
+            is_first: The attempt has no journal yet, so tickets of other attempts are stale even with a higher number.
         """
         self._run_dir = run_dir
         self._directory = run_dir / NAME
         self._beats = 0
         self._mode = run_dir.stat().st_mode & 0o777
-        claims = _list_claims(self._directory)
-        self.incarnation = 1 + max([above, *(number for of, number in claims.values() if of == attempt)])
+        tickets = _list_tickets(self._directory)
+        self.incarnation = 1 + max([above, *(number for of, number in tickets.values() if of == attempt)])
         self._term = attempt, self.incarnation
         self.path = self._directory / f"{attempt}.{self.incarnation}"
-        holders = [_read_holder(self._directory / name) for name in claims]
+        holders = [_read_holder(self._directory / name) for name in tickets]
         self.follows_the_dead = bool(holders) and all(holder is not None and holder.is_dead for holder in holders)
         """Whether all earlier controllers are certainly dead, so that none can append to the journal any more."""
         if is_first:
-            self._delete([name for name, term in claims.items() if term > self._term])
+            self._delete([name for name, term in tickets.items() if term > self._term])
         try:
-            self._claim([name for name, term in claims.items() if term < self._term])
+            self._take_ticket([name for name, term in tickets.items() if term < self._term])
         except OSError as error:
             if error.errno not in FULL:
                 raise
 
-    def _claim(self, older: list[str]) -> None:
+    def _take_ticket(self, older: list[str]) -> None:
         self._directory.mkdir(0o755, exist_ok=True)
         try:
             self.path.mkdir(0o755)
@@ -153,29 +154,29 @@ class Leadership:
                 os.rename(self._directory / older[0], self.path)
                 _overwrite(self.path / "holder", b"", 0o644)
             else:
-                self._delete(older)  # frees as much space as the claim needs
+                self._delete(older)  # frees as much space as the ticket needs
         self.verify()
         self.beat()
 
     def verify(self) -> bool:
-        """Check that this controller still leads, and delete older claims. Return whether its claim was missing."""
-        claims = self._newest_claims()
-        is_missing = self.path.name not in claims
+        """Check that this controller still leads, and delete older tickets. Return whether its ticket was missing."""
+        tickets = self._newest_tickets()
+        is_missing = self.path.name not in tickets
         if is_missing:
             self._run_dir.mkdir(self._mode, parents=True, exist_ok=True)
             self._directory.mkdir(0o755, exist_ok=True)
             self.path.mkdir(0o755, exist_ok=True)
-            claims = self._newest_claims()  # a successor that came in between has not seen the claim
-        self._delete([name for name in claims if name != self.path.name])
+            tickets = self._newest_tickets()  # a successor that came in between has not seen the ticket
+        self._delete([name for name in tickets if name != self.path.name])
         return is_missing
 
-    def _newest_claims(self) -> dict[str, Term]:
-        claims = _list_claims(self._directory)
-        attempt, incarnation = newest = max(claims.values(), default=self._term)
+    def _newest_tickets(self) -> dict[str, Term]:
+        tickets = _list_tickets(self._directory)
+        attempt, incarnation = newest = max(tickets.values(), default=self._term)
         if newest > self._term:
             of = f" of attempt {attempt}" if attempt != self._term[0] else ""
             raise Superseded(f"controller incarnation {incarnation}{of} took over")
-        return claims
+        return tickets
 
     def _delete(self, names: list[str]) -> None:
         if problems := [problem for name in names for problem in delete_tree(self._directory / name)]:
@@ -188,10 +189,10 @@ class Leadership:
         if found is not None and found.process != ours:
             raise Superseded(f"the run directory was removed, and process {found.process.pid} has started a job in it")
         self._beats += 1
-        _overwrite(self.path / "holder", msgspec.json.encode(ClaimHolder(ours, pid_namespace(), self._beats)), 0o644)
+        _overwrite(self.path / "holder", msgspec.json.encode(TicketHolder(ours, pid_namespace(), self._beats)), 0o644)
 
     def install(self, name: str) -> None:
-        """Move the synced file `name` from the claim into the run directory."""
+        """Move the synced file `name` from the ticket into the run directory."""
         os.rename(self.path / name, self._run_dir / name)
         sync_directory(self._run_dir)
 
@@ -203,7 +204,7 @@ class Leadership:
                 file.write(content)
             self.install(name)
         except OSError as error:
-            self._newest_claims()  # raises if the error came from a successor
+            self._newest_tickets()  # raises if the error came from a successor
             if error.errno not in FULL or not (self._run_dir / name).exists():
                 raise
             _overwrite(self._run_dir / name, content, mode)

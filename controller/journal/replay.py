@@ -101,7 +101,7 @@ def replay(path: Path, job: Job) -> int:
 
 
 class ReplayedJob:
-    """A job's core state machine, restored from its journal, and this controller's claim to lead the job.
+    """A job's core state machine, restored from its journal, and this controller's ticket to lead the job.
 
     The constructor blocks, and raises JournalError, RunDirectoryError or Superseded. Afterwards only `close` blocks,
     and the async methods raise Superseded once a newer controller has taken over.
@@ -119,14 +119,14 @@ class ReplayedJob:
         self._checking: Future[None] | None = None
         header = require_own_journal(directory.journal, job_id)
         above = max(_published_incarnation(directory, attempt), int(is_successor))
-        leadership = self._claim(attempt, above, is_first=header is None)
+        leadership = self._take_ticket(attempt, above, is_first=header is None)
         if header is not None:
             with suppress(OSError):
                 directory.journal.chmod(directory.journal.stat().st_mode)  # discards a cached, outdated size
         self.recovered = replay(directory.journal, self.job) if header is not None else 0
         """The number of events that were replayed after the snapshot."""
-        if self.job.state.incarnation >= leadership.incarnation:  # the claims were purged
-            leadership = self._claim(attempt, self.job.state.incarnation, is_first=False)
+        if self.job.state.incarnation >= leadership.incarnation:  # the tickets were purged
+            leadership = self._take_ticket(attempt, self.job.state.incarnation, is_first=False)
         self.incarnation = leadership.incarnation
         file = None
         if header is None:
@@ -142,7 +142,7 @@ class ReplayedJob:
             self._snapshot()
             wait([self.journal.sync()], CLOSE_TIMEOUT_S)
 
-    def _claim(self, attempt: int, above: int, *, is_first: bool) -> Leadership:
+    def _take_ticket(self, attempt: int, above: int, *, is_first: bool) -> Leadership:
         try:
             return Leadership(self._directory.path, attempt, above, is_first=is_first)
         except OSError as error:

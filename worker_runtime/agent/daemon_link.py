@@ -62,7 +62,7 @@ from ...protocol.transport.wire import listen_address, split_address
 from ..shared.environment_rules import Environ
 from .container import find_container, is_in_container
 from .options import AgentOptions
-from .processes.reaper import claim_child, reap
+from .processes.reaper import reap, register_child
 
 RESTARTS = 5
 """The maximum number of restarts without backoff within RESTART_WINDOW_S."""
@@ -294,7 +294,7 @@ class DaemonLink:
             raise
         finally:
             theirs.close()
-        return claim_child(pid), ours
+        return register_child(pid), ours
 
     async def _send_orders(self, stream: trio.SocketStream, begin: Begin) -> None:
         """Send the checkpoint daemon its orders whenever they change."""

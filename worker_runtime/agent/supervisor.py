@@ -491,7 +491,7 @@ async def _exit_record(process: RankProcess, code: int) -> ExitRecord:
     if traceback and exception_of(stderr) is None:
         stderr = f"{stderr}\n{traceback[-KEEP_BYTES:]}".strip()  # the script has sent its stderr elsewhere
     process.log.close()
-    is_oom_kill = code == -signal.SIGKILL and process.oom.claim()
+    is_oom_kill = code == -signal.SIGKILL and process.oom.take_kill()
     record = ExitRecord(code, oom=is_oom_kill, stderr=stderr)
     fatal = fatal_error_of(code, process.stderr.last_output(time.monotonic()))
     if fatal is None:

@@ -95,7 +95,7 @@ class EarlyLoss:
 
 
 @dataclass(frozen=True, order=True, slots=True)
-class Claim:
+class ExitCause:
     """A process death that ends the job. If there are several, the smallest determines the exit code."""
 
     place: int
@@ -225,7 +225,7 @@ class JobState(msgspec.Struct):
     gathered: set[SlotRecord] = set()
     """Slots that have reached the restart barrier of the next function. Some may have left it since."""
     deaths: list[Death] = []
-    claim: Claim | None = None
+    exit_cause: ExitCause | None = None
     """The death that determines the job's exit code."""
     saves: Saves = field(default_factory=Saves)
     final_copy: FinalCopy = field(default_factory=FinalCopy)

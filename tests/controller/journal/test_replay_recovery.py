@@ -147,13 +147,13 @@ def test_a_gap_after_a_full_disk_is_reported_until_a_snapshot_closes_it(
     first.assert_is_on_disk()
 
 
-def test_a_controller_without_space_for_a_claim_still_publishes_its_address(small_disk: Path, fill) -> None:
+def test_a_controller_without_space_for_a_ticket_still_publishes_its_address(small_disk: Path, fill) -> None:
     (small_disk / "endpoint.json").write_text('{"incarnation": 1, "address": "a long one"}')
     subprocess.run(["mount", "-o", "remount,nr_inodes=4", small_disk], check=True)
     fill(small_disk)
-    claim = leadership.Leadership(small_disk, 1, 1)
-    assert not claim.path.exists()
-    claim.write("endpoint.json", b'{"incarnation": 2}')
+    ticket = leadership.Leadership(small_disk, 1, 1)
+    assert not ticket.path.exists()
+    ticket.write("endpoint.json", b'{"incarnation": 2}')
     assert msgspec.json.decode((small_disk / "endpoint.json").read_bytes()) == {"incarnation": 2}
 
 

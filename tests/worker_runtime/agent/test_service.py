@@ -44,7 +44,7 @@ def test_an_earlier_oom_kill_of_another_process_is_not_attributed_to_the_rank(
             await agent._heartbeats.send_heartbeats()
 
     trio.run(main)
-    assert not rank.oom.claim()
+    assert not rank.oom.take_kill()
 
 
 @pytest.mark.parametrize("held", ["before it dies", "with a dead main thread", "while it closes its files"])

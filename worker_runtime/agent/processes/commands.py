@@ -9,7 +9,7 @@ import trio
 
 from ....protocol.host.children import start, zombie_exit_code
 from ....protocol.host.syscalls import memfd_create, pidfd_open
-from .reaper import claim_child, reap
+from .reaper import reap, register_child
 
 OUTPUT_BYTES = 1 << 16
 """How much of the end of the output is searched for its last line."""
@@ -23,7 +23,7 @@ async def run_command(command: Sequence[str], environ: Mapping[str, str], limit_
     """
     with open(memfd_create("perdure-command"), "rb") as file:
         output = file.fileno()
-        pid = claim_child(start(command, env=environ, stdout=output, stderr=output, own_session=True))
+        pid = register_child(start(command, env=environ, stdout=output, stderr=output, own_session=True))
         pidfd = pidfd_open(pid)
         try:
             with trio.move_on_after(limit_s) as scope:

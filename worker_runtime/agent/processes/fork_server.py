@@ -7,7 +7,7 @@ This is the agent's side. The server (`fork_child.py`) is a child of the agent, 
 2. For each rank the agent sends the command, the environment and the rank's descriptors, including a start pipe.
 3. The server forks twice. The new process is thus an orphan and is adopted by the agent, which is a subreaper. The
    agent can then wait for it like for any other child, and the rank survives the server's death.
-4. The server replies with the pid. The agent claims the child and writes one byte to the start pipe. If the agent is
+4. The server replies with the pid. The agent registers the child and writes one byte to the start pipe. If the agent is
    cancelled or dies first, the fork reads end of file and exits, so no unsupervised rank is left running.
 
 A forked rank must behave like one started by exec. The server therefore runs only `python script.py` and `python -m
@@ -43,7 +43,7 @@ from ...shared.late_imports import is_late
 from .fork_child import BOOT, LIMIT, MARK_NAME, MARK_ROOM, TITLE_ROOM, target_of
 from .gpu_queries import INITIALISES_CUDA
 from .preload import BASE, VISIBLE_GPUS, Preload, PreloadStep
-from .reaper import claim_child, reap
+from .reaper import reap, register_child
 from .successors import Successor
 from .tree import read_entry, send
 
@@ -286,7 +286,7 @@ class ForkServer:
             self._debug(f"fork server: {REJECTIONS} modules were rejected; later libraries are not preloaded")
 
     def _launch(self, descriptor: int) -> int:
-        return claim_child(
+        return register_child(
             start(
                 [sys.executable, "-c", BOOT, str(descriptor), " " * TITLE_ROOM],
                 env={**self._env, MARK_NAME: "_" * MARK_ROOM},
@@ -318,7 +318,7 @@ class ForkServer:
     async def fork(
         self, command: Sequence[str], env: Environ, descriptors: tuple[int, ...], cpus: Sequence[int] = ()
     ) -> int:
-        """Wait for the imports, fork a process that runs `command`, claim it from the reaper, and return its pid.
+        """Wait for the imports, fork a process that runs `command`, register it with the reaper, and return its pid.
 
         Args:
             env: The process's complete environment.
@@ -370,8 +370,8 @@ class ForkServer:
             pid = _forked_pid(reply)
             if cpus:
                 os.sched_setaffinity(pid, cpus)
-            claim_child(pid)
-            # There is no await between the claim and this write, so a cancellation cannot separate them.
+            register_child(pid)
+            # There is no await between the registration and this write, so a cancellation cannot separate them.
             os.write(go_write, b"g")
             return pid
         except (OSError, ForkRefused, trio.ClosedResourceError) as error:

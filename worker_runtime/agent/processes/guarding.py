@@ -12,7 +12,7 @@ from ....protocol.host.children import RestartLimiter, has_ended, start
 from ....protocol.host.notes import Warn
 from ....protocol.host.syscalls import pidfd_open
 from .guard import BOOT, GOODBYE
-from .reaper import claim_child, reap, release_child
+from .reaper import reap, register_child, release_child
 
 RESTART_PAUSE_S = 0.1
 """The minimum delay before a dead guard is replaced."""
@@ -86,7 +86,7 @@ def _launch() -> tuple[int, int]:
         raise
     finally:
         os.close(read)
-    return claim_child(pid), write
+    return register_child(pid), write
 
 
 def _send(write: int, data: bytes) -> None:

@@ -15,7 +15,7 @@ from .tree import is_exiting
 SETTLE_S = 1.0
 """A process that survives an increment for this long was not its victim."""
 
-_claimed: set[tuple[str, int]] = set()
+_taken: set[tuple[str, int]] = set()
 """The counter files and values that were already attributed to a rank's death."""
 
 
@@ -56,10 +56,10 @@ class OomWatch:
         self._base = count
         self._seen = (now, read_count(self._path))
 
-    def claim(self) -> bool:
+    def take_kill(self) -> bool:
         """Return whether the OOM killer killed the process. Call this only once, because it consumes a counted kill."""
         for rise in range(self._base + 1, read_count(self._path) + 1):
-            if (self._path, rise) not in _claimed:
-                _claimed.add((self._path, rise))
+            if (self._path, rise) not in _taken:
+                _taken.add((self._path, rise))
                 return True
         return False

@@ -43,7 +43,7 @@ from .oom import OomWatch
 from .output import Outlets, RankStream, StderrTail, open_channel
 from .preload import named_modules
 from .rank_logs import RankLog
-from .reaper import claim_child, orphans, release_child
+from .reaper import orphans, register_child, release_child
 from .staged_shards import StagedShards
 from .tree import (
     ProcessEntry,
@@ -326,7 +326,7 @@ async def _start(
     cpus: Sequence[int],
     named: Sequence[str],
 ) -> tuple[int, bool]:
-    """Fork or exec the process and claim it. Return its pid and whether it was forked. named: see `named_modules`."""
+    """Fork or exec the process and register it. Return its pid and whether it is a fork. named: see `named_modules`."""
     with FORK_SERVER, suppress(ForkRefused):  # the reason for a refusal was logged
         if fork_server is not None and fork_server.can_fork(command, env):
             return await fork_server.fork(command, env, descriptors, cpus), True
@@ -350,7 +350,7 @@ def _execute(
     elif OBSERVED in given and not needs_unset_pythonpath(command, given):
         given = with_sitecustomize(given, WRAPPED_STARTUP)  # a shell or another wrapper may start Python
     try:
-        return claim_child(
+        return register_child(
             start(
                 command,
                 env=given,

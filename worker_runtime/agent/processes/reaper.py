@@ -1,7 +1,7 @@
 """Reaps the ranks' orphans, which become children of the agent because it is a subreaper (or PID 1).
 
-Code that waits for a child itself must call `claim_child` right after starting it, with no await in between. The reaper
-skips claimed children.
+Code that waits for a child itself must call `register_child` right after starting it, with no await in between. The
+reaper skips registered children.
 """
 
 import ctypes
@@ -19,21 +19,21 @@ PR_SET_CHILD_SUBREAPER = 36
 REAP_S = 2.0
 """How long `reap` waits for a process to die of SIGKILL."""
 
-_claimed: set[int] = set()
+_registered: set[int] = set()
 
 
-def claim_child(pid: int) -> int:
+def register_child(pid: int) -> int:
     """Exclude the child `pid` from the agent's reaping of orphans, and return `pid`."""
-    _claimed.add(pid)
+    _registered.add(pid)
     return pid
 
 
 def release_child(pid: int) -> None:
-    _claimed.discard(pid)
+    _registered.discard(pid)
 
 
 async def reap(pid: int, pidfd: int) -> None:
-    """Kill and reap a child that was passed to `claim_child`, and close `pidfd`. Shielded from cancellation."""
+    """Kill and reap a child that was passed to `register_child`, and close `pidfd`. Shielded from cancellation."""
     kill(pidfd)
     with trio.move_on_after(REAP_S, shield=True):
         await trio.lowlevel.wait_readable(pidfd)
@@ -62,12 +62,12 @@ def children() -> list[int]:
 
 
 def orphans() -> list[int]:
-    """Return the child processes that were not passed to `claim_child`, including zombies."""
-    return [pid for pid in children() if pid not in _claimed]
+    """Return the child processes that were not passed to `register_child`, including zombies."""
+    return [pid for pid in children() if pid not in _registered]
 
 
 def reap_orphans() -> None:
-    """Reap all exited children that were not passed to `claim_child`."""
+    """Reap all exited children that were not passed to `register_child`."""
     for pid in orphans():
         with suppress(ChildProcessError):
             os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG)

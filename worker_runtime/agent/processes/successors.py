@@ -17,7 +17,7 @@ from typing import Any
 import trio
 
 from .fork_child import LIMIT
-from .reaper import claim_child, release_child
+from .reaper import register_child, release_child
 
 
 class Successor:
@@ -25,7 +25,7 @@ class Successor:
 
     def __init__(self, pid: int, sock: socket.socket) -> None:
         """Take over the agent's child `pid` and the socket to it."""
-        self._pid = claim_child(pid)
+        self._pid = register_child(pid)
         self._sock = trio.socket.from_stdlib_socket(sock)
 
     async def ask(self, request: dict[str, Any], descriptors: Sequence[int], limit_s: float) -> Any | None:
@@ -45,7 +45,7 @@ class Successor:
         return reply
 
     def discard(self) -> None:
-        os.kill(self._pid, signal.SIGKILL)  # a claimed child keeps its pid, even if it is dead
+        os.kill(self._pid, signal.SIGKILL)  # a registered child keeps its pid, even if it is dead
         os.waitpid(self._pid, os.WNOHANG)  # the reaper handles a child that dies later
         self._release()
 

@@ -54,7 +54,7 @@ class LoaderHistories(OptionalState, Bookkeeping):
         self._counts = Counter[str]()
         self._loaders = WeakValueDictionary[str, Any]()
         self._followed: dict[str, LoaderParts] = {}
-        self._unclaimed: dict[str, Any] = {}
+        self._unmatched: dict[str, Any] = {}
         """The restored histories of the loaders that have not been seen yet."""
         for owner in owners:
             for loader in dataloaders_in(owner):
@@ -80,15 +80,15 @@ class LoaderHistories(OptionalState, Bookkeeping):
         if id(loader) in BUILT and not any(each is loader for each in self._loaders.values()):
             return
         name = self._follow(loader)
-        if name in self._unclaimed:  # its generators may be shared with another loader, and have moved on
-            _set_workers(loader, self._unclaimed.pop(name)["workers"])
+        if name in self._unmatched:  # its generators may be shared with another loader, and have moved on
+            _set_workers(loader, self._unmatched.pop(name)["workers"])
 
     def has_persistent_workers(self) -> bool:
         return any(loader.persistent_workers for name, loader in self._loaders.items() if name in self._followed)
 
     def record(self, *, is_between_passes: bool = True) -> tuple[Any, ...]:
         """Return the histories as plain data, which is empty if no loader has one."""
-        histories = dict(self._unclaimed)
+        histories = dict(self._unmatched)
         for name, parts in list(self._followed.items()):
             loader = self._loaders.get(name)
             if loader is None:
@@ -111,12 +111,12 @@ class LoaderHistories(OptionalState, Bookkeeping):
             return
         version, histories = record
         require_format("the loaders' record of histories", version, FORMAT)
-        self._unclaimed = dict(histories)
+        self._unmatched = dict(histories)
         for name, loader in list(self._loaders.items()):
             if name in histories:
                 self._follow(loader)
                 self._followed[name].set_streams(with_arrays(histories[name]["generators"]))
-                _set_workers(loader, self._unclaimed.pop(name)["workers"])
+                _set_workers(loader, self._unmatched.pop(name)["workers"])
 
     def state_dict(self) -> dict[str, Any]:
         """The script may read a loader in every step, and a wait for its workers would then slow the training."""

@@ -40,7 +40,7 @@ class Decoder:
         self._objects = objects
         self._is_free = is_free
         self._made: dict[int, Any] = {}
-        self._claimed = set[int]()
+        self._taken = set[int]()
         self._tensors: Mapping[str, Tensor] | None = None
         self._unfilled: list[tuple[Tensor, str]] = []
         self._is_repeated = False
@@ -116,9 +116,9 @@ class Decoder:
         if number in self._made:
             return self._made[number]
         entry = self._objects[number]
-        is_free = present is not MISSING and id(present) not in self._claimed
+        is_free = present is not MISSING and id(present) not in self._taken
         if is_free and self._fits(entry, present) and (self._is_repeated or self._is_free(present)):
-            self._claimed.add(id(present))
+            self._taken.add(id(present))
         else:
             present = MISSING
         if entry[0] in (Shape.OBJECT, Shape.DICT, Shape.SEQUENCE):

@@ -10,7 +10,7 @@ from .....protocol.faults import FaultKind
 from .....protocol.log_events.faults import SlotEmptyEvent
 from .....protocol.names import NO_ROUND
 from ...state import wording
-from ...state.job_state import Claim, Death, JobState
+from ...state.job_state import Death, ExitCause, JobState
 from ...state.phase import ENDING, JobPhase
 from ...state.script_errors import is_deterministic_error
 
@@ -27,31 +27,31 @@ def decide(job: JobState) -> bool:
     """End the job or respawn processes in response to new process deaths. Runs in every phase of the job."""
     deaths = job.deaths
     job.deaths = []
-    claims = [claim for death in deaths if (claim := _claim_of(job, death)) is not None]
-    if claims:
-        return _end(job, min(claims))
+    exit_causes = [exit_cause for death in deaths if (exit_cause := _exit_cause_of(job, death)) is not None]
+    if exit_causes:
+        return _end(job, min(exit_causes))
     for death in deaths:
         _replace(job, death)
     return False
 
 
-def _end(job: JobState, claim: Claim) -> bool:
+def _end(job: JobState, exit_cause: ExitCause) -> bool:
     # Deaths may be reported after the job has begun to end, so a later one may still replace the exit code.
-    known = job.claim
+    known = job.exit_cause
     if job.phase not in ENDING:
-        job.claim = claim
-        return job.end(claim.code, claim.reason)
+        job.exit_cause = exit_cause
+        return job.end(exit_cause.code, exit_cause.reason)
     if known is None:  # the job is ending for another reason, which only a deliberate exit overrides
-        is_better = claim.place < _AFTER_POLICY
+        is_better = exit_cause.place < _AFTER_POLICY
     else:
-        is_better = claim < known
+        is_better = exit_cause < known
     if job.phase is JobPhase.STOPPING and is_better:
-        job.claim = claim
-        job.override_end(claim.code, claim.reason)
+        job.exit_cause = exit_cause
+        job.override_end(exit_cause.code, exit_cause.reason)
     return False
 
 
-def _claim_of(job: JobState, death: Death) -> Claim | None:
+def _exit_cause_of(job: JobState, death: Death) -> ExitCause | None:
     record = death.record
     fault = death.fault
     # A faulty GPU or node says nothing about the program, which may run elsewhere.
@@ -59,12 +59,12 @@ def _claim_of(job: JobState, death: Death) -> Claim | None:
         return None
     if fault.kind is FaultKind.EXIT and fault.code in POLICY_CODES:
         place = POLICY_CODES.index(ExitCode(fault.code))
-        return Claim(place, record.slot, fault.code, wording.describe(fault, death.rank))
+        return ExitCause(place, record.slot, fault.code, wording.describe(fault, death.rank))
     if record in job.roster.doubted:  # the program may start elsewhere
         return None
     # Once a round exists, other processes have started successfully, so the program is not the cause.
     if not job.round.assignments and fault.generation == 1 and is_deterministic_error(fault):
-        return Claim(_AFTER_POLICY, record.slot, fault.code or ExitCode.FAILED, wording.hopeless(fault))
+        return ExitCause(_AFTER_POLICY, record.slot, fault.code or ExitCode.FAILED, wording.hopeless(fault))
     return None
 
 

@@ -66,9 +66,9 @@ def test_an_oom_kill_is_distinguished_from_kill_9(run: Run, env: dict[str, str],
         assert await wait_exit(victim) == -signal.SIGKILL
         os.kill(other.pid, signal.SIGKILL)
         assert await wait_exit(other) == -signal.SIGKILL
-        assert victim.oom.claim()
-        assert not other.oom.claim()
-        assert not victim.oom.claim()
+        assert victim.oom.take_kill()
+        assert not other.oom.take_kill()
+        assert not victim.oom.take_kill()
         for process in (victim, other):
             await finish(process, 0)
 
@@ -80,7 +80,7 @@ def test_a_plain_kill_is_never_oom(run: Run, env: dict[str, str]) -> None:
         process = await spawn(["sleep", "60"], SLOT, 1, env)
         os.kill(process.pid, signal.SIGKILL)
         assert await wait_exit(process) == -signal.SIGKILL
-        assert not process.oom.claim()
+        assert not process.oom.take_kill()
         await finish(process, 0)
 
     run(main)
@@ -98,17 +98,17 @@ def test_an_oom_kill_that_the_rank_survived_is_not_attributed_to_it(
         counts.write_text("oom_kill 4\n")
         watch.poll()
         watch.poll()
-        assert not watch.claim()
+        assert not watch.take_kill()
         counts.write_text("oom_kill 5\n")
         watch.poll()
         process.kill()
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
         watch.poll()  # `poll` discards no increment for a dead process.
-        assert watch.claim()
-        assert not watch.claim()
+        assert watch.take_kill()
+        assert not watch.take_kill()
 
 
-def test_a_rise_before_the_start_and_a_claim_after_it_do_not_cancel_out(
+def test_a_rise_before_the_start_and_a_take_kill_after_it_do_not_cancel_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     counts = tmp_path / "memory.oom_control"
@@ -117,10 +117,10 @@ def test_a_rise_before_the_start_and_a_claim_after_it_do_not_cancel_out(
     first = OomWatch(os.getpid())
     counts.write_text("oom_kill_disable 0\nunder_oom 0\noom_kill 1\n")
     second = OomWatch(os.getpid())
-    assert first.claim()
+    assert first.take_kill()
     counts.write_text("oom_kill_disable 0\nunder_oom 0\noom_kill 2\n")
-    assert second.claim()
-    assert not first.claim()
+    assert second.take_kill()
+    assert not first.take_kill()
 
 
 def test_a_kernel_that_does_not_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,4 +128,4 @@ def test_a_kernel_that_does_not_count(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.setattr(oom, "count_file", lambda _: "")
     watch = OomWatch(os.getpid())
     watch.poll()
-    assert not watch.claim()
+    assert not watch.take_kill()

@@ -28,7 +28,7 @@ from perdure.worker_runtime.agent.processes.rank_process import (
     spawn,
     wait_exit,
 )
-from perdure.worker_runtime.agent.processes.reaper import claim_child, release_child
+from perdure.worker_runtime.agent.processes.reaper import register_child, release_child
 from perdure.worker_runtime.agent.processes.tree import is_living, read_entry
 
 Run = Callable[[Callable[[], Any]], Any]
@@ -80,7 +80,7 @@ def test_a_debugger_does_not_hide_the_exit_code(run, env, python, line_from, end
         await line_from(process)
         command = [sys.executable, "-S", "-c", TRACER, str(process.pid)]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as tracer:  # noqa: ASYNC220
-            claim_child(tracer.pid)
+            register_child(tracer.pid)
             assert tracer.stdout.readline() == b"0\n"
             process.sock.send(b"x")
             assert await wait_exit(process) == code

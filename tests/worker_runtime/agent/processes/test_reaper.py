@@ -1,4 +1,4 @@
-"""Orphans are adopted and reaped, and claimed children are left alone."""
+"""Orphans are adopted and reaped, and registered children are left alone."""
 
 import os
 import shutil
@@ -13,7 +13,7 @@ import trio
 
 from perdure.protocol.host.children import exit_code
 from perdure.protocol.host.syscalls import pidfd_open
-from perdure.worker_runtime.agent.processes.reaper import children, claim_child, reap_orphans, release_child
+from perdure.worker_runtime.agent.processes.reaper import children, reap_orphans, register_child, release_child
 
 Run = Callable[[Callable[[], Any]], Any]
 Until = Callable[[Callable[[], bool]], Awaitable[None]]
@@ -32,7 +32,7 @@ for i in range(20):
 def test_orphans_are_reaped_on_sigchld(run: Run, until: Until) -> None:
     async def main() -> None:
         process = subprocess.Popen([sys.executable, "-S", "-c", ORPHANS])  # noqa: ASYNC220
-        claim_child(process.pid)
+        register_child(process.pid)
         pidfd = pidfd_open(process.pid)
         await trio.lowlevel.wait_readable(pidfd)
         await until(lambda: children() == [process.pid])  # The reaper is woken by each of them.
@@ -44,9 +44,9 @@ def test_orphans_are_reaped_on_sigchld(run: Run, until: Until) -> None:
     run(main)
 
 
-def test_a_claimed_child_keeps_its_status() -> None:
+def test_a_registered_child_keeps_its_status() -> None:
     process = subprocess.Popen(["/bin/sh", "-c", "exit 41"])
-    claim_child(process.pid)
+    register_child(process.pid)
     os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
     reap_orphans()
     release_child(process.pid)
