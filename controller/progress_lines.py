@@ -76,7 +76,7 @@ class ProgressLines:
         if job.phase in IN_THE_FUNCTION and not job.awaits_reconnection:
             text += f"; {_how_to_look(job)}"
         # The console may not have shown the fault yet; see `is_told_later`.
-        first = next(iter(job.round.faults.findings.values()), None)
+        first = next(iter(job.round.faults.reports.values()), None)
         if first is not None and is_told_later(first.fault):
             text += f"; the first error is from {wording.describe(first.fault, first.rank, short=True)}"
         yield StillWaitingEvent(text, waited_s=round(waited_s, 1))

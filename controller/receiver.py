@@ -153,7 +153,7 @@ class MessageReceiver:
         """Return the events for `message`.
 
         Every event is journaled. Heartbeats and model hashes arrive by the thousand, so they are analysed here, and
-        usually only the findings become events.
+        usually only the results become events.
         """
         if type(message) is Report:  # fast path: nearly all messages of a restart are reports
             return [Reported(agent, message.slots)]

@@ -21,7 +21,7 @@ from ...protocol.messages.controller_agent import ExitRecord, SlotPhase, SlotSta
 from ...protocol.names import AgentName
 from ...protocol.settings import KNOBS, Settings
 from ..core.job import Job
-from ..core.state.blame import Finding, find_root_cause, is_bare_death
+from ..core.state.blame import FaultReport, find_root_cause, is_bare_death
 from ..core.state.commands import Command, Finished, Log
 from ..core.state.events import Attached, Event, Opened, Reported
 from ..core.state.roster import SlotRecord
@@ -68,7 +68,7 @@ class _OpenRound(msgspec.Struct):
 
     state: RoundState
     inherited: frozenset[tuple[str, int]]
-    """The findings whose times are on an earlier controller's clock."""
+    """The reports whose times are on an earlier controller's clock."""
     is_entered: bool = False
     has_assignments: bool = False
     fault_at: float | None = None
@@ -91,7 +91,7 @@ class HistoryRecorder:
         self._clock = (0.0, 0.0)
         """The same moment on the core's clock and as Unix time."""
         self._inherited = {
-            round.index: frozenset(round.faults.findings) for round in (job.state.closed, job.state.round) if round
+            round.index: frozenset(round.faults.reports) for round in (job.state.closed, job.state.round) if round
         }
         self._has_rounds = bool(job.state.round.assignments)
         self.start_over()
@@ -142,7 +142,7 @@ class HistoryRecorder:
         """Return the records that are due by time: new evidence during a long restart, and a sign of life."""
         records: list[HistoryRecord] = []
         for each in self._open:
-            if each.fault_at is not None and len(each.state.faults.findings) <= PRELIMINARY_LIMIT:
+            if each.fault_at is not None and len(each.state.faults.reports) <= PRELIMINARY_LIMIT:
                 records += self._failure(each, is_final=False)
         if self._counters is not None and at - self._counters.at >= ALIVE_INTERVAL_S:
             self._counters = None
@@ -226,7 +226,7 @@ class HistoryRecorder:
             round = each.state
             if each.fault_at is None and round.times.fault is not None:
                 each.fault_at = at
-                if len(round.faults.findings) <= PRELIMINARY_LIMIT:
+                if len(round.faults.reports) <= PRELIMINARY_LIMIT:
                     yield from self._failure(each, is_final=False)
             if not each.is_entered and round.times.entered is not None:
                 each.is_entered = True
@@ -255,14 +255,14 @@ class HistoryRecorder:
     def _failure(self, each: _OpenRound, *, is_final: bool) -> Iterator[RoundFailed]:
         """Yield the record of a failed round. A preliminary one has only DETAILED failures, and only if it has news."""
         round = each.state
-        evidence = len(round.faults.findings), len(each.exits), round.hang.diagnosis
-        if each.fault_at is None or not round.faults.findings or (evidence == each.evidence and not is_final):
+        evidence = len(round.faults.reports), len(each.exits), round.hang.diagnosis
+        if each.fault_at is None or not round.faults.reports or (evidence == each.evidence and not is_final):
             return
         each.evidence = evidence
         # `attribute` would change the core's state, because the rules check whether its result is cached.
-        blame = round.faults.blame or find_root_cause(list(round.faults.findings.values()), round.faults.notes)
-        findings = (blame.cause, *blame.companions, *blame.victims)[: None if is_final else DETAILED]
-        failures = tuple(self._rank_failure(each, found, place < DETAILED) for place, found in enumerate(findings))
+        blame = round.faults.blame or find_root_cause(list(round.faults.reports.values()), round.faults.notes)
+        reports = (blame.cause, *blame.companions, *blame.victims)[: None if is_final else DETAILED]
+        failures = tuple(self._rank_failure(each, found, place < DETAILED) for place, found in enumerate(reports))
         agents = self._job.state.roster.agents  # a replaced agent reports no more exits
         self._survivors = {r: number for r, number in self._survivors.items() if agents.get(r.agent.name) is r.agent}
         for failure in failures[:DETAILED] if is_final else ():
@@ -285,11 +285,11 @@ class HistoryRecorder:
             kill_timeouts={rank: round.faults.kill_timeouts[rank] for rank in killed},
         )
 
-    def _rank_failure(self, each: _OpenRound, finding: Finding, is_detailed: bool) -> RankFailure:
-        fault = finding.fault
-        record = each.state.assignments[finding.rank]
+    def _rank_failure(self, each: _OpenRound, report: FaultReport, is_detailed: bool) -> RankFailure:
+        fault = report.fault
+        record = each.state.assignments[report.rank]
         now, wall = self._clock
-        at = None if (fault.slot, fault.generation) in each.inherited else wall - (now - finding.at)
+        at = None if (fault.slot, fault.generation) in each.inherited else wall - (now - report.at)
         state = _state_of(each, record, fault.generation)
         end = _end(state.exit) if state is not None and state.exit is not None else None
         detail = fault.detail
@@ -297,7 +297,7 @@ class HistoryRecorder:
             detail = detail and NO_DETAIL
             end = end and replace(end, stderr="")
         return RankFailure(
-            rank=finding.rank,
+            rank=report.rank,
             at=at,
             node=record.node,
             host=record.agent.host,

@@ -74,7 +74,7 @@ def check_indexes(world: World) -> None:
     assert roster.attached == there - roster.away == {agent for agent in there if agent.attached}
     assert roster.without_inventory == {agent for agent in there if not agent.has_inventory}
     assert job.round.faults.peer_errors == {
-        key for key, finding in job.round.faults.findings.items() if finding.fault.peer_error
+        key for key, finding in job.round.faults.reports.items() if finding.fault.peer_error
     }
     assert sum(map(len, job.saves.copied_from.values())) == job.saves.copying.total()
 

@@ -31,7 +31,7 @@ from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.resume_check import STEPS_COMPARED, Comparison, ResumeCheck
 from ...protocol.settings import Settings
 from ..collectives.devices import await_queued_work
-from .comparing import Finding, compare
+from .comparing import StepComparison, compare
 from .losses import LossWatch
 from .records import POLL_S, Conditions, Defer, Entry, Kind, RecordFile, native_id
 from .source_files import SOURCE_FILES
@@ -103,7 +103,7 @@ class RoundCheck:
         self._report: ResumeCheck | None = None
         """The latest report, or a blank one before the first step. None in a round that does not resume."""
         self._doubts: list[Callable[[], Doubt | None]] = []
-        self._known: Finding | None = None
+        self._known: StepComparison | None = None
 
     @RESUME_CHECK.tolerant()
     def open(
@@ -441,7 +441,7 @@ class RoundCheck:
         """Note that this round's resume is not exact, whatever its first steps show. For any thread."""
         if not self.is_open or self._known is not None:
             return
-        self._known = Finding(comparison, _for_log(detail))
+        self._known = StepComparison(comparison, _for_log(detail))
         if self._report is not None and self._report.is_final:
             self._send_report(self._report)
 
@@ -449,14 +449,14 @@ class RoundCheck:
     def note_dropped_state(self, step: int, objects: str) -> None:
         """Report at once that the resume from `step` is not exact, because not every trainer's steps are compared."""
         if self.is_open:
-            self._known = Finding(Comparison.DROPPED_STATE, _for_log(objects))
+            self._known = StepComparison(Comparison.DROPPED_STATE, _for_log(objects))
             self._send_report(self._report or ResumeCheck(self._enter.round, step))
 
     @_guarded
     def note_other_state(self, detail: str) -> None:
         """Report at once that the restored state differs from `saved_state`, because the first step may fail of it."""
         if self._report is not None:
-            self._known = Finding(Comparison.OTHER_STATE, detail)
+            self._known = StepComparison(Comparison.OTHER_STATE, detail)
             self._send_report(self._report)
 
     @_guarded
@@ -483,17 +483,17 @@ class RoundCheck:
             entry = None
         if entry is not None and draft.is_pending and not self._is_frozen:
             await_queued_work()
-        finding = compare(entry, report.count, draft.read(), self._conditions(recorder))
-        if finding.doubt:
-            self._doubts.append(lambda: Doubt(finding.doubt))
-        if entry is not None and finding.comparison is not Comparison.NO_RECORD:
+        result = compare(entry, report.count, draft.read(), self._conditions(recorder))
+        if result.doubt:
+            self._doubts.append(lambda: Doubt(result.doubt))
+        if entry is not None and result.comparison is not Comparison.NO_RECORD:
             count = report.count + 1
-            is_final = finding.comparison.differs or count >= len(entry.steps)
-            report = replace(report, step=draft.step, count=count, is_final=is_final, **finding._asdict())
+            is_final = result.comparison.differs or count >= len(entry.steps)
+            report = replace(report, step=draft.step, count=count, is_final=is_final, **result._asdict())
         elif report.count:  # the first step's result stands
             report = replace(report, is_final=True)
         else:
-            report = replace(report, step=draft.step, is_final=True, detail=finding.detail)
+            report = replace(report, step=draft.step, is_final=True, detail=result.detail)
         self._send_report(report)
 
     def _send_report(self, report: ResumeCheck) -> None:

@@ -20,7 +20,7 @@ SMALLEST_LOSS = 1e-3
 """A smaller loss gets the tolerance of this one, because it may be a difference of large terms."""
 
 
-class Finding(NamedTuple):
+class StepComparison(NamedTuple):
     """The result for one step; see `ResumeCheck`."""
 
     comparison: Comparison
@@ -30,27 +30,27 @@ class Finding(NamedTuple):
     doubt: str = ""
 
 
-def compare(entry: Entry | None, index: int, step: StepRecord, conditions: Conditions) -> Finding:
+def compare(entry: Entry | None, index: int, step: StepRecord, conditions: Conditions) -> StepComparison:
     """Compare a step with the record `index` of the checkpoint's entry."""
     if entry is None or index >= len(entry.steps):
-        return Finding(Comparison.NO_RECORD)
+        return StepComparison(Comparison.NO_RECORD)
     earlier = entry.conditions
     if earlier.world_size != conditions.world_size:
-        return Finding(Comparison.NO_RECORD, "the world size has changed")
-    finding = _compare_steps(entry.steps[index], step, _tolerance(earlier, conditions, index))
-    if not finding.comparison.differs:
-        return finding
+        return StepComparison(Comparison.NO_RECORD, "the world size has changed")
+    result = _compare_steps(entry.steps[index], step, _tolerance(earlier, conditions, index))
+    if not result.comparison.differs:
+        return result
     if entry.steps[index].blank_steps != step.blank_steps:  # a new process warms up before it replays a CUDA graph
-        return Finding(Comparison.NO_RECORD, "the earlier run has recorded other steps")
+        return StepComparison(Comparison.NO_RECORD, "the earlier run has recorded other steps")
     # What the user has changed on purpose may explain the difference, but need not: a run's name would not.
     is_new_launch = earlier.attempt != conditions.attempt
     if earlier.script != conditions.script:
-        return Finding(Comparison.NO_RECORD, doubt="the step differs, but the script has changed")
+        return StepComparison(Comparison.NO_RECORD, doubt="the step differs, but the script has changed")
     if is_new_launch and earlier.arguments != conditions.arguments:
-        return Finding(Comparison.NO_RECORD, doubt="the step differs, but the script's arguments have changed")
-    if is_new_launch and finding.comparison is Comparison.OTHER_RATES:
-        return Finding(Comparison.NO_RECORD, doubt=f"this launch has the learning rate {finding.detail}")
-    return finding
+        return StepComparison(Comparison.NO_RECORD, doubt="the step differs, but the script's arguments have changed")
+    if is_new_launch and result.comparison is Comparison.OTHER_RATES:
+        return StepComparison(Comparison.NO_RECORD, doubt=f"this launch has the learning rate {result.detail}")
+    return result
 
 
 def _tolerance(earlier: Conditions, now: Conditions, index: int) -> float:
@@ -61,40 +61,40 @@ def _tolerance(earlier: Conditions, now: Conditions, index: int) -> float:
     return 0.0
 
 
-def _compare_steps(recorded: StepRecord, step: StepRecord, tolerance: float) -> Finding:
+def _compare_steps(recorded: StepRecord, step: StepRecord, tolerance: float) -> StepComparison:
     losses = [loss for loss in recorded.losses if loss is not None]
     if losses != recorded.losses:  # that may have been the fault
-        return Finding(Comparison.NO_RECORD, "the earlier loss was not finite")
+        return StepComparison(Comparison.NO_RECORD, "the earlier loss was not finite")
     if warm_ups := _count_warm_ups(losses, step.losses, tolerance):
         if any(then.largest != now.largest for then, now in zip(recorded.batches, step.batches, strict=False)):
             # A loader that has resumed a few batches too early looks the same.
-            return Finding(Comparison.NO_RECORD, doubt="the step begins with further passes on other batches")
+            return StepComparison(Comparison.NO_RECORD, doubt="the step begins with further passes on other batches")
         step = StepRecord(step.losses[warm_ups:], rates=step.rates)  # the inputs were those of the warm-up
     pairs = list(zip(losses, step.losses, strict=False))
     batches = list(zip(recorded.batches, step.batches, strict=False))
     has_other_data = any(then.largest != now.largest for then, now in batches)
     if not pairs:
         if has_other_data:
-            return Finding(Comparison.OTHER_BATCH)
+            return StepComparison(Comparison.OTHER_BATCH)
         if step.losses:
-            return Finding(Comparison.NO_RECORD, "the fault came before the step's loss")
-        return Finding(Comparison.SAME_INPUTS)
+            return StepComparison(Comparison.NO_RECORD, "the fault came before the step's loss")
+        return StepComparison(Comparison.SAME_INPUTS)
     worst = max(pairs, key=_distance)
     distance = _distance(worst)
     if distance > tolerance:
         has_other_data = any(then != now for then, now in batches)
     if has_other_data and (distance or not any(recorded.losses)):  # any batch may have the loss 0
-        return Finding(Comparison.OTHER_BATCH, "", *worst)
+        return StepComparison(Comparison.OTHER_BATCH, "", *worst)
     generators = [name for name, state in step.generators.items() if recorded.generators.get(name, state) != state]
     if distance and generators:
-        return Finding(Comparison.OTHER_RANDOM, ", ".join(generators), *worst)
+        return StepComparison(Comparison.OTHER_RANDOM, ", ".join(generators), *worst)
     if distance > tolerance:
-        return Finding(Comparison.OTHER_LOSS, "", *worst)
+        return StepComparison(Comparison.OTHER_LOSS, "", *worst)
     if rate := _other_rate(recorded, step, tolerance):
-        return Finding(Comparison.OTHER_RATES, rate, *worst)
+        return StepComparison(Comparison.OTHER_RATES, rate, *worst)
     if distance:
-        return Finding(Comparison.CLOSE_LOSS, "", *worst)
-    return Finding(Comparison.SAME_LOSS, "", *worst)
+        return StepComparison(Comparison.CLOSE_LOSS, "", *worst)
+    return StepComparison(Comparison.SAME_LOSS, "", *worst)
 
 
 def _count_warm_ups(recorded: list[float], losses: list[float | None], tolerance: float) -> int:

@@ -112,8 +112,8 @@ def _shared(job: JobState) -> Directive:
     if phase is Phase.RUN:
         return _with_running_orders(directive, job, round)
     if phase is Phase.ABORT:
-        messages = (finding.fault.message for finding in round.faults.findings.values())
-        return replace(directive, cause=next(messages, job.stop.planned), has_failed=bool(round.faults.findings))
+        messages = (report.fault.message for report in round.faults.reports.values())
+        return replace(directive, cause=next(messages, job.stop.planned), has_failed=bool(round.faults.reports))
     return directive
 
 

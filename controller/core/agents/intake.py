@@ -278,7 +278,7 @@ def _record_activity(job: JobState, record: SlotRecord) -> None:
 
 
 def _record_fault(job: JobState, record: SlotRecord, fault: Fault) -> None:
-    """Add the fault that a rank has reported to the round's findings, if it belongs to this round."""
+    """Add the fault that a rank has reported to the round's reports, if it belongs to this round."""
     round = job.round
     rank = record.rank
     phase = record.state.phase
@@ -293,7 +293,7 @@ def _record_fault(job: JobState, record: SlotRecord, fault: Fault) -> None:
         )
     if fault.round == round.index:
         job.budget.recovery.note(fault, rank)
-        _add_finding(job, round, record, fault, answered=phase is SlotPhase.AT_BARRIER, level=_level_of(round, fault))
+        _add_report(job, round, record, fault, answered=phase is SlotPhase.AT_BARRIER, level=_level_of(round, fault))
 
 
 def _level_of(round: RoundState, fault: Fault) -> str:
@@ -388,7 +388,7 @@ def _fault_of_exit(state: SlotState, exit: ExitRecord) -> Fault:
 
 def _record_rank_exit(job: JobState, record: SlotRecord, rank: int, fault: Fault, exit: ExitRecord) -> None:
     round = job.round
-    known = round.faults.findings.get((fault.slot, fault.generation))
+    known = round.faults.reports.get((fault.slot, fault.generation))
     if exit.killed_by:
         round.faults.killed[rank] = exit.killed_by
         round.faults.kill_timeouts[rank] = exit.timeout
@@ -399,23 +399,23 @@ def _record_rank_exit(job: JobState, record: SlotRecord, rank: int, fault: Fault
     if known is not None and known.fault.kind not in (fault.kind, FaultKind.SIGNAL):
         # The rank already has another kind of fault, so log its death separately.
         _log_exit(job, record, fault, rank)
-    _add_finding(job, round, record, fault, level=_level_of(round, fault))
+    _add_report(job, round, record, fault, level=_level_of(round, fault))
 
 
 def _was_known(job: JobState, record: SlotRecord, fault: Fault) -> bool:
     """Attribute a late process exit to the previous round if the process failed there. Return whether it did."""
     closed = job.closed
-    if closed is None or (fault.slot, fault.generation) not in closed.faults.findings:
+    if closed is None or (fault.slot, fault.generation) not in closed.faults.reports:
         return False
     # The key has only the slot's name, which a new agent of the same name shares, so compare the record too.
     rank = closed.rank_of.get(record)
     if rank is None or closed.generations[rank] != fault.generation:
         return False
-    _add_finding(job, closed, record, fault)
+    _add_report(job, closed, record, fault)
     return True
 
 
-def _add_finding(
+def _add_report(
     job: JobState,
     round: RoundState,
     record: SlotRecord,
@@ -451,7 +451,7 @@ def _add_finding(
 
 def _is_on_console(job: JobState, round: RoundState, fault: Fault) -> bool:
     """Whether the console shows a fault, because no other line will tell the same."""
-    first = next(iter(round.faults.findings.values())).fault
+    first = next(iter(round.faults.reports.values())).fault
     if first.slot == fault.slot:
         # Such a job ends with a reason that does not name the fault.
         if job.stop.request is not None or job.script.forbids_restart:
@@ -507,7 +507,7 @@ def give_up(
         level = "error"
         if job.phase in IN_THE_FUNCTION:
             level = _level_of(round, fault)
-        _add_finding(job, round, record, fault, level=level)
+        _add_report(job, round, record, fault, level=level)
 
 
 def blame_device(job: JobState, record: SlotRecord, why: str, *, step: int, stale_s: float) -> None:
@@ -515,7 +515,7 @@ def blame_device(job: JobState, record: SlotRecord, why: str, *, step: int, stal
     round = job.round
     rank = round.rank_of[record]
     fault = round.new_fault(rank, FaultKind.HEALTH_CHECK, why, error=DEVICE_FAULT, step=step, stale_s=stale_s)
-    _add_finding(job, round, record, fault)
+    _add_report(job, round, record, fault)
 
 
 def blame_exits(job: JobState, others: str, timeout: ExpiredTimeout | None = None) -> None:
@@ -526,7 +526,7 @@ def blame_exits(job: JobState, others: str, timeout: ExpiredTimeout | None = Non
         state = record.state
         why = f"exited with code 0 inside the training code, but {others}"
         fault = Fault(state.slot, state.generation, round.index, FaultKind.EXIT, why, step=state.step, timeout=timeout)
-        _add_finding(job, round, record, fault)
+        _add_report(job, round, record, fault)
 
 
 def lose_agent(job: JobState, agent: AgentRecord, why: str, timeout: ExpiredTimeout | None) -> None:

@@ -92,7 +92,7 @@ def _end_wait_if_all_reconnected(job: JobState) -> None:
     if job.awaits_reconnection and not job.roster.away:
         job.resume_timers()
         # If no fault occurred while the controller was away, later recoveries can be timed.
-        if not job.round.faults.findings and job.round.times.entered is not None:
+        if not job.round.faults.reports and job.round.times.entered is not None:
             job.round.times.untimed = False
 
 

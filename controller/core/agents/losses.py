@@ -93,7 +93,7 @@ def _last_step(job: JobState, agent: AgentRecord) -> int:
     steps = [round.reported_step, round.checkpoints.saved_step]
     steps += [round.checkpoints.shard_steps.get(rank, -1) for rank in ranks]
     steps += [record.state.step for record in agent.slots.values() if record.state.round == round.index]
-    # Every rank may have a finding, and thousands of agents may be lost at once, so only the first one is read.
-    if first := next(iter(round.faults.findings.values()), None):
+    # Every rank may have a report, and thousands of agents may be lost at once, so only the first one is read.
+    if first := next(iter(round.faults.reports.values()), None):
         steps.append(first.fault.step)
     return max(steps)

@@ -117,7 +117,7 @@ def _needs_exit_status(job: JobState, round: RoundState) -> bool:
     needed = round.size
     if not job.settings.respawn:
         needed = max(job.settings.min_world_size, job.settings.world_size_multiple_of)
-    # This runs after each report, so the counts come first, and the scans of all findings and slots last.
+    # This runs after each report, so the counts come first, and the scans of all faults and slots last.
     if census.ready < needed or _may_exhaust_budget(job, round) or _has_deliberate_exit(round):
         return True
     return len(job.roster.candidates(job.completed, job.settings.granularity)) < needed
@@ -125,14 +125,14 @@ def _needs_exit_status(job: JobState, round: RoundState) -> bool:
 
 def _may_exhaust_budget(job: JobState, round: RoundState) -> bool:
     limit = job.settings.max_rank_faults
-    if limit is not None and job.budget.rank_faults + len(round.faults.findings) > limit:
+    if limit is not None and job.budget.rank_faults + len(round.faults.reports) > limit:
         return True
     return job.settings.num_in_job_restarts == 0
 
 
 def _has_deliberate_exit(round: RoundState) -> bool:
     """Whether a rank has exited with one of the codes by which a trainer ends the job."""
-    faults = (finding.fault for finding in round.faults.findings.values())
+    faults = (report.fault for report in round.faults.reports.values())
     return any(fault.kind is FaultKind.EXIT and fault.code in POLICY_CODES for fault in faults)
 
 

@@ -88,7 +88,7 @@ def _leave_queue(job: JobState, pending: PendingRequest) -> bool:
 def _obstacle(job: JobState, pending: PendingRequest) -> str:
     """Return what the rollback must wait for, or an empty string."""
     has_entered = job.phase in IN_THE_FUNCTION and job.round.times.entered is not None
-    if job.awaits_reconnection or not has_entered or job.round.faults.findings:
+    if job.awaits_reconnection or not has_entered or job.round.faults.reports:
         return "the job's recovery"
     if any(save.step == pending.request.step for save in job.saves.commits):  # it may replace the base
         return f"the commit of step {pending.request.step}"
@@ -250,7 +250,7 @@ def _has_trained(job: JobState) -> bool:
     if job.completed or any(record.ours and record.was_saved for record in job.saves.records.values()):
         return True
     question = job.round.orders.question
-    if question is None or job.phase not in IN_THE_FUNCTION or job.round.faults.findings:
+    if question is None or job.phase not in IN_THE_FUNCTION or job.round.faults.reports:
         return False
     return not job.roster.has_any(requested_steps.owes_an_answer, question.number)
 

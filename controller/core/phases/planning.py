@@ -284,7 +284,7 @@ def _refusal(job: JobState, index: int) -> str:
 
 def _charge_late_failures(job: JobState) -> str:
     """Charge the ranks that failed after their round was closed. Return why the job must end, or an empty string."""
-    if job.closed is None or job.closed.faults.blame is not None:  # no finding was added since
+    if job.closed is None or job.closed.faults.blame is not None:  # no report was added since
         return ""
     faults = job.closed.faults
     late_count = faults.attribute().culprit_count - faults.charged

@@ -60,7 +60,7 @@ def review(job: JobState) -> bool:
     """Move the ranks that should leave their nodes, or explain why they stay. Runs in every phase of the job."""
     state = job.preventive
     is_due = job.is_due(Timer.MOVE)
-    if job.phase is not JobPhase.RUNNING or job.round.faults.findings:
+    if job.phase is not JobPhase.RUNNING or job.round.faults.reports:
         return False
     circumstances = job.round.index, job.incarnation, job.settings.preventive_moves, _is_loop_known(job)
     if circumstances == state.reviewed and not is_due:

@@ -264,7 +264,7 @@ def _follow_checkpoint(job: JobState, pending: PendingRequest) -> bool:
     failed = _step_from(first, known.failed)
     is_committing = any(save.round == first.round and save.step >= first.step for save in job.saves.commits)
     # A later step may fulfil the request, and after a fault the next round is asked again.
-    may_still_succeed = stored is not None or is_over or is_committing or job.round.faults.findings
+    may_still_succeed = stored is not None or is_over or is_committing or job.round.faults.reports
     if failed is not None and not may_still_succeed:
         return _fail(job, pending, f"the checkpoint of step {failed} has failed: {known.why}")
     if job.phase is JobPhase.RELEASED and pending.is_applied and _last_step(job) < first.step:

@@ -27,7 +27,7 @@ from . import planned_restart, straggler_actions
 def abort_on_fault(job: JobState) -> bool:
     """Abort the round if it has a fault. If a stop was requested, end the job instead, unless work can be saved."""
     round = job.round
-    if not round.faults.findings:
+    if not round.faults.reports:
         return False
     if job.stop.request is not None:
         is_decided = round.times.fault is not None and round.transfers.writes  # avoids a scan for each rank's position

@@ -1,6 +1,6 @@
 """Compares the parameter hashes that ranks report, and detects replicas that have diverged.
 
-The comparison is not part of the job state, because hashes are not journaled; only its findings are, as events. After a
+The comparison is not part of the job state, because hashes are not journaled; only its results are, as events. After a
 controller restart it continues with the next set of hashes.
 
 Replicas are inferred, not declared. They are ranks whose parameters were equal at the first comparison of a round and

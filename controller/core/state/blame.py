@@ -63,7 +63,7 @@ class Strength(IntEnum):
 
 
 @dataclass(slots=True)
-class Finding:
+class FaultReport:
     """A fault, with the rank that its process had in the round."""
 
     at: float
@@ -105,9 +105,9 @@ class RootCause:
     victims: ranks that failed because of another rank.
     """
 
-    cause: Finding
-    companions: tuple[Finding, ...]
-    victims: tuple[Finding, ...]
+    cause: FaultReport
+    companions: tuple[FaultReport, ...]
+    victims: tuple[FaultReport, ...]
 
     @property
     def culprit_count(self) -> int:
@@ -117,8 +117,8 @@ class RootCause:
     def ranks_like_cause(self) -> set[int]:
         """Return the ranks that could equally be the root cause, including its own."""
         evidence = _evidence(self.cause)
-        findings = (self.cause, *self.companions, *self.victims)
-        return {finding.rank for finding in findings if _evidence(finding) == evidence}
+        reports = (self.cause, *self.companions, *self.victims)
+        return {report.rank for report in reports if _evidence(report) == evidence}
 
 
 def symptom_of(fault: Fault) -> str:
@@ -139,30 +139,30 @@ def symptom_of(fault: Fault) -> str:
     return fault.signature
 
 
-def _evidence(finding: Finding) -> tuple[object, ...]:
-    """Return what distinguishes a finding from others, apart from its timing."""
-    if finding.fault.kind in HANGS and not finding.accused:
-        return finding.strength, finding.answered, finding.fault.interpreter_runs
-    return finding.strength, symptom_of(finding.fault)
+def _evidence(report: FaultReport) -> tuple[object, ...]:
+    """Return what distinguishes a report from others, apart from its timing."""
+    if report.fault.kind in HANGS and not report.accused:
+        return report.strength, report.answered, report.fault.interpreter_runs
+    return report.strength, symptom_of(report.fault)
 
 
-def find_root_cause(findings: Sequence[Finding], notes: Mapping[int, set[str]] | None = None) -> RootCause:
-    """Find the root cause among the faults of one round. `findings` must not be empty.
+def find_root_cause(reports: Sequence[FaultReport], notes: Mapping[int, set[str]] | None = None) -> RootCause:
+    """Find the root cause among the faults of one round. `reports` must not be empty.
 
     If all ranks are victims, for example after a brief network outage, the first one counts as the root cause.
     The `notes` about the root cause's rank precede its message, whose end the log may cut off.
     """
-    cause, *others = sorted(findings, key=_order)
-    companions = tuple(finding for finding in others if finding.strength is Strength.CULPRIT)
+    cause, *others = sorted(reports, key=_order)
+    companions = tuple(report for report in others if report.strength is Strength.CULPRIT)
     # Culprits sort first, so the companions are a prefix of `others`.
     victims = tuple(others[len(companions) :])
-    common_cause = next((finding.common_cause for finding in findings if finding.common_cause), None)
-    is_undecided = cause.fault.is_wait_timeout or any(finding.is_undecided for finding in findings)
+    common_cause = next((report.common_cause for report in reports if report.common_cause), None)
+    is_undecided = cause.fault.is_wait_timeout or any(report.is_undecided for report in reports)
     if cause.strength is not Strength.CULPRIT and common_cause is not None:
         cause = _of_job(cause, common_cause, timeout=None)
     elif cause.strength is not Strength.CULPRIT and is_undecided:
         cause = _of_job(cause, f"a hang of an unknown rank: {cause.fault.message}", cause.fault.timeout)
-    elif cause.strength is Strength.VICTIM and any(finding.fault.error == GIL_HELD for finding in findings):
+    elif cause.strength is Strength.VICTIM and any(report.fault.error == GIL_HELD for report in reports):
         cause = _of_job(cause, cause.fault.message, cause.fault.timeout)
     elif notes and cause.rank in notes:
         message = f"{', '.join(sorted(notes[cause.rank]))}: {cause.fault.message}"
@@ -170,17 +170,17 @@ def find_root_cause(findings: Sequence[Finding], notes: Mapping[int, set[str]] |
     return RootCause(cause, companions, victims)
 
 
-def _of_job(finding: Finding, message: str, timeout: ExpiredTimeout | None) -> Finding:
-    """Return a copy of `finding` that names neither its rank nor its place as the cause."""
-    fault = msgspec.structs.replace(finding.fault, message=message, timeout=timeout, place="", of_job=True)
-    return replace(finding, fault=fault)
+def _of_job(report: FaultReport, message: str, timeout: ExpiredTimeout | None) -> FaultReport:
+    """Return a copy of `report` that names neither its rank nor its place as the cause."""
+    fault = msgspec.structs.replace(report.fault, message=message, timeout=timeout, place="", of_job=True)
+    return replace(report, fault=fault)
 
 
-def _order(finding: Finding) -> tuple[Strength, tuple[float, ...], float, int]:
+def _order(report: FaultReport) -> tuple[Strength, tuple[float, ...], float, int]:
     """Return the key that sorts the root cause first. Ties go to the lower rank, whatever the order of arrival."""
-    strength = finding.strength
-    fault = finding.fault
+    strength = report.strength
+    fault = report.fault
     among_equals: tuple[float, ...] = (fault.error != DEVICE_FAULT, fault.error == LINK_FLAP)
     if strength in (Strength.HANG, Strength.WAITING):  # the four criteria in the module's docstring
-        among_equals = (not finding.accused, finding.answered, not fault.interpreter_runs, -fault.stale_s)
-    return (strength, among_equals, finding.at, finding.rank)
+        among_equals = (not report.accused, report.answered, not fault.interpreter_runs, -fault.stale_s)
+    return (strength, among_equals, report.at, report.rank)

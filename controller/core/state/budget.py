@@ -25,7 +25,7 @@ from ....protocol.faults import ExpiredTimeout, Fault, FaultKind
 from ....protocol.host.text import counted
 from ....protocol.settings import Settings
 from . import wording
-from .blame import Finding, is_bare_death
+from .blame import FaultReport, is_bare_death
 from .recovery import RecoveryHistory
 from .round import RoundState
 from .script_errors import is_bug, is_likely_bug
@@ -231,8 +231,8 @@ class Budget:
 
         restored: the step of the checkpoint that the rank with the root cause had read, if any.
         """
-        finding = round.faults.attribute().cause
-        cause = finding.fault
+        report = round.faults.attribute().cause
+        cause = report.fault
         step = cause.step
         # The rank has finished no step in this round, so it stood at the step of its checkpoint.
         if step < 0 and restored is not None:
@@ -251,7 +251,7 @@ class Budget:
         if has_new_step or time_counts:
             self._progressed()
 
-        if not self._excuse_first_loss(round, finding):
+        if not self._excuse_first_loss(round, report):
             # After a fallback, a job that saves and fails ever later is not looping, although no step is new.
             is_catching_up = round.checkpoints.saved_step >= 0 and 0 <= self.streak.step < step
             has_advanced = (has_new_step or is_long or is_catching_up) and not self.repeats_bug(cause)
@@ -263,7 +263,7 @@ class Budget:
             self._signatures.append(cause.signature)
             self.restarts += 1
             if not (has_new_step or time_counts):
-                self._count_without_progress(finding)
+                self._count_without_progress(report)
         return worked_s if time_counts else 0.0
 
     def repeats_bug(self, cause: Fault) -> bool:
@@ -290,13 +290,13 @@ class Budget:
         is_setup = cause.step < 0 and self.furthest_step >= 0 and cause.kind not in _LOST
         return not is_setup and step not in self._failed_steps
 
-    def _excuse_first_loss(self, round: RoundState, finding: Finding) -> bool:
-        """Record the loss of an agent, and return whether `finding` is its first since the last progress."""
-        if finding.fault.kind not in _LOST:
+    def _excuse_first_loss(self, round: RoundState, report: FaultReport) -> bool:
+        """Record the loss of an agent, and return whether `report` is its first since the last progress."""
+        if report.fault.kind not in _LOST:
             return False
         agent = ""
-        if finding.rank in round.assignments:
-            agent = str(round.assignments[finding.rank].agent.name)
+        if report.rank in round.assignments:
+            agent = str(round.assignments[report.rank].agent.name)
         is_first = agent not in self._lost
         self._lost.add(agent)
         return is_first
@@ -330,14 +330,14 @@ class Budget:
         self._signatures.clear()
         self._lost.clear()
 
-    def _count_without_progress(self, finding: Finding) -> None:
+    def _count_without_progress(self, report: FaultReport) -> None:
         self.rounds_without_progress += 1
-        message = wording.without_boilerplate(finding.fault.message)
+        message = wording.without_boilerplate(report.fault.message)
         if message not in self._causes and len(self._causes) >= _CAUSES_LIMIT:
             message = "others"
-        elif finding.fault.timeout is not None:
-            self._timeouts[message] = finding.fault.timeout
-        self._causes.setdefault(message, []).append(None if finding.fault.of_job else finding.rank)
+        elif report.fault.timeout is not None:
+            self._timeouts[message] = report.fault.timeout
+        self._causes.setdefault(message, []).append(None if report.fault.of_job else report.rank)
 
     def out_of_restarts(self, settings: Settings) -> str:
         """Return an error message if `num_in_job_restarts` is exceeded, or an empty string."""

@@ -17,7 +17,7 @@ In-process recovery is an optimisation, and it can fail in two ways:
 from ....protocol.faults import RECOVERY_FAILED, Fault, FaultKind
 from ....protocol.names import NO_ROUND
 from ....protocol.settings import Settings
-from .blame import HANGS, Finding
+from .blame import HANGS, FaultReport
 
 FAILURES_LIMIT = 2
 """One failure may be due to the moment of the fault, such as while NCCL connects. A repetition suggests the setup."""
@@ -76,7 +76,7 @@ class RecoveryHistory:
         self.early_failure = None
         self._failed = {}
 
-    def close(self, round: int, cause: Finding, settings: Settings, *, has_steps: bool, world_size: int) -> str:
+    def close(self, round: int, cause: FaultReport, settings: Settings, *, has_steps: bool, world_size: int) -> str:
         """Count whether in-process recovery failed, after all ranks have left `round`.
 
         Args:

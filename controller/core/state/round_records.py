@@ -17,7 +17,7 @@ from ....protocol.reports.checked_step import CheckedStep
 from ....protocol.reports.observation import StallReport
 from ....protocol.reports.position import Position
 from ....protocol.reports.rescue import RescueOffer, RescueOrder
-from .blame import HANGS, Finding, RootCause, find_root_cause, is_bare_death
+from .blame import HANGS, FaultReport, RootCause, find_root_cause, is_bare_death
 from .diagnoses import CaseKey, Diagnosis
 from .replicas import ReplicaMismatch
 from .roster import AgentRecord, SlotRecord
@@ -52,10 +52,10 @@ class Times:
 class RoundFaults(msgspec.Struct):
     """The faults reported in a round, and their root cause."""
 
-    findings: dict[tuple[str, int], Finding] = {}
+    reports: dict[tuple[str, int], FaultReport] = {}
     """The fault of each process, by slot and generation."""
     peer_errors: set[tuple[str, int]] = set()
-    """Keys of the findings that only report a lost connection to another rank."""
+    """Keys of the reports that only show a lost connection to another rank."""
     killed: dict[int, str] = {}
     """Ranks that perdure had to kill, with the reason."""
     kill_timeouts: dict[int, ExpiredTimeout | None] = {}
@@ -66,18 +66,18 @@ class RoundFaults(msgspec.Struct):
     are_nodes_checked: bool = False
     """Whether the health checks after the fault are complete, so that later events need no scan."""
     has_failure: bool = False
-    """Whether any finding is something other than a hang or the timeout of a wait."""
+    """Whether any report is something other than a hang or the timeout of a wait."""
     has_wait_timeout: bool = False
     """Whether a rank has timed out in a library's collective; see `wait_timeouts.py`."""
     charged: int = 0
     """How many failed ranks have been counted against `max_rank_faults`."""
     blame: RootCause | None = None
-    """The cached result of `attribute`; None if the findings have changed since."""
+    """The cached result of `attribute`; None if the reports have changed since."""
 
     def add(self, fault: Fault, rank: int, at: float, *, answered: bool = False) -> bool:
         """Record a fault that was reported at time `at`. Return whether it is new information.
 
-        Each process keeps its first finding, unless a later one is stronger, or is of the same kind and so has more
+        Each process keeps its first report, unless a later one is stronger, or is of the same kind and so has more
         detail. The signal or exit code of a process that was only known to be dying counts as new.
         """
         self.blame = None
@@ -88,8 +88,8 @@ class RoundFaults(msgspec.Struct):
             self.has_wait_timeout = True
         elif fault.kind not in HANGS:
             self.has_failure = True
-        is_new = self._merge(key, Finding(at, rank, fault, answered))
-        if self.findings[key].fault.peer_error:
+        is_new = self._merge(key, FaultReport(at, rank, fault, answered))
+        if self.reports[key].fault.peer_error:
             self.peer_errors.add(key)
         else:
             self.peer_errors.discard(key)
@@ -99,14 +99,14 @@ class RoundFaults(msgspec.Struct):
         """Whether a CUDA error follows a timeout in DeepEP, whose kernels end their own waits with a trap."""
         if not self.has_wait_timeout or "unspecified launch failure" not in fault.message:
             return False
-        known = self.findings.get(key)
+        known = self.reports.get(key)
         return known is None or known.fault.peer_error or is_bare_death(known.fault)
 
-    def _merge(self, key: tuple[str, int], finding: Finding) -> bool:
-        known = self.findings.get(key)
-        fault = finding.fault
+    def _merge(self, key: tuple[str, int], report: FaultReport) -> bool:
+        known = self.reports.get(key)
+        fault = report.fault
         if known is None:
-            self.findings[key] = finding
+            self.reports[key] = report
             return True
         if fault.error == GIL_HELD:
             return False  # this only explains why the process is replaced
@@ -124,21 +124,21 @@ class RoundFaults(msgspec.Struct):
         # A flap must not hide the rank's own fault.
         if fault.error != LINK_FLAP and (known.fault.kind is fault.kind or was_bare):
             known.fault = fault
-            known.answered = known.answered or finding.answered
+            known.answered = known.answered or report.answered
             return was_bare and not is_bare_death(fault)
         explains_replacement = fault.error == RECOVERY_FAILED and known.fault.peer_error
-        outweighs_flap = known.fault.error == LINK_FLAP != fault.error and finding.strength is known.strength
-        if finding.strength < known.strength or explains_replacement or outweighs_flap:
-            self.findings[key] = finding
+        outweighs_flap = known.fault.error == LINK_FLAP != fault.error and report.strength is known.strength
+        if report.strength < known.strength or explains_replacement or outweighs_flap:
+            self.reports[key] = report
             return True
         return False
 
     def blame_node(self, records: Iterable[SlotRecord]) -> None:
         """Correct the faults of slots whose agent was declared lost while its node still seemed to be alive."""
         for record in records:
-            finding = self.findings.get((record.slot, record.state.generation))
-            if finding is not None and finding.fault.kind is FaultKind.AGENT_LOST:
-                finding.fault = replace(finding.fault, kind=FaultKind.NODE_LOST)
+            report = self.reports.get((record.slot, record.state.generation))
+            if report is not None and report.fault.kind is FaultKind.AGENT_LOST:
+                report.fault = replace(report.fault, kind=FaultKind.NODE_LOST)
                 self.blame = None
 
     def annotate(self, rank: int, note: str) -> None:
@@ -147,9 +147,9 @@ class RoundFaults(msgspec.Struct):
         self.blame = None
 
     def attribute(self) -> RootCause:
-        """Return the root cause, the concurrent failures and the victims among the findings so far."""
+        """Return the root cause, the concurrent failures and the victims among the reports so far."""
         if self.blame is None:
-            self.blame = find_root_cause(list(self.findings.values()), self.notes)
+            self.blame = find_root_cause(list(self.reports.values()), self.notes)
         return self.blame
 
 

@@ -18,8 +18,8 @@ from .round import RoundState
 
 def explain_wait_timeout(round: RoundState, positions: Mapping[int, Position]) -> Explanation:
     """Diagnose a round in which a fault `is_wait_timeout`. positions: the known positions, by rank."""
-    findings = round.faults.findings.values()
-    timed_out = {finding.rank: finding.fault for finding in findings if finding.fault.is_wait_timeout}
+    reports = round.faults.reports.values()
+    timed_out = {report.rank: report.fault for report in reports if report.fault.is_wait_timeout}
     places = {fault.place for fault in timed_out.values() if fault.place}
     step = max(fault.step for fault in timed_out.values())
 

@@ -22,11 +22,11 @@ def speed_report(job: JobState, number: int, severe: Sequence[Straggler], scores
 
 
 def _warnings(job: JobState, severe: Sequence[Straggler]) -> Iterator[str]:
-    for by_past, finding in ((False, "have worse relative performance"), (True, "performance dropped")):
+    for by_past, description in ((False, "have worse relative performance"), (True, "performance dropped")):
         ranks = sorted(straggler.rank for straggler in severe if straggler.by_past == by_past)
         names = ", ".join(f"StragglerId(rank={rank}, node={job.round.assignments[rank].node!r})" for rank in ranks)
         if names:
-            yield f"STRAGGLER DETECTION WARNING: Some GPUs {finding}. Affected ranks: {{{names}}}"
+            yield f"STRAGGLER DETECTION WARNING: Some GPUs {description}. Affected ranks: {{{names}}}"
 
 
 def _tables(job: JobState, scores: Scores) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """Detects stragglers from the step times that agents send with their heartbeats.
 
 The detector takes a *sample* each time all ranks have reported. It is not part of the job state, because heartbeats are
-not journaled; only its findings are, as events. It starts from scratch in each round and after a controller restart.
+not journaled; only its results are, as events. It starts from scratch in each round and after a controller restart.
 
 A rank's *work time* is the time from ping to ping, minus the time spent waiting for other ranks. It is compared with
 the work time of the rank's peers and with the rank's own history. The second comparison ignores changes that all ranks

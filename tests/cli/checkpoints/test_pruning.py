@@ -1,4 +1,4 @@
-"""Finding the newest checkpoints of a job with several resilient functions and several attempts."""
+"""FaultReport the newest checkpoints of a job with several resilient functions and several attempts."""
 
 from pathlib import Path
 

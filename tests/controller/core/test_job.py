@@ -134,7 +134,7 @@ def sight(job: JobState) -> tuple[object, ...]:
     timers = {name: at for name, at in job.timers.items() if name != Timer.SAVES}
     return (
         job.phase, job.code, job.reason, timers, job.completed, job.budget.rank_faults, job.stop.request,
-        round and (round.index, dict(round.faults.findings)),
+        round and (round.index, dict(round.faults.reports)),
         round and (set(round.to_enter), set(round.to_return), set(round.to_settle)),
         [(record.state, record.wanted, record.condemned) for record in job.roster.slots()],
     )  # fmt: skip

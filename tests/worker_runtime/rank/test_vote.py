@@ -14,12 +14,12 @@ from perdure.worker_runtime.rank.vote.store import Ending, StoreVotes
 from perdure.worker_runtime.rank.vote.vote import Ballot, Vote
 from perdure.worker_runtime.rank.vote.waits import (
     Activity,
-    Finding,
     Inquiry,
     Place,
     Question,
     Reply,
     Report,
+    Whereabouts,
     are_all_waiting,
 )
 from perdure.worker_runtime.training.loop.ranks.ends import DataEnds, Ends
@@ -175,7 +175,7 @@ def test_only_a_wait_that_cannot_be_seen_has_a_time_limit(store, monkeypatch, re
         silence = Reply(0, Report(Activity.WORKING))
         for rank, reply in enumerate([Reply(number, voter()), Reply(number, report) if report else silence]):
             store.set(waits._key_of(rank), msgspec.msgpack.encode(reply))
-        if inquiry.advance() is Finding.ELSEWHERE:
+        if inquiry.advance() is Whereabouts.ELSEWHERE:
             abandoned_at = now
             break
     assert abandoned_at == seconds

@@ -1,4 +1,4 @@
-"""Finding the main thread's position in faulthandler's output."""
+"""FaultReport the main thread's position in faulthandler's output."""
 
 import sysconfig
 import threading

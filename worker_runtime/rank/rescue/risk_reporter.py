@@ -21,7 +21,7 @@ from ....protocol.settings import Settings
 from ..checkpoints import Checkpoints
 
 FIRST_STEPS = 5
-"""By this step of a round, all ranks have reported the findings of their early checks (`updates.py`)."""
+"""By this step of a round, all ranks have reported the results of their early checks (`updates.py`)."""
 MOST_STEPS = 30
 """After this many steps, the report no longer waits for a measurement."""
 TIMED_STEPS = 9
@@ -78,7 +78,7 @@ class RiskReporter:
         """The latest step, and when it was first seen."""
         self._step_times: deque[float] = deque(maxlen=TIMED_STEPS)
 
-    # ---- findings -------------------------------------------------------------------------------------------------
+    # ---- results -------------------------------------------------------------------------------------------------
 
     @RISK_REPORT.local()
     def note_gap(self, gap: Gap, cause: str | None) -> None:

@@ -13,7 +13,7 @@ SEEN_STEPS = 100
 
 
 class UnseenUpdates:
-    """One rank's findings in one round."""
+    """One rank's results in one round."""
 
     def __init__(self) -> None:
         self.is_habit = False

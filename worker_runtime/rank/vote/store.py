@@ -22,7 +22,7 @@ from ....protocol.optional.switches import STORE_VOTES
 from ...collectives.operations import waiting_in_vote
 from ...results.agreement import StepsDiffer
 from ...shared.beat_page import W_WAITED
-from .waits import Finding, Inquiry, Place, Question, WaitReporter
+from .waits import Inquiry, Place, Question, WaitReporter, Whereabouts
 
 FIRST_POLL_S = 0.00005
 LONGEST_POLL_S = 0.25
@@ -117,10 +117,10 @@ class StoreVotes:
         inquiry = Inquiry(self._store, place, self._world_size, self._soft_timeout_s)
         outcome = self._poll(name, INQUIRE_EVERY_S)
         while outcome is None and time.monotonic() < until:
-            finding = inquiry.advance()
-            if finding is Finding.RANK_LEFT:
+            whereabouts = inquiry.advance()
+            if whereabouts is Whereabouts.RANK_LEFT:
                 return self._conclude(name, Outcome(Ending.RANK_LEFT, tuple(map(int, numbers))))
-            if finding is Finding.ELSEWHERE:
+            if whereabouts is Whereabouts.ELSEWHERE:
                 return self._conclude(name, Outcome(Ending.ELSEWHERE, tuple(map(int, numbers))))
             outcome = self._poll(name, INQUIRE_EVERY_S, first_pause_s=INQUIRE_EVERY_S / 10)
         return outcome

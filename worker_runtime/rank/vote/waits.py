@@ -103,8 +103,8 @@ class Reply(NamedTuple):
     step: int = 0
 
 
-class Finding(enum.Enum):
-    NONE = enum.auto()
+class Whereabouts(enum.Enum):
+    UNKNOWN = enum.auto()
     """The missing ranks may still come."""
     ELSEWHERE = enum.auto()
     RANK_LEFT = enum.auto()
@@ -149,23 +149,23 @@ class Inquiry:
         self._previous: list[Report] = []
         self._unchanged_since = monotonic()
 
-    def advance(self) -> Finding:
+    def advance(self) -> Whereabouts:
         """Read the replies, and ask again once they are complete. Call this repeatedly."""
         if self._number is None:
             self._ask()
-            return Finding.NONE
+            return Whereabouts.UNKNOWN
         stored: list[bytes] = self._store.multi_get([_key_of(rank) for rank in range(self._world_size)])
         replies = [msgspec.msgpack.decode(reply, type=Reply) for reply in stored]
         if any(reply.report.activity is Activity.LEFT for reply in replies):
-            return Finding.RANK_LEFT
+            return Whereabouts.RANK_LEFT
         if not self._place.accepts_later_steps and any(reply.step > self._place.step for reply in replies):
-            return Finding.ELSEWHERE
+            return Whereabouts.ELSEWHERE
         if has_queued_work():  # this rank's own collectives may be waiting for a late rank
             self._unchanged_since = monotonic()
         is_overdue = monotonic() - self._unchanged_since > self._limit_s
         may_hold_gil = uses_cuda() and is_overdue
         if not may_hold_gil and any(reply.inquiry < self._number for reply in replies):
-            return Finding.NONE
+            return Whereabouts.UNKNOWN
         reports = [reply.report if reply.inquiry >= self._number else Report(Activity.UNSEEN) for reply in replies]
         self._ask()
         return self._judge(reports, is_overdue=is_overdue)
@@ -173,7 +173,7 @@ class Inquiry:
     def _ask(self) -> None:
         self._number = self._store.add(_INQUIRIES, 1)
 
-    def _judge(self, reports: list[Report], *, is_overdue: bool) -> Finding:
+    def _judge(self, reports: list[Report], *, is_overdue: bool) -> Whereabouts:
         is_unchanged = reports == self._previous
         self._previous = reports
         all_wait = are_all_waiting(reports, self._place)
@@ -184,8 +184,8 @@ class Inquiry:
         else:
             has_lasted = is_unchanged
         if all_wait and has_lasted:
-            return Finding.ELSEWHERE
-        return Finding.NONE
+            return Whereabouts.ELSEWHERE
+        return Whereabouts.UNKNOWN
 
 
 class WaitReporter:

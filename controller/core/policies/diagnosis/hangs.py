@@ -11,7 +11,7 @@ from .....protocol.messages.controller_agent import SlotPhase
 from .....protocol.optional.parts import PARTS, OptionalPart
 from .....protocol.reports.position import STOPPED, Position
 from ...state import wording
-from ...state.blame import Finding
+from ...state.blame import FaultReport
 from ...state.explanation import Explanation, deadlocked_part
 from ...state.job_state import JobState
 from ...state.node_checks import is_unchecked
@@ -53,11 +53,11 @@ def log_diagnosis(job: JobState) -> None:
     """Log which rank blocks the round and where, and record that for root-cause attribution."""
     round = job.round
     first_fault = round.faults.attribute().cause.fault
-    timed_out = round.faults.findings[first_fault.slot, first_fault.generation]  # `attribute` may return a copy
+    timed_out = round.faults.reports[first_fault.slot, first_fault.generation]  # `attribute` may return a copy
     if timed_out.fault.of_job:  # a timeout of the whole job singles out no rank
         hanging = round.assignments
     else:
-        hanging = {finding.rank for finding in round.faults.findings.values()}
+        hanging = {report.rank for report in round.faults.reports.values()}
     positions = _positions(job)
     round.hang.part = deadlocked_part(positions, round.size)
     if round.hang.part is not None:
@@ -70,7 +70,7 @@ def log_diagnosis(job: JobState) -> None:
     timeout = _expired_timeout(timed_out) if found is not None else ""
     timeout += advise_on_join(positions)
     if uneven := explain_uneven_data(positions, len(round.assignments)):
-        round.faults.findings[timed_out.fault.slot, timed_out.fault.generation].common_cause = uneven.text
+        round.faults.reports[timed_out.fault.slot, timed_out.fault.generation].common_cause = uneven.text
         _log_undecided(job, uneven, timed_out, timeout="")
         return
     round.hang.timeout = timed_out.fault.timeout
@@ -80,7 +80,7 @@ def log_diagnosis(job: JobState) -> None:
     if found is not None and found.culprits:
         text = f"{found.text}, and {wording.ranks(found.waiting)} waited{timeout}"
         if timed_out.fault.of_job:  # its slot only filed the fault
-            del round.faults.findings[timed_out.fault.slot, timed_out.fault.generation]
+            del round.faults.reports[timed_out.fault.slot, timed_out.fault.generation]
         for rank in found.culprits:
             _record_culprit(job, rank, text, timed_out.fault.stale_s)
     if found is None and timed_out.fault.of_job:
@@ -88,7 +88,7 @@ def log_diagnosis(job: JobState) -> None:
     # Attribute again, because the steps above may have moved the blame.
     cause = round.faults.attribute().cause
     if found is None:
-        alike = sorted(finding.rank for finding in round.faults.findings.values() if _is_like(finding, cause))
+        alike = sorted(report.rank for report in round.faults.reports.values() if _is_like(report, cause))
         verb = "hangs" if len(alike) == 1 else "hang"
         found = Explanation(tuple(alike), (), f"{verb}: {wording.without_boilerplate(cause.fault.message)}")
         round.hang.timeout = cause.fault.timeout
@@ -129,7 +129,7 @@ def _explain_deadlock(positions: dict[int, Position], part: OptionalPart) -> Exp
     return Explanation((), tuple(ours), text, suspects=(*ours, *others))
 
 
-def _log_undecided(job: JobState, found: Explanation, timed_out: Finding, timeout: str) -> None:
+def _log_undecided(job: JobState, found: Explanation, timed_out: FaultReport, timeout: str) -> None:
     """Log a hang with several suspects, and keep all of them from being named as the root cause."""
     round = job.round
     timed_out.is_undecided = True
@@ -164,14 +164,14 @@ def _without_advice(job: JobState) -> str | None:
     return f"{first_line}; checking the nodes"
 
 
-def _expired_timeout(finding: Finding) -> str:
+def _expired_timeout(report: FaultReport) -> str:
     """Return a clause on the timeout that fired, as in `; rank 0 timed out: no progress for 60 s (soft_timeout=60)`."""
-    message = wording.without_boilerplate(finding.fault.message)
-    who = "the job" if finding.fault.of_job else f"rank {finding.rank}"
-    return f"; {who} timed out: {message}" if finding.fault.timeout else ""
+    message = wording.without_boilerplate(report.fault.message)
+    who = "the job" if report.fault.of_job else f"rank {report.rank}"
+    return f"; {who} timed out: {message}" if report.fault.timeout else ""
 
 
-def _is_like(one: Finding, other: Finding) -> bool:
+def _is_like(one: FaultReport, other: FaultReport) -> bool:
     """Whether two ranks hang in the same way, as far as their agents can see."""
     return one.strength is other.strength and one.fault.interpreter_runs == other.fault.interpreter_runs
 
@@ -197,12 +197,12 @@ def _record_culprit(job: JobState, rank: int, text: str, stale_s: float) -> None
     place = round.hang.positions.get(rank, Position()).place
     slot = record.slot
     generation = round.generations[rank]
-    if (slot, generation) not in round.faults.findings:
+    if (slot, generation) not in round.faults.reports:
         fault = round.new_fault(
             rank, FaultKind.SOFT_HANG, text, place=place, step=state.step, stale_s=stale_s, timeout=round.hang.timeout
         )
         round.faults.add(fault, rank, job.now)
-    round.faults.findings[slot, generation].accused = True
+    round.faults.reports[slot, generation].accused = True
     round.faults.blame = None
 
 

@@ -12,7 +12,7 @@ from .....protocol.faults import ExpiredTimeout, FaultKind
 from .....protocol.log_events.job import WatchEvent
 from .....protocol.reports.position import STOPPED
 from ...saves.tracking import missed_saves
-from ...state.blame import Finding
+from ...state.blame import FaultReport
 from ...state.events import ProgressReported
 from ...state.explanation import Explanation
 from ...state.job_state import JobState
@@ -61,7 +61,7 @@ def check_output(job: JobState) -> bool:
     limit = job.settings.output_timeout
     if (
         limit == OFF
-        or round.faults.findings
+        or round.faults.reports
         or not round.is_unmodified_script
         # An agent that has not reported yet may have the one rank that prints.
         or len(round.hang.heartbeat_at) < len(round.assignments_of)
@@ -78,7 +78,7 @@ def check_output(job: JobState) -> bool:
     return round.faults.add(fault, 0, job.now)
 
 
-def explain_silence(job: JobState, silence: Finding) -> Explanation:
+def explain_silence(job: JobState, silence: FaultReport) -> Explanation:
     """Move the fault `silence` to the first rank that is stopped, if there is one, and return the diagnosis."""
     round = job.round
     fault = silence.fault
@@ -88,7 +88,7 @@ def explain_silence(job: JobState, silence: Finding) -> Explanation:
     if not stopped:
         return Explanation((), (), f"{fault.message}; no rank is stopped, so the rank that hangs is unknown")
     rank = stopped[0]
-    del round.faults.findings[fault.slot, fault.generation]
+    del round.faults.reports[fault.slot, fault.generation]
     message = f"{STOPPED}, and {fault.message}"
     slot = round.assignments[rank].slot
     own = replace(fault, slot=slot, generation=round.generations[rank], message=message, of_job=False)

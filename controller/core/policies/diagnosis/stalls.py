@@ -27,7 +27,7 @@ ANSWER_S = 10.0
 def on_report(job: JobState, report: StallReport) -> None:
     round = job.round
     stall = round.stall
-    if report.round != round.index or job.phase not in IN_THE_FUNCTION or round.faults.findings:
+    if report.round != round.index or job.phase not in IN_THE_FUNCTION or round.faults.reports:
         return
     stall.reports[report.agent] = report
     if not report.level:
@@ -113,7 +113,7 @@ def conclude(job: JobState) -> bool:
     """Log the result of the inquiry once all agents have answered, or at its deadline."""
     round = job.round
     stall = round.stall
-    is_open = job.phase in IN_THE_FUNCTION and not round.faults.findings
+    is_open = job.phase in IN_THE_FUNCTION and not round.faults.reports
     if is_open and stall.awaited and not job.is_due(Timer.STALL):
         return False
     job.disarm(Timer.STALL)

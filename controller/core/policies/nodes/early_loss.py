@@ -25,7 +25,7 @@ from .....protocol.reports.rescue import RescueOffer
 from ...agents import intake
 from ...saves import orders
 from ...saves.trust import trust
-from ...state.blame import Finding
+from ...state.blame import FaultReport
 from ...state.commands import EndSession, Log
 from ...state.events import AbortIgnored
 from ...state.job_state import EarlyLoss, JobState
@@ -43,7 +43,7 @@ _LOST = (FaultKind.NODE_LOST, FaultKind.AGENT_LOST)
 
 def limit_s(job: JobState) -> float | None:
     """Return how long an agent may ignore the abort, or None if all of `heartbeat_timeout` applies at present."""
-    if job.phase is not JobPhase.ABORTING or not job.round.faults.findings:
+    if job.phase is not JobPhase.ABORTING or not job.round.faults.reports:
         return None
     if job.awaits_reconnection or "heartbeat_timeout" in job.sources:
         return None
@@ -65,7 +65,7 @@ def on_abort_ignored(job: JobState, event: AbortIgnored) -> None:
     for agent in silent:
         intake.lose_agent(job, agent, why, timeout)
         orders.agent_lost(job, agent)
-        job.early_losses[agent.name] = EarlyLoss(agent, job.round.index, len(_findings_of_loss(job, agent)))
+        job.early_losses[agent.name] = EarlyLoss(agent, job.round.index, len(_reports_of_loss(job, agent)))
         job.commands.append(EndSession(agent.name))
 
 
@@ -78,18 +78,18 @@ def clear_if_back(job: JobState, name: AgentName) -> None:
     if loss is None or loss.agent is not agent:
         return
     if job.round.index == loss.round and job.closed is not job.round:
-        for finding in _findings_of_loss(job, agent):
-            job.round.faults.add(replace(finding.fault, peer_error=True), finding.rank, job.now)
+        for report in _reports_of_loss(job, agent):
+            job.round.faults.add(replace(report.fault, peer_error=True), report.rank, job.now)
     else:
         job.budget.rank_faults = max(job.budget.rank_faults - loss.rank_count, 0)
     text = f"agent {agent.name} was only slow or unreachable, so its loss does not count against node {agent.node}"
     job.commands.append(Log.of(NodeBackEvent(text, host=agent.host, node=agent.node), loss.round))
 
 
-def _findings_of_loss(job: JobState, agent: AgentRecord) -> list[Finding]:
+def _reports_of_loss(job: JobState, agent: AgentRecord) -> list[FaultReport]:
     keys = ((record.slot, record.state.generation) for record in agent.slots.values())
-    findings = (job.round.faults.findings.get(key) for key in keys)
-    return [finding for finding in findings if finding is not None and finding.fault.kind in _LOST]
+    reports = (job.round.faults.reports.get(key) for key in keys)
+    return [report for report in reports if report is not None and report.fault.kind in _LOST]
 
 
 # ---- the conditions -------------------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from . import early_findings, node_health
 def is_only_move(job: JobState) -> bool:
     """Whether the restart has no other cause than a move."""
     move = job.stop.move
-    return move is not None and job.stop.planned == move.why and not job.round.faults.findings
+    return move is not None and job.stop.planned == move.why and not job.round.faults.reports
 
 
 def keep_world_size(job: JobState, usable: int) -> bool:
@@ -42,7 +42,7 @@ def conclude(job: JobState, move: PlannedMove, previous: RoundState) -> None:
 
     step = None
     text = "the ranks have left at a fault during their move"
-    if not previous.faults.findings:
+    if not previous.faults.reports:
         step = max(job.stop.step, job.round.resumed_step or 0)
         text = f"the ranks have left after step {step}, before a fault"
     reason = early_findings.describe(left)

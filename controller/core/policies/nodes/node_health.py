@@ -112,7 +112,7 @@ def _explain_fault(job: JobState, records: list[SlotRecord], finding: HealthFind
 
 def confirm_suspects(job: JobState) -> None:
     """Exclude the slots with a suspect GPU whose ranks have failed on their GPU. Call this when a round is closed."""
-    for failure in list(job.round.faults.findings.values()):
+    for failure in list(job.round.faults.reports.values()):
         record = job.round.assignments[failure.rank]
         if record.agent.health is None or failure.fault.device_error not in _GPU_ERRORS:
             continue

@@ -212,7 +212,7 @@ def _is_one_slot(job: JobState, blame: RootCause) -> bool:
     if not streak.same_slot or streak.count < job.budget.node_streak.count:
         return False
     signature = blame.cause.fault.signature
-    alike = {finding.fault.slot for finding in blame.companions if finding.fault.signature == signature}
+    alike = {report.fault.slot for report in blame.companions if report.fault.signature == signature}
     return alike <= {record.slot for record in job.excluded_with(job.round.assignments[blame.cause.rank])}
 
 

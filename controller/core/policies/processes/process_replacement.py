@@ -98,7 +98,7 @@ def replace_processes(job: JobState) -> bool:
 
 def replace_spent(job: JobState) -> bool:
     """Replace the processes that cannot run another round. Return whether any is replaced."""
-    if job.phase is JobPhase.RUNNING and job.round.faults.findings:
+    if job.phase is JobPhase.RUNNING and job.round.faults.reports:
         return False  # the round is about to be aborted, and its ranks are examined first
     # A drained slot needs no new process. `Roster.dismiss` lists it again if the drain is cancelled.
     spent = [record for record in job.roster.spent if record.is_spent and not record.dismissed]

@@ -36,7 +36,7 @@ DOUBT_LIMIT = 200
 """The characters of a doubt that the training's record and the job's last line keep."""
 
 # A loss is the value that `backward` got. With a GradScaler or accumulation, the script prints another number.
-_FINDINGS = {
+_DESCRIPTIONS = {
     Comparison.NO_RECORD: "no step could be compared with an earlier run",
     Comparison.SAME_INPUTS: "step {step} repeats its inputs, but has no recorded loss",
     Comparison.SAME_LOSS: "step {step} repeats its loss exactly",
@@ -72,10 +72,10 @@ def decide(job: JobState) -> bool:
         job.resumes.counts[resume.result] -= 1
     resume.result = result
     job.resumes.counts[result] += 1
-    finding = _describe(rank, check)
+    description = _describe(rank, check)
     if check.comparison is Comparison.DROPPED_STATE:
-        job.training.remarks[Topic.DROPPED_STATE] = shortened(finding, DOUBT_LIMIT)
-    notes = [finding]
+        job.training.remarks[Topic.DROPPED_STATE] = shortened(description, DOUBT_LIMIT)
+    notes = [description]
     if resume.checks:
         notes.append(_conclude_retry(job, check, result))
         _store(job, _exactness_after(job, check, result))
@@ -84,9 +84,9 @@ def decide(job: JobState) -> bool:
     if resume.is_discarded:
         round.validation.fallback_age = age_of(job.save_id(check.resumed_step), ours=True)
     if result is ResumeResult.RETRIED:
-        _retry(job, rank, check, finding)
+        _retry(job, rank, check, description)
     elif result is ResumeResult.REFUSED:
-        job.end(ExitCode.STATE_MISMATCH, f"{finding}: {resume.refusal()}")
+        job.end(ExitCode.STATE_MISMATCH, f"{description}: {resume.refusal()}")
     return True
 
 
@@ -151,12 +151,12 @@ def _may_retry(job: JobState, check: ResumeCheck) -> bool:
     return not job.stop.holds and not _has_saved_since(job, check.resumed_step)
 
 
-def _retry(job: JobState, rank: int, check: ResumeCheck, finding: str) -> None:
+def _retry(job: JobState, rank: int, check: ResumeCheck, description: str) -> None:
     """End the round by a fault of the whole job, which no budget counts."""
     round = job.round
     job.resumes.retried = check
     job.budget.recovery.renew_after(round.index)
-    fault = round.new_fault(rank, FaultKind.RESUME_DIFFERS, finding, of_job=True)
+    fault = round.new_fault(rank, FaultKind.RESUME_DIFFERS, description, of_job=True)
     round.faults.add(fault, rank, job.now)
 
 
@@ -216,7 +216,7 @@ def _describe(rank: int, check: ResumeCheck) -> str:
     if check.comparison is Comparison.DROPPED_STATE:
         return f"load_state_dict has dropped saved tensors of {check.detail}"
     step = check.step if check.step >= 0 else check.resumed_step + 1
-    template = _FINDINGS[check.comparison]
+    template = _DESCRIPTIONS[check.comparison]
     text = template.format(step=step, rank=rank, loss=check.loss or 0.0, recorded=check.recorded_loss or 0.0)
     if check.detail:
         text += f" ({check.detail})"

@@ -24,17 +24,17 @@ def is_code_error(job: JobState, blame: RootCause) -> bool:
     cause = blame.cause.fault
     if cause.error not in _DATA_DEPENDENT:
         return is_bug(cause, repeated=False)
-    alike = [finding for finding in blame.companions if finding.fault.signature == cause.signature]
+    alike = [report for report in blame.companions if report.fault.signature == cause.signature]
     return _depends_on_other_ranks(cause) and 1 + len(alike) == job.round.size
 
 
 def awaits_other_ranks(job: JobState) -> bool:
     """Whether the abort of a failed round must wait, to learn whether all ranks raise the same exception."""
-    findings = job.round.faults.findings
+    reports = job.round.faults.reports
     streak = job.budget.streak
-    if job.phase is not JobPhase.RUNNING or job.stop.holds or len(findings) >= job.round.size:
+    if job.phase is not JobPhase.RUNNING or job.stop.holds or len(reports) >= job.round.size:
         return False
-    first = next(iter(findings.values())).fault
+    first = next(iter(reports.values())).fault
     if not _depends_on_other_ranks(first) or not streak.is_continued_by(first):
         return False
     has_advanced = job.budget.has_progressed and not job.budget.repeats_bug(first)

@@ -57,7 +57,7 @@ def guarded(part: OptionalPart, act: Callable[..., object]) -> Callable[..., Any
 def confirm_deadlock(job: JobState) -> None:
     """Once all ranks have left a round that hung because of a part, replace their hangs by the part's fault."""
     round = job.round
-    faults = [finding.fault for finding in round.faults.findings.values()]
+    faults = [report.fault for report in round.faults.reports.values()]
     if round.faults.killed or not all(map(_has_only_waited, faults)):
         return
     if round.hang.part is not None:

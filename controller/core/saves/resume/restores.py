@@ -43,6 +43,6 @@ def held_save(job: JobState) -> SaveId | None:
 
 def note_faults(job: JobState) -> None:
     """Keep no written staging buffer any more if a rank of the failed round has run out of host memory."""
-    if any(lacks_host_memory(finding.fault) for finding in job.round.faults.findings.values()):
+    if any(lacks_host_memory(report.fault) for report in job.round.faults.reports.values()):
         job.saves.has_lacked_memory = True
         job.touch_all()

@@ -67,7 +67,7 @@ def of_round(job: JobState, setback: Setback, sources: Sequence[WorkAtRisk]) -> 
         return of_kill(sources)
     if len(nodes) > 1:
         return _FURTHER_NODE
-    if round.times.quiesced is None or not round.faults.findings:
+    if round.times.quiesced is None or not round.faults.reports:
         return _CUT_SHORT
     if explanation := _unfinished_write(job, setback):
         return explanation
@@ -130,7 +130,7 @@ def _missing_rescue(job: JobState, nodes: set[str]) -> Explanation:
     round = job.round
     if round.rescue.logged_obstacle is not None:
         return Explanation(LossReason.NO_RESCUE, f"there was no rescue: {round.rescue.logged_obstacle}")
-    failed = {finding.rank for finding in round.faults.findings.values() if not finding.fault.peer_error}
+    failed = {report.rank for report in round.faults.reports.values() if not report.fault.peer_error}
     failed.update(round.faults.killed)
     elsewhere = [rank for rank in failed if round.assignments[rank].node not in nodes]
     if len(elsewhere) + len(nodes) > 1:

@@ -39,7 +39,7 @@ def note_round_end(job: JobState) -> bool:
     round = job.round
     state.ended_round = round.index
     state.setback = _current(job)
-    is_interrupted = bool(round.faults.findings) or job.phase is JobPhase.STOPPING
+    is_interrupted = bool(round.faults.reports) or job.phase is JobPhase.STOPPING
     if not is_interrupted or not _is_training(job):
         return False
     facts = state.of_round(round.index)
@@ -90,7 +90,7 @@ def describe_unsaved(job: JobState) -> str | None:
     safe_step = resumable.last_step(job)
     if setback is None or job.code == ExitCode.COMPLETED or job.round.is_unmodified_script:
         return None
-    if job.stop.request is not None and not job.round.faults.findings:
+    if job.stop.request is not None and not job.round.faults.reports:
         return None  # a stop has a line of its own
     protection = job.risk.latest.protection
     if safe_step < 0 and (protection is None or _framework_chooses(job)):
@@ -144,7 +144,7 @@ def _new_setback(
 
 def _finished_step(job: JobState, facts: RoundRisk) -> int:
     round = job.round
-    faults = [finding.fault for finding in round.faults.findings.values()]
+    faults = [report.fault for report in round.faults.reports.values()]
     # The last report of a lost agent can be hours old.
     steps = [fault.step for fault in faults if fault.kind not in _LOST_WITH_AGENT and fault.step >= 0]
     if steps:

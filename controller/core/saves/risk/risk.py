@@ -91,7 +91,7 @@ def on_report(job: JobState, report: RiskReport) -> None:
 
 def needs_review(job: JobState) -> bool:
     """Whether the risk of a healthy round may have changed without a report. Runs per event, in constant time."""
-    if job.risk.latest.round != job.round.index or job.links or job.round.faults.findings:
+    if job.risk.latest.round != job.round.index or job.links or job.round.faults.reports:
         return False
     return job.risk.reviewed != _inputs(job)
 

@@ -48,7 +48,7 @@ def note_round(job: JobState) -> None:
     job.speeds.counted_round = round.index
     added = FaultRate(worked_s=job.round_run_s)
     # The user will fix such an error, so it says nothing about the faults to come.
-    if round.faults.findings and not is_own_error(round.faults.attribute().cause.fault):
+    if round.faults.reports and not is_own_error(round.faults.attribute().cause.fault):
         added = replace(added, faults=1)
         if not round.rescue.is_sufficient:
             has_lost_memory = round.has_lost_memory()

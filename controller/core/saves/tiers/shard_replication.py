@@ -92,7 +92,7 @@ def order_missing_replicas(job: JobState) -> bool:
     # While agents are reconnecting, the set of nodes is about to change again.
     if saves.copied_for == job.roster.version or job.links or job.awaits_reconnection:
         return False
-    if job.phase not in (*IN_THE_FUNCTION, JobPhase.RELEASED) or job.round.to_enter or job.round.faults.findings:
+    if job.phase not in (*IN_THE_FUNCTION, JobPhase.RELEASED) or job.round.to_enter or job.round.faults.reports:
         return False
     saves.copied_for = job.roster.version
     _scan_all_shards(job)

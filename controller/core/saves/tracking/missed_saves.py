@@ -106,7 +106,7 @@ def log_final_summary(job: JobState) -> None:
     if job.saves.passed or len(waiting) <= BUFFERS:
         return
     first = waiting[0]
-    failed = {finding.rank for finding in job.round.faults.findings.values()}  # perhaps while saving
+    failed = {report.rank for report in job.round.faults.reports.values()}  # perhaps while saving
     silent = [
         rank for rank in _unreported_ranks(first) if rank not in failed and not job.round.assignments[rank].agent.lost
     ]

@@ -62,7 +62,7 @@ def note_shard_failed(job: JobState, report: SaveReport) -> None:
     outcomes = of(job, report.save)
     if report.failure.is_harmless_skip:
         outcomes.skipped = max(outcomes.skipped, (save.round, save.step))
-    elif not (job.round.faults.findings and report.failure is ShardFailure.WRITER_GONE):
+    elif not (job.round.faults.reports and report.failure is ShardFailure.WRITER_GONE):
         # The exception is a writer that is gone after a fault: an interrupted checkpoint has not failed (rule 2).
         why = f"rank {report.rank} could not write its shard: {report.why}"
         note_failed(job, save, why, is_refused=report.failure is ShardFailure.REFUSED)
@@ -75,7 +75,7 @@ def take_drop_ins(job: JobState, reports: tuple[SaveReport, ...]) -> list[SaveRe
         if report.event is not SaveEvent.FAILED:
             if errors.pop(report.rank, None) and not errors:
                 job.log(DropInSavedEvent("the script's checkpoints are being saved again"))
-        elif not job.round.faults.findings and errors.get(report.rank) != report.why:
+        elif not job.round.faults.reports and errors.get(report.rank) != report.why:
             errors[report.rank] = report.why
             if next(iter(errors)) == report.rank:
                 job.log(SaveFailedEvent(report.why, level="warning", step=-1, tier=Tier.DURABLE.value))
@@ -184,7 +184,7 @@ def _conclude(job: JobState) -> None:
     if job.stop.request is not None and (is_cut_short or may_lack_last):
         resumed = round.resumed_step or 0
         pinged = [record.state.step for record in round.assignments.values() if record.state.round == round.index]
-        pinged += [finding.fault.step for finding in round.faults.findings.values()]  # of processes that are replaced
+        pinged += [report.fault.step for report in round.faults.reports.values()]  # of processes that are replaced
         reached = max(resumed, round.checkpoints.saved_step, *pinged)  # if no step was agreed, as between rounds
         if round.rescue.step > 0:
             _require_stop(job, round.rescue.step)

@@ -187,7 +187,7 @@ def _exclude_failed_readers(job: JobState, round: RoundState, plan: ResumePlan) 
     if records[save].is_untracked:
         return False  # the framework has another checkpoint to try
     failed = {
-        f.rank for f in round.faults.findings.values() if f.fault.error == RESTORE_ERROR and f.rank in round.assignments
+        f.rank for f in round.faults.reports.values() if f.fault.error == RESTORE_ERROR and f.rank in round.assignments
     }
     nodes = {round.assignments[rank].node for rank in failed}
     unread.setdefault(save, set()).update(nodes)

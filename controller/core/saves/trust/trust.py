@@ -40,7 +40,7 @@ def may_be_corrupted(job: JobState) -> bool:
 
 def ranks_with_failed_device(round: RoundState) -> set[int]:
     """Return the ranks from whose GPUs nothing may be read."""
-    ranks = {finding.rank for finding in round.faults.findings.values() if finding.fault.has_failed_device}
+    ranks = {report.rank for report in round.faults.reports.values() if report.fault.has_failed_device}
     ranks.update(rank for rank, record in round.assignments.items() if record.has_broken_gpu)
     return ranks
 
@@ -66,7 +66,7 @@ def objection_to_rescue(job: JobState, step: int) -> str | None:
         return why
     if (rank := _refusing_rank(round)) is not None:
         return f"rank {rank} {round.rescue.offers[rank].refusal}"
-    if round.faults.findings and not round.rescue.attempts:
+    if round.faults.reports and not round.rescue.attempts:
         cause = round.faults.attribute().cause.fault
         if _may_come_from_state(cause):
             return _repetition(job, step, cause)
@@ -82,7 +82,7 @@ def objection_to_standbys(job: JobState) -> str | None:
     if why := wrong_results(job):
         return why
     # A node's check may yet find a broken GPU, which the state cannot have caused.
-    if not round.faults.findings or (Timer.BARRIER in job.timers and node_checks.awaits_checks(job)):
+    if not round.faults.reports or (Timer.BARRIER in job.timers and node_checks.awaits_checks(job)):
         return None
     cause = round.faults.attribute().cause.fault
     if cause.origin is not None or is_unrelated_to_state(cause):
@@ -96,7 +96,7 @@ def objection_to_standbys(job: JobState) -> str | None:
 def depends_on_signal(job: JobState, step: int) -> bool:
     """Whether the rescue of `step` depends on the signal of a dying rank. `barrier_timeout` bounds the wait for it."""
     round = job.round
-    if step < 0 or not round.faults.findings or round.rescue.attempts:
+    if step < 0 or not round.faults.reports or round.rescue.attempts:
         return False
     if job.stop.request is not None or Timer.BARRIER not in job.timers:
         return False
@@ -109,7 +109,7 @@ def failed_health_check(job: JobState) -> str | None:
     """Return why a rank whose state the rescue has read turns out to be unhealthy, or None."""
     round = job.round
     failed = ranks_with_failed_device(round)
-    faults = {finding.rank: finding.fault for finding in round.faults.findings.values()}
+    faults = {report.rank: report.fault for report in round.faults.reports.values()}
     for rank in sorted(_ranks_read(job)):
         if rank in failed:
             return f"the device of rank {rank} has failed"
@@ -138,13 +138,13 @@ def _is_unhealthy(fault: Fault | None) -> bool:
 
 def wrong_results(job: JobState) -> str | None:
     """Return the evidence that the round has computed a wrong state."""
-    for finding in job.round.faults.findings.values():
-        fault = finding.fault
+    for report in job.round.faults.reports.values():
+        fault = report.fault
         if fault.kind is FaultKind.WRONG_PARAMETERS:
             return "the parameters of replicas differ"
         if fault.kind is FaultKind.RESUME_DIFFERS:
             return "the resume is repeated"
-    errors = {finding.fault.error for finding in job.round.faults.findings.values()}
+    errors = {report.fault.error for report in job.round.faults.reports.values()}
     for error, reason in _FAILED_CHECKS.items():
         if error in errors:
             return reason

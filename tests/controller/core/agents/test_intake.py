@@ -43,12 +43,12 @@ def play(*reports: tuple[str, str]) -> CoreHarness:
 def outcome(core: CoreHarness) -> dict[str, object]:
     """Return the job's state after the reports, including the next round if there is one."""
     job = core.state
-    verdict = find_root_cause(list(job.round.faults.findings.values())) if job.round.faults.findings else None
+    verdict = find_root_cause(list(job.round.faults.reports.values())) if job.round.faults.reports else None
     seen: dict[str, object] = {
         "phase": job.phase,
         "code": job.code,
         "reason": job.reason,
-        "findings": {key: finding.fault for key, finding in job.round.faults.findings.items()},
+        "findings": {key: finding.fault for key, finding in job.round.faults.reports.items()},
         "cause": verdict and verdict.cause.rank,
         "companions": verdict and {finding.rank for finding in verdict.companions},
     }

@@ -126,7 +126,7 @@ def test_mismatch_of_two_replicas_is_ambiguous_and_accepted_if_it_repeats() -> N
     job = ranks(2)
     job.begin("aa").report(11, "aa", {0: 1})
     assert "no value has a majority" in job.logged[0]
-    (finding,) = job.core.state.round.faults.findings.values()
+    (finding,) = job.core.state.round.faults.reports.values()
     assert "no value has a majority" in finding.fault.message
     job.core.settle()
     job.begin("aa").report(11, "aa", {0: 1})

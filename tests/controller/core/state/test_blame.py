@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from perdure.controller.core.state.blame import Finding, find_root_cause
+from perdure.controller.core.state.blame import FaultReport, find_root_cause
 from perdure.protocol.faults import RECOVERY_FAILED, Fault, FaultKind
 from perdure.protocol.names import Slot
 
@@ -19,7 +19,7 @@ def seen(
     stale_s: float = 0.0,
     came: bool = False,
     runs: bool = False,
-) -> Finding:
+) -> FaultReport:
     fault = Fault(
         Slot(f"n0/{rank}"),
         1,
@@ -31,10 +31,10 @@ def seen(
         stale_s=stale_s,
         interpreter_runs=runs,
     )
-    return Finding(0, rank, fault, came)
+    return FaultReport(0, rank, fault, came)
 
 
-CASES: dict[str, tuple[list[Finding], int, list[int], list[int]]] = {
+CASES: dict[str, tuple[list[FaultReport], int, list[int], list[int]]] = {
     # name: (faults in order of arrival, the root cause's rank, companions, victims)
     "one exception": ([seen(1, K.EXCEPTION)], 1, [], []),
     "the first of two exceptions": ([seen(2, K.EXCEPTION), seen(1, K.EXCEPTION)], 2, [1], []),
@@ -98,17 +98,17 @@ CASES: dict[str, tuple[list[Finding], int, list[int], list[int]]] = {
 
 @pytest.mark.parametrize("name", CASES)
 def test_blame(name: str) -> None:
-    findings, cause, companions, victims = CASES[name]
-    for number, finding in enumerate(findings):
-        finding.at = float(number)
-    verdict = find_root_cause(findings)
+    reports, cause, companions, victims = CASES[name]
+    for number, report in enumerate(reports):
+        report.at = float(number)
+    verdict = find_root_cause(reports)
     assert verdict.cause.rank == cause
     assert [f.rank for f in verdict.companions] == companions
     assert [f.rank for f in verdict.victims] == victims
 
 
 @pytest.mark.parametrize("first", [seen(1, K.SOFT_HANG, collective=True, came=True), seen(1, K.EXCEPTION, peer=True)])
-def test_a_rank_that_is_replaced_in_the_recovery_is_not_the_cause_of_what_ended_the_round(first: Finding) -> None:
+def test_a_rank_that_is_replaced_in_the_recovery_is_not_the_cause_of_what_ended_the_round(first: FaultReport) -> None:
     replaced = seen(0, K.BARRIER_LATE, collective=True)
     replaced.fault = msgspec.structs.replace(replaced.fault, error=RECOVERY_FAILED)
     replaced.at = 10

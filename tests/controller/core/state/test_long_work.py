@@ -29,13 +29,13 @@ def test_the_completion_timeout_counts_from_the_end_of_declared_work():
     core.returns("n0/1")
     core.report("n0/0", activity=Activity.DECLARED)
     core.wait()
-    assert not core.state.round.faults.findings
+    assert not core.state.round.faults.reports
     assert core.phase is JobPhase.COMPLETING
     core.now += 100
     core.report("n0/0", activity=Activity.NONE)
     ended = core.now
     core.wait()
-    assert core.state.round.faults.findings
+    assert core.state.round.faults.reports
     assert core.now - ended >= core.settings.completion_timeout
 
 

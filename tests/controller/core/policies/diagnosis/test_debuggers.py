@@ -36,9 +36,9 @@ def test_a_rank_that_has_finished_waits_for_the_debugger():
     while core.now < 5000:
         core.wait()
     core.report("n0/0", debugger=DebuggerState.NONE)
-    assert not core.state.round.faults.findings
+    assert not core.state.round.faults.reports
     core.wait()
-    assert core.state.round.faults.findings
+    assert core.state.round.faults.reports
 
 
 def test_the_start_waits_for_a_debugger_and_ends_when_it_is_quit():

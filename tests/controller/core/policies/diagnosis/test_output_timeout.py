@@ -30,7 +30,7 @@ def test_the_round_ends_when_no_rank_of_any_agent_prints() -> None:
     core.do(ProgressReported(N1, (), 3.0))
     assert core.phase is JobPhase.RUNNING, "it prints"
     core.do(ProgressReported(N1, (), 65.0), after_s=62.0)
-    assert not core.job.state.round.faults.findings, "the first agent may have heard something since"
+    assert not core.job.state.round.faults.reports, "the first agent may have heard something since"
     core.do(ProgressReported(N0, (), 132.0))
     core.wait()  # ranks may report their positions
     assert core.phase is JobPhase.ABORTING
@@ -61,7 +61,7 @@ def test_time_without_a_controller_does_not_count() -> None:
         core.do(ProgressReported(agent, (), 1.0), after_s=10.0)
     core.do(Opened("job", 1, 2, 2, core.job.state.settings), after_s=100.0)
     core.attach()
-    assert not core.job.state.round.faults.findings
+    assert not core.job.state.round.faults.reports
 
 
 @pytest.mark.parametrize("stopped", [None, 0, 1])
@@ -71,7 +71,7 @@ def test_silence_names_the_stopped_rank_or_none(stopped: int | None) -> None:
     core.do(ProgressReported(N1, (), 70.0))
     core.locate({rank: Position(trouble=STOPPED if rank == stopped else "cannot print its stacks") for rank in (0, 1)})
     cause = core.state.round.faults.attribute().cause
-    assert len(core.state.round.faults.findings) == 1
+    assert len(core.state.round.faults.reports) == 1
     assert core.state.round.hang.was_stopped == (stopped is not None)
     core.settle()
     lines = [line for line in core.commands if isinstance(line, Log) and line.event in ("hang", "recovered")]

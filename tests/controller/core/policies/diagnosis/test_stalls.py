@@ -63,7 +63,7 @@ def test_a_stall_is_logged_once_and_the_round_continues():
 def test_ranks_that_wait_for_an_evaluation_on_another_node_are_not_stalled():
     core = started()
     stall(core, ["n1"], is_timed_out=True)
-    assert (core.phase, core.order("n0").inquiry, core.state.round.faults.findings) == (JobPhase.RUNNING, 0, {})
+    assert (core.phase, core.order("n0").inquiry, core.state.round.faults.reports) == (JobPhase.RUNNING, 0, {})
 
 
 @pytest.mark.parametrize(("first", "lines"), [(WORKING, 0), (WAITING, 1)])
@@ -90,7 +90,7 @@ def test_the_users_timeout_ends_the_round_and_blames_the_rank_that_others_wait_f
     stall(core, is_timed_out=True)
     core.locate(dict(enumerate(positions)))
     assert core.phase is JobPhase.ABORTING
-    (finding,) = core.state.round.faults.findings.values()
+    (finding,) = core.state.round.faults.reports.values()
     assert (finding.rank, finding.fault.of_job) == (positions.index(WORKING), False)
 
 
@@ -100,7 +100,7 @@ def test_no_timeout_applies_with_observe_only_or_after_a_rank_has_finished(is_ob
     if not is_observe_only:
         core.returns("n1/0")
     stall(core, is_timed_out=True)
-    assert (core.state.round.faults.findings, core.order("n0").inquiry) == ({}, 1)
+    assert (core.state.round.faults.reports, core.order("n0").inquiry) == ({}, 1)
 
 
 @pytest.mark.parametrize(("others", "blamed"), [((), [1]), (("n0/0",), [])])
@@ -108,4 +108,4 @@ def test_a_stopped_rank_is_blamed_unless_the_whole_job_is_paused(others, blamed)
     core = started()
     stall(core, ["n0"], level=0, stopped=others)
     stall(core, ["n1"], level=0, stopped=("n1/0",), overdue=("n1/0",))
-    assert [each.rank for each in core.state.round.faults.findings.values()] == blamed
+    assert [each.rank for each in core.state.round.faults.reports.values()] == blamed

@@ -346,7 +346,7 @@ def test_a_retry_blames_no_rank_and_allows_this_jobs_resumed_checkpoint():
     core = Resumed()
     round = core.state.round
     core.all_compare("other_loss")
-    assert [finding.fault.of_job for finding in round.faults.findings.values()] == [True]
+    assert [finding.fault.of_job for finding in round.faults.reports.values()] == [True]
     assert round.validation.fallback_age == (True, core.state.attempt_id, round.index, 10)
 
 
