@@ -126,7 +126,7 @@ def local_save_with_copies(agents: int) -> Storm:
         crowd.take([*shards(crowd, step, Tier.LOCAL)])
         crowd.take(daemons_finish(crowd))
     yield crowd, [*shards(crowd, 3, Tier.LOCAL)]
-    assert len(crowd.job.state.saves.local_prunes) == len(crowd.job.state.saves.replicas) == agents
+    assert len(crowd.job.state.saves.local_prunes) == len(crowd.job.state.saves.copy_orders) == agents
     yield crowd, daemons_finish(crowd)
 
 

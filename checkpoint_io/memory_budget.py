@@ -4,7 +4,7 @@ Both are charged to the job's cgroup, and the kernel cannot reclaim them. Memory
 
 1. Headroom for the trainer and its data loaders.
 2. One staging buffer per rank. Without it, the state is streamed while training waits.
-3. A local tier on tmpfs, with other nodes' replicas. Without room, it fails like a full disk.
+3. A local tier on tmpfs, with other nodes' copies. Without room, it fails like a full disk.
 4. A second staging buffer per rank. Without it, saves cannot overlap.
 5. The optional tier that `replication` implies. Unless there is room for all of it, the round does without.
 6. What waits for a restore during the set-up: the shards that a spare fetches, and the written staging buffers of dead

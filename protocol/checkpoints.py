@@ -48,8 +48,8 @@ class ShardFailure(Enum):
     """A periodic shard was still waiting for the durable tier when a newer one arrived."""
     NOT_COPIED = "not_copied"
     """The copy that overlapped with the next step is unusable."""
-    NO_REPLICA_ROOM = "no_replica_room"
-    """A node has received a replica, but could not store it."""
+    NO_ROOM_FOR_COPY = "no_replica_room"
+    """A node has received a copy, but could not store it."""
 
     @staticmethod
     def of_errno(number: int | None) -> "ShardFailure":
@@ -436,7 +436,7 @@ class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def places(self) -> tuple[ShardPlace, ...]:
-        """The locations of the checkpoint's local shards, one per replica, each shard's preferred replica first."""
+        """The locations of the checkpoint's local shards, one per copy, each shard's preferred copy first."""
         return places_of(self.holders)
 
     def locators_of(self, rank: int) -> tuple[str, ...]:
@@ -455,13 +455,13 @@ def places_of(holders: Iterable[ShardHolder]) -> tuple[ShardPlace, ...]:
 
 
 def holders_of(places: Iterable[ShardPlace]) -> tuple[ShardHolder, ...]:
-    """Compress shard locations into rank ranges per node, keeping the order of each shard's replicas."""
+    """Compress shard locations into rank ranges per node, keeping the order of each shard's copies."""
     seen: dict[int, int] = {}
     by_node: dict[tuple[int, str, str], list[int]] = {}
     for place in places:
         choice = seen[place.rank] = seen.get(place.rank, -1) + 1
         by_node.setdefault((choice, place.node, place.address), []).append(place.rank)
-    # Sort by choice only, so that all preferred replicas precede all second choices.
+    # Sort by choice only, so that all preferred copies precede all second choices.
     return tuple(
         ShardHolder(node, address, tuple((first, last - first + 1) for first, last in spans(sorted(ranks))))
         for (_, node, address), ranks in sorted(by_node.items(), key=lambda each: each[0][0])

@@ -2,7 +2,7 @@
 
 A *training* is a series of jobs that continue each other's work. Each attempt of a job has an *attempt ID*, which is
 part of the name and the metadata of every checkpoint that the attempt saves. The attempt ID consists of the attempt's
-start time and the training's ID, so shards, replicas and rescues carry the identity on every tier. After `perdure
+start time and the training's ID, so shards, copies and rescues carry the identity on every tier. After `perdure
 rollback`, the attempt continues with a new ID, as if it were the next one. Stored files and messages have the attempt
 ID under the key `epoch`.
 

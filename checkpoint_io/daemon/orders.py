@@ -171,7 +171,7 @@ class Work:
         self._order_ended = trio.Event()
 
         self._cancel_fd = os.eventfd(0)
-        """Cancels the threads that fetch replicas. Never closed, because a thread may outlive this object."""
+        """Cancels the threads that fetch copies. Never closed, because a thread may outlive this object."""
         self._logged_differing: set[str] = set()
 
     def order(self, session: int, orders: DaemonOrders, term: ControllerTerm | None = None) -> None:
@@ -319,7 +319,7 @@ class Work:
             attempt.errno = error.errno or 0
         except StoreError as error:
             attempt.why = str(error)
-            attempt.failure = ShardFailure.NO_REPLICA_ROOM
+            attempt.failure = ShardFailure.NO_ROOM_FOR_COPY
         except (OrderFailed, DirectoryInUse, Fenced, CommitFailed, FetchError, BadFormat) as error:
             attempt.why = str(error)
         except Exception as error:

@@ -121,7 +121,7 @@ class RankTransfer:
 
     def _fetch_sidecar(self, connection: Connection, shard: ShardName) -> Block:
         data = connection.read(ReadSidecar(shard))
-        checked_sidecar(data, shard.save, shard.rank)  # a rank would blame a damaged one on every replica
+        checked_sidecar(data, shard.save, shard.rank)  # a rank would blame a damaged one on every copy
         return self._append(data)
 
     def _fetch_chunk(self, connection: Connection, shard: ShardName, number: int, file: DataFile, chunk: int) -> Block:

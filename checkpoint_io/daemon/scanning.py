@@ -170,7 +170,7 @@ class Scanner:
         """Scan both tiers at once.
 
         The report waits for the scan of the durable tier, because an empty report would start the job from step 0. It
-        waits only SCAN_S for the local disk, whose checkpoints may follow later or have replicas on other nodes.
+        waits only SCAN_S for the local disk, whose checkpoints may follow later or have copies on other nodes.
         """
         local = _TierScan(begin.local, local_inventory)
         durable = _TierScan(begin.home, partial(durable_inventory, has_begun=has_begun))

@@ -1,4 +1,4 @@
-"""Copies a whole shard from another node to this node's local tier: a replica, or the shard of a rank that has moved.
+"""Copies a whole shard from another node to this node's local tier, for replication or for a rank that has moved.
 
 Every byte is verified against the sidecar before any file gets its final name. The sidecar is renamed last, so a
 partial transfer never looks like a shard.

@@ -114,7 +114,7 @@ class Fetching:
             ended.set()
         if isinstance(event, Exception):
             raise event
-        # Report the new replica, so that the controller can delete it later.
+        # Report the new copy, so that the controller can delete it later.
         node = self._settings.node
         self._report(SaveReport(save, SaveEvent.WRITTEN, Tier.LOCAL, place.rank, node, event.world_size, event.nbytes))
 

@@ -136,7 +136,7 @@ class FoundShard:
     """A shard at one location.
 
     rank: the rank that wrote it.
-    tier, node: the location; `node` is the source of a local replica.
+    tier, node: the location; `node` is the source of a local copy.
     directory: the directory with its files.
     files: sizes and digests of its data files, by number.
     digest: the digest of its sidecar.
@@ -188,7 +188,7 @@ class _Location(NamedTuple):
 
 
 class Shards:
-    """Tracks, for each shard of a checkpoint, the nearest replica that is not known to be bad.
+    """Tracks, for each shard of a checkpoint, the nearest copy that is not known to be bad.
 
     `locate` yields each sidecar once and does not keep it, because those of 10,000 ranks may not fit in memory.
     """
@@ -200,7 +200,7 @@ class Shards:
         self.source_rank = where.rank % resume.world_size if where.rank >= 0 and resume.world_size else 0
         """The saving rank whose per-rank values the reader gets, at any world size."""
         self.present: dict[int, FoundShard] = {}
-        """The replica in use, for each rank whose shard has been found."""
+        """The copy in use, for each rank whose shard has been found."""
         self.no_key = ""
         """Why a seal could not be checked, if that was tried."""
         self.wanted = wanted
@@ -249,8 +249,8 @@ class Shards:
 
     # ---- reading sidecars -------------------------------------------------------------------------------------
 
-    def try_next_replica(self, rank: int) -> Sidecar | None:
-        """Switch to the shard's nearest untried replica and return its sidecar, or None if none is left."""
+    def try_next_copy(self, rank: int) -> Sidecar | None:
+        """Switch to the shard's nearest untried copy and return its sidecar, or None if none is left."""
         sidecar = self._find(rank)
         self._flush_reports()
         return sidecar
@@ -291,7 +291,7 @@ class Shards:
             threads.shutdown(wait=False, cancel_futures=True)
 
     def _find(self, rank: int) -> Sidecar | None:
-        """Record the shard's next good replica in `present`, and return its sidecar. Runs in any thread."""
+        """Record the shard's next good copy in `present`, and return its sidecar. Runs in any thread."""
         copies = self._copies.get(rank)
         if copies is None:
             copies = self._copies[rank] = self._copies_of(rank)
@@ -449,7 +449,7 @@ class Shards:
     # ---- bad shards -------------------------------------------------------------------------------------------
 
     def reject(self, shard: FoundShard, why: BadShard) -> None:
-        """Report this replica of a shard as bad, so that `try_next_replica` moves on to the next one."""
+        """Report this copy of a shard as bad, so that `try_next_copy` moves on to the next one."""
         self._bad(shard.rank, shard.tier, shard.node, why, has_waited=shard.patience_s > 0)
         del self.present[shard.rank]
         self._flush_reports()
@@ -497,7 +497,7 @@ class Shards:
         )
 
     def _mark(self, rank: int, why: str) -> None:
-        """Mark a durable shard as bad for later jobs. Local shards are not marked: a good replica may replace them."""
+        """Mark a durable shard as bad for later jobs. Local shards are not marked: a good copy may replace them."""
         if self._durable is not None and self._where.named is None:
             with suppress(OSError):
                 # A newer controller may have replaced the checkpoint that this rank was ordered to read.

@@ -224,7 +224,7 @@ class Plan:
     # ---- recording offers -------------------------------------------------------------------------------------
 
     def add(self, sidecar: Sidecar) -> None:
-        """Record which data to restore a shard has, replacing what was known of another replica.
+        """Record which data to restore a shard has, replacing what was known of another copy.
 
         Add `source_rank` first.
         """
@@ -382,7 +382,7 @@ class Plan:
             )
 
     def take_back(self, rank: int) -> None:
-        """Undo the reads that were planned from a shard whose replica turned out to be bad."""
+        """Undo the reads that were planned from a shard whose copy turned out to be bad."""
         for item in self.values.pop(rank, ()):
             self._values_left.add(item.fqn)
         for read in self.chunks.pop(rank, ()):

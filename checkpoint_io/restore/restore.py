@@ -233,7 +233,7 @@ class _TierRefused(Exception):
 
 def _from_committed_tier(shards: Shards, attempt: Callable[[Shards, Sidecar], _T]) -> _T:
     """Call `attempt` with this rank's sidecar, and again from the next tier if shards are not the committed ones."""
-    while (own := shards.try_next_replica(shards.source_rank)) is not None:
+    while (own := shards.try_next_copy(shards.source_rank)) is not None:
         with suppress(_TierRefused):
             return attempt(shards, own)
     raise RestoreError(shards.resume.save, shards.lost())  # no other sidecar says what this rank saved
@@ -252,7 +252,7 @@ class _Passes:
         """Whether a record of changes is unpacked, which needs the trainer's classes."""
         self.reader = ShardReader()
         self.used: dict[int, FoundShard] = {}
-        """The replica that was last read, by rank."""
+        """The copy that was last read, by rank."""
         self.sources = Counter[RestoreSource]()
 
     def run(self, own: Sidecar, check: Callable[[Mapping[str, object]], None], *, trust: bool) -> dict[str, object]:
@@ -356,8 +356,8 @@ class _Passes:
             raise RestoreError(shards.resume.save, [*lost, f"what is missing without them: {plan.missing()}"])
 
     def _plan_with(self, rank: int) -> None:
-        """Plan the reads from a shard's nearest remaining replica, if there is one."""
-        sidecar = self._shards.try_next_replica(rank)
+        """Plan the reads from a shard's nearest remaining copy, if there is one."""
+        sidecar = self._shards.try_next_copy(rank)
         if sidecar is not None:
             self._add(sidecar)
             self._plan.choose([rank])
@@ -427,7 +427,7 @@ class _Passes:
                 self.sources[source] += self.reader.nbytes - earlier_bytes
 
     def _replace_shard(self, rank: int, shard: FoundShard, error: BadShard) -> None:
-        """Plan the reads of a bad shard again: from its next replica, or else from other shards with the same data."""
+        """Plan the reads of a bad shard again: from its next copy, or else from other shards with the same data."""
         self._shards.reject(shard, error)
         self._plan.take_back(rank)
         self._plan_with(rank)

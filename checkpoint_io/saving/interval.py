@@ -54,7 +54,7 @@ class Cost:
     step_s: the mean step time.
     held_s: the training time that one checkpoint costs.
     durable_s: the time from the call of `save` until the checkpoint is durable.
-    replication_s: the further time until other nodes have its replicas.
+    replication_s: the further time until other nodes have its copies.
     is_inherited: an earlier round has established the cost, so the interval need not grow gradually again.
     """
 

@@ -460,7 +460,7 @@ def steps_of(rows: Iterable[Row]) -> str:
 
 
 def bytes_to_read(row: Row) -> int:
-    """Return the bytes that verifying the checkpoint `row` reads, counting every replica on the local tier."""
+    """Return the bytes that verifying the checkpoint `row` reads, counting every copy on the local tier."""
     return sum(found.nbytes for found in row.found)
 
 

@@ -38,7 +38,7 @@ def committed_problems(directory: Location, progress: Progress) -> Iterator[str]
 
 
 def shard_problems(row: Row, progress: Progress) -> Iterator[str]:
-    """Verify every replica of a local checkpoint's shards that is visible on this host, and yield the problems."""
+    """Verify every copy of a local checkpoint's shards that is visible on this host, and yield the problems."""
     sidecars: dict[int, Sidecar] = {}
     for found in row.found:
         if found.kind is FoundKind.SHARD:

@@ -189,7 +189,7 @@ _IN_EVERY_PHASE = (
     Rule(unreliable_devices.decide, when=lambda job: job.diagnoses.counts.uncounted),
     Rule(preventive_moves.review, when=preventive_moves.is_needed),
     # 4. Further work on checkpoints, on which requests and stops depend.
-    Rule(shard_replication.order_missing_replicas, when=lambda job: job.settings.replication),
+    Rule(shard_replication.order_missing_copies, when=lambda job: job.settings.replication),
     Rule(repeated_save.decide, when=lambda job: job.round.checkpoints.repeating),
     Rule(retention.drop_postponed, when=lambda job: job.training.losses.postponed),
     Rule(directory_move.confirm, when=lambda job: job.saves.moves.home),

@@ -61,7 +61,7 @@ IGNORED = {
     "ckpt_fully_parallel_save": _PARALLEL,
     "ckpt_fully_parallel_load": _PARALLEL,
     "verify_integrity": "checkpoints are always verified",
-    "replication_jump": "perdure picks the nodes that hold replicas",
+    "replication_jump": "perdure picks the nodes that hold shard copies",
 }
 """Harmless fields of Bridge, Megatron-LM and NeMo, each with the reason why it has no effect."""
 

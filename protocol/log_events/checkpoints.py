@@ -371,7 +371,7 @@ class PartialDeletedEvent(LogEvent, tag="partial_deleted", frozen=True, kw_only=
 
 
 class UncopiedEvent(LogEvent, tag="uncopied", frozen=True, kw_only=True):
-    """A local checkpoint has fewer replicas than `replication` asks for.
+    """A local checkpoint has fewer copies than `replication` asks for.
 
     Action: Add nodes, lower `replication`, or give the job more time to stop.
     """
@@ -383,7 +383,7 @@ class UncopiedEvent(LogEvent, tag="uncopied", frozen=True, kw_only=True):
 
 
 class CopiesLagEvent(LogEvent, tag="copies_lag", frozen=True, kw_only=True):
-    """Replicas are made more slowly than local checkpoints are saved.
+    """Shard copies are made more slowly than local checkpoints are saved.
 
     Action: Save less often, or check the network.
     """

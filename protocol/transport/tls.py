@@ -14,7 +14,7 @@ from ..run_files.keys import JobKeys
 from . import certificates
 
 WITHOUT_TLS = (
-    "this node cannot transfer shards, so its local checkpoints get no replicas, and a restart on several nodes may be "
+    "this node cannot transfer shards, so its local checkpoints get no copies, and a restart on several nodes may be "
     "unable to use them"
 )
 _INSTALL = "run `pip install 'cryptography>=41'` on every node"

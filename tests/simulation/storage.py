@@ -125,7 +125,7 @@ class Storage:
                 assert left, f"{save} is the last good one, and to be deleted"
                 assert any(r.save in self.published.values() for r in left), f"{save} is the last one"
                 assert max(r.age for r in left) > saves.records[save].age, f"{save} is the newest good one"
-        assert dict(saves.copying) == dict(Counter(save for orders in saves.replicas.values() for save, _ in orders))
+        assert dict(saves.copying) == dict(Counter(save for orders in saves.copy_orders.values() for save, _ in orders))
         assert not any(saves.records[save].local.dropped for save in saves.copying), "what is deleted is copied"
         for save in self.world.controller.job.state.round.checkpoints.cancelled:
             assert save not in commits, f"{save} is given up, and to be published"

@@ -313,7 +313,7 @@ def _with_daemon_orders(directive: Directive, job: JobState, agent: AgentRecord)
     prunes = _durable_prunes(job, agent)
     replications: tuple[Replicate, ...] = ()
     node = agent.node
-    if (node in saves.local_prunes or node in saves.replicas) and job.daemons.speaker(node) is agent:
+    if (node in saves.local_prunes or node in saves.copy_orders) and job.daemons.speaker(node) is agent:
         newest = list(saves.local_prunes.get(node, ()))[-PRUNES_AT_ONCE:]
         prunes += [Prune(save, Tier.LOCAL) for save in newest]
         replications = shard_replication.current_orders(job, node)

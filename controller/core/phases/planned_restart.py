@@ -166,7 +166,7 @@ def size_without(job: JobState, out: Collection[SlotRecord] = ()) -> int:
 def end_round(job: JobState) -> bool:
     """End the round for a planned restart once its last checkpoint is committed. Return whether it has ended.
 
-    During a drain, also wait for the checkpoint's replicas, because the drained node may be switched off next.
+    During a drain, also wait for the checkpoint's copies, because the drained node may be switched off next.
     """
     round = job.round
     stop = job.stop

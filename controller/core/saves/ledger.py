@@ -147,7 +147,7 @@ def _carried_failed(job: JobState, report: SaveReport) -> None:
     if report.failure is ShardFailure.GIVEN_UP:
         carried_writes.give_up(job, key, "a writer process has ended")
         return
-    _log_failure(job, report, logged_count=0, is_replica=False)
+    _log_failure(job, report, logged_count=0, is_copy=False)
     spills.note_failed(job, report)
     if report.tier is outcomes.storing_tier(job):
         outcomes.note_shard_failed(job, report)
@@ -263,7 +263,7 @@ def _note_rank_report(job: JobState, record: CheckpointRecord, report: SaveRepor
 
 
 def _add_holder(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
-    """Record that a node has a checkpoint shard, either its own or a replica."""
+    """Record that a node has a checkpoint shard, either its own or a copy."""
     # A restore compares digests only if the job has seen the checkpoint, and reports its fetched shards without one.
     known = record.local.digests.get(report.rank)
     is_other_version = record.seen and known and report.digest and report.digest != known
@@ -274,7 +274,7 @@ def _add_holder(job: JobState, record: CheckpointRecord, report: SaveReport) -> 
         return
     holders.append(report.node)
     record.local.held.setdefault(report.node, []).append(report.rank)
-    # The first holder is the shard's writer. Later ones are the replicas that this orders.
+    # The first holder is the shard's writer. Later ones are the copies that this orders.
     if len(holders) == 1 and record.seen and job.settings.replication:
         shard_replication.order_first(job, record, report.rank)
     _end_replication(job, report)
@@ -311,7 +311,7 @@ def _end_replication(job: JobState, report: SaveReport) -> bool:
 
 
 def _written_late(job: JobState, report: SaveReport) -> None:
-    """Handle a shard of another round: either a replica of a complete checkpoint, or a leftover to delete."""
+    """Handle a shard of another round: either a copy of a complete checkpoint, or a leftover to delete."""
     record = job.saves.records.get(report.save)
     is_dropped = record is not None and record.on[report.tier].dropped
     if record is not None and record.on[report.tier].complete and not is_dropped:
@@ -393,9 +393,9 @@ def _measure(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
 
 def _failed(job: JobState, report: SaveReport, *, from_scan: bool) -> None:
     """Handle a shard that could not be replicated, or that its rank could not write or has skipped."""
-    is_replica = _end_replication(job, report)
-    if is_replica:
-        _note_error(job, _record_of(job, report), report, is_replica=True)
+    is_copy = _end_replication(job, report)
+    if is_copy:
+        _note_error(job, _record_of(job, report), report, is_copy=True)
         return
     if not _is_own_shard(job, report):
         return
@@ -407,7 +407,7 @@ def _failed(job: JobState, report: SaveReport, *, from_scan: bool) -> None:
     is_missed = report.failure is not ShardFailure.GIVEN_UP and record.kind is not CheckpointKind.STANDBY
     if is_missed and report.tier is outcomes.storing_tier(job):
         outcomes.note_shard_failed(job, report)
-    _note_error(job, record, report, is_replica=False)
+    _note_error(job, record, report, is_copy=False)
     # A rescue may write the shard again, so a failure at its step is not final.
     if not on_tier.dropped and 0 <= report.rank < record.world_size and record.step != job.round.rescue.step:
         on_tier.failed.add(report.rank)
@@ -416,24 +416,24 @@ def _failed(job: JobState, report: SaveReport, *, from_scan: bool) -> None:
         cancellation.consider(job, record)
 
 
-def _note_error(job: JobState, record: CheckpointRecord, report: SaveReport, *, is_replica: bool) -> None:
+def _note_error(job: JobState, record: CheckpointRecord, report: SaveReport, *, is_copy: bool) -> None:
     """Record and log the error of a shard, unless the checkpoint has had the same one."""
     failures = record.on[report.tier].failures
     if report.why in failures or report.failure is ShardFailure.GIVEN_UP:
         return
-    _log_failure(job, report, logged_count=len(failures), is_replica=is_replica)
+    _log_failure(job, report, logged_count=len(failures), is_copy=is_copy)
     failures[report.why] = report.failure
 
 
 def _is_own_shard(job: JobState, report: SaveReport) -> bool:
-    """Whether a rank of the current round reports on its own shard, rather than a daemon on an obsolete replica."""
+    """Whether a rank of the current round reports on its own shard, rather than a daemon on an obsolete copy."""
     round = _round_of(job, report)
     if round is None or report.rank not in round.assignments:
         return False
     return report.node in ("", round.assignments[report.rank].node)
 
 
-def _log_failure(job: JobState, report: SaveReport, *, logged_count: int, is_replica: bool) -> None:
+def _log_failure(job: JobState, report: SaveReport, *, logged_count: int, is_copy: bool) -> None:
     # The user has not asked for a precaution, so skipping it needs no warning.
     if report.is_precaution and report.failure.is_skip:
         return
@@ -450,7 +450,7 @@ def _log_failure(job: JobState, report: SaveReport, *, logged_count: int, is_rep
         advice = "; if this is frequent, save less often or set on_busy=wait" if is_busy else ""
         job.log(event(f"{which}: {report.why}; training continues{advice}", skipped=True, busy=is_busy))
         return
-    if is_replica:
+    if is_copy:
         what = f"could not replicate the shard of rank {report.rank} to {report.node}"
     else:
         what = f"rank {report.rank} could not write its shard"
@@ -630,7 +630,7 @@ def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, from_sc
         _note_new_commit(job, record, report)
     _retry_queued(job, record.step, agent)
     retention.drop_superseded(job, Tier.DURABLE)
-    if job.settings.replication:  # a newer durable checkpoint makes those kept for their replicas unnecessary
+    if job.settings.replication:  # a newer durable checkpoint makes those kept for their copies unnecessary
         retention.drop_superseded(job, Tier.LOCAL)
 
 

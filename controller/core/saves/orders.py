@@ -132,9 +132,9 @@ def prune_local(job: JobState, save: SaveId, node: str) -> None:
 
 
 def replicate(job: JobState, order: Replicate, node: str) -> None:
-    """Order `node` to fetch a replica of a shard."""
+    """Order `node` to fetch a copy of a shard."""
     end_replication(job, order.save, order.place.rank, node)  # the source's address may have changed
-    job.saves.replicas.setdefault(node, {})[order.save, order.place.rank] = order
+    job.saves.copy_orders.setdefault(node, {})[order.save, order.place.rank] = order
     job.saves.copied_from.setdefault(order.place.node, {})[order.save, order.place.rank, node] = None
     job.saves.copying[order.save] += 1
     _touch_node(job, node)
@@ -142,14 +142,14 @@ def replicate(job: JobState, order: Replicate, node: str) -> None:
 
 def end_replication(job: JobState, save: SaveId, rank: int, node: str) -> bool:
     """Remove a checkpoint replication order that succeeded, failed or is cancelled. Return False if there was none."""
-    orders = job.saves.replicas.get(node, {})
+    orders = job.saves.copy_orders.get(node, {})
     order = orders.pop((save, rank), None)
     if order is None:
         return False
-    assert job.saves.copying[save] > 0, "`copying` counts every order in `replicas`"
+    assert job.saves.copying[save] > 0, "`copying` counts every order in `copy_orders`"
     del job.saves.copied_from[order.place.node][save, rank, node]
     if not orders:
-        del job.saves.replicas[node]
+        del job.saves.copy_orders[node]
     job.saves.copying[save] -= 1
     if not job.saves.copying[save]:
         del job.saves.copying[save]
@@ -159,14 +159,14 @@ def end_replication(job: JobState, save: SaveId, rank: int, node: str) -> bool:
 
 def stop_replicating(job: JobState, is_cancelled: Callable[[Replicate], bool]) -> None:
     """Cancel the checkpoint replication orders for which `is_cancelled` returns True."""
-    for node, orders in list(job.saves.replicas.items()):
+    for node, orders in list(job.saves.copy_orders.items()):
         for order in list(orders.values()):
             if is_cancelled(order):
                 end_replication(job, order.save, order.place.rank, node)
 
 
 def _stop_copies_to(job: JobState, node: str) -> None:
-    for save, rank in list(job.saves.replicas.get(node, ())):
+    for save, rank in list(job.saves.copy_orders.get(node, ())):
         end_replication(job, save, rank, node)
 
 

@@ -6,7 +6,7 @@ one itself, because a rank may still be reading it. If model replicas are compar
 is also kept (`certification.py`). On the durable tier these rules apply to each resilient function separately, because
 a resubmitted job runs through all of them.
 
-On the local tier, a checkpoint kept for its replicas (`shard_replication.py`) takes the place of the second newest.
+On the local tier, a checkpoint kept for its copies (`shard_replication.py`) takes the place of the second newest.
 There are thus more than two only while replication is in progress.
 
 An extra checkpoint, such as a rescue (`CheckpointKind`), is kept in addition to these, until there is a newer one. A

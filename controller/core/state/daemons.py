@@ -1,4 +1,4 @@
-"""The nodes as shard storage: which are reachable, through which checkpoint daemon, and where their replicas go.
+"""The nodes as shard storage: which are reachable, through which checkpoint daemon, and where their copies go.
 
 Results about all nodes are computed on demand and cached until an agent joins or leaves, because thousands of shards
 are reported in between. A query about one node never scans the others, because thousands of agents may join in a row.
@@ -47,7 +47,7 @@ class CheckpointDaemons:
         return next((agent for agent in self.attached if agent.order > order), self.first())
 
     def partners(self, node: str, count: int) -> tuple[str, ...]:
-        """Return the nodes that keep checkpoint replicas for `node`: evenly loaded, and in other groups if possible."""
+        """Return the nodes that keep checkpoint copies for `node`: evenly loaded, and in other groups if possible."""
         return self.ring.partners(node, count)
 
     @cached_property

@@ -106,7 +106,7 @@ class Situation(msgspec.Struct, frozen=True):
     """What must change for a further line in the log. It leaves out the intervals, because automatic ones drift.
 
     survives_node, survives_process: A rescue covers that fault.
-    awaits_replica, has_caveat: See `Risk`.
+    awaits_replication, has_caveat: See `Risk`.
     lacks_tier: The job does without the local tier that `replication` implies.
     """
 
@@ -114,7 +114,7 @@ class Situation(msgspec.Struct, frozen=True):
     survives_node: bool
     survives_process: bool
     lacks_standbys: bool
-    awaits_replica: bool
+    awaits_replication: bool
     has_caveat: bool = False
     lacks_tier: bool = False
 

@@ -479,7 +479,7 @@ class Saves(msgspec.Struct):
     """Checkpoints to delete from the durable tier, with the assigned agent."""
     local_prunes: dict[str, dict[SaveId, None]] = {}
     """The checkpoints that each node must delete from its local tier."""
-    replicas: dict[str, dict[tuple[SaveId, int], Replicate]] = {}
+    copy_orders: dict[str, dict[tuple[SaveId, int], Replicate]] = {}
     """The replication orders of each node, by (checkpoint, rank)."""
     copying: Counter[SaveId] = msgspec.field(default_factory=Counter[SaveId])
     """The number of pending replication orders per checkpoint. Zero counts are removed."""
@@ -503,7 +503,7 @@ class Saves(msgspec.Struct):
     @property
     def has_orders(self) -> bool:
         """Whether any checkpoint daemon has a pending order."""
-        return any((self.commits, self.durable_prunes, self.certifications, self.local_prunes, self.replicas))
+        return any((self.commits, self.durable_prunes, self.certifications, self.local_prunes, self.copy_orders))
 
     def add(self, record: CheckpointRecord) -> None:
         self.records[record.save] = record

@@ -66,7 +66,7 @@ class TimedReplication:
     save: SaveId
     since: float
     seconds: float | None = None
-    """The time until the latest replica that has succeeded."""
+    """The time until the latest copy that has succeeded."""
 
 
 class TierObstacle(NamedTuple):
@@ -145,10 +145,10 @@ class Speeds(msgspec.Struct):
     """How long each of the latest local checkpoints took to replicate."""
     replication_s: float = 0.0
     """The time that an automatic local interval leaves for that."""
-    lacks_replicas: bool = False
+    lacks_copies: bool = False
     """Whether the latest replication has ended with a shard that is on only one node."""
 
     @property
     def is_replicating(self) -> bool:
         """Whether local checkpoints are known to reach other nodes."""
-        return bool(self.replicated_s) and not self.lacks_replicas
+        return bool(self.replicated_s) and not self.lacks_copies

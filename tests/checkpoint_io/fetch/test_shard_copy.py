@@ -336,7 +336,7 @@ def test_without_cryptography_and_openssl_both_ends_say_so_and_the_daemon_surviv
         address = trio.run(serve_two_readers, listener)
         with pytest.raises(FetchError, match="needs the package cryptography"):
             fetch_shard(address, keys, SAVE, 1, home(tmp_path), 20.0)
-    assert lines == [("warning", Mentions("no replicas", "cryptography"))]
+    assert lines == [("warning", Mentions("no copies", "cryptography"))]
 
 
 def test_the_daemon_logs_a_failed_handshake(depot, tmp_path):

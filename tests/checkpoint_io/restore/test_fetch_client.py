@@ -193,7 +193,7 @@ def test_a_restore_waits_for_the_only_holder_of_a_shard_while_its_daemon_restart
     local = Path(site.settings.local)
     where = ShardLocations(local=local, node="n1", fetch=fetch, on_bad=site.reports.append, patience_s=600)
     try:
-        assert Shards(site.context.resume, where).try_next_replica(0) is not None
+        assert Shards(site.context.resume, where).try_next_copy(0) is not None
     finally:
         client.close()
     assert site.reports == []
@@ -212,7 +212,7 @@ def test_an_unreachable_holder_is_passed_over_or_awaited_in_full(site: Site, mon
     where = ShardLocations(
         local=Path(site.settings.local), node="n1", fetch=lambda *_: (), on_bad=site.reports.append, patience_s=600
     )
-    assert Shards(resume, where).try_next_replica(0) is None
+    assert Shards(resume, where).try_next_copy(0) is None
     assert waits[-2:] == [0, 600]
     assert [report.node for report in site.reports if report.node != "n1"] == ["last"]
 

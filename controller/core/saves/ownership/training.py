@@ -82,7 +82,7 @@ def _evidence(scan: TrainingScan) -> tuple[tuple[int, int], bool]:
 
 def on_saves(job: JobState, event: SavesReported) -> None:
     framework.note_progress(job, event.reports)
-    implied_tier.note_replicas(job, event.reports)
+    implied_tier.note_copies(job, event.reports)
     ledger.on_saves(job, replace(event, reports=tuple(filterfalse(framework.is_progress, event.reports))))
     _note_progress(job, event.reports)
 

@@ -24,8 +24,8 @@ PLACES_BYTES = 100_000
 """Maximum size of the shard locations in the 128 KiB packet to a rank."""
 TABLE_BYTES = 200_000
 """The size of one locator's table, which travels in a directive of at most 1 MiB."""
-REPLICAS_LISTED = 3
-"""The locations per shard in a large job. Every node that has fetched a shard has a replica of it."""
+COPIES_LISTED = 3
+"""The locations per shard in a large job. Every node that has fetched a shard has a copy of it."""
 _HOLDER_BYTES = 12
 _SPAN_BYTES = 7
 
@@ -48,7 +48,7 @@ def plan_local_resume(
     if not resume.durable and fits_in_packet(places[0] for places in plan.places.values()):
         plan.places = {rank: places[:1] for rank, places in plan.places.items()}
         return plan
-    plan.places = {rank: places[:REPLICAS_LISTED] for rank, places in plan.places.items()}
+    plan.places = {rank: places[:COPIES_LISTED] for rank, places in plan.places.items()}
     plan.resume = replace(plan.resume, partial=True)
     if not resume.durable:
         # Drained nodes may be shut down at any time, so they serve only if there is no other.

@@ -165,7 +165,7 @@ def _may_be_writing(job: JobState, setback: Setback, stated_steps: int, protecti
     transfers = job.round.transfers
     if excess <= stated_steps or transfers.writes:
         return True
-    if setback.is_node_lost and (transfers.replication is not None or job.speeds.lacks_replicas):
+    if setback.is_node_lost and (transfers.replication is not None or job.speeds.lacks_copies):
         return True
     # A node takes its last reports with it, and an automatic interval grows before its report.
     is_automatic = "auto" in (job.settings.save_interval, job.settings.non_persistent_save_interval)

@@ -45,7 +45,7 @@ _CHECKPOINT_NAMES = {
 class Risk(NamedTuple):
     """What a failed process or GPU and a lost node would lose, why, and what helps.
 
-    awaits_replica: `node` will fall once a local checkpoint has been replicated.
+    awaits_replication: `node` will fall once a local checkpoint has been replicated.
     caveat: Why a fault that all processes survive may lose finished steps too.
     """
 
@@ -53,7 +53,7 @@ class Risk(NamedTuple):
     cause: str | None
     advice: str | None
     is_warning: bool
-    awaits_replica: bool = False
+    awaits_replication: bool = False
     caveat: str | None = None
 
     @property
@@ -67,9 +67,9 @@ class Risk(NamedTuple):
     def describe(self, step_s: float | None) -> str:
         process = self.process.describe(step_s)
         text = f"a failed process or GPU loses {process}, and a lost node {self.node.describe(step_s)}"
-        if self.process == self.node and not self.awaits_replica:
+        if self.process == self.node and not self.awaits_replication:
             text = f"a failed process, GPU or node loses {process}"
-        if self.awaits_replica:
+        if self.awaits_replication:
             text += " until a local checkpoint has been replicated"
         if self.cause is not None:
             text += f", because {self.cause}"
@@ -123,7 +123,7 @@ def _log_if_new(job: JobState, facts: RoundRisk, risk: Risk) -> None:
         survives_node=risk.node.source is Source.RESCUE,
         survives_process=risk.process.source is Source.RESCUE,
         lacks_standbys=risk.process.source is Source.DURABLE and bool(facts.standby_obstacles),
-        awaits_replica=risk.awaits_replica,
+        awaits_replication=risk.awaits_replication,
         lacks_tier=implied_tier.obstacle(job) is not None,
         has_caveat=risk.caveat is not None,
     )
@@ -186,11 +186,11 @@ def assess(job: JobState) -> Risk | None:
     if node.source is Source.DURABLE and (shortfall := _shortfall_of_replication(job, protection, advice)):
         advice = shortfall
         is_warning = True
-    awaits_replica = node.source is Source.LOCAL and not job.speeds.is_replicating
-    if awaits_replica:
+    awaits_replication = node.source is Source.LOCAL and not job.speeds.is_replicating
+    if awaits_replication:
         promise = promise._replace(node=_best_first([work for work in off_node if work.source is not Source.LOCAL]))
     caveat = _caveat(protection, promise)
-    return Risk(promise, _cause(job, facts, protection), advice, is_warning, awaits_replica, caveat)
+    return Risk(promise, _cause(job, facts, protection), advice, is_warning, awaits_replication, caveat)
 
 
 def why_no_copy(job: JobState, rank: int, *, has_any_replicas: bool) -> str | None:
@@ -270,7 +270,7 @@ def _best_first(options: list[WorkAtRisk]) -> tuple[WorkAtRisk, ...]:
 
 
 def _has_other_node(job: JobState) -> bool:
-    """Whether a second node could keep replicas of local checkpoints. It may have only hot spares."""
+    """Whether a second node could keep copies of local checkpoints. It may have only hot spares."""
     nodes = job.round.ranks_on
     return len(nodes) > 1 or any(job.daemons.partners(node, 1) for node in nodes)
 

@@ -32,7 +32,7 @@ def order_all(job: JobState, record: CheckpointRecord) -> None:
 
 
 def reassign_lost(job: JobState, record: CheckpointRecord) -> None:
-    """Pass the shards of lost agents to nodes with replicas. Scans the agents only if the roster has changed."""
+    """Pass the shards of lost agents to nodes with copies. Scans the agents only if the roster has changed."""
     copy = job.final_copy
     if copy.roster_version == job.roster.version:
         return
@@ -102,7 +102,7 @@ def take(job: JobState, report: SaveReport, agent: AgentRecord) -> CheckpointRec
 
 def _on_failure(job: JobState, record: CheckpointRecord, report: SaveReport, agent: AgentRecord) -> None:
     why = f"shard {report.rank} on {agent.node}: {report.why}"
-    # The daemon reports damage first. Only then can a replica do better.
+    # The daemon reports damage first. Only then can a copy do better.
     if agent.node in record.local.usable_holders(report.rank):
         job.final_copy.fail(why)
     else:

@@ -68,18 +68,18 @@ def on_no_room(job: JobState, report: NoRoomForTier) -> None:
         _turn_off(job, TierObstacle(report.why, _ON_A_DISK))
 
 
-def note_replicas(job: JobState, reports: tuple[SaveReport, ...]) -> None:
-    """Turn the tier off if a node cannot store replicas, unless the previous checkpoint's were all stored.
+def note_copies(job: JobState, reports: tuple[SaveReport, ...]) -> None:
+    """Turn the tier off if a node cannot store copies, unless the previous checkpoint's were all stored.
 
     That finds a node with only hot spares, whose memory no rank has checked.
     """
     for report in reports:
-        if report.failure is ShardFailure.NO_REPLICA_ROOM and not job.speeds.is_replicating:
-            _turn_off(job, TierObstacle(f"node {report.node} cannot store replicas ({report.why})", _ON_A_DISK))
+        if report.failure is ShardFailure.NO_ROOM_FOR_COPY and not job.speeds.is_replicating:
+            _turn_off(job, TierObstacle(f"node {report.node} cannot store shard copies ({report.why})", _ON_A_DISK))
 
 
 def require_second_node(job: JobState) -> bool:
-    """Turn the tier off for the rest of a round that has no node for replicas, not even one with only hot spares."""
+    """Turn the tier off for the rest of a round that has no node for copies, not even one with only hot spares."""
     if len(job.round.ranks_on) == 1 and len(final_choice.remaining_nodes(job)) == 1:
         _turn_off(job, TierObstacle("the job has only one node", "lower save_interval, or add a spare node"))
     return False

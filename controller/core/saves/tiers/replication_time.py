@@ -2,9 +2,9 @@
 
 Rules:
 1. The clock starts once a checkpoint is complete and no older one is being replicated, so a backlog does not count. It
-   stops at the last replica that succeeds, so neither does the timeout of a stalled one.
+   stops at the last copy that succeeds, so neither does the timeout of a stalled one.
 2. The longest of the recent times is left out, because one outage says little about the next checkpoint.
-3. Ranks receive a duration, and never wait for a replica. So local checkpoints continue while replication stalls.
+3. Ranks receive a duration, and never wait for a copy. So local checkpoints continue while replication stalls.
 """
 
 import math
@@ -48,7 +48,7 @@ def note_answer(job: JobState, report: SaveReport) -> None:
         return
     job.round.transfers.replication = None
     holders = job.saves.records[report.save].local.holders
-    job.speeds.lacks_replicas = any(len(nodes) < 2 for nodes in holders.values())
+    job.speeds.lacks_copies = any(len(nodes) < 2 for nodes in holders.values())
     if timed.seconds is not None:
         _add_measurement(job, timed.seconds)
 

@@ -1,15 +1,15 @@
-"""Replicates local shards to other nodes: orders replicas, protects checkpoints from deletion, and waits for them.
+"""Replicates local shards to other nodes: orders copies, protects checkpoints from deletion, and waits for them.
 
 Rules:
-1. Each shard should be on `replication` + 1 nodes that are not drained. Replicas are ordered when the shard is written.
-   Whenever nodes join or leave, the missing replicas of the newest checkpoint are ordered again.
+1. Each shard should be on `replication` + 1 nodes that are not drained. Copies are ordered when the shard is written.
+   Whenever nodes join or leave, the missing copies of the newest checkpoint are ordered again.
 2. Replication may take longer than the interval between checkpoints. Retention therefore keeps the checkpoint that best
    survives the loss of a node, and the next one that is being replicated. If some replications fail, the former may be
    very old, so the newest checkpoint whose replication has finished is also kept.
-3. Ending the job and draining a node both wait for the replicas of the last checkpoint.
+3. Ending the job and draining a node both wait for the copies of the last checkpoint.
 4. None of this applies to a checkpoint if an equally new one is on the durable tier.
 5. In a large job, nodes join and leave by the hundred, so orders are batched during a short pause. Any wait for
-   replicas includes that pause.
+   copies includes that pause.
 6. A node fetches the shards of one checkpoint at a time, the oldest first. Newer ones would take bandwidth from it, and
    may be deleted before they arrive.
 """
@@ -33,11 +33,11 @@ PAUSE_S = 1e-4
 MANY_RANKS = 1_000
 """With fewer ranks a scan of all shards is cheap, and no pause follows it."""
 
-# ---- ordering replicas ----------------------------------------------------------------------------------------
+# ---- ordering copies ----------------------------------------------------------------------------------------
 
 
 def order_first(job: JobState, record: CheckpointRecord, rank: int) -> None:
-    """Order other nodes to keep replicas of the checkpoint shard that `rank` has just written."""
+    """Order other nodes to keep copies of the checkpoint shard that `rank` has just written."""
     if len(job.roster.away) <= MANY_AWAY:
         _order_missing(job, record, rank)
     else:
@@ -46,8 +46,8 @@ def order_first(job: JobState, record: CheckpointRecord, rank: int) -> None:
 
 
 def current_orders(job: JobState, node: str) -> tuple[Replicate, ...]:
-    """Return the replicas that `node` should fetch now. Its other orders wait in the controller."""
-    pending = job.saves.replicas.get(node, {}).values()
+    """Return the copies that `node` should fetch now. Its other orders wait in the controller."""
+    pending = job.saves.copy_orders.get(node, {}).values()
     first = oldest(job, (order.save for order in pending))
     return tuple(order for order in pending if order.save == first)
 
@@ -62,7 +62,7 @@ def pause(job: JobState) -> None:
 
 
 def _order_missing(job: JobState, record: CheckpointRecord, rank: int, ordered: Collection[str] = ()) -> None:
-    """Order the missing replicas of the checkpoint shard of `rank`, except on the nodes in `ordered`."""
+    """Order the missing copies of the checkpoint shard of `rank`, except on the nodes in `ordered`."""
     daemons = job.daemons
     wanted = job.settings.replication + 1
     sources = [node for node in record.local.usable_holders(rank) if daemons.address(node)]
@@ -77,8 +77,8 @@ def _order_missing(job: JobState, record: CheckpointRecord, rank: int, ordered: 
         orders.replicate(job, order, node)
 
 
-def order_missing_replicas(job: JobState) -> bool:
-    """Order the checkpoint replicas that are missing because nodes have joined or left.
+def order_missing_copies(job: JobState) -> bool:
+    """Order the checkpoint copies that are missing because nodes have joined or left.
 
     This scans every shard, so it waits until the set of agents has settled, and never runs during a restart.
     """
@@ -111,7 +111,7 @@ def _scan_all_shards(job: JobState) -> None:
     wanted = [r for r in present if r is newest or r.save in saves.copying or (r.seen and not r.local.complete)]
     # An order names its source by address, which is useless once that daemon is gone or has moved.
     orders.stop_replicating(job, lambda order: order.place.address != daemons.address(order.place.node))
-    ordered = grouped((shard, node) for node, shards in saves.replicas.items() for shard in shards)
+    ordered = grouped((shard, node) for node, shards in saves.copy_orders.items() for shard in shards)
     for record in wanted:
         for rank in record.local.holders:
             _order_missing(job, record, rank, ordered.get((record.save, rank), ()))
@@ -126,7 +126,7 @@ def _warn_if_too_few(job: JobState, nodes: int) -> None:
     if job.settings.has_optional_tier and nodes <= 1:  # the line on the work at risk reports that
         return
     if job.keeps_saves:
-        text = f"replication={wanted} needs {wanted + 1} nodes, and the job has {nodes}: shards get fewer replicas"
+        text = f"replication={wanted} needs {wanted + 1} nodes, and the job has {nodes}: shards get fewer copies"
     else:
         text = f"replication={wanted} has no effect, because perdure keeps no checkpoints in this job: set save"
     job.log(UncopiedEvent(text, level="warning"))
@@ -150,7 +150,7 @@ def kept_for_node_loss(job: JobState, good: list[CheckpointRecord]) -> list[Chec
 
 
 def _safety(record: CheckpointRecord, nodes: set[str], wanted: int) -> tuple[int, int]:
-    """Return a key that is greater for safer checkpoints: the fewest replicas of any shard, then fewer sole holders."""
+    """Return a key that is greater for safer checkpoints: the fewest copies of any shard, then fewer sole holders."""
     holders = [nodes.intersection(record.local.usable_holders(rank)) for rank in range(record.world_size)]
     sole_holders = {node for of_shard in holders if len(of_shard) == 1 for node in of_shard}
     return min(wanted, *map(len, holders)), -len(sole_holders)
@@ -171,7 +171,7 @@ def log_lag(job: JobState, record: CheckpointRecord) -> None:
     if job.saves.lag_logged or record.save not in job.saves.copying or not _not_yet_durable(job, [record]):
         return
     if job.awaits_reconnection:
-        return  # the checkpoint was written while no controller was running to order replicas
+        return  # the checkpoint was written while no controller was running to order copies
     if job.settings.non_persistent_save_interval == "auto" and _is_interval_settling(job):
         return
     job.saves.lag_logged = True
@@ -187,7 +187,7 @@ def _is_interval_settling(job: JobState) -> bool:
     return len(job.speeds.replicated_s) < 2
 
 
-# ---- waiting for replicas -------------------------------------------------------------------------------------
+# ---- waiting for copies -------------------------------------------------------------------------------------
 
 
 def may_follow(job: JobState) -> bool:
@@ -230,7 +230,7 @@ def log_final_summary(job: JobState) -> None:
         return
     if are_awaited(job):
         text = f"the job is ending before step {last.step} is replicated to {_destinations(job, last)}"
-    elif job.speeds.lacks_replicas and _not_yet_durable(job, [last]):
+    elif job.speeds.lacks_copies and _not_yet_durable(job, [last]):
         text = f"step {last.step} could not be replicated completely"
     else:
         return
@@ -238,5 +238,5 @@ def log_final_summary(job: JobState) -> None:
 
 
 def _destinations(job: JobState, record: CheckpointRecord) -> str:
-    nodes = (node for node, shards in job.saves.replicas.items() if any(save == record.save for save, _ in shards))
+    nodes = (node for node, shards in job.saves.copy_orders.items() if any(save == record.save for save, _ in shards))
     return wording.listing(sorted(nodes) or ["other nodes"])

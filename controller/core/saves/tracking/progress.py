@@ -23,8 +23,8 @@ def take(job: JobState, report: SaveReport) -> None:
     """Apply a report that a shard has advanced, is written or has failed. Call this before the ledger applies it."""
     round = job.round
     save = report.save
-    # This is a daemon's report on a replica, which the end of the job also waits for.
-    if (save, report.rank) in job.saves.replicas.get(report.node, ()):
+    # This is a daemon's report on a copy, which the end of the job also waits for.
+    if (save, report.rank) in job.saves.copy_orders.get(report.node, ()):
         if report.event is SaveEvent.PROGRESS:
             restart_end_deadlines(job, save.step)
         return

@@ -72,8 +72,8 @@ def test_a_lost_node_also_costs_the_steps_that_replication_takes(replicated_s, s
     core = measured(SHARDED, settings={**LOCAL, "replication": 1})
     core.job.state.speeds.replicated_s = [replicated_s]
     assert losses(core) == (("local", 20), ("local", steps))
-    core.job.state.speeds.lacks_replicas = True
-    assert risk.assess(core.job.state).awaits_replica
+    core.job.state.speeds.lacks_copies = True
+    assert risk.assess(core.job.state).awaits_replication
 
 
 def test_local_checkpoints_cover_a_node_only_once_one_has_been_replicated():

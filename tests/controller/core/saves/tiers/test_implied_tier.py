@@ -163,7 +163,7 @@ def test_a_spare_that_cannot_store_its_first_replica_turns_the_tier_off(has_work
     if has_worked:
         job.replicated(4)
     save = job.written(8, LOCAL)
-    failure = {"why": "No space left", "failure": ShardFailure.NO_REPLICA_ROOM}
+    failure = {"why": "No space left", "failure": ShardFailure.NO_ROOM_FOR_COPY}
     job.report_saves("n1", job.save_report(save, SaveEvent.FAILED, LOCAL, 0, "host1", **failure))
     assert job.order("n0").is_local_off != has_worked
 

@@ -62,7 +62,7 @@ def lose(core: SavingHarness, agent: str) -> int | None:
 
 
 def copy_all(core: SavingHarness) -> None:
-    while nodes := list(core.state.saves.replicas):
+    while nodes := list(core.state.saves.copy_orders):
         copy(core, *(agent for agent, node in core.nodes.items() if node in nodes))
 
 
@@ -361,7 +361,7 @@ def test_steps_lost_with_a_node_are_logged() -> None:
         Mentions("step 4", "local tier", "rank 1", "back to step 1"),
         Mentions("step 4", "local tier", "ranks 1-2", "no other checkpoint"),
     ]
-    assert core.logged("uncopied") == ["replication=1 needs 2 nodes, and the job has 1: shards get fewer replicas"]
+    assert core.logged("uncopied") == ["replication=1 needs 2 nodes, and the job has 1: shards get fewer copies"]
 
 
 def test_a_partial_checkpoint_found_at_startup_is_logged() -> None:
