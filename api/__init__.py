@@ -68,7 +68,7 @@ __all__ = [
 
 _MODULES = {
     "BadFormat": "checkpoint_io.format.sidecar",
-    "CannotReplay": "worker_runtime.results.step_snapshot",
+    "CannotReplay": "worker_runtime.results.rerun_inputs",
     "Checkpointer": "checkpoint_io.api.interface",
     "ConfigurationError": "protocol.config.rules",
     "InjectedFault": "worker_runtime.rank.commands.chaos",
@@ -144,8 +144,8 @@ if TYPE_CHECKING:
     from perdure.worker_runtime.rank.round import UnknownSection
     from perdure.worker_runtime.rank.steps import Steps
     from perdure.worker_runtime.results.agreement import PeerResultRejected, StepsDiffer, ValuesDiffer
+    from perdure.worker_runtime.results.rerun_inputs import CannotReplay
     from perdure.worker_runtime.results.samples import RepeatedSample
-    from perdure.worker_runtime.results.step_snapshot import CannotReplay
     from perdure.worker_runtime.results.steps import ResultRejected
     from perdure.worker_runtime.training.data.loader import ResumableLoader
     from perdure.worker_runtime.training.job_requests import (

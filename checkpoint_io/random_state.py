@@ -1,4 +1,4 @@
-"""The one snapshot of a process's random number generators, for checkpoints, rounds, loaders and reruns of a step.
+"""The states of a process's random number generators, for checkpoints, rounds, loaders and reruns of a step.
 
 A *stream* is one generator. The global streams are `python`, `numpy`, `torch`, `cuda` for the current GPU, `cuda+N` for
 the GPU N places after it, and `megatron/NAME` for each state of Megatron's RNG tracker. GPUs are numbered relative to
@@ -23,7 +23,7 @@ from .host_random import Streams as Streams
 from .host_random import get_state as get_state
 from .host_random import set_state as set_state
 
-RandomSnapshot = tuple[Any, ...]
+RandomStates = tuple[Any, ...]
 """The states of the `BASIC` streams, and from format 2 on a dict with the other streams and the world size. A
 checkpoint stores it as one value."""
 
@@ -43,7 +43,7 @@ def launched_world_size() -> int:
     return int(os.environ.get("WORLD_SIZE") or 1)
 
 
-def get_random(gpus: Sequence[torch.device] | None = None) -> RandomSnapshot:
+def get_random(gpus: Sequence[torch.device] | None = None) -> RandomStates:
     """Return the state of the global generators. This never creates a CUDA context.
 
     gpus: the GPUs to include. By default the current one, and all others on which random numbers were drawn.
@@ -51,11 +51,11 @@ def get_random(gpus: Sequence[torch.device] | None = None) -> RandomSnapshot:
     streams = host_streams() | _gpu_streams(gpus)
     for name, state in _tracked_states().items():
         streams[f"megatron/{name}"] = state_bytes(state if isinstance(state, torch.Tensor) else state.get_state())
-    return snapshot_of(streams)
+    return states_of(streams)
 
 
-def set_random(snapshot: RandomSnapshot) -> None:
-    set_streams(streams_of(snapshot))
+def set_random(states: RandomStates) -> None:
+    set_streams(streams_of(states))
 
 
 @contextmanager
@@ -68,15 +68,15 @@ def preserved_random() -> Generator[None]:
         set_random(before)
 
 
-def snapshot_of(streams: Mapping[str, Any]) -> RandomSnapshot:
+def states_of(streams: Mapping[str, Any]) -> RandomStates:
     others = {name: state for name, state in streams.items() if name not in BASIC}
     basic = (without_arrays(streams.get(name)) if name == "numpy" else streams.get(name) for name in BASIC)
     return *basic, {"format": FORMAT, "world_size": launched_world_size(), "streams": others}
 
 
-def streams_of(snapshot: RandomSnapshot) -> Streams:
-    streams = {name: state for name, state in zip(BASIC, snapshot, strict=False) if state is not None}
-    for more in snapshot[len(BASIC) :]:
+def streams_of(states: RandomStates) -> Streams:
+    streams = {name: state for name, state in zip(BASIC, states, strict=False) if state is not None}
+    for more in states[len(BASIC) :]:
         require_format("the random state", more["format"], FORMAT, 2)
         streams |= more["streams"]
     return {name: with_arrays(state) if name == "numpy" else state for name, state in streams.items()}
@@ -112,9 +112,9 @@ def _map_states(value: Any, convert: Callable[[Any, type], Any], dtype: type | N
     return value
 
 
-def world_size_of(snapshot: RandomSnapshot) -> int | None:
-    """Return the world size in which a snapshot was taken. Format 1 does not record it."""
-    return snapshot[-1]["world_size"] if len(snapshot) > len(BASIC) else None
+def world_size_of(states: RandomStates) -> int | None:
+    """Return the world size in which the states were taken. Format 1 does not record it."""
+    return states[-1]["world_size"] if len(states) > len(BASIC) else None
 
 
 def basic_streams() -> Streams:

@@ -13,10 +13,18 @@ from msgspec.structs import replace
 from ..protocol.host.host_lists import compress
 from ..protocol.host.text import excerpt, spans
 from ..protocol.names import AgentName
-from ..protocol.reports.stacks import SNAPSHOT_S, AgentStacks, Members, RequestStacks, Stack, StackGroup, StackReport
+from ..protocol.reports.stacks import (
+    SAMPLE_TIMEOUT_S,
+    AgentStacks,
+    Members,
+    RequestStacks,
+    Stack,
+    StackGroup,
+    StackReport,
+)
 from .core.state.roster import AgentRecord, Roster, SlotRecord, has_process
 
-DIGESTS_S = SNAPSHOT_S + 2.0
+DIGESTS_S = SAMPLE_TIMEOUT_S + 2.0
 """How long to wait for the agents' digests. After a failover, this includes the time that they need to reconnect."""
 STACKS_S = 4.0
 """How long to wait for the stacks that are shown."""

@@ -72,8 +72,8 @@ class StackRequests:
         if name not in self._collections:
             roster = self._memory.job.state.roster
             all_threads = self._requests[name].all_threads
-            snapshot = f"{name}/{self._memory.incarnation}"  # one for an earlier controller is out of date
-            self._collections[name] = StackCollection(snapshot, roster, self._clock.now(), all_threads=all_threads)
+            sample = f"{name}/{self._memory.incarnation}"  # one for an earlier controller is out of date
+            self._collections[name] = StackCollection(sample, roster, self._clock.now(), all_threads=all_threads)
             self._changed.set()
         return Answer(name, is_final=False)
 

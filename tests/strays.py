@@ -11,7 +11,7 @@ from contextlib import suppress
 import pytest
 
 from perdure.worker_runtime.agent.processes.reaper import children
-from perdure.worker_runtime.agent.processes.tree import descendants, kill_all, snapshot
+from perdure.worker_runtime.agent.processes.tree import descendants, kill_all, list_processes
 
 from .warm import TemplateProcess
 
@@ -20,7 +20,7 @@ EXIT_S = 60.0
 
 def kill_with_descendants(process: subprocess.Popen) -> None:
     def find():
-        table = snapshot()
+        table = list_processes()
         return [table[pid] for pid in {process.pid, *descendants(table, process.pid)} if pid in table]
 
     if process.poll() is None:  # the pid of a reaped process may belong to another one

@@ -24,7 +24,7 @@ from ...worker_runtime.training.boundary.updates import LongWork, StateParts
 from ...worker_runtime.training.data.resizing import read_entry
 from ...worker_runtime.training.runtime_notes import is_placeholder
 from ...worker_runtime.training.state.framework_changes import ENTRY, FrameworkChanges
-from ...worker_runtime.training.state.random_state import RandomSnapshot, for_this_rank, get_random, set_random
+from ...worker_runtime.training.state.random_state import RandomStates, for_this_rank, get_random, set_random
 from ...worker_runtime.training.state.state import bucket_layouts
 from .changes import trainer_changes
 from .data import TrainerData
@@ -205,7 +205,7 @@ class _TrainerAdapter:
         self._prepared: Any = None
         self._restored: dict[str, Any] | None = None
         """What remains to be restored when the first epoch begins."""
-        self._random: RandomSnapshot | None = None
+        self._random: RandomStates | None = None
         self._is_finished = False
         self._began = time.monotonic()
         self._earlier_s = 0.0
@@ -261,7 +261,7 @@ class _TrainerAdapter:
         }
         return StateParts(self._objects() | {ENTRY: self._changes}, own, shared)
 
-    def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
+    def assemble(self, parts: StateParts, random: RandomStates) -> Mapping[str, Any]:
         objects, own, shared, _ = parts
         state = copy.copy(self._trainer.state)
         state.__dict__.update(shared["state"], log_history=state.log_history[: shared["history_length"]])

@@ -35,7 +35,7 @@ from ...worker_runtime.training.data.resizing import GlobalBatch, read_entry
 from ...worker_runtime.training.small_files import has_flag, set_flag
 from ...worker_runtime.training.state.framework_changes import ENTRY, FrameworkChanges, Values
 from ...worker_runtime.training.state.random_state import (
-    RandomSnapshot,
+    RandomStates,
     for_this_rank,
     get_random,
     preserved_random,
@@ -146,7 +146,7 @@ class _FitAdapter:
         """Set together with `_restored`."""
         self._sums = EpochSums(trainer, training.log)
         self._has_ended = False
-        self._loaders_created: tuple[int, RandomSnapshot] | None = None
+        self._loaders_created: tuple[int, RandomStates] | None = None
         """The epoch and the generators with which `train_dataloader` was last called."""
         self._created_with: Values = {}
         """The numbers that training had changed before that call."""
@@ -221,7 +221,7 @@ class _FitAdapter:
         objects |= self._changes_entry()
         return StateParts(objects, self._data_state(), {"checkpoint": checkpoint, "progress": progress})
 
-    def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
+    def assemble(self, parts: StateParts, random: RandomStates) -> Mapping[str, Any]:
         objects, own, shared, _ = parts
         checkpoint = dict(shared["checkpoint"])
         if not self._is_sharded:

@@ -20,7 +20,7 @@ from ...worker_runtime.training.data.resizing import GlobalBatch, WorldSizeMisma
 from ...worker_runtime.training.job_requests import report_detail
 from ...worker_runtime.training.runtime_notes import timed_restore
 from ...worker_runtime.training.state.framework_changes import ENTRY, FrameworkChanges, LocalFields
-from ...worker_runtime.training.state.random_state import RandomSnapshot, preserved_random
+from ...worker_runtime.training.state.random_state import RandomStates, preserved_random
 from ...worker_runtime.training.state.state import ADDED, state_with
 from .checkpoints import TitanCheckpoints
 from .stream_shards import StreamShards
@@ -235,7 +235,7 @@ class _TitanAdapter:
         }
         return StateParts(objects, {"loader": self._data_state()}, {})
 
-    def assemble(self, parts: StateParts, random: RandomSnapshot) -> dict[str, Any]:
+    def assemble(self, parts: StateParts, random: RandomStates) -> dict[str, Any]:
         state = self._state(parts.objects["models"], parts.objects["others"], RecordedState(parts.own["loader"]))
         state[ADDED]["random"] = RecordedState({"generators": random})
         return state

@@ -275,7 +275,7 @@ class Report(msgspec.Struct, frozen=True, tag="report"):
 
 
 class RankBeat(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A snapshot of the progress of one rank in `round`.
+    """A copy of the progress of one rank in `round`.
 
     step: The last step that the rank pinged, or -1.
     saves: The last SAVES_REMEMBERED calls of `save`, oldest first, each as (saved step, last pinged step). None means

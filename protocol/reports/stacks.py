@@ -1,9 +1,9 @@
 """The messages of `perdure stacks`, from a rank's threads to the report for the operator.
 
 The stacks of 100,000 ranks would be hundreds of megabytes, so the controller asks twice. First each agent takes a
-snapshot of its processes, and replies with a digest per group of equal stacks. Then the controller fetches each stack
+sample of its processes, and replies with a digest per group of equal stacks. Then the controller fetches each stack
 that it will show from one agent. Either message may be lost, so the controller repeats its request, and the agent
-replies from the same snapshot.
+replies from the same sample.
 """
 
 from collections.abc import Iterable, Sequence
@@ -14,8 +14,8 @@ import msgspec
 from ..host.text import ELLIPSIS, printable
 from ..names import Slot
 
-SNAPSHOT_S = 6.0
-"""The longest time that an agent takes for a snapshot."""
+SAMPLE_TIMEOUT_S = 6.0
+"""The longest time that an agent takes for a sample."""
 THREAD_BYTES = 16_384
 """The approximate maximum size of one thread's frames. The middle of a deeper stack is left out."""
 STACK_BYTES = 32_768
@@ -67,7 +67,7 @@ class Stack(msgspec.Struct, frozen=True):
 
 
 class RequestStacks(msgspec.Struct, frozen=True, tag="request_stacks"):
-    """The controller's request to an agent for its snapshot `name`, which the first such request creates.
+    """The controller's request to an agent for its sample `name`, which the first such request creates.
 
     wanted: The digests whose stacks the reply must include.
     """

@@ -11,7 +11,7 @@ from perdure.protocol.host.process_id import ProcessId
 from perdure.protocol.messages.codec import decode_from_controller, encode_body
 from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Done, Hello, SlotPhase, SlotState
 from perdure.protocol.reports.stacks import Call, StackReport, bounded
-from perdure.worker_runtime.agent.stack_snapshots import reply_to, snapshot_of, stack_of
+from perdure.worker_runtime.agent.stack_samples import reply_to, sample_of, stack_of
 
 
 def stack(function, line=1):
@@ -39,7 +39,7 @@ def collect(roster, dump_of, is_lost=lambda agent, request, now: False):
         for agent, request in collection.requests(now):
             if not is_lost(agent, request, now):
                 dumps = {slot: dump_of(record.rank) for slot, record in roster.agents[agent].slots.items()}
-                reply = reply_to(request, snapshot_of("name", {slot: each for slot, each in dumps.items() if each}))
+                reply = reply_to(request, sample_of("name", {slot: each for slot, each in dumps.items() if each}))
                 sent += len(reply.stacks)
                 for _ in range(2):  # a resent request is answered twice
                     collection.receive(agent, reply, now)

@@ -5,7 +5,7 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-from perdure.worker_runtime.agent.processes.tree import descendants, marked, read_entry, send, snapshot
+from perdure.worker_runtime.agent.processes.tree import descendants, list_processes, marked, read_entry, send
 
 Key = tuple[int, int]
 """Pid and start time, which together identify a process even if pids are reused."""
@@ -70,7 +70,7 @@ class Usage:
 
 
 def descendants_of(pid: int) -> set[int]:
-    return descendants(snapshot(), pid)
+    return descendants(list_processes(), pid)
 
 
 def shared_memory() -> set[str]:

@@ -5,7 +5,7 @@ import sys
 import traceback
 from pathlib import Path
 
-from perdure.worker_runtime.agent.processes.tree import snapshot
+from perdure.worker_runtime.agent.processes.tree import list_processes
 
 from . import waiting
 from .bridge.cluster import BridgeCluster
@@ -34,7 +34,7 @@ def main() -> None:
         trial.run(draw_episodes(seed, actions))
     if not history.stuck:
         trial.compare()
-    history.cpu_s = sum(entry.ticks for entry in snapshot().values()) / os.sysconf("SC_CLK_TCK")
+    history.cpu_s = sum(entry.ticks for entry in list_processes().values()) / os.sysconf("SC_CLK_TCK")
     history.save(folder / "history.json")
 
 

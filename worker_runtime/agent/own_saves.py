@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from ...protocol.host.procfs import read_table
 from .machine.hang import RankProgress
-from .processes.tree import descendants, snapshot
+from .processes.tree import descendants, list_processes
 
 SECTION = "checkpointing"
 INTERVAL_S = 5.0
@@ -39,7 +39,7 @@ class OwnSaves:
             for section in page.sections
             if section.name == SECTION and now - section.entered >= INTERVAL_S
         }
-        table = snapshot() if saving else {}
+        table = list_processes() if saving else {}
         before = self._written
         self._written = {pid: io_bytes({pid, *descendants(table, pid)}, "wchar") for pid in saving}
         advanced = [pid for pid in saving.keys() & before if self._written[pid] - before[pid] >= LEAST_BYTES]

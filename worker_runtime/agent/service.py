@@ -77,7 +77,7 @@ from .processes.guarding import keep_guard
 from .processes.reaper import become_subreaper, reaper
 from .progress_reports import ProgressReporter
 from .script_watch import ScriptWatch
-from .stack_snapshots import StackSnapshots
+from .stack_samples import StackSamples
 from .supervisor import RankSupervisor
 
 DELIVERY_S = 2.0
@@ -142,7 +142,7 @@ class Agent:
         self._heartbeats = HeartbeatReader(self._context, self._ranks.processes)
         self._progress = ProgressReporter(self._context, self._ranks.processes)
         self._script = ScriptWatch(self._context, self._ranks.processes)
-        self._stacks: StackSnapshots = StackSnapshots(self._context, self._ranks.processes)
+        self._stacks: StackSamples = StackSamples(self._context, self._ranks.processes)
         self._controllers = ControllerHost(self._context)
         self._daemon = DaemonLink(
             self._ranks.environment.base,

@@ -18,8 +18,8 @@ from .checks import RunResults
 from .device import gpus_of
 from .fsdp import managed_by_fsdp, parameters_of
 from .reading import read
+from .rerun_inputs import MAIN_GRAD
 from .signature import signature
-from .step_snapshot import MAIN_GRAD
 
 MIXER = 0x9E3779B97F4A7C15 - (1 << 64)
 """An odd multiplier that combines the signatures of several microbatches in an order-dependent way."""

@@ -10,8 +10,8 @@ from torch import Tensor, nn
 
 from .determinism import Determinism
 from .outcome import LOCAL_GRADIENT, summed_gradient
+from .rerun_inputs import CannotReplay, Conditions, check_modules
 from .signature import signature
-from .step_snapshot import CannotReplay, Conditions, check_modules
 
 StepResults = Mapping[str, Tensor | float] | Tensor | float | None
 

@@ -39,9 +39,9 @@ from .injection import Injection
 from .loss_scaling import LossScaling
 from .outcome import Recorder, Run
 from .rerun_comparison import PeriodicReruns
+from .rerun_inputs import Batches, CannotReplay, Conditions
 from .signature import local_part
 from .step_faults import StepFaults
-from .step_snapshot import Batches, CannotReplay, Conditions
 
 T = TypeVar("T")
 

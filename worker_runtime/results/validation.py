@@ -93,7 +93,7 @@ class Results:
 
     def run(self, step: int, data: Iterator[T], modules: "tuple[nn.Module, ...]") -> Iterator[Iterator[T]]:
         """Yield the batches of `step` once for each run of the step."""
-        from .step_snapshot import check_modules
+        from .rerun_inputs import check_modules
 
         check_modules("round.replayable(step, data, model)", modules)
         runs = iter((data,)) if self._settings.rerun_mode == "disabled" else self.steps().replay(step, data, modules)

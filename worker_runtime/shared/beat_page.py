@@ -230,7 +230,7 @@ class OpenSection(NamedTuple):
 
 
 class BeatReading(NamedTuple):
-    """A snapshot of a heartbeat page; see the `W_` constants. Timestamps are 0 for "not in this round"."""
+    """A copy of a heartbeat page; see the `W_` constants. Timestamps are 0 for "not in this round"."""
 
     step: int
     """The last pinged step, or -1 before the first ping."""
@@ -473,7 +473,7 @@ class BeatPage:
         self.words[W_DYING] = dying
 
     def read(self) -> BeatReading:
-        """Return a snapshot of the heartbeat page. The rank may write meanwhile, so fields may be one update apart."""
+        """Return a copy of the heartbeat page. The rank may write meanwhile, so fields may be one update apart."""
         words = self.words
         pause_until = words[W_PAUSE_UNTIL]  # read first: the rank sets W_RESUMED before it clears this word
         compiling_ns = words[W_COMPILING]  # likewise, with W_COMPILED

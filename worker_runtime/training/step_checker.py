@@ -7,7 +7,7 @@ import torch
 
 from ...protocol.reports.checked_step import CheckedStep
 from ..results.checks import Rule
-from ..results.step_snapshot import Batches, Conditions, check_modules
+from ..results.rerun_inputs import Batches, Conditions, check_modules
 from ..results.steps import CPU, Inputs
 from ..results.validation import Results
 from ..shared.stderr import print_line

@@ -23,6 +23,7 @@ from ....worker_runtime import Round
 from ....worker_runtime.training.job_requests import configure
 from ....worker_runtime.training.runtime_notes import take_speed_reports
 from ..autograd_graphs import RoundGraphs
+from ..baselines import ConfigBaseline
 from ..checkpoints.origin import current_split, is_evaluation
 from ..checkpoints.save_workers import kill_workers, tracking_workers
 from ..commands import SAVE_NOW, LoopCommands
@@ -31,7 +32,6 @@ from ..features import log_features
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting
 from ..reruns import install_reruns
 from ..settings import adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings, warn_once
-from ..snapshots import ConfigSnapshot
 from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
 from ..world_sizes import allowed_sizes
 from .checkpointing import Bridge, checkpoints_of
@@ -128,7 +128,7 @@ def _run_resiliently(
     fields = TrainingFields({name: getattr(config, name, None) for name in FIELDS}, config.checkpoint.save)
     configure(script_settings(blocks) | sizes | call_checkpoints.settings() | fields.settings())
     first_size = first_world_size()
-    snapshot = ConfigSnapshot(config)
+    baseline = ConfigBaseline(config)
 
     def forget_round() -> None:
         nonlocal latest
@@ -136,7 +136,7 @@ def _run_resiliently(
         if (writer := getattr(latest, "_tensorboard_logger", None)) is not None:
             writer.close()
         latest = state
-        snapshot.restore()
+        baseline.restore()
 
     def pretrain(round: Round) -> None:
         nonlocal latest

@@ -99,7 +99,7 @@ def schedule_async_save(original: Callable[..., Any], *args: Any) -> None:
 def _copy_cpu_tensors(node: Any) -> None:
     """Copy the CPU tensors in the lists of `(item, tensor)` pairs that a request will write.
 
-    Megatron takes its snapshot by moving tensors to the CPU. One that is already there, such as offloaded optimizer
+    Megatron takes its copy by moving tensors to the CPU. One that is already there, such as offloaded optimizer
     state, would be shared with the worker, and training would change it during the write.
     """
     kind = type(node).__name__

@@ -28,6 +28,7 @@ from ....worker_runtime import Round
 from ....worker_runtime.training.job_requests import configure, report_detail
 from ....worker_runtime.training.runtime_notes import current_run, request_relaunch
 from ..autograd_graphs import RoundGraphs
+from ..baselines import ConfigBaseline, GlobalsBaseline
 from ..checkpoints.call import CallCheckpoints, RoundCheckpoints
 from ..checkpoints.origin import BatchSplit, current_split, split_of
 from ..checkpoints.ranks import from_rank_zero
@@ -38,7 +39,6 @@ from ..features import log_features
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting
 from ..reruns import install_reruns
 from ..settings import Blocks, adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings
-from ..snapshots import ConfigSnapshot, GlobalsSnapshot
 from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
 from ..world_sizes import allowed_sizes
 from .checkpointing import MegatronLM, checkpoints_of, is_frozen
@@ -142,7 +142,7 @@ class _Pretraining:
             self.settings |= self._call_checkpoints.settings()
         if global_variable("_GLOBAL_TIMERS") is not None:
             self.settings["restart_mode"] = "process"
-        self._snapshots = GlobalsSnapshot(TRAINING), ConfigSnapshot(self._container)
+        self._baselines = GlobalsBaseline(TRAINING), ConfigBaseline(self._container)
 
     def _size_settings(self, arguments: Any) -> dict[str, int]:
         if self._parsed is None:
@@ -181,11 +181,11 @@ class _Pretraining:
 
     def _restore(self) -> None:
         """Drop the last round's model, to which the configuration and the callbacks' context refer."""
-        for snapshot in self._snapshots:
-            snapshot.restore()
+        for baseline in self._baselines:
+            baseline.restore()
         for name, value in self._context_fields.items():
             setattr(self._callbacks.callback_context, name, value)
-        _renew_queue()  # up to version 0.16, the snapshot has the queue that the first round has used
+        _renew_queue()  # up to version 0.16, the baseline has the queue that the first round has used
 
     def _adopt(self, args: Any, round: Round, progress: LoopProgress, patches: Patches, callbacks: Any) -> None:
         """Write the job's settings into Megatron's options, and patch what the features in use need."""

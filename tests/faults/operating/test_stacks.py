@@ -9,7 +9,7 @@ import pytest
 from perdure.cli.main import main
 from perdure.protocol.reports.position import STOPPED
 from perdure.worker_runtime.agent.processes.locating import find_spy
-from perdure.worker_runtime.agent.stack_snapshots import NO_GIL
+from perdure.worker_runtime.agent.stack_samples import NO_GIL
 
 from ..cluster import kill_controller
 from ..harness import SCRIPT

@@ -79,7 +79,7 @@ def test_each_round_of_an_older_version_gets_a_new_queue(monkeypatch):
     first = saves._async_calls_queue = set()
     monkeypatch.setitem(sys.modules, saves.__name__, saves)
     call = object.__new__(megatron_lm._Pretraining)
-    call._snapshots = [megatron_lm.GlobalsSnapshot(saves.__name__)]
+    call._baselines = [megatron_lm.GlobalsBaseline(saves.__name__)]
     call._context_fields = {}
     call._restore()
     assert saves._async_calls_queue is not first

@@ -14,7 +14,7 @@ import torch
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.reports.model_hash import ModelHash
 from perdure.protocol.settings import Settings
-from perdure.worker_runtime.results.step_snapshot import CannotReplay
+from perdure.worker_runtime.results.rerun_inputs import CannotReplay
 from perdure.worker_runtime.results.validation import Results
 from perdure.worker_runtime.trainers import rerun_state_machine as rerun
 from perdure.worker_runtime.trainers.rerun_state_machine import (

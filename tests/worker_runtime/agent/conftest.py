@@ -14,7 +14,7 @@ import trio
 
 from perdure.worker_runtime.agent.processes.rank_process import RankProcess
 from perdure.worker_runtime.agent.processes.reaper import PR_SET_CHILD_SUBREAPER, become_subreaper, children, reaper
-from perdure.worker_runtime.agent.processes.tree import descendants, kill_all, read_entry, snapshot
+from perdure.worker_runtime.agent.processes.tree import descendants, kill_all, list_processes, read_entry
 
 from ...warm import end_templates
 
@@ -106,7 +106,9 @@ def run() -> Iterator[Callable[..., Any]]:
 
     yield runner
     left = children()
-    kill_all(lambda: [entry for pid in descendants(snapshot(), os.getpid()) if (entry := read_entry(pid)) is not None])
+    kill_all(
+        lambda: [entry for pid in descendants(list_processes(), os.getpid()) if (entry := read_entry(pid)) is not None]
+    )
     while children():  # So that one failure does not become those of the tests after it.
         os.wait()
     assert left == []

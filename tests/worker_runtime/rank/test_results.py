@@ -7,7 +7,7 @@ from perdure.protocol.control.chaos import ChaosKind, PlannedFault, StepFaultRep
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.reports.checked_step import CheckedStep
 from perdure.protocol.settings import Settings
-from perdure.worker_runtime.results.step_snapshot import CannotReplay
+from perdure.worker_runtime.results.rerun_inputs import CannotReplay
 from perdure.worker_runtime.results.validation import Results
 
 WRONG = PlannedFault(1, ChaosKind.WRONG_GRADIENTS, step=30)

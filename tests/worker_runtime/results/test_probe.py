@@ -6,7 +6,7 @@ from torch import Tensor, nn
 
 import perdure
 from perdure.worker_runtime.results.probe import DeterminismReport
-from perdure.worker_runtime.results.step_snapshot import CannotReplay
+from perdure.worker_runtime.results.rerun_inputs import CannotReplay
 
 
 class Step:

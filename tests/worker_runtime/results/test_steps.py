@@ -15,7 +15,7 @@ from perdure.worker_runtime.rank.entry import unsupervised_round
 from perdure.worker_runtime.results.baseline import MIN_VALUES
 from perdure.worker_runtime.results.checks import Rule
 from perdure.worker_runtime.results.determinism import Determinism
-from perdure.worker_runtime.results.step_snapshot import Batches, CannotReplay
+from perdure.worker_runtime.results.rerun_inputs import Batches, CannotReplay
 from perdure.worker_runtime.results.steps import ResultRejected
 
 from .checked_trainer import Trainer, same

@@ -74,7 +74,7 @@ def read_entry(pid: int, thread: str = "") -> ProcessEntry | None:
         return None
 
 
-def snapshot() -> Table:
+def list_processes() -> Table:
     """Return all processes in this pid namespace."""
     found = (read_entry(int(name)) for name in os.listdir("/proc") if name.isdigit())
     return {entry.pid: entry for entry in found if entry is not None}
@@ -86,7 +86,7 @@ class _StartTimes:
     known: dict[tuple[str, int], int] = {}  # `typing` is too large for the guard process
 
 
-def snapshot_since(start: int) -> Table:
+def list_processes_since(start: int) -> Table:
     """Return at least the processes that have started at the clock tick `start` or later.
 
     A large node has thousands of kernel threads, and a restart scans /proc several times for each rank. So an older
@@ -185,7 +185,7 @@ def family(root: ProcessKey, marks: tuple[bytes, ...]) -> list[ProcessEntry]:
     """
     pid, start = root
     subreaper = read_entry(os.getpid())
-    table = snapshot_since(min(start, subreaper.start if subreaper else 0))
+    table = list_processes_since(min(start, subreaper.start if subreaper else 0))
     leader = table.get(pid)
     ours = leader is not None and leader.start == start
     own = {pid, *descendants(table, pid)} if ours else set[int]()
@@ -202,7 +202,7 @@ def family(root: ProcessKey, marks: tuple[bytes, ...]) -> list[ProcessEntry]:
 def marked(marks: tuple[bytes, ...]) -> list[ProcessEntry]:
     """Return all other live processes on this machine that have `marks` in their environment."""
     me = os.getpid()
-    return [e for e in snapshot().values() if e.pid != me and not e.dead and has_marks(e.pid, marks)]
+    return [e for e in list_processes().values() if e.pid != me and not e.dead and has_marks(e.pid, marks)]
 
 
 def is_living(key: ProcessKey) -> bool:

@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from ...rank.rescue.step_state import StepState
 from ...rank.round import Round
-from ..state.random_state import RandomSnapshot, get_random
+from ..state.random_state import RandomStates, get_random
 
 
 class UnrecordableState(TypeError):
@@ -58,7 +58,7 @@ class UpdateSource(Protocol):
         """Return the parts at a step boundary. A call before an update only serves to find modules and replicas."""
         ...
 
-    def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
+    def assemble(self, parts: StateParts, random: RandomStates) -> Mapping[str, Any]:
         """Return the state for a checkpoint. In a rescue, the framework has moved on since `parts`, and has exited."""
         ...
 

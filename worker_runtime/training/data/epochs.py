@@ -61,7 +61,7 @@ class EpochReader:
     """The running epoch of one loader.
 
     Attributes:
-        at: The position, without the parts that `snapshot` collects.
+        at: The position, without the parts that `full_position` collects.
         readers: The number of ranks between which the data is divided, if that is not the world size.
     """
 
@@ -184,7 +184,7 @@ class EpochReader:
         self._pass = None
         self._has_failed = False
 
-    def snapshot(self) -> Position:
+    def full_position(self) -> Position:
         """Return the complete position. The workers' states in it are still pickled."""
         at = self.at
         at = replace(

@@ -230,7 +230,7 @@ class ResumableLoader(HasWorkers, Generic[T]):
         if unused > min(self._lookahead, len(starts)):
             raise ValueError(f"unused={unused} is more than the lookahead or than the batches taken in this epoch")
         again = operations[starts[-unused] if unused else len(operations) - len(self._peeked) :]
-        at = (again[0].before if again else None) or replace(self._reader.snapshot(), epoch=self.epoch)
+        at = (again[0].before if again else None) or replace(self._reader.full_position(), epoch=self.epoch)
         at = replace(
             at,
             generators=self._reader.parts.generators() if again else at.generators,
@@ -340,7 +340,7 @@ class ResumableLoader(HasWorkers, Generic[T]):
             if not records:
                 return operation()
             streams = reader.parts.streams()
-            before = reader.snapshot() if is_read else None
+            before = reader.full_position() if is_read else None
             if before is not None and before.own_state is not None:
                 before = replace(before, own_state=copy.deepcopy(before.own_state))
             result = operation()

@@ -12,7 +12,7 @@ from ...rank.round import Round
 from ..boundary.updates import LongWork, StateParts
 from ..data.resizing import GlobalBatch, is_later_job, log_once
 from ..state.changes import Changes, InitialValues, dict_options
-from ..state.random_state import RandomSnapshot
+from ..state.random_state import RandomStates
 from ..state.state import ADDED, state_with
 from ..state.variable_records import VARIABLES, VariablesEntry
 from ..state.variables import LoopVariables, PassedVariables
@@ -160,7 +160,7 @@ class LoopState:
     def parts(self) -> StateParts:
         return StateParts(self._state, {}, {}, is_complete=True)
 
-    def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
+    def assemble(self, parts: StateParts, random: RandomStates) -> Mapping[str, Any]:
         return parts.objects
 
     def work_after(self, step: int) -> LongWork:

@@ -4,12 +4,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from ....checkpoint_io.random_state import (
-    RandomSnapshot,
+    RandomStates,
     get_random,
     preserved_random,
     seeded_like,
     set_random,
-    snapshot_of,
+    states_of,
     streams_of,
     with_arrays,
     without_arrays,
@@ -20,7 +20,7 @@ from ...rank.process_hooks import current_round
 from ..data.resizing import GLOBAL, seeds_of_new_rank
 
 __all__ = [
-    "RandomSnapshot",
+    "RandomStates",
     "RandomState",
     "for_this_rank",
     "get_random",
@@ -32,14 +32,14 @@ __all__ = [
 ]
 
 
-def for_this_rank(restored: RandomSnapshot) -> RandomSnapshot:
+def for_this_rank(restored: RandomStates) -> RandomStates:
     """Return the generators with which this rank continues. All ranks call this before they set any restored state."""
     round = current_round()
     size = world_size_of(restored) or (round and round.resume and round.resume.world_size)
     if round is None or not size or round.world_size <= size:
         return restored
     saved = streams_of(restored)
-    return snapshot_of(reseeded(saved, seeds_of_new_rank(GLOBAL, size, streams_of(get_random()), saved)))
+    return states_of(reseeded(saved, seeds_of_new_rank(GLOBAL, size, streams_of(get_random()), saved)))
 
 
 class RandomState:

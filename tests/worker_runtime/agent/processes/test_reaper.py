@@ -61,7 +61,7 @@ def test_it_works_as_pid_1() -> None:
     source = """
         import os, secrets, sys, trio
         from perdure.worker_runtime.agent.processes import rank_process as processes, reaper
-        from perdure.worker_runtime.agent.processes.tree import snapshot
+        from perdure.worker_runtime.agent.processes.tree import list_processes
         async def main():
             assert os.getpid() == 1
             reaper.become_subreaper()
@@ -72,7 +72,7 @@ def test_it_works_as_pid_1() -> None:
                 assert await processes.wait_exit(rank) == 6
                 await processes.finish(rank, 0)
                 with trio.fail_after(5):
-                    while len(snapshot()) > 1: await trio.sleep(0.001)
+                    while len(list_processes()) > 1: await trio.sleep(0.001)
                 nursery.cancel_scope.cancel()
             print("clean")
         """

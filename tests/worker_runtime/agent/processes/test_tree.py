@@ -77,8 +77,8 @@ def test_descendants_survive_a_loop_in_the_table() -> None:
 def test_a_scan_skips_an_old_process_but_not_one_that_reuses_its_pid(monkeypatch) -> None:
     pid = os.getpid()
     started = read_entry(pid).start
-    assert pid in tree.snapshot_since(started)
-    assert pid not in tree.snapshot_since(started + 1)
+    assert pid in tree.list_processes_since(started)
+    assert pid not in tree.list_processes_since(started + 1)
     former_directory = (str(pid), os.stat(f"/proc/{pid}").st_ino - 1)
     monkeypatch.setattr(tree._StartTimes, "known", {former_directory: 0})
-    assert pid in tree.snapshot_since(started)
+    assert pid in tree.list_processes_since(started)

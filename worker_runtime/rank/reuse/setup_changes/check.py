@@ -17,8 +17,8 @@ from collections.abc import Mapping
 from copy import copy
 
 from ....cpython.assignments import Assignment
+from .baseline import Difference, Key, Variable
 from .guess import Change, Ending, Role, Setup, guess_role
-from .snapshot import Difference, Key, Variable
 from .values import is_lost
 
 
@@ -54,7 +54,7 @@ class Check:
         change = Change.of(difference, self._setup.place)
         holders = [key for key in variable.ancestors() if key in self._known and not self._known[key].is_put_back]
         if variable.identity in self._setup.inherited or (holders and difference.sizes == (1, 2)):
-            change.began_blank = True  # it has begun to count before a snapshot could see it
+            change.began_blank = True  # it has begun to count before a baseline could see it
         if holders and not change.began_blank:
             self._check_held(self.changes[holders[0]], difference)
             return

@@ -11,8 +11,8 @@ from types import FunctionType
 from typing import Any, NamedTuple
 
 from ....cpython.assignments import Assignment, UserCode
+from .baseline import Baseline, Difference, Key, Variable
 from .parts import ENTRIES, ENVIRONMENT
-from .snapshot import Difference, Key, Snapshot, Variable
 from .values import Missing, Remembered, is_a, is_blank, is_lost
 
 Place = tuple[int, int]
@@ -116,7 +116,7 @@ class Setup(NamedTuple):
     """
 
     differences: Mapping[Key, Difference]
-    result: Snapshot
+    result: Baseline
     code: UserCode
     ending: Ending
     place: Place

@@ -1,4 +1,4 @@
-"""Takes the snapshots around each set-up of one resilient function, and puts values back between its rounds."""
+"""Takes the baselines around each set-up of one resilient function, and puts values back between its rounds."""
 
 from collections.abc import Container, Iterable
 from functools import partial
@@ -7,11 +7,11 @@ from typing import Any
 
 from .....protocol.host.text import first_few
 from ....cpython.assignments import UserCode
+from .baseline import Baseline, Difference, Key, Variable
 from .check import Check
 from .guess import Change, Ending, Place, Role, Setup
 from .own_code import OwnCode
 from .parts import CONTENTS, ENVIRONMENT
-from .snapshot import Difference, Key, Snapshot, Variable
 from .values import Items, Kept, Remembered, is_a, is_lost, is_plain
 
 MAX_NAMES = 8
@@ -34,7 +34,7 @@ class SetupHistory:
         self._changes: dict[Key, Change] = {}
         self._seed: int | None = None
         """torch's seed after the latest set-up that has led to training."""
-        self._result: Snapshot | None = None
+        self._result: Baseline | None = None
         """The variables at the end of the latest set-up."""
         self._displaced: dict[Key, Remembered] = {}
         """The former values of the likely options, in case the set-up does not compute them again."""
@@ -42,7 +42,7 @@ class SetupHistory:
         # The present round.
         self._place: Place = (0, 0)
         self._given: Container[str] = ()
-        self._start: Snapshot | None = None
+        self._start: Baseline | None = None
         self._known: dict[Key, Change] = {}
         self._earlier_seed: int | None = None
 
@@ -58,7 +58,7 @@ class SetupHistory:
         self._note_training()
         self._place = place
         restored = [change.variable for change in list(self._changes.values()) if self._prepare(change)]
-        self._start = Snapshot(self._call, self._own)
+        self._start = Baseline(self._call, self._own)
         self._known = {key: change for key, change in self._changes.items() if self._start.has(change.variable)}
         self._changes = self._known
         self._earlier_seed = self._seed
@@ -107,7 +107,7 @@ class SetupHistory:
         assert self._start is not None
         differences = self._differences(self._start)
         seeds = (self._earlier_seed, seed)
-        result = Snapshot(self._call, self._own)
+        result = Baseline(self._call, self._own)
         code = UserCode(self._start.codes | result.codes)
         setup = Setup(differences, result, code, ending, self._place, is_longer, is_replaceable, self._inherited, seeds)
         found = Check(self._known, setup)
@@ -118,10 +118,10 @@ class SetupHistory:
             self._seed = seed
         return found
 
-    def _differences(self, snapshot: Snapshot) -> dict[Key, Difference]:
+    def _differences(self, baseline: Baseline) -> dict[Key, Difference]:
         return {
             difference.variable.identity: difference
-            for difference in snapshot.differences()
+            for difference in baseline.differences()
             if not self._is_foreign(difference)
         }
 

@@ -297,7 +297,7 @@ def parts_of(value: Any, own: OwnCode) -> list[Part]:
             return [ATTRIBUTES, LINKS]
         return []
     if is_a(value, ModuleType):
-        return []  # the snapshot starts from each of the user's modules
+        return []  # the baseline starts from each of the user's modules
     if _is_generator(value):
         return [GENERATOR_STATE]
     return list(_parts_of_instance(value, own))

@@ -16,10 +16,10 @@ from typing import Any, ClassVar
 
 from .....protocol.host.notes import Warn
 from .....protocol.patching.patches import Patches
+from .baseline import Key
 from .check import Check
 from .guess import Ending, Place
 from .history import SetupHistory, names_of
-from .snapshot import Key
 from .values import is_a
 
 OPTIMIZERS = "torch.optim.optimizer"

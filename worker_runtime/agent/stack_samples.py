@@ -1,4 +1,4 @@
-"""The agent's part in `perdure stacks`: takes a snapshot of its processes' stacks, and groups the equal ones.
+"""The agent's part in `perdure stacks`: takes a sample of its processes' stacks, and groups the equal ones.
 
 The ranks may be healthy, so unlike `processes/locating.py` this never sends a signal: a signal would end the user's
 system calls with EINTR, and its handler could read a frame that is being freed. perdure's thread in the process replies
@@ -23,7 +23,7 @@ from ...protocol.messages.controller_agent import SlotPhase
 from ...protocol.names import Slot
 from ...protocol.reports.position import STOPPED
 from ...protocol.reports.stacks import (
-    SNAPSHOT_S,
+    SAMPLE_TIMEOUT_S,
     AgentStacks,
     Call,
     DumpStacks,
@@ -40,7 +40,7 @@ from .context import AgentContext
 from .processes.locating import ANSWER_S, find_spy, spy_threads
 from .processes.rank_process import Processes, RankProcess
 
-SNAPSHOTS_KEPT = 8
+SAMPLES_KEPT = 8
 SPY_ATTEMPTS = 3
 """py-spy does not pause the process, so it may fail if the stack changes meanwhile."""
 
@@ -60,21 +60,21 @@ Dump = tuple[Stack | None, str]
 """A process's stack if it is known, and the reason if the process did not reply."""
 
 
-class StackSnapshots:
+class StackSamples:
     """Answers the controller's requests for the stacks of `processes`, which the `RankSupervisor` keeps up to date."""
 
     def __init__(self, context: AgentContext, processes: Processes) -> None:
         self._context = context
         self._processes = processes
-        self._snapshots: dict[str, AgentStacks | None] = {}
-        """The latest snapshots by name, with all their stacks. None while a snapshot is being taken."""
+        self._samples: dict[str, AgentStacks | None] = {}
+        """The latest samples by name, with all their stacks. None while a sample is being taken."""
 
     def answer(self, request: RequestStacks) -> None:
-        if request.name not in self._snapshots:
-            self._snapshots[request.name] = None
+        if request.name not in self._samples:
+            self._samples[request.name] = None
             self._context.nursery.start_soon(self._take, request)
-        elif (snapshot := self._snapshots[request.name]) is not None:
-            self._context.link.send_unreliable(reply_to(request, snapshot))
+        elif (sample := self._samples[request.name]) is not None:
+            self._context.link.send_unreliable(reply_to(request, sample))
 
     async def _take(self, request: RequestStacks) -> None:
         dumps: dict[Slot, Dump] = {}
@@ -88,13 +88,13 @@ class StackSnapshots:
         async with trio.open_nursery() as nursery:
             for process in self._processes.values():
                 nursery.start_soon(dump, process)
-        self._snapshots[request.name] = snapshot_of(request.name, dumps)
+        self._samples[request.name] = sample_of(request.name, dumps)
         self.answer(request)
-        for name in [name for name, each in self._snapshots.items() if each is not None][:-SNAPSHOTS_KEPT]:
-            del self._snapshots[name]
+        for name in [name for name, each in self._samples.items() if each is not None][:-SAMPLES_KEPT]:
+            del self._samples[name]
 
     async def _dump(self, process: RankProcess, *, all_threads: bool) -> Dump:
-        deadline = trio.current_time() + SNAPSHOT_S
+        deadline = trio.current_time() + SAMPLE_TIMEOUT_S
         if process.is_exiting():
             return None, ENDED
         local = self._context.machine.slots[process.slot]
@@ -182,7 +182,7 @@ def _is_own(thread: Thread) -> bool:
     return next(files, "").startswith(_PERDURE)
 
 
-def snapshot_of(name: str, dumps: Mapping[Slot, Dump]) -> AgentStacks:
+def sample_of(name: str, dumps: Mapping[Slot, Dump]) -> AgentStacks:
     """Group an agent's processes by stack and trouble."""
     slots: dict[tuple[bytes, str], list[Slot]] = {}
     stacks: dict[bytes, Stack] = {}
@@ -195,7 +195,7 @@ def snapshot_of(name: str, dumps: Mapping[Slot, Dump]) -> AgentStacks:
     return AgentStacks(name, tuple(SlotGroup(*key, tuple(each)) for key, each in slots.items()), stacks)
 
 
-def reply_to(request: RequestStacks, snapshot: AgentStacks) -> AgentStacks:
-    """Return `snapshot` with only the stacks that `request` wants."""
-    stacks = {digest: stack for digest, stack in snapshot.stacks.items() if digest in request.wanted}
-    return replace(snapshot, stacks=stacks)
+def reply_to(request: RequestStacks, sample: AgentStacks) -> AgentStacks:
+    """Return `sample` with only the stacks that `request` wants."""
+    stacks = {digest: stack for digest, stack in sample.stacks.items() if digest in request.wanted}
+    return replace(sample, stacks=stacks)

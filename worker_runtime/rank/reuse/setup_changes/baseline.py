@@ -1,6 +1,6 @@
 """Records the variables that outlive a round, and later finds those that have changed.
 
-A snapshot starts from the training function's call, `sys.argv`, `os.environ` and the user's modules. Its cost does not
+A baseline starts from the training function's call, `sys.argv`, `os.environ` and the user's modules. Its cost does not
 depend on the size of the data: large containers are sampled, the items of long lists are not opened, and each argument
 or global has a limit on the variables below it.
 """
@@ -38,20 +38,20 @@ MAX_OPENED_ITEMS = 32
 ABSENT = Kept(Missing.ABSENT)
 
 Key = tuple[int, Part, Any]
-"""Identifies a variable in all snapshots, as long as its owner lives: the owner's address, the part and the key."""
+"""Identifies a variable in all baselines, as long as its owner lives: the owner's address, the part and the key."""
 
 
 class Owner:
-    """An object that has variables, and their values at the time of the snapshot."""
+    """An object that has variables, and their values at the time of the baseline."""
 
     def __init__(self, value: object, name: str, parent: "Variable | None") -> None:
         self.address = id(value)
         self.name = name
         self.parent = parent
-        """The variable in which the snapshot has first found the object."""
+        """The variable in which the baseline has first found the object."""
         self.reference = Reference(value)
         self.remembered: Remembered = self.reference
-        """Keeps the object alive if it is light, until the snapshot is released."""
+        """Keeps the object alive if it is light, until the baseline is released."""
         self.parts: dict[Part, dict[Any, Remembered]] = {}
         self.is_module = is_a(value, ModuleType)
         self.has_other_entries = False
@@ -117,10 +117,10 @@ class Variable(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """A variable that has changed since a snapshot.
+    """A variable that has changed since a baseline.
 
     Attributes:
-        remembered: What the snapshot has recorded.
+        remembered: What the baseline has recorded.
         before: The value that the script would have read then, or `Missing.LOST`.
         after: The present value. If only one item of a list has changed, both values are those of that item.
         key: The name, key or index by which code would assign the value, or None if it has changed in place.
@@ -154,10 +154,10 @@ class Difference(NamedTuple):
         return abs(self.step) == 1 or (self.step != 0 and self.key is None)
 
 
-class Snapshot:
+class Baseline:
     """The variables that outlive a round, at one moment.
 
-    An object is *light* if it holds only plain values and light objects. The snapshot keeps those alive, so that a
+    An object is *light* if it holds only plain values and light objects. The baseline keeps those alive, so that a
     variable can get one back. They may be filled with tensors later, so call `weaken` before the training begins.
     """
 
@@ -183,7 +183,7 @@ class Snapshot:
             self._add_root(module, ATTRIBUTES, name.removeprefix("__main__"))
 
     def has(self, variable: Variable) -> bool:
-        """Return whether the script can still reach the owner of a variable that an earlier snapshot has found."""
+        """Return whether the script can still reach the owner of a variable that an earlier baseline has found."""
         return self._known(variable.owner.find()) is not None
 
     def is_light(self, value: object) -> bool:
@@ -303,7 +303,7 @@ def _is_light(owner: Owner, value: Any) -> bool:
     if is_a(value, FunctionType):
         return value.__closure__ is None
     if callable(value) or PUBLIC_ATTRIBUTES in owner.parts or owner.has_other_entries:
-        return False  # it refers to more than the snapshot has recorded
+        return False  # it refers to more than the baseline has recorded
     parts = dict(owner.parts)
     if not is_a(value, tuple):
         parts.pop(LINKS, None)  # its class

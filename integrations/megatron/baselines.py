@@ -7,7 +7,7 @@ from types import ModuleType
 from typing import Any, cast
 
 
-class ConfigSnapshot:
+class ConfigBaseline:
     """The contents of trees of dataclasses, namespaces, lists and dicts, which can be restored in place.
 
     The script may hold references into a tree, so it is not replaced by a copy. Other objects are not looked into.
@@ -31,8 +31,8 @@ class ConfigSnapshot:
             container.update(contents) if hasattr(container, "update") else container.extend(contents)
 
 
-class GlobalsSnapshot:
-    """The global variables of a package's imported modules, with the trees of a `ConfigSnapshot` below them.
+class GlobalsBaseline:
+    """The global variables of a package's imported modules, with the trees of a `ConfigBaseline` below them.
 
     Some of Megatron-LM's decide whether a rank enters a collective, so a reused process needs those of a new one.
     Functions, classes and modules are left as they are.
@@ -46,7 +46,7 @@ class GlobalsSnapshot:
             for name, value in vars(module).items():
                 if not name.startswith("__") and not callable(value) and not isinstance(value, ModuleType):
                     self._variables.append((module, name, value))
-        self._trees = ConfigSnapshot(*(value for _, _, value in self._variables))
+        self._trees = ConfigBaseline(*(value for _, _, value in self._variables))
 
     def restore(self) -> None:
         for module, name, value in self._variables:

@@ -1,4 +1,4 @@
-"""Snapshots of the state that a rerun of a step must start from: its batches, RNG state and module buffers."""
+"""Copies of the state that a rerun of a step must start from: its batches, RNG state and module buffers."""
 
 from collections import UserDict
 from collections.abc import Iterable, Iterator, Sequence
@@ -8,7 +8,7 @@ from typing import Generic, TypeVar
 import torch
 from torch import Tensor, nn
 
-from ...checkpoint_io.random_state import RandomSnapshot, get_random, set_random
+from ...checkpoint_io.random_state import RandomStates, get_random, set_random
 from ...checkpoint_io.state.kinds import nested_entries
 from ...protocol.errors import PerdureError
 from .device import gpus_of
@@ -44,7 +44,7 @@ class Batches(Generic[T]):
             raise CannotReplay(f"round.replayable takes an iterator, not a {what}: call iter() before the loop")
         self._data = data
         self._gpus = gpus
-        self._kept: list[tuple[T, list[tuple[Tensor, int]], RandomSnapshot]] = []
+        self._kept: list[tuple[T, list[tuple[Tensor, int]], RandomStates]] = []
         self._at = 0
 
     def __iter__(self) -> Iterator[T]:
@@ -80,7 +80,7 @@ def _tensors(batch: object) -> Iterator[Tensor]:
 
 
 class Conditions:
-    """A snapshot of the RNG state and of the buffers of `modules`."""
+    """A copy of the RNG state and of the buffers of `modules`."""
 
     def __init__(self, modules: Iterable[nn.Module]) -> None:
         # This runs in every step, so avoid `buffers()` and `parameters()`, which take milliseconds for a large model.

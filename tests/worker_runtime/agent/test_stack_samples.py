@@ -1,4 +1,4 @@
-"""An agent's snapshot of a process that does not reply, and what it ignores when it compares stacks."""
+"""An agent's sample of a process that does not reply, and what it ignores when it compares stacks."""
 
 import socket
 import subprocess
@@ -11,10 +11,10 @@ import trio
 
 from perdure.protocol.messages.controller_agent import SlotPhase, SlotState
 from perdure.protocol.reports.stacks import Frame, RequestStacks
-from perdure.worker_runtime.agent import stack_snapshots
+from perdure.worker_runtime.agent import stack_samples
 from perdure.worker_runtime.agent.processes import fork_child, locating
 from perdure.worker_runtime.agent.processes.rank_process import StacksRequest
-from perdure.worker_runtime.agent.stack_snapshots import NO_GIL, NO_SPY, NO_THREAD, StackSnapshots, stack_of
+from perdure.worker_runtime.agent.stack_samples import NO_GIL, NO_SPY, NO_THREAD, StackSamples, stack_of
 from perdure.worker_runtime.rank.link import agent_link
 
 
@@ -40,9 +40,9 @@ def replies(process, phase, *names):
         )
         async with trio.open_nursery() as nursery:
             link = SimpleNamespace(send_unreliable=found.append)
-            snapshots = StackSnapshots(SimpleNamespace(machine=machine, link=link, nursery=nursery), {"n0/0": process})
+            samples = StackSamples(SimpleNamespace(machine=machine, link=link, nursery=nursery), {"n0/0": process})
             for name in names:
-                snapshots.answer(RequestStacks(name, all_threads=False))
+                samples.answer(RequestStacks(name, all_threads=False))
 
     trio.run(ask)
     return [group for reply in found for group in reply.groups]
@@ -50,9 +50,9 @@ def replies(process, phase, *names):
 
 @pytest.fixture
 def without_spy(monkeypatch):
-    for module in (locating, stack_snapshots):
+    for module in (locating, stack_samples):
         monkeypatch.setattr(module, "find_spy", lambda: None)
-    monkeypatch.setattr(stack_snapshots, "ANSWER_S", 0.01)
+    monkeypatch.setattr(stack_samples, "ANSWER_S", 0.01)
 
 
 @pytest.mark.usefixtures("without_spy")
