@@ -124,7 +124,7 @@ class DaemonProcess:
             self.sock.settimeout(max(until - time.monotonic(), 0.001))
             chunk = self.sock.recv(length - len(data))
             if not chunk:
-                raise EOFError(f"the depot has ended with {self.process.poll()}")
+                raise EOFError(f"the daemon has ended with {self.process.poll()}")
             data += chunk
         return data
 

@@ -80,7 +80,7 @@ class SimAgent:
         self._other: list[bytes] = []
         self._machine_alarm = Alarm(self.clock, self._tick)
         self._link_alarm = Alarm(self.clock, self._poke)
-        self._depot = world.new_daemon(self)
+        self._daemon = world.new_daemon(self)
         self._do(self.machine.start(self.clock.now))
         self.clock.after(RECONNECT_S, self._connect)
         self.clock.after(world.settings.heartbeat_interval, self._beat)
@@ -105,8 +105,8 @@ class SimAgent:
                 case Report() | SaveReports() | StopRequest():
                     self.push(action)
                 case OrderDaemon():
-                    if self._depot is not None:
-                        self._depot.order(action.orders)
+                    if self._daemon is not None:
+                        self._daemon.order(action.orders)
                 case Leave():
                     self.clock.say(self, f"leaves: {action.code} {action.reason}")
                     self.left = action

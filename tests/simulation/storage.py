@@ -180,7 +180,7 @@ class Storage:
         return all(agent.process in living for agent in agents)
 
 
-class SimDepot:
+class SimDaemon:
     """One agent's checkpoint daemon. It reports its inventory and executes each order after a separate delay."""
 
     def __init__(self, storage: Storage, agent: SimAgent) -> None:
@@ -224,7 +224,7 @@ class SimDepot:
             case CopyShard():
                 report = self._copy(order)
         self._agent.clock.say(
-            self._agent, f"depot: {report.event.value} {report.save} {report.tier.value} {report.rank}"
+            self._agent, f"daemon: {report.event.value} {report.save} {report.tier.value} {report.rank}"
         )
         self._agent.push(SaveReports((report,)))
 

@@ -20,7 +20,7 @@ from .controllers import SimController
 from .invariants import check_entered, check_job, check_stopped
 from .network import Weather
 from .ranks import Place, SimRank
-from .storage import SimDepot, Storage
+from .storage import SimDaemon, Storage
 
 if TYPE_CHECKING:
     from .wrong_results import WrongResult
@@ -103,8 +103,8 @@ class World:
     def new_storage(self, seed: int) -> Storage | None:
         return Storage(self, seed) if self.settings.save is not None else None
 
-    def new_daemon(self, agent: SimAgent) -> SimDepot | None:
-        return SimDepot(self.storage, agent) if self.storage is not None else None
+    def new_daemon(self, agent: SimAgent) -> SimDaemon | None:
+        return SimDaemon(self.storage, agent) if self.storage is not None else None
 
     def new_rank(self, agent: SimAgent, slot: Slot, generation: int) -> SimRank:
         return SimRank(agent, slot, generation)

@@ -76,9 +76,9 @@ def frozen_sidecar(folder: Path) -> Iterator[Callable[[], None]]:
 
 def test_a_checkpoint_is_committed_and_the_oldest_is_pruned(tmp_path: Path) -> None:
     first, second = written_save(tmp_path, OLD), written_save(tmp_path, SAVE)
-    with DaemonProcess("n0", KEYS, save=tmp_path) as depot:
-        depot.order(DaemonOrders(commit=(first, second)))
-        reported = [depot.reports()[0], depot.reports()[0]]
+    with DaemonProcess("n0", KEYS, save=tmp_path) as daemon:
+        daemon.order(DaemonOrders(commit=(first, second)))
+        reported = [daemon.reports()[0], daemon.reports()[0]]
         assert [(report.save, report.event, report.digest) for report in reported] == [
             (OLD, SaveEvent.COMMITTED, first.digest),
             (SAVE, SaveEvent.COMMITTED, second.digest),
@@ -86,36 +86,36 @@ def test_a_checkpoint_is_committed_and_the_oldest_is_pruned(tmp_path: Path) -> N
         assert reported[0].nbytes == read_manifest(tmp_path / committed_name(100)).nbytes > 0
         assert (tmp_path / TRACKER).read_text() == "200"
         assert not [each for each in verify_save(tmp_path / committed_name(200)) if each.problem]
-        depot.order(DaemonOrders(prune=(Prune(OLD, Tier.DURABLE),)))
-        assert depot.reports() == (SaveReport(OLD, SaveEvent.PRUNED, Tier.DURABLE),)
+        daemon.order(DaemonOrders(prune=(Prune(OLD, Tier.DURABLE),)))
+        assert daemon.reports() == (SaveReport(OLD, SaveEvent.PRUNED, Tier.DURABLE),)
         assert sorted(os.listdir(tmp_path)) == [committed_name(200), TRACKER]
 
 
 def test_a_finished_order_is_repeated_only_if_it_is_given_again(tmp_path: Path) -> None:
     missing = CommitOrder(SAVE, 2, b"0" * 16)
     other = written_save(tmp_path, OLD)
-    with DaemonProcess("n0", KEYS, save=tmp_path) as depot:
-        depot.order(DaemonOrders(commit=(missing,)))
-        (failed,) = depot.reports()
+    with DaemonProcess("n0", KEYS, save=tmp_path) as daemon:
+        daemon.order(DaemonOrders(commit=(missing,)))
+        (failed,) = daemon.reports()
         assert failed.event is SaveEvent.COMMIT_FAILED
         assert saving_name(SAVE) in failed.why
-        depot.order(DaemonOrders(commit=(missing, other)))
-        assert whats(depot.reports()) == [(str(OLD), SaveEvent.COMMITTED)], "the first one has been answered"
-        depot.order(DaemonOrders(commit=(other,)))
-        depot.order(DaemonOrders(commit=(missing, other)))
-        assert whats(depot.reports()) == [(str(SAVE), SaveEvent.COMMIT_FAILED)], "it was withdrawn in between"
-        depot.order(DaemonOrders(commit=(missing, other)), session=2)
-        again = [depot.reports()[0].event, depot.reports()[0].event]
+        daemon.order(DaemonOrders(commit=(missing, other)))
+        assert whats(daemon.reports()) == [(str(OLD), SaveEvent.COMMITTED)], "the first one has been answered"
+        daemon.order(DaemonOrders(commit=(other,)))
+        daemon.order(DaemonOrders(commit=(missing, other)))
+        assert whats(daemon.reports()) == [(str(SAVE), SaveEvent.COMMIT_FAILED)], "it was withdrawn in between"
+        daemon.order(DaemonOrders(commit=(missing, other)), session=2)
+        again = [daemon.reports()[0].event, daemon.reports()[0].event]
         assert again == [SaveEvent.COMMIT_FAILED, SaveEvent.COMMITTED], "a new session knows nothing of earlier answers"
 
 
 def test_the_first_checkpoint_of_a_step_wins(tmp_path: Path) -> None:
     winner, loser = SaveId(100, 0xAB, 1), SaveId(100, 0xAB, 5)
-    with DaemonProcess("n0", KEYS, save=tmp_path) as depot:
-        depot.order(DaemonOrders(commit=(written_save(tmp_path, winner),)))
-        depot.reports()
-        depot.order(DaemonOrders(commit=(written_save(tmp_path, loser),)))
-        assert whats(depot.reports()) == [(str(winner), SaveEvent.COMMITTED), (str(loser), SaveEvent.COMMIT_FAILED)]
+    with DaemonProcess("n0", KEYS, save=tmp_path) as daemon:
+        daemon.order(DaemonOrders(commit=(written_save(tmp_path, winner),)))
+        daemon.reports()
+        daemon.order(DaemonOrders(commit=(written_save(tmp_path, loser),)))
+        assert whats(daemon.reports()) == [(str(winner), SaveEvent.COMMITTED), (str(loser), SaveEvent.COMMIT_FAILED)]
 
 
 @pytest.mark.timed
@@ -124,17 +124,17 @@ def test_a_hung_file_system_times_out_only_its_order(tmp_path: Path) -> None:
     local_save_of(tmp_path / "l", "n0", OLD, [0])
     with (
         frozen_sidecar(tmp_path / "s" / saving_name(SAVE)) as thaw,
-        DaemonProcess("n0", KEYS, save=tmp_path / "s", local=tmp_path / "l", limit_s=3.0, durable=False) as depot,
+        DaemonProcess("n0", KEYS, save=tmp_path / "s", local=tmp_path / "l", limit_s=3.0, durable=False) as daemon,
     ):
-        depot.order(DaemonOrders(commit=(order,), prune=(Prune(OLD, Tier.LOCAL),)))
-        assert depot.reports() == (SaveReport(OLD, SaveEvent.PRUNED, Tier.LOCAL, node="n0"),), "other work goes on"
-        (late,) = depot.reports()
+        daemon.order(DaemonOrders(commit=(order,), prune=(Prune(OLD, Tier.LOCAL),)))
+        assert daemon.reports() == (SaveReport(OLD, SaveEvent.PRUNED, Tier.LOCAL, node="n0"),), "other work goes on"
+        (late,) = daemon.reports()
         assert (late.event, late.why) == (SaveEvent.COMMIT_FAILED, "not done within 3 s (save_timeout)")
-        depot.order(DaemonOrders(commit=(order,)), session=2)
-        (stuck,) = depot.reports()
+        daemon.order(DaemonOrders(commit=(order,)), session=2)
+        (stuck,) = daemon.reports()
         assert "an earlier attempt is still blocked" in stuck.why
         thaw()
-        assert whats(depot.reports()) == [(str(SAVE), SaveEvent.COMMITTED)], "the late commit is still reported"
+        assert whats(daemon.reports()) == [(str(SAVE), SaveEvent.COMMITTED)], "the late commit is still reported"
 
 
 def unreadable(folder: Path) -> Path:
@@ -159,22 +159,22 @@ def test_older_checkpoints_are_reported_after_the_wait_for_an_unreadable_one(tmp
 def test_a_transient_error_is_retried_without_blocking_other_checkpoints(tmp_path: Path) -> None:
     first, second = written_save(tmp_path, OLD), written_save(tmp_path, SAVE)
     there = unreadable(tmp_path / committed_name(100))
-    with DaemonProcess("n0", KEYS, save=tmp_path, durable=False) as depot:
-        depot.order(DaemonOrders(commit=(first, second)))
-        assert whats(depot.reports()) == [(str(SAVE), SaveEvent.COMMITTED)]
-        assert "cannot be read now" in (text := depot.wait_for_message(LogLine).text)
+    with DaemonProcess("n0", KEYS, save=tmp_path, durable=False) as daemon:
+        daemon.order(DaemonOrders(commit=(first, second)))
+        assert whats(daemon.reports()) == [(str(SAVE), SaveEvent.COMMITTED)]
+        assert "cannot be read now" in (text := daemon.wait_for_message(LogLine).text)
         assert text.endswith("; retrying")
         shutil.rmtree(there)
-        assert whats(depot.reports()) == [(str(OLD), SaveEvent.COMMITTED)]
+        assert whats(daemon.reports()) == [(str(OLD), SaveEvent.COMMITTED)]
 
 
 @pytest.mark.timed
 def test_retries_end_at_the_timeout(tmp_path: Path) -> None:
     order = written_save(tmp_path, SAVE)
     unreadable(tmp_path / committed_name(200))
-    with DaemonProcess("n0", KEYS, save=tmp_path, limit_s=3.0, durable=False) as depot:
-        depot.order(DaemonOrders(commit=(order,)))
-        (report,) = depot.reports()
+    with DaemonProcess("n0", KEYS, save=tmp_path, limit_s=3.0, durable=False) as daemon:
+        daemon.order(DaemonOrders(commit=(order,)))
+        (report,) = daemon.reports()
         assert report.event is SaveEvent.COMMIT_FAILED
         assert "cannot be read now" in report.why
 
@@ -182,78 +182,78 @@ def test_retries_end_at_the_timeout(tmp_path: Path) -> None:
 def test_a_withdrawn_order_is_not_retried(tmp_path: Path) -> None:
     order = written_save(tmp_path, SAVE)
     unreadable(tmp_path / committed_name(200))
-    with DaemonProcess("n0", KEYS, save=tmp_path, limit_s=600.0, durable=False) as depot:
-        depot.order(DaemonOrders(commit=(order,)))
-        depot.wait_for_message(LogLine)
-        depot.order()
+    with DaemonProcess("n0", KEYS, save=tmp_path, limit_s=600.0, durable=False) as daemon:
+        daemon.order(DaemonOrders(commit=(order,)))
+        daemon.wait_for_message(LogLine)
+        daemon.order()
         began = time.monotonic()
-        assert depot.finish(60.0) == 0
+        assert daemon.finish(60.0) == 0
         assert time.monotonic() - began < 30, "nothing is left to be done"
 
 
 def test_an_unreadable_newer_checkpoint_fails_no_order(tmp_path: Path) -> None:
     """The only effect is that the tracker file is not updated."""
-    with DaemonProcess("n0", KEYS, save=tmp_path, durable=False) as depot:
-        depot.order(DaemonOrders(commit=(written_save(tmp_path, NEXT),)))
-        depot.reports()
+    with DaemonProcess("n0", KEYS, save=tmp_path, durable=False) as daemon:
+        daemon.order(DaemonOrders(commit=(written_save(tmp_path, NEXT),)))
+        daemon.reports()
         unreadable(tmp_path / committed_name(300))
-        depot.order(DaemonOrders(commit=(written_save(tmp_path, SAVE),)))
-        assert whats(depot.reports()) == [(str(SAVE), SaveEvent.COMMITTED)]
-        assert "may name an older step than 200" in depot.wait_for_message(LogLine).text
+        daemon.order(DaemonOrders(commit=(written_save(tmp_path, SAVE),)))
+        assert whats(daemon.reports()) == [(str(SAVE), SaveEvent.COMMITTED)]
+        assert "may name an older step than 200" in daemon.wait_for_message(LogLine).text
         (tmp_path / TRACKER).write_text("200")
-        depot.order(DaemonOrders(prune=(Prune(SAVE, Tier.DURABLE),)))
-        assert whats(depot.reports()) == [(str(SAVE), SaveEvent.PRUNED)]
-        assert "may still name step 200, which is deleted" in depot.wait_for_message(LogLine).text
+        daemon.order(DaemonOrders(prune=(Prune(SAVE, Tier.DURABLE),)))
+        assert whats(daemon.reports()) == [(str(SAVE), SaveEvent.PRUNED)]
+        assert "may still name step 200, which is deleted" in daemon.wait_for_message(LogLine).text
 
 
 def test_the_daemon_exits_promptly_despite_a_hung_file_system(tmp_path: Path) -> None:
     order = written_save(tmp_path, SAVE)
     with (
         frozen_sidecar(tmp_path / saving_name(SAVE)),
-        DaemonProcess("n0", KEYS, save=tmp_path, durable=False) as depot,
+        DaemonProcess("n0", KEYS, save=tmp_path, durable=False) as daemon,
     ):
-        depot.order()
-        depot.wait_for_message(FoundSaves)  # so that the time for the exit does not include the start
-        depot.order(DaemonOrders(commit=(order,)))
-        assert depot.finish(0.3) == 0
+        daemon.order()
+        daemon.wait_for_message(FoundSaves)  # so that the time for the exit does not include the start
+        daemon.order(DaemonOrders(commit=(order,)))
+        assert daemon.finish(0.3) == 0
 
 
 def test_ordered_commits_finish_at_the_end_of_the_job(tmp_path: Path) -> None:
     orders = tuple(written_save(tmp_path, SaveId(step, 0xAB, 1)) for step in (100, 200, 300))
-    with DaemonProcess("n0", KEYS, save=tmp_path, durable=False) as depot:
-        depot.order(DaemonOrders(commit=orders))
-        assert depot.finish(20.0) == 0
-        reported = [depot.reports()[0].event for _ in orders]
+    with DaemonProcess("n0", KEYS, save=tmp_path, durable=False) as daemon:
+        daemon.order(DaemonOrders(commit=orders))
+        assert daemon.finish(20.0) == 0
+        reported = [daemon.reports()[0].event for _ in orders]
     assert reported == [SaveEvent.COMMITTED] * 3
     assert (tmp_path / TRACKER).read_text() == "300"
 
 
 def test_the_daemon_exits_with_the_agent_and_ignores_stop_signals(tmp_path: Path) -> None:
-    with DaemonProcess("n0", KEYS, local=tmp_path) as depot:
-        assert depot.address.startswith("tcp://127.0.0.1:")
+    with DaemonProcess("n0", KEYS, local=tmp_path) as daemon:
+        assert daemon.address.startswith("tcp://127.0.0.1:")
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            os.kill(depot.process.pid, number)
-        depot.order(session=2)
-        depot.wait_for_message(FoundSaves)
-        assert os.getpriority(os.PRIO_PROCESS, depot.process.pid) == min(os.getpriority(os.PRIO_PROCESS, 0) + 10, 19)
-        depot.sock.close()
-        assert depot.process.wait(120) == 0
+            os.kill(daemon.process.pid, number)
+        daemon.order(session=2)
+        daemon.wait_for_message(FoundSaves)
+        assert os.getpriority(os.PRIO_PROCESS, daemon.process.pid) == min(os.getpriority(os.PRIO_PROCESS, 0) + 10, 19)
+        daemon.sock.close()
+        assert daemon.process.wait(120) == 0
 
 
 def test_inventory_of_both_tiers(tmp_path: Path) -> None:
     save, local = tmp_path / "s", tmp_path / "l"
-    with DaemonProcess("n0", KEYS, save=save) as depot:
-        depot.order(DaemonOrders(commit=(written_save(save, OLD), written_save(save, SAVE))))
-        depot.reports()
-        depot.reports()
+    with DaemonProcess("n0", KEYS, save=save) as daemon:
+        daemon.order(DaemonOrders(commit=(written_save(save, OLD), written_save(save, SAVE))))
+        daemon.reports()
+        daemon.reports()
     flip_bit(save / committed_name(200) / sidecar_name(1), 999)
     folder = local_save_of(local, "n0", NEXT, [0, 1])
     mark_bad(folder, "for a test", 1)
     (local / "n0" / f"{TRASH}1").mkdir()
     (folder / f"{TEMPORARY}left").touch()
-    with DaemonProcess("n0", KEYS, save=save, local=local) as depot:
-        depot.order()
-        here = depot.wait_for_message(FoundSaves)
+    with DaemonProcess("n0", KEYS, save=save, local=local) as daemon:
+        daemon.order()
+        here = daemon.wait_for_message(FoundSaves)
         assert [(report.save, report.rank, report.event, report.node) for report in here.reports] == [
             (NEXT, 0, SaveEvent.WRITTEN, "n0"),
             (NEXT, 1, SaveEvent.BAD, "n0"),
@@ -264,27 +264,27 @@ def test_inventory_of_both_tiers(tmp_path: Path) -> None:
         assert sorted(os.listdir(local / "n0")) == [local_name(NEXT)]
         assert not list(folder.glob(f"{TEMPORARY}*"))
         shutil.rmtree(folder)
-        depot.order(session=2)
-        assert whats(depot.wait_for_message(FoundSaves).reports) == [
+        daemon.order(session=2)
+        assert whats(daemon.wait_for_message(FoundSaves).reports) == [
             (str(SAVE), SaveEvent.BAD),
             (str(OLD), SaveEvent.COMMITTED),
         ], "it looks again"
 
 
 def test_a_checkpoint_that_starts_during_a_scan_is_kept(tmp_path: Path) -> None:
-    with DaemonProcess("n0", KEYS, save=tmp_path) as depot:
-        depot.order(DaemonOrders(commit=(written_save(tmp_path, OLD),)))
-        depot.reports()
-        depot.wait_for_message(FoundSaves)
+    with DaemonProcess("n0", KEYS, save=tmp_path) as daemon:
+        daemon.order(DaemonOrders(commit=(written_save(tmp_path, OLD),)))
+        daemon.reports()
+        daemon.wait_for_message(FoundSaves)
         with frozen_sidecar(tmp_path / committed_name(100)) as thaw:
-            depot.order(session=2)
+            daemon.order(session=2)
             looking = os.open(
                 tmp_path / committed_name(100) / sidecar_name(1), os.O_WRONLY
             )  # returns once the daemon reads
             written_save(tmp_path, SAVE)
             thaw()
             os.close(looking)
-        assert whats(depot.wait_for_message(FoundSaves).reports) == [(str(OLD), SaveEvent.COMMITTED)]
+        assert whats(daemon.wait_for_message(FoundSaves).reports) == [(str(OLD), SaveEvent.COMMITTED)]
         assert len(os.listdir(tmp_path / saving_name(SAVE))) == 5
 
 
@@ -296,9 +296,9 @@ def test_inventory_of_uncommitted_checkpoints(tmp_path: Path) -> None:
     written_save(tmp_path, NEXT)
     (tmp_path / saving_name(NEXT) / sidecar_name(1)).unlink()
     (tmp_path / saving_name(NEXT) / sidecar_name(1)).mkdir()
-    with DaemonProcess("n0", KEYS, save=tmp_path) as depot:
-        depot.order()
-        left, *shards = depot.wait_for_message(FoundSaves).reports
+    with DaemonProcess("n0", KEYS, save=tmp_path) as daemon:
+        daemon.order()
+        left, *shards = daemon.wait_for_message(FoundSaves).reports
     assert [(shard.save, shard.event, shard.rank, shard.world_size) for shard in shards] == [
         (SAVE, SaveEvent.WRITTEN, rank, 2) for rank in (0, 1)
     ]
@@ -309,14 +309,14 @@ def test_inventory_of_uncommitted_checkpoints(tmp_path: Path) -> None:
 
 def test_the_newest_complete_checkpoint_of_an_uncommitted_step_is_chosen(tmp_path: Path) -> None:
     of_200, newer = SaveId(200, 0xAA, 7), SaveId(100, 0xAB, 3)
-    with DaemonProcess("n0", KEYS, save=tmp_path) as depot:
-        depot.order(DaemonOrders(commit=(written_save(tmp_path, SAVE),)))
-        depot.reports()
-        depot.wait_for_message(FoundSaves)
+    with DaemonProcess("n0", KEYS, save=tmp_path) as daemon:
+        daemon.order(DaemonOrders(commit=(written_save(tmp_path, SAVE),)))
+        daemon.reports()
+        daemon.wait_for_message(FoundSaves)
         for save in (of_200, OLD, newer):
             written_save(tmp_path, save)
-        depot.order(session=2)
-        found = {(report.save, report.event) for report in depot.wait_for_message(FoundSaves).reports}
+        daemon.order(session=2)
+        found = {(report.save, report.event) for report in daemon.wait_for_message(FoundSaves).reports}
     assert found == {
         (SAVE, SaveEvent.COMMITTED),
         (of_200, SaveEvent.COMMIT_FAILED),
@@ -328,13 +328,13 @@ def test_the_newest_complete_checkpoint_of_an_uncommitted_step_is_chosen(tmp_pat
 def test_a_complete_checkpoint_newer_than_the_committed_one_is_chosen(tmp_path: Path) -> None:
     """A later job resumed from an older step, and was killed before it could commit its checkpoint of this step."""
     later = SaveId(100, 0xAC, 0)
-    with DaemonProcess("n0", KEYS, save=tmp_path) as depot:
-        depot.order(DaemonOrders(commit=(written_save(tmp_path, OLD),)))
-        depot.reports()
-        depot.wait_for_message(FoundSaves)
+    with DaemonProcess("n0", KEYS, save=tmp_path) as daemon:
+        daemon.order(DaemonOrders(commit=(written_save(tmp_path, OLD),)))
+        daemon.reports()
+        daemon.wait_for_message(FoundSaves)
         written_save(tmp_path, later)
-        depot.order(session=2)
-        reported = [(report.save, report.event) for report in depot.wait_for_message(FoundSaves).reports]
+        daemon.order(session=2)
+        reported = [(report.save, report.event) for report in daemon.wait_for_message(FoundSaves).reports]
     assert reported == [(OLD, SaveEvent.COMMITTED), (later, SaveEvent.WRITTEN), (later, SaveEvent.WRITTEN)]
 
 
@@ -349,10 +349,10 @@ def test_committed_checkpoints_are_reported_first_and_the_last_message_is_flagge
 
 
 def test_only_some_daemons_scan_the_durable_tier(tmp_path: Path) -> None:
-    with DaemonProcess("n7", KEYS, save=tmp_path, durable=False) as depot:
-        depot.order(DaemonOrders(commit=(CommitOrder(SAVE, 1, b""),)))
-        depot.wait_for_message(SaveReports)
-        assert depot.wait_for_message(FoundSaves).reports == ()
+    with DaemonProcess("n7", KEYS, save=tmp_path, durable=False) as daemon:
+        daemon.order(DaemonOrders(commit=(CommitOrder(SAVE, 1, b""),)))
+        daemon.wait_for_message(SaveReports)
+        assert daemon.wait_for_message(FoundSaves).reports == ()
 
 
 def test_a_shard_is_replicated_between_daemons(tmp_path: Path) -> None:
@@ -428,17 +428,17 @@ def test_a_failed_transfer_reports_why_and_leaves_no_files(tmp_path: Path, harm:
 
 
 def test_a_tier_that_the_job_does_not_have(tmp_path: Path) -> None:
-    with DaemonProcess("n0", KEYS, local=tmp_path) as depot:
-        depot.order(DaemonOrders(commit=(CommitOrder(SAVE, 1, b""),)))
-        assert "its setting save is off" in depot.reports()[0].why
+    with DaemonProcess("n0", KEYS, local=tmp_path) as daemon:
+        daemon.order(DaemonOrders(commit=(CommitOrder(SAVE, 1, b""),)))
+        assert "its setting save is off" in daemon.reports()[0].why
 
 
 def test_a_failed_deletion_is_logged(tmp_path: Path) -> None:
     """A regular file is in place of the tier's directory."""
     (tmp_path / "s").touch()
-    with DaemonProcess("n0", KEYS, save=tmp_path / "s", durable=False) as depot:
-        depot.order(DaemonOrders(prune=(Prune(SAVE, Tier.DURABLE),)))
-        line = depot.wait_for_message(LogLine)
+    with DaemonProcess("n0", KEYS, save=tmp_path / "s", durable=False) as daemon:
+        daemon.order(DaemonOrders(prune=(Prune(SAVE, Tier.DURABLE),)))
+        line = daemon.wait_for_message(LogLine)
     assert line.level == "warning"
     assert line.text.startswith(f"checkpoint daemon: cannot delete {SAVE} from the durable tier: ")
 
@@ -447,19 +447,19 @@ def test_no_inventory_is_sent_until_the_durable_tier_is_readable(tmp_path: Path)
     """An empty inventory would start the job from step 0."""
     save = tmp_path / "s"
     save.touch()
-    with DaemonProcess("n0", KEYS, save=save, local=tmp_path / "l") as depot:
-        depot.order()
-        assert str(save) in depot.wait_for_message(LogLine).text
+    with DaemonProcess("n0", KEYS, save=save, local=tmp_path / "l") as daemon:
+        daemon.order()
+        assert str(save) in daemon.wait_for_message(LogLine).text
         save.unlink()
         with DaemonProcess("n1", KEYS, save=save, durable=False) as other:
             other.order(DaemonOrders(commit=(written_save(save, OLD),)))
             other.reports()
         until = time.monotonic() + 20
         # The daemon may have scanned after the directory appeared but before its contents did.
-        while (found := whats(depot.wait_for_message(FoundSaves).reports)) != [(str(OLD), SaveEvent.COMMITTED)]:
+        while (found := whats(daemon.wait_for_message(FoundSaves).reports)) != [(str(OLD), SaveEvent.COMMITTED)]:
             assert found in ([], [(str(OLD), SaveEvent.COMMIT_FAILED)], [(str(OLD), SaveEvent.WRITTEN)] * 2)
             assert time.monotonic() < until
-            depot.order(session=2)
+            daemon.order(session=2)
 
 
 def test_a_large_inventory_is_split_into_messages() -> None:

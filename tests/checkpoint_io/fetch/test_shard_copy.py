@@ -44,7 +44,7 @@ KEYS = new_keys()
 
 
 @pytest.fixture
-def depot(tmp_path: Path) -> Iterator[DaemonProcess]:
+def daemon(tmp_path: Path) -> Iterator[DaemonProcess]:
     """The checkpoint daemon of node n0, which has shard 1 of SAVE."""
     local_save_of(tmp_path / "a", "n0", SAVE, [1])
     with DaemonProcess("n0", KEYS, local=tmp_path / "a") as process:
@@ -62,9 +62,9 @@ def names_in(folder: Path) -> list[str]:
     return sorted(os.listdir(folder)) if folder.exists() else []
 
 
-def test_a_shard_is_fetched_completely(depot: DaemonProcess, tmp_path: Path) -> None:
+def test_a_shard_is_fetched_completely(daemon: DaemonProcess, tmp_path: Path) -> None:
     into = home(tmp_path) / local_name(SAVE)
-    assert fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
+    assert fetch_shard(daemon.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
     for name in (data_name(1, 0), sidecar_name(1)):
         assert (into / name).read_bytes() == (tmp_path / "a" / "n0" / local_name(SAVE) / name).read_bytes()
     assert len(names_in(into)) == 2
@@ -76,34 +76,34 @@ def test_every_size(tmp_path: Path, size: int) -> None:
     data = random.Random(size).randbytes(size)
     write_shard(tmp_path / "a" / "n0" / local_name(SAVE), SAVE, 0, 1, [], data, b"values")
     into = home(tmp_path) / local_name(SAVE)
-    with DaemonProcess("n0", KEYS, local=tmp_path / "a") as depot:
-        assert fetch_shard(depot.address, KEYS, SAVE, 0, home(tmp_path), 20.0) == size + 6
+    with DaemonProcess("n0", KEYS, local=tmp_path / "a") as daemon:
+        assert fetch_shard(daemon.address, KEYS, SAVE, 0, home(tmp_path), 20.0) == size + 6
     assert (into / data_name(0, 0)).read_bytes() == data
     assert (into / data_name(0, 1)).read_bytes() == b"values"
 
 
 @pytest.mark.parametrize("name", [data_name(1, 0), sidecar_name(1)])
-def test_one_flipped_bit_is_found_and_nothing_is_left(depot: DaemonProcess, tmp_path: Path, name: str) -> None:
+def test_one_flipped_bit_is_found_and_nothing_is_left(daemon: DaemonProcess, tmp_path: Path, name: str) -> None:
     flip_bit(tmp_path / "a" / "n0" / local_name(SAVE) / name, 777)
     into = home(tmp_path) / local_name(SAVE)
     with pytest.raises(
         FetchError, match=r"shard 1 of step 150 .* from the checkpoint daemon at tcp://127\.0\.0\.1:\d+: "
     ):
-        fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0)
+        fetch_shard(daemon.address, KEYS, SAVE, 1, home(tmp_path), 20.0)
     assert names_in(into) == []
 
 
-def test_a_shorter_file_is_found(depot: DaemonProcess, tmp_path: Path) -> None:
+def test_a_shorter_file_is_found(daemon: DaemonProcess, tmp_path: Path) -> None:
     os.truncate(tmp_path / "a" / "n0" / local_name(SAVE) / data_name(1, 0), 4000)
     with pytest.raises(FetchError, match="file 0 has 4000 bytes there, 4096 were expected"):
-        fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0)
+        fetch_shard(daemon.address, KEYS, SAVE, 1, home(tmp_path), 20.0)
 
 
-def test_a_missing_shard_is_an_error(depot: DaemonProcess, tmp_path: Path) -> None:
+def test_a_missing_shard_is_an_error(daemon: DaemonProcess, tmp_path: Path) -> None:
     with pytest.raises(FetchError, match="No such file"):
-        fetch_shard(depot.address, KEYS, SAVE, 0, home(tmp_path), 20.0)
+        fetch_shard(daemon.address, KEYS, SAVE, 0, home(tmp_path), 20.0)
     with pytest.raises(FetchError, match="No such file"):
-        fetch_shard(depot.address, KEYS, SaveId(151, 0xAB, 2), 1, home(tmp_path), 20.0)
+        fetch_shard(daemon.address, KEYS, SaveId(151, 0xAB, 2), 1, home(tmp_path), 20.0)
 
 
 STRANGER = new_keys()
@@ -112,19 +112,19 @@ STRANGER = new_keys()
 @pytest.mark.parametrize(
     "keys", [STRANGER, JobKeys(KEYS.server_public, "", STRANGER.client_public, STRANGER.client_secret), None]
 )
-def test_a_client_without_the_job_keys_is_refused(depot: DaemonProcess, tmp_path: Path, keys: JobKeys | None) -> None:
+def test_a_client_without_the_job_keys_is_refused(daemon: DaemonProcess, tmp_path: Path, keys: JobKeys | None) -> None:
     started = time.monotonic()
     with pytest.raises(
         FetchError, match=r"this job's key|not a checkpoint daemon of this job|during the handshake|connection is lost"
     ):
-        fetch_shard(depot.address, keys, SAVE, 1, home(tmp_path), 15.0)
+        fetch_shard(daemon.address, keys, SAVE, 1, home(tmp_path), 15.0)
     assert time.monotonic() - started < 10
 
 
 def test_a_job_in_plain_text(tmp_path: Path) -> None:
     local_save_of(tmp_path / "a", "n0", SAVE, [1])
-    with DaemonProcess("n0", None, local=tmp_path / "a") as depot:
-        assert fetch_shard(depot.address, None, SAVE, 1, home(tmp_path), 20.0) == 4096
+    with DaemonProcess("n0", None, local=tmp_path / "a") as daemon:
+        assert fetch_shard(daemon.address, None, SAVE, 1, home(tmp_path), 20.0) == 4096
 
 
 def test_a_refused_connection_is_an_error(tmp_path: Path) -> None:
@@ -137,26 +137,26 @@ def test_a_refused_connection_is_an_error(tmp_path: Path) -> None:
         fetch_shard("nonsense", KEYS, SAVE, 1, tmp_path, 20.0)
 
 
-def test_a_suspended_daemon_times_out(depot: DaemonProcess, tmp_path: Path) -> None:
-    address = depot.address
-    depot.stop()
+def test_a_suspended_daemon_times_out(daemon: DaemonProcess, tmp_path: Path) -> None:
+    address = daemon.address
+    daemon.stop()
     try:
         started = time.monotonic()
         with pytest.raises(FetchError, match=f"{address}: the transfer timed out"):
             fetch_shard(address, KEYS, SAVE, 1, tmp_path, 0.5)
         assert time.monotonic() - started < 10
     finally:
-        depot.go_on()
+        daemon.go_on()
 
 
-def test_a_killed_daemon_fails_the_transfer_and_nothing_is_left(depot, tmp_path):
+def test_a_killed_daemon_fails_the_transfer_and_nothing_is_left(daemon, tmp_path):
     def kill(_):
-        depot.process.kill()
-        depot.process.wait()
+        daemon.process.kill()
+        daemon.process.wait()
 
     write_shard(tmp_path / "a" / "n0" / local_name(SAVE), SAVE, 3, 4, [], bytes(CHUNK + 1))
     with pytest.raises(FetchError, match="the connection"):
-        fetch_shard(depot.address, KEYS, SAVE, 3, home(tmp_path), 20.0, on_progress=kill)
+        fetch_shard(daemon.address, KEYS, SAVE, 3, home(tmp_path), 20.0, on_progress=kill)
     assert names_in(home(tmp_path)) == []
 
 
@@ -167,14 +167,14 @@ def test_an_idle_daemon_loads_nothing_heavy() -> None:
     assert done.stdout.strip() == "set()"
 
 
-def test_a_full_disk_leaves_nothing(depot: DaemonProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_leaves_nothing(daemon: DaemonProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every write to /dev/full fails."""
     full = os.open("/dev/full", os.O_WRONLY)
     monkeypatch.setattr(fetch, "write_all", lambda descriptor, data: write_all(full, data))
     into = home(tmp_path) / local_name(SAVE)
     try:
         with pytest.raises(FetchError, match="No space left on device"):
-            fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0)
+            fetch_shard(daemon.address, KEYS, SAVE, 1, home(tmp_path), 20.0)
     finally:
         os.close(full)
     assert names_in(into) == []
@@ -193,7 +193,7 @@ def test_a_sweep_removes_abandoned_files_and_keeps_active_ones(tmp_path: Path) -
 
 
 def test_a_sweep_that_meets_a_file_before_its_lock_harms_nothing(
-    depot: DaemonProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    daemon: DaemonProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node scans its directory while it is replicating a shard into it."""
     swept: list[int] = []
@@ -205,7 +205,7 @@ def test_a_sweep_that_meets_a_file_before_its_lock_harms_nothing(
         fcntl.flock(descriptor, operation)
 
     monkeypatch.setattr(fetch, "fcntl", SimpleNamespace(**{**vars(fcntl), "flock": flock}))
-    assert fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
+    assert fetch_shard(daemon.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
     assert swept == [1]
     assert [found.usable for found in scan_local(tmp_path / "b", "n1")] == [True]
 
@@ -223,7 +223,7 @@ def test_a_failed_transfer_does_not_remove_the_directory_of_another(tmp_path: Pa
 # ---- what a client may ask ------------------------------------------------------------------------------------
 
 
-def test_no_request_reaches_another_file(depot: DaemonProcess, tmp_path: Path) -> None:
+def test_no_request_reaches_another_file(daemon: DaemonProcess, tmp_path: Path) -> None:
     """A request contains no path, and anything that could redirect one is refused."""
     node = tmp_path / "a" / "n0"
     secret = tmp_path / "secret"
@@ -234,7 +234,7 @@ def test_no_request_reaches_another_file(depot: DaemonProcess, tmp_path: Path) -
     (folder / data_name(9, 0)).mkdir()
     (node / local_name(SaveId(1, 1, 1))).symlink_to(tmp_path)
     (file,) = read_sidecar(folder, 1).sidecar.files
-    with closing(Connection(depot.address, KEYS)) as connection:
+    with closing(Connection(daemon.address, KEYS)) as connection:
 
         def read(save=SAVE, rank=1, number=0, offsets=(0,)):
             parts = [(at, memoryview(bytearray(100))) for at in offsets]
@@ -259,14 +259,14 @@ def test_no_request_reaches_another_file(depot: DaemonProcess, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("has_certificate", [False, True])
-def test_the_daemon_checks_a_client_that_does_not_check_it(depot, has_certificate):
+def test_the_daemon_checks_a_client_that_does_not_check_it(daemon, has_certificate):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if has_certificate:
         context = tls_context(new_keys(), is_server=False)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     reply = b""
-    with context.wrap_socket(socket.create_connection(split_address(depot.address), 60)) as end:
+    with context.wrap_socket(socket.create_connection(split_address(daemon.address), 60)) as end:
         assert end.version() == "TLSv1.3"
         with suppress(ssl.SSLError, ConnectionError):
             end.sendall(framed(ReadSidecar(ShardName(SAVE, 1))))
@@ -274,18 +274,18 @@ def test_the_daemon_checks_a_client_that_does_not_check_it(depot, has_certificat
     assert reply == b""
 
 
-def test_idle_connections_do_not_keep_a_reader_out(depot, tmp_path):
+def test_idle_connections_do_not_keep_a_reader_out(daemon, tmp_path):
     with ExitStack() as stack:
-        target = split_address(depot.address)
+        target = split_address(daemon.address)
         idle = [stack.enter_context(socket.create_connection(target, 60)) for _ in range(HANDSHAKES + 10)]
         stalled = stack.enter_context(tls_context(KEYS, is_server=False).wrap_socket(idle[-1]))
         stalled.sendall(LENGTH.pack(100))
-        assert fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
+        assert fetch_shard(daemon.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
         assert idle[0].recv(1) == b""
 
 
-def test_a_daemon_on_all_addresses_is_reached_by_name_and_over_ipv6(depot, tmp_path):
-    _, port = split_address(depot.address)
+def test_a_daemon_on_all_addresses_is_reached_by_name_and_over_ipv6(daemon, tmp_path):
+    _, port = split_address(daemon.address)
     assert fetch_shard(f"tcp://localhost:{port}", KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
@@ -294,23 +294,23 @@ def test_a_daemon_on_all_addresses_is_reached_by_name_and_over_ipv6(depot, tmp_p
     assert fetch_shard(f"tcp://[::1]:{port}", KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
 
 
-def test_a_replica_on_tmpfs_leaves_the_headroom_that_a_restore_may_use(depot, tmp_path, monkeypatch):
+def test_a_replica_on_tmpfs_leaves_the_headroom_that_a_restore_may_use(daemon, tmp_path, monkeypatch):
     memory = SimpleNamespace(nbytes=8192, total=1 << 30, where="the cgroup")
     monkeypatch.setattr(fetch, "mount_of", lambda path: SimpleNamespace(kind="tmpfs"))
     monkeypatch.setattr(memory_budget, "room", lambda: memory)
     monkeypatch.setattr(memory_budget, "LEAST_FREE", 1024)
     with pytest.raises(FetchError, match="tmpfs uses memory"):
-        fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0, is_optional=True)
+        fetch_shard(daemon.address, KEYS, SAVE, 1, home(tmp_path), 20.0, is_optional=True)
     assert names_in(home(tmp_path)) == []
-    assert fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
+    assert fetch_shard(daemon.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
 
 
-def test_a_transfer_needs_no_file_locks(depot, tmp_path, monkeypatch):
+def test_a_transfer_needs_no_file_locks(daemon, tmp_path, monkeypatch):
     def flock(*_):
         raise OSError(errno.ENOSYS, "Function not implemented")
 
     monkeypatch.setattr(fetch, "fcntl", SimpleNamespace(**{**vars(fcntl), "flock": flock}))
-    assert fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
+    assert fetch_shard(daemon.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
 
 
 def test_without_cryptography_and_openssl_both_ends_say_so_and_the_daemon_survives(tmp_path, monkeypatch):
@@ -339,7 +339,7 @@ def test_without_cryptography_and_openssl_both_ends_say_so_and_the_daemon_surviv
     assert lines == [("warning", Mentions("no copies", "cryptography"))]
 
 
-def test_the_daemon_logs_a_failed_handshake(depot, tmp_path):
+def test_the_daemon_logs_a_failed_handshake(daemon, tmp_path):
     with pytest.raises(FetchError):
-        fetch_shard(depot.address, None, SAVE, 1, home(tmp_path), 20.0)
-    assert "TLS handshake" in depot.wait_for_message(LogLine).text
+        fetch_shard(daemon.address, None, SAVE, 1, home(tmp_path), 20.0)
+    assert "TLS handshake" in daemon.wait_for_message(LogLine).text

@@ -29,8 +29,8 @@ NBYTES = 3 * CHUNK
 @pytest.fixture
 def address(tmp_path: Path):
     write_shard(tmp_path / "a" / "n0" / local_name(SAVE), SAVE, 0, 1, [], bytes(NBYTES - 1), b"v")
-    with DaemonProcess("n0", None, local=tmp_path / "a") as depot:
-        yield depot.address
+    with DaemonProcess("n0", None, local=tmp_path / "a") as daemon:
+        yield daemon.address
 
 
 def test_progress_restarts_the_deadline_of_a_fetch(address: str, tmp_path: Path, monkeypatch) -> None:

@@ -64,10 +64,10 @@ def is_open(fd: int) -> bool:
 class Site:
     """A checkpoint of WORLD ranks is on n0, whose checkpoint daemon runs. This rank is on n1."""
 
-    def __init__(self, root: Path, depot: DaemonProcess, digests: list[bytes]) -> None:
+    def __init__(self, root: Path, daemon: DaemonProcess, digests: list[bytes]) -> None:
         self.root = root
-        self.depot = depot
-        self.places = tuple(ShardPlace(rank, "n0", depot.address) for rank in range(WORLD))
+        self.daemon = daemon
+        self.places = tuple(ShardPlace(rank, "n0", daemon.address) for rank in range(WORLD))
         self.context = RoundContext(0, 1, 7, 4, resume=resume_of(digests, local=True, holders=holders_of(self.places)))
         self.reports: list[SaveReport] = []
         self.settings = CheckpointSettings("n1", local=str(root / "b" / "n1"), keys=str(root / "keys.json"))
@@ -92,16 +92,16 @@ def site(tmp_path: Path) -> Iterator[Site]:
     keys.write_bytes(msgspec.json.encode(KEYS))
     folder = tmp_path / "a" / "n0" / local_name(SAVE)
     digests = [write_shard(folder, rank, WORLD, {"w": each}) for rank, each in enumerate(split(WHOLE, WORLD))]
-    with DaemonProcess("n0", KEYS, local=tmp_path / "a") as depot:
-        yield Site(tmp_path, depot, digests)
+    with DaemonProcess("n0", KEYS, local=tmp_path / "a") as daemon:
+        yield Site(tmp_path, daemon, digests)
 
 
 @pytest.fixture
 def silent(site: Site) -> Iterator[Site]:
     """The daemon's host accepts connections but does not reply until `go_on`."""
-    site.depot.stop()
+    site.daemon.stop()
     yield site
-    site.depot.go_on()
+    site.daemon.go_on()
 
 
 @contextmanager
@@ -142,8 +142,8 @@ def test_a_source_that_fails_in_the_middle_of_a_read_is_replaced(site: Site, mon
 
     def read_and_kill(*arguments):
         read_chunk(*arguments)
-        site.depot.process.kill()
-        site.depot.process.wait()
+        site.daemon.process.kill()
+        site.daemon.process.wait()
 
     if fault == "death":
         monkeypatch.setattr(connection.Connection, "read_chunk", read_and_kill)
@@ -177,14 +177,14 @@ def test_a_rank_that_has_moved_and_restored_from_memory_can_store_its_last_step(
 
 
 def test_only_the_writers_that_the_controller_has_named_are_asked(site: Site) -> None:
-    site.depot.order(DaemonOrders(table=ShardTable(SAVE, ())))
+    site.daemon.order(DaemonOrders(table=ShardTable(SAVE, ())))
     with site.fetching() as client, pytest.raises(OSError, match="it is not in that node's memory"):
         client.fetch_staged(SAVE, site.places[0])
 
 
 def test_a_restore_waits_for_the_only_holder_of_a_shard_while_its_daemon_restarts(site: Site) -> None:
     with DaemonProcess("gone", KEYS, local=site.root / "a") as gone:
-        addresses = [gone.address, site.depot.address]
+        addresses = [gone.address, site.daemon.address]
     client = Fetching(site.settings, site.context, site.reports.append)
 
     def fetch(save, place):
@@ -220,7 +220,7 @@ def test_an_unreachable_holder_is_passed_over_or_awaited_in_full(site: Site, mon
 def test_a_restore_asks_locators_for_the_shards_that_it_was_not_sent(site: Site) -> None:
     """The first locator has exited, and the second receives its table only after the rank has started to ask."""
     with DaemonProcess("gone", KEYS, local=site.root / "a") as gone:
-        locators = (Locator(0, (gone.address, site.depot.address)), Locator(2, (site.depot.address,)))
+        locators = (Locator(0, (gone.address, site.daemon.address)), Locator(2, (site.daemon.address,)))
     assert site.context.resume is not None
     resume = msgspec.structs.replace(site.context.resume, holders=(), partial=True, locators=locators)
     table = DaemonOrders(table=ShardTable(SAVE, holders_of(site.places)))
@@ -228,7 +228,7 @@ def test_a_restore_asks_locators_for_the_shards_that_it_was_not_sent(site: Site)
     state = {"w": torch.zeros_like(WHOLE)}
     try:
         checkpointer.begin(replace(site.context, resume=resume))
-        with once_waiting(lambda: site.depot.order(table)):
+        with once_waiting(lambda: site.daemon.order(table)):
             assert checkpointer.restore(state) == SAVE.step
     finally:
         checkpointer.close()
@@ -242,7 +242,7 @@ def test_a_restore_asks_locators_for_the_shards_that_it_was_not_sent(site: Site)
 def test_an_unresponsive_checkpoint_daemon_times_out_once(silent: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "SILENCE_S", 0.2)
     with silent.fetching() as client:
-        with pytest.raises(ConnectionError, match=f"shard 0 .* {silent.depot.address}: no reply for"):
+        with pytest.raises(ConnectionError, match=f"shard 0 .* {silent.daemon.address}: no reply for"):
             client.fetch_staged(SAVE, silent.places[0])
         with pytest.raises(OSError, match="not tried after shard 0"):
             client.fetch_staged(SAVE, silent.places[1])
@@ -338,7 +338,7 @@ def test_the_interrupt_ends_a_restore_in_the_middle_of_a_fetch(silent: Site, int
         assert inside.call.wanted
         assert descriptors() == before
         assert silent.names() == []
-        silent.depot.go_on()
+        silent.daemon.go_on()
         checkpointer.begin(silent.context)
         assert checkpointer.restore(state) == SAVE.step
         assert torch.equal(state["w"], WHOLE)

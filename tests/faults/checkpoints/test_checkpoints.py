@@ -33,7 +33,7 @@ WRITER: dict[str, Kill] = {
     "sidecar is renamed": ("writer", "os.rename", ("__0.shard",), True, "parent"),
     "sidecar is renamed, all": ("writer", "os.rename", ("__1.shard",), True, "ranks"),
 }
-DEPOT: dict[str, Kill] = {
+DAEMON: dict[str, Kill] = {
     "metadata is opened": ("daemon", "open", (".saving-", "metadata"), False, "controller"),
     "metadata is renamed": ("daemon", "os.rename", ("/.metadata",), True, "itself"),
     "mcore is renamed": ("daemon", "os.rename", ("/metadata.json",), True, "controller"),
@@ -93,9 +93,9 @@ def test_kills_while_shards_are_written(launch: Callable[..., Job], tmp_path: Pa
 @pytest.mark.timeout(300)
 def test_kills_while_a_checkpoint_is_committed(launch: Callable[..., Job], tmp_path: Path) -> None:
     """The checkpoint daemon or the controller is killed at eleven points, from the last shard to pruning."""
-    env = injected(tmp_path, DEPOT)
+    env = injected(tmp_path, DAEMON)
     job = train(launch, tmp_path / "saves", env=env, most_recent_k=2, nodes=("n0", "n1"), nproc=1)
-    for name, each in DEPOT.items():
+    for name, each in DAEMON.items():
         wait_kill(job, name)
         if each[-1] == "controller":
             assert job.controller is not None

@@ -388,15 +388,15 @@ def test_stalled_replication_keeps_the_last_replicated_checkpoint(launch: Callab
     job.wait_round(0)
     wait_replicated(job, LOCAL_EVERY, 2)
     daemons = pids(job, "daemon")
-    for depot in daemons:
-        freeze(depot)
+    for daemon in daemons:
+        freeze(daemon)
     job.set_flag("go-0")
     wait_replicated(job, FIRST)
     lose_node(job, "n1")
     job.wait_round(1)  # until then, the lost node's daemon could still serve a shard
-    for depot in daemons:
+    for daemon in daemons:
         with suppress(ProcessLookupError):
-            os.kill(depot, signal.SIGCONT)
+            os.kill(daemon, signal.SIGCONT)
     assert_resumed(job, 1, LOCAL_EVERY)
     assert len(job.log("copies_lag")) == 1
     assert job.finish() == 0

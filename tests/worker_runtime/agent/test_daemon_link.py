@@ -56,7 +56,7 @@ class Agent:
         self.found: list[str] = []
         self.unwritable: list[UnusableDirectory] = []
         self.lines: list[str] = []
-        self.depot = DaemonLink(env, self.deliver, lambda level, text: self.lines.append(text))
+        self.daemon = DaemonLink(env, self.deliver, lambda level, text: self.lines.append(text))
 
     def deliver(self, message: SaveReports | InventoryPart | Unwritable) -> None:
         match message:
@@ -70,8 +70,8 @@ class Agent:
     @asynccontextmanager
     async def serving(self) -> AsyncIterator[DaemonLink]:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.depot.serve, self.begin)
-            yield self.depot
+            nursery.start_soon(self.daemon.serve, self.begin)
+            yield self.daemon
             nursery.cancel_scope.cancel()
 
 
@@ -88,19 +88,19 @@ def test_orders_are_sent_and_results_are_forwarded(
     monkeypatch.setattr(daemon_link, "FINISH_S", 60.0)
 
     async def main() -> None:
-        async with agent.serving() as depot:
-            depot.begin_session()
-            depot.order(DaemonOrders(commit=(NOTHING_THERE,)))
+        async with agent.serving() as daemon:
+            daemon.begin_session()
+            daemon.order(DaemonOrders(commit=(NOTHING_THERE,)))
             await until(
                 lambda: (
                     [report.event for report in agent.reports] == [SaveEvent.COMMIT_FAILED] and len(agent.found) == 1
                 )
             )
             assert agent.found[0].startswith("tcp://127.0.0.1:")
-            depot.begin_session()
+            daemon.begin_session()
             await until(lambda: len(agent.reports) == 2 and len(agent.found) == 2)
             started = trio.current_time()
-            await depot.finish()
+            await daemon.finish()
             assert trio.current_time() - started < daemon_link.EXIT_WAIT_S
             await until(lambda: children() == [])
 
@@ -115,14 +115,14 @@ def test_an_unwritable_directory_is_reported_first(run: Run, agent: Agent, until
     good, agent.begin = agent.begin, bad
 
     async def main() -> None:
-        async with agent.serving() as depot:
-            depot.begin_session()
+        async with agent.serving() as daemon:
+            daemon.begin_session()
             await until(lambda: bool(agent.unwritable))
-            former = depot.pid
-            depot.change(good)
+            former = daemon.pid
+            daemon.change(good)
             await until(lambda: len(agent.found) == 1)
-            assert depot.pid != former
-            await depot.finish()
+            assert daemon.pid != former
+            await daemon.finish()
 
     run(main)
     assert agent.unwritable == [UnusableDirectory(Tier.DURABLE, f"cannot make {bad.save}: Not a directory")]
@@ -144,11 +144,11 @@ def test_only_unfinished_checkpoints_are_deleted_at_the_end(run: Run, agent: Age
     keep = (SaveId(2, 7, 0),)
 
     async def main() -> None:
-        async with agent.serving() as depot:
-            depot.begin_session()
+        async with agent.serving() as daemon:
+            daemon.begin_session()
             await until(lambda: len(agent.found) == 1)
-            depot.order(DaemonOrders(sweep=(Sweep(7, Tier.DURABLE, keep), Sweep(7, Tier.LOCAL, keep))))
-            await depot.finish()
+            daemon.order(DaemonOrders(sweep=(Sweep(7, Tier.DURABLE, keep), Sweep(7, Tier.LOCAL, keep))))
+            await daemon.finish()
 
     run(main)
     left = {path.name for path in durable.iterdir()}
@@ -158,14 +158,14 @@ def test_only_unfinished_checkpoints_are_deleted_at_the_end(run: Run, agent: Age
 
 def test_a_killed_daemon_is_replaced_and_gets_the_orders_again(run: Run, agent: Agent, until: Until) -> None:
     async def main() -> None:
-        async with agent.serving() as depot:
-            depot.begin_session()
-            depot.order(DaemonOrders(commit=(NOTHING_THERE,)))
+        async with agent.serving() as daemon:
+            daemon.begin_session()
+            daemon.order(DaemonOrders(commit=(NOTHING_THERE,)))
             await until(lambda: len(agent.reports) == 1 and len(agent.found) == 1)
-            os.kill(depot.pid, signal.SIGKILL)
+            os.kill(daemon.pid, signal.SIGKILL)
             await until(lambda: len(agent.reports) == 2 and len(agent.found) == 2)
             assert agent.found[0] == agent.found[-1], "ranks that are restoring know only that address"
-            await depot.finish()
+            await daemon.finish()
 
     run(main)
     assert any("was killed by signal 9; restarting it" in line for line in agent.lines)
@@ -184,10 +184,10 @@ def test_an_agent_without_a_free_descriptor_goes_on_and_tries_again(
 
     async def main() -> None:
         monkeypatch.setattr(socket, "socketpair", refuse_once)
-        async with agent.serving() as depot:
-            depot.begin_session()
+        async with agent.serving() as daemon:
+            daemon.begin_session()
             await until(lambda: len(agent.found) == 1)
-            await depot.finish()
+            await daemon.finish()
 
     run(main)
     assert "Too many open files; restarting it" in agent.lines[0]
@@ -195,17 +195,17 @@ def test_an_agent_without_a_free_descriptor_goes_on_and_tries_again(
 
 def test_every_order_fails_if_the_daemon_keeps_dying(run: Run, agent: Agent, until: Until, env: dict[str, str]) -> None:
     write = agent.lines.append
-    agent.depot = DaemonLink({**env, "PYTHONHOME": "/nowhere"}, agent.deliver, lambda level, text: write(text))
+    agent.daemon = DaemonLink({**env, "PYTHONHOME": "/nowhere"}, agent.deliver, lambda level, text: write(text))
     copy = Replicate(SAVE, ShardPlace(3, "n1", "tcp://127.0.0.1:9"))
 
     async def main() -> None:
-        async with agent.serving() as depot:
-            depot.begin_session()
-            depot.order(DaemonOrders(commit=(NOTHING_THERE,)))
+        async with agent.serving() as daemon:
+            daemon.begin_session()
+            daemon.order(DaemonOrders(commit=(NOTHING_THERE,)))
             await until(lambda: len(agent.reports) == 1)
-            depot.order(DaemonOrders(commit=(NOTHING_THERE,), replicate=(copy,)))
+            daemon.order(DaemonOrders(commit=(NOTHING_THERE,), replicate=(copy,)))
             await until(lambda: len(agent.reports) == 2)
-            await depot.finish()
+            await daemon.finish()
 
     run(main)
     assert [(report.event, report.rank, report.node) for report in agent.reports] == [
@@ -223,16 +223,16 @@ def test_a_stopped_daemon_does_not_block_the_agent(
     many = tuple(CommitOrder(SaveId(step, 1, 1), 1, b"x" * 16) for step in range(10_000))
 
     async def main() -> None:
-        async with agent.serving() as depot:
-            depot.begin_session()
+        async with agent.serving() as daemon:
+            daemon.begin_session()
             await until(lambda: len(agent.found) == 1)
-            os.kill(depot.pid, signal.SIGSTOP)
+            os.kill(daemon.pid, signal.SIGSTOP)
             for count in range(30):  # each is more than the socket holds; only the newest is kept
-                depot.order(DaemonOrders(commit=many[count:]))
+                daemon.order(DaemonOrders(commit=many[count:]))
                 await trio.lowlevel.checkpoint()
-            depot.order(DaemonOrders(commit=(NOTHING_THERE,)))
+            daemon.order(DaemonOrders(commit=(NOTHING_THERE,)))
             started = trio.current_time()
-            await depot.finish()
+            await daemon.finish()
             assert trio.current_time() - started < 20
 
     run(main)
@@ -243,22 +243,22 @@ def test_the_daemon_carries_the_agents_token(run: Run, agent: Agent, env: dict[s
     """The guard finds the daemon by this token if the agent is killed."""
 
     async def main() -> None:
-        async with agent.serving() as depot:
-            depot.begin_session()
+        async with agent.serving() as daemon:
+            daemon.begin_session()
             await until(lambda: len(agent.found) == 1)
-            environ = Path(f"/proc/{depot.pid}/environ").read_bytes().split(b"\0")
+            environ = Path(f"/proc/{daemon.pid}/environ").read_bytes().split(b"\0")
             assert f"PERDURE_TOKEN={env['PERDURE_TOKEN']}".encode() in environ
-            assert os.getsid(depot.pid) == depot.pid
-            await depot.finish()
+            assert os.getsid(daemon.pid) == daemon.pid
+            await daemon.finish()
 
     run(main)
 
 
 def test_an_agent_without_checkpoints_has_no_daemon(run: Run, agent: Agent) -> None:
     async def main() -> None:
-        agent.depot.begin_session()
-        await agent.depot.finish()
-        assert not agent.depot.begun
+        agent.daemon.begin_session()
+        await agent.daemon.finish()
+        assert not agent.daemon.begun
 
     run(main)
 
@@ -301,8 +301,8 @@ def test_a_directory_inside_the_container_is_reported_before_the_inventory(
     monkeypatch.setattr(daemon_link, "is_in_container", lambda _: is_inside)
 
     async def test() -> None:
-        async with agent.serving() as depot:
-            depot.begin_session()
+        async with agent.serving() as daemon:
+            daemon.begin_session()
             await until(lambda: bool(agent.found))
         assert [problem.tier for problem in agent.unwritable] == [Tier.DURABLE] * (is_inside and ends_with_agent)
         assert any("is inside the container" in line for line in agent.lines) == (is_inside and not ends_with_agent)
@@ -318,8 +318,8 @@ def test_the_frameworks_own_directory_inside_the_container_is_a_warning(
     agent.begin = replace(agent.begin, save=None, trainer_save_dir=agent.begin.save)
 
     async def test() -> None:
-        async with agent.serving() as depot:
-            depot.begin_session()
+        async with agent.serving() as daemon:
+            daemon.begin_session()
             await until(lambda: bool(agent.found))
         assert agent.unwritable == []
         assert any(f"{agent.begin.home} is inside the container" in line for line in agent.lines)
