@@ -40,7 +40,7 @@ STEPS_PER_S = 10.0
 
 class Place(Enum):
     STARTING = "starting"
-    GATE = "gate"
+    AT_BARRIER = "gate"
     INSIDE = "inside"
     RETURNED = "returned"
     OUTSIDE = "outside"
@@ -143,11 +143,11 @@ class SimRank:
     def _started(self) -> None:
         if not self.alive:
             return
-        self.place = Place.GATE
+        self.place = Place.AT_BARRIER
         self.say(Ready(port=9000 + self.generation, reuse=self.reuse_at_start))
 
     def _enter(self, order: Enter) -> None:
-        assert self.place is Place.GATE, f"{self} was told to enter round {order.round} while {self.place.value}"
+        assert self.place is Place.AT_BARRIER, f"{self} was told to enter round {order.round} while {self.place.value}"
         self.place, self.round, self.rank = Place.INSIDE, order.round, order.rank
         self._left = self._passed = None
         self._entered_at = self.clock.now
@@ -238,11 +238,11 @@ class SimRank:
             self._come_back(fault)
 
     def _come_back(self, fault: Fault | None) -> None:
-        self.place = Place.GATE
+        self.place = Place.AT_BARRIER
         self.say(Ready(round=self.round, port=9000 + self.generation, fault=fault, reuse=self.reuse_after_round))
 
     def _finish(self, code: int) -> None:
-        if self.place in (Place.GATE, Place.RETURNED) and code == 0:
+        if self.place in (Place.AT_BARRIER, Place.RETURNED) and code == 0:
             self.place = Place.OUTSIDE
             self.clock.after(self.clock.chance.uniform(0.01, 0.2), self._own_code)
         elif self.hang is not Hang.STUCK:
@@ -255,7 +255,7 @@ class SimRank:
         if not self.alive:
             return
         if self.functions > 0 and not self.agent.world.over:
-            self.place = Place.GATE
+            self.place = Place.AT_BARRIER
             self.say(Ready(port=9000 + self.generation))
         else:
             self.die(0)

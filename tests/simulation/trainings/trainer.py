@@ -250,7 +250,7 @@ class Trainer(SimRank):
         super()._started()
 
     def _enter(self, order: Enter) -> None:
-        assert self.place is Place.GATE, f"{self} is to enter round {order.round} while {self.place.value}"
+        assert self.place is Place.AT_BARRIER, f"{self} is to enter round {order.round} while {self.place.value}"
         self._reset(order.resume.carried if order.resume else ())
         self._is_reused = self.round != NO_ROUND
         assert not self._is_reused or self.reuse_after_round is Reuse.REUSABLE, f"{self} is spent, and gets a rank"
@@ -605,7 +605,7 @@ class Trainer(SimRank):
     # ---- writes that outlast the round --------------------------------------------------------------------------
 
     def die(self, code: int) -> None:
-        if self.place is Place.GATE and self.round != NO_ROUND:
+        if self.place is Place.AT_BARRIER and self.round != NO_ROUND:
             self.is_retired = self.attempt.spends_processes
         if self.attempt.carries_writes and self.alive and self.agent.alive and self.round != NO_ROUND:
             self._offer_shards(with_standby=self.place is Place.INSIDE and self._left is None)
