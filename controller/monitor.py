@@ -14,7 +14,7 @@ from statistics import median
 import trio
 
 from ..protocol.blocking import run_abandonable
-from ..protocol.host.process_id import pid_namespace, this_process
+from ..protocol.host.process_id import this_process
 from ..protocol.host.text import USER_TEXT_LIMIT, shortened
 from ..protocol.log_events.base import LogEvent
 from ..protocol.log_events.processes import HistoryEvent
@@ -271,7 +271,6 @@ class JobMonitor:
         return LiveStatus(
             at=at,
             controller=self._process,
-            pid_namespace=pid_namespace(),
             phase=job.phase.value,
             spares=self._count_spares(),
             agents=job.roster.agents_not_lost(),

@@ -114,8 +114,10 @@ class AttemptHistory:
         self.ending = ""
         """The log line that announced the end."""
         self.live: LiveStatus | None = None
+        self.is_controller_missing = False
+        """Whether the controller ran on the reader's own machine, and the reader does not see its process."""
         self.is_controller_gone = False
-        """Whether the controller ran on the reader's own machine, and no longer exists."""
+        """Whether it is missing, and its status is overdue too."""
         self.failovers: list[float] = []
         self.damage = ""
         """Why a part of the stored history is unreadable; empty if all is readable."""

@@ -18,7 +18,7 @@ import msgspec
 
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.limited_reads import RECORD_LIMIT, FileTooLarge, check_size, read_limited
-from ...protocol.host.process_id import ProcessId, boot_id, is_alive, pid_namespace
+from ...protocol.host.process_id import ProcessId, boot_id, is_alive
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import NewerFormat
 from ..log.logbook import STRUCTURED_NAME
@@ -158,7 +158,7 @@ class _AttemptReader:
         _note_if_oversized(history, self._directory / "verdict.json")
         if self._history:
             _note_if_oversized(history, self._segment.with_suffix(LIVE_SUFFIX))
-        history.is_controller_gone = history.live is not None and _is_gone(history.live, self._directory)
+        _note_controller(history)
         if self._directory.name.startswith("attempt-") and history.end is not None:
             self._archived = history
         return history
@@ -268,14 +268,17 @@ def _header(path: Path, line: bytes) -> HistoryHeader:
         raise HistoryError(f"{path} is damaged at offset 0 ({error}); move it away to see the other files") from None
 
 
-def _is_gone(live: LiveStatus, directory: Path) -> bool:
+def _note_controller(history: AttemptHistory) -> None:
+    live = history.live
+    if live is None:
+        history.is_controller_missing = False
+        history.is_controller_gone = False
+        return
     process = ProcessId(*live.controller)
-    if process.boot != boot_id() or is_alive(process):
-        return False
-    if live.pid_namespace == pid_namespace():
-        return not (directory / "verdict.json").exists()  # the job may have ended while its history was read
-    # In a container, a live controller's pid is not visible, so its status must also have stopped changing.
-    return time.time() - live.at > OVERDUE_S
+    is_missing = process.boot == boot_id() and not is_alive(process)
+    history.is_controller_missing = is_missing
+    # A failover takes a moment, and a container hides a live controller's pid. So its status must also be overdue.
+    history.is_controller_gone = is_missing and time.time() - live.at > OVERDUE_S
 
 
 def _note_if_oversized(history: AttemptHistory, path: Path) -> None:

@@ -335,8 +335,6 @@ class LiveStatus(msgspec.Struct, frozen=True, kw_only=True):
     at: float
     controller: tuple[str, int, int]
     """The controller's process, as the fields of `ProcessId`."""
-    pid_namespace: int | None = None
-    """That process's pid namespace. None before 0.8.0."""
     phase: str
     spares: int | None = None
     """None between rounds."""

@@ -28,7 +28,7 @@ import msgspec
 from ...protocol.host.files import FULL, delete_tree, new_file, sync_directory
 from ...protocol.host.limited_reads import read_limited
 from ...protocol.host.lookup import refresh_lookup
-from ...protocol.host.process_id import ProcessId, boot_id, is_alive, pid_namespace, this_process
+from ...protocol.host.process_id import ProcessId, boot_id, is_alive, this_process
 from ...protocol.run_files.versions import decode_versioned
 
 NAME = "leaders"
@@ -57,8 +57,12 @@ class TicketHolder(msgspec.Struct, frozen=True):
     @property
     def is_dead(self) -> bool:
         """Whether the process is certainly gone, which is known only on its host."""
-        here = (self.process.boot, self.pid_namespace) == (boot_id(), pid_namespace())
+        here = (self.process.boot, self.pid_namespace) == (boot_id(), _pid_namespace())
         return here and not is_alive(self.process)
+
+
+def _pid_namespace() -> int:
+    return os.stat("/proc/self/ns/pid").st_ino
 
 
 def _read_holder(ticket: Path) -> TicketHolder | None:
@@ -113,7 +117,7 @@ def live_leader(run_dir: Path, attempt: int, watch_s: float = STALE_S, now: floa
 
 
 class Leadership:
-    """This controller's ticket on a run directory. All methods block, and raise Superseded or OSError."""
+    """This controller's ticket for a run directory. All methods block, and raise Superseded or OSError."""
 
     def __init__(self, run_dir: Path, attempt: int, above: int = 0, *, is_first: bool = False) -> None:
         """Take the next incarnation of `attempt`. On a full disk the ticket may be incomplete until a later `verify`.
@@ -189,7 +193,7 @@ class Leadership:
         if found is not None and found.process != ours:
             raise Superseded(f"the run directory was removed, and process {found.process.pid} has started a job in it")
         self._beats += 1
-        _overwrite(self.path / "holder", msgspec.json.encode(TicketHolder(ours, pid_namespace(), self._beats)), 0o644)
+        _overwrite(self.path / "holder", msgspec.json.encode(TicketHolder(ours, _pid_namespace(), self._beats)), 0o644)
 
     def install(self, name: str) -> None:
         """Move the synced file `name` from the ticket into the run directory."""

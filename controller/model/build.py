@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from ...protocol.exactness import NO_EVIDENCE, Exactness, ResumeResult
 from ...protocol.host.text import shell_word
 from ..history.attempt import AttemptHistory, RoundHistory
-from ..history.records import LoggedLine, RankTimes
+from ..history.records import OVERDUE_S, LoggedLine, RankTimes
 from .abandoned import SAVE_TIERS, AbandonedSteps, saving_round
 from .failed_saves import failed_saves
 from .health import health_of
@@ -52,6 +52,7 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         now=now,
         end=current.end,
         health=health_of(current, now, failed.values(), incidents, run_dir),
+        may_have_died=current.is_controller_missing or now - current.alive_at > OVERDUE_S,
         failed_saves=failed,
         waiting_for=live.waiting_for if live is not None else "",
         step=_step(attempts, abandoned),

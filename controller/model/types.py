@@ -334,6 +334,8 @@ class JobModel(msgspec.Struct, frozen=True, kw_only=True):
     """The time for which the model was built."""
     end: AttemptEnded | None
     health: Health
+    may_have_died: bool
+    """Whether the controller is missing or silent. `health` waits longer, so that a failover raises no alert."""
     waiting_for: str
     step: int | None
     progress_at: float | None

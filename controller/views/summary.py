@@ -9,7 +9,6 @@ from rich.text import Text
 from ...protocol.config.timeout_advice import with_advice
 from ...protocol.host.text import counted
 from ..core.state import wording
-from ..history.records import OVERDUE_S
 from ..model.types import PART_LABELS, Goodput, HealthState, Incident, JobModel, Restart
 from . import restarts
 from .terminal import incident_cause, incident_cost, incident_time, labelled, literal, state_style, table
@@ -72,10 +71,8 @@ def _styled_state(model: JobModel) -> tuple[str, str]:
     state = model.health.state
     if model.end is not None:
         return f"ended with code {model.end.code} ({exit_code_name(model.end)})", state_style(state)
-    # The health waits longer for a controller on another node, because a file system's cache must not raise an alert.
-    silent_s = model.now - model.until
-    if state is HealthState.HEALTHY and silent_s > OVERDUE_S:
-        return f"last seen running {duration(silent_s)} ago,", "bold yellow"
+    if state is HealthState.HEALTHY and model.may_have_died:
+        return f"last seen running {duration(model.now - model.until)} ago,", "bold yellow"
     return state.value, state_style(state)
 
 

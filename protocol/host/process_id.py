@@ -26,11 +26,6 @@ def boot_id() -> str:
         return file.read().strip()
 
 
-def pid_namespace() -> int:
-    """Return the ID of this process's pid namespace. The pids of another one, as in a container, are invisible."""
-    return os.stat("/proc/self/ns/pid").st_ino
-
-
 def identify(pid: int) -> ProcessId:
     """Return a globally unique ID of the process that now has `pid`. Its `start` is 0 if there is no such process."""
     return ProcessId(boot_id(), pid, start_time(pid) or 0)

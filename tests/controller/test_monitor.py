@@ -517,10 +517,11 @@ def test_inspect_calls_no_job_healthy_whose_status_is_overdue(training):
     assert model.severity == 0  # a file system's cache must not raise an alert
 
 
-@pytest.mark.parametrize(("is_in_container", "state"), [(False, "unresponsive"), (True, "healthy")])
-def test_a_controller_on_this_machine_is_known_to_be_dead_at_once(training, monkeypatch, is_in_container, state):
+def test_inspect_shows_a_dead_controller_at_once_but_the_health_waits_for_a_failover(training, monkeypatch):
     monkeypatch.setattr("perdure.controller.history.reader.is_alive", lambda process: False)
     monkeypatch.setattr(time, "time", lambda: training.wall)
-    if is_in_container:
-        monkeypatch.setattr("perdure.controller.monitor.pid_namespace", lambda: 1)
-    assert training.health()[0] == state
+    model = training.model()
+    assert "last seen running" in screen(summary(model))[0]
+    assert model.severity == 0
+    monkeypatch.setattr(time, "time", lambda: training.wall + 4)
+    assert training.health(later=4)[0] == "unresponsive"

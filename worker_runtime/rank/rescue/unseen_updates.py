@@ -13,7 +13,7 @@ SEEN_STEPS = 100
 
 
 class UnseenUpdates:
-    """One rank's results in one round."""
+    """What one rank has observed in one round."""
 
     def __init__(self) -> None:
         self.is_habit = False

@@ -8,8 +8,9 @@ Steps are worth the time to compute them again, with these exceptions:
 3. Steps that are safe on the local tier are worth only DURABLE_SHARE of their time for a durable checkpoint.
 4. A rescue, a standby checkpoint or a carried write is always worth ALWAYS_PAYS_S. The first two are worth any wait if
    the job is leaving a node.
-5. A standby checkpoint that a replicated local tier takes is worth no wait for the durable tier, if the job continues.
-   Waiting would protect it sooner against the loss of several nodes, but every restart would last as long as a save.
+5. Despite 3 and 4, a standby checkpoint that a replicated local tier takes is worth no wait for the durable tier, if
+   the job continues. Such a wait would add a whole save to every restart. Until the shards have their copies, a lost
+   node takes the job back to the local checkpoint before, as it does at any other time.
 
 Without a measurement (`saves/tracking/speeds.py`), the estimates favour keeping the steps.
 """
