@@ -87,6 +87,11 @@ INTENDED = (
     ),
     Intended(
         ("0.7.0",),
+        "A written standby checkpoint is restored from memory. Before a refusal ends the job, it tries the files.",
+        {"own_optimizer_keyed_by_id-killed": {"resumes": ["- 6 6", "6"]}},
+    ),
+    Intended(
+        ("0.7.0",),
         "The final copy retries a transient error.",
         {"failing_file_server-killed": {"checkpoints": ["5 6 >6", "5 6 10 12 >12"], "resumes": ["-", "6"]}},
     ),
