@@ -48,7 +48,7 @@ ARGUMENTS = """
 """
 
 
-def datasets(sizes, vp_repeat=None):
+def datasets(sizes, vp_stage=None):
     data = global_vars.get_run_config().data
     return BlendedMegatronDatasetBuilder(data.dataset_type, sizes, lambda: True, data.dataset).build()
 
