@@ -267,10 +267,12 @@ class Cluster:
         with suppress(shutil.Error):  # the job may still be changing its files
             shutil.copytree(self.run_dir.files, folder / "run", ignore=shutil.ignore_patterns("keys.json"))
 
-    def is_whole(self, since: float) -> bool:
+    def is_whole(self, since: float, *, needs_step: bool = True) -> bool:
         """Whether a controller has reported after `since` that a round runs, and that all agents are connected."""
         status = self._live_status()
-        if status["at"] < since or status["phase"] != "running" or status["waiting_for"] or status["stopping"]:
+        if status["at"] < since or status["phase"] != "running" or status["stopping"]:
+            return False
+        if status["waiting_for"] and (needs_step or "first step" not in status["waiting_for"]):
             return False
         return status["agents"] == len(self.nodes) and not status["disconnected_agents"]
 

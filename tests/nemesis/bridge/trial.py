@@ -4,6 +4,7 @@ For each episode, the job must bring all ranks to its moment, with all agents co
 complete. If it has ended with another code, it starts again on empty nodes. Plain Bridge then trains for comparison.
 """
 
+import shutil
 import time
 from collections.abc import Iterator
 from concurrent import futures
@@ -74,6 +75,7 @@ class BridgeTrial(Trial):
         exported_bits = cluster.read_exports(cluster.home)
         evidence = cluster.folder / cluster.home.name
         evidence.mkdir()
+        shutil.copytree(cluster.home / "save", evidence / "save")
         cluster.read_log()
         cluster.keep_evidence(evidence)
         cluster.clear_run_dir()
@@ -115,7 +117,8 @@ class BridgeTrial(Trial):
                 since = time.time()
             if not self._are_all_ranks(is_there):
                 return False
-            return episode.moment is Moment.EXPORT or self.cluster.is_whole(since)
+            # The moment may be within a round's first step.
+            return episode.moment is Moment.EXPORT or self.cluster.is_whole(since, needs_step=False)
 
         wait_until(has_arrived, f"a whole job at the {episode.moment.value} of step {episode.step}", poll_s=0.2)
         self._end_episode()
