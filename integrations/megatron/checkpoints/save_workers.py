@@ -14,6 +14,8 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
+from importlib import import_module
 from multiprocessing import resource_tracker
 from multiprocessing.process import BaseProcess
 from multiprocessing.queues import Queue
@@ -93,7 +95,32 @@ def schedule_async_save(original: Callable[..., Any], *args: Any) -> None:
         _copy_cpu_tensors(getattr(getattr(request, "preload_fn", None), "args", ()))
         record_shared_tensors()
         print_scheduling()
-        original(*args)
+        original(*args[:-1], _awaiting_own_gpu(request))
+
+
+def _awaiting_own_gpu(request: Any) -> Any:
+    """Return a request whose worker waits for the copies from this rank's GPU before it writes them.
+
+    The worker takes its GPU to be the rank modulo the number of GPUs, and synchronizes only that one. That is wrong for
+    a hot spare on the same node, and if a node has more GPUs than ranks. It would write tensors that have not arrived.
+    """
+    torch = import_module("torch")
+    preload = getattr(request, "preload_fn", None)
+    if preload is None or not torch.cuda.is_initialized():
+        return request
+    device = torch.cuda.current_device()
+    if device == torch.distributed.get_rank() % torch.cuda.device_count():
+        return request
+    return request._replace(preload_fn=partial(_preload_and_wait, preload, device))
+
+
+def _preload_and_wait(preload: Callable[[], object], device: int) -> object:
+    """Runs in the worker, which has no CUDA context if the rank has copied the tensors itself."""
+    copies = preload()
+    cuda = import_module("torch").cuda
+    if cuda.is_initialized():
+        cuda.synchronize(device)
+    return copies
 
 
 def _copy_cpu_tensors(node: Any) -> None:

@@ -3,9 +3,12 @@
 from functools import partial
 from types import SimpleNamespace
 
+import pytest
 import torch
 
 from perdure.integrations.megatron.checkpoints.save_workers import schedule_async_save
+
+from .jobs import DEADLINE_S, SHORT, options, resumed_from, weights
 
 
 def test_training_cannot_change_a_cpu_tensor_that_is_being_saved():
@@ -57,3 +60,21 @@ def test_only_the_tensors_that_a_dead_worker_still_holds_are_released(run_on_gpu
         torch.UntypedStorage._release_ipc_counter_cuda(*in_use)
         torch.cuda.ipc_collect()
     """)
+
+
+@pytest.mark.fault
+@pytest.mark.stub
+@pytest.mark.xdist_group("bridge")
+@pytest.mark.parametrize("old", [False, pytest.param("0.6", marks=pytest.mark.release)])
+def test_a_spare_on_another_gpu_saves_the_right_tensors(pretrain, undisturbed, old):
+    megatrons_writer = {"fully_parallel_save": False, "async_save": True}
+    given = options("dp", ["kill:1:1", "preempt:0:2"], train=SHORT, checkpoint=megatrons_writer)
+    slow_copies = {"STUBCUDA_KERNEL_US": "2000"}
+    spare = {"nproc": 3, "active_world_size": 2, "granularity": "rank", "respawn": False}
+    job = pretrain(given, env=slow_copies, old=old, standby_interval="off", **spare)
+    assert job.wait_end(DEADLINE_S) == 143, job.output()[-6000:]
+    assert "/2 takes rank 1" in job.log("recovered")[0]["text"]
+    job = pretrain(given, old=old, standby_interval="off")
+    assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
+    assert resumed_from(job)[-1] >= 2
+    assert weights(job) == undisturbed(train=SHORT, old=old)
