@@ -146,11 +146,13 @@ def ranks(numbers: Iterable[int]) -> str:
     return f"{plural(len(ordered), 'rank')} {numbers_as_ranges(ordered)}"
 
 
-def sources(read_bytes: Mapping[str, int]) -> str:
+def sources(read_bytes: Mapping[str, int], *, names_tiers: bool = True) -> str:
     """Format what a restore has read, the most first: `memory (2.0 GB) and the durable tier (12.0 kB)`."""
     parts: list[str] = []
     for source, nbytes in sorted(read_bytes.items(), key=lambda item: (-item[1], item[0])):
-        name = source if source == RestoreSource.MEMORY.value else f"the {source} tier"
+        name = source
+        if source != RestoreSource.MEMORY.value:
+            name = f"the {source} tier" if names_tiers else "files"
         parts.append(f"{name} ({size(nbytes)})")
     return " and ".join(parts)
 

@@ -27,7 +27,9 @@ def on_report(job: JobState, report: RestoreReport) -> None:
     if plan.read_bytes:
         step = plan.resume.step
         text = f"step {step} was read from {wording.sources(plan.read_bytes)}"
-        brief = None if plan.staged else ""  # otherwise the line about the round's start has named the tier
+        brief = ""
+        if plan.staged:  # otherwise the line about the round's start has named the tier
+            brief = f"step {step} was read from {wording.sources(plan.read_bytes, names_tiers=job.has_local_tier)}"
         job.log(RestoredEvent(text, brief=brief, step=step, sources=dict(plan.read_bytes)))
 
 

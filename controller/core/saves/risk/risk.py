@@ -339,5 +339,6 @@ def _shortfall_of_replication(job: JobState, protection: Protection, advice: str
     if obstacle := implied_tier.obstacle(job):
         return f"{text}, because {obstacle.why}; to lose less, {obstacle.fix}"
     if protection.is_hand_written and protection.local_steps is None and job.settings.has_optional_tier:
-        return f"{text}, because the loop does not call checkpointer.due; to lose less, save whenever that is true"
+        fix = "save whenever the checkpointer's `due` returns True"
+        return f"{text}, because the loop does not ask when a checkpoint is due; to lose less, {fix}"
     return None

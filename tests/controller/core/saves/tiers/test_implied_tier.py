@@ -146,7 +146,7 @@ def test_one_node_without_room_turns_the_tier_off_for_the_round():
         (lambda: Launched((2,)), {}, ("one node", "spare")),
         (lambda: Launched(**{INTERVAL: None}), {}, (f"{INTERVAL} is off",)),
         (Launched, {"has_local_tier": False, "advice": "lower save_interval", "standby_steps": 0}, ("lower",)),
-        (Launched, {"is_hand_written": True, "local_steps": None, "standby_steps": 0}, ("checkpointer.due",)),
+        (Launched, {"is_hand_written": True, "local_steps": None, "standby_steps": 0}, ("`due`",)),
     ],
 )
 def test_a_job_without_the_tier_says_once_what_a_lost_node_costs(job, protection, words):
