@@ -49,6 +49,8 @@ class StubMachine:
         gpus: The number of GPUs of each node, at most 8.
         memory_mb: The memory of each GPU.
         kernel_us: The least duration of a kernel or copy, so that the host runs further ahead.
+        stream_seed: Unless it is 0, streams run in an order that is drawn from it, and some kernels take much longer
+            than `kernel_us`. A missing wait between two streams then gives wrong results.
         network: Whether a peer's death or abort becomes `ncclRemoteError`, as over a network. Otherwise it goes
             unnoticed, as over NVLink.
         shared_gpus: Whether two ranks of a communicator may use the same GPU of the same node.
@@ -57,11 +59,14 @@ class StubMachine:
     is_real = False
     built = BUILT
 
-    def __init__(self, directory, gpus=4, memory_mb=1024, *, kernel_us=0, network=False, shared_gpus=False):
+    def __init__(
+        self, directory, gpus=4, memory_mb=1024, *, kernel_us=0, stream_seed=0, network=False, shared_gpus=False
+    ):
         self.directory = Path(directory)
         self.gpus = gpus
         self.memory_mb = memory_mb
         self.kernel_us = kernel_us
+        self.stream_seed = stream_seed
         self.network = network
         self.shared_gpus = shared_gpus
         self.directory.mkdir(parents=True, exist_ok=True)
@@ -74,6 +79,7 @@ class StubMachine:
             gpus=_setting("GPUS", 4),
             memory_mb=_setting("MEMORY_MB", 1024),
             kernel_us=_setting("KERNEL_US", 0),
+            stream_seed=_setting("STREAM_SEED", 0),
             network=bool(_setting("NETWORK", 0)),
             shared_gpus=bool(_setting("SHARED_GPUS", 0)),
         )
@@ -93,6 +99,7 @@ class StubMachine:
             "STUBCUDA_GPUS": str(self.gpus),
             "STUBCUDA_MEMORY_MB": str(self.memory_mb),
             "STUBCUDA_KERNEL_US": str(self.kernel_us),
+            "STUBCUDA_STREAM_SEED": str(self.stream_seed),
             "STUBCUDA_NETWORK": str(int(self.network)),
             "STUBCUDA_SHARED_GPUS": str(int(self.shared_gpus)),
         }
@@ -188,7 +195,8 @@ class StubMachine:
         - `context`: a process created its context on a GPU.
         - `pin`: cudaHostRegister, with `nbytes` and the result `code`.
         - `unpin`: cudaHostUnregister, with the result `code`.
-        - `free`: cudaFree, which `torch.cuda.empty_cache` and the end of a communicator call, with `nbytes`.
+        - `expand`: an expandable segment took `nbytes` of the GPU's memory.
+        - `free`: `torch.cuda.empty_cache` or the end of a communicator gave `nbytes` back to the GPU.
         - `connect`: a rank began to initialise a communicator, with its `rank` and `size`.
         - `abort`: ncclCommAbort began, with the communicator's `rank` and `size`.
         - `nvml`: a process read NVML's fields, such as the recovery action.

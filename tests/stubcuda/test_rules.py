@@ -126,6 +126,123 @@ def test_a_graph_runs_only_when_replayed_and_another_thread_can_invalidate_its_c
     )
 
 
+# ---- expandable segments --------------------------------------------------------------------------------------
+
+EXPANDABLE = "expandable_segments:True"
+
+
+def test_an_expandable_segment_grows_in_place_and_returns_its_memory(run_on_gpus):
+    run_on_gpus(
+        """
+        def taken():
+            return free_before - torch.cuda.mem_get_info()[0]
+
+        def filled(value):
+            return torch.full([size], value, dtype=torch.uint8).cuda()
+
+        size = 40 << 20
+        free_before, capacity = torch.cuda.mem_get_info()
+        first, second, third = filled(1), filled(2), filled(3)
+        assert [segment["is_expandable"] for segment in torch.cuda.memory_snapshot()] == [True]
+        assert (second.data_ptr(), third.data_ptr()) == (first.data_ptr() + size, first.data_ptr() + 2 * size)
+        assert taken() == torch.cuda.memory_reserved() == 3 * size
+
+        gap = second.data_ptr()
+        del second
+        torch.cuda.empty_cache()
+        assert taken() == 2 * size
+
+        with pytest.raises(torch.OutOfMemoryError):
+            torch.empty(capacity - size, dtype=torch.uint8, device="cuda")
+        assert taken() == 2 * size
+
+        second = filled(4)
+        assert second.data_ptr() == gap
+        assert [each[:: 1 << 20].cpu().unique().item() for each in (first, second, third)] == [1, 4, 3]
+        del first, second, third
+        torch.cuda.empty_cache()
+        assert taken() == 0
+        """,
+        PYTORCH_CUDA_ALLOC_CONF=EXPANDABLE,
+    )
+
+
+@pytest.mark.stub
+def test_another_process_cannot_receive_an_expandable_segment(run_on_gpus):
+    run_on_gpus(
+        """
+        def main(rank):
+            if rank == 0:
+                sent = torch.ones(1, device="cuda")
+                tensors.put(sent)
+                assert has_tried.wait(240)
+                return
+            torch.empty(1, device="cuda")  # as Megatron's save worker does
+            try:
+                with pytest.raises(RuntimeError, match="pidfd_getfd: Operation not permitted"):
+                    tensors.get()
+            finally:
+                has_tried.set()
+
+        context = torch.multiprocessing.get_context("fork")
+        tensors = context.SimpleQueue()
+        has_tried = context.Event()
+        torch.multiprocessing.start_processes(main, nprocs=2, start_method="fork")
+        """,
+        PYTORCH_CUDA_ALLOC_CONF=EXPANDABLE,
+    )
+
+
+# ---- the order of streams -------------------------------------------------------------------------------------
+
+RACES = """
+import ctypes
+
+default, side = torch.cuda.current_stream(), torch.cuda.Stream()
+pinned = torch.zeros(1, dtype=torch.int32).pin_memory()
+gate = ctypes.c_int32.from_address(pinned.data_ptr())
+
+def is_wrong(writer, reader, *, waits, other_kernels=0):
+    # Both streams begin at once. The reader first has `other_kernels` to run.
+    written, read, other = torch.zeros(3, 1, device="cuda")
+    torch.cuda.synchronize()
+    assert ctypes.CDLL("libcuda.so.1").cuStreamWaitValue32_v2(None, ctypes.byref(gate), gate.value + 1, 0) == 0
+    side.wait_stream(default)
+    with torch.cuda.stream(writer):
+        written.fill_(1)
+    if waits:
+        reader.wait_stream(writer)
+    with torch.cuda.stream(reader):
+        for _ in range(other_kernels):
+            other.add_(1)
+        read.copy_(written)
+    gate.value += 1
+    torch.cuda.synchronize()
+    return read.item() != 1
+
+def count_wrong(*streams, **options):
+    return sum(is_wrong(*streams, **options) for _ in range(100))
+"""
+
+
+@pytest.mark.stub
+def test_the_fixed_order_of_streams_hides_a_missing_wait(run_on_gpus):
+    run_on_gpus(RACES + "assert count_wrong(default, side, waits=False) == 0")
+
+
+@pytest.mark.stub
+def test_a_seeded_order_of_streams_shows_a_missing_wait_and_keeps_every_real_one(run_on_gpus, gpus):
+    gpus.kernel_us = 100
+    gpus.stream_seed = 1
+    checks = """
+        for writer, reader in [(default, side), (side, default)]:
+            for other_kernels in (0, 2):
+                assert count_wrong(writer, reader, waits=False, other_kernels=other_kernels) > 0
+                assert count_wrong(writer, reader, waits=True, other_kernels=other_kernels) == 0
+        """
+    run_on_gpus(RACES + textwrap.dedent(checks))
+
+
 # ---- NCCL -----------------------------------------------------------------------------------------------------
 
 

@@ -3,6 +3,8 @@
 #include <pthread.h>
 #include <signal.h>
 
+#include <algorithm>
+
 #include "runtime.h"
 
 namespace stub {
@@ -40,11 +42,25 @@ bool poll_first_task(CUstream_st& stream) {
   return has_ended;
 }
 
+// Returns the streams that have work: the oldest first, or in the next order of the seed.
+//
+// Rule: nothing orders the work of two streams unless one waits for the other (CUDA C++ Programming Guide, "Streams").
+// The oldest stream is usually the one that computes, so the fixed order hides that another does not wait for it.
+std::vector<cudaStream_t> streams_to_visit() {
+  static std::mt19937 orders(runtime().stream_seed);
+  std::vector<cudaStream_t> streams;
+  std::ranges::copy_if(runtime().streams, back_inserter(streams), [](auto* stream) { return !stream->tasks.empty(); });
+  if (runtime().stream_seed != 0) {
+    std::ranges::shuffle(streams, orders);
+  }
+  return streams;
+}
+
 // Runs each stream as far as it goes. Returns whether a task is still waiting.
 bool poll_streams() {
   bool is_waiting = false;
-  for (size_t i = 0; i < runtime().streams.size(); i++) {  // by index, because streams are added meanwhile
-    CUstream_st& stream = *runtime().streams[i];
+  for (cudaStream_t handle : streams_to_visit()) {
+    CUstream_st& stream = *handle;
     while (!stream.tasks.empty() && !runtime().is_exiting) {
       if (!poll_first_task(stream)) {
         notice_lost_gpu(device_at(stream.device));

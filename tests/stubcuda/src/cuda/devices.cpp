@@ -39,6 +39,7 @@ void initialise_once() {
   if (devices.empty()) {
     return;
   }
+  runtime().stream_seed = setting("STREAM_SEED", 0);
   reserve_address_space();
   start_device_thread();
   runtime().is_initialised = true;

@@ -19,6 +19,12 @@ CUresult driver_call(const std::function<cudaError_t()>& body) {
   return CUresult(code);
 }
 
+CUcontext context_of(Device& device) {
+  return device.has_context ? reinterpret_cast<CUcontext>(&device) : nullptr;
+}
+
+}  // namespace
+
 // Unlike the runtime, the driver does not initialise itself (cuda.h, cuInit).
 CUresult once_initialised(const std::function<void()>& body) {
   if (!runtime().is_initialised || runtime().is_forked) {
@@ -26,12 +32,6 @@ CUresult once_initialised(const std::function<void()>& body) {
   }
   return driver_call([&] { return runtime_call(body); });
 }
-
-CUcontext context_of(Device& device) {
-  return device.has_context ? reinterpret_cast<CUcontext>(&device) : nullptr;
-}
-
-}  // namespace
 
 // torch looks up all driver functions at once, also those that it never calls on the stub.
 API cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, unsigned /*version*/,

@@ -40,6 +40,18 @@ Task pause_of(std::chrono::nanoseconds duration) {
   };
 }
 
+// With equal durations, the stream that has less work would always be ahead. With a seed, a few kernels therefore take
+// much longer, so that any stream falls behind the others at times.
+std::chrono::microseconds draw_duration(CUstream_st& stream) {
+  constexpr unsigned KERNELS_PER_SLOW_ONE = 16;
+  constexpr int SLOWDOWN = 32;
+  std::chrono::microseconds least(setting("KERNEL_US", 0));
+  if (runtime().stream_seed != 0 && stream.durations() % KERNELS_PER_SLOW_ONE == 0) {
+    return SLOWDOWN * least;
+  }
+  return least;
+}
+
 cudaError_t launch_gpu_code(const void* kernel, void** arguments, cudaStream_t handle) {
   return runtime_call([&] {
     CUstream_st& stream = use_stream(handle);
@@ -68,7 +80,7 @@ Muting& muting() {
 }
 
 void enqueue_kernel(CUstream_st& stream, Task task) {
-  std::chrono::microseconds duration(setting("KERNEL_US", 0));
+  std::chrono::microseconds duration = draw_duration(stream);
   if (duration.count() == 0) {
     enqueue(stream, std::move(task));
     return;

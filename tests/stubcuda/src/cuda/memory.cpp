@@ -15,8 +15,8 @@
 namespace stub {
 namespace {
 
-constexpr size_t SPACE_BYTES = size_t(256) << 30;
-constexpr size_t PAGE_BYTES = 2 << 20;
+// Each expandable segment takes more addresses than its GPU has memory.
+constexpr size_t SPACE_BYTES = size_t(4) << 40;
 
 char* device_space = nullptr;
 size_t taken_bytes = 0;
@@ -124,10 +124,12 @@ API cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, cons
     use_current_device();
     *attributes = {};
     attributes->devicePointer = const_cast<void*>(address);
-    if (const Ranges::Range* allocation = runtime().device_memory.containing(address)) {
-      attributes->type = cudaMemoryTypeDevice;
-      attributes->device = allocation->device;
-      return;
+    for (const Ranges* ranges : {&runtime().device_memory, &runtime().mapped_memory}) {
+      if (const Ranges::Range* allocation = ranges->containing(address)) {
+        attributes->type = cudaMemoryTypeDevice;
+        attributes->device = allocation->device;
+        return;
+      }
     }
     attributes->hostPointer = const_cast<void*>(address);
     if (const Ranges::Range* pinned = runtime().pinned_memory.containing(address)) {

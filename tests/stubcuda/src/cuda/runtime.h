@@ -4,6 +4,8 @@
 // A source such as "cuda_runtime_api.h, cudaFree" is the comment on that name in the headers of CUDA 13.0.
 #pragma once
 
+#include <cuda.h>
+
 #include <atomic>
 #include <chrono>
 #include <condition_variable>
@@ -11,6 +13,7 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <random>
 #include <thread>
 #include <vector>
 
@@ -25,6 +28,7 @@ struct CUstream_st {
   size_t queued_count = 0;
   size_t finished_count = 0;
   cudaGraph_t capture = nullptr;  // the graph that receives the stream's work, during a capture
+  std::mt19937 durations;         // draws the durations of kernels, with STUBCUDA_STREAM_SEED
 };
 
 struct CUgraph_st {
@@ -77,8 +81,11 @@ struct Runtime {
   std::vector<Device> devices;
   std::vector<cudaStream_t> streams;
   std::map<unsigned long long, cudaGraph_t> captures;  // those in progress, by id
-  Ranges device_memory;
+  Ranges device_memory;  // from cudaMalloc
+  Ranges mapped_memory;  // from cuMemMap
   Ranges pinned_memory;
+
+  unsigned stream_seed = 0;  // STUBCUDA_STREAM_SEED
 
   std::atomic<bool> is_initialised = false;
   std::atomic<bool> is_forked = false;
@@ -104,6 +111,11 @@ cudaError_t runtime_call(const std::function<void()>& body);
 
 // The result of cudaPeekAtLastError in this thread.
 cudaError_t& last_error();
+
+// ---- driver_api.cpp
+
+// Like `runtime_call`, for a function of the driver API.
+CUresult once_initialised(const std::function<void()>& body);
 
 // ---- devices.cpp
 
@@ -142,6 +154,8 @@ void synchronise_device(int device);
 void enqueue_kernel(CUstream_st& stream, Task task);
 
 // ---- memory.cpp
+
+constexpr size_t PAGE_BYTES = 2 << 20;
 
 void reserve_address_space();
 bool is_device_address(const void* address);

@@ -32,6 +32,8 @@ std::function<bool()> has_caught_up(const CUstream_st& stream) {
 
 cudaStream_t create_stream(int device, int priority) {
   cudaStream_t stream = new CUstream_st{.device = device, .priority = priority};
+  std::seed_seq seeds{runtime().stream_seed, unsigned(device_at(device).gpu), unsigned(runtime().streams.size())};
+  stream->durations.seed(seeds);
   runtime().streams.push_back(stream);
   return stream;
 }
