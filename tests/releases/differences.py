@@ -36,44 +36,6 @@ def slow_rows(places, kills):
 
 INTENDED = (
     Intended(
-        ("0.7.0",),
-        "A late rank is only late. 0.7.0 went on without it, and moved the next checkpoint or standby checkpoint.",
-        each(slow_rows(["before_forward", "before_backward", "before_update"], KILLS), checkpoints=UNDISTURBED)
-        | each(slow_rows(["in_update", "after_update"], ["-killed"]), resumes=["- 6"]),
-    ),
-    Intended(
-        ("0.7.0",),
-        "A hang without DDP is rescued, also after slow batches. In 0.7.0, the other rank began its update alone.",
-        {
-            "hanging_batch": {"resumes": ["- 3"]},
-            "hanging_batch-killed": {"resumes": ["- 3 6"]},
-            "three_slow_batches": {"resumes": ["- 9"]},
-            "three_slow_batches-killed": {"resumes": ["- 6 9"]},
-        },
-    ),
-    Intended(
-        ("0.7.0",),
-        "A save waits for an update, also after a long upload. 0.7.0 saved between two, and resumed with wrong bits.",
-        {
-            "one_upload": {"checkpoints": ["26 32 >32"]},
-            "one_upload-killed": {"checkpoints": ["26 32 >32"], "resumes": ["- 26"], "bits": ["d208ce21 7291536c"]},
-        },
-    ),
-    Intended(
-        ("0.7.0",),
-        "A step in which no rank updates keeps its number and its checkpoint.",
-        both("evaluation_step", checkpoints=UNDISTURBED)
-        | both("evaluation_step_without_rescues", checkpoints=UNDISTURBED),
-    ),
-    Intended(
-        ("0.7.0",),
-        "The vote no longer uses the script's store, which rank 0 may close before the others end.",
-        {
-            "own_store": {"exit_code": [0], "bits": ["78 78"], "checkpoints": ["12 >12"], "resumes": ["-"]},
-            "own_store-killed": {"exit_code": [0], "bits": ["78 78"], "checkpoints": ["12 >12"], "resumes": ["- 6"]},
-        },
-    ),
-    Intended(
         ("0.6.0", "0.7.0"),
         "A job copies its newest local checkpoint to `save`, which 0.6.0 did not. If the script alone chooses its "
         "checkpoints, the tracker stays at the script's. 0.7.0 moved it to the copy.",
@@ -81,34 +43,9 @@ INTENDED = (
     ),
     Intended(
         ("0.7.0",),
-        "An earlier job's final copy or standby checkpoint displaces no regular checkpoint under `most_recent_k`.",
-        both("best_model_and_final_copies", checkpoints=["5 12 >5", "5 12 16 >5"])
-        | {"own_optimizer_keyed_by_id-killed": {"checkpoints": ["5 6 >6", "5 6 10 12 >12"]}},
-    ),
-    Intended(
-        ("0.7.0",),
-        "A written standby checkpoint is restored from memory. Before a refusal ends the job, it tries the files.",
-        {"own_optimizer_keyed_by_id-killed": {"resumes": ["- 6 6", "6"]}},
-    ),
-    Intended(
-        ("0.7.0",),
-        "The final copy retries a transient error.",
-        {"failing_file_server-killed": {"checkpoints": ["5 6 >6", "5 6 10 12 >12"], "resumes": ["-", "6"]}},
-    ),
-    Intended(
-        ("0.7.0",),
-        "Stored compiled code no longer trains with an earlier job's argument.",
-        both("changed_argument", bits=["12.0", "3.0"]),
-    ),
-    Intended(
-        ("0.7.0",),
-        "A forked rank has the variables that a module in `--preload` sets.",
-        {"preloaded_variable-killed": {"bits": ["include"]}},
-    ),
-    Intended(
-        ("0.7.0",),
-        "torch's hint about device-side assertions no longer makes a failing node look like a bug in the model.",
-        both("cuda_does_not_start", exit_code=[75]),
+        "A late rank is only late. 0.7.0 went on without it, and moved the next checkpoint or standby checkpoint.",
+        each(slow_rows(["before_forward", "before_backward", "before_update"], KILLS), checkpoints=UNDISTURBED)
+        | each(slow_rows(["in_update", "after_update"], ["-killed"]), resumes=["- 6"]),
     ),
 )
 

@@ -18,10 +18,12 @@ def differences(old, new, path=""):
             yield path, old, new
         for place, pair in enumerate(zip(old, new, strict=False)):
             yield from differences(*pair, f"{path}.{place}")
+    elif old == new:
+        return
     elif path.rpartition(".")[2] in TIMES and isinstance(old, str) and isinstance(new, str):
         if abs((datetime.fromisoformat(old) - datetime.fromisoformat(new)).total_seconds()) > 0.1:
             yield path, old, new
-    elif path.endswith(".summary") and old != new:  # releases have called the number of finished steps "step"
+    elif path.endswith(".summary"):  # releases have called the number of finished steps "step"
         yield from differences(re.sub(r", step (\d+)$", r", after \1 steps", old), new, f"{path} text")
-    elif old != new:
+    else:
         yield path, old, new

@@ -60,7 +60,7 @@ def documents(text):
         return [json.loads(line) for line in text.splitlines()]
 
 
-@pytest.mark.parametrize(
+each_command = pytest.mark.parametrize(
     ("command", "printed"),
     [
         (["inspect", "run"], "inspect.jsonl"),
@@ -69,15 +69,22 @@ def documents(text):
         (["checkpoints", "verify"], "verify.json"),
     ],
 )
-def test_the_commands_print_what_the_release_printed(sample, job, capsys, monkeypatch, command, printed):
-    status = json.loads((sample / "status.json").read_text())
+
+
+def assert_prints(command, printed_file, status_file, capsys, monkeypatch):
+    status = json.loads(status_file.read_text())
     varying = VARYING
     if status["health"] == "unresponsive":  # only its age shows that the controller on another machine is dead
         monkeypatch.setattr("time.time", lambda: status["time"] + 3600)
         varying += (".reasons.0",)
     assert main([*command, "--json"]) == (status["severity"] if "status" in command else 0)
-    changed = differences(documents((sample / printed).read_text()), documents(capsys.readouterr().out))
+    changed = differences(documents(printed_file.read_text()), documents(capsys.readouterr().out))
     assert [path for path, old, new in changed if not path.endswith(varying) and new != pytest.approx(old)] == []
+
+
+@each_command
+def test_the_commands_print_what_the_release_printed(sample, job, capsys, monkeypatch, command, printed):
+    assert_prints(command, sample / printed, sample / "status.json", capsys, monkeypatch)
 
 
 def run_job(sample, job, *arguments, flags=()):
