@@ -1,23 +1,29 @@
 """Submits jobs to a real Slurm cluster with the unmodified example batch script, and observes them."""
 
+import ctypes
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
+import uuid
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from perdure.protocol.host.process_id import start_time
+from perdure.protocol.host.process_id import is_stopped, start_time
+from perdure.protocol.host.syscalls import pidfd_open
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "examples" / "slurm" / "job.sbatch"
 TRAINER = Path(__file__).with_name("trainer.py")
 KEEP_RUNNING = Path(__file__).parent / "cluster" / "keep-running.sh"
 WITHIN_S = 150.0
+SYS_PIDFD_GETFD = 438
+TCP_REPAIR = 19
 
 
 def slurm(*command: str) -> str:
@@ -207,28 +213,131 @@ def step_daemon(pid: int) -> int | None:
     return None
 
 
-def kill_node(node: str) -> None:
-    """Kill all processes of a node as in a power failure.
+def cluster_directory() -> Path:
+    return Path(os.environ["SLURM_CONF"]).parents[1]
 
-    Parents are stopped first, so that none sees a child stop. They are killed last, because the kernel wakes stopped
-    children when they are orphaned.
-    """
+
+def shared_memory(node: str) -> Path:
+    """Return the directory that the steps on `node` see as /dev/shm."""
+    return cluster_directory() / "nodes" / node / "shm"
+
+
+def processes_on(node: str) -> list[int]:
+    """Return the pids of a node's daemon and of its steps, parents first."""
+    found = []
+    for folder in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if (folder / "root/dev/shm").samefile(shared_memory(node)):
+                found.append(int(folder.name))
+    found.sort(key=lambda pid: (start_time(pid) or 0, pid))
     daemon = node_daemon(node)
-    assert daemon is not None, f"slurmd -N {node} does not run here"
-    tasks = sorted(processes(SLURMD_NODENAME=node), key=lambda pid: (start_time(pid) or 0, pid))
-    parents = {parent for pid in tasks if (parent := step_daemon(pid)) is not None}
-    family = [daemon, *parents, *tasks]
-    for number, pids in ((signal.SIGSTOP, family), (signal.SIGKILL, reversed(family))):
-        for pid in pids:
-            with suppress(ProcessLookupError):
-                os.kill(pid, number)
+    return found if daemon is None else [daemon, *found]
+
+
+def _signal_all(pids: list[int], number: int) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+def silence_node(node: str) -> None:
+    """Crash a node as its peers see it: nothing answers, no connection is closed, and its file locks stay.
+
+    Its processes are stopped until `boot_node`. Parents are stopped first, so that none sees a child stop.
+    """
+    assert node_daemon(node) is not None, f"slurmd -N {node} does not run here"
+    stopped: set[int] = set()
+    while running := [pid for pid in processes_on(node) if pid not in stopped]:
+        _signal_all(running, signal.SIGSTOP)
+        stopped.update(running)
+
+
+def _kill_processes_on(node: str) -> None:
+    # Parents are killed last, because the kernel wakes stopped children when they are orphaned.
+    def is_empty() -> bool:
+        pids = processes_on(node)
+        _signal_all(pids[::-1], signal.SIGKILL)
+        return not pids
+
+    until(is_empty, f"the processes of {node} end")
+
+
+def kill_node(node: str) -> None:
+    """Kill all processes of a node. Unlike after a crash, its peers see their connections close."""
+    silence_node(node)
+    _kill_processes_on(node)
+
+
+def _forget_connections(pid: int) -> None:
+    """Let the connections of a process end without a FIN or a reset. A peer learns of that only when it writes."""
+    with suppress(ProcessLookupError, FileNotFoundError), open(pidfd_open(pid), "rb", buffering=0) as process:
+        for name in os.listdir(f"/proc/{pid}/fd"):
+            if not os.readlink(f"/proc/{pid}/fd/{name}").startswith("socket:"):
+                continue
+            copy = ctypes.CDLL(None).syscall(SYS_PIDFD_GETFD, process.fileno(), int(name), 0)
+            if copy < 0:  # the process has exited
+                return
+            with socket.socket(fileno=copy) as connection, suppress(OSError):  # only a TCP connection has the option
+                connection.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)
+
+
+def boot_node(node: str, *, new_kernel: bool = True) -> None:
+    """Bring a silent or killed node back, without its processes, its connections and its /dev/shm.
+
+    With `new_kernel=False`, Slurm sees no reboot, as when the node is a pod that restarts.
+    """
+    for pid in processes_on(node):
+        _forget_connections(pid)
+    _kill_processes_on(node)
+    slurm("find", f"{shared_memory(node)}/", "-mindepth", "1", "-delete")
+    folder = shared_memory(node).parent
+    command = ["slurmd", "-N", node, "-d", str(folder / "slurmstepd")]
+    if new_kernel:
+        (folder / "boot_id").write_text(f"{uuid.uuid4()}\n")
+        command.append("-b")
+    slurm("bash", str(KEEP_RUNNING), *command)
+    until(lambda: node_daemon(node), f"slurmd -N {node} runs")
+
+
+def node_state(node: str) -> str:
+    """Return the state that sinfo prints, such as `idle`, `allocated*` for a node that does not respond, or `down*`."""
+    return slurm("sinfo", "--noheader", "--Node", f"--nodes={node}", "--format=%T").split()[0]
+
+
+@contextmanager
+def slurmctld_away() -> Iterator[None]:
+    """Stop slurmctld, and start it again afterwards. It keeps its jobs. Slurm's commands fail meanwhile."""
+    pid = int((cluster_directory() / "pids" / "slurmctld.pid").read_text())
+    os.kill(pid, signal.SIGTERM)
+    until(lambda: command_of(pid) == [""], "slurmctld exits")
+    try:
+        yield
+    finally:
+        slurm("slurmctld")
+        until(lambda: subprocess.run(["sinfo"], capture_output=True, timeout=300).returncode == 0, "slurmctld answers")
+
+
+@contextmanager
+def configured(**options: object) -> Iterator[None]:
+    """Run slurmctld with other values in slurm.conf, such as `SlurmdTimeout=300`. The nodes' daemons keep theirs."""
+    path = Path(os.environ["SLURM_CONF"])
+    original = path.read_text()
+    kept = [line for line in original.splitlines() if line.partition("=")[0] not in options]
+    try:
+        with slurmctld_away():
+            path.write_text("\n".join([*(f"{name}={value}" for name, value in options.items()), *kept, ""]))
+        yield
+    finally:
+        with slurmctld_away():
+            path.write_text(original)
 
 
 def heal(nodes: list[str]) -> None:
-    """Restart the daemons that `kill_node` killed and return the nodes to service."""
+    """Boot those of the nodes that are silent or killed, and return all of them to service."""
     for node in nodes:
-        if node_daemon(node) is None:
-            slurm("bash", str(KEEP_RUNNING), "slurmd", "-N", node)
+        daemon = node_daemon(node)
+        if daemon is None or is_stopped(daemon):
+            boot_node(node)
 
     def idle() -> bool:
         states = dict(line.split() for line in slurm("sinfo", "-h", "-N", "-o", "%N %T").splitlines())

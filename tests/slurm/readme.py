@@ -1,4 +1,7 @@
-"""Submits the README's two commands for Megatron Bridge. Only their sizes and the script's arguments are changed."""
+"""Submits the README's two blocks for Megatron Bridge as printed. Only their sizes and the script are changed.
+
+`SITE` in a job's environment has options for Slurm, such as `--partition=gr`, as in the README.
+"""
 
 import os
 import re
@@ -9,8 +12,6 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 
-from perdure.protocol.host.private_tier import host_user, private_directory
-
 from .harness import ROOT, slurm, until
 
 PYXIS = Path(__file__).with_name("pyxis")
@@ -18,24 +19,34 @@ GRACE_PARTITION = "gr"
 """Its jobs get a GraceTime when a job of the partition `hi` preempts them."""
 
 
+def user_environment():
+    """Return the environment of a user who has perdure in PATH and none of its settings."""
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM_JOB"))}
+    return env | {"PATH": f"{Path(sys.executable).parent}:{env['PATH']}", "OMP_NUM_THREADS": "1"}
+
+
 def readme_command(key, *, nodes, nproc, arguments=()):
     """Return the command that has `key`, for `nodes` of `nproc` ranks and one spare."""
     blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
     (command,) = (block for block in blocks if "--framework megatron" in block and key in block)
-    command = re.sub(r" --(sbatch )?gpus-per-node=\d+", "", command)  # Slurm does not know the stub's GPUs
-    sizes = {"--nodes=": nodes + 1, "--nodes ": nodes, "--nproc ": nproc, "-world-size ": nodes * nproc}
-    for option, size in (sizes | {"cpus-per-task=": 8}).items():
+    sizes = {
+        "--nodes=": nodes + 1,
+        "--nodes ": nodes,
+        "--nproc ": nproc,
+        "gpus-per-node=": nproc,
+        "-world-size ": nodes * nproc,
+    }
+    for option, size in sizes.items():
         command = re.sub(rf"(?<={option})\d+", str(size), command)
     return command.replace("pretrain.py", shlex.join(["train.py", *arguments]))
 
 
 @contextmanager
 def submitted_plainly(job, env, *, nodes, nproc, arguments=()):
-    """Run the `srun` line in a batch script. `job.folder` has train.py, and the PATH of `env` has perdure."""
-    line = readme_command("perdure run", nodes=nodes, nproc=nproc, arguments=arguments)
-    header = f"#!/bin/bash\n#SBATCH --nodes={nodes + 1} --cpus-per-task=8 --no-kill --requeue --open-mode=append\n"
-    (job.folder / "job.sbatch").write_text(header + line)
-    with _submitted(job, "sbatch job.sbatch", env):
+    """Submit the batch script. `job.folder` has train.py, and the PATH of `env` has perdure."""
+    script = readme_command("perdure run", nodes=nodes, nproc=nproc, arguments=arguments)
+    (job.folder / "job.sbatch").write_text(script)
+    with _submitted(job, "sbatch $SITE job.sbatch", env):
         yield
 
 
@@ -71,16 +82,15 @@ def _submitted(job, command, env):
         yield
     finally:
         job.clean_up()
-        # With --replication, a node that a requeue has left out keeps its local checkpoints.
-        shutil.rmtree(private_directory(host_user(), str(job.folder / "checkpoints")), ignore_errors=True)
 
 
 @contextmanager
 def preempted(job):
     """Preempt a job of GRACE_PARTITION. Afterwards, wait until it is requeued."""
+    restarts = int(job.slurm_state()["Restarts"])
     urgent = slurm("sbatch", "--parsable", "--partition=hi", "--nodes=4", "--exclusive", "-o/dev/null", "--wrap=true")
     try:
         yield
-        until(lambda: job.slurm_state()["Restarts"] == "1", job.story)
+        until(lambda: int(job.slurm_state()["Restarts"]) > restarts, job.story)
     finally:
         slurm("scancel", urgent.strip())

@@ -2,8 +2,6 @@
 
 import os
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
@@ -11,7 +9,7 @@ from perdure.protocol.exit_codes import ExitCode
 
 from ..mentions import Mentions
 from .harness import TRAINER, WITHIN_S, SlurmJob, node_daemon, until
-from .readme import submitted_in_container, with_pyxis
+from .readme import submitted_in_container, user_environment, with_pyxis
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="mount namespaces need root")
 
@@ -20,8 +18,7 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="mount namespaces need
 def env():
     if node_daemon("n0") is None:
         pytest.skip("the nodes of this cluster are not daemons on this machine")
-    env = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM_JOB"))}
-    return env | {"PATH": f"{Path(sys.executable).parent}:{env['PATH']}", "OMP_NUM_THREADS": "1"}
+    return user_environment()
 
 
 def test_the_readmes_job_is_requeued_on_a_host_without_perdure(env, tmp_path):

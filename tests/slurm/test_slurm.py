@@ -5,6 +5,7 @@ The cluster's nodes are daemons on this machine. They have different names but s
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -455,7 +456,8 @@ def test_a_step_without_slurm_commands_survives_its_batch_node_and_is_requeued(s
     prolog.chmod(0o755)
     options = ["--reserves=1", "--no-respawn", "--takeover-timeout=3", "--network-interface=lo"]
     made = slurm(f"{tools}/perdure", "slurm", *options, f"--srun=task-prolog={prolog}", "--", "true")
-    script.write_text(made.replace("\nset -u\n", "\nset -u\nPATH=/usr/bin:/bin\n"))
+    host_path = f"{Path(shutil.which('srun')).parent}:/usr/bin:/bin"
+    script.write_text(made.replace("\nset -u\n", f"\nset -u\nPATH={host_path}\n"))
     job = submit(script=script, ranks=1)
     job.wait_round(0, size=1)
     until(lambda: job.log("running"), job.story)
