@@ -63,6 +63,8 @@ READ_AT_IMPORT = ("TORCH_", "PYTORCH_")
 READ_BY_LOADER = ("LD_PRELOAD", "LD_LIBRARY_PATH")
 READ_LATER = ("TORCH_NCCL_", "TORCH_FR_")
 """Prefixes of variables that torch reads only when it creates a process group."""
+READ_BY_ALLOCATOR = {("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")}
+"""The self-test gives its agents this setting, which torch reads only when it initialises CUDA."""
 OPTIONS = ("-P", "-u", "-W", "ignore")
 """The supported interpreter options."""
 CHECKOUT = Path(__file__).resolve().parents[1]
@@ -119,7 +121,10 @@ class WarmPopen(Popen):
 
     def suits(self, env: Mapping[str, str]) -> bool:
         """Return whether the template was started with the same values of the variables that torch reads at import."""
-        return self.imports is not WITH_TORCH or _at_import(env) == _at_import(_first_environ)
+        if self.imports is not WITH_TORCH:
+            return True
+        differences = _at_import(env).items() ^ _at_import(_first_environ).items()
+        return differences <= READ_BY_ALLOCATOR
 
     def template(self, env: Mapping[str, str]) -> socket.socket:
         return _start_template(self.imports, self.python)

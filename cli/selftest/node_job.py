@@ -3,6 +3,7 @@
 import os
 import secrets
 import sys
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,6 +20,9 @@ WORKLOAD = "perdure.worker_runtime.selftest.workload"
 
 KEPT_VARIABLES = ("PERDURE_NODE", "PERDURE_NODE_GROUP", "PERDURE_KEYS", "PERDURE_KEYS_FILE")
 """All other settings are the self-test's own. In particular, it must not touch the user's checkpoint directory."""
+
+ALLOCATOR_VARIABLES = ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF", "PYTORCH_ALLOC_CONF")
+"""torch reads only the first of these that is set, so a default would hide the user's value of another."""
 
 HANG_S = 3.0
 """The timeout after which an injected hang is detected."""
@@ -44,6 +48,7 @@ class NodeJob(TrialJob):
     def __init__(self, job: SelftestJob, place: NodePlace, world_size: int) -> None:
         run_dir = Path(job.run_dir)
         environment = {k: v for k, v in os.environ.items() if not k.startswith((PREFIX, "PET_")) or k in KEPT_VARIABLES}
+        environment |= allocator_defaults(environment, job.backend)
         environment[MARK] = secrets.token_hex(8)
         options = _common_options(run_dir, place)
         first_case = BY_NAME[job.cases[0]]
@@ -62,6 +67,13 @@ class NodeJob(TrialJob):
     def last_output(self) -> str:
         """Return the last lines that the agent has printed, as one line."""
         return " | ".join(line.strip() for line in self.output.read_text(errors="replace").splitlines()[-3:])
+
+
+def allocator_defaults(environ: Mapping[str, str], backend: str) -> dict[str, str]:
+    """Return the allocator setting of most of Megatron Bridge's recipes, unless the user has made one."""
+    if backend != "nccl" or any(name in environ for name in ALLOCATOR_VARIABLES):
+        return {}
+    return {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}
 
 
 def _common_options(run_dir: Path, place: NodePlace) -> dict[str, object]:

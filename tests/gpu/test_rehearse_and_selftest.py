@@ -63,7 +63,7 @@ def test_the_selftest_survives_faults_and_a_lost_node(selftest):
 
 
 @pytest.mark.newest
-def test_the_selftest_passes_with_the_newest_torch(selftest):
+def test_the_selftest_passes_with_the_newest_torch(selftest, gpus):
     other_cases = "devices,[!d]*"
     cases = selftest(f"--cases=default-ddp-kill,default-fsdp2-sticky,{other_cases}", nodes=2, nproc=1)["cases"]
     assert cases["default-ddp-kill"]["detail"] == "same bits after the rescue of step 34"
@@ -73,6 +73,9 @@ def test_the_selftest_passes_with_the_newest_torch(selftest):
     assert {"step_cost_ms", "standby_stall_ms"} <= sharded["measurements"].keys()
     assert sum(sharded["recovery_parts_s"].values()) > sharded["recovery_s"]
     assert (sharded["survivors"], cases["node-loss"]["survivors"]) == (0, 1)
+    if not gpus.is_real:
+        ranks = {call["pid"] for call in gpus.calls("connect")}
+        assert {call["pid"] for call in gpus.calls("expand")} >= ranks, "a rank has not used expandable segments"
 
 
 @pytest.mark.release

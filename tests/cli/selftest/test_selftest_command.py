@@ -65,6 +65,18 @@ def test_it_passes_on_gpus(start_on_gpus, work):
     assert [report["cases"][name]["survivors"] for name in ("out-of-memory", "sticky-error")] == [2, 1]
 
 
+@pytest.mark.release
+@pytest.mark.fault
+@pytest.mark.stub
+def test_it_keeps_the_users_allocator(start_on_gpus, gpus, work):
+    process = start_on_gpus("--cases=environment", PYTORCH_ALLOC_CONF="max_split_size_mb:64")
+    code, output, report = finish(process, work)
+    assert code == 0, output
+    assert [rank["PYTORCH_ALLOC_CONF"] for rank in report["ranks"]] == ["max_split_size_mb:64"] * 2
+    assert not any("PYTORCH_CUDA_ALLOC_CONF" in rank for rank in report["ranks"])
+    assert gpus.calls("expand") == []
+
+
 @pytest.mark.fault
 @pytest.mark.stub
 def test_it_fails_when_the_abort_is_broken(start_on_gpus, gpus, work):
