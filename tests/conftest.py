@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, settings
 from .costs import Costs
 from .cpu_sharing import ALONE, CpuSharing, runs_alone
 from .faults.conftest import launch, pytest_runtest_makereport  # noqa: F401
-from .gpu.fixtures import gpus, launch_on_gpus, older_torch, run_on_gpus  # noqa: F401
+from .gpu.fixtures import each_allocator, gpus, launch_on_gpus, older_torch, run_on_gpus  # noqa: F401
 from .gpu.machines import uses_newest
 from .gpu.report import GpuReport
 from .launchers.other_tools import run_with_launcher  # noqa: F401

@@ -32,6 +32,17 @@ def older_torch(gpus):
         pytest.skip("examines what only torch 2.14 and older do")
 
 
+@pytest.fixture(params=["default", "expandable"])
+def each_allocator(request, gpus, monkeypatch):
+    """Run a test twice: with torch's default allocation, and with the expandable segments of Bridge's recipes."""
+    is_expandable = request.param == "expandable"
+    if is_expandable:
+        monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
+    yield
+    if is_expandable and not gpus.is_real:
+        assert gpus.calls("expand"), "the setting has not reached the test's processes"
+
+
 @pytest.fixture
 def launch_on_gpus(gpus, launch):
     """Return a function like `launch` whose jobs run on `gpus`."""

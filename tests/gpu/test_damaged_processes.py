@@ -212,6 +212,7 @@ def test_a_trainer_that_handles_its_error_may_create_the_group_again(launch_on_g
     assert blamed(job) == []
 
 
+@pytest.mark.usefixtures("each_allocator")
 def test_memory_comes_back_or_the_process_is_replaced(launch_on_gpus):
     """Rank 0 leaves memory that perdure can free. Rank 1 has a cache, and from round 2 on a leak."""
     source = """

@@ -56,6 +56,7 @@ HEAD = """
 """
 
 
+@pytest.mark.usefixtures("each_allocator")
 def test_the_update_waits_for_the_side_stream_and_a_changed_tensor_is_not_saved(run_on_gpus, gpus):
     run_on_gpus(
         HEAD

@@ -8,6 +8,7 @@ pytestmark = pytest.mark.fault
 
 
 @pytest.mark.newest
+@pytest.mark.usefixtures("each_allocator")
 def test_no_step_is_lost_even_if_a_device_has_failed(launch_on_gpus, tmp_path):
     plans = [[(place, "kill", 1)] for place in ("forward", "backward", "barrier", "sent")]
     plans += [[("forward", "raise", 0)], [("passed", "late", 1)], [("forward", "device", 1)]]
