@@ -87,7 +87,7 @@ class Cluster:
         self.env = os.environ | self.durable.env | {"PYTHONPATH": str(CHECKOUT)}
         self.popen = CpuPopen
         if self.setup.has_gpus:
-            self.gpus = StubMachine(ROOT / "gpus", network=True)
+            self.gpus = self._make_gpus()
             self.env |= self.gpus.environment(CHECKOUT)
             self.popen = self.gpu_popen
         self._perdure = Path(self.popen.python).with_name("perdure")
@@ -108,6 +108,9 @@ class Cluster:
         linux.mount(ROOT / "hosts", "/etc/hosts", flags=linux.BIND)
         with suppress(FileNotFoundError):  # it may be a link into /run
             linux.mount(os.devnull, "/etc/resolv.conf", flags=linux.BIND)
+
+    def _make_gpus(self) -> StubMachine:
+        return StubMachine(ROOT / "gpus", network=True)
 
     def _make_node(self, name: str, namespace: str) -> Node:
         return Node(

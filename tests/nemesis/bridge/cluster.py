@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 
+from ...stubcuda.machine import StubMachine
 from .. import waiting
 from ..cluster import HERE, SETTINGS, Cluster, GpuPopen
 from ..history import Note, Point
@@ -14,6 +15,8 @@ from .schedule import PLACES, SAVE_INTERVAL, STEPS, Variant
 
 PLAIN_PORT = 29500
 """The sandbox has a network of its own."""
+KERNEL_US = 100
+"""Long enough for the host to run ahead of the streams."""
 
 
 class BridgePopen(GpuPopen):
@@ -30,6 +33,13 @@ class BridgeCluster(Cluster):
     def home(self) -> Path:
         """The directory with `save` and the exports of the present training."""
         return self.durable.path / f"training-{len(self.history.trainings) + 1}"
+
+    def _make_gpus(self) -> StubMachine:
+        """Return GPUs on which a missing wait between two streams gives wrong bits."""
+        gpus = super()._make_gpus()
+        gpus.kernel_us = KERNEL_US
+        gpus.stream_seed = self.history.seed
+        return gpus
 
     def _settings(self) -> dict:
         """Return the options of the manual's line for Slurm, with shorter timeouts."""
@@ -76,6 +86,7 @@ class BridgeCluster(Cluster):
         command = self._script(home, trace, Variant(), {"save_interval": 1, "async_save": False, "keeps_writer": False})
         env = self.env | {"PERDURE_NODE": "login", "WORLD_SIZE": str(self.setup.world_size), "GLOO_SOCKET_IFNAME": "lo"}
         env |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(PLAIN_PORT)}
+        env |= {"STUBCUDA_KERNEL_US": "0", "STUBCUDA_STREAM_SEED": "0"}  # the reference must not share a wrong order
         ranks = []
         with open(output_path, "wb") as output:
             streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
