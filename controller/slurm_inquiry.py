@@ -28,12 +28,13 @@ async def ask_slurm(code: int, answer: Callable[[SlurmAnswered], None]) -> None:
     with trio.move_on_after(TIMEOUT_S):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(report_delay)
-            state = await _query()
+            state = await query_job()
             nursery.cancel_scope.cancel()
     answer(SlurmAnswered(code, state))
 
 
-async def _query() -> SlurmJobState | None:
+async def query_job() -> SlurmJobState | None:
+    """Return Slurm's view of this job, or None if it has none or cannot be asked. Has no deadline."""
     command = ["squeue", "--noheader", f"--jobs={slurm_job(os.environ)}", "--states=all", SQUEUE_FORMAT]
     env = query_environment(os.environ)
     for _ in range(TRIES):

@@ -2,12 +2,15 @@
 
 Slurm kills a job at its time limit. `preempt_time` seconds earlier, or as early as the measured step and checkpoint
 require, the ranks therefore save a checkpoint and exit, and the job asks to be requeued. The end time is queried again
-just before that and at any other stop, because an operator or a preemption can change it.
+just before that and at any other stop, because an operator or a preemption can change it. A preempted job also has
+`KillWait` after that end, and Slurm then requeues it.
 """
 
 import os
+import re
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -19,6 +22,7 @@ from ..protocol.host.slurm import query_environment, slurm_job
 from ..protocol.settings import Settings
 from .core.state.events import CLOCK, AllocationEnds, StopAsked
 from .core.state.wording import NEAR_TIME_LIMIT
+from .slurm_inquiry import query_job
 
 SQUEUE_TIMEOUT_S = 30.0
 POLL_S = 1.0
@@ -64,7 +68,10 @@ async def _stop_before_allocation_ends(
 
     async def query() -> float | None:
         end = await end_of_allocation(os.environ)
-        timing.report_end(AllocationEnds(None if end is None else end - time.time()))
+        killed_at = end
+        if end is not None and timing.is_stopping():
+            killed_at = end + await _time_after_grace()
+        timing.report_end(AllocationEnds(None if killed_at is None else killed_at - time.time()))
         return end
 
     def early_s(end: float) -> float:
@@ -92,6 +99,20 @@ async def _stop_before_allocation_ends(
                 text += f", and a step and a checkpoint need up to {timing.needed_s():.0f} s"
             stop(StopAsked(int(ExitCode.REQUEUE), f"{NEAR_TIME_LIMIT} ({text})", CLOCK))
             return
+
+
+async def _time_after_grace() -> float:
+    """Return `KillWait` if Slurm has preempted the job, and otherwise 0."""
+    with trio.move_on_after(SQUEUE_TIMEOUT_S), suppress(OSError):
+        job = await query_job()
+        if job is None or not job.is_preempted:
+            return 0.0
+        command = ["scontrol", "show", "config"]
+        env = query_environment(os.environ)
+        done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False, env=env)
+        if found := re.search(rb"^KillWait *= *(\d+)", done.stdout, re.MULTILINE):
+            return float(found[1])
+    return 0.0
 
 
 async def end_of_allocation(environ: Mapping[str, str]) -> float | None:

@@ -15,6 +15,14 @@ def slurm_job(environ: Mapping[str, str]) -> str:
     return environ["SLURM_JOB_ID"]
 
 
+def is_batch_job(environ: Mapping[str, str]) -> bool:
+    """Whether sbatch has submitted this job, and not salloc or srun.
+
+    With `sbatch --export`, a step may lack ENVIRONMENT. It then has SLURM_EXPORT_ENV.
+    """
+    return "SLURM_JOB_ID" in environ and (environ.get("ENVIRONMENT") == "BATCH" or "SLURM_EXPORT_ENV" in environ)
+
+
 def query_environment(environ: Mapping[str, str]) -> dict[str, str]:
     """Return `environ` without the user's preferences, which may hide the job or reformat Slurm's answers."""
     preferences = "SQUEUE_", "SCONTROL_", "SLURM_TIME_FORMAT"

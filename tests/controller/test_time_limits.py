@@ -88,3 +88,18 @@ def test_a_slow_checkpoint_moves_the_stop_forward(slurm: Path) -> None:
     trio.run(enforce_time_limits, Settings(), time.time() - 1000, requests.append, pytest.fail, timing)
     assert "a step and a checkpoint need up to 400 s" in requests[0].reason
     assert 60 < ends[-1].left_s <= 300
+
+
+@pytest.mark.parametrize(("preempt_time", "left_s"), [("2026-01-01T00:00:00", 128), ("N/A", 8)])
+def test_only_a_preempted_job_may_save_during_kill_wait(slurm: Path, preempt_time: str, left_s: float) -> None:
+    """At its time limit, a job must end in time to requeue itself."""
+    scontrol = slurm.with_name("scontrol")
+    scontrol.write_text("#!/bin/sh\necho 'KillOnBadExit = 0'\necho 'KillWait      = 120 sec'\n")
+    scontrol.chmod(0o755)
+    end = int(time.time()) + 8
+    state = f"RUNNING|0|{preempt_time}|{stamp(end).strip()}|None|\n"
+    slurm.write_text((stamp(end) + state) * 2)
+    kill_times = []
+    timing = StopTiming(is_stopping=lambda: True, report_end=lambda ends: kill_times.append(time.time() + ends.left_s))
+    trio.run(enforce_time_limits, Settings(), time.time() - 1000, lambda request: None, pytest.fail, timing)
+    assert kill_times[-1] == pytest.approx(end - 8 + left_s, abs=5)

@@ -31,6 +31,7 @@ from ...protocol.frameworks import framework_of
 from ...protocol.host.interfaces import interface_problem
 from ...protocol.host.process_id import this_process
 from ...protocol.host.signals import WARNINGS, ending_signals
+from ...protocol.host.slurm import is_batch_job
 from ...protocol.log_events.checkpoints import DaemonEvent
 from ...protocol.messages.controller_agent import (
     PROTOCOL_VERSION,
@@ -109,6 +110,7 @@ def _new_machine(options: AgentOptions) -> AgentMachine:
         is_unmodified=options.is_unmodified,
         order=options.order if options.deputy else None,
         evictable=options.evictable,
+        in_batch_job=is_batch_job(options.environ),
     )
 
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from ....protocol.checkpoints import SaveReports
 from ....protocol.exit_codes import ExitCode, code_of_signal
 from ....protocol.faults import DYING, Fault, FaultKind
-from ....protocol.host.signals import WARNINGS
+from ....protocol.host.signals import WARNINGS, GraceEnd
 from ....protocol.log_events.faults import UnkillableEvent
 from ....protocol.log_events.job import NoticeEvent
 from ....protocol.log_events.processes import FrozenEvent, LinkEvent, StaleEvent
@@ -66,6 +66,7 @@ class AgentMachine:
         is_unmodified: bool = False,
         order: int | None = None,
         evictable: bool = False,
+        in_batch_job: bool = False,
     ) -> None:
         """
         Args:
@@ -75,7 +76,9 @@ class AgentMachine:
             is_unmodified: The program appears to be an unmodified script; see `unmodified.py`.
             order: See `ControllerWatch`.
             evictable: SIGTERM drains this node if `on_sigterm` is `auto`.
+            in_batch_job: See `GraceEnd`.
         """
+        self._grace_end = GraceEnd(in_batch_job=in_batch_job)
         self._is_evictable = evictable
         self._agent = agent
         self._indices = range(first_index, first_index + slots)
@@ -324,6 +327,8 @@ class AgentMachine:
         if slot is not None:
             # One signal to a job reaches many of its ranks, which must not count as repeated requests.
             return self.stop(code, f"{name} to rank {slot}", now, warns=is_warning, forces=False)
+        if self._grace_end.matches(number, now):
+            return []
         drains = number == signal.SIGTERM and self._drains_at_sigterm
         return self.stop(code, f"{name} to agent {self._agent}", now, warns=is_warning, drains=drains)
 
