@@ -43,3 +43,5 @@ class ControllerOptions:
     """Locks the run directory again if the lock file was removed; see `Lease.renew`."""
     identity: JobIdentity | None = None
     """The identity under which the job owns its checkpoint directories, if any."""
+    check_allocation: Callable[[], str | None] = lambda: None
+    """Returns a warning if Slurm would end the job at a lost node, in spite of its spares. Blocks."""

@@ -10,6 +10,7 @@ Other tasks fill the inbox:
          ├─ enforce_time_limits       the time at which the job must save and exit -> inbox
          ├─ ask_slurm                 why Slurm has sent a signal -> inbox
          ├─ watch_drained_nodes       the nodes that Slurm has drained -> inbox
+         ├─ check_spares, note_begun  follow the start of a job under Slurm
          ├─ _read_cases               the rejected results of earlier jobs -> inbox
          ├─ _maintain                 checks the leadership and repairs the run directory, once per second
          ├─ JobMonitor.run            publishes the live status, once per second
@@ -59,6 +60,7 @@ from ..protocol.settings import Settings
 from ..protocol.transport.monitored_socket import BATCH
 from ..protocol.transport.router import AuthenticatedRouter
 from ..protocol.transport.wire import Disconnected, Received
+from .allocation_watch import check_spares, note_begun
 from .clock import Clock
 from .core.phases.failover import AGE_TICK_S
 from .core.policies.requests.script_requests import merged
@@ -415,6 +417,9 @@ class Controller:
         nursery.start_soon(enforce_time_limits, state.settings, began, put, self._warn_of_time_limit, timing)
         if state.is_in_slurm:
             nursery.start_soon(watch_drained_nodes, state, put, self._warn_of_allocation)
+            nursery.start_soon(note_begun, state, self._directory)
+            if not state.round.assignments:
+                nursery.start_soon(check_spares, state, self._options.check_allocation, self._warn_of_allocation)
 
     def _warn_of_time_limit(self, text: str) -> None:
         self._log.line(TimeLimitEvent(text, level="warning"))

@@ -25,6 +25,9 @@ This is a minimum, because Slurm rejects a request above a node's size, and the 
 to the cluster. `slurm_site.py` reports if the partition has far more CPUs for each GPU.
 """
 
+DIVIDES_CPUS = "SLURM_JOB_CPUS_PER_NODE"
+"""A script has this word unless the user has set the number of CPUs."""
+
 _STEP = """\
 # The first task starts the controller, so perdure has to exist only inside the step.
 rm -f "$PERDURE_RUN_DIR/started" # this file would make the agents wait for a controller of the script
@@ -41,10 +44,11 @@ release() {{
     local request=$PERDURE_RUN_DIR/release-$SLURM_JOB_ID-${{SLURM_RESTART_COUNT:-0}}
     trap '' USR1
     until [ -e "$request" ] && mv "$request" "$request.taken"; do sleep 2; done
-    if [ "$(<"$request.taken")" != 75 ] || ! requeue "$PERDURE_RUN_DIR/bad-nodes"; then scancel "$job"; fi
+    if [ "$(<"$request.taken")" != 75 ] || ! requeue "$PERDURE_RUN_DIR/bad-nodes"; then insist scancel "$job"; fi
 }}
 srun "${{layout[@]}}" --overlap --no-kill --kill-on-bad-exit=0 --wait=0 --job-name=perdure-release \\
-    bash -c "$(declare -p job; declare -f query job_field nodes_to_exclude requeue release); release" &>/dev/null &
+    bash -c "$(declare -p job; declare -f insist query job_field nodes_to_exclude request_requeue requeue release)
+        release" &>/dev/null &
 releasers=$!
 trap 'kill "$releasers" 2>/dev/null' EXIT
 
@@ -55,6 +59,7 @@ else
     wait "$workers"
     code=$?
 fi
+forced=$(decided || echo yes)
 
 # Give the agents and the controller 40 s to exit. If a node has failed, srun would wait until Slurm notices.
 for _ in {{1..80}}; do
@@ -87,9 +92,10 @@ class JobRequest(msgspec.Struct, frozen=True):
 
 def batch_script(request: JobRequest, example: str) -> str:
     """Return the Slurm batch script for `request`. `example` is the text of `job.sbatch`."""
+    cpus = request.nproc * CPUS_OF_A_RANK
     options = {
         "--nodes": f"{request.nodes}",
-        "--cpus-per-task": f"{request.nproc * CPUS_OF_A_RANK}",
+        "--cpus-per-task": f"{cpus}",
         "--signal": f"B:USR1@{request.notice_s}",
     }
     script = _replace(r"(?:^#     .*\n)+#\n", "", example)
@@ -101,6 +107,10 @@ def batch_script(request: JobRequest, example: str) -> str:
         own = rf"^#SBATCH {re.escape(name)}(?:=.*)?\n"
         head = _replace(own, line, head) if re.search(own, head, re.MULTILINE) else head + line
     middle = _replace(r"^(?=export PERDURE_RUN_DIR=)", _settings(request), middle)
+    if "--cpus-per-task" in request.options or any(each.startswith("--cpus-per-") for each in request.srun_options):
+        tail = _replace(r'^    if \[ "\$cpus" = (?:.*\n)+?    fi\n', "", tail)
+    else:
+        tail = _replace(r'(?<=if \[ "\$cpus" = )\d+', f"{cpus}", tail)
     if request.srun_options:
         head = head.replace("this script runs the controller", "the first one runs the controller", 1)
         tail = _replace(r"/started$", "/submitted", tail)  # agents take `started` to mean that the script has one
@@ -112,21 +122,26 @@ def batch_script(request: JobRequest, example: str) -> str:
     return head + middle + shlex.join(request.program) + tail
 
 
-def requeue_command(lists: Sequence[Path], exit_code: int | None = None) -> tuple[str, ...]:
+def requeue_command(lists: Sequence[Path], exit_code: int | None = None, killed: Path | None = None) -> tuple[str, ...]:
     """Return a command that requeues the calling Slurm job.
 
     Args:
         lists: Files that list bad nodes.
         exit_code: If given, the command requeues only a job that should continue after this code, and exits with it.
+        killed: The run directory of a job whose step has ended before it. `exit_code` is then srun's.
     """
     call = "requeue" if exit_code is None else f"requeue_after {exit_code}"
+    if killed is not None:
+        call = f"requeue_killed {exit_code} {shlex.quote(str(killed))}\n{call}"
     script = f"trap '' TERM\n{REQUEUE_FUNCTIONS.read_text()}{call} \"$@\""
     return "bash", "-c", script, "perdure requeue", *map(str, lists)
 
 
 def _with_requeue_functions(script: str) -> str:
     """Replace the example's `perdure requeue` with its shell functions, for a host on which perdure may not exist."""
-    script = _replace(r"perdure requeue --exit-code .*$", 'requeue_after "$code" "$PERDURE_RUN_DIR/bad-nodes"', script)
+    calls = '[ -z "$forced" ] || requeue_killed "$code" "$PERDURE_RUN_DIR"\n'
+    calls += '[ "$code" = 0 ] || requeue_after "$code" "$PERDURE_RUN_DIR/bad-nodes"'
+    script = _replace(r"^.* \|\| perdure requeue --exit-code .*$", calls, script)
     return _replace(r"^(?=# Forward Slurm's signals)", REQUEUE_FUNCTIONS.read_text() + "\n", script)
 
 

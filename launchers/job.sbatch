@@ -52,7 +52,13 @@ if [ "${SLURM_HET_SIZE:-1}" -gt 1 ]; then # a heterogeneous job: one step in all
     unset SLURM_NTASKS SLURM_NPROCS # Slurm 24.11 would apply the first component's number to all
     layout=(--het-group="0-$((SLURM_HET_SIZE - 1))")
 else
-    layout=(--nodes="$SLURM_JOB_NUM_NODES" --ntasks-per-node="$SLURM_NTASKS_PER_NODE" --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}")
+    cpus=${SLURM_CPUS_PER_TASK:-1}
+    if [ "$cpus" = 8 ]; then # this script's own request is a minimum: the tasks share all CPUs of the smallest node
+        smallest=$(tr , '\n' <<<"${SLURM_JOB_CPUS_PER_NODE:-0}" | cut -d '(' -f 1 | sort -n | head -n 1) # such as 224(x15),112
+        share=$((smallest / SLURM_NTASKS_PER_NODE))
+        [ "$share" -le "$cpus" ] || cpus=$share
+    fi
+    layout=(--nodes="$SLURM_JOB_NUM_NODES" --ntasks-per-node="$SLURM_NTASKS_PER_NODE" --cpus-per-task="$cpus")
 fi
 srun "${layout[@]}" --no-kill --kill-on-bad-exit=0 --wait=0 perdure run --nproc "$ranks_per_task" -- "$@" &
 workers=$!
@@ -94,7 +100,7 @@ if alive "$workers"; then
     kill -TERM "$workers"
 fi
 
-# Slurm never requeues a job that exits by itself. perdure does, after code 75 or a preemption.
+# Slurm never requeues a job that exits by itself. perdure does, after code 75, a preemption or a killed step.
 trap '' TERM USR1 # the controller is gone, and a requeue signals this script too
 [ "$code" = 0 ] || perdure requeue --exit-code "$code"
 exit "$code"

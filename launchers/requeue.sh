@@ -1,7 +1,22 @@
 # The shell functions behind `perdure requeue`. A batch script contains them if perdure exists only in its container.
 
 job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID} # the job ID alone may mean the whole array
-query() (unset SLURM_TIME_FORMAT "${!SQUEUE_@}"; squeue --noheader --jobs="$job" "$@") # these may hide the job or reformat times
+
+# Run a Slurm command, and repeat it for up to ten minutes while slurmctld is away. Any other error is a refusal.
+insist() {
+    local away='Unable to contact|timed out|Zero Bytes|standby mode|try again|retry|temporarily unavailable'
+    away+='|[Cc]onnection (failure|refused|reset)|Message (send|receive) failure|not connected|authentication error'
+    local deadline=${deadline:-$((SECONDS + 600))} error status
+    for _ in {1..120}; do
+        { error=$("$@" 2>&1 >&3); status=$?; } 3>&1
+        [ -z "$error" ] || echo "$error" >&2
+        if [ "$status" = 0 ] || ! [[ $error =~ $away ]] || [ "$SECONDS" -ge "$deadline" ]; then break; fi
+        echo "perdure: slurmctld does not answer; trying again" >&2
+        sleep 5
+    done
+    return "$status"
+}
+query() (unset SLURM_TIME_FORMAT "${!SQUEUE_@}"; insist squeue --noheader --jobs="$job" "$@") # these may hide the job or reformat times
 job_field() { query --format="%$1" | head -n 1 | sed 's/^(null)$//'; }
 
 # Print those of the given nodes that the job can do without. A substitute must be in service, in the job's partition
@@ -10,13 +25,13 @@ nodes_to_exclude() {
     local kind='%c/%G' among=() reservation
     [ -z "$(job_field f)" ] || kind+='/%f'
     reservation=$(job_field v)
-    [ -z "$reservation" ] || among=(--nodes="$(scontrol show reservation "$reservation" | sed -n 's/^ *Nodes=\([^ ]*\).*/\1/p')")
+    [ -z "$reservation" ] || among=(--nodes="$(insist scontrol show reservation "$reservation" | sed -n 's/^ *Nodes=\([^ ]*\).*/\1/p')")
     hosts() { [ -z "$2" ] || scontrol show hostnames "$2" | sed "s/^/$1 /"; }
     {
         hosts own "$SLURM_JOB_NODELIST"
         hosts excluded "$(job_field x)"
         hosts required "$(job_field n)"
-        sinfo --noheader --Node --partition="$(job_field P)" ${among[@]+"${among[@]}"} --format="node %N %t $kind"
+        insist sinfo --noheader --Node --partition="$(job_field P)" ${among[@]+"${among[@]}"} --format="node %N %t $kind"
     } | awk -v bad="$*" -v reserved="$reservation" '
         { is[$1, $2] = 1 }
         $1 == "own" { spare-- }
@@ -35,17 +50,41 @@ nodes_to_exclude() {
         }' | paste -sd,
 }
 
+# Slurm would requeue even a cancelled job, until its processes have exited. A job at its time limit looks the same,
+# except for its reason. A request that has timed out may have arrived.
+request_requeue() {
+    local state restarts reason
+    IFS='| ' read -r state restarts reason _ <<<"$(query --states=all '--Format=State:|,RestartCnt:|,Reason:|' 2>/dev/null)"
+    if [[ $restarts =~ ^[0-9]+$ ]] && [ "$restarts" -gt "${SLURM_RESTART_COUNT:-0}" ]; then return 0; fi
+    if [[ $state =~ ^(COMPLETING|CANCELLED)$ ]] && [ "$reason" != TimeLimit ]; then
+        echo "perdure: not requeueing the job, because it was cancelled" >&2
+        return 1
+    fi
+    scontrol requeue "$job"
+}
+
 # Requeue the job, avoiding the nodes that the given files list. Slurm changes the excluded nodes only of a pending job.
 requeue() (
     trap '' TERM # the requeue signals all processes of the job
-    bad=$(cat "$@" 2>/dev/null | paste -sd' ') avoid='' before=''
+    bad=$(cat "$@" 2>/dev/null | paste -sd' ') avoid='' before='' deadline=$((SECONDS + 600))
     if [ -n "$bad" ]; then
         avoid=$(nodes_to_exclude "$bad") before=$(job_field x)
         echo "perdure: bad nodes: $bad; excluding those that Slurm can replace: ${avoid:-none}" >&2
     fi
-    scontrol requeue "$job" || exit
-    [ -z "$avoid" ] || scontrol update JobId="$job" ExcNodeList="${before:+$before,}$avoid" || true
+    insist request_requeue || exit
+    [ -z "$avoid" ] || insist scontrol update JobId="$job" ExcNodeList="${before:+$before,}$avoid" || true
 )
+
+# Given srun's exit code and the run directory of a job without a verdict, requeue the job if srun has killed its
+# training. srun does that if a node returns without its task, or if PMIx loses a client. The next controller finds the
+# file `killed`, and counts a retry. The list of bad nodes may be from an earlier attempt, so it is left out.
+requeue_killed() {
+    [ "$1" = 1 ] || [ "$1" = 137 ] || return 0
+    [ "$(cat "$2/step/begun" 2>/dev/null)" = "$SLURM_JOB_ID-${SLURM_RESTART_COUNT:-0}" ] || return 0
+    [ -n "$(query --states=RUNNING)" ] && touch "$2/step/killed" || return 0
+    echo "perdure: requeueing the job, because its step was killed (srun's exit code is $1)" >&2
+    requeue /dev/null
+}
 
 # Given a job's exit code and the files for `requeue`, requeue the job if it should continue. Return that code.
 # With a GraceTime, Slurm preempts a job by signaling its tasks, and does not requeue it if it then exits by itself.

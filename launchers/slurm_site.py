@@ -7,15 +7,19 @@ overrides are not reported.
 import re
 import subprocess
 from collections.abc import Iterator, Mapping
+from itertools import takewhile
 
 import msgspec
 
 from ..protocol.config.values import seconds_of
 from ..protocol.exit_codes import ExitCode
+from ..protocol.host.slurm import slurm_job
+from .batch_script import DIVIDES_CPUS
 
 ANSWER_S = 20.0
 """Timeout of a Slurm command in seconds. The commands retry for over a minute if slurmctld is down."""
 BY_QOS = "preempt/qos"
+_NO_KILL = re.compile(r"\s(-k|--no-k(ill?|i)?)(?!\S)")
 
 
 class NoSlurm(Exception):
@@ -60,8 +64,37 @@ def _read_qos(script: str) -> dict[str, str]:
 
 def read_batch_script(job: str) -> str:
     """Return the batch script of a Slurm job; empty if it has none or Slurm cannot be asked."""
+    return _ask("scontrol", "write", "batch_script", job, "-")
+
+
+def check_no_kill(environ: Mapping[str, str]) -> str | None:
+    """Return a warning if the calling job was not submitted with --no-kill, as far as Slurm shows that. Blocks.
+
+    Slurm does not report the option itself. It has the batch script, and sbatch's command line since version 25.11 or
+    in its accounting.
+    """
+    if not {"SBATCH_NO_KILL", "SALLOC_NO_KILL", "SLURM_NO_KILL"}.isdisjoint(environ):
+        return None
+    script = read_batch_script(environ["SLURM_JOB_ID"])
+    header = takewhile(lambda line: line.lstrip()[:1] in ("", "#"), script.splitlines())  # sbatch reads no further
+    if any(_NO_KILL.search(line[1:].partition("#")[0]) for line in header if line.startswith("#SBATCH")):
+        return None
+    job = slurm_job(environ)
+    shown = re.search(r"^ *SubmitLine=(.*)", _ask("scontrol", "show", "job", job), re.MULTILINE)
+    command = shown[1] if shown else _ask("sacct", "-nPX", f"--jobs={job}", "--format=SubmitLine").strip()
+    if _NO_KILL.search(command) or not (script or command):
+        return None
+    text = "the allocation lacks --no-kill"
+    if not command:
+        text = "the batch script lacks `#SBATCH --no-kill`; unless sbatch got that option on its command line"
+    harm = "Slurm ends the job when it marks a node DOWN, even if a spare has taken over"
+    return f"{text}, {'so ' if command else ''}{harm}: pass --no-kill to sbatch or salloc, and not only to srun"
+
+
+def _ask(*command: str) -> str:
+    """Return the output of a Slurm command inside a job; empty if it fails."""
     try:
-        return _run("scontrol", "write", "batch_script", job, "-", timeout_s=5.0)
+        return _run(*command, timeout_s=5.0)
     except NoSlurm:
         return ""
 
@@ -124,6 +157,9 @@ def _check_memory(site: Site, script: str) -> Iterator[str]:
 
 def _check_cpus(site: Site, script: str) -> Iterator[str]:
     """Warn if a node's tasks get less than half of the CPUs that the partition has for as many GPUs."""
+
+    if re.search(r"^#SBATCH --exclusive$", script, re.MULTILINE) and DIVIDES_CPUS in script:
+        return
 
     def requested(option: str) -> int:
         found = re.search(rf"^#SBATCH --(?:{option})(?:[\w.-]+:)?(\d+)(?!\S)", script, re.MULTILINE)

@@ -14,12 +14,14 @@ from ...controller.history.reader import HistoryReader
 from ...controller.history.records import HistoryError
 from ...controller.model.build import build_model
 from ...controller.model.types import Incident
+from ...protocol.faults import FaultKind
 from ...protocol.host.directory_trial import within
 from ...protocol.host.files import remove_file, write_atomic
 from ...protocol.reports.node_health import Problem
 
 FILE_NAME = "bad-nodes"
 TIMEOUT_S = 5.0
+LOSSES = (FaultKind.NODE_LOST.value, FaultKind.AGENT_LOST.value)
 
 
 def bad_nodes(state: JobState, incidents: Iterable[Incident]) -> list[str]:
@@ -28,7 +30,11 @@ def bad_nodes(state: JobState, incidents: Iterable[Incident]) -> list[str]:
     broken = {each.node for each in slots if each.has_broken_gpu}
     broken |= {each.node for each, found in state.preventive.by_slot.items() if found.problem is Problem.BROKEN_GPU}
     suspect = {each.node for each in slots if each.suspect or each.failed_starts > START_FAILURES_LIMIT}
-    suspect |= {each.node for each in incidents if each.remedy.blames_node}
+    blaming = [each for each in incidents if each.remedy.blames_node]
+    if not state.roster.agents_not_lost():
+        # The whole step was killed, so the node that was missed first is no more to blame than the others.
+        blaming = [each for each in blaming if each.kind not in LOSSES or each.restart_s is not None]
+    suspect |= {each.node for each in blaming}
     suspect.update(state.retries.avoided_nodes)
     # What fails on every node is the program, the network or the whole step.
     is_general = suspect >= {each.node for each in slots}

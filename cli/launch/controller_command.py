@@ -17,6 +17,7 @@ from typing import cast
 import trio
 from msgspec.structs import replace
 
+from ...controller.core.state.job_state import JobState
 from ...controller.core.state.retries import AttemptCarryover
 from ...controller.exporter.task import check_webhook
 from ...controller.journal.counts import past_of
@@ -32,9 +33,10 @@ from ...controller.journal.run_directory import RunDirectory, RunDirectoryError,
 from ...controller.log.logbook import Logbook
 from ...controller.relaunch import Launch, Listening, archive_if_killed
 from ...controller.service import Controller, ControllerOptions
+from ...launchers.slurm_site import check_no_kill
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
-from ...protocol.host.directory_trial import let_trials_finish
+from ...protocol.host.directory_trial import TRIAL_S, let_trials_finish, within
 from ...protocol.host.interfaces import NoSuchInterface, address_of_interface
 from ...protocol.host.limited_reads import FileTooLarge, read_limited
 from ...protocol.log_events.job import LimitsEvent, SettingEvent, SettingsEvent
@@ -43,6 +45,7 @@ from ...protocol.names import are_random_ids
 from ...protocol.run_files.changed_settings import read_changed
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import JobKeys, KeysError, create_keys, keys_from_environment
+from ...protocol.run_files.step_files import StepFiles
 from ...protocol.run_files.verdict import AFTER_JOINING, RESTARTED, YIELDED, JobEnd
 from ...protocol.settings import LOCAL, SAVE, Settings
 from ...protocol.transport.wire import WireError, own_address, split_address
@@ -446,6 +449,7 @@ def _run_controller(
             node=find_node(os.environ),
             renew_lease=lease.renew,
             identity=job_identity(directory, job, failover=args.deputy, series=series, element=element),
+            check_allocation=functools.partial(check_no_kill, os.environ),
         )
         for path, mode in ((directory.keys, 0o600), (directory.identity, 0o644)):
             with suppress(FileNotFoundError, FileTooLarge):
@@ -465,10 +469,21 @@ def _run_controller(
         print_note("controller", text)
         os._exit(code)  # releasing the lease would block on the frozen file system
     state = memory.job.state
+    if "SLURM_JOB_ID" in os.environ:
+        within(TRIAL_S, functools.partial(_note_lost_agents, directory, state), None)
     lists_nodes = "SLURM_JOB_ID" in os.environ or any(record.defect for record in state.roster.slots())
     if lists_nodes and (why := write_bad_nodes(directory.path, state, attempt)):
         print_note("controller", f"a requeue may not avoid bad nodes: {why}")
     return code
+
+
+def _note_lost_agents(directory: RunDirectory, state: JobState) -> None:
+    """Record the tasks for which srun may wait in vain. A job that further steps have joined has no such list."""
+    agents = state.roster.agents.values()
+    lost = {str(agent.name): agent.node for agent in agents if agent.lost}
+    if lost and len(agents) <= state.expected:
+        with suppress(OSError):
+            StepFiles(directory.path, os.environ).note_lost(lost)
 
 
 def _job_settings(args: argparse.Namespace, chosen: configuration.Configuration) -> Settings:

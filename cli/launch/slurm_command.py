@@ -129,7 +129,7 @@ def request_of(args: argparse.Namespace) -> JobRequest:
         raise ConfigurationError(wrong)
     if "min_world_size" not in chosen.sources:
         knobs[KNOBS["min_world_size"].variable] = str(fixed_world_size(settings, args.nodes * ranks_per_node))
-    for line in chosen.warnings:
+    for line in (*chosen.warnings, *segment_warnings(options.get("--segment", ""), nodes, args.reserves)):
         print_note("slurm", line)
     # A framework's script names its directory itself.
     if args.framework in (None, LOOP) and settings.save is None and settings.non_persistent_local_ckpt_dir is None:
@@ -139,6 +139,15 @@ def request_of(args: argparse.Namespace) -> JobRequest:
     step = srun, host_directories(dict(args.srun), settings, os.path.abspath(run_dir or "perdure-runs"))
     notice_s = math.ceil(settings.preempt_time)
     return JobRequest(nodes, args.nproc, notice_s, program, knobs, options, dict(os.environ), *step, args.framework)
+
+
+def segment_warnings(segment: str, nodes: int, reserves: int) -> Iterator[str]:
+    """Warn if `--sbatch segment` does not divide the job's `nodes`. Slurm would not name that as its reason."""
+    size = int(segment) if re.fullmatch(r"[0-9]{1,9}", segment) else 0
+    if size and nodes % size:
+        text = f"--sbatch segment={size} does not divide the job's {nodes} nodes, of which --reserves adds {reserves}"
+        fix = "give each segment its own spares, as in --nodes 32 --reserves 2 --sbatch segment=17"
+        yield f"{text}, so Slurm may refuse the job: {fix}"
 
 
 def check_program(args: argparse.Namespace, program: list[str]) -> None:

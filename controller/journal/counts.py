@@ -7,6 +7,7 @@ Releases with journal format 1 wrote no such file. Their counts are read from th
 what the attempt inherited, and from the decisions in its log.
 """
 
+import os
 import re
 from datetime import datetime
 from pathlib import Path
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.limited_reads import limited_lines, read_limited
 from ...protocol.log_events.processes import JournalEvent
+from ...protocol.run_files.step_files import KILLED, STEP_DIRECTORY
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import decode_versioned, encode_readable
 from ..core.policies.results.stored_cases import REJECTED_RESULT_CODES
@@ -37,12 +39,15 @@ class StoredCounts(msgspec.Struct, frozen=True):
 
     past: AttemptCarryover
     version: int = 1
+    framework_saved: tuple[int, int] = (0, -1)
+    """The function and step of the framework's own newest checkpoint. A killed attempt has reported no later step."""
 
 
 def encode_counts(state: JobState) -> bytes:
     budget = state.budget
     past = replace(state.past, rank_faults=budget.rank_faults, restarts=budget.restarts)
-    return encode_readable(StoredCounts(past))
+    framework_saved = state.script.framework_function, state.script.framework_step
+    return encode_readable(StoredCounts(past, framework_saved=framework_saved))
 
 
 def past_of(directory: RunDirectory, logbook: Logbook) -> AttemptCarryover:
@@ -50,9 +55,13 @@ def past_of(directory: RunDirectory, logbook: Logbook) -> AttemptCarryover:
     last_attempt = directory.last_attempt()
     try:
         end = JobEnd.read(last_attempt / directory.verdict.name) if last_attempt is not None else None
-        if last_attempt is None or end is None or end.code not in (*REQUEUE_CODES, *REJECTED_RESULT_CODES):
+        if last_attempt is None or end is None:
             return AttemptCarryover()
         counts = last_attempt / directory.counts.name
+        if os.path.exists(last_attempt / STEP_DIRECTORY / KILLED):
+            return _after_kill(decode_versioned(read_limited(counts), StoredCounts, counts))
+        if end.code not in (*REQUEUE_CODES, *REJECTED_RESULT_CODES):
+            return AttemptCarryover()
         journal = last_attempt / directory.journal.name
         if not counts.exists() and read_header(journal).format == 1:
             past = _counts_of_format_1(journal, last_attempt / directory.log_json.name)
@@ -69,6 +78,15 @@ def past_of(directory: RunDirectory, logbook: Logbook) -> AttemptCarryover:
     if end.code in REJECTED_RESULT_CODES:
         return AttemptCarryover(cases=past.cases)
     return replace(past, rank_faults=0, restarts=0)
+
+
+def _after_kill(stored: StoredCounts) -> AttemptCarryover:
+    """Count the retry that an attempt could not ask for, because srun has killed it."""
+    past = stored.past
+    if stored.framework_saved > (past.function, past.step):
+        function, step = stored.framework_saved
+        past = replace(past, retries=0, function=function, step=step)
+    return replace(past, retries=past.retries + 1, was_killed=True, rank_faults=0, restarts=0, carried_restarts=0)
 
 
 # ---- attempts with journal format 1 -------------------------------------------------------------------------------

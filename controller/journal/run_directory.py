@@ -25,6 +25,7 @@ from ...protocol.host.files import delete_tree, remove_file, rename_durably, syn
 from ...protocol.host.limited_reads import LINE_LIMIT, read_limited
 from ...protocol.host.ownership import is_own, others_access
 from ...protocol.host.text import shell_word
+from ...protocol.run_files.step_files import EXITS, STEP_DIRECTORY
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import HISTORY_VERSION, NewerFormat, decode_versioned, encode_readable
 from ..log.logbook import READABLE_NAME, STRUCTURED_NAME
@@ -194,10 +195,13 @@ class RunDirectory:
     def _move_files(self, moving: Path) -> None:
         """Move the attempt's files into `moving`. The endpoint goes first, so that no agent dials a dead controller."""
         rotated = (path for log in (self.log, self.log_json) for path in self.path.glob(f"{log.name}.[0-9]*"))
-        records = (self.path / HISTORY_NAME, self.log, self.log_json, *rotated)
+        records = (self.path / HISTORY_NAME, self.path / STEP_DIRECTORY, self.log, self.log_json, *rotated)
         for path in (self.endpoint, self.journal, self.counts, *records):
-            with contextlib.suppress(FileNotFoundError):
-                os.rename(path, moving / path.name)
+            # An agent may have created the step's directory again, after an interrupted call had moved it.
+            if path.name != STEP_DIRECTORY or not (moving / path.name).exists():
+                with contextlib.suppress(FileNotFoundError):
+                    os.rename(path, moving / path.name)
+        delete_tree(moving / STEP_DIRECTORY / EXITS)  # a file for each agent
         # The attempt's keys are no longer needed.
         self.keys.unlink(missing_ok=True)
         sync_directory(self.path)

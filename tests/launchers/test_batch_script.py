@@ -2,6 +2,7 @@
 
 import difflib
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -59,3 +60,34 @@ def test_only_a_requeued_job_waits_for_its_run_directory(restarts, failures, cod
     done = subprocess.run(["bash", "-c", f"{outage}\n{start}"], env=env, capture_output=True, check=False)
     assert done.returncode == code
     assert (tmp_path / "runs/7/started").exists() == (code == 0)
+
+
+def layout_of(request, **slurm):
+    """Return the options with which the script of `request` starts its step, given Slurm's variables."""
+    known = {"nodes": 3, "nproc": 8, "notice_s": 120, "program": ["t.py"], "knobs": {}}
+    script = batch_script(JobRequest(**known | request), TEXT)
+    section = re.search(r'^if \[ "\$\{SLURM_HET_SIZE.*?^fi\n', script, re.MULTILINE | re.DOTALL)[0]
+    slurm = {"JOB_NUM_NODES": 3, "NTASKS_PER_NODE": 1, "CPUS_PER_TASK": 32} | slurm
+    env = {"PATH": os.defpath} | {f"SLURM_{name}": str(value) for name, value in slurm.items()}
+    return subprocess.check_output(["bash", "-uc", f'{section}echo "${{layout[@]}}"'], env=env, text=True).split()
+
+
+@pytest.mark.parametrize(
+    ("request_", "slurm", "cpus"),
+    [
+        ({}, {"JOB_CPUS_PER_NODE": "224(x3)"}, 224),
+        ({"srun_options": ["--container-image=a"]}, {"JOB_CPUS_PER_NODE": "224(x2),96,1000"}, 96),
+        ({}, {"JOB_CPUS_PER_NODE": "224,113(x2)", "NTASKS_PER_NODE": 2}, 56),
+        ({}, {"JOB_CPUS_PER_NODE": "32(x3)"}, 32),
+        ({}, {}, 32),
+        ({"options": {"--cpus-per-task": "32"}}, {"JOB_CPUS_PER_NODE": "224(x3)"}, 32),
+        ({"srun_options": ["--cpus-per-task=32"]}, {"JOB_CPUS_PER_NODE": "224(x3)"}, 32),
+        ({}, {"JOB_CPUS_PER_NODE": "224(x3)", "CPUS_PER_TASK": 48}, 48),  # from sbatch's command line
+    ],
+)
+def test_the_tasks_share_the_cpus_of_the_smallest_node_unless_the_user_has_set_a_number(request_, slurm, cpus):
+    assert layout_of(request_, **slurm)[-1] == f"--cpus-per-task={cpus}"
+
+
+def test_a_heterogeneous_job_gets_the_cpus_that_it_has_requested():
+    assert layout_of({}, HET_SIZE=2, JOB_CPUS_PER_NODE="224(x3)") == ["--het-group=0-1"]

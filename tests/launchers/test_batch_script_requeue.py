@@ -78,3 +78,61 @@ def test_the_manuals_line_requeues_a_preempted_job(tmp_path):
     manual = (Path(__file__).parents[2] / "docs/slurm.md").read_text()
     line = re.search(r"# Requeueing.*?```bash\n(.*?)```", manual, re.DOTALL)[1]
     assert run_in_job(["bash", "-ec", line], tmp_path, PREEMPTED) == (143, "requeue 7\n")
+
+
+AWAY = "slurm_load_jobs error: Unable to contact slurm controller (connect failure)"
+TIMED_OUT = "Socket timed out on send/recv operation for job 7"
+REFUSED = "Requested operation is presently disabled for job 7"
+RUNNING = "RUNNING|0|None|"
+
+
+def requeues_with(folder, code, *, squeue=(RUNNING,), scontrol=("",), killed=None):
+    """Return the calls of scontrol. Each command gives its answers in turn, and then repeats the last one."""
+    for name, answers in {"squeue": squeue, "scontrol": scontrol}.items():
+        (folder / f"{name}.answers").write_text("".join(f"{answer}\n" for answer in answers))
+    take = 'answer=$(head -n 1 "$0.answers"); sed -i \'1{$!d}\' "$0.answers"'
+    fail = '[[ $answer != *" "* ]] || { echo "$answer" >&2; exit 1; }'
+    select = '[[ $* == *--states=RUNNING* && $answer != RUNNING* ]] || echo "$answer"'
+    commands = {"squeue": f"{take}; {fail}; {select}", "scontrol": f'echo "$*"; {take}; {fail}', "sleep": ""}
+    install(commands, folder)
+    environ = {"PATH": f"{folder}:{os.defpath}", "SLURM_JOB_ID": "7"}
+    done = subprocess.run(requeue_command([folder / "none"], code, killed), env=environ, capture_output=True, text=True)
+    assert done.returncode == code
+    return done.stdout.count("requeue 7\n")
+
+
+@pytest.mark.parametrize(
+    ("squeue", "scontrol", "requests"),
+    [
+        ([AWAY, AWAY, RUNNING], [AWAY, TIMED_OUT, ""], 3),
+        ([RUNNING], [TIMED_OUT, REFUSED, ""], 2),
+        ([RUNNING], [AWAY], 120),
+        ([RUNNING, "COMPLETING|1|BeginTime|"], [TIMED_OUT], 1),  # the request had arrived
+        ([RUNNING, AWAY, "COMPLETING|0|None|"], [AWAY, ""], 1),  # cancelled meanwhile
+        (["COMPLETING|0|None|"], [""], 0),
+        (["COMPLETING|0|TimeLimit|"], [""], 1),
+    ],
+)
+def test_a_requeue_is_repeated_until_it_is_accepted_refused_or_cancelled(squeue, scontrol, requests, tmp_path):
+    assert requeues_with(tmp_path, 75, squeue=squeue, scontrol=scontrol) == requests
+
+
+@pytest.mark.parametrize(
+    ("code", "begun", "squeue", "requests"),
+    [
+        (137, "7-0", [RUNNING], 1),
+        (1, "7-0", [AWAY, RUNNING], 1),
+        (137, "7-0", ["COMPLETING|0|None|"], 0),
+        (137, "6-0", [RUNNING], 0),
+        (137, "7-1", [RUNNING], 0),
+        (137, None, [RUNNING], 0),
+        (94, "7-0", [RUNNING], 0),
+    ],
+)
+def test_a_killed_step_is_requeued_only_if_this_run_has_trained_and_still_runs(code, begun, squeue, requests, tmp_path):
+    step = tmp_path / "a run's directory" / "step"
+    step.mkdir(parents=True)
+    if begun:
+        (step / "begun").write_text(f"{begun}\n")
+    assert requeues_with(tmp_path, code, squeue=squeue, killed=step.parent) == requests
+    assert (step / "killed").exists() == bool(requests)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from perdure.launchers.batch_script import EXAMPLE, srun_function
-from perdure.launchers.slurm_site import Site, read_site, site_warnings
+from perdure.launchers.batch_script import EXAMPLE, JobRequest, batch_script, srun_function
+from perdure.launchers.slurm_site import Site, check_no_kill, read_site, site_warnings
 
 SCRIPT = EXAMPLE.read_text()
 PREEMPTS = {"PreemptType": "preempt/partition_prio", "PreemptMode": "REQUEUE", "KillWait": "30 sec"}
@@ -85,3 +85,40 @@ def test_a_small_share_of_the_cpus_is_reported(gpus: str) -> None:
     script = f"#SBATCH --{gpus}\n#SBATCH --cpus-per-task="
     assert "--sbatch cpus-per-task=56" in said({}, partition, f"{script}16\n")
     assert said({}, partition, f"{script}32\n") == said({}, {"TRES": "cpu=1792"}, f"{script}16\n") == ""
+
+
+def test_an_exclusive_job_needs_no_advice_on_cpus_unless_its_number_is_fixed():
+    partition = {"TRES": "cpu=1792,gres/gpu=128"}
+    options = {"--gpus-per-node": "8", "--exclusive": ""}
+    script = batch_script(JobRequest(2, 8, 60, ["t.py"], {}, options), SCRIPT)
+    assert said({}, partition, script) == ""
+    script = batch_script(JobRequest(2, 8, 60, ["t.py"], {}, options | {"--cpus-per-task": "32"}), SCRIPT)
+    assert "cpus-per-task=112" in said({}, partition, script)
+
+
+@pytest.mark.parametrize(
+    ("script", "shown", "accounted", "environ", "warning"),
+    [
+        ("#!/bin/bash\n\n#SBATCH --nodes=2 --no-kill\nsrun", "", "", {}, None),
+        ("#SBATCH -k", "", "", {}, None),
+        ("srun --no-kill", "", "", {}, "unless sbatch got"),
+        ("true\n#SBATCH --no-kill", "", "", {}, "unless sbatch got"),
+        ("#SBATCH --no-kill=off # not --no-kill", "", "", {}, "unless sbatch got"),
+        ("srun", "   SubmitLine=sbatch job.sh", "", {}, "the allocation lacks"),
+        ("srun", "   SubmitLine=sbatch --no-kill job.sh", "", {}, None),
+        ("srun", "", "sbatch -k job.sh", {}, None),
+        ("srun", "", "", {"SBATCH_NO_KILL": "1"}, None),
+        ("", "", "salloc -N3", {}, "the allocation lacks"),
+        ("", "", "", {}, None),
+    ],
+)
+def test_a_missing_no_kill_is_reported_if_slurm_shows_it(
+    script, shown, accounted, environ, warning, tmp_path, monkeypatch
+):
+    commands = {"scontrol": f"[ $1 = write ] && echo '{script}' || echo '{shown}'", "sacct": f"echo '{accounted}'"}
+    for name, text in commands.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text.replace('echo', 'printf %s')}\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    text = check_no_kill({"SLURM_JOB_ID": "7", **environ})
+    assert text is None if warning is None else warning in text

@@ -1,7 +1,10 @@
-"""Releases the Slurm allocation of a job that has lost the node with its batch script.
+"""Keeps a job that has ended from holding its Slurm allocation, after it has lost a node.
 
-With `--no-kill`, Slurm lets such a job continue. When training ends, no batch script is left whose exit would release
-the allocation, so it would stay idle until its time limit. An agent therefore releases it if `srun` is gone too.
+srun waits for a lost task until Slurm marks its node DOWN. So each agent records its exit, and the last one cancels the
+step if only lost agents remain (`protocol/run_files/step_files.py`).
+
+With `--no-kill`, Slurm lets a job continue without the node of its batch script. When training ends, no script is left
+whose exit would release the allocation. An agent therefore releases it if `srun` is gone too.
 
 The agent first asks whether Slurm still runs this attempt on this node. An agent whose slurmstepd was killed is an
 orphan that `scancel` cannot reach, and its node may already belong to another attempt or another job.
@@ -11,6 +14,7 @@ that a generated batch script keeps outside the container (`launchers/batch_scri
 """
 
 import os
+import re
 import shutil
 import signal
 import time
@@ -21,13 +25,22 @@ import trio
 from ...protocol.blocking import run_abandonable
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.files import write_atomic
+from ...protocol.host.host_lists import compress
 from ...protocol.host.notes import Warn
 from ...protocol.host.slurm import query_environment, slurm_job
 from ...protocol.reports.slurm_job import SQUEUE_FORMAT, parse_slurm_job
+from ...protocol.run_files.step_files import StepFiles
 from .options import AgentOptions
+from .processes import oom
 
 COMMAND_TIMEOUT_S = 30.0
 """The timeout of a Slurm command."""
+OUTAGE_S = 600.0
+RETRY_S = 5.0
+"""For how long, and at which interval, a Slurm command is repeated while slurmctld is away."""
+AWAY = re.compile("Unable to contact|timed out|Zero Bytes|standby mode|did not respond")
+FILES_S = 10.0
+"""The timeout for recording the agent's exit in the run directory."""
 CONNECT_S = 5.0
 """The timeout for connecting to srun."""
 UNKNOWN_JOB = "Invalid job id"
@@ -47,11 +60,45 @@ class Allocation:
         self._node = environ.get("SLURMD_NODENAME") or options.node
         self._log = log
         self._preempted = False
+        self._oom_file = oom.count_file(os.getpid())
+        self._former_oom_kills = oom.read_count(self._oom_file)
 
-    async def is_over(self) -> str | None:
+    async def leave_step(self) -> None:
+        """Record this agent's exit, and cancel its step if srun would now wait only for lost agents."""
+        nodes: set[str] = set()
+        with trio.move_on_after(FILES_S), suppress(OSError):
+            nodes = await run_abandonable(self._note_exit)
+        if not nodes or not await self._srun_lives():
+            return
+        step = f"{self._job}.{self._options.environ['SLURM_STEP_ID']}"
+        lost = compress(nodes)
+        text = f"the job has ended, but srun may wait for the lost tasks on {lost}"
+        if shutil.which("scancel") is None:
+            self._log(f"{text}; this node has no scancel, so if srun does not exit, run: scancel {step}")
+            return
+        if await self.is_over(outage_s=OUTAGE_S) != "":
+            return
+        remaining, error = await _run("squeue", "--noheader", f"--jobs={self._job}", f"--nodelist={lost}")
+        if remaining or error:  # otherwise Slurm has removed the nodes, and has reported that to srun
+            self._log(f"{text}; cancelling step {step}")
+            if error := (await _insist("scancel", step))[1]:
+                self._log(f"cancelling step {step}: {error}")
+
+    def _note_exit(self) -> set[str]:
+        """Record this agent's exit, and return the nodes for which srun would wait in vain. Blocks."""
+        options = self._options
+        files = StepFiles(options.run_dir, options.environ)
+        is_task = options.environ.get("SLURM_TASK_PID") == str(os.getpid())
+        has_seen_oom = oom.read_count(self._oom_file) > self._former_oom_kills
+        files.note_exit(options.agent, is_task=is_task, has_seen_oom=has_seen_oom)
+        if options.environ.get("SLURM_STEP_NUM_TASKS") != str(options.expected):
+            return set()  # the step is not the same as the job
+        return files.awaited_nodes(options.expected)
+
+    async def is_over(self, outage_s: float = 0.0) -> str | None:
         """Return why Slurm no longer runs the job's attempt on this node; empty if it does, None if Slurm fails."""
         where = (f"--jobs={self._job}", f"--nodelist={self._node}", "--states=RUNNING")
-        stdout, stderr = await _run("squeue", "--noheader", *where, SQUEUE_FORMAT)
+        stdout, stderr = await _insist("squeue", "--noheader", *where, SQUEUE_FORMAT, outage_s=outage_s)
         state = parse_slurm_job(stdout, self._options.environ, time.time())
         if state is not None and not state.is_requeued:
             self._preempted = state.is_preempted
@@ -81,7 +128,7 @@ class Allocation:
         with trio.open_signal_receiver(signal.SIGTERM) as ended, trio.move_on_after(turn_s):
             async for _ in ended:
                 return
-        if await self._srun_lives() or await self.is_over():
+        if await self._srun_lives() or await self.is_over(outage_s=OUTAGE_S):
             return
         if others := await self._other_jobs():
             self._log(f"the batch script is gone, but the allocation remains for {', '.join(others)}")
@@ -90,10 +137,12 @@ class Allocation:
             await self._request_release(code)
             return
         again = code == ExitCode.REQUEUE or (code == ExitCode.TERMINATED and self._preempted)
-        command = self._options.requeue if again else ("scancel", self._job)
         action = f"{'requeueing' if again else 'cancelling'} Slurm job {self._job}"
         self._log(f"the job ended with code {code} and its batch script is gone; {action}")
-        _, stderr = await _run(*command)
+        if again:  # that command repeats its requests itself
+            _, stderr = await _run(*self._options.requeue, timeout_s=OUTAGE_S + COMMAND_TIMEOUT_S)
+        else:
+            _, stderr = await _insist("scancel", self._job)
         if stderr:
             self._log(f"{action}: {stderr}")
 
@@ -117,16 +166,26 @@ class Allocation:
         return False
 
 
-async def _run(*command: str) -> tuple[str, str]:
+async def _insist(*command: str, outage_s: float = OUTAGE_S) -> tuple[str, str]:
+    """Like `_run`, but repeat the command for `outage_s` while slurmctld is away."""
+    deadline = trio.current_time() + outage_s
+    while True:
+        stdout, stderr = await _run(*command)
+        if not AWAY.search(stderr) or trio.current_time() >= deadline:
+            return stdout, stderr
+        await trio.sleep(RETRY_S)
+
+
+async def _run(*command: str, timeout_s: float = COMMAND_TIMEOUT_S) -> tuple[str, str]:
     """Run a Slurm command and return its stdout and stderr.
 
     The exit code is ignored, because the agent's reaper may have collected it.
     """
     env = query_environment(os.environ)
     try:
-        with trio.move_on_after(COMMAND_TIMEOUT_S):
+        with trio.move_on_after(timeout_s):
             done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False, env=env)
             return done.stdout.decode(errors="replace").strip(), done.stderr.decode(errors="replace").strip()
     except OSError as error:
         return "", f"{command[0]}: {error.strerror}"
-    return "", f"{command[0]} did not respond within {COMMAND_TIMEOUT_S:g} s"
+    return "", f"{command[0]} did not respond within {timeout_s:g} s"

@@ -74,9 +74,10 @@ class ControllerHost:
             self._failover_runs = False
 
     async def release_allocation(self, code: int) -> None:
-        """Release the Slurm allocation if that falls to this agent, which is about to exit with `code`."""
+        """Release the Slurm step or allocation if that falls to this agent, which is about to exit with `code`."""
         if self._allocation is None:
             return
+        await self._allocation.leave_step()
         options = self._context.options
         # A step can lose the batch script's node without losing its controller.
         is_leader = self._has_started and self.job_ended and "SLURM_SRUN_COMM_PORT" in options.environ

@@ -7,7 +7,7 @@ from ....protocol.faults import ExpiredTimeout
 from ....protocol.frameworks import advice_on_lost_adapter, way_in
 from ....protocol.host.text import counted
 from ....protocol.log_events.checkpoints import InventoryLateEvent
-from ....protocol.log_events.job import FormingLateEvent
+from ....protocol.log_events.job import AllocationEvent, FormingLateEvent
 from ....protocol.training import home_of
 from ..agents.intake import exit_status
 from ..agents.links import log_newcomers
@@ -158,8 +158,13 @@ def _inventories_done(job: JobState) -> bool:
 
 
 def _begin(job: JobState) -> bool:
-    """Leave FORMING: plan the first round, unless identifying the training ends the job."""
+    """Leave FORMING: plan the first round, unless the retries are used up or the training is another job's."""
     log_newcomers(job)
+    if outcome := job.retries.judge_killed_attempt(job.settings.num_job_retries_on_failure):
+        may_train, text = outcome
+        if not may_train:
+            return job.end(ExitCode.NO_PROGRESS, text)
+        job.log(AllocationEvent(text, level="warning"))
     training.identify(job)
     if job.phase is not JobPhase.FORMING:  # the training belongs to another job
         return True

@@ -12,6 +12,7 @@ from ..agents import intake
 from ..policies import round_summary
 from ..policies.diagnosis import hangs, output_timeout
 from ..policies.nodes import stragglers
+from ..policies.placement import segments
 from ..policies.retries import code_errors, overwrite_guard
 from ..policies.stops import stop_rescue, stopping
 from ..saves.ownership import launches
@@ -97,6 +98,7 @@ def note_all_entered(job: JobState) -> bool:
     round_summary.log_running(job)
     output_timeout.log_coverage(job)
     overwrite_guard.log_terms(job)
+    segments.warn_of_ignored_domains(job)
     return bool(job.operator.pending)  # requests may have waited for this round
 
 

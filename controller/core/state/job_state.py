@@ -196,6 +196,7 @@ class JobState(msgspec.Struct):
     node_ranks: dict[int, AgentName] = {}
     """The latest agent with each value of `--node-rank`."""
     has_warned_of_cpus: bool = False
+    has_warned_of_domains: bool = False
     user: int = 0
     """See `Opened.user`."""
     declined_tier: TierObstacle | None = None

@@ -35,6 +35,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     stop_s: the measured time that a stop needs; 0 if `preempt_time` is enough.
     first_errors: the signatures of recent errors, each with the step that was restored before its first occurrence.
     exclusions: the exclusions of nodes that no progress has confirmed yet.
+    was_killed: srun has killed the attempt, so it could not check `retries` against the limit.
     """
 
     retries: int = 0
@@ -50,6 +51,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     stop_s: float = 0.0
     first_errors: tuple[tuple[str, int | None], ...] = ()
     exclusions: tuple[Exclusion, ...] = ()
+    was_killed: bool = False
 
 
 class Retries:
@@ -115,6 +117,18 @@ class Retries:
         self._is_asked_for = True
         of = f" of {limit}" if limit is not None else ""
         return True, f"; requesting a requeue: retry {row + 1}{of} (num_job_retries_on_failure)"
+
+    def judge_killed_attempt(self, limit: int | None) -> tuple[bool, str] | None:
+        """Return whether this attempt may train after srun has killed the previous one, and why. None if it has not."""
+        if not self._past.was_killed:
+            return None
+        row = self._past.retries
+        what = "the Slurm step of the previous attempt was killed"
+        if limit is not None and row > limit:
+            why = f"retried {counted(row - 1, 'time')} without progress (num_job_retries_on_failure={limit})"
+            return False, f"{what}; not trying again: {why}; see srun's messages in the job's output"
+        of = f" of {limit}" if limit is not None else ""
+        return True, f"{what}; this is retry {row}{of} (num_job_retries_on_failure)"
 
     def for_next_attempt(self, reached: tuple[int, int], restarts: int = 0) -> AttemptCarryover:
         """Return the history for the next attempt. restarts: those since the last progress."""

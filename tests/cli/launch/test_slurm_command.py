@@ -170,3 +170,20 @@ def test_an_accent_reaches_the_script_in_an_ascii_locale(tmp_path):
     assert done.returncode == 0, done.stderr
     assert "terminé".encode() in done.stdout
     assert "début".encode() in done.stdout
+
+
+@pytest.mark.parametrize(("reserves", "segment", "warns"), [(1, "16", True), (2, "17", False), (1, "0", False)])
+def test_a_segment_must_divide_all_nodes(capsys, reserves, segment, warns):
+    assert main(f"slurm --nodes 32 --reserves {reserves} --sbatch segment={segment} -- true".split()) == 0
+    assert ("does not divide the job's 33 nodes" in capsys.readouterr().err) == warns
+
+
+def test_the_manuals_line_for_two_racks_has_a_whole_segment_and_a_spare_in_each(capsys):
+    manual = (Path(__file__).parents[3] / "docs/slurm.md").read_text()
+    line = manual.partition("## NVL72 racks")[2].split("```")[1].partition("|")[0]
+    Path("pretrain.py").write_text("import megatron.bridge.training\n")
+    assert main(line.replace("\\", "").split()[1:]) == 0
+    script, notes = capsys.readouterr()
+    lines = "#SBATCH --nodes=34", "#SBATCH --segment=17", "export PERDURE_SEGMENT_SIZE=64"
+    assert {*lines, "export PERDURE_ACTIVE_WORLD_SIZE=128"} <= set(script.splitlines())
+    assert "segment" not in notes

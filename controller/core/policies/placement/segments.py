@@ -7,6 +7,7 @@ complete a segment, because a doubt must not shrink or end a job.
 
 from collections.abc import Collection, Mapping, Sequence
 
+from .....protocol.log_events.job import AllocationEvent
 from .....protocol.reports.node_health import UNKNOWN_DOMAIN
 from ...state.job_state import JobState
 from ...state.roster import ALIVE, COMING, SlotRecord
@@ -31,6 +32,22 @@ def count_usable(slots: Collection[SlotRecord], segment_size: int | None) -> int
     if segment_size is None:
         return len(slots)
     return sum(len(there) - len(there) % segment_size for there in by_domain(slots, segment_size).values())
+
+
+def warn_of_ignored_domains(job: JobState) -> None:
+    """Warn once if spares may shift a group of ranks across the NVLink domains of racks."""
+    if job.settings.segment_size is not None or job.has_warned_of_domains or job.roster.not_lost() <= job.round.size:
+        return
+    agents = [agent for agent in job.roster.agents.values() if agent.domain not in ("", UNKNOWN_DOMAIN)]
+    domains = {agent.domain for agent in agents}
+    # If each node is a domain of its own, any node can take the place of another.
+    if not 1 < len(domains) < len({agent.node for agent in agents}):
+        return
+    job.has_warned_of_domains = True
+    text = f"the job has spares and spans {len(domains)} NVLink domains, but has no segment_size"
+    risk = "a tensor- or expert-parallel group may lie in two domains, now or after a fault"
+    fix = "pass --segment-size with the number of consecutive ranks that must share a domain"
+    job.log(AllocationEvent(f"{text}, so {risk}: {fix}", level="warning"))
 
 
 def keeps_segments(job: JobState, excluded: Sequence[SlotRecord]) -> bool:

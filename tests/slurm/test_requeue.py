@@ -1,0 +1,177 @@
+"""A job goes on after Slurm has hidden its exit code, killed its step, or failed to notice a lost node."""
+
+import os
+import re
+import shutil
+import signal
+from contextlib import contextmanager
+
+import pytest
+
+from .harness import (
+    TRAINER,
+    SlurmJob,
+    boot_node,
+    command_of,
+    configured,
+    heal,
+    kill_node,
+    processes,
+    silence_node,
+    slurm,
+    slurmctld_away,
+    step_daemon,
+    until,
+)
+from .readme import _submitted, readme_command, submitted_in_container, submitted_plainly, user_environment
+
+FAST_LOSS = {"PERDURE_HEARTBEAT_INTERVAL": "1", "PERDURE_HEARTBEAT_TIMEOUT": "10"}
+
+
+def submitted_for_a_host(job, env, *, nodes, nproc, arguments):
+    options = f"--nodes {nodes} --reserves 1 --nproc {nproc} --sbatch exclusive --network-interface lo"
+    return _submitted(job, f"perdure slurm {options} train.py {arguments[0]} | sbatch", env)
+
+
+def submitted_with(old, new):
+    """Return a variant that submits the README's batch script with one change."""
+
+    def submitted(job, env, **sizes):
+        script, count = re.subn(old, new, readme_command("perdure run", **sizes), count=1, flags=re.DOTALL)
+        assert count
+        (job.folder / "job.sbatch").write_text(script)
+        return _submitted(job, "sbatch job.sbatch", env)
+
+    return submitted
+
+
+VARIANTS = [
+    submitted_plainly,
+    submitted_in_container,
+    pytest.param(submitted_for_a_host, marks=pytest.mark.release),
+]
+
+
+@contextmanager
+def training(tmp_path, submitted=submitted_plainly, **environ):
+    """Yield a job that trains on n0 and n1, and has n2 as its spare."""
+    job = SlurmJob(tmp_path / "job")
+    job.folder.mkdir()
+    shutil.copy(TRAINER, job.folder / "train.py")
+    try:
+        with submitted(job, user_environment() | FAST_LOSS | environ, nodes=2, nproc=1, arguments=[str(job.folder)]):
+            job.wait_round(0, size=2)
+            until(lambda: job.log("running"), job.story)
+            yield job
+    finally:
+        heal(["n1"])
+
+
+def wait_for_requeue(job, count=1):
+    def has_ended():
+        state = job.slurm_state()
+        return state["Restarts"] == str(count) or state["JobState"] in ("COMPLETED", "FAILED")
+
+    until(has_ended, job.story)
+    assert job.slurm_state()["Restarts"] == str(count), job.story()
+
+
+def batch_shell(job):
+    """Return the pid of the batch script's shell."""
+    shells = (pid for pid in processes(SLURM_JOB_ID=job.id) if step_daemon(pid))
+    return next(pid for pid in shells if any(word.endswith("slurm_script") for word in command_of(pid)))
+
+
+def kill_step(job, attempt):
+    """Do what srun does to its step, once the attempt has begun."""
+    job.wait_round(0, size=2, attempt=attempt)
+    until((job.run_dir / "step" / "begun").exists, job.story)
+    steps = (line.split() for line in slurm("squeue", "-h", "--steps", "-j", job.id, "-o", "%i %j").splitlines())
+    slurm("scancel", *(step for step, name in steps if step[-1].isdecimal() and name != "perdure-release"))
+
+
+def test_a_training_that_has_lost_a_node_is_completed(tmp_path):
+    with training(tmp_path) as job:
+        slurm("scontrol", "update", "nodename=n1", "state=down", "reason=health check")
+        job.wait_round(1, size=2)
+        assert job.finish() == ("COMPLETED", "0:0"), job.story()
+        assert "no-kill" not in job.output.read_text()
+
+
+@pytest.mark.parametrize("submitted", VARIANTS)
+def test_a_node_that_reboots_in_time_costs_a_requeue_and_no_other_node_is_blamed(tmp_path, submitted):
+    with configured(SlurmdTimeout=300), training(tmp_path, submitted) as job:
+        silence_node("n1")
+        job.wait_round(1, size=2)
+        boot_node("n1")
+        wait_for_requeue(job)
+        assert job.slurm_state()["ExcNodeList"] in ("(null)", "n1"), job.story()
+        job.wait_round(0, size=2, attempt=2)
+        assert job.finish() == ("COMPLETED", "0:0"), job.story()
+        assert "retry 1 of 2" in job.output.read_text()
+
+
+@pytest.mark.parametrize(
+    "submitted", [submitted_plainly, pytest.param(submitted_in_container, marks=pytest.mark.release), VARIANTS[2]]
+)
+def test_a_step_that_is_killed_again_and_again_ends_the_job(tmp_path, submitted):
+    with training(tmp_path, submitted, PERDURE_NUM_JOB_RETRIES_ON_FAILURE="1", PERDURE_RESPAWN="false") as job:
+        attempt = 1
+        while job.slurm_state()["JobState"] != "FAILED":
+            assert attempt <= 3, job.story()
+            kill_step(job, attempt)
+            attempt += 1
+            until(lambda: job.seats(0, attempt) or job.slurm_state()["JobState"] == "FAILED", job.story)  # noqa: B023
+        assert "num_job_retries_on_failure=1" in job.verdict()["reason"], job.story()
+        assert job.slurm_state()["ExcNodeList"] == "(null)"
+
+
+@pytest.mark.parametrize("submitted", VARIANTS[:2])
+def test_a_cancelled_job_is_not_requeued(tmp_path, submitted):
+    """Its ranks have exited with 75 just then."""
+    with training(tmp_path, submitted) as job:
+        os.kill(batch_shell(job), signal.SIGSTOP)
+        job.let_rank_exit(0, 75)
+        assert until(job.verdict, job.story)["code"] == 75
+        slurm("scancel", job.id)  # this also continues the script
+        assert job.wait_end()[0] == "CANCELLED", job.story()
+        assert "because it was cancelled" in job.output.read_text(), job.story()
+
+
+def test_a_job_does_not_wait_for_a_lost_task_or_give_up_on_slurmctld(tmp_path):
+    with configured(SlurmdTimeout=300), training(tmp_path) as job:
+        kill_node("n1")
+        boot_node("n1", new_kernel=False)
+        job.wait_round(1, size=2)
+        job.let_rank_exit(0, 75)
+        until(lambda: "cancelling step" in job.output.read_text(), job.story)
+        until(lambda: "Job step aborted" in job.output.read_text(), job.story)
+        with slurmctld_away():
+            until(lambda: "slurmctld does not answer" in job.output.read_text(), job.output.read_text)
+        wait_for_requeue(job)
+
+
+def test_a_step_whose_tasks_have_further_commands_is_not_cancelled(tmp_path):
+    further = r"bash -c '\1; touch after-$SLURMD_NODENAME; until [ -e leave ]; do sleep 0.1; done' ||"
+    with configured(SlurmdTimeout=300), training(tmp_path, submitted_with(r"(perdure run .*?) \|\|", further)) as job:
+        kill_node("n1")
+        job.wait_round(1, size=2)
+        (job.folder / "finish").touch()
+        until(lambda: len(list(job.folder.glob("after-*"))) == 2, job.story)
+        assert "cancelling" not in job.output.read_text()
+        (job.folder / "leave").touch()
+        slurm("scontrol", "update", "nodename=n1", "state=down", "reason=lost")
+        assert job.wait_end() == ("COMPLETED", "0:0"), job.story()
+
+
+def test_a_job_with_spares_warns_of_an_allocation_without_no_kill(tmp_path):
+    with training(tmp_path, submitted_with("#SBATCH --no-kill", "#SBATCH")) as job:
+        until(lambda: any("--no-kill" in line["text"] for line in job.log("allocation")), job.story)
+
+
+@pytest.mark.parametrize("submitted", VARIANTS)
+def test_the_ranks_get_all_cpus_of_their_nodes(tmp_path, submitted):
+    with training(tmp_path, submitted) as job:
+        cpus = slurm("sinfo", "-h", "-n", "n0", "-o", "%c").split()[0]
+        assert job.seats(0)[0]["pid"] in processes(SLURM_CPUS_ON_NODE=cpus), job.story()
+        assert "srun: " not in job.output.read_text()
