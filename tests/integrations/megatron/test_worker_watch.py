@@ -68,3 +68,13 @@ def test_megatron_lm_does_the_same(pretrain, plain):
     job = run(pretrain, {"arguments": f"{OVERLAPS} {saves}", "faults": faults}, standby_interval="off")
     assert (resumed_from(job), tracked_step(job)) == ([0, 9], 12)
     assert weights(job) == weights(plain({"arguments": OVERLAPS}, script=MEGATRON_LM))
+
+
+@release
+@pytest.mark.stub  # it forbids the sharing of expandable segments
+def test_a_worker_that_cannot_receive_expandable_segments_costs_no_step(pretrain, undisturbed):
+    env = {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}
+    job = run(pretrain, options("dp", train=SHORT, checkpoint=ASYNC), env=env, standby_interval="off")
+    assert "pidfd_getfd: Operation not permitted" in job.output()
+    assert (resumed_from(job), steps(job)) == ([0, 4, 8], [4, 8, 10])
+    assert weights(job) == undisturbed(train=SHORT)
