@@ -50,7 +50,7 @@ from .policies.nodes import early_findings, early_loss, move_conditions, node_he
 from .policies.processes import deaths, edited_code, preview, process_replacement
 from .policies.requests import chaos, directory_move, script_requests
 from .policies.results import replica_mismatch, resume_checks, stored_cases
-from .policies.retries import optional_parts, overwrite_guard
+from .policies.retries import optional_parts, overwrite_guard, teardown_hangs
 from .policies.stops import stop_deadline, stop_rescue, stopping
 from .saves import retention
 from .saves.after_fault import standbys, write_policy
@@ -131,6 +131,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     StandbyCost: standbys.on_cost,
     NoRoomForTier: implied_tier.on_no_room,
     launches.TrainingPhase: launches.on_phase,
+    teardown_hangs.TeardownBegun: teardown_hangs.on_teardown,
     StallReport: stalls.on_report,
     StallPositions: stalls.on_positions,
     TrainingSpan: overwrite_guard.on_span,

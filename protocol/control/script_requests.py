@@ -35,6 +35,8 @@ MEGATRON_UNTESTED = "PERDURE_MEGATRON_UNTESTED"
 """A rank has this variable only if `megatron_untested` is on. The adapter needs that before its first round."""
 SCRIPT_SAVE = "_PERDURE_SCRIPT_SAVE"
 """A variable that a rank has in a round whose `save` is not the launcher's."""
+PLUGIN_OVERRIDES = "_PERDURE_PLUGIN_OVERRIDES"
+"""A variable with the switches of Bridge that the NeMo-Run plugins set, as `BLOCK.FIELD=true,BLOCK.FIELD=false`."""
 
 
 class ScriptSettings(msgspec.Struct, frozen=True, tag="script_settings"):
@@ -114,6 +116,12 @@ class InexactResumes(msgspec.Struct, frozen=True, tag="inexact_resumes"):
 
     round: int = -1
     reason: str = ""
+
+
+class TeardownBegun(msgspec.Struct, frozen=True, tag="teardown_begun"):
+    """In `round`, Megatron has finished its steps, saves and evaluations, and closes its loggers and process groups."""
+
+    round: int
 
 
 class TrainingPhase(msgspec.Struct, frozen=True, tag="training_stage"):

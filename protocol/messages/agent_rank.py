@@ -17,6 +17,7 @@ from ..control.script_requests import (
     PlannedSteps,
     RestartRequest,
     ScriptSettings,
+    TeardownBegun,
     TrainingPhase,
 )
 from ..divergence import LossReport
@@ -432,6 +433,7 @@ FromRank = (
     | StandbyCost
     | NoRoomForTier
     | TrainingPhase
+    | TeardownBegun
     | InexactResumes
     | CanRescue
     | Rescuable

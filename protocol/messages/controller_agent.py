@@ -40,6 +40,7 @@ from ..control.script_requests import (
     PlannedSteps,
     RestartRequest,
     ScriptSettings,
+    TeardownBegun,
     TrainingPhase,
 )
 from ..divergence import LossReport
@@ -611,6 +612,7 @@ Notice = (
     | StandbyCost
     | NoRoomForTier
     | TrainingPhase
+    | TeardownBegun
     | InexactResumes
     | NodeHealth
     | HealthUpdate

@@ -16,6 +16,7 @@ from ...protocol.control.script_requests import (
     PlannedSteps,
     RestartRequest,
     ScriptSettings,
+    TeardownBegun,
     TrainingPhase,
 )
 from ...protocol.divergence import LossReport
@@ -133,6 +134,7 @@ class RankReceiver:
                 | StandbyCost()
                 | NoRoomForTier()
                 | TrainingPhase()
+                | TeardownBegun()
                 | InexactResumes()
                 | RestoreReport()
                 | ResumeEvidence()

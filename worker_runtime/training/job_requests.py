@@ -20,6 +20,7 @@ from ...protocol.control.script_requests import (
     PlannedSteps,
     RestartRequest,
     ScriptSettings,
+    TeardownBegun,
     TrainingPhase,
 )
 from ...protocol.errors import PerdureError
@@ -40,6 +41,7 @@ _Request = (
     | CommandLimits
     | PlannedSteps
     | TrainingPhase
+    | TeardownBegun
     | InexactResumes
     | LogLine
 )
@@ -173,6 +175,11 @@ def report_last_step(step: int) -> None:
 def report_training_phase(*, has_ended: bool, step: int = -1, may_be_training: bool = False) -> None:
     """Report that the training has begun or ended, so that the job notices a restart that skips the rest of it."""
     _send_if_supervised(TrainingPhase(_round(), has_ended, index(step), may_be_training))
+
+
+def report_teardown() -> None:
+    """Report that only the framework's teardown is left, so that the job does not keep restarting for a hang there."""
+    _send_if_supervised(TeardownBegun(_round()))
 
 
 def report_inexact_resumes(reason: str) -> None:

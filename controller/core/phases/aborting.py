@@ -11,7 +11,7 @@ from ..policies.nodes import node_health
 from ..policies.placement import resizing
 from ..policies.processes import process_replacement
 from ..policies.results import rerun_elsewhere, resume_checks
-from ..policies.retries import escalation, optional_parts
+from ..policies.retries import escalation, optional_parts, teardown_hangs
 from ..policies.stops import stopping
 from ..saves.after_fault import carried_writes, standbys, write_policy
 from ..saves.resume import restores
@@ -187,6 +187,8 @@ def _end_or_choose_remedy(job: JobState, blame: RootCause, too_many_faults: str)
     if not job.budget.sound and is_deterministic_error(cause):
         code = cause.code if cause.kind is FaultKind.EXIT else ExitCode.FAILED
         return job.end(code, wording.hopeless(cause, blame.cause.rank), timeout=cause.timeout)
+    if teardown_hangs.end_if_repeated(job, blame):
+        return True
     if too_many_faults:
         why = f"{too_many_faults}; last: {wording.root_cause(blame)}"
         return job.end(ExitCode.BUDGET_SPENT, why, timeout=cause.timeout)

@@ -57,6 +57,8 @@ class ScriptState(msgspec.Struct):
     """The latest length that a trainer has reported for its training."""
     phase: TrainingPhase = msgspec.field(default_factory=TrainingPhase)
     """The latest report of a training's beginning or end."""
+    teardown_round: int = -1
+    """The latest round in which the framework has begun its teardown."""
     inexact: InexactResumes = msgspec.field(default_factory=InexactResumes)
     """The latest such report."""
     first_steps: dict[int, int] = {}
