@@ -10,6 +10,7 @@ from pathlib import Path
 from tests.integrations.megatron import bridge_template  # noqa: F401
 
 # isort: split
+import stubcuda
 import torch.distributed as dist
 from megatron.bridge.training.callbacks import Callback
 
@@ -35,6 +36,7 @@ class Probe(Callback):
     def on_data_init_start(self, context):
         if round := perdure.current_round():
             self._round = f"{round.attempt_id}/{round.index}"
+            assert stubcuda.machine.stream_seed, "the streams of this job run in the fixed order"
         self._note("enter", context.state.train_state.step)
         while Path("orders", "hold.enter").exists():
             _idle()
