@@ -121,6 +121,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         heirs: The IDs of the latest attempts that have continued a killed sibling with other arguments.
         divergences: The resilient functions whose loss is no longer finite.
         longest_setup_s: The longest time from the start of a round to its training; 0 if all were short.
+        has_voted: All ranks have come to a vote through the store for an update, so they do not update in turn.
         setback: The last finished step and the stated risk of an attempt that has ended early.
         function_homes: The `trainer_save_dir` of the resilient functions after the first.
         home_age: Only on a node that also stores the record in the home: the greatest `age` that it has stored there.
@@ -148,6 +149,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     divergences: tuple[Divergence, ...] = ()
     longest_setup_s: float = 0.0
     setback: Setback | None = None
+    has_voted: bool = False
 
     @property
     def age(self) -> tuple[int, int]:

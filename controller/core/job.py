@@ -19,6 +19,7 @@ from ...protocol.control.chaos import StepFaultReport
 from ...protocol.divergence import LossReport
 from ...protocol.messages.controller_agent import InjectionFailed, SectionTimes
 from ...protocol.optional.parts import OptionalPart, PartFailure
+from ...protocol.reports.first_vote import FirstVote
 from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.node_health import HealthUpdate, NodeHealth
 from ...protocol.reports.observation import ResumeEvidence, StallPositions, StallReport, TrainingSpan
@@ -50,7 +51,7 @@ from .policies.nodes import early_findings, early_loss, move_conditions, node_he
 from .policies.processes import deaths, edited_code, preview, process_replacement
 from .policies.requests import chaos, directory_move, script_requests
 from .policies.results import replica_mismatch, resume_checks, stored_cases
-from .policies.retries import optional_parts, overwrite_guard, teardown_hangs
+from .policies.retries import first_vote, optional_parts, overwrite_guard, teardown_hangs
 from .policies.stops import stop_deadline, stop_rescue, stopping
 from .saves import retention
 from .saves.after_fault import standbys, write_policy
@@ -128,6 +129,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     risk.RiskReport: optional_parts.guarded(OptionalPart.RISK_REPORT, risk.on_report),
     SetbackFound: optional_parts.guarded(OptionalPart.RISK_REPORT, lost_work.on_found),
     PartFailure: optional_parts.switch_off,
+    FirstVote: first_vote.on_report,
     StandbyCost: standbys.on_cost,
     NoRoomForTier: implied_tier.on_no_room,
     launches.TrainingPhase: launches.on_phase,

@@ -232,6 +232,19 @@ class SwitchedOffEvent(LogEvent, tag="switched_off", frozen=True, kw_only=True):
     """The part that has failed, such as `rescues` or `risk_report`."""
 
 
+class FirstVoteEvent(LogEvent, tag="first_vote", frozen=True, kw_only=True):
+    """A rank has waited 10 s in the vote before an update, and the training has never completed such a vote.
+
+    Action: None if a rank is only slow. If the ranks [update in turn](trainer.md#ranks-that-update-in-turn), pass
+    `--rescue off`.
+    """
+
+    step: int
+    """The step of the vote."""
+    is_free_restart: bool = False
+    """Whether the round has failed after that wait, and its restart uses no budget."""
+
+
 class SuspectEvent(LogEvent, tag="suspect", frozen=True):
     """Processes are excluded from later rounds because they keep failing, or are used again because too few are
     left.

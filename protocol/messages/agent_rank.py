@@ -26,6 +26,7 @@ from ..names import NO_ROUND
 from ..optional.parts import OptionalPart, PartFailure
 from ..reports.checked_step import CheckedStep
 from ..reports.debugger import Debugging
+from ..reports.first_vote import FirstVote
 from ..reports.loaded_code import LoadedCode
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..reports.observation import ResumeEvidence
@@ -429,6 +430,7 @@ FromRank = (
     | CommandLimits
     | PlannedSteps
     | PartFailure
+    | FirstVote
     | RiskReport
     | StandbyCost
     | NoRoomForTier

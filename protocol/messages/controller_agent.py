@@ -50,6 +50,7 @@ from ..names import NO_ROUND, AgentName, Slot
 from ..optional.parts import OptionalPart, PartFailure
 from ..reports.checked_step import CheckedStep
 from ..reports.debugger import DebuggerState
+from ..reports.first_vote import FirstVote
 from ..reports.loaded_code import LoadedCode
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..reports.node_health import HealthUpdate, NodeHealth
@@ -607,6 +608,7 @@ Notice = (
     | CommandLimits
     | PlannedSteps
     | PartFailure
+    | FirstVote
     | RiskReport
     | RestoreReport
     | StandbyCost

@@ -168,6 +168,7 @@ CASES = {
     ),
     "own_store": Row("own_store.py", ON_REQUEST | {"max_restarts": 1}, sleeps=True),
     "preloaded_variable": Row("preloaded_variable.py", ONE_RANK | {"preload": "kernel_library"}, files=LIBRARIES),
+    "ranks_in_turn": Row("ranks_in_turn.py", USUAL | {"max_restarts": 1}, sleeps=True),
     "three_slow_batches": Row(
         "reducing_optimizer.py", HANGS, {"slow_batches": [2, 3, 4], "hanging_batch": 10}, sleeps=True
     ),

@@ -36,6 +36,7 @@ from ...protocol.messages.codec import BadMessage, decode_from_rank
 from ...protocol.messages.controller_agent import Delivered, SlotPhase
 from ...protocol.names import Slot
 from ...protocol.optional.parts import PartFailure
+from ...protocol.reports.first_vote import FirstVote
 from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.model_hash import HashedParameters, ModelHash
 from ...protocol.reports.observation import ResumeEvidence
@@ -130,6 +131,7 @@ class RankReceiver:
                 | CommandLimits()
                 | PlannedSteps()
                 | PartFailure()
+                | FirstVote()
                 | RiskReport()
                 | StandbyCost()
                 | NoRoomForTier()

@@ -29,6 +29,7 @@ from ...protocol.host.text import USER_TEXT_LIMIT, clean, shortened
 from ...protocol.log_events.processes import RankEvent
 from ...protocol.messages.codec import encode_rank
 from ...protocol.messages.log_line import LogLine
+from ...protocol.reports.first_vote import FirstVote
 from ..rank.link.supervision import NotSupervised, supervision
 
 SEND_LIMIT_S = 60.0
@@ -43,6 +44,7 @@ _Request = (
     | TrainingPhase
     | TeardownBegun
     | InexactResumes
+    | FirstVote
     | LogLine
 )
 
@@ -185,6 +187,11 @@ def report_teardown() -> None:
 def report_inexact_resumes(reason: str) -> None:
     """Report that a resume would differ or be refused, so that the job makes no preventive move."""
     _send_if_supervised(InexactResumes(_round(), shortened(clean(reason), USER_TEXT_LIMIT)))
+
+
+def report_first_vote(step: int, missing: tuple[int, ...]) -> None:
+    """Report that a vote has long been waiting for the `missing` ranks, or without any, that it is complete."""
+    _send_if_supervised(FirstVote(_round(), step, missing))
 
 
 def report_warning(text: str) -> None:

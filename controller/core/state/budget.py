@@ -3,7 +3,7 @@
 The counters are part of the core's state, so replaying the journal restores them: neither a failover nor a new node
 resets a budget.
 
-- `max_iterations` counts rounds, including the first, but none that only a preventive move has caused.
+- `max_iterations` counts rounds, including the first, but none that only a preventive move or a first vote has caused.
 - `max_rank_faults` counts ranks that failed independently, never their victims.
 - `num_in_job_restarts` counts restarts after any fault, and only progress resets it. The first loss of a given node or
   agent is not counted, because the training did not cause it; the second loss is.

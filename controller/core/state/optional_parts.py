@@ -3,6 +3,7 @@
 import msgspec
 
 from ....protocol.optional.parts import OptionalPart
+from ....protocol.reports.first_vote import FirstVote
 
 
 class PartsState(msgspec.Struct):
@@ -12,6 +13,12 @@ class PartsState(msgspec.Struct):
     """The parts that have had their free restart."""
     hung_vote: int | None = None
     """The step of the latest hang in which ranks have waited in a vote through the store."""
+    has_voted: bool = False
+    """Whether the attempt has completed such a vote; see `policies/retries/first_vote.py`."""
+    long_wait: FirstVote | None = None
+    """The first long wait of the latest round that had one. None once the training has completed a vote."""
+    vote_restarts: int = 0
+    """The free restarts that have followed such waits."""
 
     def off_in(self, round: int) -> tuple[OptionalPart, ...]:
         """Return the parts without which `round` begins. A rank that enters late must get the same answer."""

@@ -42,7 +42,7 @@ class PreventiveMoves(msgspec.Struct):
     called_off: int = 0
     """How many moves in a row were called off."""
     free_rounds: int = 0
-    """The rounds that only a move has caused. They do not count against `max_iterations`."""
+    """The rounds that only a move or a first vote has caused. They do not count against `max_iterations`."""
     before_memory_error: SaveId | None = None
     """The newest durable checkpoint when the job first trained on after an uncorrectable memory error."""
 

@@ -3,9 +3,13 @@
 With `SLOW_HANGS`, even a wait that cannot be seen would be given up after 1.5 s, so each delay here is longer.
 """
 
+import json
 import socket
 
 import pytest
+
+from perdure.checkpoint_io.directory.training_file import IN_HOME, read_training
+from perdure.cli.main import main
 
 from ...mentions import Mentions
 from ..harness import SLOW_HANGS
@@ -38,6 +42,7 @@ def test_slow_batches_and_a_hang_cost_no_rescue_without_ddp(launch, tmp_path):
     assert script.job.log("hang")[0]["text"] == Mentions("rank 1", "never entered perdure's own vote 12")
     assert resumed_steps(script.job) == [11]
     assert {5, 10, 15} <= set(saved_steps(tmp_path))
+    assert read_training(tmp_path / "saves" / IN_HOME).training.has_voted
 
 
 @pytest.mark.parametrize("rescue", [pytest.param("on", marks=pytest.mark.release), "off"])
@@ -74,6 +79,39 @@ def test_a_wait_through_a_file_is_a_hang_and_ends_the_vote_if_it_recurs(launch, 
     assert script.run_job({}, nproc=2, **SLOW_HANGS) == script.run_original(2)
     assert len(script.job.log("hang")) == 2
     assert [event["text"] for event in script.job.log("switched_off")] == [Mentions("vote", "step 4", "file")]
+
+
+@pytest.mark.switches_off
+def test_ranks_that_update_in_turn_get_past_their_own_timeout_without_a_restart_budget(launch, tmp_path, capsys):
+    """The script gives up once the console has warned of the wait, so that the machine's load decides nothing."""
+    source = f"""
+import perdure.worker_runtime.rank.vote.store as votes; votes.LONG_WAIT_S = 0.5  # was: pass
+
+def count_warnings():
+    return open(os.environ["FAULTS_FOLDER"] + "/n0.output").read().count("has waited")  # was: return 0
+
+earlier_warnings = count_warnings()
+dist.barrier()
+{STEPS}
+    backward(torch.randn(2, 3))
+    while RANK == 1 and not os.path.exists(f"published {{step}}"):
+        if count_warnings() > earlier_warnings:
+            raise TimeoutError("no update")
+        time.sleep(0.01)
+    optimizer.step()
+    if RANK == 0:
+        open(f"published {{step}}", "w").close()
+"""
+    script = script_of(launch, tmp_path, source)
+    results = script.run_job({}, nproc=2, max_restarts=0, max_iterations=1)
+    job = script.job
+    assert [line["is_free_restart"] for line in job.log("first_vote")] == [False, True] * 2
+    assert [line["text"] for line in job.log("switched_off")] == [Mentions("vote", "step 1")]
+    assert not read_training(tmp_path / "saves" / IN_HOME).training.has_voted
+    main(["status", str(job.run_dir), "--json"])
+    budget = json.loads(capsys.readouterr().out)["budget"]
+    assert (budget["max_rank_faults"]["used"], budget["max_iterations"]["used"]) == (0, 1)
+    assert results == script.run_original(2)
 
 
 def test_rank_0_may_destroy_the_scripts_store_before_another_rank_has_left_its_loop(launch, tmp_path):

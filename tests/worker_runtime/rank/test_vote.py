@@ -1,5 +1,6 @@
 """All ranks get the same outcome of a vote through the store, and time alone never ends one. The ranks are threads."""
 
+import queue
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -87,6 +88,26 @@ def test_a_late_rank_is_waited_for_far_beyond_the_limit_for_unseen_waits(ranks, 
         for _ in range(4):
             assert looks.acquire(timeout=60)
         assert ranks[1].exchange("vote", HERE, [4]) == early.result() == (Ending.COMPLETE, (4,))
+
+
+def test_a_long_wait_is_reported_once_and_does_not_end_the_vote(ranks, monkeypatch):
+    monkeypatch.setattr("perdure.worker_runtime.rank.vote.store.LONG_WAIT_S", 0.0)
+    reports = queue.SimpleQueue()
+    ranks[0].report_first_vote = lambda *report: reports.put(report)
+    with ThreadPoolExecutor(1) as pool:
+        early = pool.submit(ranks[0].exchange, "vote", HERE, [3])
+        assert reports.get(timeout=60) == (HERE.step, (1,))
+        assert ranks[1].exchange("vote", HERE, [4]) == early.result() == (Ending.COMPLETE, (4,))
+    assert reports.empty()
+
+
+def test_only_the_first_update_of_all_ranks_is_reported_as_a_complete_vote(ranks):
+    reports = []
+    ranks[0].report_first_vote = lambda *report: reports.append(report)
+    votes = votes_of(ranks)
+    for step, updates in enumerate([(False, False), (True, False), (True, True), (True, True)]):
+        on_each(Vote.hold, votes, [Ballot(step, each) for each in updates])
+    assert reports == [(2, ())]
 
 
 def test_of_two_votes_the_earlier_one_is_abandoned(ranks):

@@ -12,13 +12,15 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from itertools import islice, zip_longest
+from itertools import zip_longest
+from math import inf
 from typing import Any, NamedTuple
 
 import msgspec
 
 from ....checkpoint_io.state.store_threads import StoreThreads
 from ....protocol.optional.switches import STORE_VOTES
+from ....protocol.reports.first_vote import LONG_WAIT_S
 from ...collectives.operations import waiting_in_vote
 from ...results.agreement import StepsDiffer
 from ...shared.beat_page import W_WAITED
@@ -54,7 +56,11 @@ class Outcome(NamedTuple):
 
 
 class StoreVotes:
-    """One rank's votes through the store of a round. Each has a name that is used only once."""
+    """One rank's votes through the store of a round. Each has a name that is used only once.
+
+    Attributes:
+        report_first_vote: Gets the step and the missing ranks of each long wait, until `note_common_update`.
+    """
 
     def __init__(
         self, connect: Callable[[], Any], rank: int, world_size: int, words: "memoryview[int]", soft_timeout_s: float
@@ -69,6 +75,7 @@ class StoreVotes:
         self._store: Any = connection.inner
         self._store.set_timeout(timedelta(seconds=LIMIT_S))  # a frozen rank 0 is left to the hang timeouts too
         self.reporter = WaitReporter(self._store, connect, rank, world_size, words)
+        self.report_first_vote: Callable[[int, tuple[int, ...]], None] | None = None
         self._concluded: deque[str] = deque(maxlen=VOTES_REMEMBERED)
         """The votes whose outcome this rank has written, and whose keys it has yet to delete."""
 
@@ -114,9 +121,13 @@ class StoreVotes:
         if not is_first:
             return self._poll(name, LIMIT_S)
         until = time.monotonic() + LIMIT_S
+        report_at = time.monotonic() + LONG_WAIT_S
         inquiry = Inquiry(self._store, place, self._world_size, self._soft_timeout_s)
         outcome = self._poll(name, INQUIRE_EVERY_S)
         while outcome is None and time.monotonic() < until:
+            if time.monotonic() >= report_at:
+                report_at = inf
+                self._report_long_wait(name, place.step)
             whereabouts = inquiry.advance()
             if whereabouts is Whereabouts.RANK_LEFT:
                 return self._conclude(name, Outcome(Ending.RANK_LEFT, tuple(map(int, numbers))))
@@ -124,6 +135,17 @@ class StoreVotes:
                 return self._conclude(name, Outcome(Ending.ELSEWHERE, tuple(map(int, numbers))))
             outcome = self._poll(name, INQUIRE_EVERY_S, first_pause_s=INQUIRE_EVERY_S / 10)
         return outcome
+
+    def _report_long_wait(self, name: str, step: int) -> None:
+        if self.report_first_vote is not None and (missing := self._missing(name)):
+            self.report_first_vote(step, tuple(missing))
+
+    @STORE_VOTES.shared()
+    def note_common_update(self, step: int) -> None:
+        """Report the first vote to which all ranks have come for an update. So they do not update in turn."""
+        if self.report_first_vote is not None:
+            self.report_first_vote(step, ())
+            self.report_first_vote = None
 
     def await_all(self, name: str, doing: str, warn: Callable[[str], None] | None = None) -> tuple[int, ...]:
         """Return the maxima of a vote that this rank has answered, and to which all ranks must come.
@@ -147,9 +169,11 @@ class StoreVotes:
         return outcome.numbers
 
     def _describe_wait(self, name: str, doing: str) -> str:
+        return f"rank {self._rank} {doing}, and is waiting for ranks {self._missing(name)[:RANKS_NAMED]}"
+
+    def _missing(self, name: str) -> list[int]:
         present = {row[0] for row in self._answers(name)}
-        missing = (rank for rank in range(self._world_size) if rank not in present)
-        return f"rank {self._rank} {doing}, and is waiting for ranks {list(islice(missing, RANKS_NAMED))}"
+        return [rank for rank in range(self._world_size) if rank not in present]
 
     def _answers(self, name: str) -> list[list[int]]:
         """Return a row for each rank that has answered: the rank, and then its numbers."""

@@ -118,6 +118,8 @@ class Vote:
             if outcome.ending is Ending.COMPLETE and self._belong_together(tally):
                 self._is_epoch_uneven = False
                 self._follows_uneven_epoch = False
+                if ballot.updates:
+                    self.store.note_common_update(tally.last)
                 return tally
 
             # 4. Once a rank has left its loop, only the last checkpoint can have its shard.

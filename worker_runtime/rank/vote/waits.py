@@ -11,7 +11,7 @@ such operations for most of a step.
 
 Some waits cannot be seen: those in C++ without torch's Flight Recorder, and those for a GPU with the GIL held. Only
 there does a time limit stand in for the evidence. A wait through a file or a socket looks like work, and so ends as a
-hang (`controller/core/policies/retries/optional_parts.py`).
+hang, or with the script's own timeout (`controller/core/policies/retries/first_vote.py`).
 """
 
 import enum

@@ -7,6 +7,7 @@ Rules:
    by themselves. Healthy ranks also wait in perdure's collectives for a hung GPU, whose rank cannot do that.
 4. A rank that waits for a voter through a file or a socket looks like one that hangs. So the first hang of a vote
    through the store counts against the missing rank, and a second one at the same step against the vote.
+   `first_vote.py` says when another failure counts as such a hang.
 """
 
 from collections.abc import Callable
@@ -20,6 +21,7 @@ from .....protocol.reports.position import VOTE_GROUP
 from ...state.blame import HANGS
 from ...state.job_state import JobState
 from ..processes.process_replacement import may_replace_processes
+from . import first_vote
 
 
 def switch_off(job: JobState, failure: PartFailure) -> None:
@@ -58,21 +60,28 @@ def confirm_deadlock(job: JobState) -> None:
     """Once all ranks have left a round that hung because of a part, replace their hangs by the part's fault."""
     round = job.round
     faults = [report.fault for report in round.faults.reports.values()]
-    if round.faults.killed or not all(map(_has_only_waited, faults)):
+    if not faults:  # a stop has interrupted the round
         return
-    if round.hang.part is not None:
+    is_hang = not round.faults.killed and all(map(_has_only_waited, faults))
+    if is_hang and round.hang.part is not None:
         switch_off(job, PartFailure(round.hang.part, "a collective", "the ranks have entered different collectives"))
         _blame_part(job, round.hang.part)
         return
-    pending = (operation for position in round.hang.positions.values() for operation in position.begun)
-    step = min((operation.number for operation in pending if operation.group == VOTE_GROUP), default=None)
+    step = first_vote.waited_step(job)
+    if is_hang:
+        pending = (operation for position in round.hang.positions.values() for operation in position.begun)
+        step = min((operation.number for operation in pending if operation.group == VOTE_GROUP), default=step)
     if step is None:
         return
     if step == job.parts.hung_vote:
-        reason = f"the ranks have hung twice in the vote of step {step}"
-        advice = "If a rank waits there for another one's file or socket, let it wait with torch.distributed instead"
+        reason = f"two rounds have failed after a wait in the vote of step {step}"
+        advice = (
+            "If a rank waits there for another one's file or socket, pass --rescue off, or let it wait with "
+            "torch.distributed instead"
+        )
         _switch_off(job, OptionalPart.STORE_VOTES, reason, advice=advice)
-        _blame_part(job, OptionalPart.STORE_VOTES)
+        if is_hang:  # any other fault stays the root cause, because it may be a real one
+            _blame_part(job, OptionalPart.STORE_VOTES)
     job.parts.hung_vote = step
 
 
@@ -96,7 +105,9 @@ def _has_only_waited(fault: Fault) -> bool:
 
 
 def grant_free_restart(job: JobState, cause: Fault) -> bool:
-    """Return whether the restart after the closed round is the free one of a part."""
+    """Return whether the restart after the closed round is the free one of a part, or of a first vote."""
+    if first_vote.grant_free_restart(job):
+        return True
     if cause.kind is not FaultKind.OPTIONAL_PART or job.settings.num_in_job_restarts == 0:
         return False
     part = OptionalPart(cause.error)

@@ -32,6 +32,7 @@ from ....shared.uncompiled import uncompiled
 from ...boundary.training import FrameworkRound
 from ...boundary.updates import SourceState, has_group_of_all_ranks
 from ...checkpointer import checkpointer_of, context_of
+from ...job_requests import report_first_vote
 from ..contents import StateContents
 from ..observer import StepObserver
 from ..state import LoopProgress, LoopState
@@ -151,6 +152,7 @@ class Alignment:
         )
         if self._coupling is Coupling.LOOSE:
             self._vote.store = self._store
+            self._store.report_first_vote = report_first_vote
         elif ranks.lacks_optimizer and ranks.has_optimizer:
             self._do_without_vote(NO_OPTIMIZER)
         elif self._coupling is not Coupling.TIGHT and STORE_VOTES.is_off:
