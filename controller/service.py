@@ -39,7 +39,8 @@ from ..protocol.control.signal_task import receive_signals
 from ..protocol.exit_codes import code_of_signal
 from ..protocol.host.private_tier import host_user
 from ..protocol.host.process_id import this_process
-from ..protocol.host.signals import WARNINGS, ending_signals
+from ..protocol.host.signals import WARNINGS, GraceEnd, ending_signals
+from ..protocol.host.slurm import is_batch_job
 from ..protocol.host.syscalls import pidfd_open
 from ..protocol.log_events.job import (
     AllocationEvent,
@@ -47,6 +48,7 @@ from ..protocol.log_events.job import (
     InspectEvent,
     LimitsEvent,
     NoticeEvent,
+    StopWaitsEvent,
     TimeLimitEvent,
 )
 from ..protocol.log_events.processes import ConnectionsEvent, FrozenEvent, JournalEvent, ListeningEvent
@@ -194,6 +196,7 @@ class Controller:
         self._clock = Clock()
         self._woke_at = self._clock.now()
         self._inbox = _Inbox()
+        self._grace_end = GraceEnd(in_batch_job=is_batch_job(os.environ))
         self._peers = Peers()
         self._finished: Finished | None = None
         self._learned: tuple[LearnedLimits, ...] = ()
@@ -336,6 +339,9 @@ class Controller:
         if number in WARNINGS and not self._memory.job.state.settings.exit_signal_handler:
             text = f"{name}: the scheduler is about to end this job; ignoring the signal (exit_signal_handler=false)"
             self._log.line(NoticeEvent(text, level="warning"))
+        elif self._grace_end.matches(number, time.monotonic()):
+            text = "a second SIGTERM, as Slurm sends at the end of a grace time: only a third one gives up the save"
+            self._log.line(StopWaitsEvent(text))
         else:
             self._inbox.put(StopAsked(code_of_signal(number), f"{name} to the controller", at=time.monotonic()))
 
