@@ -22,6 +22,7 @@ SCRIPT = ROOT / "examples" / "slurm" / "job.sbatch"
 TRAINER = Path(__file__).with_name("trainer.py")
 KEEP_RUNNING = Path(__file__).parent / "cluster" / "keep-running.sh"
 WITHIN_S = 150.0
+OVER = ("COMPLETED", "FAILED", "CANCELLED", "NODE_FAIL", "TIMEOUT", "OUT_OF_MEMORY")
 SYS_PIDFD_GETFD = 438
 TCP_REPAIR = 19
 
@@ -35,10 +36,11 @@ def slurm(*command: str) -> str:
 
 def until(condition: Callable[[], Any], what: str | Callable[[], str], within_s: float = WITHIN_S) -> Any:
     """Wait until `condition` returns a true value, and return it. On timeout, fail with the message `what`."""
-    end = time.monotonic() + within_s
+    began = time.monotonic()
     while not (value := condition()):
-        assert time.monotonic() < end, f"not within {within_s:g} s: {what() if callable(what) else what}"
-        time.sleep(0.05)
+        waited_s = time.monotonic() - began
+        assert waited_s < within_s, f"not within {within_s:g} s: {what() if callable(what) else what}"
+        time.sleep(0.05 if waited_s < 2 else 0.25)  # many conditions start a command of Slurm
     return value
 
 
@@ -145,8 +147,7 @@ class SlurmJob:
 
     def wait_end(self) -> tuple[str, str]:
         """Wait for the job to end. Return its Slurm state and its exit code as `code:signal`."""
-        over = ("COMPLETED", "FAILED", "CANCELLED", "NODE_FAIL", "TIMEOUT")
-        until(lambda: self.slurm_state()["JobState"] in over, lambda: f"the end; {self.story()}")
+        until(lambda: self.slurm_state()["JobState"] in OVER, lambda: f"the end; {self.story()}")
         state = self.slurm_state()
         return state["JobState"], state["ExitCode"]
 
@@ -155,7 +156,8 @@ class SlurmJob:
         if self.id:
             slurm("scancel", self.id)
             until(lambda: not slurm("squeue", "-h", "-j", self.id), f"job {self.id} leaves the queue")
-            until(lambda: not list(processes(SLURM_JOB_ID=self.id)), lambda: f"left of {self.id}: {self.left()}", 15.0)
+            # Without cgroups, Slurm leaves an orphaned srun, which waits for a lost task a little longer than KillWait.
+            until(lambda: not self.left(), lambda: f"left of {self.id}: {self.left()}", 45.0)
 
     def left(self) -> list[str]:
         return [" ".join(command_of(pid)) for pid in processes(SLURM_JOB_ID=self.id)]
@@ -290,10 +292,9 @@ def boot_node(node: str, *, new_kernel: bool = True) -> None:
         _forget_connections(pid)
     _kill_processes_on(node)
     slurm("find", f"{shared_memory(node)}/", "-mindepth", "1", "-delete")
-    folder = shared_memory(node).parent
-    command = ["slurmd", "-N", node, "-d", str(folder / "slurmstepd")]
+    command = ["slurmd", "-N", node]
     if new_kernel:
-        (folder / "boot_id").write_text(f"{uuid.uuid4()}\n")
+        shared_memory(node).with_name("boot_id").write_text(f"{uuid.uuid4()}\n")
         command.append("-b")
     slurm("bash", str(KEEP_RUNNING), *command)
     until(lambda: node_daemon(node), f"slurmd -N {node} runs")
@@ -342,7 +343,7 @@ def heal(nodes: list[str]) -> None:
     def idle() -> bool:
         states = dict(line.split() for line in slurm("sinfo", "-h", "-N", "-o", "%N %T").splitlines())
         broken = [node for node in nodes if states[node] != "idle"]
-        for node in broken:
+        for node in (each for each in broken if states[each].startswith(("down", "drain"))):
             subprocess.run(["scontrol", "update", f"node={node}", "state=resume"], capture_output=True, timeout=300)
         return not broken
 

@@ -1,6 +1,7 @@
 """The test cluster itself."""
 
 import os
+import re
 import signal
 import socket
 import tempfile
@@ -29,9 +30,7 @@ def test_a_crashed_slurmd_is_recorded_and_restarted_and_its_job_continues(submit
     job.wait_round(0, size=1)
     os.kill(crashed, signal.SIGSEGV)
     until(lambda: node_daemon("n0") not in (None, crashed), "slurmd -N n0 runs again")
-    crash = recorded_crashes(Path(os.environ["SLURM_CONF"]))[-1]
-    assert "slurmd -N n0" in crash
-    assert crash.endswith("crashed with SIGSEGV")
+    assert re.search("slurmd -N n0 .*crashed with SIGSEGV", recorded_crashes(Path(os.environ["SLURM_CONF"]))[-1])
     assert job.finish() == ("COMPLETED", "0:0")
 
 
@@ -40,12 +39,12 @@ def test_the_epilog_clears_the_shared_memory_of_a_node_after_its_last_job_and_no
         job = submit(options=("--nodes=1", "--nodelist=n0", "--cpus-per-task=4"), ranks=1)
         job.wait_round(0, size=1)
         slurm("srun", "--nodes=2", "--nodelist=n0,n1", "touch", "/dev/shm/left")
-        until(lambda: node_state("n1") == "idle" and node_state("n0") == "mixed", "the epilogs have run")
+        until(lambda: slurm("squeue", "--noheader", "--format=%i").split() == [job.id], "the epilogs have run")
         assert (shared_memory("n0") / "left").exists()
         assert not (shared_memory("n1") / "left").exists()
 
         job.finish()
-        until(lambda: node_state("n0") == "idle", "the epilog has run")
+        until(lambda: not slurm("squeue", "--noheader"), "the epilog has run")
         assert list(shared_memory("n0").iterdir()) == []
         assert Path(of_this_machine.name).exists()
 

@@ -15,6 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from perdure.protocol.host.signals import REPEAT_WINDOW_S
+
 from ..mentions import Mentions
 from ..suites import in_release
 from .harness import (
@@ -273,6 +275,20 @@ def test_preempted_jobs_are_requeued_and_resume(submit: Callable[..., SlurmJob],
     assert re.search(r"STOPPING .*preempted", reported)
     assert "preempted" in (with_grace.run_dir / "attempt-1" / "verdict.json").read_text()
     assert re.search(r"ENDED .*preempted", own.output.read_text())
+
+
+def test_only_the_third_sigterm_to_the_controller_of_a_batch_job_forces_its_end(submit) -> None:
+    never_stops = SAVES.replace("            break", "            pass")
+    settings = {"save": "ckpt", "save_interval": 10, "preempt_time": 3000}
+    job = submit("python", "-c", never_stops, options=("--nodes=1",), ranks=1, **settings)
+    until(lambda: job.log("checkpoint"), job.story)
+    for is_handled in (lambda: job.log("stop_step"), lambda: "only a third one" in job.output.read_text()):
+        os.kill(job.endpoint()["process"][1], signal.SIGTERM)
+        until(is_handled, job.story)
+        time.sleep(REPEAT_WINDOW_S)  # an earlier signal would be a duplicate
+        assert not job.log("ending")
+    os.kill(job.endpoint()["process"][1], signal.SIGTERM)
+    assert job.wait_end() == ("FAILED", "143:0"), job.story()
 
 
 def test_a_suspended_job_continues_and_ends_with_its_slurm_step(submit: Callable[..., SlurmJob]) -> None:

@@ -82,7 +82,11 @@ def launched(job, line, events, env):
 
 def run_plainly(folder, script, env):
     """Run the script without perdure and without faults, and return the finished job."""
-    job = job_in(folder, script)
+    return run_as_it_is(job_in(folder, script), env)
+
+
+def run_as_it_is(job, env):
+    """Run the train.py of `job` without perdure, and return the finished job."""
     with socket.socket() as reserved:
         reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # rank 0 can still listen on this port
         reserved.bind(("127.0.0.1", 0))

@@ -29,6 +29,17 @@ for plugin in "$place"/plugins/*.so; do
     "$patchelf" --force-rpath --set-rpath "$search_path" "$plugin"
 done
 
+# Debian builds its newest Slurm without PMIx. Older ones open the library by its absolute path, which becomes a
+# relative one of the same length.
+if [ -e "$libraries/pmix2/lib/libpmix.so.2" ]; then
+    absolute=${libraries#"$root"}/pmix2/lib
+    relative=$(printf "%-${#absolute}s" '$ORIGIN/../pmix2/lib' | tr ' ' /)
+    LC_ALL=C sed -i "s|$absolute|$relative|" "$place"/plugins/mpi_pmix_v*.so
+    "$patchelf" --force-rpath --set-rpath "$search_path" "$libraries/pmix2/lib/libpmix.so.2"
+else
+    rm -f "$place"/plugins/mpi_pmix*
+fi
+
 mkdir "$place/bin"
 for program in "$root"/usr/bin/{munge,unmunge,sacct,salloc,sattach,sbatch,scancel,scontrol,sinfo,squeue,srun} \
     "$root"/usr/sbin/{munged,slurmctld-wlm,slurmd-wlm,slurmstepd-wlm}; do

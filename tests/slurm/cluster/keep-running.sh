@@ -1,16 +1,18 @@
 #!/bin/bash
-# keep-running.sh DAEMON [ARGUMENT...]: starts a Slurm daemon in the background, and starts it again if it crashes.
+# keep-running.sh slurmd -N NODE [ARGUMENT...]: starts a node's daemon in the background, and again if it crashes.
 # slurmd has been seen to end with a segmentation fault. Running jobs survive a restart of their daemon.
 # Each crash is recorded in log/crashes.log, which the report of a failed test quotes.
 # A daemon that is killed stays down, because tests and slurm-down.sh do that on purpose.
 set -u
-crashes=$(dirname "$SLURM_CONF")/../log/crashes.log
+cluster=$(realpath "$(dirname "$SLURM_CONF")/..")
+crashes=$cluster/log/crashes.log
+step_daemon=$cluster/nodes/$3/slurmstepd
 max_crashes=10
 
 supervise() {
   local code signal
   for _ in $(seq $max_crashes); do
-    "$@" -D
+    "$@" -D -d "$step_daemon"
     code=$?
     [ $code -gt 128 ] || return
     signal=$(kill -l $code)
