@@ -20,6 +20,8 @@ from ...protocol.patching.patches import Patches, ignored
 from ...worker_runtime import Round, RoundInterrupted
 from ...worker_runtime.rank.process_hooks import current_round
 from ...worker_runtime.training.boundary.phases import relaxed_setup
+from ...worker_runtime.training.job_requests import report_teardown
+from ...worker_runtime.training.last_graphs import LastGraphs
 from ...worker_runtime.training.runtime_notes import (
     cycle_of,
     declare_boundaries,
@@ -68,6 +70,7 @@ class LoopProgress:
         self._has_trained = False
 
     def __enter__(self) -> None:
+        LastGraphs.is_training_over = False
         logging.getLogger(TIMER_LOGGER).addFilter(_is_not_about_interrupt)
         if self._uses_sections:
             self._report_activity()
@@ -141,8 +144,11 @@ class LoopProgress:
         self._leave("relaxed setup", "setup")
 
     def shutdown(self) -> None:
-        """Megatron now closes its loggers, which may upload data."""
+        """Megatron now closes its loggers, which may upload data. Then it or the script destroys the process groups."""
         self.on_train_end()
+        LastGraphs.is_training_over = True
+        if self.round.rank == 0:
+            report_teardown()
         self._pause(self.round.settings.exit_timeout)
 
     def finish_step(self, step: int) -> bool:

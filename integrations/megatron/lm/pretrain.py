@@ -26,6 +26,7 @@ from ....protocol.patching.internals import Internals
 from ....protocol.patching.patches import PERMANENT, Call, Patches, argument, fields_of, ignored
 from ....worker_runtime import Round
 from ....worker_runtime.training.job_requests import configure, report_detail
+from ....worker_runtime.training.last_graphs import watch_graphs
 from ....worker_runtime.training.runtime_notes import current_run, request_relaunch
 from ..autograd_graphs import RoundGraphs
 from ..baselines import ConfigBaseline, GlobalsBaseline
@@ -75,6 +76,7 @@ def _module(name: str) -> Any:
 def install() -> None:
     """Replace the two functions with which a script of Megatron-LM starts training, once."""
     if hasattr(training := sys.modules.get(f"{TRAINING}.training"), "pretrain"):
+        watch_graphs()
         PERMANENT.wrap(training, "pretrain", _run_resiliently, also_in=EVERYWHERE)
         PERMANENT.when_imported(f"{TRAINING}.inprocess_restart", _remove_wrapper)
     elif hasattr(sys.modules[TRAINING], "pretrain"):

@@ -47,6 +47,11 @@ class CapturedGraphs:
         """Whether a graph exists that may still be replayed."""
         return bool(self._all)
 
+    @property
+    def may_block(self) -> bool:
+        """Whether a graph exists that `destroy` would reset."""
+        return bool(self._graphs)
+
     def forget_compiled(self) -> None:
         """Make `torch.compile` capture its CUDA graphs again, if any were destroyed. Call this after the abort."""
         destroyed = self._any_destroyed
