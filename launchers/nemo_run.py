@@ -9,9 +9,10 @@ run.run(task, executor=executor, plugins=[FaultTolerancePlugin(), PreemptionPlug
 In NeMo-Run's batch script, srun kills all tasks when one fails, and the job is requeued regardless of its exit code.
 The plugins therefore replace srun with a shell function that behaves like perdure's own batch script.
 
-A script of Megatron Bridge gets the overrides that turn on Bridge's fault tolerance and signal handler. It is started
-through `python -m perdure.megatron`, so that perdure serves both without a change to it. Any other script may reject
-the overrides, so it is started as it is.
+A script of Megatron Bridge is started through `python -m perdure.megatron`, which turns on Bridge's fault tolerance and
+signal handler in the script's configuration. Bridge's own plugins append Hydra overrides for that, which fail on a
+recipe without an `ft` block, and on a script with only argparse options. So these plugins pass them in a variable
+(`integrations/megatron/overrides.py`). Any other script is started as it is.
 """
 # NeMo-Run is not installed everywhere, and has no types for much of what is used here.
 # pyright: reportMissingImports=false, reportMissingTypeStubs=false, reportUntypedBaseClass=false
@@ -29,6 +30,7 @@ from typing import Any
 
 import nemo_run as run
 
+from ..protocol.control.script_requests import PLUGIN_OVERRIDES
 from ..protocol.errors import PerdureError
 from ..protocol.settings import KNOBS
 from .batch_script import LAST, srun_function
@@ -54,8 +56,8 @@ class FaultTolerancePlugin(run.Plugin):
         initial_rank_heartbeat_timeout: Seconds to wait for a rank's first heartbeat.
         rank_heartbeat_timeout: Maximum seconds between two heartbeats of a rank.
         script_args_converter_fn: Returns the script's extra arguments. It receives this plugin, which has the
-            attributes that Megatron Bridge passes. By default, a script of Bridge gets `ft.enable_ft_package=true`
-            and `ft.calc_ft_timeouts=...`, and any other script gets none.
+            attributes that Megatron Bridge passes. By default, a script gets none, and perdure sets
+            `ft.enable_ft_package` and `ft.calc_ft_timeouts` in the configuration of a script of Bridge.
         bridge: Whether the task is a script of Megatron Bridge. By default, it is one if its file can be read and
             imports `megatron.bridge.training`.
 
@@ -88,7 +90,7 @@ class FaultTolerancePlugin(run.Plugin):
             rank_heartbeat_timeout=self.rank_heartbeat_timeout,
         )
         overrides = {"ft.enable_ft_package": self.enable_ft_package, "ft.calc_ft_timeouts": self.calc_ft_timeouts}
-        add_arguments(task, self, [f"{name}={str(value).lower()}" for name, value in overrides.items()])
+        configure_script(task, executor, self, overrides)
         run_under_perdure(task, executor)
 
 
@@ -104,8 +106,8 @@ class PreemptionPlugin(run.Plugin):
             handle it themselves.
         enable_exit_handler_for_data_loader: If False, the signal kills DataLoader workers, so their ranks fail before
             saving. Unlike in Megatron Bridge, the default is therefore True.
-        script_args_converter_fn: See `FaultTolerancePlugin`. By default, a script of Bridge gets
-            `train.exit_signal_handler=True` and `train.exit_signal_handler_for_dataloader=...`.
+        script_args_converter_fn: See `FaultTolerancePlugin`. By default, perdure sets `train.exit_signal_handler` and
+            `train.exit_signal_handler_for_dataloader` in the configuration of a script of Bridge.
         bridge: See `FaultTolerancePlugin`.
 
     Raises:
@@ -125,12 +127,12 @@ class PreemptionPlugin(run.Plugin):
         check_executor(executor)
         executor.signal = f"B:USR1@{self.preempt_time}"
         export_settings(executor, preempt_time=self.preempt_time, exit_signal_handler=self.enable_exit_handler)
+        overrides: dict[str, bool] = {}
         if self.enable_exit_handler:
             export_settings(executor, exit_signal_handler_for_dataloader=self.enable_exit_handler_for_data_loader)
-            loaders = f"train.exit_signal_handler_for_dataloader={self.enable_exit_handler_for_data_loader}"
-            add_arguments(task, self, ["train.exit_signal_handler=True", loaders])
-        else:
-            add_arguments(task, self, [])
+            overrides["train.exit_signal_handler"] = True
+            overrides["train.exit_signal_handler_for_dataloader"] = self.enable_exit_handler_for_data_loader
+        configure_script(task, executor, self, overrides)
         run_under_perdure(task, executor)
 
 
@@ -138,14 +140,24 @@ def export_settings(executor: "run.Executor", **values: int) -> None:
     executor.env_vars.update({KNOBS[name].variable: str(value).lower() for name, value in values.items()})
 
 
-def add_arguments(task: "run.Partial | run.Script", plugin: run.Plugin, overrides: list[str]) -> None:
+def export_overrides(executor: "run.Executor", overrides: dict[str, bool]) -> None:
+    """Add `overrides` to those of the other plugin. NeMo-Run exports a value without quotes."""
+    earlier = executor.env_vars.get(PLUGIN_OVERRIDES, "").split(",")
+    words = [word for word in earlier if word and word.partition("=")[0] not in overrides]
+    words += [f"{path}={str(value).lower()}" for path, value in overrides.items()]
+    executor.env_vars[PLUGIN_OVERRIDES] = ",".join(sorted(words))
+
+
+def configure_script(
+    task: "run.Partial | run.Script", executor: "run.Executor", plugin: run.Plugin, overrides: dict[str, bool]
+) -> None:
     """Add the converter's arguments, or else for a script of Bridge `overrides`. Start such a script in the adapter."""
     is_bridge = is_bridge_script(task, plugin) if plugin.bridge is None else plugin.bridge
     is_file = isinstance(task, run.Script) and not task.inline
     if plugin.script_args_converter_fn is not None:
         task.args = [*task.args, *plugin.script_args_converter_fn(plugin)]
-    elif is_bridge and is_file:
-        task.args = [*task.args, *overrides]
+    elif is_bridge and is_file and overrides:
+        export_overrides(executor, overrides)
     if is_bridge and not (is_file and PYTHON.fullmatch(task.entrypoint)):
         warnings.warn(
             f"{type(plugin).__name__} can connect Megatron Bridge to perdure only in a script file whose entrypoint is "
@@ -187,11 +199,33 @@ def check_executor(executor: "run.Executor") -> None:
         raise UnsupportedJob("grouped and heterogeneous Slurm jobs are not supported: add each task as a separate job")
 
 
+def warn_of_changes(executor: "run.Executor") -> None:
+    """Warn if perdure will not start the commands and the ranks that NeMo-Run would start with this executor."""
+    launcher = executor.launcher
+    if isinstance(launcher, run.SlurmTemplate) or launcher == "slurm_ray":
+        warnings.warn(
+            "perdure's plugins replace the executor's SlurmTemplate, so the template's commands do not run: move them "
+            "to the executor's setup_lines or to an inline task, and remove the launcher",
+            stacklevel=3,
+        )
+    ranks = executor.ntasks_per_node
+    if isinstance(launcher, run.Torchrun | run.FaultTolerance) or launcher in ("torchrun", "ft"):
+        ranks = executor.torchrun_nproc_per_node or ranks
+    if executor.nproc_per_node() != ranks:
+        warnings.warn(
+            f"perdure's plugins change the number of ranks on each node from {ranks} to {executor.nproc_per_node()}, "
+            "because one task starts them all: set both ntasks_per_node and gpus_per_node to the number of ranks, and "
+            "leave out gpus_per_task and torchrun_nproc_per_node",
+            stacklevel=3,
+        )
+
+
 def run_under_perdure(task: "run.Partial | run.Script", executor: "run.Executor") -> None:
     """Make perdure start the task's ranks. Idempotent, because each plugin calls it."""
     function = srun_function()
     if function in (executor.setup_lines or ""):
         return
+    warn_of_changes(executor)
     start = f"perdure run --nproc {executor.nproc_per_node()} --"
     if getattr(task, "inline", ""):
         task.inline = f"exec {start} bash -c {shlex.quote(task.inline)}\n"

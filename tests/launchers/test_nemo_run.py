@@ -6,6 +6,11 @@ import subprocess
 
 import pytest
 
+from perdure.protocol.control.script_requests import PLUGIN_OVERRIDES
+
+from ..mentions import Mentions
+from .other_tools import ROOT
+
 SUBMIT = """
 import json, sys, warnings
 from pathlib import Path
@@ -14,6 +19,9 @@ from perdure.launchers.nemo_run import FaultTolerancePlugin, PreemptionPlugin, U
 
 def written(task, *plugins, **options):
     executor = run.SlurmExecutor(account="a", packager=run.Packager(), nodes=2, ntasks_per_node=8, **options)
+    return written_by(executor, task, plugins)
+
+def written_by(executor, task, plugins):
     with run.Experiment("it") as experiment:
         experiment.add(task, executor=executor, name="train", plugins=list(plugins))
         experiment.dryrun(log=False, delete_exp_dir=False)
@@ -38,6 +46,24 @@ def warned(task, plugin):
         plugin.setup(task, run.SlurmExecutor(account="a", tunnel=run.LocalTunnel(job_dir="jobs")))
     return [" ".join(task.args), *(str(each.message) for each in caught)]
 
+def warnings_of(**options):
+    executor = run.SlurmExecutor(account="a", tunnel=run.LocalTunnel(job_dir="jobs"), **options)
+    task = script()
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        for plugin in both:
+            plugin.setup(task, executor)
+    return [str(each.message) for each in caught]
+
+def of_manual():
+    def write(task, executor, plugins):
+        found.extend(written_by(executor, task, plugins))
+
+    found = []
+    run.run = write
+    options = {"account": "a", "packager": run.Packager()}
+    exec(Path("manual.py").read_text(), {"run": run, "task": script(), "your_options": options})
+    return found
+
 def script(path="t.py"):
     return run.Script(path, args=["--lr", "3"], entrypoint="python")
 
@@ -45,6 +71,8 @@ both = FaultTolerancePlugin(num_in_job_restarts=7), PreemptionPlugin(preempt_tim
 group = run.SlurmExecutor(account="a")
 group.run_as_group = True
 further = FaultTolerancePlugin(script_args_converter_fn=arguments)
+switched = FaultTolerancePlugin(calc_ft_timeouts=False), PreemptionPlugin(enable_exit_handler_for_data_loader=False)
+template = run.SlurmTemplate(template_inline="numactl --localalloc {{ command }}")
 print("RESULT" + json.dumps({
     "script": written(script(), *both),
     "reversed": written(script(), *reversed(both)),
@@ -54,6 +82,17 @@ print("RESULT" + json.dumps({
     "converted": warned(script("other.py"), further),
     "unread": warned(script("/opt/absent.py"), FaultTolerancePlugin()),
     "declared": warned(script("/opt/absent.py"), FaultTolerancePlugin(bridge=True)),
+    "switches": written(script(), *switched),
+    "no_handler": written(script(), PreemptionPlugin(enable_exit_handler=False)),
+    "template": warnings_of(launcher=template, ntasks_per_node=8),
+    "fewer": warnings_of(ntasks_per_node=8, gpus_per_task=1),
+    "more": warnings_of(ntasks_per_node=1, gpus_per_node=8),
+    "unchanged": [
+        *warnings_of(ntasks_per_node=8, gpus_per_node=8),
+        *warnings_of(ntasks_per_node=8, gpus_per_node=8, launcher="torchrun"),
+        *warnings_of(ntasks_per_node=1, torchrun_nproc_per_node=4, gpus_per_node=8, launcher=run.FaultTolerance()),
+    ],
+    "manual": of_manual(),
     "off": written(script(), FaultTolerancePlugin(enable_ft_package=False)),
     "refused": [refused(run.LocalExecutor()), refused(group)],
 }))
@@ -64,6 +103,9 @@ print("RESULT" + json.dumps({
 def reported(tmp_path_factory: pytest.TempPathFactory, run_with_launcher) -> dict[str, list[str]]:
     folder = tmp_path_factory.mktemp("nemo")
     (folder / "submit.py").write_text(SUBMIT)
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "megatron.md").read_text(), re.DOTALL)
+    (snippet,) = (block for block in blocks if "nemo_run" in block)
+    (folder / "manual.py").write_text(snippet)
     output = run_with_launcher("nemo_run", "submit.py", folder=folder)
     return json.loads(output.partition("RESULT")[2])
 
@@ -75,15 +117,18 @@ def last_srun(batch: str) -> str:
     return re.findall(r"^srun --output .*$", batch, re.MULTILINE)[-1]
 
 
+def overrides_in(batch: str) -> list[str]:
+    return [word for line in re.findall(f"^export {PLUGIN_OVERRIDES}=(.*)$", batch, re.M) for word in line.split(",")]
+
+
 def test_perdure_starts_the_ranks_and_srun_kills_no_task(reported: dict[str, list[str]]) -> None:
     batch, started = reported["script"]
-    command, _, overrides = started.partition(" --lr 3 ")
-    assert command.endswith("exec perdure run --nproc 8 -- python -m perdure.megatron t.py")
-    assert overrides.split() == [
-        "ft.enable_ft_package=true",
+    assert started.endswith("exec perdure run --nproc 8 -- python -m perdure.megatron t.py --lr 3")
+    assert overrides_in(batch) == [
         "ft.calc_ft_timeouts=true",
-        "train.exit_signal_handler=True",
-        "train.exit_signal_handler_for_dataloader=True",
+        "ft.enable_ft_package=true",
+        "train.exit_signal_handler=true",
+        "train.exit_signal_handler_for_dataloader=true",
     ]
     for line in ("#SBATCH --no-kill", "#SBATCH --ntasks-per-node=1", "#SBATCH --signal=B:USR1@90"):
         assert line in batch.splitlines()
@@ -115,7 +160,33 @@ def test_a_script_that_cannot_be_read_counts_as_bridges_only_if_it_is_declared(r
     arguments, warning = reported["unread"]
     assert arguments == "--lr 3"
     assert "pass bridge=True" in warning
-    assert reported["declared"] == ["/opt/absent.py --lr 3 ft.enable_ft_package=true ft.calc_ft_timeouts=true"]
+    assert reported["declared"] == ["/opt/absent.py --lr 3"]
+
+
+def test_the_overrides_follow_the_plugins_options(reported: dict[str, list[str]]) -> None:
+    assert overrides_in(reported["switches"][0]) == [
+        "ft.calc_ft_timeouts=false",
+        "ft.enable_ft_package=true",
+        "train.exit_signal_handler=true",
+        "train.exit_signal_handler_for_dataloader=false",
+    ]
+    for name in ("no_handler", "other", "container"):
+        assert PLUGIN_OVERRIDES not in reported[name][0]
+
+
+def test_a_replaced_template_and_another_number_of_ranks_get_one_warning(reported: dict[str, list[str]]) -> None:
+    assert reported["template"] == [Mentions("SlurmTemplate", "setup_lines")]
+    assert reported["fewer"] == [Mentions("from 8 to 1", "gpus_per_task")]
+    assert reported["more"] == [Mentions("from 1 to 8", "ntasks_per_node")]
+    assert reported["unchanged"] == []
+
+
+def test_the_manuals_job_has_replication_and_a_spare_node(reported: dict[str, list[str]]) -> None:
+    batch, started = reported["manual"]
+    assert "perdure run --nproc 8 " in started
+    assert "#SBATCH --nodes=17" in batch.splitlines()
+    for variable in ("REPLICATION=1", "ACTIVE_WORLD_SIZE=128", "MIN_WORLD_SIZE=128"):
+        assert f"export PERDURE_{variable}\n" in batch
 
 
 def test_a_container_has_the_run_directory_where_the_batch_script_has_it(reported: dict[str, list[str]]) -> None:

@@ -21,6 +21,7 @@ from ....protocol.patching.internals import Internals, members
 from ....protocol.patching.patches import PERMANENT, Patches, ignored
 from ....worker_runtime import Round
 from ....worker_runtime.training.job_requests import configure
+from ....worker_runtime.training.last_graphs import watch_graphs
 from ....worker_runtime.training.runtime_notes import take_speed_reports
 from ..autograd_graphs import RoundGraphs
 from ..baselines import ConfigBaseline
@@ -29,6 +30,7 @@ from ..checkpoints.save_workers import kill_workers, tracking_workers
 from ..commands import SAVE_NOW, LoopCommands
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
 from ..features import log_features
+from ..overrides import complete_overrides
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting
 from ..reruns import install_reruns
 from ..settings import adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings, warn_once
@@ -75,6 +77,7 @@ def _module(name: str) -> Any:
 def install() -> None:
     """Take over Bridge's `pretrain()`, once. Raises UnsupportedVersion."""
     BRIDGE.require()
+    watch_graphs()
     pretrain = _module("pretrain")
     PERMANENT.wrap(pretrain, "_pretrain", functools.partial(_run_resiliently, pretrain.runtime_config_update))
     PERMANENT.wrap(pretrain, "runtime_config_update", _defer_update)
@@ -85,6 +88,7 @@ def _defer_update(original: object, config: Any) -> None:
 
     Also keep the rest of `pretrain()` from installing its own signal handler and restart wrapper.
     """
+    complete_overrides(config)
     _hidden.replace(config.train, "exit_signal_handler", value=False)
     _switch_off(_hidden, config, "inprocess_restart")
     # CUDA reads its variables in the health check before the first round. NCCL reads its own inside a round.
