@@ -40,16 +40,28 @@ Task pause_of(std::chrono::nanoseconds duration) {
   };
 }
 
+// Returns a task that lasts as long as `count` kernels in a row. One long pause would not do that on a busy machine,
+// where even the shortest pause lasts until the device thread runs again.
+Task pauses_of(std::chrono::nanoseconds duration, int count) {
+  return [duration, count, pause = pause_of(duration)]() mutable {
+    while (count > 0 && pause()) {
+      count--;
+      pause = pause_of(duration);
+      note_progress();
+    }
+    return count == 0;
+  };
+}
+
 // With equal durations, the stream that has less work would always be ahead. With a seed, a few kernels therefore take
 // much longer, so that any stream falls behind the others at times.
-std::chrono::microseconds draw_duration(CUstream_st& stream) {
+int draw_slowdown(CUstream_st& stream) {
   constexpr unsigned KERNELS_PER_SLOW_ONE = 16;
-  constexpr int SLOWDOWN = 32;
-  std::chrono::microseconds least(setting("KERNEL_US", 0));
+  constexpr int SLOWDOWN = 16;
   if (runtime().stream_seed != 0 && stream.durations() % KERNELS_PER_SLOW_ONE == 0) {
-    return SLOWDOWN * least;
+    return SLOWDOWN;
   }
-  return least;
+  return 1;
 }
 
 cudaError_t launch_gpu_code(const void* kernel, void** arguments, cudaStream_t handle) {
@@ -80,12 +92,13 @@ Muting& muting() {
 }
 
 void enqueue_kernel(CUstream_st& stream, Task task) {
-  std::chrono::microseconds duration = draw_duration(stream);
+  std::chrono::microseconds duration(setting("KERNEL_US", 0));
   if (duration.count() == 0) {
     enqueue(stream, std::move(task));
     return;
   }
-  enqueue(stream, [pause = pause_of(duration), task = std::move(task)] { return pause() && task(); });
+  Task pause = pauses_of(duration, draw_slowdown(stream));
+  enqueue(stream, [pause, task = std::move(task)] { return pause() && task(); });
 }
 
 cudaError_t launch(cudaStream_t handle, Task task) {
