@@ -27,6 +27,8 @@ to the cluster. `slurm_site.py` reports if the partition has far more CPUs for e
 
 DIVIDES_CPUS = "SLURM_JOB_CPUS_PER_NODE"
 """A script has this word unless the user has set the number of CPUs."""
+_COUNTS_CPUS = re.compile("--(cpus-per-|tres-per-task|hint|threads-per-core|ntasks-per-core|mem-per-cpu)")
+"""Options of srun that set the step's CPUs, or with which a step with all CPUs may not fit into its job."""
 
 _STEP = """\
 # The first task starts the controller, so perdure has to exist only inside the step.
@@ -46,7 +48,8 @@ release() {{
     until [ -e "$request" ] && mv "$request" "$request.taken"; do sleep 2; done
     if [ "$(<"$request.taken")" != 75 ] || ! requeue "$PERDURE_RUN_DIR/bad-nodes"; then insist scancel "$job"; fi
 }}
-srun "${{layout[@]}}" --overlap --no-kill --kill-on-bad-exit=0 --wait=0 --job-name=perdure-release \\
+# With memory per CPU, --overlap alone would leave this step no memory.
+srun "${{layout[@]}}" --overlap --mem=0 --no-kill --kill-on-bad-exit=0 --wait=0 --job-name=perdure-release \\
     bash -c "$(declare -p job; declare -f insist query job_field nodes_to_exclude request_requeue requeue release)
         release" &>/dev/null &
 releasers=$!
@@ -107,8 +110,8 @@ def batch_script(request: JobRequest, example: str) -> str:
         own = rf"^#SBATCH {re.escape(name)}(?:=.*)?\n"
         head = _replace(own, line, head) if re.search(own, head, re.MULTILINE) else head + line
     middle = _replace(r"^(?=export PERDURE_RUN_DIR=)", _settings(request), middle)
-    if "--cpus-per-task" in request.options or any(each.startswith("--cpus-per-") for each in request.srun_options):
-        tail = _replace(r'^    if \[ "\$cpus" = (?:.*\n)+?    fi\n', "", tail)
+    if "--cpus-per-task" in request.options or any(map(_COUNTS_CPUS.match, request.srun_options)):
+        tail = _replace(r'^    #.*\n    if \[ "\$cpus" = (?:.*\n)+?    fi\n', "", tail)
     else:
         tail = _replace(r'(?<=if \[ "\$cpus" = )\d+', f"{cpus}", tail)
     if request.srun_options:
@@ -198,11 +201,12 @@ srun() {{
     for word in "$@"; do # the controller gets the same options, and so the same container, but not its output
         case $word in
             {LAST}) break ;;
-            --output | --error) skip=yes ;;
+            --output | --error | --mem-per-[cg]pu) skip=yes ;;
+            --mem-per-[cg]pu=*) ;;
             *) [ -n "$skip" ] || same+=("$word"); skip='' ;;
         esac
     done
-    same+=(--no-kill --overlap --nodes=1 --ntasks=1 --nodelist="$SLURMD_NODENAME")
+    same+=(--no-kill --overlap --mem=0 --nodes=1 --ntasks=1 --nodelist="$SLURMD_NODENAME")
 """
 
 

@@ -53,10 +53,12 @@ if [ "${SLURM_HET_SIZE:-1}" -gt 1 ]; then # a heterogeneous job: one step in all
     layout=(--het-group="0-$((SLURM_HET_SIZE - 1))")
 else
     cpus=${SLURM_CPUS_PER_TASK:-1}
-    if [ "$cpus" = 8 ]; then # this script's own request is a minimum: the tasks share all CPUs of the smallest node
+    # This script's own request is a minimum, so the tasks share all CPUs of the smallest node.
+    if [ "$cpus" = 8 ] && [ -z "${SRUN_CPUS_PER_TASK:-}" ]; then
         smallest=$(tr , '\n' <<<"${SLURM_JOB_CPUS_PER_NODE:-0}" | cut -d '(' -f 1 | sort -n | head -n 1) # such as 224(x15),112
         share=$((smallest / SLURM_NTASKS_PER_NODE))
         [ "$share" -le "$cpus" ] || cpus=$share
+        unset SLURM_CPUS_PER_TASK # srun would warn that the step may never run
     fi
     layout=(--nodes="$SLURM_JOB_NUM_NODES" --ntasks-per-node="$SLURM_NTASKS_PER_NODE" --cpus-per-task="$cpus")
 fi

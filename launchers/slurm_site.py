@@ -80,7 +80,10 @@ def check_no_kill(environ: Mapping[str, str]) -> str | None:
     if any(_NO_KILL.search(line[1:].partition("#")[0]) for line in header if line.startswith("#SBATCH")):
         return None
     job = slurm_job(environ)
-    shown = re.search(r"^ *SubmitLine=(.*)", _ask("scontrol", "show", "job", job), re.MULTILINE)
+    record = _ask("scontrol", "show", "job", job)
+    if not (script or record):
+        return None
+    shown = re.search(r"^ *SubmitLine=(.*)", record, re.MULTILINE)
     command = shown[1] if shown else _ask("sacct", "-nPX", f"--jobs={job}", "--format=SubmitLine").strip()
     if _NO_KILL.search(command) or not (script or command):
         return None

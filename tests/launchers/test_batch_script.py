@@ -82,6 +82,7 @@ def layout_of(request, **slurm):
         ({}, {}, 32),
         ({"options": {"--cpus-per-task": "32"}}, {"JOB_CPUS_PER_NODE": "224(x3)"}, 32),
         ({"srun_options": ["--cpus-per-task=32"]}, {"JOB_CPUS_PER_NODE": "224(x3)"}, 32),
+        ({"srun_options": ["--hint=nomultithread"]}, {"JOB_CPUS_PER_NODE": "224(x3)"}, 32),
         ({}, {"JOB_CPUS_PER_NODE": "224(x3)", "CPUS_PER_TASK": 48}, 48),  # from sbatch's command line
     ],
 )

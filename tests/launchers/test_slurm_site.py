@@ -108,7 +108,7 @@ def test_an_exclusive_job_needs_no_advice_on_cpus_unless_its_number_is_fixed():
         ("srun", "   SubmitLine=sbatch --no-kill job.sh", "", {}, None),
         ("srun", "", "sbatch -k job.sh", {}, None),
         ("srun", "", "", {"SBATCH_NO_KILL": "1"}, None),
-        ("", "", "salloc -N3", {}, "the allocation lacks"),
+        ("", "JobId=7", "salloc -N3", {}, "the allocation lacks"),
         ("", "", "", {}, None),
     ],
 )

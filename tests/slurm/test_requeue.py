@@ -133,6 +133,7 @@ def test_a_cancelled_job_is_not_requeued(tmp_path, submitted):
         os.kill(batch_shell(job), signal.SIGSTOP)
         job.let_rank_exit(0, 75)
         assert until(job.verdict, job.story)["code"] == 75
+        until(lambda: "train.py" not in " ".join(job.left()), job.story)  # srun has exited too
         slurm("scancel", job.id)  # this also continues the script
         assert job.wait_end()[0] == "CANCELLED", job.story()
         assert "because it was cancelled" in job.output.read_text(), job.story()
