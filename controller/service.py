@@ -197,6 +197,7 @@ class Controller:
         self._woke_at = self._clock.now()
         self._inbox = _Inbox()
         self._grace_end = GraceEnd(in_batch_job=is_batch_job(os.environ))
+        self._has_logged_grace_end = False
         self._peers = Peers()
         self._finished: Finished | None = None
         self._learned: tuple[LearnedLimits, ...] = ()
@@ -341,7 +342,9 @@ class Controller:
             self._log.line(NoticeEvent(text, level="warning"))
         elif self._grace_end.matches(number, time.monotonic()):
             text = "a second SIGTERM, as Slurm sends at the end of a grace time: only a third one gives up the save"
-            self._log.line(StopWaitsEvent(text))
+            if not self._has_logged_grace_end:  # Slurm sends the signal twice
+                self._log.line(StopWaitsEvent(text))
+            self._has_logged_grace_end = True
         else:
             self._inbox.put(StopAsked(code_of_signal(number), f"{name} to the controller", at=time.monotonic()))
 
