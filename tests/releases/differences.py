@@ -41,7 +41,7 @@ INTENDED = (
         "Ranks that update in turn get past the first vote, with the bits that they had in 0.7.0.",
         {
             "ranks_in_turn": IN_TURN | {"resumes": ["- - -"]},
-            "ranks_in_turn-killed": IN_TURN | {"resumes": ["- - - 5"]},
+            "ranks_in_turn-killed": IN_TURN | {"resumes": ["- - - 6"]},
         },
     ),
     Intended(

@@ -114,6 +114,22 @@ dist.barrier()
     assert results == script.run_original(2)
 
 
+@pytest.mark.release
+def test_ranks_that_update_in_turn_need_no_restart_without_rescues(launch, tmp_path):
+    source = f"""
+{STEPS}
+    backward(torch.randn(2, 3))
+    while RANK == 1 and not os.path.exists(f"published {{step}}"):
+        time.sleep(0.01)
+    optimizer.step()
+    if RANK == 0:
+        open(f"published {{step}}", "w").close()
+"""
+    script = script_of(launch, tmp_path, source)
+    script.run_job({}, nproc=2, rescue="off")
+    assert script.job.log("first_vote") == script.job.log("recovered") == []
+
+
 def test_rank_0_may_destroy_the_scripts_store_before_another_rank_has_left_its_loop(launch, tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
