@@ -50,7 +50,8 @@ class CompatibilityEvent(LogEvent, tag="compatibility", frozen=True):
 class ProgramEvent(LogEvent, tag="program", frozen=True):
     """Processes start again, because perdure has misjudged the kind of script, or the script has read another rank.
 
-    Action: To start faster, pass `--plain` or `--no-plain`, or read `RANK` only after `pretrain()`.
+    Action: To start faster, pass `--plain` or `--no-plain`. With in-process restarts, read `RANK` only after
+    `pretrain()`.
     """
 
 

@@ -15,10 +15,10 @@ from ....protocol.reports.reuse import Reuse
 from ..agents import sizing
 from ..agents.intake import exit_status
 from ..policies.diagnosis import learned_limits
-from ..policies.nodes import early_findings, move_outcome, node_replacement
-from ..policies.placement import resizing
-from ..policies.placement.placement import CannotPlace, world_size
-from ..policies.placement.segments import avoid, by_domain, count_usable, place_in_segments
+from ..policies.nodes import move_outcome, node_replacement
+from ..policies.placement import next_round, resizing
+from ..policies.placement.placement import CannotPlace
+from ..policies.placement.segments import by_domain, count_usable
 from ..policies.processes import fixed_ranks, process_replacement
 from ..policies.round_summary import NO_CHECKPOINT, framework_resumes
 from ..saves import retention
@@ -40,6 +40,8 @@ from ..state.round_records import RoundValidation, Times
 
 def start_next_round(job: JobState) -> bool:
     """Start the next round once no more ranks are expected, the backoff has passed, and its checkpoint is usable."""
+    if fixed_ranks.choose_ahead(job):
+        return True
     # These three checks come first, because they remove a timer that has fired.
     is_backing_off = job.is_pending(Timer.BACKOFF)
     may_wait_for_processes = job.is_pending(Timer.RESPAWN)
@@ -50,16 +52,15 @@ def start_next_round(job: JobState) -> bool:
     if may_wait_for_renewal and job.roster.has_any(_may_keep_rank, job):
         return False
     job.disarm(Timer.RENEWAL)  # so that later events need no scan
+    if may_wait_for_processes and job.script.intended and job.roster.has_any(fixed_ranks.is_starting_for_plan):
+        return False
     # Thousands of reports may arrive during a wait, so scan for candidates only if that can change the result.
     if is_backing_off and (job.closed is None or job.closed.times.staffed is not None):
         return False
-    target = sizing.largest(job) or job.roster.size
-    if move_outcome.is_only_move(job):
-        target = job.round.size
     # After the deadline for new processes, the round starts with those that are ready.
     wanted = 0
     if may_wait_for_processes:
-        wanted = min(target, job.roster.not_lost())
+        wanted = min(next_round.target_size(job), job.roster.not_lost())
     if job.roster.census.ready < wanted and _expects_processes(job):
         return False
     ready = job.roster.candidates(job.completed, job.settings.granularity)
@@ -70,7 +71,7 @@ def start_next_round(job: JobState) -> bool:
         job.closed.times.staffed = job.now
     if is_backing_off:
         return False
-    return _plan(job, ready, target)
+    return _plan(job, ready)
 
 
 def _may_keep_rank(record: SlotRecord, job: JobState) -> bool:
@@ -79,7 +80,7 @@ def _may_keep_rank(record: SlotRecord, job: JobState) -> bool:
     One function covers both, because `has_any` scans all slots whenever it finds none.
     """
     if is_being_renewed(record):
-        return True
+        return record.start_rank is not None or not job.script.intended
     return bool(job.stop.planned) and is_inside(record) and not record.suspect
 
 
@@ -97,7 +98,7 @@ def has_abandoned_ranks(job: JobState) -> bool:
     return job.round.index < job.training.first_round and bool(job.round.assignments) and job.roster.has_any(is_inside)
 
 
-def _plan(job: JobState, ready: list[SlotRecord], target: int) -> bool:
+def _plan(job: JobState, ready: list[SlotRecord]) -> bool:
     """Assign the ranks, choose the checkpoint and open the next round; or end the job if that is impossible."""
     index = job.round.index + 1
     if refusal := _refusal(job, index):
@@ -113,14 +114,9 @@ def _plan(job: JobState, ready: list[SlotRecord], target: int) -> bool:
         await_ranks(job)
         return True
     try:
-        size = world_size(usable, target, job.settings.min_world_size, *job.script.size_rules(job.settings))
+        assignments = next_round.assign(job, ready)
     except CannotPlace as error:
         return _handle_too_few(job, ready, resizing.explained(job, error, usable))
-    ready = early_findings.prefer_healthy(job, ready, size)
-    if len(ready) > size and job.budget.recovery.restarts_processes(job.settings):
-        ready = avoid(job, ready, size, _slots_of_dead_ranks(job))
-    previous = job.script.intended or job.round.assignments
-    assignments = place_in_segments(ready, previous, size, job.settings.segment_size)
     if _replace_unfit_group(job, assignments) or fixed_ranks.restart_misfits(job, assignments):
         return True
     if write_policy.begin_wait_for_write(job, assignments):
@@ -164,16 +160,6 @@ def _own_group_fits(job: JobState, assignments: Mapping[int, SlotRecord]) -> boo
     if world is None or world.assignments != assignments:
         return False
     return all(record.state.has_own_group for record in assignments.values())
-
-
-def _slots_of_dead_ranks(job: JobState) -> set[SlotRecord]:
-    """Return the slots whose ranks have died in the last round, which may mean a bad node.
-
-    While the job has waited for the survivors' new processes, such a slot may have got a new one too.
-    """
-    ranks = job.round.assignments.values()
-    # A process that is neither the rank's own nor its planned successor has replaced one that died.
-    return {record for record in ranks if record.state.generation not in (record.served, record.renewed_by)}
 
 
 def _choose_checkpoint(job: JobState, index: int, assignments: dict[int, SlotRecord]) -> ResumePlan | None:

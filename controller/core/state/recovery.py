@@ -34,6 +34,8 @@ class RecoveryHistory:
         self.fell_back = False
         self.renewed_after = NO_ROUND
         """The last round after which processes were replaced on purpose."""
+        self.ranks_chosen_after = NO_ROUND
+        """The last round after which `policies/processes/fixed_ranks.py` has examined the new processes' ranks."""
         self._renew_after: int | None = None
         self._single_after: int | None = None
         """The last round after which one failing process was replaced."""

@@ -426,9 +426,23 @@ class Roster:
         there = [agent for node in lost for agent in self.on_node(node)]
         return all(agent.lost for agent in there) and fit + sum(len(agent.slots) for agent in there) == self.size
 
+    def expected(self, function: int, granularity: str, *, respawn: bool) -> list[SlotRecord]:
+        """Return the slots that will be `candidates` once the processes that are on their way have arrived."""
+        arriving = {
+            record for record in self.slots() if record.waits_for(function) or is_on_its_way(record, function, respawn)
+        }
+        fit = [record for record in self.slots() if record in arriving and not record.suspect]
+        if granularity != "node":
+            return fit
+        broken = self._nodes_broken_by([record for record in self.slots() if record not in arriving])
+        return [record for record in fit if record.node not in broken]
+
     def broken_nodes(self) -> set[str]:
         """Return the nodes that have lost a rank or were never complete. A dead hot spare does not break its node."""
         dead = [record for standing, all_ in self.census.of.items() if standing not in _INTACT for record in all_]
+        return self._nodes_broken_by(dead)
+
+    def _nodes_broken_by(self, dead: list[SlotRecord]) -> set[str]:
         broken = {record.node for record in dead if record.served}
         if doubtful := {record.node for record in dead} - broken:
             broken |= doubtful - {record.node for record in self.slots() if record.served}

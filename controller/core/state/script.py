@@ -82,7 +82,7 @@ class ScriptState(msgspec.Struct):
     awaits_settings: bool = False
     """Whether such a script was reloaded, so that its settings arrive only after the next round has begun."""
     intended: dict[int, SlotRecord] = {}
-    """The plan of the next round, while processes start again for it; see `policies/processes/fixed_ranks.py`."""
+    """The plan of the next round, while processes start for it; see `policies/processes/fixed_ranks.py`."""
     spares_wait: bool = False
     """Whether hot spares stay in the latest completed function; see `SpareMode.WAITS`."""
     has_exited: bool = False

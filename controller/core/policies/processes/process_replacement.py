@@ -78,8 +78,7 @@ def replace_processes(job: JobState) -> bool:
         return False
     recovery = job.budget.recovery
     is_reload = job.stop.renews
-    is_restart = job.closed is job.round or bool(job.stop.planned)  # and not the start of a further function
-    if not is_reload and not (is_restart and recovery.needs_new_processes(job.round.index, job.settings)):
+    if not is_reload and not (_is_restart(job) and recovery.needs_new_processes(job.round.index, job.settings)):
         return False
     job.stop.renews = False
     if is_reload:  # the operator may have edited the script's settings
@@ -94,6 +93,17 @@ def replace_processes(job: JobState) -> bool:
             replace_process(job, record)
     await_new_processes(job)
     return True
+
+
+def _is_restart(job: JobState) -> bool:
+    """Whether the job plans a restart, and not the first round of a resilient function."""
+    return job.closed is job.round or bool(job.stop.planned)
+
+
+def replaces_all(job: JobState) -> bool:
+    """Whether the job plans a restart in which no rank keeps its process."""
+    recovery = job.budget.recovery
+    return _is_restart(job) and (recovery.is_single_use or recovery.renewed_after == job.round.index)
 
 
 def replace_spent(job: JobState) -> bool:

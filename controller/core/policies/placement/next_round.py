@@ -1,0 +1,37 @@
+"""Chooses the next round's world size and slots, from processes that are ready or from those that will be."""
+
+from ...agents import sizing
+from ...state.job_state import JobState
+from ...state.roster import LEAVING, SlotRecord
+from ..nodes import early_findings, move_outcome
+from .placement import world_size
+from .segments import avoid, count_usable, place_in_segments
+
+
+def target_size(job: JobState) -> int:
+    """Return the world size that the next round has if enough processes are available."""
+    if move_outcome.is_only_move(job):
+        return job.round.size
+    return sizing.largest(job) or job.roster.size
+
+
+def assign(job: JobState, slots: list[SlotRecord]) -> dict[int, SlotRecord]:
+    """Return the slot of each rank, chosen from `slots`. Raises CannotPlace if they are too few."""
+    settings = job.settings
+    usable = count_usable(slots, settings.segment_size)
+    size = world_size(usable, target_size(job), settings.min_world_size, *job.script.size_rules(settings))
+    slots = early_findings.prefer_healthy(job, slots, size)
+    if len(slots) > size and job.budget.recovery.restarts_processes(settings):
+        # A slot for which other processes have been started with their ranks stays in that plan.
+        dead = {record for record in job.round.assignments.values() if _has_died(record) and record.start_rank is None}
+        slots = avoid(job, slots, size, dead)
+    previous = job.script.intended or job.round.assignments
+    return place_in_segments(slots, previous, size, settings.segment_size)
+
+
+def _has_died(record: SlotRecord) -> bool:
+    """Whether the slot's rank has died in the last round, which may mean a bad node.
+
+    The slot may have got a new process since. That is then neither the rank's own nor its planned successor.
+    """
+    return record.standing in LEAVING or record.wanted not in (record.served, record.renewed_by)
