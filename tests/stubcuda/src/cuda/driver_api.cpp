@@ -47,6 +47,20 @@ API cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** functi
   return cudaSuccess;
 }
 
+// cuda.bindings finds each function in this way. It raises an error when a missing one is called.
+API CUresult cuGetProcAddress(const char* name, void** function, int /*version*/, cuuint64_t /*flags*/,
+                              CUdriverProcAddressQueryResult* status) {
+  *function = dlsym(RTLD_DEFAULT, name);
+  if (status) {
+    *status = *function ? CU_GET_PROC_ADDRESS_SUCCESS : CU_GET_PROC_ADDRESS_SYMBOL_NOT_FOUND;
+  }
+  return CUDA_SUCCESS;
+}
+
+API CUresult cuDriverGetVersion(int* version) {
+  return CUresult(cudaDriverGetVersion(version));
+}
+
 API CUresult cuInit(unsigned /*flags*/) {
   return driver_call([] { return runtime_call([] {}); });
 }
@@ -61,13 +75,12 @@ API CUresult cuDeviceGetCount(int* count) {
 }
 
 API CUresult cuDeviceGet(CUdevice* device, int index) {
-  *device = index;
-  return CUDA_SUCCESS;
+  return once_initialised([&] { *device = device_at(index).index; });
 }
 
-API CUresult cuDeviceGetAttribute(int* value, CUdevice_attribute, CUdevice) {
-  *value = 0;
-  return CUDA_SUCCESS;
+// The attributes have the same numbers in both APIs.
+API CUresult cuDeviceGetAttribute(int* value, CUdevice_attribute attribute, CUdevice device) {
+  return once_initialised([&] { cudaDeviceGetAttribute(value, cudaDeviceAttr(attribute), device); });
 }
 
 API CUresult cuDevicePrimaryCtxGetState(CUdevice device, unsigned* flags, int* is_active) {
@@ -119,5 +132,21 @@ API CUresult cuLaunchKernel(CUfunction, unsigned, unsigned, unsigned, unsigned, 
                             void**, void**) {
   return driver_call(launch_unknown_kernel);
 }
+
+// ---- What Triton's native module links to. With these it loads and describes the GPUs, but it cannot load a kernel.
+
+#define UNSUPPORTED(signature)       \
+  API CUresult signature {           \
+    return CUDA_ERROR_NOT_SUPPORTED; \
+  }
+
+UNSUPPORTED(cuCtxGetDevice(CUdevice*))
+UNSUPPORTED(cuCtxGetLimit(size_t*, CUlimit))
+UNSUPPORTED(cuCtxSetLimit(CUlimit, size_t))
+UNSUPPORTED(cuFuncGetAttribute(int*, CUfunction_attribute, CUfunction))
+UNSUPPORTED(cuFuncSetAttribute(CUfunction, CUfunction_attribute, int))
+UNSUPPORTED(cuFuncSetCacheConfig(CUfunction, CUfunc_cache))
+UNSUPPORTED(cuModuleUnload(CUmodule))
+UNSUPPORTED(cuPointerGetAttribute(void*, CUpointer_attribute, CUdeviceptr))
 
 }  // namespace stub

@@ -61,6 +61,7 @@ int value_of(cudaDeviceAttr attribute) {
     case cudaDevAttrMaxGridDimX:
       return INT32_MAX;
     case cudaDevAttrMaxSharedMemoryPerBlock:
+    case cudaDevAttrMaxSharedMemoryPerBlockOptin:
       return SHARED_MEMORY_BYTES;
     case cudaDevAttrMaxRegistersPerMultiprocessor:
       return REGISTERS;
