@@ -1,5 +1,6 @@
 """A replacement process can use its GPU, whatever the script imports."""
 
+import re
 import textwrap
 
 import pytest
@@ -108,6 +109,34 @@ def test_a_library_that_asks_triton_gets_the_answer_of_an_initialized_driver(run
     run_on_gpus(SERVER + textwrap.dedent(source))
 
 
+ATTRIBUTES = """
+from cuda.bindings import driver
+def facts():
+    status, device = driver.cuDeviceGet(1)
+    major = driver.cuDeviceGetAttribute(driver.CUdevice_attribute.CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR, device)
+    return status, int(device), major, driver.cuDeviceGetCount()
+STATUS = driver.cuInit(0)
+FACTS = facts()
+"""
+
+
+def test_a_library_that_asks_the_driver_for_attributes_gets_the_true_values(run_on_gpus, tmp_path):
+    """The CUTLASS DSL does so when flashinfer is imported."""
+    (tmp_path / "library.py").write_text(ATTRIBUTES)
+    source = """
+        imports = fork_child.Imports()
+        assert imports.run(dict(module="library", environ={}, base=False, paths=[], argv=[]))["rejection"] == ""
+        assert not fork_child._forks_lose_gpu()
+        fork_child._initialize_cuda(imports.initializations.values())
+        import library
+        assert library.FACTS == library.facts()
+        assert not torch.cuda.is_initialized()
+        assert library.STATUS == library.driver.cuInit(0)
+        assert library.FACTS[2][1] == torch.cuda.get_device_capability(1)[0]
+        """
+    run_on_gpus(SERVER + textwrap.dedent(source))
+
+
 @pytest.mark.parametrize("call", ["torch.cuda.is_available()", "ctypes.CDLL('libcuda.so.1').cuInit(0)"])
 def test_a_base_module_that_asks_for_a_gpu_is_rejected(run_on_gpus, tmp_path, call):
     (tmp_path / "library.py").write_text(f"import ctypes, torch; {call}")
@@ -136,6 +165,79 @@ def check(): pass
     assert ("preloaded: True" in job.output()) == preloaded
     levels = [line["level"] for line in job.log() if "library is not preloaded" in line["text"]]
     assert levels == ([] if preloaded else ["debug"])
+
+
+SET_ALLOCATOR = "os.environ['PYTORCH_CUDA_ALLOC_CONF'] = 'expandable_segments:True'"
+HIDE_GPUS = "os.environ['CUDA_VISIBLE_DEVICES'] = ''"
+
+
+@pytest.mark.parametrize(
+    ("query", "before", "after", "expected"),
+    [
+        ("cuda.get_device_name(0)", SET_ALLOCATOR, "", "initialized True, expandable True"),
+        ("cuda.get_device_name(0)", "", SET_ALLOCATOR, "initialized True, expandable False"),
+        ("cuda.is_available()", "", HIDE_GPUS, "initialized False, expandable False"),
+    ],
+    ids=["set_before", "set_after", "hidden_too_late"],
+)
+def test_a_fork_has_cuda_as_the_imports_left_the_first_process(
+    launch_on_gpus, gpus, tmp_path, query, before, after, expected
+):
+    """Megatron Bridge sets both variables in `pretrain()`, and chooses its GPU by `is_initialized`."""
+    libraries = tmp_path / "site-packages"
+    libraries.mkdir()
+    (libraries / "library.py").write_text(f"from torch import cuda\n{query}")
+    source = f"""
+import sys, torch
+is_preloaded = "library" in sys.modules
+assert "PYTORCH_CUDA_ALLOC_CONF" not in os.environ
+{before}
+import library
+@perdure.resilient
+def train(round):
+    is_initialized = torch.cuda.is_initialized()
+    {after}
+    torch.ones(1, device="cuda")
+    is_expandable = torch.cuda.memory._snapshot()["allocator_settings"]["expandable_segments"]
+    print(f"preloaded {{is_preloaded}}: initialized {{is_initialized}}, expandable {{is_expandable}}", flush=True)
+    round.ping(1)
+    if round.index == 0:
+        os.kill(os.getpid(), 9)
+train()
+"""
+    job = launch_on_gpus(source, nproc=1, env=gpus.environment(*KITS, libraries))
+    assert job.wait_end() == 0, job.output()
+    assert re.findall("preloaded .*", job.output()) == [f"preloaded {each}: {expected}" for each in (False, True)]
+
+
+def test_a_library_that_is_only_named_initializes_nothing_in_a_fork(launch_on_gpus, gpus, tmp_path):
+    libraries = tmp_path / "site-packages"
+    libraries.mkdir()
+    (libraries / "library.py").write_text("from torch import cuda\ncuda.get_device_name(0)")
+    source = """
+import sys, torch
+print("preloaded", "library" in sys.modules, "initialized", torch.cuda.is_initialized(), flush=True)
+def check(): pass
+"""
+    job = launch_on_gpus(source + TRAINER, nproc=1, env=gpus.environment(*KITS, libraries), preload="library")
+    assert job.wait_end() == 0, job.output()
+    assert "preloaded True initialized False" in job.output()
+
+
+def test_the_server_hashes_torch_and_triton_only_for_a_library_that_compiles(run_on_gpus, tmp_path):
+    (tmp_path / "library.py").write_text("import torch\nfused = torch.compile(lambda x: x + 1)")
+    source = """
+        assert rejection(module="colorsys") == ""
+        assert "torch._inductor.codecache" not in sys.modules
+        assert rejection() == ""
+        assert not fork_child._forks_lose_gpu()
+        from torch._inductor import codecache
+        from triton.runtime.cache import triton_key
+        assert triton_key.cache_info().currsize == 1
+        codecache.build_code_hash = None  # a further computation would fail
+        assert codecache.torch_key()
+        """
+    run_on_gpus(SERVER + textwrap.dedent(source))
 
 
 def test_a_slot_whose_fork_fails_before_its_first_step_is_started_by_exec(launch_on_gpus):

@@ -50,6 +50,10 @@ class AgentContext:
     def warn(self, text: str) -> None:
         self.log(LogLine.of(AgentStatusEvent(text, level="warning")))
 
+    def warn_once(self, text: str) -> None:
+        """Log a warning, unless another agent has logged the same."""
+        self.log(LogLine.of(AgentStatusEvent(text, level="warning"), once=True))
+
     def debug(self, text: str) -> None:
         """Write a line to the log file only."""
         self.link.log(LogLine.of(AgentStatusEvent(text, level="debug")))

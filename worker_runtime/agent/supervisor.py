@@ -77,7 +77,7 @@ class RankSupervisor:
         self._machine = context.machine
         self._job = context.machine.job
         self.environment = RankEnvironment(context.options, token)
-        self.forks = Forks(self.environment.base, context.options.command, context.warn, context.debug)
+        self.forks = self._new_forks()
         self.processes: dict[Slot, RankProcess] = {}
         self.unfinished_count = 0
         """The number of processes, including replaced ones, that are alive or may have a living checkpoint writer."""
@@ -117,10 +117,12 @@ class RankSupervisor:
         """Apply the job's settings to the ranks' environment. Call this only before the first process starts."""
         for line in self.environment.settle(settings):
             self._context.log(line)
-        self.forks = Forks(
-            self.environment.base, self._context.options.command, self._context.warn, self._context.debug
-        )
+        self.forks = self._new_forks()
         self._receiver = RankReceiver(self._context, self.forks)
+
+    def _new_forks(self) -> Forks:
+        context = self._context
+        return Forks(self.environment.base, context.options.command, context.warn, context.debug, context.warn_once)
 
     # ---- actions ----------------------------------------------------------------------------------------------
 

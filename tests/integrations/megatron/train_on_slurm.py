@@ -16,7 +16,7 @@ from script_events import EVENTS, IN_PROCESS, RESHARDABLE, before_step, corpus, 
 
 
 def without_missing_libraries(config):
-    """Turn off what needs Transformer Engine, Apex, or CUDA's virtual memory, which the stub lacks."""
+    """Turn off what needs Transformer Engine or Apex."""
     model = config.model
     model.transformer_impl = "local"
     model.transformer_layer_spec = local_layer_spec
@@ -27,7 +27,6 @@ def without_missing_libraries(config):
     model.gradient_accumulation_fusion = False
     config.comm_overlap.defer_embedding_wgrad_compute = False
     config.dataset.skip_getting_attention_mask_from_dataset = False
-    getattr(config, "env_vars", {}).pop("PYTORCH_CUDA_ALLOC_CONF", None)
 
 
 def shrink(config):

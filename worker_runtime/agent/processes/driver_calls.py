@@ -19,6 +19,8 @@ from ....protocol.patching.patches import Patches
 
 TRITON_PROPERTIES = "get_device_properties"
 """Triton's function that returns the properties of a GPU as a dict."""
+BINDINGS = "cuda.bindings.driver"
+"""NVIDIA's module with the driver's functions. The handler gets their names with this prefix."""
 _NEEDS_INITIALIZATION = re.compile(r"cu(?!DriverGetVersion|GetError)[A-Z]")
 
 Handler = Callable[..., Any]
@@ -38,7 +40,7 @@ def is_driver_initialized() -> bool:
 def intercept(patches: Patches, handler: Handler) -> None:
     """Pass the calls that need an initialized driver to `handler`. With ctypes, the lookup stands for the call."""
     patches.when_imported("triton.backends.nvidia.driver", partial(_intercept_triton, patches, handler))
-    patches.when_imported("cuda.bindings.driver", partial(_intercept_bindings, patches, handler))
+    patches.when_imported(BINDINGS, partial(_intercept_bindings, patches, handler))
     patches.wrap(ctypes.CDLL, "__getitem__", partial(_look_up, handler))
 
 
@@ -65,7 +67,7 @@ def _intercept_triton(patches: Patches, handler: Handler, module: ModuleType) ->
 def _intercept_bindings(patches: Patches, handler: Handler, module: ModuleType) -> None:
     for name, function in list(vars(module).items()):
         if _NEEDS_INITIALIZATION.match(name):
-            patches.replace(module, name, partial(handler, name, function))
+            patches.replace(module, name, partial(handler, f"{BINDINGS}.{name}", function))
 
 
 def _look_up(handler: Handler, original: Any, library: ctypes.CDLL, name: object) -> object:

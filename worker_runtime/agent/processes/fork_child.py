@@ -10,11 +10,12 @@ A forked rank must behave like a freshly started interpreter, although it never 
 - `_execute` does what `python script.py` or `python -m module` does: it sets up `__main__`, `sys.argv` and
   `sys.path[0]`, and reports an uncaught exception without the server's frames.
 - Only the calling thread survives a fork, and open descriptors are shared between all forks. `Imports` therefore
-  rejects a library whose import starts a thread or process, opens a socket or a writable file, or initialises CUDA. An
-  import cannot be undone, so the agent then starts another server without the library.
+  rejects a library whose import starts a thread or process, initialises CUDA, or opens a socket or a file for writing
+  other than appending. An import cannot be undone, so the agent then starts another server without the library.
 - Even `torch.cuda.is_available()` leaves all later forks without CUDA. After every import, including those of
   torch's own modules, the server therefore asks the driver whether it is initialized. A trial fork then reads torch's
-  own flag, which also covers other accelerators. `gpu_queries.py` answers such queries for the other libraries.
+  own flag, which also covers other accelerators. `gpu_queries.py` answers such queries for the other libraries,
+  and `_initialize_cuda` then leaves a fork as those queries would have left a fresh process.
 - `_shadowing` refuses a request if one of the user's files has the name of a preloaded module, because a fresh
   interpreter would import the user's file.
 
@@ -39,12 +40,13 @@ import sys
 import time
 import types
 import warnings
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
+from ...shared.late_imports import is_late
 from .driver_calls import is_driver_initialized
-from .gpu_queries import INITIALISES_CUDA, GpuQueries
+from .gpu_queries import INITIALISES_CUDA, GpuQueries, Initialization
 from .preloaded_files import PreloadedFiles
 
 BOOT = (
@@ -72,6 +74,10 @@ THREAD_NAME_S = 0.2
 """How long a new thread may take to set its name."""
 MODULE_SUFFIXES = tuple(importlib.machinery.all_suffixes())
 SOURCE_FILES_MODULE = "perdure.worker_runtime.resume_check.source_files"
+COMPILER = "torch._inductor.compile_fx"
+"""The module that `torch.compile` imports when it wraps a function."""
+COMPILER_HASHES = (("torch._inductor.codecache", "torch_key"), ("torch._inductor.runtime.triton_compat", "triton_key"))
+"""The cached functions with which a process's first compilation reads and hashes all files of torch and Triton."""
 RANK_NAMES = ("PERDURE_SLOT", "PERDURE_GENERATION")
 
 
@@ -138,6 +144,7 @@ def main() -> None:
         target = _become(request, imports.made)
         if "PERDURE_OBSERVED" in os.environ:
             importlib.import_module("perdure.worker_runtime.rank.observer.process").start()
+        _initialize_cuda(imports.initializations.values())
         _execute(target)
 
 
@@ -178,6 +185,8 @@ class Imports:
         self.paths: list[str] = []
         """All entries that the script has put ahead of the libraries in `sys.path`."""
         self.files = PreloadedFiles()
+        self.initializations: dict[str, Initialization] = {}
+        """What the script's imports initialize in a fresh process, in that order."""
         self._gpus = GpuQueries()
         self._error = ""
         """What the latest import has raised."""
@@ -193,6 +202,8 @@ class Imports:
         with _discard_stdout(), _infrequent_gc():
             self._gpus.has_answered = False
             rejection = self._import_base(step["module"]) if step["base"] else self._import_checked(step)
+            if not rejection:
+                _prepare_compiler()
             if SOURCE_FILES_MODULE in sys.modules:
                 sys.modules[SOURCE_FILES_MODULE].SOURCE_FILES.scan_preloaded()
             # Exclude the new objects from future collections, which would write to their pages and so make every fork
@@ -235,7 +246,10 @@ class Imports:
         for path in ahead:  # entries that the library has added stay, as in a fresh process
             with suppress(ValueError):
                 sys.path.remove(path)
-        more = [what for what in _unsafe_resources() if what not in held]
+        if not step.get("is_only_named"):
+            for kind, initialization in self._gpus.skipped.items():
+                self.initializations.setdefault(kind, initialization)
+        more = [description for name, description in _unsafe_resources().items() if name not in held]
         if self._gpus.refusal is not None:
             self._error = self._error or self._gpus.refusal  # the library has caught the error
             return self._gpus.refusal
@@ -246,10 +260,19 @@ class Imports:
         if changed := [name for name, value in of_script.items() if os.environ.get(name) != value]:
             return f"changes {changed[0]}, which the script has set before, when it is imported"
         if more:
-            return f"keeps {more[0]} open after it is imported"
+            return f"keeps {more[0]} after it is imported"
         if _threads().keys() - threads.keys() and (names := _unsafe_threads()):
             return f"starts a thread ({names[0]}) when it is imported"
         return ""
+
+
+def _prepare_compiler() -> None:
+    """If a library uses `torch.compile`, compute what each first compilation would, as far as that changes no state."""
+    if COMPILER not in sys.modules:
+        return
+    for module, function in COMPILER_HASHES:
+        with suppress(Exception):  # Triton may be missing, and another torch may have other names
+            getattr(sys.modules[module], function)()
 
 
 def _forks_lose_gpu() -> bool:
@@ -320,9 +343,13 @@ def _fork() -> int:
         return os.fork()
 
 
-def _unsafe_resources() -> list[str]:
-    """Describe the child processes and open files that forks must not share. Read-only files are allowed."""
-    found: list[str] = []
+def _unsafe_resources() -> dict[str, str]:
+    """Return the child processes and open files that forks must not share, each with its description.
+
+    The descriptions have no pid or inode, so that the console can merge the lines of all nodes.
+    A file may be open for reading, or for appending as a log is: each write then goes to its end, from any process.
+    """
+    found: dict[str, str] = {}
     for fd in os.listdir("/proc/self/fd"):
         try:
             info = os.fstat(int(fd))
@@ -330,12 +357,13 @@ def _unsafe_resources() -> list[str]:
             name = os.readlink(f"/proc/self/fd/{fd}")
         except OSError:
             continue  # the descriptor that `listdir` used
-        read_only = stat.S_ISREG(info.st_mode) and flags & os.O_ACCMODE == os.O_RDONLY
-        if not read_only and not stat.S_ISDIR(info.st_mode) and name not in SHAREABLE_FILES:
-            found.append(name)
+        has_safe_mode = flags & os.O_ACCMODE == os.O_RDONLY or flags & os.O_APPEND
+        is_safe_file = stat.S_ISREG(info.st_mode) and has_safe_mode
+        if not is_safe_file and not stat.S_ISDIR(info.st_mode) and name not in SHAREABLE_FILES:
+            found[name] = f"{name} open" if name.startswith("/") else f"an open {name.partition(':')[0]}"
     pid = os.getpid()
     with open(f"/proc/self/task/{pid}/children") as file:
-        found += [f"process {child}" for child in file.read().split()]
+        found |= dict.fromkeys(file.read().split(), "a child process")
     return found
 
 
@@ -499,6 +527,22 @@ def _become(request: Request, made: dict[str, str | None]) -> PythonTarget:
     if target.unbuffered:
         _unbuffer()
     return target
+
+
+def _initialize_cuda(initializations: Iterable[Initialization]) -> None:
+    """Make the calls that the server has skipped, each with the variables that its library has seen.
+
+    So PYTORCH_CUDA_ALLOC_CONF counts if the script sets it before that import, and not if it sets it afterwards.
+    """
+    for call, environ in initializations:
+        differing = {name for name, _ in os.environ.items() ^ environ.items() if not is_late(name)}
+        own = {name: os.environ.get(name) for name in differing}
+        for name in differing:
+            _set(name, environ.get(name))
+        with suppress(Exception):  # the script's first use of the GPU raises it again
+            call()
+        for name, value in own.items():
+            _set(name, value)
 
 
 def _seed() -> None:

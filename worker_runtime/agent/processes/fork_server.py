@@ -26,7 +26,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -87,12 +87,15 @@ class ForkServer:
         argv: Sequence[str] = (),
         *,
         debug: Warn | None = None,
+        on_unused: Callable[[str, str], None] = lambda module, why: None,
     ) -> None:
         self._argv = list(argv)
         self._env = dict(env)
         self._log = log
         self._debug = debug or log
         """Logs what needs no action from the user."""
+        self._on_unused = on_unused
+        """Gets each requested module that a rank has to import by itself after all, and the cause."""
         self._queried: set[str] = set()
         """The modules whose queries about the GPUs the running server has answered."""
         self._is_editable = False
@@ -263,6 +266,7 @@ class ForkServer:
         if step.base:
             return step.module in self._rejected
         if self._limit is not None and index >= self._limit:
+            self._on_unused(step.module, "the server has given up after earlier libraries, which the log file names")
             return True
         return any(f"{step.module}.".startswith(f"{module}.") for module in self._rejected)
 
@@ -281,6 +285,7 @@ class ForkServer:
             dropped = package
         self._rejected.append(dropped)
         self._debug(f"fork server: {step.module} {why}; {dropped} is not preloaded")
+        self._on_unused(step.module, f"{step.module} {why}")
         if len(self._rejected) == REJECTIONS:
             self._limit = index
             self._debug(f"fork server: {REJECTIONS} modules were rejected; later libraries are not preloaded")
@@ -376,6 +381,9 @@ class ForkServer:
             return pid
         except (OSError, ForkRefused, trio.ClosedResourceError) as error:
             self._debug(f"fork server: {error}; starting this rank without the fork server")
+            if self.ready.is_set():  # a server that has failed is replaced, but this one would refuse again
+                for step in self.preload.steps:
+                    self._on_unused(step.module, str(error))
             raise ForkRefused(str(error)) from None
         finally:
             os.close(go_read)

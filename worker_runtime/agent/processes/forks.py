@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import trio
 
 from ....protocol.blocking import wait_for
-from ....protocol.frameworks import script_arguments
+from ....protocol.frameworks import FRAMEWORKS, LOOP, framework_of, script_arguments
 from ....protocol.host.notes import Warn
 from ....protocol.messages.agent_rank import Importing
 from ....protocol.names import Slot
@@ -18,18 +18,28 @@ from ....protocol.optional.switches import FORK_SERVER
 from ...shared.environment_rules import Environ
 from .fork_child import target_of
 from .fork_server import ForkServer
-from .preload import Preload, ScriptImports, best_preload, count_suited, disagreement
+from .preload import AUTO, Preload, ScriptImports, best_preload, count_suited, disagreement, package_of, why_missing
 
 GATHER_S = 0.05
 """How long the reports of imports are collected before the server's list is computed again."""
 SETTLED_S = 2.0
 """An unmodified script never ends its recording. It counts as complete once it has imported nothing for this long."""
+PACKAGES = {name: {package_of(module) for module in spec.modules} for name, spec in FRAMEWORKS.items() if name != LOOP}
+"""The packages of each framework. Their import takes so long that the console names why one is not preloaded."""
 
 
 class Forks:
     """Manages the fork server that all slots share, and replaces it if other imports would suit more slots."""
 
-    def __init__(self, environ: Environ, command: Sequence[str], log: Warn, debug: Warn | None = None) -> None:
+    def __init__(
+        self,
+        environ: Environ,
+        command: Sequence[str],
+        log: Warn,
+        debug: Warn | None = None,
+        log_for_job: Warn | None = None,
+    ) -> None:
+        """log_for_job: logs a warning only once, however many agents send it."""
         self._environ = dict(environ)
         target = target_of(command, os.getcwd())
         self._forkable = target is not None
@@ -38,6 +48,9 @@ class Forks:
             self._argv = script_arguments(target.name, target.arguments)
         self._log = log
         self._debug = debug
+        self._log_for_job = log_for_job or log
+        self._framework = framework_of(command)
+        self._has_warned_of_framework = False
         self._reported: dict[Slot, tuple[int, ScriptImports]] = {}
         """For each slot, the generation and the imports of its latest process that was started by exec."""
         self._has_news = trio.Event()
@@ -89,6 +102,8 @@ class Forks:
 
     def start(self, nursery: trio.Nursery, wanted: str | None) -> None:
         """Start to follow the ranks' imports, unless that has begun. `wanted` is the `preload` setting."""
+        if not self._forkable and wanted == AUTO and self._framework in PACKAGES:
+            self._warn_of_framework(self._framework, "the command is not a script or module of perdure's interpreter")
         if self._forkable and self._nursery is None:
             self._nursery = nursery
             self._wanted = wanted
@@ -113,13 +128,32 @@ class Forks:
             return
         is_complete = self._is_settled or all(imports.is_complete for imports in reported)
         best = best_preload(reported, self._wanted, is_complete=is_complete)
+        if self._wanted == AUTO and all(imports.is_complete for imports in reported):
+            self._check_framework(best, reported)
         if self._server is not None and not _is_outdated(self._server.preload, best, reported):
             self._server.extend(best)
             return
         self._scope.cancel()
         self._scope = trio.CancelScope()
-        self._server = ForkServer(self._environ, self._log, best, argv=self._argv, debug=self._debug)
+        self._server = ForkServer(
+            self._environ, self._log, best, argv=self._argv, debug=self._debug, on_unused=self._on_unused
+        )
         self._nursery.start_soon(_serve, self._server, self._scope)
+
+    def _check_framework(self, preload: Preload, reported: Sequence[ScriptImports]) -> None:
+        if self._framework in PACKAGES and (why := why_missing(preload, reported, PACKAGES[self._framework])):
+            self._warn_of_framework(self._framework, why)
+
+    def _on_unused(self, module: str, why: str) -> None:
+        # Without `--framework`, a script may attach the adapter by itself.
+        for name, packages in PACKAGES.items():
+            if package_of(module) in packages and self._framework in (name, ""):
+                self._warn_of_framework(name, why)
+
+    def _warn_of_framework(self, name: str, why: str) -> None:
+        if not self._has_warned_of_framework:
+            self._has_warned_of_framework = True
+            self._log_for_job(f"the fork server cannot preload {FRAMEWORKS[name].title}, so restarts are slower: {why}")
 
     @FORK_SERVER.local()
     def server_for(self, slot: Slot) -> ForkServer | None:

@@ -8,8 +8,10 @@ fork could use CUDA. So a short-lived fork reads the properties of all GPUs once
 - Only the private functions below torch's public ones are patched, and only during an import. A name that a library
   binds with `from torch.cuda import ...` is therefore torch's own. If torch lacks these functions, nothing is patched,
   and the server's other checks reject the library.
-- Triton's query for a GPU's properties is answered in the same way. Any other call of the driver that bypasses torch
-  is refused (`driver_calls.py`).
+- Triton's query for a GPU's properties is answered in the same way, and so are those that the CUTLASS DSL makes through
+  `cuda.bindings`. Any other call of the driver that bypasses torch is refused (`driver_calls.py`).
+- In a fresh process, these queries initialize the driver or torch. That fixes the visible GPUs and the allocator's
+  settings, and Megatron Bridge acts on it. So each fork makes up for the `Initialization`s that the server has skipped.
 """
 
 import json
@@ -21,7 +23,7 @@ import warnings
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from ....protocol.patching.patches import Patches
 from . import driver_calls
@@ -44,6 +46,13 @@ Gpu = dict[str, int | float | str]
 """The properties of one GPU that have plain values."""
 
 
+class Initialization(NamedTuple):
+    """A call that initializes the driver or torch's CUDA, and the environment in which a library has made it."""
+
+    call: Callable[[], object]
+    environ: dict[str, str]
+
+
 class GpuQueries:
     """The answers of one fork server."""
 
@@ -53,9 +62,14 @@ class GpuQueries:
         """Whether the latest import has received an answer."""
         self.refusal: str | None = None
         """Why the latest import must not be preloaded."""
+        self.skipped: dict[str, Initialization] = {}
+        """The first call of each kind that the latest import has made."""
+        self._has_skipped_any = False
+        """Whether the driver would be initialized by now in a fresh process."""
         self._is_allowed = True
         self._gpus: list[Gpu] | None = None
-        self._triton_gpus: list[Gpu] | None = None
+        self._answers: dict[str, list[Gpu]] = {}
+        """The answer of each GPU to each question that has bypassed torch."""
         self._is_importing = False
         self._patches = Patches()
 
@@ -64,6 +78,7 @@ class GpuQueries:
         """Answer the queries of the imports in the block, or refuse them all unless `is_allowed`."""
         self.has_answered = False
         self.refusal = None
+        self.skipped = {}
         self._is_allowed = is_allowed
         self._patches = Patches()
         self._is_importing = True
@@ -105,22 +120,57 @@ class GpuQueries:
     def _call_driver(self, name: str, original: Any, /, *args: Any, **kwargs: Any) -> object:
         if not self._is_importing:
             return original(*args, **kwargs)  # a library has kept the function
-        if name != driver_calls.TRITON_PROPERTIES or len(args) != 1:
-            self.refuse(f"calls the CUDA driver ({name}) when it is imported")
-        return self._triton_properties(original, args[0])
+        module, _, function = name.rpartition(".")
+        answer = None
+        if name == driver_calls.TRITON_PROPERTIES and len(args) == 1:
+            answer = self._common_answer("Triton's properties", original, args[0])
+        elif module == driver_calls.BINDINGS and not kwargs:
+            answer = self._answer_bindings(function, original, args)
+        if answer is None:
+            self.refuse(f"calls the CUDA driver ({function}) when it is imported")
+        return answer
 
-    def _triton_properties(self, original: Callable[[int], Gpu], index: object) -> Gpu:
+    def _answer_bindings(self, function: str, original: Any, args: tuple[Any, ...]) -> tuple[object, ...] | None:
+        """Return the status and the result of a function of `cuda.bindings`, or None if it is no known query."""
+        driver = sys.modules[driver_calls.BINDINGS]
+        success = driver.CUresult.CUDA_SUCCESS
+        if function == "cuInit" and args == (0,):
+            self._skip(function, partial(original, 0))
+            return (success,)
+        if not self._has_skipped_any:
+            return None
+        match function, args:
+            case "cuDeviceGetCount", ():
+                return success, len(self._described())
+            case "cuDeviceGet", (index,) if index in range(len(self._described())):
+                return success, driver.CUdevice(index)
+            case "cuDeviceGetAttribute", (attribute, device):
+                read = partial(_read_attribute, original, attribute)
+                answer = self._common_answer(f"attribute {int(attribute)}", read, int(device))
+                return success, answer["value"]
+            case _:
+                return None
+
+    def _common_answer(self, question: str, ask: Callable[[int], Gpu], index: object) -> Gpu:
+        """Return what `ask` gives for the GPU `index`, if all GPUs give the same."""
         self._described()
-        if self._triton_gpus is None:
-            self._triton_gpus = self._describe_in_fork(partial(_describe_with, original))
-        gpus = self._triton_gpus
+        if question not in self._answers:
+            self._answers[question] = self._describe_in_fork(partial(_describe_with, ask))
+        gpus = self._answers[question]
         if index not in range(len(gpus)):
-            self.refuse(f"asks Triton about GPU {index} when it is imported, which the driver has not described")
+            self.refuse(f"asks for {question} of GPU {index} when it is imported, which the driver has not described")
         if any(gpu != gpus[0] for gpu in gpus):
-            self.refuse("asks Triton for a GPU's properties when it is imported, which the GPUs do not share")
+            self.refuse(f"asks for {question} of a GPU when it is imported, which the GPUs do not share")
         return dict(gpus[0])
 
+    def _skip(self, kind: str, initialize: Callable[[], object]) -> None:
+        self._described()
+        self._has_skipped_any = True
+        if kind not in self.skipped:
+            self.skipped[kind] = Initialization(initialize, dict(os.environ))
+
     def _count(self, original: Any) -> int:
+        self._skip("driver", original)
         return len(self._described())
 
     def _count_without_cuda(self, original: Any) -> int:
@@ -137,7 +187,7 @@ class GpuQueries:
         caller = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
         if caller.f_globals.get("__name__") != "torch.cuda" or caller.f_code.co_name not in _QUERIES:
             self.refuse(INITIALISES_CUDA)
-        self._described()
+        self._skip("torch", original)
 
     def common_property(self, name: str) -> object:
         """Return the value that all GPUs have for a property."""
@@ -234,6 +284,13 @@ def _describe_with(properties_of: Callable[[int], Gpu]) -> list[Gpu]:
     cuda = sys.modules["torch.cuda"]
     cuda.init()
     return [properties_of(index) for index in range(cuda.device_count())]
+
+
+def _read_attribute(get_attribute: Any, attribute: object, index: int) -> Gpu:
+    status, value = get_attribute(attribute, index)
+    if status:
+        raise RuntimeError(status)
+    return {"value": value}
 
 
 def _plain_values(properties: object) -> Gpu:

@@ -6,7 +6,7 @@ have had. A process that was started by exec reports each import as it begins, w
 variables are never logged, because they may be secrets.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import msgspec
 from msgspec import Struct
@@ -76,6 +76,8 @@ class PreloadStep(msgspec.Struct, frozen=True):
     """Whether the module is in the base set, which is rejected only if it leaves forks without a GPU."""
     ahead: tuple[str, ...] = ()
     """What is prepended to `sys.path`, except for a base module."""
+    is_only_named: bool = False
+    """Whether only the `preload` setting asks for the module. A fork then initializes nothing on its account."""
 
 
 class Preload(msgspec.Struct, frozen=True):
@@ -130,7 +132,13 @@ def preload_of(reported: ScriptImports, wanted: str | None, *, is_complete: bool
         for module in (*with_torch, *OURS, *named):
             modules.setdefault(module, reported.environ)
     steps = [
-        PreloadStep(module, environ, base=_is_base(module), ahead=reported.ahead.get(module, reported.paths))
+        PreloadStep(
+            module,
+            environ,
+            base=_is_base(module),
+            ahead=reported.ahead.get(module, reported.paths),
+            is_only_named=module in named and module not in reported.modules,
+        )
         for module, environ in modules.items()
     ]
     return Preload(tuple(steps), reported.paths)
@@ -158,6 +166,27 @@ def _differences(step: PreloadStep, reported: ScriptImports) -> set[str]:
     """Return the variables that had other values when the process imported the step's module, if it has."""
     environ = reported.modules.get(step.module, step.environ)
     return {name for name, _ in environ.items() ^ step.environ.items()}
+
+
+def package_of(module: str) -> str:
+    return module.partition(".")[0]
+
+
+def why_missing(preload: Preload, reported: Sequence[ScriptImports], packages: Collection[str]) -> str:
+    """Return why `preload` has none of the framework's `packages`, or an empty string if it has one."""
+    if any(package_of(step.module) in packages for step in preload.steps):
+        return ""
+    for each in reported:
+        if each.cut:
+            return each.cut
+    for module, environ in reported[0].modules.items():
+        if package_of(module) not in packages:
+            continue
+        step = PreloadStep(module, environ)
+        names = {name for each in reported for name in _differences(step, each)}
+        shown = first_few(sorted(names), limit=4) if names else "a variable"
+        return f"the ranks had different values of {shown} before they imported {module}"
+    return "the script had not imported it from an installed package when the first round began"
 
 
 def count_suited(preload: Preload, reported: Sequence[ScriptImports]) -> int:

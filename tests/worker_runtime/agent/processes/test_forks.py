@@ -6,12 +6,15 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from perdure.protocol.frameworks import with_runner
 from perdure.protocol.messages.agent_rank import Importing
 from perdure.protocol.names import Slot
 from perdure.protocol.optional.switches import Handler, reset_switches
 from perdure.worker_runtime.agent.processes import forks as forks_module
 from perdure.worker_runtime.agent.processes.forks import Forks
 from perdure.worker_runtime.agent.processes.preload import OURS
+
+from ....mentions import Mentions
 
 FIRST, SECOND = Slot("n0/0"), Slot("n0/1")
 
@@ -128,3 +131,64 @@ def test_a_failure_before_the_first_step_is_not_held_against_forks_that_have_tra
             assert forks.server_for(FIRST) is not None
 
     run(main)
+
+
+MEGATRON = with_runner("megatron", [sys.executable], ["train.py"])
+DONE = Importing("")
+
+
+def imports_after(variable):
+    return [Importing("torch"), Importing("megatron", ((b"CACHE", variable),)), DONE]
+
+
+@pytest.mark.parametrize(
+    ("command", "reports", "cause"),
+    [
+        (MEGATRON, [[Importing("megatron"), DONE]] * 2, "megatron keeps an open socket"),
+        ([sys.executable, "-m", "train"], [[Importing("megatron"), DONE]], "megatron keeps an open socket"),
+        (MEGATRON, [imports_after(b"0"), imports_after(b"1")], "different values of CACHE"),
+        (MEGATRON, [[Importing("torch"), Importing("", cut="the script changed its CPU affinity")]], "CPU affinity"),
+        (MEGATRON, [[Importing("json"), DONE]], "installed package"),
+        (with_runner("megatron", [sys.executable, "-O"], ["train.py"]), [], "the command"),
+    ],
+    ids=["rejected", "without_the_option", "ranks_differ", "cut", "not_imported", "not_forkable"],
+)
+def test_the_job_is_told_once_why_its_framework_is_not_preloaded(run, until, env, tmp_path, command, reports, cause):
+    (tmp_path / "megatron.py").write_text("import socket\nkept = socket.socket()")
+    (tmp_path / "torch.py").touch()
+    lines = []
+
+    async def main():
+        forks = Forks(env | {"PYTHONPATH": str(tmp_path)}, command, print, print, lines.append)
+        async with trio.open_nursery() as nursery:
+            for _ in range(2):  # each directive repeats the call
+                forks.start(nursery, "auto")
+            for slot, imports in zip((FIRST, SECOND), reports, strict=False):
+                for report in imports:
+                    forks.importing(slot, 1, report)
+            await until(lambda: lines, 60.0)
+            if server := forks.server_for(FIRST):
+                await server.wait_ready()
+            nursery.cancel_scope.cancel()
+
+    run(main)
+    assert lines == [Mentions("cannot preload Megatron", cause)]
+
+
+@pytest.mark.parametrize("wanted", ["auto", None])
+def test_no_line_for_another_rejected_library_or_without_preloading(run, until, env, tmp_path, wanted):
+    (tmp_path / "megatron.py").touch()
+    (tmp_path / "tracker.py").write_text("import socket\nkept = socket.socket()")
+    lines = []
+
+    async def main():
+        forks = Forks(env | {"PYTHONPATH": str(tmp_path)}, MEGATRON, print, print, lines.append)
+        async with trio.open_nursery() as nursery:
+            forks.start(nursery, wanted)
+            for report in (Importing("tracker"), Importing("megatron"), DONE):
+                forks.importing(FIRST, 1, report)
+            await until(lambda: forks.server_for(FIRST).ready.is_set(), 60.0)
+            nursery.cancel_scope.cancel()
+
+    run(main)
+    assert not lines

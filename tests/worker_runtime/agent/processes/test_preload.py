@@ -226,8 +226,8 @@ async def serve_once(preload: Preload, env: dict[str, str], folder: Path, lines:
 
 HARMFUL = {
     "thread": ("import threading\nthreading.Thread(target=threading.Event().wait, daemon=True).start()", "a thread"),
-    "socket": ("import socket\nkept = socket.socket()", "socket:"),
-    "file": ("kept = open('log', 'a')", "log"),
+    "socket": ("import socket\nkept = socket.socket()", "an open socket"),
+    "file": ("kept = open('log', 'w')", "log open"),
     "process": ("import subprocess\nkept = subprocess.Popen(['sleep', '60'])", "process"),
     "error": ("1/0", "ZeroDivisionError"),
     "exit": ("raise SystemExit(3)", "SystemExit"),
@@ -255,6 +255,27 @@ def test_a_library_that_cannot_be_forked_is_named_and_left_out(
     assert len(lines) == 1
     assert word in lines[0]
     assert how == "death" or f"lib_{how}" in lines[0]
+
+
+def test_forks_share_a_log_that_a_library_has_opened_for_appending(run, env, tmp_path):
+    """flashinfer, which Megatron Bridge requires, does so."""
+    source = "import logging\nlog = logging.getLogger('library')\nlog.addHandler(logging.FileHandler('library.log'))"
+    (tmp_path / "library.py").write_text(source)
+    env["PYTHONPATH"] = str(tmp_path)
+    program = """
+import os, sys
+log = sys.modules["library"].log
+if os.fork() == 0:
+    log.error("first")
+    os._exit(0)
+os.wait()
+log.error("second")
+"""
+    preload = Preload((PreloadStep("library", base=False),))
+    lines = []
+    assert run(lambda: serve_once(preload, env, tmp_path, lines, program)) == ""
+    assert (tmp_path / "library.log").read_text().split() == ["first", "second"]
+    assert not lines
 
 
 def preloaded(run: Run, env: dict[str, str], folder: Path, sources: dict[str, str], lines: list[str]) -> list[str]:
