@@ -23,6 +23,7 @@ from .harness import (
     ROOT,
     SCRIPT,
     SlurmJob,
+    configured,
     heal,
     kill_node,
     node_daemon,
@@ -151,6 +152,13 @@ def test_rank_0_is_killed(submit: Callable[..., SlurmJob]) -> None:
     assert job.finish() == ("COMPLETED", "0:0")
 
 
+@pytest.fixture
+def _patient_slurm():
+    with configured(SlurmdTimeout=300):
+        yield
+
+
+@pytest.mark.usefixtures("_patient_slurm")
 @pytest.mark.parametrize("slurm_knows", [in_release(True), False])
 def test_hot_spares_replace_a_lost_node(submit: Callable[..., SlurmJob], slurm_knows: bool) -> None:
     """Slurm notices the loss long after perdure. Until then srun keeps waiting; afterwards Slurm must keep the job."""

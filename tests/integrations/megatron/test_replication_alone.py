@@ -16,7 +16,7 @@ from perdure.protocol.host.private_tier import host_user, private_directory
 
 from ...faults.processes import descendants_of
 from ...mentions import Mentions
-from ...slurm.harness import heal, until
+from ...slurm.harness import heal, shared_memory, until
 from ...slurm.readme import submitted_plainly
 from .fp8_jobs import SCRIPT, engine_environment, fp8_options, states
 from .held_jobs import holds, wait_before
@@ -38,9 +38,9 @@ def private_directory_of(home):
         shutil.rmtree(directory, ignore_errors=True)
 
 
-def promised_steps(job, directory, capsys):
+def promised_steps(job, directories, capsys):
     """Return how many steps a lost node may cost, once the status has caught up with the held job."""
-    names = [path.parent.name for path in directory.glob("*/iter_*/__*.shard")]
+    names = [path.parent.name for each in directories for path in each.glob("*/iter_*/__*.shard")]
     if not names or names.count(max(names)) < 4:  # two shards, each on two nodes
         return None
     main(["status", str(job.run_dir), "--json"])
@@ -63,7 +63,7 @@ def lose_rank_0(job, capsys):
     """Take the node of rank 0 away, and check the job after its end."""
     with private_directory_of(job.home) as directory:
         wait_before(job, STEP)
-        steps = job.wait_for(lambda: promised_steps(job, directory, capsys), "a replicated checkpoint", DEADLINE_S)
+        steps = job.wait_for(lambda: promised_steps(job, [directory], capsys), "a replicated checkpoint", DEADLINE_S)
         (pid,) = (each["pid"] for each in reports(job, "begin") if each["rank"] == 0)
         node = next(node for node, agent in job.agents.items() if pid in descendants_of(agent.pid))
         agent = job.agents.pop(node)
@@ -111,11 +111,12 @@ def test_the_readmes_line_keeps_its_promise_to_an_fp8_job_on_slurm(gpus, tempora
             submitted_plainly(job, env, nodes=2, nproc=1, arguments=[json.dumps(EVENTS)]),
         ):
             first_nodes = {node_of(job, hold) for hold in holds(STEP)}
-            steps = until(lambda: promised_steps(job, directory, capsys), job.story)
+            on_nodes = {node: shared_memory(node) / directory.name for node in first_nodes}
+            steps = until(lambda: promised_steps(job, on_nodes.values(), capsys), job.story)
             lose_node(job, lost, step=STEP)
-            shutil.rmtree(directory / lost[0])
+            shutil.rmtree(on_nodes[lost[0]])
             until(lambda: reports(job, "end"), job.story, WITHIN_S)
-            until(lambda: job.log("ended") and not directory.exists(), job.story)
+            until(lambda: job.log("ended") and not any(each.exists() for each in on_nodes.values()), job.story)
             assert job.verdict()["code"] == 0, job.story()
             assert job.slurm_state()["Restarts"] == "0"
             assert_kept_promise(job, directory, steps)

@@ -1,5 +1,6 @@
 """Both blocks of the README train through a series of faults, to the bits of a job without perdure's help."""
 
+import faulthandler
 import shutil
 import subprocess
 import sys
@@ -28,6 +29,7 @@ TRAINING_S_PER_FAULT = 60
 def _local_cluster():
     if node_daemon("n0") is None or not shutil.which("bindfs"):
         pytest.skip("needs bindfs, and a cluster whose nodes are daemons on this machine")
+    faulthandler.cancel_dump_traceback_later()  # a long seed outlasts the usual timeout
 
 
 def length_of(faults, *, step_s):

@@ -100,7 +100,7 @@ class Trial:
         self._attempts_without_batch_host = set()
 
     def apply(self, fault):
-        self._history.append(f"{time.strftime('%X')} in attempt {self._attempt()}: {fault}")
+        self._history.append(f"{time.strftime('%X')} in attempt {self._attempt()}: {' '.join(map(str, fault))}")
         print(self._history[-1], flush=True)
         getattr(self, fault.kind)(fault)
         self.await_training()
@@ -165,7 +165,6 @@ class Trial:
         slurm("scontrol", "update", f"JobId={job.id}", "TimeLimit=3")
         slurm("scontrol", "release", job.id)
         attempt = self._attempt()
-        self.await_training()
         with self._no_step_lost():
             self._await("the requeue before the limit", lambda: self._attempt() > attempt)
             self._await("a new limit", lambda: job.slurm_state()["JobState"] != "COMPLETING")
@@ -197,12 +196,12 @@ class Trial:
 
     @contextmanager
     def _no_step_lost(self):
-        """The block ends the attempt. The next one must begin after the step that is finished now."""
+        """The block ends the attempt. The next may repeat only its last step, which is recorded before it ends."""
         attempt = self._attempt()
-        finished = self._last_step() - 1  # a script records its step just before the end
         yield
         steps = self._await("a new attempt", lambda: [each for each in self._trace() if each["attempt"] > attempt])
-        assert steps[0]["step"] > finished, self._story()
+        last = max((each["step"] for each in self._trace() if each["attempt"] == attempt), default=0)
+        assert steps[0]["step"] >= last, self._story()
 
     def _await(self, what, condition):
         def holds():
