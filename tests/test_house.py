@@ -142,6 +142,7 @@ def test_integrations_use_only_the_public_api_and_the_training_layer() -> None:
         if not module.startswith("perdure.protocol.host.source")  # the script is analyzed before the runtime is loaded
         if not module.startswith("perdure.protocol.formats")  # the version check of a stored record
         if module != "perdure.protocol.control.script_requests.MEGATRON_BLOCKS"  # a key for `perdure.configure`
+        if module != "perdure.protocol.control.script_requests.PLUGIN_OVERRIDES"  # a variable from the launchers
         if not module.startswith("perdure.protocol.rehearsal")  # the interface of a rehearsal's adapters
         if not module.startswith(("perdure.integrations.", "perdure.protocol.patching."))
         if not module.startswith(("perdure.worker_runtime.training.", "perdure.worker_runtime.resume_check."))
