@@ -16,10 +16,10 @@ from ..agents import sizing
 from ..agents.intake import exit_status
 from ..policies.diagnosis import learned_limits
 from ..policies.nodes import move_outcome, node_replacement
-from ..policies.placement import next_round, resizing
+from ..policies.placement import resizing
 from ..policies.placement.placement import CannotPlace
 from ..policies.placement.segments import by_domain, count_usable
-from ..policies.processes import fixed_ranks, process_replacement
+from ..policies.processes import fixed_ranks, next_round, process_replacement
 from ..policies.round_summary import NO_CHECKPOINT, framework_resumes
 from ..saves import retention
 from ..saves.after_fault import write_policy

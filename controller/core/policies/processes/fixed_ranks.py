@@ -17,10 +17,10 @@ from ...state.job_state import JobState
 from ...state.phase import Timer
 from ...state.roster import SlotRecord, SlotStatus
 from ..nodes import move_outcome
-from ..placement import next_round, resizing
+from ..placement import resizing
 from ..placement.placement import CannotPlace
 from ..placement.segments import count_usable
-from . import process_replacement
+from . import next_round, process_replacement
 
 _WITHOUT_NEXT_PROCESS = (SlotStatus.LOST, SlotStatus.CONDEMNED, SlotStatus.DEAD)
 

@@ -4,8 +4,8 @@ from ...agents import sizing
 from ...state.job_state import JobState
 from ...state.roster import LEAVING, SlotRecord
 from ..nodes import early_findings, move_outcome
-from .placement import world_size
-from .segments import avoid, count_usable, place_in_segments
+from ..placement.placement import world_size
+from ..placement.segments import avoid, count_usable, place_in_segments
 
 
 def target_size(job: JobState) -> int:
