@@ -56,6 +56,7 @@ releasers=$!
 trap 'kill "$releasers" 2>/dev/null' EXIT
 
 while alive "$workers" && ! decided; do sleep 0.5; done
+trap '' TERM # Slurm also signals the commands that follow
 if decided; then
     code=$(sed -n 's/^ *"code": *\\([0-9]*\\).*/\\1/p' "$PERDURE_RUN_DIR/verdict.json")
 else

@@ -6,9 +6,11 @@ import pytest
 
 from perdure.cli.launch.bad_nodes import FILE_NAME, bad_nodes, write_bad_nodes
 from perdure.cli.main import main
+from perdure.controller.core.state.events import LinkLost
 from perdure.controller.history.recorder import HistoryRecorder
 from perdure.controller.journal.run_directory import RunDirectory
 from perdure.protocol.faults import FaultKind
+from perdure.protocol.names import AgentName
 
 from ..controller.core.harness_with_saves import SavingHarness
 from ..controller.core.phases import test_preventive_moves as moves
@@ -71,3 +73,18 @@ def test_the_advice_to_drain_a_node_says_that_no_spare_is_left(tmp_path, capsys)
     write_history(core, tmp_path)
     assert main(["inspect", str(tmp_path)]) == 0
     assert "once a spare has joined" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("lost", "nodes"), [(["n0"], ["host0"]), (["n0", "n1"], [])])
+def test_the_node_that_is_missed_first_is_not_blamed_for_a_killed_step(tmp_path, lost, nodes):
+    core = started(0, min_world_size=4)
+    core.do(LinkLost(AgentName("n0"), dead=True))
+    core.fault("n1/0", peer_error=True)
+    core.fault("n1/1", peer_error=True)
+    core.settle()
+    for agent in lost[1:]:
+        core.do(LinkLost(AgentName(agent), dead=True))
+    write_history(core, tmp_path)
+    write_bad_nodes(tmp_path, core.state, 1)
+    file = tmp_path / FILE_NAME
+    assert (file.read_text().split() if file.exists() else []) == nodes

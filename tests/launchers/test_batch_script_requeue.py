@@ -136,3 +136,10 @@ def test_a_killed_step_is_requeued_only_if_this_run_has_trained_and_still_runs(c
         (step / "begun").write_text(f"{begun}\n")
     assert requeues_with(tmp_path, code, squeue=squeue, killed=step.parent) == requests
     assert (step / "killed").exists() == bool(requests)
+
+
+def test_the_readmes_script_requeues_although_the_time_limit_comes_while_srun_runs(tmp_path):
+    readme = (Path(__file__).parents[2] / "README.md").read_text()
+    script = re.search(r"```sh\n(#!/bin/bash\n.*?)```", readme, re.DOTALL)[1]
+    slow_srun = "srun() { kill -TERM $$; return 75; }"
+    assert run_in_job(["bash", "-c", f"{slow_srun}\n{script}"], tmp_path, "N/A") == (75, "requeue 7\n")

@@ -1,9 +1,7 @@
 """A job goes on after Slurm has hidden its exit code, killed its step, or failed to notice a lost node."""
 
-import os
 import re
 import shutil
-import signal
 from contextlib import contextmanager
 
 import pytest
@@ -12,7 +10,6 @@ from .harness import (
     TRAINER,
     SlurmJob,
     boot_node,
-    command_of,
     configured,
     heal,
     kill_node,
@@ -20,7 +17,6 @@ from .harness import (
     silence_node,
     slurm,
     slurmctld_away,
-    step_daemon,
     until,
 )
 from .readme import _submitted, readme_command, submitted_in_container, submitted_plainly, user_environment
@@ -76,12 +72,6 @@ def wait_for_requeue(job, count=1):
     assert job.slurm_state()["Restarts"] == str(count), job.story()
 
 
-def batch_shell(job):
-    """Return the pid of the batch script's shell."""
-    shells = (pid for pid in processes(SLURM_JOB_ID=job.id) if step_daemon(pid))
-    return next(pid for pid in shells if any(word.endswith("slurm_script") for word in command_of(pid)))
-
-
 def kill_step(job, attempt):
     """Do what srun does to its step, once the attempt has begun."""
     job.wait_round(0, size=2, attempt=attempt)
@@ -98,7 +88,7 @@ def test_a_training_that_has_lost_a_node_is_completed(tmp_path):
         assert "no-kill" not in job.output.read_text()
 
 
-@pytest.mark.parametrize("submitted", VARIANTS)
+@pytest.mark.parametrize("submitted", [pytest.param(submitted_plainly, marks=pytest.mark.release), *VARIANTS[1:]])
 def test_a_node_that_reboots_in_time_costs_a_requeue_and_no_other_node_is_blamed(tmp_path, submitted):
     with configured(SlurmdTimeout=300), training(tmp_path, submitted) as job:
         silence_node("n1")
@@ -126,17 +116,19 @@ def test_a_step_that_is_killed_again_and_again_ends_the_job(tmp_path, submitted)
         assert job.slurm_state()["ExcNodeList"] == "(null)"
 
 
-@pytest.mark.parametrize("submitted", VARIANTS[:2])
-def test_a_cancelled_job_is_not_requeued(tmp_path, submitted):
-    """Its ranks have exited with 75 just then."""
-    with training(tmp_path, submitted) as job:
-        os.kill(batch_shell(job), signal.SIGSTOP)
-        job.let_rank_exit(0, 75)
-        assert until(job.verdict, job.story)["code"] == 75
-        until(lambda: "train.py" not in " ".join(job.left()), job.story)  # srun has exited too
-        slurm("scancel", job.id)  # this also continues the script
-        assert job.wait_end()[0] == "CANCELLED", job.story()
-        assert "because it was cancelled" in job.output.read_text(), job.story()
+@pytest.mark.parametrize("is_cancelled", [True, pytest.param(False, marks=pytest.mark.release)])
+def test_a_job_that_slurm_ends_is_requeued_at_its_time_limit_but_not_if_cancelled(submit, tmp_path, is_cancelled):
+    script = tmp_path / "job.sh"
+    script.write_text("#!/bin/bash\ntrap : TERM\nsleep 600\nperdure requeue --exit-code 75\n")
+    job = submit(script=script, options=("--nodes=1", "--requeue", "--time=10"))
+    until(lambda: "sleep 600 " in job.left(), job.story)
+    if is_cancelled:
+        slurm("scancel", job.id)
+        assert job.wait_end()[0] == "CANCELLED"
+        assert "because it was cancelled" in job.output.read_text()
+    else:
+        slurm("scontrol", "update", f"job={job.id}", "EndTime=now+1")
+        wait_for_requeue(job)
 
 
 def test_a_job_does_not_wait_for_a_lost_task_or_give_up_on_slurmctld(tmp_path):
