@@ -35,6 +35,7 @@ CORE = (
     "tests/integrations/megatron/test_bridge.py::test_in_process_restart_with_a_spare",
     "tests/integrations/megatron/test_checkpoint_writer.py::test_an_exception_a_hang_and_a_kill",
     "tests/integrations/megatron/test_fp8.py::test_standby_checkpoints_cover_a_kill_and_an_exception[delayed]",
+    "tests/integrations/megatron/test_installed_bridge.py",
     "tests/integrations/megatron/test_megatron_lm.py::test_a_job_obeys_commands",
     "tests/integrations/megatron/test_standbys.py::test_a_killed_rank_resumes",
     "tests/nemesis/test_seeds.py::test_a_fixed_seed[bridge]",
