@@ -44,9 +44,9 @@ def main(args: argparse.Namespace) -> int:
     directories = [run_dir, *map(Path, glob.glob(f"{glob.escape(str(run_dir))}.job*"))]
     code: int | None = args.exit_code
     is_killed = False
-    if code in SRUN_CODES:
+    if code is not None and code in SRUN_CODES:
         with suppress(*REGISTRY_ERRORS):
-            code, is_killed = outcome_of_step(run_dir, args.exit_code)
+            code, is_killed = outcome_of_step(run_dir, code)
     if code != args.exit_code:
         print_note("requeue", f"srun has returned {args.exit_code} for a lost task, but the job has ended with {code}")
     command = requeue_command([each / FILE_NAME for each in directories], code, run_dir if is_killed else None)
