@@ -13,6 +13,7 @@ from ...state import wording
 from ...state.job_state import Death, ExitCause, JobState
 from ...state.phase import ENDING, JobPhase
 from ...state.script_errors import is_deterministic_error
+from . import fixed_ranks
 
 START_FAILURES_LIMIT = 2
 """How many consecutive failed starts a slot may have. After one more it stays empty."""
@@ -77,6 +78,8 @@ def _replace(job: JobState, death: Death) -> None:
         # Not `death.rank`: a hot spare may have taken the rank before the exit was reported.
         has_started = record.served == fault.generation or death.ready_s >= STARTED_AFTER_S
         record.failed_starts = 0 if has_started else record.failed_starts + 1
+        if not has_started:
+            fixed_ranks.note_failed_start(job, record)
     if job.phase is JobPhase.RELEASED or job.phase in ENDING or record.dismissed or record.defect:
         return
     # A process that only could not recover in process is ended by its agent, which `respawn` does not concern.

@@ -4,7 +4,7 @@ Rules:
 1. If a restart replaces all processes, the ranks are chosen before the new ones start. A hot spare that gets a rank
    starts again together with them, so the restart takes one set-up.
 2. The round waits for these processes until `startup_timeout`, because another hot spare would have to start again too.
-   If one of their slots is lost for good, the ranks are chosen again at once.
+   If one of them dies or its node is lost, the ranks are chosen again at once.
 3. Otherwise the ranks are chosen as usual, and only the processes that have read another one start again.
 4. The next plan begins from the one for which processes have started, so that it gives them their ranks.
 """
@@ -12,6 +12,7 @@ Rules:
 from collections.abc import Mapping
 
 from .....protocol.log_events.job import ProgramEvent
+from .....protocol.names import NO_ROUND
 from ...state import wording
 from ...state.job_state import JobState
 from ...state.phase import Timer
@@ -49,6 +50,12 @@ def choose_ahead(job: JobState) -> bool:
     if misfits:
         job.log(ProgramEvent(_describe(misfits), brief=""))
     return True
+
+
+def note_failed_start(job: JobState, record: SlotRecord) -> None:
+    """Let `choose_ahead` look for another slot if a process has died that was started for a rank."""
+    if record.start_rank is not None:
+        job.budget.recovery.ranks_chosen_after = NO_ROUND
 
 
 def _has_lost_planned_slot(job: JobState) -> bool:

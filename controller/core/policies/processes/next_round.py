@@ -2,7 +2,7 @@
 
 from ...agents import sizing
 from ...state.job_state import JobState
-from ...state.roster import LEAVING, SlotRecord
+from ...state.roster import COMING, LEAVING, SlotRecord
 from ..nodes import early_findings, move_outcome
 from ..placement.placement import world_size
 from ..placement.segments import avoid, count_usable, place_in_segments
@@ -22,6 +22,7 @@ def assign(job: JobState, slots: list[SlotRecord]) -> dict[int, SlotRecord]:
     size = world_size(usable, target_size(job), settings.min_world_size, *job.script.size_rules(settings))
     slots = early_findings.prefer_healthy(job, slots, size)
     if len(slots) > size and job.budget.recovery.restarts_processes(settings):
+        slots = avoid(job, slots, size, {record for record in slots if _is_failing_to_start(record)})
         # A slot for which other processes have been started with their ranks stays in that plan.
         dead = {record for record in job.round.assignments.values() if _has_died(record) and record.start_rank is None}
         slots = avoid(job, slots, size, dead)
@@ -29,9 +30,13 @@ def assign(job: JobState, slots: list[SlotRecord]) -> dict[int, SlotRecord]:
     return place_in_segments(slots, previous, size, settings.segment_size)
 
 
-def _has_died(record: SlotRecord) -> bool:
-    """Whether the slot's rank has died in the last round, which may mean a bad node.
+def _is_failing_to_start(record: SlotRecord) -> bool:
+    return record.standing in COMING and record.failed_starts > 0 and _has_died(record)
 
-    The slot may have got a new process since. That is then neither the rank's own nor its planned successor.
+
+def _has_died(record: SlotRecord) -> bool:
+    """Whether the slot's rank or a later process has died, which may mean a bad node.
+
+    The slot may have got a new process since. That is then neither the rank's own nor a planned successor.
     """
     return record.standing in LEAVING or record.wanted not in (record.served, record.renewed_by)

@@ -210,6 +210,28 @@ def test_the_ranks_return_to_the_blamed_node_if_the_spare_is_lost_during_the_set
     assert (core.index, core.seats) == (1, before)
 
 
+def test_the_spare_starts_at_once_if_a_survivors_new_process_dies():
+    core = ReadsRank()
+    core.fault("n0/0")
+    core.leave_round()
+    core.start_ordered()
+    core.gone("n1/1")
+    assert core.start_ordered().items() >= {"n2/0": 2, "n2/1": 3}.items()
+    core.finish_setup(*ON_THE_SPARE)
+    assert (core.index, core.seats) == (1, list(ON_THE_SPARE))
+
+
+def test_a_new_process_that_dies_starts_again_with_its_rank_if_no_spare_is_left():
+    core = ReadsRank()
+    core.silent("n1")
+    core.leave_round()
+    core.start_ordered()
+    core.gone("n2/1")
+    assert core.start_ordered() == {"n2/1": 3}
+    core.finish_setup(*ON_THE_SPARE)
+    assert (core.index, core.seats) == (1, list(ON_THE_SPARE))
+
+
 def test_the_spare_replaces_a_survivor_whose_old_process_does_not_exit():
     core = ReadsRank()
     core.fault("n1/0")
