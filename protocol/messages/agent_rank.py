@@ -218,6 +218,7 @@ class Importing(msgspec.Struct, frozen=True, tag="importing"):
     paths: The entries that the script put in `sys.path` ahead of the libraries.
     cut: The reason why the recording ends early, in the last message.
     on_other_gpu: Whether the current CUDA device is not the first one.
+    has_set_up_cuda: Whether CUDA is initialized already, or the script has installed an allocator of its own.
     """
 
     module: str
@@ -225,6 +226,7 @@ class Importing(msgspec.Struct, frozen=True, tag="importing"):
     paths: tuple[str, ...] = ()
     cut: str = ""
     on_other_gpu: bool = False
+    has_set_up_cuda: bool = False
 
 
 # ---- agent -> rank --------------------------------------------------------------------------------------------

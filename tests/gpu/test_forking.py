@@ -176,9 +176,10 @@ HIDE_GPUS = "os.environ['CUDA_VISIBLE_DEVICES'] = ''"
     [
         ("cuda.get_device_name(0)", SET_ALLOCATOR, "", "initialized True, expandable True"),
         ("cuda.get_device_name(0)", "", SET_ALLOCATOR, "initialized True, expandable False"),
+        ("cuda.get_device_name(0)", f"torch.cuda.init(); {SET_ALLOCATOR}", "", "initialized True, expandable False"),
         ("cuda.is_available()", "", HIDE_GPUS, "initialized False, expandable False"),
     ],
-    ids=["set_before", "set_after", "hidden_too_late"],
+    ids=["set_before", "set_after", "set_after_the_scripts_init", "hidden_too_late"],
 )
 def test_a_fork_has_cuda_as_the_imports_left_the_first_process(
     launch_on_gpus, gpus, tmp_path, query, before, after, expected
@@ -222,6 +223,24 @@ def check(): pass
     job = launch_on_gpus(source + TRAINER, nproc=1, env=gpus.environment(*KITS, libraries), preload="library")
     assert job.wait_end() == 0, job.output()
     assert "preloaded True initialized False" in job.output()
+
+
+def test_a_fork_can_install_its_own_allocator_before_an_import_that_initializes_cuda(launch_on_gpus, gpus, tmp_path):
+    libraries = tmp_path / "site-packages"
+    libraries.mkdir()
+    (libraries / "library.py").write_text("from torch import cuda\ncuda.get_device_name(0)")
+    source = """
+import sys, torch
+is_preloaded = "library" in sys.modules
+# The script allocates nothing, so any two functions will do.
+torch.cuda.change_current_allocator(torch.cuda.CUDAPluggableAllocator("libc.so.6", "malloc", "free"))
+import library
+def check():
+    print("preloaded", is_preloaded, flush=True)
+"""
+    job = launch_on_gpus(source + TRAINER, nproc=1, env=gpus.environment(*KITS, libraries))
+    assert job.wait_end() == 0, job.output()
+    assert re.findall("preloaded .*", job.output()) == ["preloaded False", "preloaded True"]
 
 
 def test_the_server_hashes_torch_and_triton_only_for_a_library_that_compiles(run_on_gpus, tmp_path):

@@ -45,7 +45,8 @@ class ImportWatch:
     def __init__(self) -> None:
         self.paths: list[str] = []
         """The entries that the script put ahead of the libraries in `sys.path`, at the latest import."""
-        self._on_other_gpu = False
+        self._cuda: dict[str, bool] = {}
+        """The fields of `Importing` that describe CUDA, at the latest import."""
         self.is_over = False
         self._named = os.environ.pop("PERDURE_NAMED_MODULES", "").split(",")
         """The modules of the `preload` setting, and the packages that they are in."""
@@ -83,7 +84,7 @@ class ImportWatch:
             self.is_over = True
             return
         self._count += 1
-        self._on_other_gpu = _is_on_other_gpu()
+        self._cuda = {"on_other_gpu": _is_on_other_gpu(), "has_set_up_cuda": _has_set_up_cuda()}
         self._open.append(fullname)
         self._latest = fullname, dict(os.environb)
 
@@ -124,7 +125,7 @@ class ImportWatch:
             return
         try:
             os.set_blocking(self._agent, False)
-            os.write(self._agent, importing(module, changes, self.paths, cut, on_other_gpu=self._on_other_gpu))
+            os.write(self._agent, importing(module, changes, self.paths, cut, **self._cuda))
         except OSError:
             self.is_over = True
 
@@ -200,6 +201,15 @@ def _is_on_other_gpu() -> bool:
         return True
 
 
+def _has_set_up_cuda() -> bool:
+    cuda = sys.modules.get("torch.cuda")
+    if getattr(cuda, "_initialized", False):
+        return True
+    # torch may be in the middle of its own import, or built without CUDA.
+    backend = getattr(sys.modules.get("torch._C"), "_cuda_getAllocatorBackend", None)
+    return backend is not None and backend() == "pluggable"
+
+
 def _added_ahead(path: list[str], base: list[str]) -> list[str] | None:
     """Return the entries that `path` has ahead of the last one of `base`; None if `base` is not kept in order.
 
@@ -245,12 +255,12 @@ def _top_level_names(info: str) -> set[str]:
     return {os.fsdecode(name) for name in names - {b"", b".", b".."}}
 
 
-def importing(module: str, changes: Changes, paths: list[str], cut: str, *, on_other_gpu: bool = False) -> bytes:
+def importing(module: str, changes: Changes, paths: list[str], cut: str, **flags: bool) -> bytes:
     """Encode the `Importing` message as MessagePack by hand, because msgspec must not be imported here."""
     changed = _list([_list([_bytes(name), b"\xc0" if value is None else _bytes(value)]) for name, value in changes])
     values = {"type": _text("importing"), "module": _text(module), "changes": changed}
     values |= {"paths": _list([_text(path) for path in paths]), "cut": _text(cut)}
-    values["on_other_gpu"] = b"\xc3" if on_other_gpu else b"\xc2"
+    values |= {name: b"\xc3" if value else b"\xc2" for name, value in flags.items()}
     return b"\xdf" + _length(values) + b"".join(_text(name) + value for name, value in values.items())
 
 

@@ -246,7 +246,7 @@ class Imports:
         for path in ahead:  # entries that the library has added stay, as in a fresh process
             with suppress(ValueError):
                 sys.path.remove(path)
-        if not step.get("is_only_named"):
+        if not step.get("leaves_cuda"):
             for kind, initialization in self._gpus.skipped.items():
                 self.initializations.setdefault(kind, initialization)
         more = [description for name, description in _unsafe_resources().items() if name not in held]

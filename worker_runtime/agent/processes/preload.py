@@ -42,6 +42,8 @@ class ScriptImports(Struct):
     """Whether the script has changed CUDA_VISIBLE_DEVICES."""
     on_other_gpu: set[str] = set()
     """The libraries that were imported while another GPU than the first was the current device."""
+    after_cuda: set[str] = set()
+    """The libraries that were imported when CUDA had been set up, by the script or by an earlier library."""
     cut: str = ""
     """Why the recording of imports stopped early, or an empty string."""
     is_complete: bool = False
@@ -61,6 +63,8 @@ class ScriptImports(Struct):
             self.ahead.setdefault(report.module, report.paths)
         if report.on_other_gpu:
             self.on_other_gpu.add(report.module)
+        if report.has_set_up_cuda:
+            self.after_cuda.add(report.module)
 
 
 def _text(data: bytes) -> str:
@@ -76,8 +80,8 @@ class PreloadStep(msgspec.Struct, frozen=True):
     """Whether the module is in the base set, which is rejected only if it leaves forks without a GPU."""
     ahead: tuple[str, ...] = ()
     """What is prepended to `sys.path`, except for a base module."""
-    is_only_named: bool = False
-    """Whether only the `preload` setting asks for the module. A fork then initializes nothing on its account."""
+    leaves_cuda: bool = False
+    """Whether a fork must not initialize CUDA for this import, because the script sets CUDA up or never imports it."""
 
 
 class Preload(msgspec.Struct, frozen=True):
@@ -131,13 +135,14 @@ def preload_of(reported: ScriptImports, wanted: str | None, *, is_complete: bool
         with_torch = WITH_TORCH if "torch" in modules else ()
         for module in (*with_torch, *OURS, *named):
             modules.setdefault(module, reported.environ)
+    only_named = set(named).difference(reported.modules)
     steps = [
         PreloadStep(
             module,
             environ,
             base=_is_base(module),
             ahead=reported.ahead.get(module, reported.paths),
-            is_only_named=module in named and module not in reported.modules,
+            leaves_cuda=module in reported.after_cuda or module in only_named,
         )
         for module, environ in modules.items()
     ]
