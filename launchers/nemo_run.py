@@ -140,11 +140,15 @@ def export_settings(executor: "run.Executor", **values: int) -> None:
     executor.env_vars.update({KNOBS[name].variable: str(value).lower() for name, value in values.items()})
 
 
+def as_words(overrides: dict[str, bool]) -> list[str]:
+    return [f"{path}={str(value).lower()}" for path, value in overrides.items()]
+
+
 def export_overrides(executor: "run.Executor", overrides: dict[str, bool]) -> None:
     """Add `overrides` to those of the other plugin. NeMo-Run exports a value without quotes."""
     earlier = executor.env_vars.get(PLUGIN_OVERRIDES, "").split(",")
     words = [word for word in earlier if word and word.partition("=")[0] not in overrides]
-    words += [f"{path}={str(value).lower()}" for path, value in overrides.items()]
+    words += as_words(overrides)
     executor.env_vars[PLUGIN_OVERRIDES] = ",".join(sorted(words))
 
 
@@ -154,11 +158,14 @@ def configure_script(
     """Add the converter's arguments, or else for a script of Bridge `overrides`. Start such a script in the adapter."""
     is_bridge = is_bridge_script(task, plugin) if plugin.bridge is None else plugin.bridge
     is_file = isinstance(task, run.Script) and not task.inline
+    is_python_file = is_file and PYTHON.fullmatch(task.entrypoint) is not None
     if plugin.script_args_converter_fn is not None:
         task.args = [*task.args, *plugin.script_args_converter_fn(plugin)]
-    elif is_bridge and is_file and overrides:
+    elif is_bridge and is_python_file and overrides:
         export_overrides(executor, overrides)
-    if is_bridge and not (is_file and PYTHON.fullmatch(task.entrypoint)):
+    elif is_bridge and is_file:  # without the adapter, nothing would read the variable
+        task.args = [*task.args, *as_words(overrides)]
+    if is_bridge and not is_python_file:
         warnings.warn(
             f"{type(plugin).__name__} can connect Megatron Bridge to perdure only in a script file whose entrypoint is "
             "python: call perdure.megatron.enable() before pretrain()",

@@ -82,6 +82,7 @@ print("RESULT" + json.dumps({
     "converted": warned(script("other.py"), further),
     "unread": warned(script("/opt/absent.py"), FaultTolerancePlugin()),
     "declared": warned(script("/opt/absent.py"), FaultTolerancePlugin(bridge=True)),
+    "shell": warned(run.Script("train.sh"), FaultTolerancePlugin(bridge=True)),
     "switches": written(script(), *switched),
     "no_handler": written(script(), PreemptionPlugin(enable_exit_handler=False)),
     "template": warnings_of(launcher=template, ntasks_per_node=8),
@@ -161,6 +162,11 @@ def test_a_script_that_cannot_be_read_counts_as_bridges_only_if_it_is_declared(r
     assert arguments == "--lr 3"
     assert "pass bridge=True" in warning
     assert reported["declared"] == ["/opt/absent.py --lr 3"]
+
+
+def test_a_script_that_the_adapter_cannot_start_gets_the_overrides_as_arguments(reported):
+    arguments, _warning = reported["shell"]
+    assert arguments == "ft.enable_ft_package=true ft.calc_ft_timeouts=true"
 
 
 def test_the_overrides_follow_the_plugins_options(reported: dict[str, list[str]]) -> None:
