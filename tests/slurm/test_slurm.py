@@ -176,7 +176,10 @@ def test_hot_spares_replace_a_lost_node(submit: Callable[..., SlurmJob], slurm_k
             assert job.slurm_state()["JobState"] == "RUNNING"
         assert [after[rank]["SLURMD_NODENAME"] for rank in range(6)] == ["n0", "n0", "n3", "n3", "n2", "n2"]
         assert [after[rank]["pid"] for rank in (0, 1, 4, 5)] == [before[rank]["pid"] for rank in (0, 1, 4, 5)]
-        assert job.finish() == ("COMPLETED", "0:0")
+        (job.folder / "finish").touch()
+        until(lambda: job.slurm_state()["JobState"] != "RUNNING", job.story)
+        slurm("scontrol", "update", "nodename=n1", "state=down", "reason=lost")  # until then, the job is COMPLETING
+        assert job.wait_end() == ("COMPLETED", "0:0")
         assert job.seats(2) == {}
         assert ("srun still waits" in job.output.read_text()) is not slurm_knows
     finally:
