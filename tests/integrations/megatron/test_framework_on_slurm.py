@@ -24,10 +24,7 @@ BATCH_SCRIPT = r"""#!/bin/bash
 #SBATCH --nodes=4 --ntasks-per-node=1 --no-kill --requeue --open-mode=append
 srun --no-kill --kill-on-bad-exit=0 \
     perdure run --framework megatron --nproc 1 --active-world-size 2 --soft-timeout 30 --standby-interval 1 \
-    --run-dir run --network-interface lo train.py "$1"
-code=$?
-[ $code != 75 ] || perdure requeue --run-dir run
-exit $code
+    --run-dir run --network-interface lo train.py "$1" || perdure requeue --run-dir run --exit-code $?
 """
 """Two nodes are spares. The interval of the standby checkpoints is fixed, so that no measured time decides a step."""
 EVENTS = [
