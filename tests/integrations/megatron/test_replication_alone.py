@@ -111,7 +111,7 @@ def test_the_readmes_line_keeps_its_promise_to_an_fp8_job_on_slurm(gpus, tempora
             submitted_plainly(job, env, nodes=2, nproc=1, arguments=[json.dumps(EVENTS)]),
         ):
             first_nodes = {node_of(job, hold) for hold in holds(STEP)}
-            on_nodes = {node: shared_memory(node) / directory.name for node in first_nodes}
+            on_nodes = {node: shared_memory(node) / directory.name for node in ("n0", "n1", "n2", "n3")}
             steps = until(lambda: promised_steps(job, on_nodes.values(), capsys), job.story)
             lose_node(job, lost, step=STEP)
             shutil.rmtree(on_nodes[lost[0]])
