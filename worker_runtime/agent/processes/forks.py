@@ -5,12 +5,14 @@ The server follows the first processes import by import, so that it is ready whe
 
 import math
 import os
+import shlex
+import sys
 from collections.abc import Sequence
 
 import trio
 
 from ....protocol.blocking import wait_for
-from ....protocol.frameworks import FRAMEWORKS, LOOP, framework_of, script_arguments
+from ....protocol.frameworks import FRAMEWORKS, LOOP, framework_of, script_arguments, split_python_command
 from ....protocol.host.notes import Warn
 from ....protocol.messages.agent_rank import Importing
 from ....protocol.names import Slot
@@ -50,6 +52,7 @@ class Forks:
         self._debug = debug
         self._log_for_job = log_for_job or log
         self._framework = framework_of(command)
+        self._interpreter = shlex.join(split_python_command(command)[0])
         self._has_warned_of_framework = False
         self._reported: dict[Slot, tuple[int, ScriptImports]] = {}
         """For each slot, the generation and the imports of its latest process that was started by exec."""
@@ -103,7 +106,8 @@ class Forks:
     def start(self, nursery: trio.Nursery, wanted: str | None) -> None:
         """Start to follow the ranks' imports, unless that has begun. `wanted` is the `preload` setting."""
         if not self._forkable and wanted == AUTO and self._framework in PACKAGES:
-            self._warn_of_framework(self._framework, "the command is not a script or module of perdure's interpreter")
+            why = f"it forks only {sys.executable} without options, and the ranks run {self._interpreter}"
+            self._warn_of_framework(self._framework, why)
         if self._forkable and self._nursery is None:
             self._nursery = nursery
             self._wanted = wanted

@@ -149,7 +149,7 @@ def imports_after(variable):
         (MEGATRON, [imports_after(b"0"), imports_after(b"1")], "different values of CACHE"),
         (MEGATRON, [[Importing("torch"), Importing("", cut="the script changed its CPU affinity")]], "CPU affinity"),
         (MEGATRON, [[Importing("json"), DONE]], "installed package"),
-        (with_runner("megatron", [sys.executable, "-O"], ["train.py"]), [], "the command"),
+        (with_runner("megatron", [sys.executable, "-O"], ["train.py"]), [], f"{sys.executable} -O"),
     ],
     ids=["rejected", "without_the_option", "ranks_differ", "cut", "not_imported", "not_forkable"],
 )
