@@ -146,7 +146,7 @@ def segment_warnings(segment: str, nodes: int, reserves: int) -> Iterator[str]:
     size = int(segment) if re.fullmatch(r"[0-9]{1,9}", segment) else 0
     if size and nodes % size:
         text = f"--sbatch segment={size} does not divide the job's {nodes} nodes, of which --reserves adds {reserves}"
-        fix = "give each segment its own spares, as in --nodes 32 --reserves 2 --sbatch segment=17"
+        fix = "count the spares in the segments; for example, two racks of 16 nodes and a spare each need segment=17"
         yield f"{text}, so Slurm may refuse the job: {fix}"
 
 
