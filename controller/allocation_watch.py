@@ -37,7 +37,7 @@ async def note_begun(job: JobState, directory: RunDirectory) -> None:
 
     def write() -> None:
         directory.counts.stat()  # without the counts, nothing would limit the requeues
-        StepFiles(directory.path, os.environ).note_begun()
+        StepFiles(directory.path, os.environ).note_begun(directory.last_attempt())
 
     while job.settings.num_job_retries_on_failure != 0:
         if job.round.assignments:

@@ -39,7 +39,7 @@ fi
 {prepare}srun "${{layout[@]}}" {options} --no-kill --kill-on-bad-exit=0 --wait=0 \\
     perdure run --nproc "$ranks_per_task" --require-dir "$PERDURE_RUN_DIR"{required} -- "$@" &
 workers=$! controller=$! # srun forwards SIGUSR1 to the tasks
-trap : TERM # Slurm sends SIGTERM to the tasks too
+trap 'ending=yes' TERM # Slurm sends SIGTERM to the tasks too
 
 # If this node is lost, an agent without Slurm's commands leaves the job's exit code in a file for these shells.
 release() {{
@@ -50,8 +50,8 @@ release() {{
 }}
 # With memory per CPU, --overlap alone would leave this step no memory.
 srun "${{layout[@]}}" --overlap --mem=0 --no-kill --kill-on-bad-exit=0 --wait=0 --job-name=perdure-release \\
-    bash -c "$(declare -p job; declare -f insist query job_field nodes_to_exclude request_requeue requeue release)
-        release" &>/dev/null &
+    bash -c "$(declare -p job; declare -f insist query job_field nodes_to_exclude ends_by_preemption request_requeue)
+        $(declare -f requeue release); release" &>/dev/null &
 releasers=$!
 trap 'kill "$releasers" 2>/dev/null' EXIT
 
@@ -63,7 +63,7 @@ else
     wait "$workers"
     code=$?
 fi
-forced=$(decided || echo yes)
+forced=$(decided || [ -n "$ending" ] || echo yes) # a step that `scancel --full` has killed is not requeued
 
 # Give the agents and the controller 40 s to exit. If a node has failed, srun would wait until Slurm notices.
 for _ in {{1..80}}; do

@@ -54,7 +54,7 @@ if [ "${SLURM_HET_SIZE:-1}" -gt 1 ]; then # a heterogeneous job: one step in all
 else
     cpus=${SLURM_CPUS_PER_TASK:-1}
     # This script's own request is a minimum, so the tasks share all CPUs of the smallest node.
-    if [ "$cpus" = 8 ] && [ -z "${SRUN_CPUS_PER_TASK:-}" ]; then
+    if [ "$cpus" = 8 ] && [ -z "${SRUN_CPUS_PER_TASK:-}${SLURM_HINT:-}${SLURM_THREADS_PER_CORE:-}" ]; then
         smallest=$(tr , '\n' <<<"${SLURM_JOB_CPUS_PER_NODE:-0}" | cut -d '(' -f 1 | sort -n | head -n 1) # such as 224(x15),112
         share=$((smallest / SLURM_NTASKS_PER_NODE))
         [ "$share" -le "$cpus" ] || cpus=$share

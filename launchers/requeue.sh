@@ -50,13 +50,21 @@ nodes_to_exclude() {
         }' | paste -sd,
 }
 
+# Whether Slurm has ended the job for a preemption, as with PreemptMode=CANCEL. It then sets PreemptTime to the job's end.
+# A job that is cancelled during its grace time keeps the earlier time at which that began.
+ends_by_preemption() {
+    local preempted ended
+    read -r preempted ended <<<"$(query --states=all --Format=PreemptTime,EndTime 2>/dev/null)"
+    [[ $preempted == 2* && $ended == 2* && ! $preempted < $ended ]] # a time starts with the year
+}
+
 # Slurm would requeue even a cancelled job, until its processes have exited. A job at its time limit looks the same,
-# except for its reason. A request that has timed out may have arrived.
+# except for its reason, and so does a preempted one. A request that has timed out may have arrived.
 request_requeue() {
     local state restarts reason
     IFS='| ' read -r state restarts reason _ <<<"$(query --states=all '--Format=State:|,RestartCnt:|,Reason:|' 2>/dev/null)"
     if [[ $restarts =~ ^[0-9]+$ ]] && [ "$restarts" -gt "${SLURM_RESTART_COUNT:-0}" ]; then return 0; fi
-    if [[ $state =~ ^(COMPLETING|CANCELLED)$ ]] && [ "$reason" != TimeLimit ]; then
+    if [[ $state =~ ^(COMPLETING|CANCELLED)$ ]] && [ "$reason" != TimeLimit ] && ! ends_by_preemption; then
         echo "perdure: not requeueing the job, because it was cancelled" >&2
         return 1
     fi
@@ -89,7 +97,7 @@ requeue_killed() {
 # Given a job's exit code and the files for `requeue`, requeue the job if it should continue. Return that code.
 # With a GraceTime, Slurm preempts a job by signaling its tasks, and does not requeue it if it then exits by itself.
 # A job that was also cancelled is no longer RUNNING.
-is_preempted() { [[ $(query --states=RUNNING --Format=PreemptTime) == 2* ]]; } # a time starts with the year
+is_preempted() { [[ $(query --states=RUNNING --Format=PreemptTime) == 2* ]] || ends_by_preemption; }
 requeue_after() {
     if [ "$1" = 75 ] || { [ "$1" = 143 ] && is_preempted; }; then
         echo "perdure: requeueing the job after exit code $1" >&2

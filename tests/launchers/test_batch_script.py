@@ -84,6 +84,8 @@ def layout_of(request, **slurm):
         ({"srun_options": ["--cpus-per-task=32"]}, {"JOB_CPUS_PER_NODE": "224(x3)"}, 32),
         ({"srun_options": ["--hint=nomultithread"]}, {"JOB_CPUS_PER_NODE": "224(x3)"}, 32),
         ({}, {"JOB_CPUS_PER_NODE": "224(x3)", "CPUS_PER_TASK": 48}, 48),  # from sbatch's command line
+        ({}, {"JOB_CPUS_PER_NODE": "224(x3)", "HINT": "nomultithread"}, 32),
+        ({}, {"JOB_CPUS_PER_NODE": "224(x3)", "THREADS_PER_CORE": 1}, 32),
     ],
 )
 def test_the_tasks_share_the_cpus_of_the_smallest_node_unless_the_user_has_set_a_number(request_, slurm, cpus):

@@ -3,6 +3,7 @@
 import re
 import shutil
 from contextlib import contextmanager
+from datetime import datetime
 
 import pytest
 
@@ -129,6 +130,30 @@ def test_a_job_that_slurm_ends_is_requeued_at_its_time_limit_but_not_if_cancelle
     else:
         slurm("scontrol", "update", f"job={job.id}", "EndTime=now+1")
         wait_for_requeue(job)
+
+
+def test_a_job_that_a_preemption_ends_is_requeued_unless_it_was_cancelled_in_its_grace_time(submit, tmp_path):
+    """With PreemptMode=CANCEL, Slurm shows both jobs as COMPLETING while they use KillWait."""
+    script = tmp_path / "job.sh"
+    script.write_text("#!/bin/bash\ntrap : TERM\nsleep 600\nperdure requeue --exit-code 143\n")
+    options = ("--nodes=2", "--exclusive", "--requeue", "--partition=ca")
+    preempted, cancelled = (submit(script=script, options=options) for _ in range(2))
+    for job in (preempted, cancelled):
+        until(lambda: "sleep 600 " in job.left(), job.story)  # noqa: B023
+    slurm("sbatch", "--partition=hi", "--nodes=4", "--exclusive", "--output=/dev/null", "--wrap=true")
+    began = until(lambda: re.fullmatch("2.*", cancelled.slurm_state().get("PreemptTime", "")), cancelled.story)[0]
+    until(lambda: datetime.now().isoformat(timespec="seconds") > began, cancelled.story)  # Slurm counts whole seconds
+    slurm("scancel", cancelled.id)
+    assert cancelled.wait_end()[0] == "CANCELLED"
+    wait_for_requeue(preempted)
+
+
+def test_a_container_job_whose_script_is_signalled_too_is_not_requeued(tmp_path):
+    with training(tmp_path, submitted_in_container) as job:
+        until((job.run_dir / "step" / "begun").exists, job.story)
+        slurm("scancel", "--full", "--signal=TERM", job.id)
+        assert job.wait_end()[0] == "FAILED", job.story()
+        assert job.slurm_state()["Restarts"] == "0"
 
 
 def test_a_job_does_not_wait_for_a_lost_task_or_give_up_on_slurmctld(tmp_path):

@@ -51,6 +51,37 @@ def test_sruns_code_counts_without_a_loss_for_another_run_and_with_several_jobs(
     assert outcome_of_step(run_dir, 1) == (1, False)
 
 
+@pytest.mark.parametrize(("exited", "code"), [("ab", 1), ("a", 0)])
+def test_an_elastic_job_below_its_maximum_has_lost_a_task_only_if_one_of_the_steps_is_missing(run_dir, exited, code):
+    registry = LaunchRegistry(run_dir)
+    registry.enter(Launch("step 0", "7", 1, agents=3))
+    registry.close()
+    RunDirectory(run_dir).write_exit_status(0, "ended")
+    for agent in exited:
+        StepFiles(run_dir, SLURM | {"SLURM_STEP_NUM_TASKS": "2"}).note_exit(agent, is_task=False, has_seen_oom=False)
+    assert outcome_of_step(run_dir, 1) == (code, False)
+
+
+@pytest.mark.parametrize(
+    ("restarts", "earlier", "may_requeue"),
+    [
+        ("0", [], True),
+        ("1", ["0"], True),
+        ("1", [], False),  # a run directory with the date in its name
+        ("0", ["0"], False),  # the second program of a batch script
+        ("1", ["0", "1", "1"], False),
+    ],
+)
+def test_a_killed_step_may_be_requeued_only_if_its_retries_are_counted(tmp_path, restarts, earlier, may_requeue):
+    last_attempt = None
+    for index, count in enumerate([*earlier, restarts]):
+        attempt = tmp_path / str(index)
+        attempt.mkdir()
+        StepFiles(attempt, SLURM | {"SLURM_RESTART_COUNT": count}).note_begun(last_attempt)
+        last_attempt = attempt
+    assert ((attempt / "step" / "begun").read_text() == f"7-{restarts}\n") == may_requeue
+
+
 def test_a_completed_training_does_not_hide_that_the_next_srun_has_failed(run_dir):
     launch(run_dir, 0, exited="a")
     assert [outcome_of_step(run_dir, 1)[0] for _ in range(2)] == [0, 1]
