@@ -478,7 +478,7 @@ def _run_controller(
 
 
 def _note_lost_agents(directory: RunDirectory, state: JobState) -> None:
-    """Record the tasks for which srun may wait in vain. A job that further steps have joined has no such list."""
+    """Record the lost tasks, for which srun may still wait. A job that further steps have joined has no such list."""
     agents = state.roster.agents.values()
     lost = {str(agent.name): agent.node for agent in agents if agent.lost}
     if lost and len(agents) <= state.expected:

@@ -85,7 +85,7 @@ class Allocation:
                 self._log(f"cancelling step {step}: {error}")
 
     def _note_exit(self) -> set[str]:
-        """Record this agent's exit, and return the nodes for which srun would wait in vain. Blocks."""
+        """Record this agent's exit, and return the nodes of the lost tasks that srun still awaits. Blocks."""
         options = self._options
         files = StepFiles(options.run_dir, options.environ)
         is_task = options.environ.get("SLURM_TASK_PID") == str(os.getpid())
