@@ -22,7 +22,7 @@ def end_carry(job: JobState, save: SaveId, tier: Tier) -> None:
     if job.saves.carried.pop((save, tier), None) is None:
         return
     job.saves.records[save].on[tier].is_carried = False
-    job.disarm(Timer.CARRIED)
+    job.disarm(Timer.CARRIED, Timer.CARRIED_WAIT)
     job.touch_all()
     if job.phase is JobPhase.STOPPING and not job.saves.carried:  # only now do the agents stop their ranks
         job.arm(Timer.STOP, job.settings.termination_grace_time + STOP_GRACE_S)

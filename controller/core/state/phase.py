@@ -79,6 +79,8 @@ class Timer(str, Enum):
     """When to review the wait for a checkpoint that was being written at a fault."""
     CARRIED = "carried"
     """Deadline for progress of the checkpoint writes that continue beyond their round."""
+    CARRIED_WAIT = "carried_wait"
+    """The shorter deadline for that progress while no rank trains."""
     RESPAWN = "respawn"
     """Deadline for new processes to become ready for the next round."""
     RENEWAL = "renewal"

@@ -86,8 +86,8 @@ def take(job: JobState, report: SaveReport) -> bool:
     carried = job.saves.carried.get((report.save, report.tier))
     if carried is None or report.rank not in carried.write.shards:
         return False
-    # The write has advanced, so `review_carried_writes` restarts the deadline for a stall.
-    job.disarm(Timer.CARRIED)
+    # The write has advanced, so `review_carried_writes` restarts the deadlines for a stall.
+    job.disarm(Timer.CARRIED, Timer.CARRIED_WAIT)
     progress.restart_end_deadlines(job, report.save.step)
     if report.event is SaveEvent.WRITTEN:
         del carried.write.shards[report.rank]

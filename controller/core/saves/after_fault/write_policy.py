@@ -363,16 +363,15 @@ def keep_writes_for(job: JobState, plan: ResumePlan | None) -> None:
 
 def review_carried_writes(job: JobState) -> bool:
     """Give up the carried writes that have lost a node or make no progress. Runs per event, in constant time."""
-    stall_s = job.settings.save_timeout
+    limits_s = {Timer.CARRIED: job.settings.save_timeout}
     if job.phase in (JobPhase.PLANNING, JobPhase.STOPPING):  # no rank trains meanwhile
-        stall_s = min(stall_s, job.settings.barrier_timeout)
-        stall_s = max(stall_s, 2 * progress.interval_s(job))
-    if job.is_due(Timer.CARRIED):
-        carried_writes.give_up_all(job, _stalled(stall_s))
-        return True
-    # Progress removes the timer. A running one is only ever shortened, when the phase lowers `stall_s`.
-    if Timer.CARRIED not in job.timers or job.timers[Timer.CARRIED] > job.now + stall_s:
-        job.arm(Timer.CARRIED, stall_s)
+        limits_s[Timer.CARRIED_WAIT] = max(job.settings.barrier_timeout, 2 * progress.interval_s(job))
+    else:
+        job.disarm(Timer.CARRIED_WAIT)
+    for timer, stall_s in limits_s.items():
+        if job.has_waited(timer, stall_s):  # progress removes both timers
+            carried_writes.give_up_all(job, _stalled(stall_s))
+            return True
     lost = [key for key, write in job.saves.carried.items() if write.is_lost]
     for key in lost:
         carried_writes.give_up(job, key, "a node is lost")

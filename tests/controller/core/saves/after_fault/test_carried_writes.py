@@ -95,6 +95,18 @@ def test_the_wait_for_the_files_is_bounded(reason):
     assert (source(job), job.pruned("n0", DURABLE), job.order("n0").carried) == ((100, "files"), [150], ())
 
 
+@pytest.mark.parametrize("restarts", [1, 2])
+def test_a_write_beside_the_training_gets_all_of_its_save_timeout(restarts):
+    job = staged(respawn=True)
+    for _ in range(restarts):
+        kill(job)
+    job.sleep(job.settings.save_timeout - 30)
+    assert (job.phase, len(job.order("n0").carried)) == (JobPhase.RUNNING, 1)
+    job.sleep(31)
+    assert job.order("n0").carried == ()
+    assert job.logged("write_wait")[-1] == Mentions("no progress for 600 s")
+
+
 def test_a_state_in_doubt_is_not_carried():
     job = staged()
     job.state.saves.doubted = True
