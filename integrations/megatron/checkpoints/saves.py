@@ -16,6 +16,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import filterfalse
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -211,9 +212,10 @@ class MegatronSaves:
             if self._records:
                 record_uncommitted(Path(self.root), self._origin)
             self._clear_leftovers(save)
+        is_async = config.async_save  # a failing worker turns the option off
         with self._during(save):
             tracking_workers(write)
-        if not config.async_save:
+        if not is_async:
             with self._round.section("checkpointing"):
                 self._finish(save, in_background=False)
         if is_trainings and is_persistent:
@@ -236,6 +238,8 @@ class MegatronSaves:
         if self._round.rank == 0 and save.root is not None:
             for name in (TRACKER, TRAIN_STATE_TRACKER):
                 (save.root / (name + UNCOMMITTED)).unlink(missing_ok=True)
+            for root in filterfalse(is_url, save_roots(self._config)):
+                delete_checkpoints(unfinished_in(Path(root)))  # under a quota, this save needs their space
             checkpoint = save.root / committed_name(save.step)
             if is_kept(checkpoint):
                 self._round.log(f"moved the kept checkpoint of step {save.step} to {set_aside(save.root, save.step)}")
@@ -333,8 +337,6 @@ class MegatronSaves:
         if is_passing and not is_kept(root / committed_name(previous)):
             old.append(root / committed_name(previous))
         old = without_last_good(old, bad_step)
-        if old:  # the user limits the space for checkpoints
-            old += unfinished_in(root)
         if old and in_background:
             threading.Thread(target=delete_checkpoints, args=(old,)).start()
         else:

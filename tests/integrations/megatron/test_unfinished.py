@@ -63,13 +63,12 @@ def test_a_standby_checkpoint_of_an_earlier_release_names_the_steps(tmp_path):
     assert steps_in(tmp_path) == []
 
 
-def test_retention_deletes_what_a_stored_record_has_set_aside(tmp_path):
+def test_what_a_stored_record_has_set_aside_is_deleted_before_the_next_write(tmp_path):
+    """Under a quota, that write needs its space."""
     (tmp_path / RECORD).write_bytes(STORED_RECORD.read_bytes())
     (tmp_path / committed_name(5)).mkdir()
     megatron = Megatron(tmp_path)
     megatron.saves.clear_interrupted(None)
-    megatron.saves.keep_most_recent(str(tmp_path), 1)
-    megatron.save(8, finishes=True)
     assert len(unfinished_in(tmp_path)) == 1
-    megatron.save(12, finishes=True)
-    assert (steps_in(tmp_path), unfinished_in(tmp_path)) == ([12], [])
+    megatron.save(8, finishes=False)
+    assert (steps_in(tmp_path), unfinished_in(tmp_path)) == ([8], [])
