@@ -4,9 +4,11 @@ A worker holds the copy of a checkpoint, so it is a likely victim when the host 
 wherever Megatron finalizes its saves: before each step, and while it waits for them.
 
 - If no save is pending, the rank replaces its workers, and the other ranks take no part.
-- Otherwise all ranks give the pending saves up, and save the current step synchronously, which needs no worker. The
-  rank then fails, so that a worker which keeps dying counts against the job's budget. A loop that has ended, as after a
-  preemption, does not restart.
+- Otherwise all ranks give the pending saves up, and save the current step synchronously, which needs no worker.
+- A worker that has failed by itself would fail at every save, for example if the container forbids CUDA IPC. So the
+  round's later saves are synchronous too.
+- If a signal has killed the worker, its rank fails, so that a worker which keeps dying counts against the job's budget.
+  A loop that has ended, as after a preemption, does not restart.
 """
 
 import time
@@ -19,6 +21,7 @@ import torch
 
 from ....protocol.patching.patches import Patches, ignored
 from ....worker_runtime import Round
+from ..settings import warn_once
 from .framework import Framework
 from .ranks import distributed
 from .save_workers import CORE_QUEUES, Death, first_death, kill_workers, track_persistent_worker
@@ -46,6 +49,7 @@ class WorkerWatch:
         self._give_up_saves = give_up_saves
         self._last_number = -1
         """The number that the queue has given to the latest request."""
+        self._round_patches = Patches()
 
     def connect(self, patches: Patches) -> None:
         """Follow Megatron's queue until `patches` ends."""
@@ -58,6 +62,7 @@ class WorkerWatch:
         for name in QUEUE_MODULES:
             patches.when_imported(name, follow)
         patches.callback(self._forget_state)
+        patches.enter_context(self._round_patches)
 
     def _forget_state(self) -> None:
         self.save_again = None
@@ -130,16 +135,25 @@ class WorkerWatch:
             self._discard_workers()
             distributed.barrier()  # no worker writes any more
             lost = self._give_up_saves()
+            has_failed = _on_any_rank(is_true=death is not None and not death.is_by_signal)
+        if has_failed:
+            self._save_synchronously(self._round_patches)
+            advice = "see its traceback; async_save=False avoids this message"
+            warn_once(round, f"Megatron's save worker has failed, so checkpoints are now saved synchronously: {advice}")
         if not lost or save is None:  # only an export was pending, or Megatron's next save is the earliest one
             return
         with round.pause(max=round.settings.save_timeout), Patches() as patches:
-            checkpoint = self._framework.config.checkpoint
-            patches.callback(setattr, checkpoint, "async_save", checkpoint.async_save)
-            checkpoint.async_save = False
+            self._save_synchronously(patches)
             save()
             distributed.barrier()  # all ranks have run the callbacks of that checkpoint
-        if restarts and death is not None:
+        if restarts and death is not None and not has_failed:
             raise RuntimeError(f"{death} during the save of step {lost[0]}")
+
+    def _save_synchronously(self, patches: Patches) -> None:
+        """Turn `async_save` off until `patches` ends."""
+        checkpoint = self._framework.config.checkpoint
+        patches.callback(setattr, checkpoint, "async_save", checkpoint.async_save)
+        checkpoint.async_save = False
 
 
 def _on_any_rank(*, is_true: bool) -> bool:

@@ -39,7 +39,7 @@ def test_an_idle_worker_is_replaced_and_a_busy_one_costs_no_step(pretrain, undis
     assert lines(job, "no save was pending") == [Mentions("SIGKILL")] * len(idle)
     assert lines(job, "are lost") == [Mentions("save worker", "SIGKILL")]
     assert (resumed_from(job), weights(job)) == ([0, 9], undisturbed(train=SHORT, old=old))
-    assert (steps(job), set_aside(job)) == ([4, 9, 10], ["unfinished_0000008"])
+    assert (steps(job), set_aside(job)) == ([4, 9, 10], [])
     assert lines(job, "3 of 4 checkpoints committed")
 
 
@@ -70,11 +70,21 @@ def test_megatron_lm_does_the_same(pretrain, plain):
     assert weights(job) == weights(plain({"arguments": OVERLAPS}, script=MEGATRON_LM))
 
 
-@release
 @pytest.mark.stub  # it forbids the sharing of expandable segments
-def test_a_worker_that_cannot_receive_expandable_segments_costs_no_step(pretrain, undisturbed):
+def test_a_worker_that_cannot_receive_expandable_segments_makes_the_saves_synchronous(pretrain, undisturbed):
     env = {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}
     job = run(pretrain, options("dp", train=SHORT, checkpoint=ASYNC), env=env, standby_interval="off")
     assert "pidfd_getfd: Operation not permitted" in job.output()
-    assert (resumed_from(job), steps(job)) == ([0, 4, 8], [4, 8, 10])
+    assert (resumed_from(job), steps(job)) == ([0], [4, 8, 10])
+    assert lines(job, "synchronously") == [Mentions("worker has failed", "async_save=False")]
     assert weights(job) == undisturbed(train=SHORT)
+
+
+@release
+@pytest.mark.stub
+def test_megatron_lm_saves_synchronously_too(pretrain):
+    saves = "--save checkpoints --save-interval 4 --save-retain-interval 4 --async-save --use-persistent-ckpt-worker"
+    env = {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}
+    job = run(pretrain, {"arguments": f"{OVERLAPS} {saves}", "faults": []}, env=env, standby_interval="off")
+    assert (resumed_from(job), steps(job)) == ([0], [4, 8, 12])
+    assert len(lines(job, "synchronously")) == 1
