@@ -33,6 +33,8 @@ SPELLINGS = {
 }
 """The other optional blocks that perdure reads, each with an override that works. Their fields imply no one value."""
 
+OPTIONAL_INTERNALS = ("_target_",)  # Hydra's key for the class of a block
+
 _applied_early: set[str] = set()
 """The plugins' overrides that have taken effect together with the script's own, since the last `pretrain()`."""
 

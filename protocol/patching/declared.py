@@ -253,6 +253,7 @@ OPTIONAL_INTERNALS = (
     *("_get_allowed_globals", "_is_current_rank_part_of_mesh", "_pg_registry", "_sym_get_coordinate"),
     *("_release_process_group_references", "_set_default_timeout", "_unregister_all_process_groups"),
     *("_MOE_LAYER_WISE_LOGGING_TRACKER", "_results_queue", "_fsdp_flattened", "_is_in_bad_fork"),
+    "_cuda_getAllocatorBackend",
     # Without it, the checkpoints of `torch.save` in a restarted unmodified script are not guarded.
     "_open_zipfile_writer",
     # Names of functions that are only sought in stacks or closures, and a marker.
