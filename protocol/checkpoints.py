@@ -47,7 +47,7 @@ class ShardFailure(Enum):
     REPLACED = "replaced"
     """A periodic shard was still waiting for the durable tier when a newer one arrived."""
     NOT_COPIED = "not_copied"
-    """The copy that overlapped with the next step is unusable."""
+    """The copy that overlapped with the next step is unusable, or the state could not be built for lack of memory."""
     NO_ROOM_FOR_COPY = "no_replica_room"
     """A node has received a copy, but could not store it."""
 

@@ -383,6 +383,20 @@ class Saver:
 
     # ---- a checkpoint that is skipped -------------------------------------------------------------------------
 
+    def skip(self, step: int, why: str) -> None:
+        """Take the place of `save` on a rank that could not build its state. The other ranks then cancel theirs."""
+        context = self.pipeline.current_context()
+        facts = self._facts(step, last=False, into=None, is_precaution=False)
+        request = SaveRequest(
+            save=context.save_id(step),
+            plan=plan_save(facts),
+            context=context,
+            began=monotonic(),
+            settings=facts.settings,
+        )
+        self.pipeline.pending.forget_oldest_step()
+        self._skip(request, why, ShardFailure.NOT_COPIED)
+
     def _skip(self, request: SaveRequest, why: str, failure: ShardFailure) -> None:
         """Skip a checkpoint, and report that to the controller, which logs it once for all ranks."""
         busy_steps = ", ".join(str(saving.step) for saving in self.pipeline.pending.unfinished())

@@ -442,7 +442,7 @@ class Standbys:
         except Exception as error:
             if _ends_round(error):
                 raise
-            if _lacks_room(error) or not STANDBYS.absorb(error):
+            if lacks_room(error) or not STANDBYS.absorb(error):
                 self._note_skipped(step, described(error))
         waited_s = monotonic() - request.began - update_s
         self._measurements.note_wait(waited_s)
@@ -486,7 +486,8 @@ class Standbys:
         self._shards.failure = why
 
 
-def _lacks_room(error: Exception) -> bool:
+def lacks_room(error: Exception) -> bool:
+    """Whether `error` is a lack of GPU or host memory, which a later step may not have."""
     if isinstance(error, MemoryError):
         return True
     return device_error_of(type(error).__name__, str(error)) is DeviceError.OUT_OF_MEMORY

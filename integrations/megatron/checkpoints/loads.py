@@ -17,6 +17,7 @@ import torch.distributed.checkpoint
 
 from ....checkpoint_io.format.names import committed_name
 from ....checkpoint_io.restore.locate import RestoreError
+from ....checkpoint_io.saving.standby import lacks_room
 from ....protocol.errors import permanent
 from ....protocol.host.slurm import runs_in_turn
 from ....protocol.optional.switches import STANDBYS
@@ -254,6 +255,8 @@ class CheckpointLoad:
             if type(error) is RestoreError or is_peer_error(error) or is_device_failure(error):
                 raise
             why = f"{self._framework.name} cannot load this standby checkpoint: {error!r}"
+            if lacks_room(error):  # the next round may have the memory
+                raise RestoreError(self._round.resume.save, [why]) from None
             if saved.attempt == self._origin.attempt:  # the job's later ones would fail in the same way
                 STANDBYS.absorb(RuntimeError(why).with_traceback(error.__traceback__))
         # The error is raised without its cause, because a StateMismatch ends the job.

@@ -4,6 +4,7 @@ Their state comes from Megatron's own local save (`local_save.py`), which all ra
 The checkpointer decides when, by its usual rules. In `save`, they stay outside Megatron's tracker files.
 
 The first save of each round is a trial. If it fails or changes the training on any rank, all ranks go on without.
+A lack of memory may pass, so it only postpones the trial, or skips one checkpoint.
 """
 
 import gc
@@ -13,8 +14,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from ....checkpoint_io.saving.standby import lacks_room
 from ....checkpoint_io.state.kinds import UnsavableState
 from ....checkpoint_io.state.statefuls import without_side_effects
+from ....protocol.host.notes import described
 from ....protocol.optional.switches import STANDBYS
 from ....protocol.patching.patches import Patches
 from ....worker_runtime import Round
@@ -42,6 +45,10 @@ OVERLAPPING: dict[str, tuple[object, ...]] = {
 """The values with which a copy may overlap the next step. It must not meet the capture of a graph, or an offload."""
 
 
+class _LacksMemory(Exception):
+    """The trial has failed only because some ranks lack memory."""
+
+
 class MegatronStandbys:
     """The standby checkpoints of one round. They begin with `take_over`.
 
@@ -62,6 +69,9 @@ class MegatronStandbys:
         """Empty as long as perdure's writer saves."""
         self._packer: Packer | None = None
         """None until the trial has passed."""
+        self._trial_step = 0
+        """The first step at which the trial may run."""
+        self._trial_distance = 1
         self._patches = Patches()
         self._has_garbage = False
         self._has_lost_save = False
@@ -176,7 +186,7 @@ class MegatronStandbys:
     @STANDBYS.shared()
     def _protect_step(self, step: int, loop: LoopArguments) -> None:
         round = self._round
-        if self._packer is None:
+        if self._packer is None and step >= self._trial_step:
             with round.pause(max=round.settings.save_timeout), without_side_effects():
                 self._begin(step, loop)
         if self._packer is not None:
@@ -197,10 +207,20 @@ class MegatronStandbys:
         if has_automatic_local_interval(round) and not round.must_save(step):
             is_due = checkpointer.is_scheduled(step)  # this call also times the steps
             if is_due and step != self._saves.saved_step:
-                with round.pause(max=round.settings.save_timeout), without_side_effects():
-                    state = build_state()
-                checkpointer.save(step, state)
+                self._save_locally(step, build_state)
         checkpointer.stand_by(step, build_state)
+
+    def _save_locally(self, step: int, build_state: Callable[[], dict[str, Any]]) -> None:
+        round = self._round
+        try:
+            with round.pause(max=round.settings.save_timeout), without_side_effects():
+                state = build_state()
+        except Exception as error:
+            if not lacks_room(error):
+                raise
+            checkpointer_of(round).saver.skip(step, described(error))
+        else:
+            checkpointer_of(round).save(step, state)
 
     def _build_state(self, packer: Packer, loop: LoopArguments) -> dict[str, Any]:
         self._has_garbage = True
@@ -231,10 +251,20 @@ class MegatronStandbys:
         except UnsavableState as error:
             self._refuse(str(error), has_failed=True)
             return
+        except _LacksMemory as error:
+            self._postpone_trial(step, str(error))
+            return
         self._packer = packer
         cycle_of(self._round).end_votes(step)  # perdure's writer may have marked the first updates
         if not other_value(config, OVERLAPPING):
             self._patches.before(loop["optimizer"], "step", checkpointer.before_update)
+
+    def _postpone_trial(self, step: int, why: str) -> None:
+        if not self._trial_step:
+            warn_once(self._round, f"standby checkpoints begin later, once there is memory for the first one: {why}")
+        risk_of(self._round).are_standbys_paused = True
+        self._trial_step = step + self._trial_distance
+        self._trial_distance *= 2
 
 
 def _save_now(module: Any, loop: LoopArguments) -> None:
@@ -245,15 +275,22 @@ def _save_now(module: Any, loop: LoopArguments) -> None:
 
 
 def _on_all_ranks(function: Callable[[], Any]) -> Any:
-    """Return the result of `function`, or raise UnsavableState on all ranks if it has failed on any."""
+    """Return the result of `function`, or raise UnsavableState or _LacksMemory on all ranks if it fails on any."""
     result = None
     failure = None
+    shortage = None
     try:
         result = function()
     except UnsavableState as error:
         failure = str(error)
     except Exception as error:
-        failure = f"the first one has failed with {error!r}"
-    if failure := first_of_any_rank(failure):
-        raise UnsavableState(failure)
-    return result
+        if lacks_room(error):
+            shortage = described(error)
+        else:
+            failure = f"the first one has failed with {error!r}"
+    any_problem = first_of_any_rank(failure or shortage)
+    if any_problem is None:
+        return result
+    if any_failure := first_of_any_rank(failure):
+        raise UnsavableState(any_failure)
+    raise _LacksMemory(any_problem)

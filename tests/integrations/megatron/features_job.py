@@ -146,6 +146,36 @@ def failing_local_load():
     checkpointing._load_non_persistent_base_checkpoint = lambda *args, **kwargs: checkpoint_job.fail()
 
 
+def fill_gpu():
+    torch.empty(1 << 40, dtype=torch.uint8, device="cuda")
+
+
+def full_gpu_in_first_round():
+    """Let rank 1 lack memory for the state before step 3, and up to step 12 after it has once had enough."""
+    build = checkpointing.generate_state_dict
+    built = []
+
+    def build_or_fail(*args, iteration=None, **kwargs):
+        is_affected = os.environ["PERDURE_ROUND"] == "0" and torch.distributed.get_rank() == 1
+        if is_affected and iteration is not None and iteration <= (12 if built else 2):
+            fill_gpu()
+        built.append(iteration)
+        return build(*args, iteration=iteration, **kwargs)
+
+    checkpointing.generate_state_dict = build_or_fail
+
+
+def full_gpu_in_first_load():
+    load = checkpointing._load_non_persistent_base_checkpoint
+
+    def load_or_fail(*args, **kwargs):
+        if os.environ["PERDURE_ROUND"] == "1":
+            fill_gpu()
+        return load(*args, **kwargs)
+
+    checkpointing._load_non_persistent_base_checkpoint = load_or_fail
+
+
 def endless_write_in_first_round():
     finalize = checkpointing.maybe_finalize_async_save
 
