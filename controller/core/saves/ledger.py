@@ -151,6 +151,7 @@ def _carried_failed(job: JobState, report: SaveReport) -> None:
     spills.note_failed(job, report)
     if report.tier is outcomes.storing_tier(job):
         outcomes.note_shard_failed(job, report)
+    carried_writes.fall_back_to_durable(job, key)
     carried_writes.give_up(job, key)
 
 

@@ -7,8 +7,10 @@ Rules:
 1. A round restores from memory only in a world of the same size. If a rank has moved, or its node lacks something that
    it reads, the checkpoint daemons serve the staging buffers to the other nodes.
 2. After a failure that the restore may have caused, the next round reads the files. A failed restore is not charged.
-3. A write ends when it completes, fails on any rank, or is given up.
-4. The end of the job and the next resilient function wait for the carried writes.
+3. A write ends when it completes, fails on any rank, or is given up. A round that has begun to restore from its
+   staging buffers can still read them.
+4. If a local write fails before the next round begins, that round waits for the same checkpoint on the durable tier.
+5. The end of the job and the next resilient function wait for the carried writes.
 """
 
 import signal
@@ -29,7 +31,7 @@ from ...state.saves import CheckpointRecord
 from ...state.script_errors import cannot_restore
 from ...state.transfers import CarriedWrite, ShardProgress, Write, WriteKey
 from .. import retention
-from ..resume import locations
+from ..resume import locations, restores
 from ..tracking import cancellation, outcomes, progress
 from . import writes
 
@@ -109,9 +111,24 @@ def give_up(job: JobState, key: WriteKey, why: str | None = None) -> None:
         if tier is outcomes.storing_tier(job) and _has_trained_beyond(job, save):
             outcomes.note_failed(job, save, why)
     retention.drop(job, job.saves.records[save], tier)
-    # A cancellation applies to both tiers, and the write to the other one may still be wanted.
-    if save not in job.saves.carried_saves:
+    # A cancellation applies to both tiers, and also ends the reads from memory.
+    if save not in job.saves.carried_saves and save != restores.held_save(job):
         cancellation.cancel(job, save)
+
+
+def fall_back_to_durable(job: JobState, failed: WriteKey) -> None:
+    """Carry the durable write that the job has meant to do without, before the `failed` local one is given up."""
+    save, tier = failed
+    durable = (save, Tier.DURABLE)
+    record = job.saves.records[save]
+    if tier is Tier.DURABLE or record.durable.is_carried or record.local.quarantined:
+        return
+    if save != max(job.saves.carried_saves) or durable not in job.round.transfers.writes:
+        return
+    if writes.can_complete(job, durable):
+        begin(job, record, Tier.DURABLE, job.saves.carried[failed].worth_s)
+        # Its commit must precede the next round, in which the framework reads its directory.
+        job.saves.carried[durable].is_readable = False
 
 
 def _has_trained_beyond(job: JobState, save: SaveId) -> bool:

@@ -162,7 +162,7 @@ def of_carried_write(job: JobState, key: WriteKey, older: Sequence[WriteKey]) ->
     _, tier = key
     whole_s = speeds.write_s(job, tier) or 0.0
     shards = carried[key].write.shards.values()
-    cost_s = max(((shard.projected_s or whole_s) - shard.write_s for shard in shards), default=0.0)
+    cost_s = max((speeds.shard_rest_s(shard, whole_s) for shard in shards), default=0.0)
     worth_s = sum(carried[included].worth_s for included in (key, *older))
     return Tradeoff(cost_s, max(worth_s, ALWAYS_PAYS_S))
 

@@ -237,15 +237,20 @@ def holds_failed_round(job: JobState) -> bool:
 
 
 def _carry_all(job: JobState) -> bool:
-    """Carry the writes that can complete into the next round, either all or none. Return whether they are carried."""
+    """Carry the writes that can complete into the next round, unless the job must wait for one of them.
+
+    Return whether they are carried.
+    """
     candidates = costs.of_unfinished_writes(job)
     newest = max((save for save, _ in candidates), default=None)
     if costs.must_finish_writes(job, [tier for save, tier in candidates if save == newest]):
         return False
-    if not candidates or not all(writes.can_be_carried(job, key) for key in candidates):
+    carriable = [key for key in candidates if writes.can_be_carried(job, key)]
+    # A write that is worth no wait is given up in any case, so it does not keep the others from being carried.
+    if not carriable or any(candidates[key].worth_s for key in candidates if key not in carriable):
         return False
-    for (save, tier), tradeoff in candidates.items():
-        ledger.carry(job, save, tier, tradeoff.worth_s)
+    for save, tier in carriable:
+        ledger.carry(job, save, tier, candidates[save, tier].worth_s)
     return True
 
 

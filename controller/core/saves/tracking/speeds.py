@@ -7,10 +7,12 @@ from math import inf
 
 from .....protocol.checkpoints import SaveReport, Tier
 from ...state.job_state import JobState
-from ...state.transfers import Write, WriteKey
+from ...state.transfers import ShardProgress, Write, WriteKey
 
 SAMPLES = 3
 """The number of checkpoints that an estimate is based on. Shared storage changes its speed within hours."""
+EARLY_S = 10.0
+"""A shard's rate is no evidence of a slow write for this long. Its first bytes compete with the end of the round."""
 
 
 def note_written(job: JobState, tier: Tier, seconds: float) -> None:
@@ -43,7 +45,8 @@ def write_s(job: JobState, tier: Tier) -> float | None:
     if samples := sorted(job.speeds.write_s[tier]):
         return samples[(len(samples) - 1) // 2]
     writes = (write for (_, on), write in job.round.transfers.writes.items() if on is tier)
-    return max((seconds for write in writes if (seconds := projected_s(write)) is not None), default=None)
+    shards = (shard for write in writes for shard in write.shards.values() if shard.write_s >= EARLY_S)
+    return max((seconds for shard in shards if (seconds := shard.projected_s) is not None), default=None)
 
 
 def projected_s(write: Write) -> float | None:
@@ -62,8 +65,16 @@ def rest_s(job: JobState, key: WriteKey, *, alone: bool = False) -> float | None
         is_ahead = other < save and not alone
         if on is tier and (other == save or is_ahead):
             for rank, shard in write.shards.items():
-                by_rank[rank] = by_rank.get(rank, 0.0) + max((shard.projected_s or whole_s) - shard.write_s, 0.0)
+                by_rank[rank] = by_rank.get(rank, 0.0) + shard_rest_s(shard, whole_s)
     return max(by_rank.values(), default=0.0)
+
+
+def shard_rest_s(shard: ShardProgress, usual_s: float) -> float:
+    """Return how long a shard still needs. usual_s: the duration of a whole write on its tier."""
+    whole_s = shard.projected_s or usual_s
+    if shard.write_s < EARLY_S:
+        whole_s = min(whole_s, usual_s)
+    return max(whole_s - shard.write_s, 0.0)
 
 
 def work_s(job: JobState, since_step: int, step: int) -> float:

@@ -95,6 +95,27 @@ def test_the_wait_for_the_files_is_bounded(reason):
     assert (source(job), job.pruned("n0", DURABLE), job.order("n0").carried) == ((100, "files"), [150], ())
 
 
+@pytest.mark.parametrize("shard", [None, StagedShard("writer", (0, 1))], ids=["awaited", "carried"])
+@pytest.mark.parametrize("is_measured", [True, False])
+@pytest.mark.parametrize("recovers", [True, False])
+def test_an_early_report_of_slow_progress_gives_up_no_write(shard, is_measured, recovers):
+    job = staged(shard)
+    job.state.saves.failed_remote_restores = MAX_FAILED_REMOTE_RESTORES
+    if not is_measured:
+        job.state.speeds.write_s[DURABLE] = []
+    report(job, SaveEvent.PROGRESS, nbytes=1, total_bytes=100_000, write_s=0.5)
+    job.restart()
+    assert job.index == 0
+    if recovers:
+        report(job, SaveEvent.WRITTEN)
+    else:
+        while job.index == 0:
+            job.sleep(10)
+            report(job, SaveEvent.PROGRESS, nbytes=2, total_bytes=100_000, write_s=10.0)
+    job.settle()
+    assert job.resume().step == (150 if recovers else 100)
+
+
 @pytest.mark.parametrize("restarts", [1, 2])
 def test_a_write_beside_the_training_gets_all_of_its_save_timeout(restarts):
     job = staged(respawn=True)

@@ -3,10 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
+from perdure.controller.core.saves.resume import resumable
 from perdure.controller.core.saves.tracking import outcomes
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.checkpoints import SaveEvent, StagedShard
+from perdure.protocol.checkpoints import SaveEvent, ShardFailure, StagedShard
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.messages.controller_agent import Phase
 from perdure.protocol.reports.node_health import HealthFinding, Problem
@@ -162,45 +163,114 @@ def test_a_stop_that_runs_out_of_time_writes_it_unless_the_last_step_is_stored(p
         assert (job.phase, len(job.logged("checkpoint"))) == (JobPhase.STOPPING, 2)
 
 
-@pytest.mark.parametrize(
-    ("situation", "waits_for_save"),
-    [
-        ("a failed process", False),
-        ("a failed GPU", False),
-        ("no spare", True),
-        ("a stop", True),
-        ("no shard copies", True),
-        ("a failed local write", True),
-    ],
-)
-def test_a_frameworks_restart_waits_for_save_only_if_the_local_tier_is_not_enough(situation, waits_for_save):
+# ---- a framework's job with a replicated local tier -------------------------------------------------------------
+
+
+def report_local(job, event, ranks=(0, 1), **fields):
+    save = job.save(110, 0)
+    for rank in ranks:
+        node = job.nodes[f"n{rank}"]
+        job.report_saves(f"n{rank}", job.save_report(save, event, LOCAL, rank, node, is_standby=True, **fields))
+
+
+def copy_shards(job, save):
+    for agent, node in job.nodes.items():
+        for order in job.orders(agent).replicate:
+            job.report_saves(agent, job.save_report(save, SaveEvent.WRITTEN, LOCAL, order.place.rank, node))
+
+
+def writing_to_both_tiers(situation="a failed process"):
+    """Return a failed round with step 105 on the local tier. Its ranks have begun to write step 110 to both tiers."""
     tiers = {"save": "/save", "trainer_save_dir": "/save", "non_persistent_local_ckpt_dir": "/local", "replication": 1}
-    settings = replace(RANK, granularity="node", active_world_size=2, min_world_size=2, **tiers)
-    job = SavingHarness((1, 1) if situation == "no spare" else (1, 1, 1), settings).open()
+    settings = replace(RANK, granularity="node", active_world_size=2, min_world_size=2, respawn=True, **tiers)
+    has_spare = situation not in ("no spare", "only a new process")
+    job = SavingHarness((1, 1, 1) if has_spare else (1, 1), settings).open()
     job.published(100)
     job.do(StandbyCost(0, 0.1, 1.0))
     copied = job.written(105, LOCAL)
     if situation != "no shard copies":
-        for agent, node in job.nodes.items():
-            for order in job.orders(agent).replicate:
-                job.report_saves(agent, job.save_report(copied, SaveEvent.WRITTEN, LOCAL, order.place.rank, node))
-
-    def report_local(event, **fields):
-        for rank, agent in enumerate(("n0", "n1")):
-            node = job.nodes[agent]
-            job.report_saves(agent, job.save_report(job.save(110), event, LOCAL, rank, node, is_standby=True, **fields))
-
+        copy_shards(job, copied)
     job.fault("n1/0", step=112)
     if situation in ("a failed GPU", "no spare"):
         job.checked("n1", XID)
     if situation == "a stop":
         job.stop()
     begin(job, 110)
-    report_local(SaveEvent.PROGRESS, staged=StagedShard("writer"), nbytes=0)
+    report_local(job, SaveEvent.PROGRESS, staged=StagedShard("writer"), nbytes=0)
+    return job
+
+
+def fail_local_write(job):
+    report_local(job, SaveEvent.FAILED, [1], failure=ShardFailure.REFUSED, why="ENOSPC")
+
+
+@pytest.mark.parametrize("situation", ["a failed process", "a failed GPU"])
+def test_a_frameworks_restart_carries_the_local_write_and_replicates_it(situation):
+    job = writing_to_both_tiers(situation)
     job.gate(*job.seats)
+    assert (job.phase, job.resumed, job.resume().writing) == (JobPhase.RUNNING, (110, "local"), LOCAL)
+    assert job.logged("write_wait") == []
+
+    report_local(job, SaveEvent.WRITTEN)
+    copies = [order.place.rank for agent in job.nodes for order in job.orders(agent).replicate]
+    assert (job.order("n0").carried, sorted(copies)) == ((), [0, 1])
+
+
+@pytest.mark.parametrize("situation", ["no spare", "a stop", "no shard copies", "a failed local write"])
+def test_a_frameworks_restart_waits_for_save_if_the_local_tier_is_not_enough(situation):
+    job = writing_to_both_tiers(situation)
+    if situation == "a failed local write":
+        fail_local_write(job)
+    job.gate(*job.seats)
+    if situation != "a failed local write":
+        report_local(job, SaveEvent.WRITTEN)
     assert job.phase is JobPhase.ABORTING
-    report_local(SaveEvent.FAILED if situation == "a failed local write" else SaveEvent.WRITTEN)
-    assert (job.phase is JobPhase.ABORTING) == waits_for_save
-    if not waits_for_save:
-        job.settle()
-        assert job.resumed == (110, "local")
+    report(job, 110, SaveEvent.WRITTEN)
+    assert (job.phase is JobPhase.ABORTING, len(job.logged("checkpoint"))) == (False, 2)
+
+
+def replacing_a_process():
+    """Return a job that carries the local write of step 110, and waits for a new process."""
+    job = writing_to_both_tiers("only a new process")
+    job.gate("n0/0")
+    job.gone("n1/0")
+    assert (job.phase, len(job.order("n0").carried)) == (JobPhase.PLANNING, 1)
+    return job
+
+
+def test_save_takes_the_place_of_a_carried_local_write_that_fails_before_the_next_round():
+    job = replacing_a_process()
+    fail_local_write(job)
+    job.respawn("n1/0")
+    job.settle()
+    assert (job.phase, job.order("n0").cancelled) == (JobPhase.PLANNING, ())
+    report(job, 110, SaveEvent.WRITTEN)
+    assert (job.resumed, job.logged("lost_work")) == ((110, "durable"), [])
+
+
+def test_the_replicated_checkpoint_remains_if_the_write_fails_on_both_tiers():
+    job = replacing_a_process()
+    fail_local_write(job)
+    report(job, 110, SaveEvent.FAILED, [1], why="EIO")
+    job.respawn("n1/0")
+    job.settle()
+    assert job.resumed == (105, "local")
+
+
+def test_a_stop_during_the_restart_brings_the_carried_step_to_save():
+    job = replacing_a_process()
+    job.stop()
+    report_local(job, SaveEvent.WRITTEN)
+    assert job.order("n0").phase is not Phase.END
+    report(job, 110, SaveEvent.WRITTEN)
+    assert (job.order("n0").phase, resumable.last_step(job.state)) == (Phase.END, 110)
+
+
+def test_a_round_still_restores_from_memory_after_the_carried_write_has_failed():
+    job = writing_to_both_tiers()
+    job.settle()
+    fail_local_write(job)
+    # A surviving rank would pass a cancellation to its writer process, which then refuses all readers.
+    assert (job.order("n0").held, job.order("n0").cancelled) == (job.save(110, 0), ())
+    job.restart()
+    assert job.resumed == (105, "local")
