@@ -9,6 +9,9 @@
 - `ProcessGroup.barrier`: torch guesses the GPU from the global rank, which is wrong once a hot spare has taken a rank.
 - `DistributedDataParallel.__init__`: makes the model release its process group last, to avoid a deadlock.
 
+Every rank calls that helper for every group of the job. In Megatron, that is about five calls per rank, or 44,000 with
+8,192 ranks. So a call for a group of other ranks must do nothing whose cost grows with the world.
+
 perdure's own code is excluded from `torch.compile`, which would otherwise trace it when a compiled function calls it.
 
 Each patch is applied once the trainer has imported its module, and is removed afterwards. If another package has
@@ -23,8 +26,8 @@ import re
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from types import ModuleType
 from typing import Any, cast
@@ -123,6 +126,8 @@ class TorchHooks:
         """Whether `init_process_group` has connected to the round's store, and has not created its group yet."""
         self._guards_splits = False
         """Whether the default group may use NCCL, and has the round's store, in which an abort ends a wait."""
+        self._subgroup_sizes: set[int] = set()
+        """The sizes of the NCCL groups that the ranks have begun to create since the default group."""
         self._patches = Patches()
         self._watchers = {
             COMPILER_RULES: exclude_from_compile,
@@ -168,13 +173,14 @@ class TorchHooks:
                 return original(*args, **kwargs)
             self.before_new_group()
             call = Call(original, list(args), kwargs)
-            if may_create_nccl(call):
+            is_member = _is_member(call)
+            if is_member and may_create_nccl(call):
                 self.watchdog.correct_variables()
             with timed_groups():
                 self._await_ranks(call)
-                with connections.opening():
+                with connections.opening() if may_create_gloo(call) else nullcontext():
                     made = original(*args, **kwargs)
-            if timeout_s := self.watchdog.correct_timeout(_group_in(made)):
+            if is_member and (timeout_s := self.watchdog.correct_timeout(_group_in(made))):
                 self._note_nccl(timeout_s)
                 self.nccl_backend = _cuda_backend_of(_group_in(made))
             return made
@@ -185,14 +191,28 @@ class TorchHooks:
         """Wait for the other ranks if `_new_process_group_helper` may connect NCCL, and needs all ranks for that."""
         distributed: Any = sys.modules["torch.distributed"]
         may_use_nccl = may_create_nccl(helper)
-        is_subgroup = bool(helper.get(2, "global_ranks_in_group"))
-        if not is_subgroup:
+        subgroup: Sequence[int] = helper.get(2, "global_ranks_in_group")
+        if not subgroup:
+            self._subgroup_sizes.clear()
             self._guards_splits = self._has_connected and may_use_nccl
             self._has_connected = False
             if self._guards_splits:
                 await_ranks(helper.get(4, "store"), helper.get(0, "group_size"))
         elif may_use_nccl and not getattr(helper.get(6, "backend_options"), "lazy_init", False):
-            self._await_split(distributed.group.WORLD)
+            if self._begins_series(subgroup):
+                self._await_split(distributed.group.WORLD)
+            self._subgroup_sizes.add(len(subgroup))
+
+    def _begins_series(self, subgroup: Sequence[int]) -> bool:
+        """Whether a subgroup is the first of a loop that divides the world into groups of one size.
+
+        The ranks wait for each other only before that one. A wait protects against a rank that fails in the script's
+        work since the previous split, and such a loop has none between its groups. A wait before each would take the
+        store two requests per rank and group, which is 700 million for Megatron on 8,192 ranks.
+
+        All ranks must wait equally often, so the answer depends only on torch's arguments, and not on the time.
+        """
+        return 0 in subgroup or len(subgroup) not in self._subgroup_sizes
 
     def _around_split(self, original: Callable[..., Any]) -> Callable[..., Any]:
         # For a subclass in Python, pybind11 calls the Python method again unless the calling frame has its name.
@@ -337,6 +357,23 @@ def may_create_nccl(helper: Call) -> bool:
     """Whether this call of `_new_process_group_helper` may create an NCCL backend."""
     backend = str(helper.get(3, "backend"))
     return sys.modules["torch.distributed"].is_nccl_available() and ("nccl" in backend or backend == "undefined")
+
+
+def may_create_gloo(helper: Call) -> bool:
+    """Whether this call of `_new_process_group_helper` may open gloo's sockets in this process.
+
+    The search for them reads all descriptors, and rank 0 has one for each rank, because it serves the store.
+    """
+    if not _is_member(helper):
+        return False
+    distributed = sys.modules["torch.distributed"]
+    is_debugged = distributed.get_debug_level() == distributed.DebugLevel.DETAIL  # torch then checks NCCL through gloo
+    return is_debugged or helper.get(3, "backend") != "nccl"
+
+
+def _is_member(helper: Call) -> bool:
+    """Whether this rank belongs to the group that a call of `_new_process_group_helper` creates."""
+    return helper.get(1, "group_rank") is not None
 
 
 def _wait_until_served(host: str, port: int, deadline: float) -> None:

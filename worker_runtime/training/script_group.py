@@ -16,7 +16,7 @@ from typing import Any
 from ...protocol.messages.log_line import LogLine
 from ...protocol.patching.patches import PERMANENT, Call
 from ..collectives.gloo import GlooConnections
-from ..collectives.hooks import HELPER, STORE, may_create_nccl
+from ..collectives.hooks import HELPER, STORE, may_create_gloo, may_create_nccl
 from ..collectives.nccl_watchdog import NcclWatchdog
 from ..rank.link.supervision import NotSupervised, supervision
 from ..rank.process_hooks import current_round
@@ -97,8 +97,11 @@ def _create_group(original: Callable[..., Any], /, *args: Any, **kwargs: Any) ->
         return original(*args, **kwargs)
     if isinstance(timeout := kwargs.get("timeout"), timedelta):
         ScriptGroup.timeout_s = max(ScriptGroup.timeout_s, timeout.total_seconds())
-    if ScriptGroup.has_joined and may_create_nccl(Call(original, list(args), kwargs)):
+    call = Call(original, list(args), kwargs)
+    if ScriptGroup.has_joined and may_create_nccl(call):
         NcclWatchdog(_print_on_rank_zero).correct_variables()
+    if not may_create_gloo(call):
+        return original(*args, **kwargs)
     with GlooConnections(store_port=0, world_size=0).opening():
         return original(*args, **kwargs)
 

@@ -11,11 +11,14 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from perdure.protocol.patching.patches import Call
+from perdure.worker_runtime.collectives import gloo
 from perdure.worker_runtime.collectives.gloo import GlooConnections
-from perdure.worker_runtime.collectives.hooks import HELPER, STORE, TorchHooks
+from perdure.worker_runtime.collectives.hooks import HELPER, STORE, TorchHooks, may_create_gloo
 from perdure.worker_runtime.collectives.store import Port, host_store
 from perdure.worker_runtime.shared.stderr import print_line
 
@@ -196,3 +199,60 @@ def test_the_ranks_meet_before_a_split_without_the_method_that_torch_2_8_lacks(m
         assert torch.distributed.distributed_c10d._get_default_store().check(["perdure/arrived/0"])
     finally:
         torch.distributed.destroy_process_group()
+
+
+@pytest.fixture
+def in_round():
+    """The patches in a round of rank 0 of 64, whose other ranks are torch's fake backend."""
+    importlib.import_module("torch.testing._internal.distributed.fake_pg")
+
+    hooks = TorchHooks()
+    hooks.install()
+    hooks.connections = GlooConnections(1, 64)
+    torch.distributed.init_process_group("fake", store=torch.distributed.HashStore(), rank=0, world_size=64)
+    yield hooks
+    torch.distributed.destroy_process_group()
+    hooks.remove()
+
+
+def test_only_a_member_searches_for_the_sockets_of_a_new_group(in_round, monkeypatch):
+    searches = Mock(wraps=gloo._fds)
+    monkeypatch.setattr(gloo, "_fds", searches)
+    for rank in range(1, 64):
+        torch.distributed.new_group([rank], backend="gloo")
+    assert searches.call_count == 0
+    known = set(gloo._listeners)
+    torch.distributed.new_group([0], backend="gloo")
+    assert gloo._listeners > known
+
+
+@pytest.mark.parametrize(
+    ("backend", "level", "has_gloo"),
+    [("nccl", "OFF", False), ("nccl", "DETAIL", True), ("cpu:gloo,cuda:nccl", "OFF", True), ("undefined", "OFF", True)],
+)
+def test_an_nccl_group_has_gloo_sockets_only_inside_torchs_debug_wrapper(monkeypatch, backend, level, has_gloo):
+    monkeypatch.setattr(torch.distributed, "get_debug_level", lambda: getattr(torch.distributed.DebugLevel, level))
+    assert may_create_gloo(Call(print, [2, 0, [0, 1], backend], {})) is has_gloo
+
+
+def test_the_ranks_meet_once_before_each_series_of_splits(in_round, monkeypatch):
+    meetings = Mock()
+    monkeypatch.setattr(in_round, "_await_split", meetings)
+    monkeypatch.setattr(f"{TorchHooks.__module__}.may_create_nccl", lambda call: True)
+
+    def meetings_before(groups):
+        meetings.reset_mock()
+        for ranks in groups:
+            torch.distributed.new_group(ranks)
+        return meetings.call_count
+
+    nodes = [list(range(first, first + 8)) for first in range(0, 64, 8)]
+    assert meetings_before(nodes) == 1
+    assert meetings_before(nodes) == 1
+    # As in Megatron, each pipeline is followed by the group of its embeddings.
+    pipelines = [list(range(first, 64, 16)) for first in range(16)]
+    assert meetings_before(group for ranks in pipelines for group in (ranks, [ranks[0], ranks[-1]])) == 2
+    assert meetings_before([[61, 62, 63]]) == 1
+    torch.distributed.destroy_process_group()
+    torch.distributed.init_process_group("fake", store=torch.distributed.HashStore(), rank=0, world_size=64)
+    assert meetings_before([[61, 62, 63]]) == 1, "a new process of the next round would wait"
