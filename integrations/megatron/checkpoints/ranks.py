@@ -32,6 +32,7 @@ def from_rank_zero(function: Callable[[], _T]) -> _T:
 
 
 def gathered(value: _T, group: object = None) -> list[_T]:
+    """Return each rank's `value`. torch waits for the GPU three times per rank, which takes long in a large world."""
     values = [value] * int(distributed.get_world_size(group))
     distributed.all_gather_object(values, value, group=group)
     return values
@@ -39,7 +40,23 @@ def gathered(value: _T, group: object = None) -> list[_T]:
 
 def first_of_any_rank(reason: str | None) -> str | None:
     """Return the lowest rank's `reason`, or None if no rank has one. This is a collective call."""
-    for reported in gathered(reason):
-        if reported:
-            return reported
-    return None
+    world_size = distributed.get_world_size()
+    first = _lowest(distributed.get_rank() if reason else world_size)
+    if first == world_size:
+        return None
+    result = [reason]
+    distributed.broadcast_object_list(result, src=first)
+    return result[0]
+
+
+def on_any_rank(condition: bool) -> bool:
+    """Return whether `condition` is true on some rank. This is a collective call."""
+    return _lowest(int(not condition)) == 0
+
+
+def _lowest(number: int) -> int:
+    """Return the minimum of all ranks' numbers."""
+    is_on_gpu = torch.cuda.is_available() and distributed.get_backend() != "gloo"
+    tensor = torch.tensor(number, device="cuda" if is_on_gpu else "cpu")
+    distributed.all_reduce(tensor, op=distributed.ReduceOp.MIN)
+    return int(tensor)

@@ -45,7 +45,7 @@ from .divergence import store_divergence, without_last_good
 from .framework import Framework
 from .option import uncovered_field
 from .origin import Origin, ResumeCandidate
-from .ranks import distributed, first_of_any_rank, from_rank_zero, gathered
+from .ranks import distributed, first_of_any_rank, from_rank_zero, on_any_rank
 from .saves import MegatronSaves
 from .search import unloadable_steps
 from .standbys import MegatronStandbys
@@ -277,7 +277,7 @@ class PerdureWriter:
 
     def _check(self, source: MegatronState) -> str | None:
         """Once the optimizer has its state, return why any rank cannot save. This is a collective call."""
-        self._is_checked = any(gathered(source.has_optimizer_state()))
+        self._is_checked = on_any_rank(source.has_optimizer_state())
         why = None
         try:
             source.check_extra_state()
