@@ -1,7 +1,7 @@
 """Fault injection for checkpoints and the journal: kills processes at chosen file operations, or slows down disks.
 
 Every Python process of a job imports this module if its directory is in PYTHONPATH. It acts only if FAULTS_KILLS,
-FAULTS_SLOW, FAULTS_LATE_WRITER, FAULTS_ECHO, FAULTS_SUSPEND or FAULTS_SYNCED is set.
+FAULTS_SLOW, FAULTS_HELD, FAULTS_LATE_WRITER, FAULTS_ECHO, FAULTS_SUSPEND or FAULTS_SYNCED is set.
 
 FAULTS_KILLS names a JSON file with a list of kills, which happen in order, once each. A kill happens just before the
 first matching file operation of the named program, provided that a checkpoint has been committed since the previous
@@ -11,10 +11,13 @@ flag.
 FAULTS_SLOW is a list with one pair per rank: the time to write the first shard, and each later shard. Times are in
 training steps, not seconds. The trainer reports its progress with the flags `at-<rank>-<step>`.
 
+FAULTS_HELD is a step. Its writes wait for the flag `release`, and then fail if the flag `full` is set.
+
 FAULTS_LATE_WRITER holds each writer process before its imports, until the flag `writer-<generation>` is set.
 """
 
 import contextlib
+import errno
 import json
 import os
 import re
@@ -155,6 +158,19 @@ def slow_down(disks: list[list[int]], folder: str) -> None:
             sys.addaudithook(SlowDisk(f"{folder}/said", rank, first, further).hook)
 
 
+def hold_writes_of(step: int, folder: str) -> None:
+    def hook(event: str, arguments: tuple[Any, ...]) -> None:
+        found = re.search(r"/iter_(\d+)[^/]*/\.__\d+_0\.", str(arguments[0])) if event == "open" else None
+        if found is None or int(found[1]) != step:
+            return
+        while not os.path.exists(f"{folder}/said-release"):
+            time.sleep(0.01)
+        if os.path.exists(f"{folder}/said-full"):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    sys.addaudithook(hook)
+
+
 def echo_while_syncing(folder: str) -> None:
     """Once the flag `echo` is set, send the controller SIGTERM at its next journal sync and slow that sync down."""
     sync = os.fdatasync
@@ -203,6 +219,8 @@ if "FAULTS_SUSPEND" in os.environ and "controller" in sys.orig_argv:
     suspend_while_working(os.environ["FAULTS_FOLDER"])
 if "FAULTS_LATE_WRITER" in os.environ and "checkpoint_io.writer" in " ".join(sys.orig_argv):
     wait_for_flag(f"writer-{os.environ['PERDURE_GENERATION']}")
+if "FAULTS_HELD" in os.environ and "checkpoint_io.writer" in " ".join(sys.orig_argv):
+    hold_writes_of(int(os.environ["FAULTS_HELD"]), os.environ["FAULTS_FOLDER"])
 if "FAULTS_SLOW" in os.environ:
     slow_down(json.loads(os.environ["FAULTS_SLOW"]), os.environ["FAULTS_FOLDER"])
 if "FAULTS_KILLS" in os.environ:
