@@ -2,6 +2,7 @@
 
 Each system trains on two nodes with stub GPUs, and has a spare node. README.md describes the method and its limits.
 The results are stored after each fault. A run replaces the rows that it measures, and prints all stored rows.
+After an interruption, the same command with `--missing` measures only the rows that are not complete.
 `--quick` has one early fault of each kind, and does not measure a healthy step.
 """
 
@@ -20,6 +21,7 @@ from bridge_faults_accounting import (
     QUICK_ROUND,
     RANKS,
     ROUNDS,
+    Fault,
     Row,
     account,
     first_new_steps,
@@ -27,19 +29,30 @@ from bridge_faults_accounting import (
     planned_faults,
 )
 from bridge_faults_cluster import ROOT, Cluster, check_requirements
-from bridge_faults_systems import NODES, NVRX_ROWS, REFERENCE, SYSTEMS, Launch
+from bridge_faults_systems import LOST_NODE_FILE, NODES, REFERENCE, SYSTEMS, Launch
 from bridge_faults_table import LEGEND, aims, table
 from fault_mix import keep_logs
 from goodput_results import store
 from goodput_tables import markdown
 from harness import PEERS, BenchmarkFailed, Event, Job
-from peer_packages import HTTPX, NVRX
+from peer_packages import NVRX
 
 SCRIPT = str(PEERS / "bridge_pretrain.py")
 
 
 class OutOfTime(Exception):
     """A system has used up its minutes."""
+
+
+def plan_of(options: argparse.Namespace) -> list[Fault]:
+    rounds = [QUICK_ROUND] if options.quick else ROUNDS[: options.rounds]
+    return [fault for fault in planned_faults(rounds) if fault.kind in options.kinds]
+
+
+def conditions_of(options: argparse.Namespace) -> Row:
+    """Return the options that affect a row, as they are stored with it."""
+    plan = [list(fault) for fault in plan_of(options)]
+    return {"plan": plan, "hang_timeout_s": options.hang_timeout, "notice_s": options.notice}
 
 
 class Driver:
@@ -56,11 +69,12 @@ class Driver:
         self._cluster = cluster
         self._options = options
         self._hold = job.folder / "hold"
+        self._lost_node = job.folder / LOST_NODE_FILE
         self._deadline = time.monotonic() + 60 * options.minutes
         self._failed: list[int] = []
         self._port = 0
-        rounds = [QUICK_ROUND] if options.quick else ROUNDS[: options.rounds]
-        plan = [fault for fault in planned_faults(rounds) if fault.kind in options.kinds]
+        self._is_complete = False
+        plan = plan_of(options)
         self._faults = [] if name == REFERENCE else plan
         self._checked_steps = first_new_steps(plan) if name == REFERENCE else []
 
@@ -81,9 +95,11 @@ class Driver:
         if self._checked_steps:
             self._release()
             self._wait_for("last step", lambda: len(self._job.events("digest", step=self._checked_steps[-1])) == RANKS)
+        self._is_complete = True
 
     def row(self) -> Row:
-        return account(self._job.events(), self._failed) | {"hang_timeout_s": self._options.hang_timeout}
+        figures = account(self._job.events(), self._failed)
+        return figures | conditions_of(self._options) | {"is_complete": self._is_complete}
 
     def _wait_for(self, what: str, condition: Callable[[], bool]) -> None:
         """Wait for as long as the job finishes steps."""
@@ -106,18 +122,15 @@ class Driver:
         """End all processes, and start the job on its remaining nodes and on new ones in place of lost ones."""
         self._job.kill_all()
         self._hold.touch()
+        self._lost_node.unlink(missing_ok=True)
         while len(self._cluster.nodes) < NODES:
             self._cluster.add_node()
         began = time.monotonic()
         self._port = harness.free_port()
-        first_nodes = NODES if self._system.needs_spare_to_start else RANKS
         self._start_coordinator()
-        for index in range(1, first_nodes):
+        for index in range(1, NODES):
             self._start_node(index)
         self._wait_for_new_step(began)
-        if self._faults and self._system.keeps_spare_waiting:
-            for index in range(first_nodes, NODES):
-                self._start_node(index)
 
     def _start_coordinator(self) -> None:
         began = time.time()
@@ -134,9 +147,13 @@ class Driver:
 
     def _start_node(self, index: int) -> None:
         launch = Launch(index, self._port, self._options.hang_timeout, self._options.notice)
-        blocks = self._system.blocks(launch.hang_s)
-        argument = json.dumps({"blocks": blocks, "faults": self._faults, "checked_steps": self._checked_steps})
-        arguments = [*self._system.launcher(launch), SCRIPT, argument]
+        training = {
+            "blocks": self._system.blocks(launch.hang_s),
+            "faults": self._faults,
+            "checked_steps": self._checked_steps,
+            "has_old_nvrx": self._system.needs_old_nvrx,
+        }
+        arguments = [*self._system.launcher(launch), SCRIPT, json.dumps(training)]
         self._cluster.start(self._cluster.nodes[index], arguments, self._system.environment(launch))
 
     def _release(self) -> None:
@@ -155,8 +172,7 @@ class Driver:
             return
         if fault["fault"] == "node":
             self._cluster.lose(fault["node"])
-            if not self._system.keeps_spare_waiting:
-                self._start_node(len(self._cluster.nodes) - 1)
+            self._lost_node.touch()
         self._wait_for_new_step(fault["t"])
 
 
@@ -164,10 +180,17 @@ def load(path: Path) -> dict[str, Row]:
     return json.loads(path.read_text()) if path.exists() else {}
 
 
+def missing_rows(options: argparse.Namespace) -> list[str]:
+    """Return the chosen systems that have no complete row with the same conditions."""
+    results = load(options.results)
+    wanted = conditions_of(options) | {"is_complete": True}
+    return [name for name in options.systems if not wanted.items() <= results.get(name, {}).items()]
+
+
 def measure(name: str, options: argparse.Namespace) -> bool:
     """Run one system's job and store its row. Return whether the job has recovered from all faults."""
     with tempfile.TemporaryDirectory(dir="/dev/shm") as memory, Job() as job, contextlib.chdir(job.folder):
-        cluster = Cluster(job, Path(memory), is_in_process=SYSTEMS[name].is_in_process)
+        cluster = Cluster(job, Path(memory), needs_old_nvrx=SYSTEMS[name].needs_old_nvrx)
         driver = Driver(name, job, cluster, options)
 
         def store_row() -> None:
@@ -203,14 +226,15 @@ def print_results(results: dict[str, Row], options: argparse.Namespace) -> None:
 def parse_options() -> argparse.Namespace:
     parser = harness.argument_parser(__doc__)
     parser.add_argument("--systems", nargs="*", default=list(SYSTEMS), choices=SYSTEMS, help="none: only print")
+    parser.add_argument("--missing", action="store_true", help="keep the stored rows that are complete")
     parser.add_argument(
         "--rounds", type=int, default=len(ROUNDS), choices=range(1, len(ROUNDS) + 1), help="faults of each kind"
     )
     parser.add_argument("--kinds", nargs="+", default=list(KINDS), choices=KINDS, help="the kinds of fault")
     parser.add_argument("--hang-timeout", type=int, default=8, help="the seconds until every system notices a hang")
     parser.add_argument("--notice", type=int, default=15, help="the seconds from a preemption's SIGTERM to SIGKILL")
-    parser.add_argument("--patience", type=float, default=75, help="a job fails after so many seconds without a step")
-    parser.add_argument("--minutes", type=float, default=12, help="the limit for each system")
+    parser.add_argument("--patience", type=float, default=240, help="a job fails after so many seconds without a step")
+    parser.add_argument("--minutes", type=float, default=20, help="the limit for each system")
     parser.add_argument("--markdown", action="store_true", help="print the table in Markdown")
     parser.add_argument(
         "--results",
@@ -223,14 +247,15 @@ def parse_options() -> argparse.Namespace:
 
 def prepare(systems: list[str]) -> None:
     check_requirements()
-    if set(systems) & set(NVRX_ROWS):
+    if any(SYSTEMS[name].needs_old_nvrx for name in systems):
         NVRX.install()
-        HTTPX.install()
     harness.isolate_network()
 
 
 def main() -> int:
     options = parse_options()
+    if options.missing:
+        options.systems = missing_rows(options)
     if options.systems:
         prepare(options.systems)
     has_failed = False

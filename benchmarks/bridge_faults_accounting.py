@@ -17,11 +17,12 @@ HEALTHY_STEPS = range(11, 31)
 """A whole save interval before the first fault."""
 
 KINDS = {"kill": "SIGKILL", "exception": "exception", "hang": "hang", "node": "lost node", "preemption": "preemption"}
-ROUNDS = ((33, 39, 44, 52, 56), (65, 72, 77, 84, 88), (96, 103, 108, 118, 125))
+ROUNDS = ((32, 39, 44, 47, 53), (59, 62, 67, 74))
 """The step of each kind of fault in each round. On average, each kind comes in the middle of a local interval.
 
-The launch after the preemption replaces the spare that the lost node has used up. A hang comes at least five steps
-after the fault before, because perdure allows a restarted job's first steps more time.
+There is only one preemption, because its launch costs all imports again. That launch replaces the spare that the lost
+node has used up. A hang comes at least five steps after the fault before, because perdure allows a restarted job's
+first steps more time.
 """
 QUICK_ROUND = (7, 8, 13, 15, 16)
 STOPPING_STEPS = 4
@@ -37,7 +38,7 @@ class Fault(NamedTuple):
 
 
 def planned_faults(rounds: Sequence[Sequence[int]]) -> list[Fault]:
-    return [Fault(step, kind) for steps in rounds for step, kind in zip(steps, KINDS, strict=True)]
+    return [Fault(step, kind) for steps in rounds for step, kind in zip(steps, KINDS, strict=False)]
 
 
 def first_new_steps(faults: Sequence[Fault]) -> list[int]:

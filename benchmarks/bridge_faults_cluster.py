@@ -12,11 +12,14 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from harness import Job
-from peer_packages import HTTPX, NVRX, python_path
+from peer_packages import NVRX, python_path
+
+from perdure.tests.integrations.megatron.installed_bridge import installed_environment
 
 ROOT = Path(__file__).resolve().parents[1]
 PYTHON = ROOT / "build/cuda/bin/python"
 STUB = ROOT / "build/stubcuda"
+PACKAGES = ("cuda/megatron", "cuda/bridge-requirements")
 SAMPLE_S = 0.3
 BUSY_SHARE = 0.3
 """A thread is busy while it runs, or waits for a core, for more than this share of a sample."""
@@ -37,35 +40,43 @@ def check_requirements() -> None:
         sys.exit("the nodes need mount namespaces: run this benchmark as root")
     if not (PYTHON.exists() and STUB.exists()):
         sys.exit("Bridge needs build/cuda and the stub GPUs: see tests/stubcuda/README.md")
+    for name in PACKAGES:
+        if not (ROOT / "build/packages" / name).exists():
+            sys.exit(f"Bridge needs its dependencies: run tests/integrations/install.sh {name}")
 
 
-def write_libraries(folder: Path, *, is_in_process: bool) -> None:
-    """Fill a directory that counts as installed libraries, like the packages that Bridge's stand-ins replace."""
-    folder.mkdir()
-    shutil.copy(ROOT / "tests/integrations/megatron/bridge_imports.py", folder / "bridge_stand_ins.py")
-    if is_in_process:
-        for path in NVRX.directory.glob("nvidia_resiliency_ext*"):  # its dependencies there are for another Python
-            (folder / path.name).symlink_to(path)
+def link_old_nvrx(folder: Path) -> None:
+    """Link NVRx 0.7.0 into `folder` without its dependencies, which are for another Python."""
+    for path in NVRX.directory.glob("nvidia_resiliency_ext*"):
+        (folder / path.name).symlink_to(path)
+
+
+class StubMachine:
+    """The machine for which `installed_environment` builds a job's variables."""
+
+    def environment(self, *paths: Path) -> dict[str, str]:
+        return {"PYTHONPATH": python_path(ROOT / "tests/stubcuda/site", *paths)}
 
 
 class Cluster:
     """The nodes of one job. `memory` is an empty directory on tmpfs, and the job's folder is the working directory."""
 
-    def __init__(self, job: Job, memory: Path, *, is_in_process: bool) -> None:
+    def __init__(self, job: Job, memory: Path, *, needs_old_nvrx: bool) -> None:
         self.nodes: list[str] = []
         self._job = job
         self._memory = memory
         self._booted = 0
         self._launchers: list[subprocess.Popen[bytes]] = []
         libraries = job.folder / "site-packages"
-        write_libraries(libraries, is_in_process=is_in_process)
+        libraries.mkdir()
+        if needs_old_nvrx:
+            link_old_nvrx(libraries)
         (job.folder / "gpus").mkdir()
         (memory / "gpus").mkdir()
         # These repeat tests/stubcuda/run, whose shell would get a preemption's SIGTERM in place of the launcher.
-        self._environment = {
+        self._environment = installed_environment(StubMachine(), job.folder / "cache", libraries) | {
             "LD_PRELOAD": str(STUB / "libstubcuda.so"),
             "LD_LIBRARY_PATH": str(STUB),
-            "PYTHONPATH": python_path(ROOT / "tests/stubcuda/site", libraries, HTTPX.directory),
             "TORCH_DISABLE_NATIVE_JIT": "1",
             "USE_PYTORCH_KERNEL_CACHE": "0",
             "STUBCUDA_DIR": str(job.folder / "gpus"),
@@ -88,10 +99,10 @@ class Cluster:
         self.nodes.append(node)
 
     def start(self, node: str, arguments: Sequence[str], environment: dict[str, str]) -> None:
-        """Start a launcher on `node`: `arguments` begin with its module."""
+        """Start a launcher on `node`: `arguments` are those of Python."""
         variables = [f"{name}={value}" for name, value in (self._environment | environment).items()]
         boot = ["unshare", "--mount", "sh", "-c", BOOT, "boot", str(self._memory)]
-        command = [*boot, "env", *variables, str(PYTHON), "-P", "-m", *arguments]
+        command = [*boot, "env", *variables, str(PYTHON), "-P", *arguments]
         self._launchers.append(self._job.start(command, STUBCUDA_NODE=node, PERDURE_NODE=node))
 
     def is_running(self) -> bool:

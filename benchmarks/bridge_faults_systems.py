@@ -4,9 +4,12 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from bridge_faults_accounting import LOCAL_INTERVAL, RANKS, SAVE_INTERVAL
+from harness import PEERS
 
 NODES = RANKS + 1
 LOCAL_DIRECTORY = "/dev/shm/local"
+LOST_NODE_FILE = "lost-node"
+"""Exists from the loss of a node until the next launch."""
 
 Blocks = dict[str, dict[str, object]]
 
@@ -29,23 +32,18 @@ class Launch(NamedTuple):
 class System(NamedTuple):
     """A row of the table.
 
-    launcher: returns the module that starts a node, with its options.
+    launcher: returns the arguments of the Python that starts a node.
     blocks: returns the fields of Bridge's configuration for a hang timeout.
-    needs_spare_to_start: whether training begins only once the spare has joined. Otherwise the spare starts after
-        the first step, so that it takes no CPU time from a launch and cannot get a rank by being faster.
-    keeps_spare_waiting: whether the spare's launcher runs before a node is lost.
     address_file: if any node can coordinate the job, the file that the first one writes. The others start after it.
-    is_in_process: whether the job needs the last NVRx that restarts in process.
+    needs_old_nvrx: whether the job needs the last NVRx that restarts in process.
     """
 
     title: str
     launcher: Callable[[Launch], list[str]]
     blocks: Callable[[int], Blocks]
     environment: Callable[[Launch], dict[str, str]]
-    needs_spare_to_start: bool = False
-    keeps_spare_waiting: bool = True
     address_file: str | None = None
-    is_in_process: bool = False
+    needs_old_nvrx: bool = False
 
 
 # ---- Bridge's configuration, as its resiliency guide describes it ---------------------------------------------
@@ -55,7 +53,7 @@ TUNED_SAVES = SAVES | {
     "ckpt_assume_constant_structure": True,
     "async_ckpt_cpu_priority": 0,  # with its default priority, the writer would wait for the stub's kernels
 }
-LOCAL_SAVES = TUNED_SAVES | {
+LOCAL_SAVES = {
     "non_persistent_ckpt_type": "local",
     "non_persistent_local_ckpt_dir": LOCAL_DIRECTORY,
     "non_persistent_save_interval": LOCAL_INTERVAL,
@@ -73,9 +71,18 @@ def perdure_blocks(hang_s: int) -> Blocks:
     return {"checkpoint": SAVES, "train": SAVE_AT_SIGTERM, "ft": SECTIONS}
 
 
+def equal_interval_blocks(hang_s: int) -> Blocks:
+    return perdure_blocks(hang_s) | {"checkpoint": SAVES | LOCAL_SAVES}
+
+
+def perdure_in_process_blocks(hang_s: int) -> Blocks:
+    restart = {"enabled": True, "soft_timeout": hang_s, "hard_timeout": hang_s + 30}
+    return equal_interval_blocks(hang_s) | {"inprocess_restart": restart}
+
+
 def ft_launcher_blocks(hang_s: int) -> Blocks:
     """With replication, async_save writes nothing, because NVRx cannot pickle a process group for its worker."""
-    return {"checkpoint": LOCAL_SAVES, "train": SAVE_AT_SIGTERM, "ft": SECTIONS}
+    return {"checkpoint": TUNED_SAVES | LOCAL_SAVES, "train": SAVE_AT_SIGTERM, "ft": SECTIONS}
 
 
 def in_process_blocks(hang_s: int) -> Blocks:
@@ -93,7 +100,7 @@ def in_process_blocks(hang_s: int) -> Blocks:
         "termination_grace_time": 0.1,
     }
     # Megatron Core needs NVRx 0.7.1 for async_save, and that version cannot restart in process.
-    saves = LOCAL_SAVES | REPLICATION | {"async_save": False}
+    saves = TUNED_SAVES | LOCAL_SAVES | REPLICATION | {"async_save": False}
     return {"checkpoint": saves, "train": SAVE_AT_SIGTERM, "inprocess_restart": restart}
 
 
@@ -115,7 +122,12 @@ def perdure(launch: Launch) -> list[str]:
     readme = ["--framework=megatron", "--nproc=1", f"--active-world-size={RANKS}", f"--min-world-size={RANKS}"]
     readme.append("--replication=1")
     from_slurm = ["--job=bridge", "--run-dir=run", f"--nnodes={NODES}", f"--node-rank={launch.index}"]
-    return ["perdure.bin.main", "run", *readme, *from_slurm, *section_timeouts(launch)]
+    return ["-m", "perdure.bin.main", "run", *readme, *from_slurm, *section_timeouts(launch)]
+
+
+def perdure_without_standbys(launch: Launch) -> list[str]:
+    """The ranks then copy their state exactly as often as under NVRx."""
+    return [*perdure(launch), "--standby-interval=off"]
 
 
 def elastic_options(launch: Launch, nodes: str, *settings: str) -> list[str]:
@@ -136,12 +148,16 @@ def elastic_options(launch: Launch, nodes: str, *settings: str) -> list[str]:
 def torchrun(launch: Launch) -> list[str]:
     """A node is lost after three missing heartbeats."""
     heartbeat_s = max(1, launch.hang_s // 8)
-    return ["torch.distributed.run", *elastic_options(launch, str(RANKS), f"keep_alive_interval={heartbeat_s}")]
+    options = elastic_options(launch, str(RANKS), f"keep_alive_interval={heartbeat_s}")
+    if launch.index < RANKS:
+        return ["-m", "torch.distributed.run", *options]
+    return [str(PEERS / "bridge_spare_torchrun.py"), LOST_NODE_FILE, *options]
 
 
 def ft_launcher(launch: Launch) -> list[str]:
     """The nodes beyond the minimum are hot spares."""
     return [
+        "-m",
         "nvidia_resiliency_ext.fault_tolerance.launcher",
         *elastic_options(launch, f"{RANKS}:{NODES}"),
         *section_timeouts(launch),
@@ -170,24 +186,29 @@ def in_process_environment(launch: Launch) -> dict[str, str]:
     return elastic_environment(launch) | {"TORCH_NCCL_RETHROW_CUDA_ERRORS": "0", "NCCL_NVLS_ENABLE": "0"}
 
 
-OURS = "perdure"
+AUTOMATIC = "perdure"
+EQUAL_INTERVAL = "perdure-equal"
+IN_PROCESS = "perdure-in-process"
 NVRX_ROWS = ("nvrx-in-process", "ft_launcher")
 REFERENCE = "plain"
+ENDPOINT = "run/endpoint.json"
 SYSTEMS = {
-    OURS: System(
-        "perdure, the README's line",
-        perdure,
-        perdure_blocks,
+    REFERENCE: System("no faults and no saves", torchrun, plain_blocks, elastic_environment),
+    AUTOMATIC: System("perdure, the README's line", perdure, perdure_blocks, no_environment, ENDPOINT),
+    EQUAL_INTERVAL: System(
+        "perdure, NVRx's interval", perdure_without_standbys, equal_interval_blocks, no_environment, ENDPOINT
+    ),
+    IN_PROCESS: System(
+        "perdure, NVRx's interval, in process",
+        perdure_without_standbys,
+        perdure_in_process_blocks,
         no_environment,
-        needs_spare_to_start=True,
-        address_file="run/endpoint.json",
+        ENDPOINT,
     ),
     "nvrx-in-process": System(
-        "NVRx 0.7.0, in process", ft_launcher, in_process_blocks, in_process_environment, is_in_process=True
+        "NVRx 0.7.0, in process", ft_launcher, in_process_blocks, in_process_environment, needs_old_nvrx=True
     ),
     "ft_launcher": System("NVRx 0.7.1, ft_launcher", ft_launcher, ft_launcher_blocks, elastic_environment),
-    REFERENCE: System("no faults and no saves", torchrun, plain_blocks, elastic_environment),
-    # After a fault, three agents can keep displacing each other from a rendezvous of two.
-    "torchrun": System("torchrun", torchrun, torchrun_blocks, elastic_environment, keeps_spare_waiting=False),
+    "torchrun": System("torchrun", torchrun, torchrun_blocks, elastic_environment),
 }
-"""In the order in which they run: the rows that the aims need come first."""
+"""In the order in which they run. The reference comes first, and so reads Bridge's files into the page cache."""

@@ -5,9 +5,14 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from bridge_faults_accounting import KINDS, Row, has_same_bits
-from bridge_faults_systems import NVRX_ROWS, OURS, REFERENCE, SYSTEMS
+from bridge_faults_systems import AUTOMATIC, EQUAL_INTERVAL, IN_PROCESS, NVRX_ROWS, REFERENCE, SYSTEMS
 
-WITHIN_A_JOB = ("kill", "exception", "hang", "node")
+FAULT_AIMS = (
+    *((AUTOMATIC, kind, "seconds", 1 / 3) for kind in ("kill", "node")),
+    *((IN_PROCESS, kind, "seconds", 1.0) for kind in ("exception", "hang")),
+    *((EQUAL_INTERVAL, kind, "repeated_steps", 1.0) for kind in KINDS),
+)
+"""A row of perdure, a kind of fault, a figure, and the highest ratio to the better NVRx row that is aimed at."""
 STEP_TITLES = {"before_faults_ms": "step before the faults", "between_faults_ms": "step between them"}
 BITS = {True: "equal", False: "DIFFER", None: "not compared"}
 LEGEND = "Each kind of fault has the mean seconds until a new step is finished, and the steps that each fault repeated."
@@ -35,6 +40,7 @@ def table(results: dict[str, Row]) -> list[list[str]]:
 class Aim(NamedTuple):
     """A figure of perdure, and the better of the NVRx rows' figures. The aim is a ratio of at most `limit`."""
 
+    system: str
     title: str
     ours: float
     theirs: float
@@ -48,42 +54,38 @@ class Aim(NamedTuple):
     def __str__(self) -> str:
         ratio = f"{self.ours / self.theirs:.2f}" if self.theirs else "undefined"
         figures = f"{self.ours:,.1f} against {self.theirs:,.1f} of {SYSTEMS[self.peer].title}"
-        return f"{self.title}: {figures}; ratio {ratio}, aim {self.limit:.2f}: {'met' if self.is_met else 'MISSED'}"
+        verdict = "met" if self.is_met else "MISSED"
+        return f"{SYSTEMS[self.system].title}: {self.title}: {figures}; ratio {ratio}, aim {self.limit:.2f}: {verdict}"
 
 
-def recovered(row: Row) -> dict[tuple[str, int], dict[str, Any]]:
-    return {(fault["kind"], fault["step"]): fault for fault in row["faults"] if not fault["failed"]}
+def means_of(results: dict[str, Row], names: Sequence[str], kind: str, figure: str) -> dict[str, float]:
+    """Return a figure's mean for each system that has it, over the faults from which all of those have recovered."""
+    by_step: dict[str, dict[int, float]] = {}
+    for name in results.keys() & names:
+        recovered = [fault for fault in results[name]["faults"] if fault["kind"] == kind and not fault["failed"]]
+        if recovered:
+            by_step[name] = {fault["step"]: fault[figure] for fault in recovered}
+    shared = set.intersection(*map(set, by_step.values())) if by_step else set()
+    if not shared:
+        return {}
+    return {name: statistics.fmean(values[step] for step in shared) for name, values in by_step.items()}
 
 
-def seconds_without_timeout(fault: dict[str, Any], row: Row) -> float:
-    return fault["seconds"] - (row["hang_timeout_s"] if fault["kind"] == "hang" else 0)
+def aim_of(system: str, title: str, figures: dict[str, float], limit: float = 1.0) -> Aim | None:
+    peers = [name for name in NVRX_ROWS if name in figures]
+    if system not in figures or not peers:
+        return None
+    better = min(peers, key=figures.__getitem__)
+    return Aim(system, title, figures[system], figures[better], better, limit)
 
 
 def aims(results: dict[str, Row]) -> list[Aim]:
-    """Compare perdure with the better NVRx row for each figure, on the faults from which all of them have recovered."""
-    peers = [name for name in NVRX_ROWS if name in results and recovered(results[name])]
-    if OURS not in results or not peers:
-        return []
-    faults = {name: recovered(results[name]) for name in (OURS, *peers)}
-    shared = set.intersection(*map(set, faults.values()))
-
-    def aim(title: str, figures: dict[str, float], limit: float = 1.0) -> Aim:
-        better = min(peers, key=figures.__getitem__)
-        return Aim(title, figures[OURS], figures[better], better, limit)
-
+    """Compare perdure's rows with the better NVRx row for each figure. Aims without measurements are left out."""
     found = []
-    if keys := [key for key in shared if key[0] in WITHIN_A_JOB]:
-        seconds = {
-            name: statistics.fmean(seconds_without_timeout(faults[name][key], results[name]) for key in keys)
-            for name in faults
-        }
-        found.append(aim(f"seconds per fault within a job, of {len(keys)}, without the hang's timeout", seconds, 1 / 3))
-    for kind, title in KINDS.items():
-        if keys := [key for key in shared if key[0] == kind]:
-            steps = {name: statistics.fmean(faults[name][key]["repeated_steps"] for key in keys) for name in faults}
-            found.append(aim(f"repeated steps per {title}", steps))
+    for system, kind, figure, limit in FAULT_AIMS:
+        means = means_of(results, (system, *NVRX_ROWS), kind, figure)
+        found.append(aim_of(system, f"{figure.replace('_', ' ')} per {KINDS[kind]}", means, limit))
     for key, title in STEP_TITLES.items():
-        milliseconds = {name: results[name][key] for name in faults}
-        if all(milliseconds.values()):
-            found.append(aim(f"{title}, in ms", milliseconds))
-    return found
+        milliseconds = {name: row[key] for name, row in results.items() if row[key]}
+        found.append(aim_of(EQUAL_INTERVAL, f"{title}, in ms", milliseconds))
+    return [aim for aim in found if aim is not None]

@@ -95,8 +95,6 @@ TORCHFT = Package(
     tuple(f"opentelemetry-{part}==1.39.1" for part in ("api", "sdk", "exporter-otlp-proto-http")),
 )
 LM_RESILIENCY = Package("lm-resiliency", "0.2.0")
-HTTPX = Package("httpx", "0.28.1", ("httpcore",))
-"""What the NVRx in `build/cuda` lacks for ft_launcher."""
 
 
 def python_path(*directories: Path) -> str:
@@ -105,7 +103,7 @@ def python_path(*directories: Path) -> str:
 
 
 def install_all() -> None:
-    for package in (NVRX, TORCHFT, LM_RESILIENCY, HTTPX):
+    for package in (NVRX, TORCHFT, LM_RESILIENCY):
         package.install()
         print(f"{package}: {package.directory}", file=sys.stderr)
 

@@ -1,5 +1,7 @@
 """The training of bridge_faults.py: a GPT with bf16 and dropout. The script does not know its launcher.
 
+Like Bridge's own launch scripts, it imports the installed Bridge, and reads RANK to print the configuration once.
+
 Each of two tensor-parallel ranks has half of the 29 million parameters, and so 206 MB of state. That layout and the
 tiny batches leave the stub the least to compute for so much state.
 
@@ -8,6 +10,7 @@ The only argument is a JSON object:
 blocks: the fields of Bridge's configuration by block, such as {"ft": {"enable_ft_package": true}}
 faults: pairs of a step and a kind of fault. Each happens once, in the forward pass of rank 1.
 checked_steps: further steps after which the ranks report a digest of their state
+has_old_nvrx: whether the restarts in process are those of NVRx 0.7.0, which need two repairs
 
 While the file `hold` exists, a started training reports a digest after its first new step, and then waits.
 """
@@ -22,9 +25,6 @@ import time
 import traceback
 from pathlib import Path
 
-import bridge_stand_ins  # noqa: F401
-
-# isort: split
 import torch
 from events import Events
 from megatron.bridge.models.gpt_provider import GPTModelProvider, local_layer_spec
@@ -34,6 +34,7 @@ from megatron.bridge.training.callbacks import Callback
 from megatron.bridge.training.gpt_step import forward_step
 from megatron.bridge.training.pretrain import pretrain
 from megatron.bridge.training.state import GlobalState
+from megatron.bridge.utils.common_utils import get_rank_safe
 from megatron.core.datasets.gpt_dataset import MockGPTLowLevelDataset
 
 EVENTS = Path("events.jsonl")
@@ -172,7 +173,7 @@ def repair_in_process_shutdown() -> None:
 
 def main() -> None:
     options = json.loads(sys.argv[1])
-    if "inprocess_restart" in options["blocks"]:
+    if options["has_old_nvrx"]:
         sys.excepthook = exit_at_once
         repair_in_process_shutdown()
     probe = Probe(options["faults"], options["checked_steps"])
@@ -184,4 +185,7 @@ def main() -> None:
         return result
 
     MockGPTLowLevelDataset.size = 60  # 100,000 documents take seconds to draw
-    pretrain(configuration(options["blocks"]), forward, callbacks=[probe])
+    config = configuration(options["blocks"])
+    if get_rank_safe() == 0:
+        config.print_yaml()
+    pretrain(config, forward, callbacks=[probe])

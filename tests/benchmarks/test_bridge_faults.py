@@ -29,15 +29,15 @@ def steps(numbers, *, first_t, step_s=1.0):
     return [event(first_t + index * step_s, "step", step=number) for index, number in enumerate(numbers)]
 
 
-def test_each_kind_has_three_faults_that_average_the_middle_of_a_local_interval(accounting):
+def test_the_faults_of_each_kind_average_the_middle_of_a_local_interval(accounting):
     faults = accounting.planned_faults(accounting.ROUNDS)
-    assert [fault.kind for fault in faults] == [*accounting.KINDS] * 3
+    assert [fault.kind for fault in faults] == [*accounting.KINDS, "kill", "exception", "hang", "node"]
     assert faults == sorted(faults)
     assert faults[0].step > accounting.HEALTHY_STEPS[-1]
     for kind in accounting.KINDS:
         unsaved = [(fault.step - 1) % accounting.LOCAL_INTERVAL for fault in faults if fault.kind == kind]
         assert statistics.mean(unsaved) == 2, kind
-        assert len(set(unsaved)) > 1, kind
+        assert len(set(unsaved)) == len(unsaved), kind
 
 
 def test_a_fault_loses_the_time_until_a_new_step_and_neither_it_nor_a_hold_counts_as_a_healthy_step(accounting):
@@ -88,17 +88,19 @@ RESULTS = {
     "ft_launcher": row(500, kill=(20, 1), hang=(28, 3), preemption=(40, 3)),
     "nvrx-in-process": row(600, kill=(20, 2), hang=(12, 2), preemption=(30, 0)),
     "perdure": row(550, kill=(4, 2), hang=(10, 0), node=(99, 9), preemption=(90, 0)),
+    "perdure-equal": row(540, kill=(4, 2), hang=None, preemption=(90, 0)),
+    "perdure-in-process": row(530, kill=(9, 2), hang=(13, 0)),
 }
 
 
 def test_each_aim_takes_the_better_nvrx_row_and_only_the_faults_that_all_have(benchmark):
-    found = [(aim.ours, aim.theirs, aim.peer, aim.is_met) for aim in benchmark.aims(RESULTS)]
+    found = [(aim.system, aim.ours, aim.theirs, aim.peer, aim.is_met) for aim in benchmark.aims(RESULTS)]
     assert found == [
-        (3, 12, "nvrx-in-process", True),  # without the hang's timeout, the lost node and the preemption
-        (2, 1, "ft_launcher", False),
-        (0, 2, "nvrx-in-process", True),
-        (0, 0, "nvrx-in-process", True),
-        (550, 500, "ft_launcher", False),
+        ("perdure", 4, 20, "nvrx-in-process", True),
+        ("perdure-in-process", 13, 12, "nvrx-in-process", False),
+        ("perdure-equal", 2, 1, "ft_launcher", False),
+        ("perdure-equal", 0, 0, "nvrx-in-process", True),
+        ("perdure-equal", 540, 500, "ft_launcher", False),
     ]
     assert benchmark.aims({"perdure": RESULTS["perdure"]}) == []
 
@@ -110,18 +112,32 @@ def test_stored_rows_are_printed_without_a_run_even_if_they_are_incomplete(bench
     assert benchmark.main() == 0
     printed = capsys.readouterr().out
     assert "| torchrun | 1.0 s; 0 | - | FAILED | - | - | 100 ms | - | not compared |" in printed
-    assert "ratio 0.25, aim 0.33: met" in printed
+    assert "ratio 0.20, aim 0.33: met" in printed
+
+
+@pytest.mark.parametrize(
+    ("change", "is_measured"),
+    [({}, False), ({"is_complete": False}, True), ({"hang_timeout_s": 40}, True), ({"plan": [[7, "kill"]]}, True)],
+)
+def test_an_interrupted_run_continues_with_the_missing_rows(benchmark, tmp_path, monkeypatch, change, is_measured):
+    arguments = [f"--results={tmp_path / 'results.json'}", "--missing", "--systems", "perdure", "torchrun"]
+    monkeypatch.setattr(sys, "argv", ["bridge_faults.py", *arguments])
+    options = benchmark.parse_options()
+    stored = benchmark.conditions_of(options) | {"is_complete": True} | change
+    options.results.write_text(json.dumps({"perdure": stored}))
+    assert benchmark.missing_rows(options) == ["perdure"] * is_measured + ["torchrun"]
 
 
 @pytest.mark.release
 @pytest.mark.netns
 @pytest.mark.stub
+@pytest.mark.timeout(2400)
 def test_perdure_recovers_from_each_kind_of_fault_with_the_undisturbed_bits(gpus, tmp_path):
     """The peers are left out, because their packages need the network."""
-    options = ["--quick", "--json", "--hang-timeout=20", "--notice=60", "--patience=150"]
+    options = ["--quick", "--json", "--hang-timeout=20", "--notice=60", "--patience=700", "--minutes=35"]
     options += [f"--results={tmp_path / 'results.json'}", "--systems", "perdure", "plain"]
     command = [sys.executable, BENCHMARKS / "bridge_faults.py", *options]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=850, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=2350, check=False)
     assert done.returncode == 0, done.stderr
     ours, plain = json.loads(done.stdout)["systems"].values()
     assert [fault["kind"] for fault in ours["faults"]] == ["kill", "exception", "hang", "node", "preemption"]
