@@ -256,7 +256,7 @@ def sources_of(matrix: Mapping[str, Any], layout: str, settings: str) -> dict[st
 def losses_of(job: Job, shares: Mapping[str, float], matrix: Mapping[str, Any], layout: str) -> dict[str, Loss]:
     """Return the loss under each system that can run a layout."""
     losses = {
-        "perdure, README": perdure(job, shares, sources_of(matrix, layout, "readme"), has_local_tier=False),
+        "perdure, default": perdure(job, shares, sources_of(matrix, layout, "readme"), has_local_tier=False),
         REPLICATED: perdure(job, shares, sources_of(matrix, layout, "large"), has_local_tier=True),
         "torchrun + DCP": durable_checkpoints_only(job, shares),
         NVRX: replicated_local_checkpoints(job, shares, write_s=job.local_s),

@@ -86,7 +86,7 @@ def test_the_manual_has_the_stored_matrix(model):
     assert len(rows) == len(MATRIX["columns"])
     assert all(job["same_bits"] for job in MATRIX["columns"].values())
     for layout, settings, *cells in rows:
-        sources = model.sources_of(MATRIX, layout.lower(), settings.lower())
+        sources = model.sources_of(MATRIX, layout.lower(), settings.replace("default", "readme"))
         for kinds, cell in zip(columns, cells, strict=True):
             words = {"rescue": "none", "earlier checkpoint": "checkpoint"}
             if kinds != ["node"]:
@@ -102,8 +102,8 @@ def test_the_manual_has_the_computed_minutes(minutes):
                 shown[each, system] = [*map(float, cells)]
     assert shown == {key: [*row.values()] for key, row in minutes().items()}
     other = minutes("--mix=ft-hsdp")
-    readme, large = (other["fully sharded", f"perdure, {name}"]["lost"] for name in ("README", "--replication 1"))
-    assert f"{readme} minutes, against {large}" in MANUAL
+    default, large = (other["fully sharded", f"perdure, {name}"]["lost"] for name in ("default", "--replication 1"))
+    assert f"{default} minutes, against {large}" in MANUAL
 
 
 def test_the_readme_has_the_computed_minutes(minutes):
