@@ -72,7 +72,7 @@ def perdure_blocks(hang_s: int) -> Blocks:
 
 
 def equal_interval_blocks(hang_s: int) -> Blocks:
-    return perdure_blocks(hang_s) | {"checkpoint": SAVES | LOCAL_SAVES}
+    return perdure_blocks(hang_s) | {"checkpoint": SAVES | LOCAL_SAVES | REPLICATION}
 
 
 def perdure_in_process_blocks(hang_s: int) -> Blocks:
