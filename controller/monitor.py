@@ -25,6 +25,7 @@ from ..protocol.reports.stacks import AgentStacks, RequestStacks
 from .core.job import Job
 from .core.policies.nodes.stragglers import is_severe
 from .core.policies.stops import stop_cause
+from .core.saves.ownership.framework_failures import describe_stall
 from .core.state.commands import Command, Log
 from .core.state.events import Event, SetbackFound
 from .core.state.phase import IN_THE_FUNCTION
@@ -294,6 +295,7 @@ class JobMonitor:
             stopped=tuple(nsmallest(NAMED + 1, (slot for _, slots in self._stopped.values() for slot in slots))),
             stall=job.round.stall.diagnosis if job.phase in IN_THE_FUNCTION else "",
             lingering=self._lingering.problem,
+            stalled_save=describe_stall(job),
             is_after_training=is_after_training(job),
             remarks=dict(job.training.remarks),
         )

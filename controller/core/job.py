@@ -55,7 +55,7 @@ from .policies.retries import first_vote, optional_parts, overwrite_guard, teard
 from .policies.stops import stop_deadline, stop_rescue, stopping
 from .saves import retention
 from .saves.after_fault import standbys, write_policy
-from .saves.ownership import framework, launches, training
+from .saves.ownership import framework, framework_failures, launches, training
 from .saves.resume import restores
 from .saves.risk import lost_work, risk
 from .saves.tiers import implied_tier, shard_replication
@@ -123,6 +123,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     CasesRead: stored_cases.on_read,
     RestartRestricted: script_requests.on_restriction,
     framework.FrameworkCheckpoint: framework.on_checkpoint,
+    framework_failures.FrameworkSave: framework_failures.on_save,
     framework.OwnCheckpointsDeclared: framework.on_declared,
     framework.CommandLimits: framework.on_limits,
     framework.PlannedSteps: framework.on_planned_steps,
@@ -266,6 +267,7 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         _reporting(lost_work.note_job_end, when=lambda job: not job.risk.is_passed_on),
         Rule(links.log_newcomers),
         Rule(last_work.advance),
+        Rule(framework_failures.judge_stop),
         Rule(last_work.decide_removal),
         Rule(ending.finish_when_stopped),
     ),

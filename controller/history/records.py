@@ -372,6 +372,8 @@ class LiveStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The ranks that have stayed at one line for long after the training, and those lines."""
     is_after_training: bool = False
     """The training has ended, and the rest of the script runs."""
+    stalled_save: str = ""
+    """The save of the script's framework that makes no progress."""
     stopping: str = ""
     """Why the job stops once its ranks have saved their last step."""
     remarks: dict[str, str] = {}

@@ -151,6 +151,8 @@ def _problems(
         yield "diverged", Reason("the training has diverged")
     if Topic.FAILING_GPU in live.remarks:
         yield "gpu", Reason("a GPU may fail soon")
+    if live.stalled_save:
+        yield "save", Reason(live.stalled_save, has_path=True)
     if live.disconnected_agents:
         yield "agents", Reason(f"{counted(live.disconnected_agents, 'agent')} disconnected")
     if live.stragglers:

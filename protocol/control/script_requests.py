@@ -104,6 +104,20 @@ class FrameworkCheckpoint(msgspec.Struct, frozen=True, tag="framework_checkpoint
     """The framework has begun this checkpoint in the job, and will never commit that attempt."""
 
 
+class FrameworkSave(msgspec.Struct, frozen=True, tag="framework_save"):
+    """The framework's save of `step` to `directory` is its oldest unfinished one, or has failed.
+
+    is_stalled: It has made no progress for `save_timeout`.
+    error: Why it has failed. The training continues.
+    """
+
+    step: int
+    round: int
+    directory: str
+    is_stalled: bool = False
+    error: str | None = None
+
+
 class PlannedSteps(msgspec.Struct, frozen=True, tag="planned_steps"):
     """The training of `round` is planned to end at `last_step`."""
 

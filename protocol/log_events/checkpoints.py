@@ -103,9 +103,21 @@ class DaemonEvent(LogEvent, tag="depot", frozen=True):
     shown_as = "storage"
 
 
+class SaveStalledEvent(LogEvent, tag="save_stalled", frozen=True, kw_only=True):
+    """A checkpoint that Megatron writes by itself has made no progress for `save_timeout`. The save goes on.
+
+    Action: Check the health of the checkpoint directory's file system. Later checkpoints wait for this one.
+    """
+
+    shown_as = "storage"
+
+    step: int
+    """The step of the checkpoint."""
+
+
 class SaveFailedEvent(LogEvent, tag="save_failed", frozen=True, kw_only=True):
-    """A rank could not write its shard of a checkpoint, or has skipped the checkpoint. The console shows a skipped
-    checkpoint as `SKIPPED`.
+    """A rank could not write its shard of a checkpoint or has skipped the checkpoint, or a save of Megatron has failed.
+    The console shows a skipped checkpoint as `SKIPPED`.
 
     Action: After a failure, check the space and health of the checkpoint directory's file system. If checkpoints are
     often skipped, save less often, or set `on_busy=wait`.

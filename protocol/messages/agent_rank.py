@@ -12,6 +12,7 @@ from ..control.rank_orders import RankOrders, StepAnswer
 from ..control.script_requests import (
     CommandLimits,
     FrameworkCheckpoint,
+    FrameworkSave,
     InexactResumes,
     OwnCheckpointsDeclared,
     PlannedSteps,
@@ -428,6 +429,7 @@ FromRank = (
     | ScriptSettings
     | RestartRequest
     | FrameworkCheckpoint
+    | FrameworkSave
     | OwnCheckpointsDeclared
     | CommandLimits
     | PlannedSteps

@@ -35,6 +35,7 @@ from ..control.rank_orders import RankOrders, StepAnswer
 from ..control.script_requests import (
     CommandLimits,
     FrameworkCheckpoint,
+    FrameworkSave,
     InexactResumes,
     OwnCheckpointsDeclared,
     PlannedSteps,
@@ -604,6 +605,7 @@ Notice = (
     | LossReport
     | LoadedCode
     | FrameworkCheckpoint
+    | FrameworkSave
     | OwnCheckpointsDeclared
     | CommandLimits
     | PlannedSteps

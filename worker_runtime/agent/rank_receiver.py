@@ -11,6 +11,7 @@ from ...protocol.control.chaos import StepFaultReport
 from ...protocol.control.script_requests import (
     CommandLimits,
     FrameworkCheckpoint,
+    FrameworkSave,
     InexactResumes,
     OwnCheckpointsDeclared,
     PlannedSteps,
@@ -127,6 +128,7 @@ class RankReceiver:
                 | RestartRequest()
                 | ScriptSettings()
                 | FrameworkCheckpoint()
+                | FrameworkSave()
                 | OwnCheckpointsDeclared()
                 | CommandLimits()
                 | PlannedSteps()

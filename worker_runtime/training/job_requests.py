@@ -15,6 +15,7 @@ from ...protocol.control.script_requests import (
     MARKS,
     CommandLimits,
     FrameworkCheckpoint,
+    FrameworkSave,
     InexactResumes,
     OwnCheckpointsDeclared,
     PlannedSteps,
@@ -38,6 +39,7 @@ _Request = (
     ScriptSettings
     | RestartRequest
     | FrameworkCheckpoint
+    | FrameworkSave
     | OwnCheckpointsDeclared
     | CommandLimits
     | PlannedSteps
@@ -167,6 +169,17 @@ def report_added_checkpoint(step: int, path: str, *, seconds: float, nbytes: int
 def report_unfinished_checkpoint(step: int) -> None:
     """Report that a fault has interrupted the framework's save of `step`, so that the job counts it as missing."""
     _send_if_supervised(FrameworkCheckpoint(step, _round(), is_unfinished=True))
+
+
+def report_pending_save(step: int, directory: str, *, is_stalled: bool = False) -> None:
+    """Report the framework's oldest unfinished save, so that the job can name it."""
+    _send_if_supervised(FrameworkSave(step, _round(), shortened(directory, USER_TEXT_LIMIT), is_stalled))
+
+
+def report_failed_save(step: int, directory: str, why: str) -> None:
+    """Report that the framework could not store `step`, and that the training continues."""
+    why = shortened(clean(why), USER_TEXT_LIMIT)
+    _send_if_supervised(FrameworkSave(step, _round(), shortened(directory, USER_TEXT_LIMIT), error=why))
 
 
 def report_last_step(step: int) -> None:

@@ -18,6 +18,7 @@ from ....protocol.names import NO_ROUND
 from ....protocol.reports.checked_step import PEER_REJECTED, REJECTED
 from ....protocol.reports.debugger import DebuggerState
 from ....protocol.reports.reuse import Reuse
+from ..saves.ownership import framework_failures
 from ..state import wording
 from ..state.blame import HANGS, is_bare_death, is_told_later
 from ..state.events import Reported
@@ -428,6 +429,7 @@ def _add_report(
     rank = round.rank_of[record]
     if record.state.before_restore:
         fault = replace(fault, before_restore=True)
+    fault = framework_failures.with_pending_save(job, fault)
     if not round.faults.add(fault, rank, job.now, answered=answered) or job.phase in ENDING:
         return
     job.log(

@@ -36,6 +36,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     first_errors: the signatures of recent errors, each with the step that was restored before its first occurrence.
     exclusions: the exclusions of nodes that no progress has confirmed yet.
     was_killed: srun has killed the attempt, so it could not check `retries` against the limit.
+    unstored_stops: how many stops in a row have stored nothing in `save`, because the framework's writes have failed.
     """
 
     retries: int = 0
@@ -52,6 +53,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     first_errors: tuple[tuple[str, int | None], ...] = ()
     exclusions: tuple[Exclusion, ...] = ()
     was_killed: bool = False
+    unstored_stops: int = 0
 
 
 class Retries:
@@ -63,6 +65,9 @@ class Retries:
         self._worked_long = False
         self._is_asked_for = False
         self._first_errors: dict[str, int | None] = {}
+        self._unstored_stops = 0
+        self.has_judged_stop = False
+        """See `saves/ownership/framework_failures.py`."""
         self.exclusions: list[Exclusion] = []
         """See `AttemptCarryover.exclusions`."""
         self.avoided_nodes: set[str] = set()
@@ -74,6 +79,7 @@ class Retries:
         self._failed_at = past.failed_at
         self._first_errors = dict(past.first_errors)
         self.exclusions = list(past.exclusions)
+        self._unstored_stops = past.unstored_stops
 
     def note_error(self, signature: str, restored: int | None) -> None:
         """Record an error of a rank that had restored the step `restored`, unless it has occurred before."""
@@ -118,6 +124,21 @@ class Retries:
         of = f" of {limit}" if limit is not None else ""
         return True, f"; requesting a requeue: retry {row + 1}{of} (num_job_retries_on_failure)"
 
+    def note_stored(self) -> None:
+        """Record that this attempt has stored a checkpoint in `save`."""
+        self._unstored_stops = 0
+
+    def count_unstored_stop(self, limit: int | None) -> tuple[bool, str]:
+        """Like `ask`, for a stop of an attempt that could store nothing. Steps without a checkpoint are no progress."""
+        row = self._unstored_stops
+        if limit is not None and row >= limit:
+            why = f"{counted(row + 1, 'attempt')} in a row stored nothing (num_job_retries_on_failure={limit})"
+            self._unstored_stops = 0
+            return False, f"; not requeuing: {why}"
+        self._unstored_stops += 1
+        of = f" of {limit}" if limit is not None else ""
+        return True, f"; this attempt has stored nothing: retry {row + 1}{of} (num_job_retries_on_failure)"
+
     def judge_killed_attempt(self, limit: int | None) -> tuple[bool, str] | None:
         """Return whether this attempt may train after srun has killed the previous one, and why. None if it has not."""
         if not self._past.was_killed:
@@ -146,6 +167,7 @@ class Retries:
             carried_restarts=carried,
             first_errors=tuple(self._first_errors.items()),
             exclusions=tuple(exclusion for exclusion in self.exclusions if reached <= exclusion.reached),
+            unstored_stops=self._unstored_stops,
         )
 
     def _row(self, reached: tuple[int, int]) -> int:

@@ -5,7 +5,13 @@ import math
 import msgspec
 
 from ....protocol.config.knobs import Value
-from ....protocol.control.script_requests import CommandLimits, InexactResumes, PlannedSteps, TrainingPhase
+from ....protocol.control.script_requests import (
+    CommandLimits,
+    FrameworkSave,
+    InexactResumes,
+    PlannedSteps,
+    TrainingPhase,
+)
 from ....protocol.reports.observation import TrainingSpan
 from ....protocol.settings import Settings
 from .roster import SlotRecord
@@ -49,6 +55,8 @@ class ScriptState(msgspec.Struct):
     """The index of the resilient function that `framework_step` belongs to."""
     framework_size: int = 0
     """The world size of the latest round in which the framework has committed a checkpoint, or 0."""
+    pending_save: FrameworkSave | None = None
+    """The framework's oldest unfinished save."""
     own_saves_round: int = -1
     """The latest round whose trainer has declared that it saves by itself at a stop."""
     limits: CommandLimits = msgspec.field(default_factory=CommandLimits)

@@ -23,6 +23,8 @@ class SaveOutcomes(msgspec.Struct):
     """The newest checkpoint that `on_busy=skip` has left out."""
     drop_in_errors: dict[int, str] = {}
     """Why a process group's latest save by a drop-in function has failed, by the group's first rank."""
+    framework_error: str = ""
+    """Why the framework's latest save has failed. perdure's own checkpoints do not replace that one."""
     required: RoundAndStep = NO_SAVE
     """The checkpoint of `last=True` or of a stop."""
     is_attempted: bool = False
@@ -37,7 +39,7 @@ class SaveOutcomes(msgspec.Struct):
         """Why the latest checkpoint has failed; empty if it has not."""
         if self.failed > self.stored:
             return f"the latest checkpoint, of step {self.failed[1]}, has failed: {self.why}"
-        return self.drop_in_error
+        return self.framework_error or self.drop_in_error
 
 
 class TentativeRestart(msgspec.Struct):

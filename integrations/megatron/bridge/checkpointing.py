@@ -50,6 +50,7 @@ SETUP = "megatron.bridge.training.setup"
 STANDBY_VERSIONS = ("0.6.2", "0.8.0")
 """The versions that have resumed exactly from the state of their own local save."""
 IMPORTERS = ("megatron", "__main__")
+LOGGERS = ("wandb_utils", "mlflow_utils", "comet_utils")
 CHECKPOINT_INTERNALS = Internals(
     "perdure.megatron with checkpoint.save",
     "Megatron Bridge",
@@ -70,7 +71,7 @@ WRITER_INTERNALS = Internals(
     "perdure's writer",
     "Megatron Bridge",
     {
-        CHECKPOINTING: ("DefaultCheckpointManager", *STATE_SEAMS, "wandb_utils", "mlflow_utils", "comet_utils"),
+        CHECKPOINTING: ("DefaultCheckpointManager", *STATE_SEAMS, *LOGGERS),
         SETUP: ("create_checkpoint_manager",),
     },
     "It is tested with 0.6.2 and 0.8.0",
@@ -192,6 +193,9 @@ class Bridge(Framework):
             non_persistent_ckpt=True,
         )
 
+    def leave_save(self) -> None:
+        self._bridge.fault_tolerance.on_checkpointing_end(global_state=self._state, is_async_finalization=False)
+
     @property
     def save_queue(self) -> Any:
         return getattr(self._state, "async_calls_queue", None)
@@ -254,6 +258,9 @@ class Bridge(Framework):
         cleanup = checkpoints.saves.cleanup_old_non_persistent_checkpoint
         patches.wrap(bridge, "cleanup_old_non_persistent_checkpoint", cleanup, also_in=IMPORTERS)
         checkpoints.saves.connect(bridge, patches)
+        for name in LOGGERS:
+            if hasattr(bridge, name):
+                patches.wrap(getattr(bridge, name), "on_save_checkpoint_success", checkpoints.saves.after_commit)
         self._callbacks.register("on_train_start", on_train_start)
         if checkpoints.writer is not None:
             self._connect_writer(checkpoints.writer, checkpoints, patches)

@@ -52,10 +52,10 @@ class RoundCheckpoints:
         self.load.finish()
         warn_of_unloadable_state(self._round, self._framework.config.model)  # Bridge has now applied `mixed_precision`
         risk_of(self._round).note_blocking_features(blocking_features(self._framework.config.model))
-        self.saves.follow_tracker()
+        self.saves.files.follow_tracker()
         chosen = self.load.chosen
         if not is_evaluation(self._framework.config):  # the training may be writing at this moment
-            self.saves.clear_interrupted(chosen)
+            self.saves.files.clear_interrupted(chosen)
         if self._round.rank == 0:
             report_training_phase(has_ended=True, step=self.load.finished_step(), may_be_training=True)
         note_load(self._round, self._framework.step, self.load.own_checkpoint, self._framework.config)

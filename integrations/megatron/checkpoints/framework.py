@@ -75,6 +75,10 @@ class Framework(ABC):
         loop: the arguments of `checkpoint_and_decide_exit`, by name.
         """
 
+    @abstractmethod
+    def leave_save(self) -> None:
+        """Call the hook with which the framework ends a save, because a failure has cut its function short."""
+
     @property
     @abstractmethod
     def save_queue(self) -> Any:

@@ -51,6 +51,7 @@ class Origin(msgspec.Struct):
     element: the Slurm array's ID, the element's index and the job's name; empty outside of a job array.
     tracker: the digest of the tracker files in `save` after the load or Megatron's last commit. Only rank 0 knows it.
     uncommitted: the steps of Megatron's asynchronous saves that those files do not name yet.
+    missing_since: the step of the first save that has failed or was interrupted since Megatron's last commit, if any.
     """
 
     options: dict[str, Any] = {}
@@ -66,6 +67,7 @@ class Origin(msgspec.Struct):
     tracker: str = ""
     uncommitted: tuple[int, ...] = ()
     format: int = 1
+    missing_since: int | None = None
 
     @property
     def is_packed(self) -> bool:

@@ -74,6 +74,9 @@ class SaveLines:
         for line in self._held.pop(step, ()):
             _print(line)
 
+    def drop(self, step: int) -> None:
+        self._held.pop(step, None)
+
     def print_rank_0(self, original: Callable[..., None], message: object, *args: Any, **kwargs: Any) -> None:
         """Replace Megatron's function of this name."""
         for step, lines in self._held.items():

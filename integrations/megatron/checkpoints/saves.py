@@ -1,4 +1,4 @@
-"""Makes the checkpoints that Megatron writes itself survive a fault in a save.
+"""Makes the checkpoints that Megatron writes itself survive a fault in a save, and the job survive a failed save.
 
 Megatron has three windows in which a fault destroys the only checkpoint that it would load:
 
@@ -7,73 +7,41 @@ Megatron has three windows in which a fault destroys the only checkpoint that it
 2. It can delete older checkpoints before the new one is complete. Here deletions and callbacks follow the commit.
 3. At the end of training it can write the last step a second time, in place. Here that save is skipped.
 
-`unfinished.py` deals with what an interrupted save leaves behind, and `worker_watch.py` with a worker that dies.
+A save that the storage refuses (`write_errors.py`) is deleted and reported, and the training continues until a retry
+(`save_retries.py`). `unfinished.py` deals with what an interrupted save leaves behind, `worker_watch.py` with a worker
+that dies, and `save_stalls.py` with a save that makes no progress.
 """
 
+import os
 import sys
-import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from functools import partial
-from itertools import filterfalse
 from pathlib import Path
 from time import monotonic
 from typing import Any
 
 from ....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
-from ....checkpoint_io.format.names import TRACKER, committed_name
+from ....checkpoint_io.format.names import TRACKER
 from ....protocol.patching.patches import Patches
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
-from ....worker_runtime.training.job_requests import report_checkpoint, report_unfinished_checkpoint
+from ....worker_runtime.training.job_requests import report_checkpoint, report_failed_save
 from ..settings import warn_once
-from .directory import (
-    LAST_FILES,
-    beyond_most_recent,
-    delete_checkpoints,
-    is_kept,
-    is_perdures,
-    non_persistent_root,
-    save_roots,
-    set_aside,
-    size_of,
-    tracked_step,
-)
-from .divergence import store_divergence, without_last_good
-from .formats import UNCOMMITTED, MegatronFormat, verify_integrity
+from .directory import beyond_most_recent, non_persistent_root, size_of
+from .divergence import store_divergence
+from .formats import UNCOMMITTED, verify_integrity
 from .framework import Framework
-from .origin import Origin, ResumeCandidate, omitted_state
+from .origin import Origin, omitted_state
 from .ranks import distributed
 from .records import note_own_save
+from .save_files import DurableSave, SaveFiles
 from .save_lines import SaveLines
+from .save_retries import SaveRetries
+from .save_stalls import PendingSaves
 from .save_workers import schedule_async_save, tracking_workers
-from .standby_rules import tracker_digest
-from .unfinished import read_uncommitted, record_uncommitted, set_aside_unfinished, unfinished_in
 from .worker_watch import WorkerWatch
-
-
-@dataclass(slots=True)
-class _DurableSave:
-    """One durable save of Megatron.
-
-    is_trainings: see `MegatronSaves.save_durably`.
-    root: None for a URL, where Megatron commits by itself.
-    retain_interval: `save_retain_interval`, if it applies.
-    keeps_one: it replaces all other checkpoints in the round's `save`, because `most_recent_k` is 1.
-    fire: runs the user's callbacks.
-    reports: Megatron's reports to its loggers that wait for the commit.
-    """
-
-    step: int
-    is_trainings: bool
-    root: Path | None
-    origin: Origin
-    retain_interval: int | None
-    keeps_one: bool
-    fire: Callable[[], None]
-    began: float = field(default_factory=monotonic)
-    reports: list[Callable[[], None]] = field(default_factory=list[Callable[[], None]])
+from .write_errors import WriteGuard
 
 
 class MegatronSaves:
@@ -82,23 +50,27 @@ class MegatronSaves:
     Attributes:
         root: The round's `save`.
         saved_step: The step of the newest checkpoint in `save` that this round has written or loaded.
+        failed_step: The step of the training's latest save if that has failed, and otherwise None.
         lines: Prints Megatron's lines about the checkpoints of both writers.
     """
 
     def __init__(self, round: Round, framework: Framework, origin: Origin) -> None:
         config = framework.config
         self._round = round
+        self._framework = framework
         self._origin = origin
-        self._config = config.checkpoint
-        self._workers = WorkerWatch(round, framework, self._give_up_saves)
-        self._format = MegatronFormat(round, config.checkpoint, origin)
+        self._pending = PendingSaves(round)
+        self._workers = WorkerWatch(round, framework, self._give_up_saves, self._pending.note_unfinished)
         self.root = config.checkpoint.save
         self.saved_step: int | None = None
+        self.failed_step: int | None = None
         self.lines = SaveLines(round, config)
-        self._save: _DurableSave | None = None
+        self.files = SaveFiles(round, config.checkpoint, origin)
+        self.retries = SaveRetries(origin)
+        self._modules: list[Any] = []
+        """Megatron's modules that write the small files of a checkpoint."""
+        self._current: tuple[DurableSave, WriteGuard] | None = None
         """Set while Megatron writes a checkpoint, or finalizes an asynchronous one."""
-        self._keep: dict[Path, int] = {}
-        """How many checkpoints to keep, by directory."""
 
     def connect(self, checkpointing: Any, patches: Patches) -> None:
         """Replace the functions of Megatron's module `checkpointing` that a save calls, until `patches` ends."""
@@ -111,54 +83,33 @@ class MegatronSaves:
             patches.wrap(serialization, "verify_integrity_manifest", partial(verify_integrity, self._round))
         if hasattr(checkpointing, "print_rank_0"):
             patches.wrap(checkpointing, "print_rank_0", self.lines.print_rank_0)
+        if hasattr(checkpointing, "append_to_progress_log"):
+            patches.wrap(checkpointing, "append_to_progress_log", self._log_progress, also_in=("megatron",))
+        self._modules = [checkpointing, serialization]
         self._workers.connect(patches)
-
-    @property
-    def _records(self) -> bool:
-        """Whether this rank keeps the records in `save`."""
-        return self._round.rank == 0 and bool(self.root) and not is_url(self.root)
-
-    def follow_tracker(self) -> None:
-        """Record the tracker files in the origin, for the checkpoints outside of them."""
-        if self._records:
-            self._origin.tracker = tracker_digest(Path(self.root))
+        patches.callback(self._pending.clear)
 
     def note_boundary(self, step: int, save_now: Callable[[], None]) -> None:
         """Remember how Megatron can save `step`, in case a worker dies before the next step begins."""
         if step not in self._origin.uncommitted:  # otherwise that save is repeated
             self._workers.save_again = save_now
 
-    def clear_interrupted(self, chosen: ResumeCandidate | None) -> None:
-        """Set aside the saves that an earlier round or job has not finished. `chosen` is the round's checkpoint."""
-        if not self._records:
-            return
-        if (recorded := read_uncommitted(Path(self.root))) is not None:
-            self._set_aside(recorded)
-            record_uncommitted(Path(self.root), self._origin)
-        elif chosen is not None and chosen.origin is not None:  # an earlier release has kept no record
-            self._set_aside(chosen.origin)
+    def await_saves(self) -> None:
+        """Wait until the pending saves are committed or have failed. All ranks call this."""
+        if self._origin.uncommitted and self._framework.save_queue is not None:
+            with self._round.section("checkpointing"):
+                self._framework.save_queue.maybe_finalize_async_calls(blocking=True)
 
     def _give_up_saves(self) -> tuple[int, ...]:
         """Set aside the pending saves, whose workers are gone, and return their steps."""
         lost = self._origin.uncommitted
         if self.saved_step in lost:
             self.saved_step = None
-        if self._records:
-            self._set_aside(self._origin)
+        self._pending.clear()
+        self.files.set_aside(self._origin)
         self._origin.uncommitted = ()
-        if self._records:
-            record_uncommitted(Path(self.root), self._origin)
+        self.files.update_record()
         return lost
-
-    def _set_aside(self, origin: Origin) -> None:
-        """Move the checkpoints of `origin.uncommitted` that are still unfinished."""
-        for root in save_roots(self._config):
-            if is_url(root):
-                continue
-            for step, path in set_aside_unfinished(Path(root), origin.uncommitted).items():
-                self._round.log(f"the checkpoint of step {step} was never finished, and is moved to {path}", "warning")
-                if origin.attempt == self._origin.attempt:  # and not an earlier job
-                    report_unfinished_checkpoint(step)
 
     def save_durably(
         self,
@@ -174,29 +125,31 @@ class MegatronSaves:
 
         write: calls Megatron's `save_checkpoint`.
         config: the checkpoint options of that call.
-        is_trainings: the checkpoint is one to resume from, rather than a callback's export.
+        is_trainings: the checkpoint is one to resume from, rather than a callback's export, which gets its own errors.
         after_commit: runs the user's callbacks.
         """
         if is_trainings and is_persistent and step == self.saved_step:
             return
         if is_persistent:
-            root = config.save
+            directory = config.save
             retain_interval = getattr(config, "save_retain_interval", None)
         else:
-            root = non_persistent_root(config)
+            directory = non_persistent_root(config)
             retain_interval = None
-        save = _DurableSave(
+        save = DurableSave(
             step=step,
             is_trainings=is_trainings,
-            root=None if is_url(root) else Path(root),
+            is_persistent=is_persistent,
+            directory=str(directory) if is_url(directory) else os.path.abspath(directory),
             origin=self._origin.saved_now(lacks=omitted_state(config)),
             retain_interval=retain_interval,
-            keeps_one=root == self.root and getattr(config, "most_recent_k", None) == 1,
+            keeps_one=directory == self.root and getattr(config, "most_recent_k", None) == 1,
             fire=after_commit,
         )
         if is_trainings:
             note_own_save(step)
             self._origin.uncommitted += (step,)
+            self._pending.add(save)
             self._workers.save_again = partial(
                 self.save_durably,
                 write,
@@ -206,20 +159,20 @@ class MegatronSaves:
                 is_trainings=True,
                 after_commit=after_commit,
             )
-        self.lines.hold(step)
-        self._workers.replace_idle_workers(starts_now=True)
-        with self._round.section("checkpointing"):
-            if self._records:
-                record_uncommitted(Path(self.root), self._origin)
-            self._clear_leftovers(save)
-        is_async = config.async_save  # a failing worker turns the option off
-        with self._during(save):
-            tracking_workers(write)
-        if not is_async:
-            with self._round.section("checkpointing"):
-                self._finish(save, in_background=False)
         if is_trainings and is_persistent:
             self.saved_step = step
+        self.lines.hold(step)
+        self._workers.replace_idle_workers(starts_now=True)
+        guard = WriteGuard(save.checkpoint, self._modules, is_on=is_trainings)
+        with self._round.section("checkpointing"):
+            failure = guard.attempt(partial(self.files.prepare, save))
+            if failure is not None:
+                self._fail(save, failure)
+                return
+        if config.async_save:  # a failing worker turns the option off
+            self._start(save, guard, write)
+        else:
+            self._write(save, guard, write)
 
     def save_locally(self, save: Callable[[], None], config: Any, optimizer: object) -> None:
         """A local checkpoint serves only to resume, so it has the whole state whatever the durable ones leave out."""
@@ -233,65 +186,97 @@ class MegatronSaves:
                 setattr(config, name, True)
             tracking_workers(save)
 
-    def _clear_leftovers(self, save: _DurableSave) -> None:
-        """Megatron writes in place, and would later read stale files of an earlier checkpoint of the same step."""
-        if self._round.rank == 0 and save.root is not None:
-            for name in (TRACKER, TRAIN_STATE_TRACKER):
-                (save.root / (name + UNCOMMITTED)).unlink(missing_ok=True)
-            for root in filterfalse(is_url, save_roots(self._config)):
-                delete_checkpoints(unfinished_in(Path(root)))  # under a quota, this save needs their space
-            checkpoint = save.root / committed_name(save.step)
-            if is_kept(checkpoint):
-                self._round.log(f"moved the kept checkpoint of step {save.step} to {set_aside(save.root, save.step)}")
-            elif is_perdures(checkpoint):
-                delete_checkpoints([checkpoint])
-            for name in LAST_FILES:
-                (checkpoint / name).unlink(missing_ok=True)
-        distributed.barrier()
+    # ---- writing --------------------------------------------------------------------------------------------------
+
+    def _write(self, save: DurableSave, guard: WriteGuard, write: Callable[[], None]) -> None:
+        """Save synchronously."""
+        with self._during(save, guard):
+            failure = guard.write(partial(tracking_workers, write))
+        if failure is not None:
+            self._framework.leave_save()
+        with self._round.section("checkpointing"):
+            self._finish(save, guard, failure)
+
+    def _start(self, save: DurableSave, guard: WriteGuard, write: Callable[[], None]) -> None:
+        """Begin an asynchronous save. Once a worker has it, errors wait for `_finalize`."""
+        with self._during(save, guard), guard.recording():
+            tracking_workers(write)
+        self._pending.note_unfinished()
+        if save.is_scheduled:
+            return
+        failure = guard.agree()
+        if failure is not None:
+            self._framework.leave_save()
+            with self._round.section("checkpointing"):
+                self._fail(save, failure)
 
     def _schedule(self, original: Callable[..., Any], *args: Any) -> None:
         """Replace `schedule_async_save`, whose last argument is the request.
 
         A teacher's logits are written by a second request, to which Megatron-LM moves the first one's functions.
         """
-        save = self._save
         request = args[-1]
-        if save is not None and request.finalize_fns:
-            request.finalize_fns[:] = [partial(self._finalize, save, list(request.finalize_fns))]
+        if self._current is not None and request.finalize_fns:
+            save, guard = self._current
+            save.is_scheduled = True
+            request.finalize_fns[:] = [partial(self._finalize, save, guard, list(request.finalize_fns))]
         schedule_async_save(original, *args)
 
-    def _finalize(self, save: _DurableSave, functions: list[Callable[[], None]]) -> None:
+    def _finalize(self, save: DurableSave, guard: WriteGuard, functions: list[Callable[[], None]]) -> None:
         """Run the finalize functions of an asynchronous save, which write the tracker files, and then commit it."""
-        with self._during(save):
+
+        def run_all() -> None:
             for function in functions:
                 function()
-        self._finish(save, in_background=True)
+                guard.only_barriers_follow = True  # the first function completes the shards
+
+        with self._during(save, guard):
+            failure = guard.write(run_all)
+        self._finish(save, guard, failure)
 
     @contextmanager
-    def _during(self, save: _DurableSave) -> Generator[None]:
-        outer = self._save
-        self._save = save
+    def _during(self, save: DurableSave, guard: WriteGuard) -> Generator[None]:
+        outer = self._current
+        self._current = (save, guard)
         try:
             yield
         finally:
-            self._save = outer
+            self._current = outer
+
+    # ---- Megatron's functions -------------------------------------------------------------------------------------
 
     def _tracker_filename(self, original: Callable[..., str], *args: Any, **kwargs: Any) -> str:
         path = original(*args, **kwargs)
         is_tracker = path.endswith((TRACKER, TRAIN_STATE_TRACKER))  # and not the train state inside a checkpoint
-        if is_tracker and self._save is not None and self._save.root is not None:
-            return path + UNCOMMITTED
-        return path
+        if not is_tracker or self._current is None:
+            return path
+        save, guard = self._current
+        guard.only_barriers_follow = True  # Megatron asks for this name once the shards are written or scheduled
+        if save.root is None:
+            return path
+        return path + UNCOMMITTED
+
+    def _log_progress(self, original: Callable[..., None], save_dir: str, text: str, *args: Any, **kwargs: Any) -> None:
+        """Replace `append_to_progress_log`, which writes to `save` after its barrier."""
+        if self.failed_step == self._framework.step and text.startswith("Saved checkpoint"):
+            return
+        try:
+            original(save_dir, text, *args, **kwargs)
+        except OSError as error:
+            warn_once(self._round, f"lines are missing in progress.txt in {save_dir}: {error.strerror}")
+
+    def after_commit(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Replace a function that reports a new checkpoint to a logger."""
+        if self._current is None:
+            original(*args, **kwargs)
+        else:
+            self._current[0].reports.append(partial(original, *args, **kwargs))
 
     def report_after_commit(
         self, original: Callable[..., None], checkpoint_path: str, tracker: str, *args: Any, **kwargs: Any
     ) -> None:
         """Replace a function that uploads the tracker file of a new checkpoint. Only the commit creates that file."""
-        report = partial(original, checkpoint_path, tracker.removesuffix(UNCOMMITTED), *args, **kwargs)
-        if self._save is None:
-            report()
-        else:
-            self._save.reports.append(report)
+        self.after_commit(original, checkpoint_path, tracker.removesuffix(UNCOMMITTED), *args, **kwargs)
 
     def cleanup_old_non_persistent_checkpoint(
         self, original: Callable[..., None], save_dir: str, leave_ckpt_num: int = 1, *args: Any, **kwargs: Any
@@ -304,41 +289,57 @@ class MegatronSaves:
 
     def keep_most_recent(self, root: str, count: int) -> None:
         """Delete all but `count` checkpoints in the directory `root` after each of its commits."""
-        self._keep[Path(root)] = count
+        self.files.keep[Path(os.path.abspath(root))] = count
 
-    def _finish(self, save: _DurableSave, *, in_background: bool) -> None:
+    # ---- the end of a save ----------------------------------------------------------------------------------------
+
+    def _finish(self, save: DurableSave, guard: WriteGuard, failure: str | None) -> None:
+        """Commit a save that Megatron has written, unless there is a `failure`. All ranks call this."""
+        if failure is not None:
+            self._fail(save, failure)
+            return
         protection = store_divergence(self.root, save.step, keeps_one=save.keeps_one)
-        if self._round.rank == 0:
-            nbytes = 0
-            if save.root is not None:
-                nbytes = self._commit(save, save.root, protection.bad_step, in_background=in_background)
-            if save.is_trainings:
-                report_checkpoint(save.step, seconds=monotonic() - save.began, nbytes=nbytes)
+        failure = guard.attempt(partial(self._commit, save, protection.bad_step))
+        if failure is not None:
+            self._fail(save, failure)
+            return
         if save.is_trainings:
+            self.failed_step = None
             self._origin.uncommitted = tuple(step for step in self._origin.uncommitted if step > save.step)
-            self.follow_tracker()
-            if self._records:
-                record_uncommitted(Path(self.root), self._origin)
+            self._pending.keep_only(self._origin.uncommitted)
+            self.files.follow_tracker()
+            self.files.update_record()
+        if save.is_trainings and save.is_persistent:
+            self.retries.note_commit()
         self.lines.release(save.step)
-        distributed.barrier()
         if save.root is not None:
             protection.delete_later(save.step, partial(beyond_most_recent, save.root, save.step, 1))
         for report in save.reports:
             report()
         save.fire()
 
-    def _commit(self, save: _DurableSave, root: Path, bad_step: int | None, *, in_background: bool) -> int:
-        """Make a complete checkpoint the one that Megatron loads, and then delete older ones. Return its size."""
-        checkpoint = ResumeCandidate(save.step, save.origin, str(root))
-        previous = tracked_step(root)
-        self._format.commit(checkpoint)
-        old = beyond_most_recent(root, save.step, self._keep.get(root, 0))
-        is_passing = save.retain_interval and 0 < previous < save.step and previous % save.retain_interval
-        if is_passing and not is_kept(root / committed_name(previous)):
-            old.append(root / committed_name(previous))
-        old = without_last_good(old, bad_step)
-        if old and in_background:
-            threading.Thread(target=delete_checkpoints, args=(old,)).start()
-        else:
-            delete_checkpoints(old)
-        return size_of(checkpoint.path)
+    def _commit(self, save: DurableSave, bad_step: int | None) -> None:
+        if self._round.rank != 0:
+            return
+        nbytes = 0
+        if save.root is not None and save.checkpoint is not None:
+            self.files.commit(save, save.root, bad_step, in_background=save.is_scheduled)
+            nbytes = size_of(save.checkpoint)
+        if save.is_trainings:
+            report_checkpoint(save.step, seconds=monotonic() - save.began, nbytes=nbytes)
+
+    def _fail(self, save: DurableSave, why: str) -> None:
+        """Give up one of the training's saves. All ranks call this."""
+        self.failed_step = save.step
+        if self.saved_step == save.step:
+            self.saved_step = None
+        self._origin.uncommitted = tuple(step for step in self._origin.uncommitted if step != save.step)
+        self.lines.drop(save.step)
+        if save.is_persistent:
+            self.retries.note_failure(save.step, self._framework.step, self._framework.config.checkpoint.save_interval)
+        if self._round.rank == 0:
+            report_failed_save(save.step, save.directory, why)
+        self._pending.keep_only(self._origin.uncommitted)
+        self.files.discard(save)
+        self.files.update_record()
+        distributed.barrier()  # the next write needs the space

@@ -74,7 +74,6 @@ class MegatronStandbys:
         self._trial_distance = 1
         self._patches = Patches()
         self._has_garbage = False
-        self._has_lost_save = False
 
     def connect(self, loop: Any, patches: Patches) -> None:
         """Follow the step boundaries in Megatron's module `loop`, until `patches` ends."""
@@ -82,11 +81,13 @@ class MegatronStandbys:
         patches.enter_context(self._patches)
 
     def note_resume(self, chosen: ResumeCandidate) -> None:
-        """Find out whether the round resumes beyond a save that a fault has interrupted. This is a collective call."""
+        """Find out whether the round resumes beyond a save that is missing. This is a collective call."""
         saved = chosen.origin
-        if saved is not None and saved.is_packed and saved.uncommitted:
+        if saved is not None and saved.is_packed and (saved.uncommitted or saved.missing_since is not None):
             tracked = from_rank_zero(partial(tracked_step, Path(self._saves.root)))
-            self._has_lost_save = max(saved.uncommitted) > tracked
+            self._saves.retries.note_resume(
+                chosen.step, saved, tracked, self._framework.config.checkpoint.save_interval
+            )
 
     # ---- whether the round has any --------------------------------------------------------------------------------
 
@@ -168,20 +169,35 @@ class MegatronStandbys:
     def _decide_exit(self, module: Any, original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
         """Replace Megatron's `checkpoint_and_decide_exit`. Megatron's own save comes first."""
         exits = original(*args, **kwargs)
-        if self._cause and not exits:
-            loop = inspect.signature(original).bind(*args, **kwargs).arguments
-            step = loop.get("iteration", self._framework.step)
-            is_last = step == self._framework.config.train.train_iters  # Megatron saves it after its loop
-            save_now = partial(_save_now, module, loop)
-            if self._has_lost_save:  # Megatron's newest checkpoint would otherwise become two intervals old
-                self._has_lost_save = False
-                save_now()
-            if not is_last:
-                self._saves.note_boundary(step, save_now)
-            if self.is_on and not is_last:
-                self._protect_step(step, loop)
-            risk_of(self._round).note_boundary(step)
-        return exits
+        if not self._cause:
+            return exits
+        loop = inspect.signature(original).bind(*args, **kwargs).arguments
+        step = loop.get("iteration", self._framework.step)
+        is_last = step == self._framework.config.train.train_iters  # Megatron saves it after its loop
+        if exits:
+            if self._packer is not None and not is_last:
+                self._saves.await_saves()
+                self._save_if_failed(step, self._packer, loop)
+            return True
+        save_now = partial(_save_now, module, loop)
+        if self._saves.retries.take(step):
+            save_now()
+        if not is_last:
+            self._saves.note_boundary(step, save_now)
+        if self.is_on and not is_last:
+            self._protect_step(step, loop)
+        risk_of(self._round).note_boundary(step)
+        return False
+
+    @STANDBYS.shared()
+    def _save_if_failed(self, step: int, packer: Packer, loop: LoopArguments) -> None:
+        """Keep the step of a stop in perdure's tiers if Megatron could not store it."""
+        round = self._round
+        if self._saves.failed_step != step or round.settings.non_persistent_local_ckpt_dir is None:
+            return
+        with round.pause(max=round.settings.save_timeout), without_side_effects():
+            state = self._build_state(packer, loop)
+        checkpointer_of(round).save(step, state)
 
     @STANDBYS.shared()
     def _protect_step(self, step: int, loop: LoopArguments) -> None:

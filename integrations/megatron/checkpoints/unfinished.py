@@ -8,6 +8,7 @@ Treating every directory beyond the tracker file as unfinished would need no rec
 checkpoints, such as those that a user has rolled back from.
 """
 
+import errno
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from ....checkpoint_io.format.names import committed_name
 from ....protocol.host.files import write_atomic
 from ....protocol.host.limited_reads import read_limited
 from ....worker_runtime.training.boundary.files import remove
-from .directory import SUPERSEDED, is_perdures, tracked_step
+from .directory import SUPERSEDED, delete_checkpoints, is_perdures, tracked_step
 from .origin import ORIGIN_FILE, Origin, decode_origin
 
 RECORD = "perdure_uncommitted.json"
@@ -40,10 +41,13 @@ def read_uncommitted(save: Path) -> Origin | None:
         return None
 
 
-def set_aside_unfinished(root: Path, steps: Iterable[int]) -> dict[int, Path]:
-    """Move those of the `steps` in `root` that are still unfinished, and return their new paths."""
+def set_aside_unfinished(root: Path, steps: Iterable[int]) -> dict[int, Path | None]:
+    """Move those of the `steps` in `root` that are still unfinished, and return their new paths.
+
+    One that cannot be moved for lack of space is deleted, as it would be before the next write, and has no path.
+    """
     tracked = tracked_step(root)  # Megatron alone may have completed a step since then
-    moved: dict[int, Path] = {}
+    moved: dict[int, Path | None] = {}
     for step in sorted(steps):
         checkpoint = root / committed_name(step)
         if step <= tracked or not checkpoint.is_dir():
@@ -51,9 +55,15 @@ def set_aside_unfinished(root: Path, steps: Iterable[int]) -> dict[int, Path]:
         if (checkpoint / ORIGIN_FILE).exists() or is_perdures(checkpoint):
             continue
         target = root / SUPERSEDED / f"{PREFIX}{step:07d}"
-        target.parent.mkdir(exist_ok=True)
-        remove(target)
-        moved[step] = checkpoint.rename(target)
+        try:
+            target.parent.mkdir(exist_ok=True)
+            remove(target)
+            moved[step] = checkpoint.rename(target)
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            delete_checkpoints([checkpoint])
+            moved[step] = None
     return moved
 
 

@@ -37,16 +37,24 @@ class WorkerWatch:
 
     Args:
         give_up_saves: Forgets the training's pending saves, and returns their steps. All ranks call it.
+        note_unfinished: Is called when Megatron has found a save to be still under way.
 
     Attributes:
         save_again: Saves the current state. None once the next step has begun.
     """
 
-    def __init__(self, round: Round, framework: Framework, give_up_saves: Callable[[], tuple[int, ...]]) -> None:
+    def __init__(
+        self,
+        round: Round,
+        framework: Framework,
+        give_up_saves: Callable[[], tuple[int, ...]],
+        note_unfinished: Callable[[], None],
+    ) -> None:
         self.save_again: Callable[[], None] | None = None
         self._round = round
         self._framework = framework
         self._give_up_saves = give_up_saves
+        self._note_unfinished = note_unfinished
         self._last_number = -1
         """The number that the queue has given to the latest request."""
         self._round_patches = Patches()
@@ -96,6 +104,7 @@ class WorkerWatch:
                 self._recover(death, restarts=not blocking)
                 break
             finalized += original(queue, blocking=False, no_dist=no_dist)
+            self._note_unfinished()
             if not blocking:
                 break
             if queue.async_calls:

@@ -242,6 +242,9 @@ class MegatronLM(Framework):
             non_persistent_ckpt=True,
         )
 
+    def leave_save(self) -> None:
+        import_module(CHECKPOINTING).ft_integration.on_checkpointing_end(is_async_finalization=False)
+
     @property
     def save_queue(self) -> Any:
         return imported_value(ASYNC_SAVES, "_async_calls_queue")

@@ -9,9 +9,10 @@ from perdure.checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from perdure.checkpoint_io.format.marks import KEEP
 from perdure.checkpoint_io.format.names import MANIFEST, TRACKER, committed_name
 from perdure.integrations.megatron import commands
-from perdure.integrations.megatron.checkpoints import saves as checkpoint_saves
 from perdure.integrations.megatron.checkpoints.directory import RUN_CONFIG, SUPERSEDED, beyond_most_recent, steps_in
+from perdure.integrations.megatron.checkpoints.formats import UNCOMMITTED
 from perdure.integrations.megatron.checkpoints.origin import ORIGIN_FILE, Origin
+from perdure.integrations.megatron.checkpoints.save_files import DurableSave, SaveFiles
 from perdure.integrations.megatron.checkpoints.search import unloadable_steps
 from perdure.protocol.settings import Settings
 
@@ -101,15 +102,14 @@ def test_a_kept_checkpoint_is_neither_deleted_nor_counted(tmp_path):
     assert beyond_most_recent(tmp_path, 10, 2) == [tmp_path / committed_name(4)]
 
 
-def test_bridges_writer_spares_a_kept_checkpoint(tmp_path, monkeypatch):
-    monkeypatch.setattr(checkpoint_saves, "distributed", MagicMock())
-    saves = checkpoint_saves.MegatronSaves(MagicMock(rank=0), MagicMock(), Origin())
+def test_bridges_writer_spares_a_kept_checkpoint(tmp_path):
+    options = SimpleNamespace(save=str(tmp_path), non_persistent_ckpt_type=None)
+    files = SaveFiles(MagicMock(rank=0), options, Origin())
     for step in (8, 3):
         write(tmp_path, step, OWN, kept=True)
-    save = checkpoint_saves._DurableSave(8, True, tmp_path, Origin(), 16, keeps_one=False, fire=print)
-    saves._clear_leftovers(save)
-    (tmp_path / committed_name(8)).mkdir()
-    (tmp_path / (TRAIN_STATE_TRACKER + checkpoint_saves.UNCOMMITTED)).touch()
-    saves._commit(save, tmp_path, bad_step=None, in_background=False)
+    save = DurableSave(8, True, True, str(tmp_path), Origin(), 16, keeps_one=False, fire=print)
+    files.prepare(save)
+    (tmp_path / (TRAIN_STATE_TRACKER + UNCOMMITTED)).touch()
+    files.commit(save, tmp_path, bad_step=None, in_background=False)
     assert steps_in(tmp_path) == [8, 3]
     assert (tmp_path / SUPERSEDED / committed_name(8) / MANIFEST).exists()

@@ -10,6 +10,7 @@ import pytest
 
 from perdure.checkpoint_io.format.names import TRACKER
 from perdure.integrations.megatron.checkpoints import saves as checkpoint_saves
+from perdure.integrations.megatron.checkpoints import write_errors
 from perdure.integrations.megatron.checkpoints.origin import Origin
 from perdure.integrations.megatron.lm import pretrain as megatron_lm
 from perdure.integrations.megatron.lm.checkpointing import is_frozen
@@ -21,8 +22,11 @@ from perdure.protocol.patching.patches import Patches
 def megatron(tmp_path, monkeypatch):
     """Yield a stand-in for the module `checkpointing`, with `saves` and a function `save(write)` for step 4."""
     monkeypatch.setattr(checkpoint_saves, "distributed", MagicMock())
+    monkeypatch.setattr(write_errors, "first_of_any_rank", lambda reason: reason)
+    monkeypatch.setattr(checkpoint_saves, "PendingSaves", MagicMock())
     monkeypatch.setattr(checkpoint_saves, "report_checkpoint", MagicMock())
     options = SimpleNamespace(save=str(tmp_path), save_optim=True, save_rng=True, async_save=True)
+    options.non_persistent_ckpt_type = None
     framework = SimpleNamespace(config=SimpleNamespace(checkpoint=options))
     module = SimpleNamespace(requests=[], get_checkpoint_tracker_filename=lambda root: f"{root}/{TRACKER}")
     module.schedule_async_save = module.requests.append

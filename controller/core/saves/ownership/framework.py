@@ -15,7 +15,7 @@ from .....protocol.log_events.checkpoints import CheckpointEvent, FrameworkCheck
 from ...state.job_state import JobState
 from ..tiers import disk_space, untracked
 from ..tracking import lead_time, outcomes, progress
-from . import launches
+from . import framework_failures, launches
 
 
 def is_progress(report: SaveReport) -> bool:
@@ -55,11 +55,13 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
     script = job.script
     function = job.function_of(save)
     if event.is_unfinished:
+        framework_failures.note_ended(job, event.step)
         job.saves.tallies[Tier.DURABLE].note(function, event.step, tried=True)
         return
     # Without a duration, the framework has only loaded the checkpoint.
     if event.seconds is not None:
         outcomes.note_stored(job, save)
+        framework_failures.note_committed(job, save)
         launches.note_saved(job)
         untracked.drop_superseded(job, save)
         job.saves.tallies[Tier.DURABLE].note(function, event.step, tried=True, saved=True)

@@ -1,0 +1,69 @@
+"""The `script` of the options, with a neighbour who fills the file system of `save` and frees it again.
+
+fill, free: before the step, and after the pending saves have ended.
+fill_but_little: like `fill`, but the small files of a checkpoint still fit.
+block_write: keep the worker from finishing the step's save.
+break_tail: after the shards of the step's save, rank 0 cannot write Megatron's configuration.
+"""
+
+import gc
+import json
+import os
+import runpy
+import sys
+from pathlib import Path
+
+import perdure.megatron  # noqa: F401  (the launcher looks for this import)
+from perdure.integrations.megatron.checkpoints.worker_watch import QUEUE_MODULES
+from perdure.tests.integrations.megatron import tiny_bridge
+
+# isort: split
+import torch
+
+OTHER = Path("checkpoints/other")
+
+
+def fill(room):
+    OTHER.unlink(missing_ok=True)
+    disk = os.statvfs("checkpoints")
+    OTHER.write_bytes(bytes(disk.f_bavail * disk.f_frsize - room))
+
+
+def finish_saves():
+    for name in QUEUE_MODULES:
+        kind = getattr(sys.modules.get(name), "AsyncCallsQueue", None)
+        for queue in [each for each in gc.get_objects() if type(each) is kind and each.async_calls]:
+            queue.maybe_finalize_async_calls(blocking=True)
+
+
+def with_neighbour(on_train_step_start):
+    def before_step(self, context):
+        step = context.state.train_state.step + 1
+        if any(fault.startswith(("fill", "free")) and fault.endswith(f":{step}") for fault in self.faults):
+            finish_saves()
+        if self.is_due("fill", step):
+            fill(0)
+        if self.is_due("fill_but_little", step):
+            fill(40_000)
+        if self.is_due("free", step):
+            OTHER.unlink()
+        if self.is_due("block_write", step):
+            checkpoint = Path(f"checkpoints/iter_{step:07d}")
+            checkpoint.mkdir(parents=True, exist_ok=True)
+            os.mkfifo(checkpoint / f"__{os.environ['RANK']}_0.distcp")
+        if self.is_due("break_tail", step):
+            checkpoint = Path(f"checkpoints/iter_{step:07d}")
+            checkpoint.mkdir(parents=True, exist_ok=True)
+            (checkpoint / "train_state.pt").symlink_to("/dev/full")
+        torch.distributed.barrier()
+        on_train_step_start(self, context)
+
+    return before_step
+
+
+if __name__ == "__main__":
+    tiny_bridge.Faults.on_train_step_start = with_neighbour(tiny_bridge.Faults.on_train_step_start)
+    given = json.loads(sys.argv[1])
+    script = Path(__file__).with_name(given.pop("script"))
+    sys.argv[1] = json.dumps(given)
+    runpy.run_path(str(script), run_name="__main__")

@@ -1,0 +1,131 @@
+"""Real jobs in which the storage refuses the checkpoints that Megatron writes itself, or blocks them."""
+
+import pytest
+
+from ...controller.conftest import mounted
+from ...mentions import Mentions
+from .fp8_jobs import fp8_options, states
+from .jobs import DEADLINE_S, SHORT, logged, options, reports, resumed_from, tracked_step, weights
+from .lm_jobs import OVERLAPS
+from .lm_jobs import SCRIPT as MEGATRON_LM
+from .writer_jobs import LOCAL, lines, steps, tracked_in_callbacks
+
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
+release = pytest.mark.release
+
+FULL = "No space left on device"
+
+
+@pytest.fixture
+def save(tmp_path):
+    """Give the job's `save` a small file system of its own."""
+    (tmp_path / "home").mkdir()
+    with mounted(tmp_path / "home/checkpoints", "tmpfs", "size=48m"):
+        yield tmp_path / "home/checkpoints"
+
+
+def start(pretrain, given, script="checkpoint_job.py", **settings):
+    return pretrain(given | {"script": script}, script="full_disk_job.py", **settings)
+
+
+def run(pretrain, given, code=0, **arguments):
+    job = start(pretrain, given, **arguments)
+    assert job.wait_end(DEADLINE_S) == code, job.output()[-6000:]
+    return job
+
+
+def own_writer(*, is_async, **more):
+    return {"fully_parallel_save": False, "async_save": is_async, **more}
+
+
+def failed_steps(job):
+    return [line["step"] for line in job.log("save_failed")]
+
+
+def directories(save):
+    return sorted(int(each.name[5:]) for each in save.glob("iter_*"))
+
+
+def test_an_fp8_job_trains_through_three_saves_on_a_full_disk(pretrain, plain_states, save):
+    faults = ["fill_but_little:0:3", "fill:0:6", "free:0:10"]
+    checkpoint = {"save_interval": 2, "async_save": True, "most_recent_k": 1}
+    given = fp8_options("current", faults, checkpoint=checkpoint)
+    job = run(pretrain, given, script="fp8_job.py", standby_interval=2)
+    assert resumed_from(job) == [0]
+    assert states(job) == plain_states(given)
+    assert {4, 6, 8} <= set(failed_steps(job))
+    assert logged(job, "save_failed") == [Mentions(str(save), FULL, "of step 2")] * len(failed_steps(job))
+    assert directories(save) == [tracked_step(job)] == [max(step for _, step in states(job))]
+
+
+@pytest.mark.parametrize(
+    ("is_async", "old"),
+    [
+        (False, False),
+        pytest.param(True, False, marks=release),
+        pytest.param(False, "0.6", marks=release),
+        pytest.param(True, "0.6", marks=release),
+        pytest.param(False, True, marks=release),
+    ],
+)
+def test_a_failed_save_changes_nothing_and_is_retried(pretrain, undisturbed, save, is_async, old):
+    """The shards of step 8 do not fit. Those of the retry do, but a later file fails on rank 0 alone."""
+    faults = ["fill_but_little:0:5", "free:0:9", "break_tail:0:10"]
+    checkpoint = own_writer(is_async=is_async, save_interval=4, most_recent_k=2)
+    train = {"train_iters": 11}
+    given = options("dp", faults, train=train, checkpoint=checkpoint, logger={"log_progress": True})
+    job = run(pretrain, given | {"reports_saves": old is not True}, old=old)
+    assert (resumed_from(job), weights(job)) == ([0], undisturbed(train=train, old=old))
+    assert logged(job, "save_failed") == [Mentions("step 8", str(save), FULL), Mentions("step 10", str(save))]
+    assert directories(save) == steps(job) == [4, 11]
+    assert job.output().count("successfully saved checkpoint") == 2
+    assert old is True or tracked_in_callbacks(job) == [4, 11]
+    assert lines(job, "2 of 4 checkpoints committed")
+    assert not list(save.glob("*uncommitted*"))
+
+
+@release
+@pytest.mark.parametrize("how", ["", "--async-save --use-persistent-ckpt-worker"])
+def test_megatron_lm_does_the_same(pretrain, plain, save, how):
+    saves = f"--save checkpoints --save-interval 4 --save-retain-interval 8 {how}"
+    faults = ["fill_but_little:0:5", "free:0:9", "break_tail:0:10"]
+    given = {"arguments": f"{OVERLAPS} {saves}", "faults": faults, "reports_saves": True}
+    job = run(pretrain, given, script=MEGATRON_LM)
+    assert (resumed_from(job), failed_steps(job)) == ([0], [8, 10])
+    assert [each["step"] for each in reports(job, "saved")] == [4, 12]
+    assert weights(job) == weights(plain({"arguments": OVERLAPS}, script=MEGATRON_LM))
+
+
+@release
+def test_a_result_that_is_not_stored_ends_the_job_with_99(pretrain, save):
+    """The local checkpoint of the last step is no substitute."""
+    checkpoint = own_writer(is_async=False, save_interval=4) | LOCAL
+    given = options("dp", ["fill:0:5"], train={"train_iters": 6}, checkpoint=checkpoint)
+    job = run(pretrain, given, code=99, nproc=1, save=save, save_timeout=10)
+    assert job.reason() == Mentions("not stored", FULL)
+    assert tracked_step(job) == 4
+
+
+@release
+@pytest.mark.parametrize("is_async", [False, True])
+def test_the_local_tier_keeps_the_step_of_a_stop_that_megatron_cannot_store(pretrain, undisturbed, save, is_async):
+    checkpoint = own_writer(is_async=is_async, save_interval=500)
+    settings = {"non_persistent_local_ckpt_dir": save.parent / "local", "non_persistent_save_interval": "auto"}
+    settings["save_timeout"] = 10  # the final copy waits that long for space
+    given = options("dp", ["fill:0:2", "preempt:0:4", "free:0:10"], train=SHORT, checkpoint=checkpoint)
+    stopped = run(pretrain, given, code=143, **settings)
+    stop_step = failed_steps(stopped)[0]
+    job = run(pretrain, given, **settings)
+    assert resumed_from(job) == [0, stop_step]
+    assert weights(job) == undisturbed(train=SHORT)
+
+
+@release
+def test_a_blocked_save_gets_a_warning_and_the_hang_in_the_wait_names_it(pretrain, save):
+    checkpoint = own_writer(is_async=True, save_interval=4)
+    given = options("dp", ["block_write:0:4"], train={"train_iters": 6}, checkpoint=checkpoint)
+    job = start(pretrain, given, nproc=1, save=save, save_timeout=10, rank_section_timeouts="checkpointing=40")
+    assert job.wait_log("save_stalled", deadline_s=DEADLINE_S)["text"] == Mentions("step 4", "save_timeout=10")
+    assert job.wait_log("fault", deadline_s=DEADLINE_S)["text"] == Mentions("save of step 4", "has not finished")
+    assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
+    assert tracked_step(job) == 6
