@@ -65,7 +65,7 @@ class WorkerWatch:
         def follow(module: Any) -> None:
             patches.wrap(module.AsyncCallsQueue, "schedule_async_request", partial(self._if_own, self._schedule))
             patches.wrap(module.AsyncCallsQueue, "maybe_finalize_async_calls", partial(self._if_own, self._finalize))
-            patches.wrap(module.AsyncCallsQueue, "close", partial(self._if_own, _call_without_hanging))
+            patches.wrap(module.AsyncCallsQueue, "close", partial(self._if_own, self._call_without_hanging))
 
         for name in QUEUE_MODULES:
             patches.when_imported(name, follow)
@@ -84,9 +84,23 @@ class WorkerWatch:
 
     def _schedule(self, original: Callable[..., Any], queue: Any, *args: Any, **kwargs: Any) -> Any:
         queue.call_idx = self._last_number  # all ranks must have the same numbers, including one with a new queue
-        result = _call_without_hanging(original, queue, *args, **kwargs)
+        result = self._call_without_hanging(original, queue, *args, **kwargs)
         self._last_number = queue.call_idx
         return result
+
+    def _call_without_hanging(self, method: Callable[..., Any], queue: Any, *args: Any, **kwargs: Any) -> Any:
+        """Call a method that waits for the worker's answer, and end that wait if a worker dies."""
+
+        def join(channel: Any) -> None:
+            track_persistent_worker(queue)  # `method` may just have started it
+            with channel._cond:
+                while channel._unfinished_tasks.get_value() and first_death() is None:
+                    channel._cond.wait(POLL_S)
+                    self._note_unfinished()  # the worker answers only after its previous write
+
+        with Patches() as patches:
+            patches.replace(JoinableQueue, "join", join)
+            return method(queue, *args, **kwargs)
 
     def _finalize(
         self, original: Callable[..., list[int]], queue: Any, blocking: bool = False, no_dist: bool = False
@@ -169,17 +183,3 @@ def _on_any_rank(*, is_true: bool) -> bool:
     flag = torch.tensor([int(is_true)], dtype=torch.int, device=torch.cuda.current_device())
     distributed.all_reduce(flag)
     return bool(flag.item())
-
-
-def _call_without_hanging(method: Callable[..., Any], queue: Any, *args: Any, **kwargs: Any) -> Any:
-    """Call a method that waits for the worker's answer, and end that wait if a worker dies."""
-
-    def join(channel: Any) -> None:
-        track_persistent_worker(queue)  # `method` may just have started it
-        with channel._cond:
-            while channel._unfinished_tasks.get_value() and first_death() is None:
-                channel._cond.wait(POLL_S)
-
-    with Patches() as patches:
-        patches.replace(JoinableQueue, "join", join)
-        return method(queue, *args, **kwargs)

@@ -1,6 +1,7 @@
 """The `script` of the options, with a neighbour who fills the file system of `save` and frees it again.
 
 fill, free: before the step, and after the pending saves have ended.
+await_key: wait until `save` has the key with which a later job trusts the local checkpoints.
 fill_but_little: like `fill`, but the small files of a checkpoint still fit.
 block_write: keep the worker from finishing the step's save.
 break_tail: after the shards of the step's save, rank 0 cannot write Megatron's configuration.
@@ -41,6 +42,8 @@ def with_neighbour(on_train_step_start):
         step = context.state.train_state.step + 1
         if any(fault.startswith(("fill", "free")) and fault.endswith(f":{step}") for fault in self.faults):
             finish_saves()
+        if self.is_due("await_key", step):
+            tiny_bridge.wait_for(lambda: any(Path("checkpoints").glob(".perdure-key-*")))
         if self.is_due("fill", step):
             fill(0)
         if self.is_due("fill_but_little", step):

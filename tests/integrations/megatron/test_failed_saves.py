@@ -112,7 +112,7 @@ def test_the_local_tier_keeps_the_step_of_a_stop_that_megatron_cannot_store(pret
     checkpoint = own_writer(is_async=is_async, save_interval=500)
     settings = {"non_persistent_local_ckpt_dir": save.parent / "local", "non_persistent_save_interval": "auto"}
     settings["save_timeout"] = 10  # the final copy waits that long for space
-    given = options("dp", ["fill:0:2", "preempt:0:4", "free:0:10"], train=SHORT, checkpoint=checkpoint)
+    given = options("dp", ["await_key:0:3", "fill:0:3", "preempt:0:4", "free:0:10"], train=SHORT, checkpoint=checkpoint)
     stopped = run(pretrain, given, code=143, **settings)
     stop_step = failed_steps(stopped)[0]
     job = run(pretrain, given, **settings)
@@ -124,8 +124,8 @@ def test_the_local_tier_keeps_the_step_of_a_stop_that_megatron_cannot_store(pret
 def test_a_blocked_save_gets_a_warning_and_the_hang_in_the_wait_names_it(pretrain, save):
     checkpoint = own_writer(is_async=True, save_interval=4)
     given = options("dp", ["block_write:0:4"], train={"train_iters": 6}, checkpoint=checkpoint)
-    job = start(pretrain, given, nproc=1, save=save, save_timeout=10, rank_section_timeouts="checkpointing=40")
+    job = start(pretrain, given, nproc=1, save=save, save_timeout=10, rank_section_timeouts="checkpointing=30")
     assert job.wait_log("save_stalled", deadline_s=DEADLINE_S)["text"] == Mentions("step 4", "save_timeout=10")
-    assert job.wait_log("fault", deadline_s=DEADLINE_S)["text"] == Mentions("save of step 4", "has not finished")
+    assert job.wait_log("hang", deadline_s=DEADLINE_S)["text"] == Mentions("save of step 4", "has not finished")
     assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
     assert tracked_step(job) == 6
