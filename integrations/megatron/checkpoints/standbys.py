@@ -192,12 +192,8 @@ class MegatronStandbys:
     @STANDBYS.shared()
     def _save_if_failed(self, step: int, packer: Packer, loop: LoopArguments) -> None:
         """Keep the step of a stop in perdure's tiers if Megatron could not store it."""
-        round = self._round
-        if self._saves.failed_step != step or round.settings.non_persistent_local_ckpt_dir is None:
-            return
-        with round.pause(max=round.settings.save_timeout), without_side_effects():
-            state = self._build_state(packer, loop)
-        checkpointer_of(round).save(step, state)
+        if self._saves.failed_step == step and self._round.settings.non_persistent_local_ckpt_dir is not None:
+            self._save_locally(step, partial(self._build_state, packer, loop))
 
     @STANDBYS.shared()
     def _protect_step(self, step: int, loop: LoopArguments) -> None:
