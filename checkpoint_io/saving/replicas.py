@@ -10,6 +10,7 @@ The protocol for one save:
 2. The rank that completes the count becomes the planner. If some rank is late, the first rank that tires of waiting
    does. The planner assigns each distinct checksum to one member that holds it, and stores the result for each list.
 3. Each rank reads the result for its list. A late rank uses that result too, if another rank had the same list.
+4. A few saves later, each rank deletes its list and its result, and rank 0 deletes the other keys.
 
 Why this is safe: a rank leaves a tensor out only if the plan names another member with the same checksum, and that
 member either follows the same plan or writes everything. Every failure (a dead store, a forged value, a timeout, the
@@ -18,8 +19,8 @@ does a restore.
 """
 
 import threading
-from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import chain
@@ -46,7 +47,12 @@ PAUSE_S_PER_RANK = 2e-5
 READERS_S = 2.0
 """How long rank 0, which hosts the store, waits at the end of the job for other ranks to read the last plan."""
 KEPT_PLANS = 4
-"""A planner deletes the keys of a save once it has planned this many later ones."""
+"""A rank deletes its keys of a save after this many later ones."""
+MANY_LISTS = 64
+"""Beyond this, a list that shares nothing gets no result, which only a late replica could use. With a distributed
+optimizer, each rank has such a list."""
+COMMON_KEYS = ("planned", "members", "count", "planners", "read")
+"""The keys of a save that belong to no list, in the order of their deletion."""
 
 Answer = Callable[[SaveId, tuple[int, ...]], None]
 _LISTS = msgspec.msgpack.Decoder(ChecksumList)
@@ -72,6 +78,15 @@ def assign(lists: Mapping[str, ChecksumList], members: Mapping[str, list[int]]) 
     return {name: [writers.get(checksum, -1) for checksum in checksums] for name, (checksums, _) in lists.items()}
 
 
+def _with_shared_tensors(
+    lists: Mapping[str, ChecksumList], members: Mapping[str, list[int]]
+) -> dict[str, ChecksumList]:
+    """Return the lists in which some tensor has several holders. This is far quicker than `assign`."""
+    counts = Counter(chain.from_iterable(checksums for checksums, _ in lists.values()))
+    repeated = {checksum for checksum, count in counts.items() if count > 1}
+    return {name: each for name, each in lists.items() if len(members[name]) > 1 or not repeated.isdisjoint(each[0])}
+
+
 class ReplicaFinder:
     """Agrees with the other ranks of a round on who writes each identical tensor. Its thread starts on first use."""
 
@@ -90,8 +105,8 @@ class ReplicaFinder:
         self._store: Any = None
         self._last: SaveId | None = None
         """The last save for which this rank read a plan."""
-        self._planned: deque[list[str]] = deque()
-        """The keys of the saves that this rank planned."""
+        self._own_keys: deque[list[str]] = deque()
+        """For each of the latest saves, the keys that this rank has to delete."""
 
     def compare(self, hashed: Hashed, answer: Answer | None = None) -> bool:
         """Start comparing a shard's checksums with other ranks'. Return False and never answer if its round is over."""
@@ -177,6 +192,10 @@ class ReplicaFinder:
         key = partial(self._key, save)
         data = msgspec.msgpack.encode((hashed.checksums, hashed.sizes))
         name = digest_of(data).hex()
+        own_keys = [key(kind) for kind in COMMON_KEYS] if self._context.rank == 0 else []
+        if hashed.checksums:
+            own_keys += [key("list", name), key("plan", name)]
+        self._delete_later(own_keys)
         if hashed.checksums:
             # Replicas have equal lists, so most ranks need not send theirs.
             if not store.check([key("list", name)]):
@@ -191,11 +210,11 @@ class ReplicaFinder:
             return store.check([key("planned")])
 
         if not self._poll(is_planned, hashed.wait_s, save):
-            self._plan(save)  # also for a cancelled save, because the planner deletes the keys later
+            self._plan(save)
             if not self._poll(is_planned, hashed.wait_s, save):
                 return ()
         plan = key("plan", name)
-        # A rank that came late with a list of its own has no plan, and writes everything.
+        # A rank with a list of its own may have no plan, and writes everything.
         writers = msgspec.msgpack.decode(store.get(plan), type=tuple[int, ...]) if store.check([plan]) else ()
         store.add(key("read"), 1)
         self._last = save
@@ -216,14 +235,21 @@ class ReplicaFinder:
             for entry in entries.decode().split():
                 rank, _, name = entry.partition(":")
                 members.setdefault(name, []).append(int(rank))
-            lists = {name: _LISTS.decode(store.get(key("list", name))) for name in sorted(members)}
+            names = sorted(members)
+            stored = store.multi_get([key("list", name) for name in names]) if names else []
+            lists = dict(zip(names, map(_LISTS.decode, stored), strict=True))
+            if len(lists) > MANY_LISTS:
+                lists = _with_shared_tensors(lists, members)
             for name, writers in assign(lists, members).items():
                 store.set(key("plan", name), msgspec.msgpack.encode(writers))
         store.set(key("planned"), str(sum(map(len, members.values()))))
-        self._planned.append(self._keys_of(save, members))
-        if len(self._planned) > KEPT_PLANS:
-            for old in self._planned.popleft():
-                store.delete_key(old)
+
+    def _delete_later(self, keys: list[str]) -> None:
+        """Note the keys of a new save, and delete those of an old one. The planner changes too often to do that."""
+        self._own_keys.append(keys)
+        if len(self._own_keys) > KEPT_PLANS:
+            for old in self._own_keys.popleft():
+                self._store.delete_key(old)
 
     def _await_readers(self) -> None:
         store = self._store
@@ -252,8 +278,3 @@ class ReplicaFinder:
         if save == self.repeated:
             name += "-again"
         return "/".join(("perdure/replicas", name, *parts))
-
-    def _keys_of(self, save: SaveId, lists: Iterable[str]) -> list[str]:
-        """A checkpoint's store keys. `planned` comes first, so that no rank reads a plan that is being deleted."""
-        keys = [self._key(save, kind) for kind in ("planned", "members", "count", "planners", "read")]
-        return keys + [self._key(save, kind, name) for name in lists for kind in ("list", "plan")]

@@ -8,6 +8,7 @@ import threading
 from datetime import timedelta
 from queue import SimpleQueue
 from time import monotonic
+from unittest.mock import Mock
 
 import pytest
 from torch.distributed import HashStore, PrefixStore, TCPStore
@@ -72,14 +73,17 @@ def world(server):
         ["abcd1", "abcd2", "abcd3", "abcd4"],
         ["ab", "bc", "cd", "da"],
         ["a", "b", "c", "d"],
+        ["ab", "ac", "d", "e"],
     ],
-    ids=["data parallel", "tensor parallel", "per-rank buffer", "overlapping", "all different"],
+    ids=["data parallel", "tensor parallel", "per-rank buffer", "overlapping", "all different", "some alone"],
 )
-def test_each_distinct_tensor_is_written_once_by_a_rank_that_holds_it(world, held):
+@pytest.mark.parametrize("many_lists", [0, replicas.MANY_LISTS])
+def test_each_distinct_tensor_is_written_once_by_a_rank_that_holds_it(world, held, many_lists, monkeypatch):
+    monkeypatch.setattr(replicas, "MANY_LISTS", many_lists)
     ranks = [rank.compare(tensors) for rank, tensors in zip(world(4), held, strict=True)]
     writers = {}
-    for rank, tensors in zip(ranks, held, strict=True):
-        for tensor, writer in zip(tensors, rank.answer(), strict=True):
+    for number, (rank, tensors) in enumerate(zip(ranks, held, strict=True)):
+        for tensor, writer in zip(tensors, rank.answer() or [number] * len(tensors), strict=True):
             assert writers.setdefault(tensor, writer) == writer
             assert tensor in held[writer]
     loads = [list(writers.values()).count(rank) for rank in range(4)]
@@ -160,3 +164,33 @@ def test_a_store_that_stops_or_dies_makes_the_rank_write_everything(world, how):
     finally:
         process.kill()
         process.communicate(timeout=300)
+
+
+def test_the_store_does_not_grow_if_the_planner_changes(world, server):
+    ranks = world(12)
+    for step, late in enumerate(3 * ranks):
+        for number, rank in enumerate(ranks):
+            if rank is not late:
+                rank.compare(["shared", f"own {number} {step}"], step)
+        late.compare(["shared", "late"], step)
+        for rank in ranks:
+            rank.answer()
+    assert server.num_keys() <= (replicas.KEPT_PLANS + 1) * (5 + 2 * len(ranks)) + 4
+
+
+def test_ranks_that_share_nothing_cost_the_planner_no_requests(world, monkeypatch):
+    monkeypatch.setattr(replicas, "MANY_LISTS", 1)
+
+    def requests_of_busiest_rank(size):
+        store = HashStore()
+        connections = []
+
+        def connect():
+            connections.append(Mock(wraps=store))
+            return connections[-1]
+
+        ranks = [rank.compare([f"own {number}"]) for number, rank in enumerate(world(size, connect))]
+        assert [rank.answer() for rank in ranks] == [()] * size
+        return max(sum(call[0] != "check" for call in each.method_calls) for each in connections)  # not the polls
+
+    assert requests_of_busiest_rank(16) == requests_of_busiest_rank(2)
