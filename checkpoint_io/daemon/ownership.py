@@ -54,9 +54,11 @@ class Ownership:
         self._claims: dict[Tier, DirectoryClaim] = {}
         if begin.job is not None and begin.agent is not None:
             if begin.save is not None:
-                self._claims[Tier.DURABLE] = DirectoryClaim(location_of(begin.save), begin.job, begin.agent)
+                save = location_of(begin.save)
+                self._claims[Tier.DURABLE] = DirectoryClaim(save, begin.job, begin.agent, tidies=begin.durable)
             if begin.local is not None:
-                self._claims[Tier.LOCAL] = DirectoryClaim(Path(begin.local) / begin.node, begin.job, begin.agent)
+                local = Path(begin.local) / begin.node
+                self._claims[Tier.LOCAL] = DirectoryClaim(local, begin.job, begin.agent, tidies=True)
 
     def check(self, tier: Tier) -> None:
         """Make sure that this job owns the directory of `tier`. Blocks, so call it from a worker thread.

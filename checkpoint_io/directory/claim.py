@@ -163,8 +163,10 @@ class DirectoryClaim:
         awaited: The claim of another job that `hold` is watching, if any.
     """
 
-    def __init__(self, directory: Location, job: JobIdentity, agent: ProcessId) -> None:
+    def __init__(self, directory: Location, job: JobIdentity, agent: ProcessId, *, tidies: bool = False) -> None:
+        """tidies: remove leftovers after claiming. That reads the claims of all nodes, so only a few daemons do it."""
         self.directory = directory
+        self._tidies = tidies
         self.is_wanted = False
         self.awaited: FoundClaim | None = None
         self._record = ClaimRecord(
@@ -263,7 +265,8 @@ class DirectoryClaim:
             self._withdraw()
             return False
         self._file.confirm()
-        self._remove_leftovers()
+        if self._tidies:
+            self._remove_leftovers()
         return True
 
     def _rivals(self) -> list[FoundClaim]:

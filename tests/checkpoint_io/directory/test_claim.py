@@ -9,6 +9,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -45,8 +46,9 @@ def claim(monkeypatch):
         monkeypatch.setattr(claims, name, seconds)
     with ExitStack() as stack:
 
-        def make(directory, token, agent=None):
-            made = DirectoryClaim(directory, JobIdentity(token, "train", f"/runs/{token}"), agent or this_process())
+        def make(directory, token, agent=None, *, tidies=True):
+            job = JobIdentity(token, "train", f"/runs/{token}")
+            made = DirectoryClaim(directory, job, agent or this_process(), tidies=tidies)
             stack.callback(made.release)
             return made
 
@@ -169,6 +171,20 @@ def test_a_requeued_job_does_not_wait_for_its_own_claims(claim, tmp_path):
     remote_claim(tmp_path)
     claim(tmp_path, "far").hold()
     assert "/runs/far" in live_owner(tmp_path)
+
+
+def test_only_a_daemon_that_tidies_reads_the_claims_of_its_own_job(claim, tmp_path, monkeypatch):
+    leftover = remote_claim(tmp_path)
+    monkeypatch.setattr(claims, "EXPIRY_S", 3600)
+    os.utime(leftover, (0, 0))
+    reads = Mock(wraps=claims._read_claim)
+    monkeypatch.setattr(claims, "_read_claim", reads)
+    for node in range(20):
+        claim(tmp_path, "far", remote_agent(pid=100 + node), tidies=False).hold()
+    assert reads.call_count == 20, "each looks only for its own eviction notice"
+    claim(tmp_path, "far").hold()
+    assert not leftover.exists()
+    assert len(list(tmp_path.iterdir())) == 21
 
 
 def test_a_very_old_claim_is_taken_over_without_waiting(claim, tmp_path):
