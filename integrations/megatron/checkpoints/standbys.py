@@ -32,7 +32,7 @@ from .local_save import LoopArguments, find_unsaved, gather_weights, has_updated
 from .option import other_value
 from .origin import ORIGIN, Origin, ResumeCandidate
 from .packing import PACKING_INTERNALS, Packer
-from .ranks import first_of_any_rank, from_rank_zero, gathered
+from .ranks import first_of_any_rank, from_rank_zero, on_any_rank
 from .saves import MegatronSaves
 from .standby_rules import StandbySupport, awaits_commit, packed_layout, standby_support, starts_elsewhere
 
@@ -252,7 +252,7 @@ class MegatronStandbys:
         if unsaved := first_of_any_rank(find_unsaved(loop)):
             self._refuse(unsaved)
             return
-        if not any(gathered(has_updated(loop))):
+        if not on_any_rank(has_updated(loop)):
             return
         self._has_garbage = True
         checkpointer = checkpointer_of(self._round)
