@@ -5,18 +5,21 @@ Both are charged to the job's cgroup, and the kernel cannot reclaim them. Memory
 1. Headroom for the trainer and its data loaders.
 2. One staging buffer per rank. Without it, the state is streamed while training waits.
 3. A local tier on tmpfs, with other nodes' copies. Without room, it fails like a full disk.
-4. A second staging buffer per rank. Without it, saves cannot overlap.
-5. The optional tier that `replication` implies. Unless there is room for all of it, the round does without.
-6. What waits for a restore during the set-up: the shards that a spare fetches, and the written staging buffers of dead
+4. Two checkpoints on the optional tier that `replication` implies. Without room for both, the round does without.
+5. A second staging buffer per rank. Without it, saves cannot overlap.
+6. A third checkpoint on the optional tier. Without it, the tier keeps no older checkpoint to fall back to.
+7. What waits for a restore during the set-up: the shards that a spare fetches, and the written staging buffers of dead
    ranks. Without room, the restore reads from the other node or from the files.
 
 The ranks keep no common account. Each measures the free memory again while it allocates, and so sees the others' use.
 """
 
+import math
 import os
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from ..protocol.host.memory import AvailableMemory, room
 from ..protocol.host.mounts import mount_of
@@ -30,6 +33,8 @@ LEAST_FREE = 128 << 20
 """Bytes that always stay free, because the kernel kills a process before the last byte is allocated."""
 TIER_COPIES = 3
 """The local tier keeps two checkpoints while it receives a third."""
+TIGHT_TIER_COPIES = 2
+"""With little room, the optional tier keeps one checkpoint while it receives the next."""
 PREFETCH_RESERVE = 2
 PREFETCH_LEAST_RESERVE = 1
 """A prefetch grows while this multiple of its size stays free, and is dropped below the least multiple.
@@ -48,9 +53,9 @@ def headroom(found: AvailableMemory, nbytes: int) -> int:
     return min(found.total // 10, 8 * nbytes)
 
 
-def tier_bytes(node_bytes: int, replication: int) -> int:
+def tier_bytes(node_bytes: int, replication: int, copies: int = TIER_COPIES) -> int:
     """Return the space that a node's local tier needs, if each node writes `node_bytes` per checkpoint."""
-    return TIER_COPIES * (1 + replication) * node_bytes
+    return copies * (1 + replication) * node_bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,27 +79,60 @@ class NodeDemand:
         return (self.ranks - 1) * growth + tier
 
 
-def tier_shortage(needed: int, used: int, unallocated: int) -> str | None:
-    """Return why a node has no room for an optional tier of `needed` bytes in SHARED_MEMORY, or None.
+class TierShortage(NamedTuple):
+    """Why a node has no room for the optional tier, as a clause that follows the node's name, and what helps."""
 
-    used: the bytes that the tier has already.
-    unallocated: the bytes that the node's staging buffers have yet to get.
+    why: str
+    fix: str
+
+
+@dataclass(frozen=True, slots=True)
+class TierNeed:
+    """What a node needs for the optional tier in SHARED_MEMORY, and what it has already, in bytes.
+
+    tier, buffers: the sizes of the full tier and of all ranks' staging buffers.
+    used, allocated: their sizes now. Buffers that exceed `buffers` are going to be freed.
     """
-    missing = max(needed - used, 0)
-    try:
-        space = os.statvfs(SHARED_MEMORY)
-    except OSError as error:
-        return f"has no {SHARED_MEMORY} ({error.strerror})"
-    left = max(space.f_bavail * space.f_frsize - _kept_for_loaders(space), 0)
-    if space.f_blocks and left < missing:
-        return f"needs {size(needed)} in {SHARED_MEMORY}, which has {size(used + left)} beside the data loaders' share"
-    found = room()
-    left = max(found.nbytes - unallocated - max(LEAST_FREE, headroom(found, needed)), 0)
-    if left < missing:
-        return (
-            f"needs {size(needed)} of memory beside its staging buffers, and {found.where} leaves {size(used + left)}"
+
+    tier: int
+    buffers: int
+    used: int = 0
+    allocated: int = 0
+
+    def shortage(self) -> TierShortage | None:
+        """Measure the node, and return why it cannot meet this need, or None if it can."""
+        try:
+            space = os.statvfs(SHARED_MEMORY)
+        except OSError as error:
+            return TierShortage(f"has no {SHARED_MEMORY} ({error.strerror})", "mount a tmpfs there")
+        found = room()
+        memory = self._memory(found)
+        available = found.nbytes + self.used + self.allocated
+        capacity = space.f_blocks * space.f_frsize
+        others = max(capacity - space.f_bavail * space.f_frsize - self.used, 0)
+        shared = self.tier + others + min(self.tier + others, LOADER_BYTES)  # the inverse of `_kept_for_loaders`
+        fixes: list[str] = []
+        if available < memory:
+            fixes.append("give the job more host memory (in Slurm, --mem=0)")
+        if space.f_blocks and capacity < shared:  # a tmpfs without a limit has no blocks
+            command = f"mount -o remount,size={math.ceil(shared / (1 << 30))}G {SHARED_MEMORY}"
+            fixes.append(f"enlarge {SHARED_MEMORY} (`{command}` as root, Docker's --shm-size, Kubernetes' sizeLimit)")
+        if not fixes or self.used >= self.tier:
+            return None
+        why = (
+            f"needs {size(memory)} of host memory beside the training's own, and a {SHARED_MEMORY} of {size(shared)}; "
+            f"{found.where} leaves {size(available)}, and {SHARED_MEMORY} has {size(capacity)}, of which other files "
+            f"take {size(others)}"
         )
-    return None
+        return TierShortage(why, " and ".join(fixes))
+
+    def lacks_memory(self) -> bool:
+        """Whether the host's memory is too small, whatever the size of SHARED_MEMORY."""
+        found = room()
+        return found.nbytes + self.used + self.allocated < self._memory(found)
+
+    def _memory(self, found: AvailableMemory) -> int:
+        return self.tier + self.buffers + max(LEAST_FREE, headroom(found, self.tier))
 
 
 def _kept_for_loaders(space: os.statvfs_result) -> int:

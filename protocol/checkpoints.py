@@ -324,10 +324,15 @@ class UnusableDirectory(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NoRoomForTier(msgspec.Struct, frozen=True, tag="no_room"):
-    """A rank's node has too little memory for the optional local tier in `round`. why: a clause with the sizes."""
+    """A rank's node has too little memory for three checkpoints on the optional local tier in `round`.
+
+    why: a clause with the sizes if there is no room for two either; otherwise None.
+    fix: how the user can give the node that room.
+    """
 
     round: int
-    why: str
+    why: str | None = None
+    fix: str = ""
 
 
 class JobIdentity(msgspec.Struct, frozen=True):

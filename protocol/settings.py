@@ -781,7 +781,7 @@ class Settings(msgspec.Struct, frozen=True):
         int,
         Knob(
             "Replicate each node's local checkpoints to N other nodes. The launcher's value alone adds standby "
-            "checkpoints and automatic local ones in /dev/shm. With 1, a node then needs host memory for 8 times its "
+            "checkpoints and automatic local ones in /dev/shm. With 1, a node then needs host memory for 5 times its "
             "ranks' state.",
             Settable.BY_SCRIPT,
             zero=True,

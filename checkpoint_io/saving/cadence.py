@@ -60,6 +60,8 @@ class Cadence:
         """Whether they keep a longer interval of the user's, so that they would measure a copy too late."""
         self.replication_s = 0.0
         """The time to leave for replicating a local checkpoint, according to the controller."""
+        self.least_steps = 1
+        """The shortest interval at which the local tier's writes and their replication keep up."""
         self._measurements = measurements
         self._note = note
         self._logged_steps = self.steps
@@ -81,6 +83,8 @@ class Cadence:
         """The time and the number of the steps since the interval was last chosen."""
         self._writing: dict[SaveId, float] = {}
         """The start time of each pending checkpoint."""
+        self._written_step = 0
+        """The step of the round's latest complete checkpoint."""
         self._durable: tuple[float, ...] = ()
         """Seconds until recent checkpoints were durable. Replaced rather than mutated, because threads share it."""
 
@@ -89,6 +93,7 @@ class Cadence:
     def begin(self, step: int) -> None:
         """Note the first call of `checkpointer.due` in a round."""
         self._writing.clear()
+        self._written_step = 0
         self._saved_at = step
         self._first_step = step
 
@@ -111,7 +116,12 @@ class Cadence:
         began = self._writing.get(save)
         if began is not None and written:
             self._durable = (*self._durable[1 - SAVES_REMEMBERED :], now - began)
+            self._written_step = save.step
         self._writing.pop(save, None)
+
+    def has_written_nothing_after(self, step: int) -> bool:
+        """Whether no checkpoint is pending, and this round has completed none beyond `step`."""
+        return not self._writing and self._written_step <= step
 
     @property
     def _step_s(self) -> float:
@@ -225,6 +235,7 @@ class LocalCadence(Cadence):
         cost = replace(
             Cost(self._step_s, held_s, durable_s), replication_s=self.replication_s, is_inherited=is_inherited
         )
+        self.least_steps = cost.least_steps
         copy_s = None
         if self.can_stand_by:
             copy_s = min(measured.stall_s(CopyKind.STANDBY) or stall_s, stall_s)

@@ -6,6 +6,7 @@ first due step of a round is fixed, so it needs no communication. Any step at or
 trainer may call `due` only every few steps, provided that all ranks call it for the same steps.
 
 Each rank also increments a counter in the store when its shard is done, so rank 0 knows when a checkpoint is durable.
+While the local tier is tight, the ranks poll from the step before its next checkpoint until that has room.
 `state/store_threads.py` explains how the thread connects and ends.
 """
 
@@ -14,6 +15,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from queue import Empty, SimpleQueue
 from threading import Event, Thread
 from time import monotonic
@@ -31,6 +33,8 @@ HANG_UP_S = 0.1
 DEBUGGER_POLL_S = 0.25
 _FAILED = 1 << 32
 """A failed shard adds this to its checkpoint's counter, besides 1."""
+LOSS_STEPS = 2
+"""The steps after which the loss that follows a checkpoint is known, even if the GPU is a step behind."""
 NEVER = DueStep(1 << 63, saved=False)
 """The announcement that ends a tier's checkpoints for the rest of the round."""
 
@@ -61,11 +65,18 @@ class DueSteps:
         patience_s: float,
         save_s: float,
         on_failing_tier: Revise = lambda step, due, spills: due,
+        save_interval: Callable[[], int | str | None] = lambda: None,
     ) -> None:
         """patience_s: how long to wait for rank 0. Shorter than the hang timeout, as rank 0 may be waiting for us.
         save_s: how long rank 0 waits for the other ranks' shards after its own is done.
         on_failing_tier: chooses another due step while the local tier fails.
+        save_interval: returns that setting, whose checkpoints pass through the local tier.
         """
+        self._save_interval = save_interval
+        self._planned_step: int | None = None
+        """The step of a checkpoint on a tight tier that the cadence has chosen, until it is announced."""
+        self._waits_until = inf
+        """When that checkpoint is written although the tier has no room."""
         self._on_failing_tier = on_failing_tier
         self._context = context
         self._cadence = cadence
@@ -147,10 +158,41 @@ class DueSteps:
         if spills.is_local_off and isinstance(self._cadence, LocalCadence):
             return NEVER
         self._cadence.replication_s = spills.replication_s
-        due = self._cadence.after(self._reached, monotonic(), context.world_size)
+        if self._planned_step is None:
+            due = self._cadence.after(self._reached, monotonic(), context.world_size)
+        else:
+            due = DueStep(max(self._planned_step, self._reached.step + 1))
+        self._planned_step = None
+        if self._reached.saved:
+            self._waits_until = inf
+        step = self._reached.step
+        room_after = spills.room_after if isinstance(self._cadence, LocalCadence) else None
         if spills.is_local_failing:
-            return self._on_failing_tier(self._reached.step, due, spills.steps)
+            is_trying = self._reached.saved or not self._cadence.has_written_nothing_after(step)
+            if room_after is not None and is_trying:  # if this write succeeds, the next one must wait for room
+                return DueStep(step + 1, saved=False)
+            return self._on_failing_tier(step, due, spills.steps)
+        if due.saved and room_after is not None:
+            return self._await_room(due, room_after)
         return due
+
+    def _await_room(self, due: DueStep, room_after: int) -> DueStep:
+        """Return `due` if it is the next step and has room on a tight tier, and otherwise the step to use instead."""
+        step = self._reached.step
+        every = self._save_interval()
+        is_saving = self._reached.saved
+        if isinstance(every, int):
+            # A periodic checkpoint cannot wait for room, so it takes the place of one that would just precede it.
+            distance = -due.step % every
+            if distance < self._cadence.least_steps + LOSS_STEPS:
+                return DueStep(due.step + distance)
+            is_saving = is_saving or step % every == 0
+        if due.step == step + 1 and not is_saving:
+            self._waits_until = min(self._waits_until, monotonic() + self._save_s)
+            if self._cadence.has_written_nothing_after(room_after) or monotonic() >= self._waits_until:
+                return due
+        self._planned_step = due.step
+        return DueStep(max(due.step - 1, step + 1), saved=False)
 
     def _await_announcement(self, step: int) -> DueStep:
         answer = self._answer

@@ -53,7 +53,9 @@ class Schedule:
         settings = self._settings
         agree = partial(DueSteps, context, patience_s=2 * settings.patience, save_s=settings.save_timeout)
         if tier is Tier.LOCAL:
-            return agree(self._cadences[tier], on_failing_tier=self._retry)
+            return agree(
+                self._cadences[tier], on_failing_tier=self._retry, save_interval=lambda: self._settings.save_interval
+            )
         return agree(self._cadences[tier])
 
     def _retry(self, step: int, due: DueStep, spills: Sequence[int]) -> DueStep:

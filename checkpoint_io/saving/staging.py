@@ -82,6 +82,7 @@ class Staging:
         self.defers_second = False
         """A write of an earlier round occupies the second buffer's memory. That buffer is then allocated only when a
         save needs it, or when the first one has been written."""
+        self._keeps_one = False
 
     def start(self) -> None:
         """Lay out, in the background, the staging buffers that do not have the current layout yet."""
@@ -188,6 +189,27 @@ class Staging:
                 self._states[buffer.index] = _State.PENDING
             self.start()
 
+    def keep_only_one(self) -> None:
+        """Give a second buffer's memory to the local tier: at once if both are free, and otherwise at a release."""
+        with self._changed:
+            self._keeps_one = True
+            if len(self._buffers_in(_State.FREE)) > 1:
+                self._free_second()
+
+    def allow_second(self) -> None:
+        """Undo `keep_only_one`."""
+        with self._changed:
+            if self._keeps_one:
+                self._keeps_one = False
+                self.retry_allocation()
+
+    def _free_second(self) -> None:
+        idle = self._buffers_in(_State.FREE)
+        if idle and len(self._buffers_in(_State.FREE, *_IN_USE)) > 1:
+            self._states[idle[-1].index] = _State.UNAVAILABLE
+            idle[-1].free()
+            self.shortage = "the local tier needs the memory of the second staging buffer"
+
     def borrow(self, layout: Layout) -> StagingBuffer | None:
         """Hold a buffer as a mere file for another layout. None if all are busy. Raises StagingError.
 
@@ -245,6 +267,8 @@ class Staging:
             self.defers_second = self.defers_second and self._states[index] is not _State.BUSY
             current = self.buffers[index].layout is self.layout
             self._states[index] = _State.FREE if current else _State.PENDING
+            if self._keeps_one:
+                self._free_second()
             self.start()
             self._changed.notify_all()
 

@@ -52,8 +52,8 @@ class RoundControl(Protocol):
     def note_restore(self, report: RestoreReport) -> None:
         """Report what this rank has read, so that the staging buffers of the previous round can be released."""
 
-    def note_no_room(self, why: str) -> None:
-        """Report that the optional local tier does not fit into this node's memory."""
+    def note_no_room(self, why: str | None, fix: str = "") -> None:
+        """Report that the optional local tier is tight on this node, or does not fit; see `NoRoomForTier`."""
 
     def maxima(self, numbers: Sequence[int]) -> Sequence[int] | None:
         """Return the maximum of each number over all ranks, or None without their process group. A collective call."""

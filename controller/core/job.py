@@ -229,6 +229,7 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
     JobPhase.RUNNING: (
         _reporting(lost_work.compare, when=lambda job: job.risk.compared_round < job.round.index),
         Rule(implied_tier.require_second_node, when=lambda job: job.settings.replication),
+        Rule(implied_tier.make_room, when=lambda job: job.speeds.tight_round is not None),
         _reporting(risk.review, when=risk.needs_review),
         Rule(hangs.on_locate_timeout, on_timer=Timer.LOCATE),
         Rule(running.abort_on_fault),

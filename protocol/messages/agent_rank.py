@@ -361,6 +361,8 @@ class LocalTierCondition(msgspec.Struct, frozen=True, tag="spill"):
     is_local_failing: The local tier has failed, and has completed no checkpoint since.
     replication_s: The time that an automatic interval leaves for replicating a checkpoint after it is written.
     is_local_off: The rest of the round does without its optional local tier.
+    room_after: If that tier is tight, the step of the round's latest checkpoint, or 0 before the first, once there is
+        room for the next one, and -1 until then. None if it is not tight. Only rank 0 learns of every change.
     """
 
     round: int
@@ -368,6 +370,7 @@ class LocalTierCondition(msgspec.Struct, frozen=True, tag="spill"):
     is_local_failing: bool = False
     replication_s: float = 0.0
     is_local_off: bool = False
+    room_after: int | None = None
 
 
 NO_SPILLS = LocalTierCondition(-1, ())

@@ -429,7 +429,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     daemon_orders: The orders for the agent's checkpoint daemon.
     cancelled: Checkpoints of `round` that can no longer complete. Ranks drop their unwritten shards.
     spills: Steps whose local checkpoints also go to the durable tier, because the local tier is full.
-    is_local_failing, is_local_off, replication_s: See `LocalTierCondition`.
+    is_local_failing, is_local_off, room_after, replication_s: See `LocalTierCondition`.
     carried: Checkpoints whose writes continue beyond their round, also in the writer processes of dead ranks.
     awaits_copy: With END, the agent stops its ranks but stays, because the checkpoint daemons still have work.
     watched_step: Send a heartbeat as soon as a rank reaches this step of `round`; -1 for none.
@@ -472,6 +472,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     spills: tuple[int, ...] = ()
     is_local_failing: bool = False
     is_local_off: bool = False
+    room_after: int | None = None
     replication_s: float = 0.0
     carried: tuple[SaveId, ...] = ()
     awaits_copy: bool = False

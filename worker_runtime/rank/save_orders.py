@@ -107,8 +107,8 @@ class RankControl:
     def note_restore(self, report: RestoreReport) -> None:
         self._send(report)
 
-    def note_no_room(self, why: str) -> None:
-        self._send(NoRoomForTier(self._round.index, why))
+    def note_no_room(self, why: str | None, fix: str = "") -> None:
+        self._send(NoRoomForTier(self._round.index, why, fix))
 
     def maxima(self, numbers: Sequence[int]) -> Sequence[int] | None:
         from ..results.agreement import maximum, place  # the trainer has imported torch by now

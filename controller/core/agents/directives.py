@@ -180,6 +180,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         spills=round.transfers.spills,
         is_local_failing=Tier.LOCAL in job.speeds.failing,
         is_local_off=round.transfers.tier_obstacle is not None,
+        room_after=round.transfers.room_after,
         replication_s=job.speeds.replication_s,
         watched_step=job.chaos.watched_step,
         limits=round.limits,

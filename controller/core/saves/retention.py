@@ -7,7 +7,8 @@ is also kept (`certification.py`). On the durable tier these rules apply to each
 a resubmitted job runs through all of them.
 
 On the local tier, a checkpoint kept for its copies (`shard_replication.py`) takes the place of the second newest.
-There are thus more than two only while replication is in progress.
+There are thus more than two only while replication is in progress. With little room, the optional tier keeps
+fewer (`tight_tier.py`).
 
 An extra checkpoint, such as a rescue (`CheckpointKind`), is kept in addition to these, until there is a newer one. A
 newer rescue counts only once the ranks have passed their health checks. Checkpoints of `perdure checkpoint --keep`, and
@@ -30,7 +31,7 @@ from ..state.saves import Age, CheckpointRecord, OnTier, TierState
 from . import orders
 from .ownership import inherited
 from .resume import partial_checkpoints
-from .tiers import shard_replication
+from .tiers import shard_replication, tight_tier
 from .tracking import extras, record_limits
 from .trust import divergence
 
@@ -259,6 +260,8 @@ def _local_surplus(job: JobState) -> list[CheckpointRecord]:
     last_good = None
     if good:
         last_good = divergence.last_good(job, good[0].function, Tier.LOCAL)
+    if tight_tier.may_make_room(job):
+        return _surplus_of_tight_tier(job, [record for record in present if record is not last_good], good)
     old_extras = [record for record in _superseded_extras(job, good) if record is not last_good]
     regular = [record for record in good if not record.is_extra]
     if len(regular) < LOCAL_KEPT:
@@ -283,6 +286,19 @@ def _local_surplus(job: JobState) -> list[CheckpointRecord]:
         return not _may_be_in_use(job, record) and not _is_in_flight(job, record, record.local)
 
     return old_extras + [record for record in present if is_surplus(record)]
+
+
+def _surplus_of_tight_tier(
+    job: JobState, present: list[CheckpointRecord], good: list[CheckpointRecord]
+) -> list[CheckpointRecord]:
+    """Return all that is not needed or being written, including checkpoints that have lost shards with a node."""
+    needed = tight_tier.needed(job, good)
+
+    def is_surplus(record: CheckpointRecord) -> bool:
+        is_being_written = record.local.is_carried or (job.is_of_round(record.save) and not record.local.complete)
+        return record.save not in needed and not is_being_written and not _may_be_in_use(job, record)
+
+    return [record for record in present if is_surplus(record)]
 
 
 def _mismatch_fallback(job: JobState, good: list[CheckpointRecord]) -> CheckpointRecord | None:

@@ -76,6 +76,13 @@ class TierObstacle(NamedTuple):
     fix: str
 
 
+class RoomReview(NamedTuple):
+    """The facts on which retention has last run for a tight tier, apart from those that make it run anyway."""
+
+    failed: SaveId | None
+    finite_step: int
+
+
 class RoundTransfers(msgspec.Struct):
     """The writes of one round. Times are on the controller's clock."""
 
@@ -104,6 +111,11 @@ class RoundTransfers(msgspec.Struct):
     replication: TimedReplication | None = None
     tier_obstacle: TierObstacle | None = None
     """Why the rest of the round does without its optional local tier; see `saves/tiers/implied_tier.py`."""
+    room_after: int | None = None
+    """See `LocalTierCondition`."""
+    room_review: RoomReview | None = None
+    recopied: SaveId | None = None
+    """The latest checkpoint whose failed copies were ordered again."""
 
 
 class ForgoneWork(NamedTuple):
@@ -147,6 +159,8 @@ class Speeds(msgspec.Struct):
     """The time that an automatic local interval leaves for that."""
     lacks_copies: bool = False
     """Whether the latest replication has ended with a shard that is on only one node."""
+    tight_round: int | None = None
+    """The latest round that has found the local tier short of room; see `saves/tiers/tight_tier.py`."""
 
     @property
     def is_replicating(self) -> bool:

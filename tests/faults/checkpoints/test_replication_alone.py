@@ -4,7 +4,7 @@ import os
 import shutil
 import signal
 import stat
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from itertools import product
 from pathlib import Path
 
@@ -12,6 +12,7 @@ import pytest
 
 from perdure.protocol.host.private_tier import host_user, private_directory
 
+from ...checkpoint_io.writing import tmpfs
 from ...mentions import Mentions
 from ..processes import descendants_of, kill_all_with, processes_with
 
@@ -19,17 +20,18 @@ pytestmark = pytest.mark.fault
 
 TRAINER = """
 import itertools, torch, torch.distributed as dist
-from perdure.checkpoint_io import memory_budget
-from perdure.checkpoint_io.saving import interval
+from perdure.checkpoint_io.saving import interval, optional_tier
 
 interval.EXTRAPOLATION = 0.001  # `auto` expects so many faults that it saves as often as it can
 if "SMALL_NODE" in os.environ:
-    memory_budget.TIER_COPIES = 1 << 40
+    optional_tier.TIER_COPIES = optional_tier.TIGHT_TIER_COPIES = 1 << 40
+if "TIGHT_NODE" in os.environ:
+    optional_tier.TIER_COPIES = 1 << 40
 
 @perdure.resilient
 def train(round):
     dist.init_process_group("gloo")
-    model = torch.nn.Linear(64, 64, bias=False)
+    model = torch.nn.Linear(512, 512, bias=False)
     torch.nn.init.zeros_(model.weight)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     loop = round.steps(model=model, optimizer=optimizer, loader=itertools.count())
@@ -164,7 +166,7 @@ def test_a_job_that_is_stopped_for_a_missing_mount_keeps_the_earlier_checkpoints
 def test_a_node_without_room_leaves_the_job_its_standbys(start, private):
     job = start(node_env={"n1": {"SMALL_NODE": "1"}})
     line = job.wait_log("at_risk", "replication has no effect")
-    assert line["text"] == Mentions("node n1", "/dev/shm", "--non-persistent-local-ckpt-dir")
+    assert line["text"] == Mentions("node n1", "host memory", "remount", "--non-persistent-local-ckpt-dir")
     assert line["node_steps"] == 10**6 > line["process_steps"]
     job.set_flag("kill-0")
     assert job.wait_round(1, "resumed")[0].more["step"] > 0
@@ -172,6 +174,40 @@ def test_a_node_without_room_leaves_the_job_its_standbys(start, private):
     assert_exact_end(job)
     assert not private.exists()
     assert not [line for line in job.log() if line["event"] in ("save_failed", "save_passed", "tier_takeover")]
+
+
+@pytest.fixture
+def limit(private):
+    """Return a function that gives each node a tmpfs for a number of shards of 1 MiB."""
+    with ExitStack() as stack:
+
+        def mount(shards):
+            private.mkdir(mode=0o700)
+            for node in ("n0", "n1"):
+                stack.enter_context(tmpfs(private / node, f"{shards * 1024 + 512}k"))
+
+        yield mount
+
+
+def test_a_tight_tier_gets_by_with_two_checkpoints_without_a_failed_write(start, private, limit):
+    limit(shards=4)
+    job = start(node_env={"n1": {"TIGHT_NODE": "1"}})
+    step = await_replicas(job, private, after=await_replicas(job, private))
+    job.set_flag("hold-0")
+    job.wait_round(0, "held")
+    assert not job.log("save_failed")
+    os.kill(job.wait_round(0, "held")[1].pid, signal.SIGKILL)
+    resumed = job.wait_round(1, "resumed")[0].more["step"]
+    assert resumed >= step
+    await_replicas(job, private, after=resumed)
+    assert_exact_end(job)
+
+
+def test_a_tier_that_has_less_room_than_it_has_measured_recovers(start, private, limit):
+    limit(shards=4)  # the ranks measure /dev/shm itself, which has room
+    job = start()
+    await_replicas(job, private, after=job.wait_log("save_failed")["step"])
+    assert_exact_end(job)
 
 
 @pytest.mark.release

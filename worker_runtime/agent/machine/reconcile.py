@@ -220,7 +220,12 @@ def _steer_round(local: LocalSlot, directive: Directive) -> list[Action]:
     local.cancelled = directive.cancelled
     # A rank starts each round without spills, so an empty order is needed only to withdraw an earlier one.
     spills = LocalTierCondition(
-        round, directive.spills, directive.is_local_failing, directive.replication_s, directive.is_local_off
+        round,
+        directive.spills,
+        directive.is_local_failing,
+        directive.replication_s,
+        directive.is_local_off,
+        directive.room_after,
     )
     if spills != LocalTierCondition(round, ()) or LocalTierCondition in local.sent:
         actions += _send_if_new(local, spills)

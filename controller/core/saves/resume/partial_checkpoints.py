@@ -72,5 +72,5 @@ def _nodes(job: JobState, record: CheckpointRecord, reachable: frozenset[str]) -
 def log_deletion(job: JobState, record: CheckpointRecord) -> None:
     """Log that retention deletes the remaining shards of a checkpoint that the job could not resume from."""
     text = f"deleting the remaining shards of the incomplete local checkpoint of step {record.step}"
-    text += ": newer local checkpoints are complete"
+    text += ": newer local checkpoints need their room"
     job.log(PartialDeletedEvent(text, level="warning", brief="", step=record.step))

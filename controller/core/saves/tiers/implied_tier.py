@@ -5,23 +5,25 @@ Rules:
    implies nothing, and neither does one beside which the launcher has configured the local tier.
 2. The implied directory is in shared memory (`protocol/host/private_tier.py`). With the automatic interval, that tier
    is *optional*: it never ends a job, and a round does without it if it does not fit or has no second node.
+   With little room, it keeps fewer checkpoints (`tight_tier.py`).
 3. The directory is removed when the job ends, if `save` has its newest state (`phases/last_work.py`).
 
 Sending standby checkpoints straight into a partner's memory would need half the memory. But that path would need its
 own retention, checksums and restore, and it computes to only 0.04 minutes less per fault. Replication is no default,
-because it takes four times the memory of standby checkpoints, and a small job rarely loses a node.
+because it takes up to four times the memory of standby checkpoints, and a small job rarely loses a node.
 """
 
 from collections.abc import Mapping
 
-from .....protocol.checkpoints import NoRoomForTier, SaveReport, ShardFailure
+from .....protocol.checkpoints import NoRoomForTier, SaveReport, ShardFailure, Tier
 from .....protocol.config.knobs import Value
 from .....protocol.host.private_tier import private_directory
 from .....protocol.settings import LOCAL, LOCAL_INTERVAL, Settings
 from ...state.job_state import JobState
 from ...state.script import IMPLIED, SCRIPT
-from ...state.transfers import TierObstacle
-from . import final_choice
+from ...state.transfers import RoomReview, TierObstacle
+from .. import orders, retention
+from . import final_choice, shard_replication, tight_tier
 
 _ON_A_DISK = "add --non-persistent-local-ckpt-dir with a directory on each node's own disk"
 
@@ -64,18 +66,64 @@ def decline(job: JobState, why: str) -> None:
 
 
 def on_no_room(job: JobState, report: NoRoomForTier) -> None:
-    if report.round == job.round.index:
-        _turn_off(job, TierObstacle(report.why, _ON_A_DISK))
+    if report.round != job.round.index:
+        return
+    tight_tier.note_shortage(job)
+    if report.why is not None:
+        _turn_off(job, TierObstacle(report.why, f"{report.fix}, or {_ON_A_DISK}"))
 
 
 def note_copies(job: JobState, reports: tuple[SaveReport, ...]) -> None:
-    """Turn the tier off if a node cannot store copies, unless the previous checkpoint's were all stored.
+    """Make room if a node cannot store copies, or turn the tier off if that node has nothing to delete.
 
     That finds a node with only hot spares, whose memory no rank has checked.
     """
     for report in reports:
-        if report.failure is ShardFailure.NO_ROOM_FOR_COPY and not job.speeds.is_replicating:
+        if report.failure is not ShardFailure.NO_ROOM_FOR_COPY:
+            continue
+        tight_tier.note_shortage(job)
+        if not job.speeds.is_replicating and not _has_other_checkpoint(job, report):
             _turn_off(job, TierObstacle(f"node {report.node} cannot store shard copies ({report.why})", _ON_A_DISK))
+
+
+def _has_other_checkpoint(job: JobState, report: SaveReport) -> bool:
+    return any(report.node in record.local.held for save, record in job.saves.records.items() if save != report.save)
+
+
+def make_room(job: JobState) -> bool:
+    """Delete what a tight tier does not need, and let rank 0 know whether the next checkpoint fits."""
+    transfers = job.round.transfers
+    if not tight_tier.may_make_room(job):
+        transfers.room_review = None
+        return False
+    review = RoomReview(job.speeds.failing.get(Tier.LOCAL), job.training.losses.finite_step)
+    if review != transfers.room_review:
+        transfers.room_review = review
+        retention.drop_superseded(job, Tier.LOCAL)
+    newest = job.saves.last_local
+    if tight_tier.is_clearing(job):
+        _announce_room(job, after=-1)
+    elif newest is None or not job.is_of_round(newest.save):
+        _announce_room(job, after=0)
+    elif job.speeds.lacks_copies and transfers.recopied != newest.save:
+        # The deletions may have freed the room that its copies have lacked.
+        transfers.recopied = newest.save
+        shard_replication.order_again(job)
+        return True
+    else:
+        _announce_room(job, after=newest.step)
+    return False
+
+
+def _announce_room(job: JobState, *, after: int) -> None:
+    """All ranks learn that the tier is tight, but only rank 0 follows its changes."""
+    transfers = job.round.transfers
+    first = orders.first_rank(job)
+    if transfers.room_after is None:
+        job.touch_all()
+    elif transfers.room_after != after and first is not None:
+        job.touch(first)
+    transfers.room_after = after
 
 
 def require_second_node(job: JobState) -> bool:

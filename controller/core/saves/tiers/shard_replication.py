@@ -101,6 +101,11 @@ def order_missing_copies(job: JobState) -> bool:
     return False
 
 
+def order_again(job: JobState) -> None:
+    """Make `order_missing_copies` run although the nodes are the same."""
+    job.saves.copied_for = -1
+
+
 def _scan_all_shards(job: JobState) -> None:
     saves = job.saves
     daemons = job.daemons

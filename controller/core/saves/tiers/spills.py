@@ -23,6 +23,7 @@ from ...state.job_state import JobState
 from ...state.phase import JobPhase
 from ...state.saves import CheckpointKind, CheckpointRecord
 from ..tracking import speeds
+from . import tight_tier
 
 SPACING = 2.0
 """The least distance between a spill and other durable checkpoints, in write times."""
@@ -40,6 +41,7 @@ def note_failed(job: JobState, report: SaveReport) -> None:
         return
     job.speeds.failing[report.tier] = report.save
     if report.tier is Tier.LOCAL:
+        tight_tier.note_shortage(job)
         if known is None:
             job.touch_all()
         _order_spill(job, report.save.step, f"the local tier of {report.node}")

@@ -130,12 +130,13 @@ def test_an_unusable_directory_leaves_the_job_its_standbys(in_use):
 def test_one_node_without_room_turns_the_tier_off_for_the_round():
     job = Launched().open()
     for _ in range(2):
-        job.do(NoRoomForTier(0, "node host1 needs 2.9 TB"))
+        job.do(NoRoomForTier(0, "node host1 needs 2.9 TB", "enlarge it"))
     assert job.order("n0").is_local_off
     job.replicated(1).measured()
     found = risk.assess(job.state)
     assert (found.process, found.node, found.is_warning) == (("standby", 4), ("durable", 500), True)
-    assert job.logged("at_risk") == [Mentions("500 steps", "host1 needs 2.9 TB", "--non-persistent-local-ckpt-dir")]
+    words = ("500 steps", "host1 needs 2.9 TB", "enlarge it", "--non-persistent-local-ckpt-dir")
+    assert job.logged("at_risk") == [Mentions(*words)]
     job.restart()
     assert not job.order("n0").is_local_off
 
