@@ -126,9 +126,19 @@ class DueSteps:
         """The steps between checkpoints; None if the trainer never asks for due steps, or if there are no more."""
         if not self._has_begun or self.has_ended:
             return None
-        if self._next is None or self._next == NEVER:
-            return self._cadence.steps
-        return self._cadence.interval_before(self._next)
+        steps = self._cadence.steps
+        if self._next is not None and self._next != NEVER:
+            steps = self._cadence.interval_before(self._next)
+        if self._room_after is not None:  # the wait for a loss and a deletion takes that long
+            return max(steps, LOSS_STEPS + 1)
+        return steps
+
+    @property
+    def _room_after(self) -> int | None:
+        """See `LocalTierCondition`. None for the durable tier."""
+        if isinstance(self._cadence, LocalCadence):
+            return self._context.orders.spills().room_after
+        return None
 
     def is_saved(self, step: int) -> bool:
         """Whether `step` is the last step that was found due for a checkpoint, and is to be saved."""
@@ -166,7 +176,7 @@ class DueSteps:
         if self._reached.saved:
             self._waits_until = inf
         step = self._reached.step
-        room_after = spills.room_after if isinstance(self._cadence, LocalCadence) else None
+        room_after = self._room_after
         if spills.is_local_failing:
             is_trying = self._reached.saved or not self._cadence.has_written_nothing_after(step)
             if room_after is not None and is_trying:  # if this write succeeds, the next one must wait for room

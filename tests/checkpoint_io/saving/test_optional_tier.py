@@ -153,6 +153,12 @@ def test_a_write_to_a_tight_tier_waits_until_the_previous_one_has_left_room(rank
     assert due_steps(rank, [20, 21]) == [21]
 
 
+def test_the_stated_interval_of_a_tight_tier_includes_the_wait_for_room(rank):
+    rank.condition = LocalTierCondition(0, (), room_after=0)
+    assert due_steps(rank, [1]) == [1]
+    assert rank.saver.pipeline.schedule.automatic_intervals == {Tier.LOCAL: 3}
+
+
 def test_the_write_after_a_successful_retry_waits_for_room(rank):
     rank.condition = LocalTierCondition(0, (), is_local_failing=True, room_after=0)
     assert due_steps(rank, range(1, 10)) == [1]
