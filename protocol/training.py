@@ -125,6 +125,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         setback: The last finished step and the stated risk of an attempt that has ended early.
         function_homes: The `trainer_save_dir` of the resilient functions after the first.
         home_age: Only on a node that also stores the record in the home: the greatest `age` that it has stored there.
+        disowned: The latest attempts that may have saved to another directory of the same path as the home.
     """
 
     id: int
@@ -150,6 +151,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     longest_setup_s: float = 0.0
     setback: Setback | None = None
     has_voted: bool = False
+    disowned: tuple[int, ...] = ()
 
     @property
     def age(self) -> tuple[int, int]:
@@ -196,6 +198,17 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         return any(each.abandons(step, attempt_id, function) for each in self.rollbacks)
 
 
+class Leftover(msgspec.Struct, frozen=True):
+    """A private directory in a node's shared memory that no running job claims.
+
+    home: The home of its training; empty if that is unknown.
+    """
+
+    directory: str
+    nbytes: int
+    home: str
+
+
 class TrainingScan(msgspec.Struct, frozen=True, omit_defaults=True):
     """The training records that a checkpoint daemon has found.
 
@@ -213,6 +226,8 @@ class TrainingScan(msgspec.Struct, frozen=True, omit_defaults=True):
             another.
         has_framework_checkpoint: The home lists a framework's own checkpoint, which the ranks will load.
         included_step: The step whose checkpoints the inventory lists however old they are.
+        is_recreated: The home has checkpoints and the path that its record names, but another inode than it had.
+        leftovers: Those of this user on the node, possibly including this training's own.
     """
 
     new_id: int
@@ -229,6 +244,8 @@ class TrainingScan(msgspec.Struct, frozen=True, omit_defaults=True):
     saved_elsewhere: tuple[int, ...] = ()
     has_framework_checkpoint: bool = False
     included_step: int | None = None
+    is_recreated: bool = False
+    leftovers: tuple[Leftover, ...] = ()
 
 
 def may_evict(

@@ -17,6 +17,7 @@ from ...protocol.host.notes import Note
 from ...protocol.host.private_tier import secure
 from ...protocol.messages.agent_daemon import Begin, DirectoryProblems, FoundSaves, FromDaemon, in_parts
 from ...protocol.training import TrainingScan
+from ..directory.private_listing import find_leftovers
 from ..directory.training_file import check_home, check_local
 from ..directory.unconfirmed import UnconfirmedMarker
 from ..storage.location import location_of, storage
@@ -186,6 +187,8 @@ class Scanner:
 
             self._warn_once(durable.inventory.remark)
             training = combined(begin, durable.inventory.training, local.inventory.training)
+            if training is not None and not has_begun:
+                training = replace(training, leftovers=await run_abandonable(find_leftovers))
             self._report((*durable.inventory.reports, *local.inventory.reports), training)
             if not local.done.is_set():
                 await local.done.wait()

@@ -67,7 +67,8 @@ def scan_home(begin: Begin) -> TrainingScan:
         return replace(scan, problem=clean(f"`perdure set` has moved the training in {home} to {moved}: {fix}"))
     is_emptied = file.had_checkpoint and not training_file.has_checkpoints(home)
     is_copy = training_file.is_copy(home, file.training)
-    return replace(scan, stored=file.training, is_copy=is_copy, is_emptied=is_emptied)
+    is_recreated = training_file.is_recreated(home, file)
+    return replace(scan, stored=file.training, is_copy=is_copy, is_emptied=is_emptied, is_recreated=is_recreated)
 
 
 def scan_node(begin: Begin, directory: Path) -> TrainingScan:

@@ -25,6 +25,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
+from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
@@ -340,6 +341,16 @@ def live_owner(directory: Location) -> str | None:
             break
         time.sleep(REFRESH_S / 10)
     return None
+
+
+def may_be_claimed(directory: Path) -> bool:
+    """Whether a running job may own a directory in this machine's memory. Unlike `live_owner`, it never waits."""
+    for claim in _read_claims(directory, _claim_names(directory)):
+        if claim.liveness is Liveness.ALIVE:
+            return True
+        if claim.liveness is Liveness.UNKNOWN and claim.age_s < EXPIRY_S:
+            return True
+    return False
 
 
 # ---- the files ------------------------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from ...protocol.frameworks import RECORD
 from ...protocol.host.directory_trial import TRIAL_S, Outage, is_unwritable, within
+from ...protocol.host.mounts import mount_of
 from ...protocol.run_files.versions import NewerFormat, decode_versioned, encode_readable
 from ...protocol.training import ID_BITS, VERSION, TrainingRecord
 from ..format.names import TRACKER, committed_steps
@@ -24,17 +25,21 @@ IN_HOME = ".perdure-training.json"
 MOVED = "MOVED"
 """The file with the directory in which a training has continued after `perdure set save=...`."""
 _ON_NODE = re.compile(r"\.perdure-training-[0-9a-f]{8}\.json")
+_INVENTED_INODES = ("fuse", "cifs", "smb", "9p", "virtiofs", "overlay")
+"""The beginnings of the types of file systems that may number their inodes anew at each mount."""
 
 
 class TrainingFile(msgspec.Struct, frozen=True):
     """The content of a training's file.
 
     had_checkpoint: A home has had a tracker file; on a node, a local checkpoint of the training has been complete.
+    inode: That of the home when the file was written there; 0 on a node, and if it is unknown.
     """
 
     version: int
     training: TrainingRecord
     had_checkpoint: bool = False
+    inode: int = 0
 
 
 def name_on_node(training_id: int) -> str:
@@ -92,7 +97,8 @@ def write_training(path: Location, record: TrainingRecord, *, had_checkpoint: bo
         had_checkpoint = had_checkpoint or stored.had_checkpoint
         if record.home_age is not None and stored.training.home_age is not None:
             record = replace(record, home_age=max(record.home_age, stored.training.home_age))
-    content = TrainingFile(VERSION, record, had_checkpoint)
+    inode = _lasting_inode(path.parent) if path.name == IN_HOME else 0
+    content = TrainingFile(VERSION, record, had_checkpoint, inode)
     if content != stored and record.replaces(stored.training if stored else None):
         storage(path).write(encode_readable(content))
         storage(path.parent).sync()
@@ -157,3 +163,24 @@ def is_copy(home: Location, record: TrainingRecord) -> bool:
             return True
 
     return record.directory != real_path(home) and within(TRIAL_S, has_original, late=True)
+
+
+def is_recreated(home: Location, file: TrainingFile) -> bool:
+    """Whether `home` has checkpoints, and `file` was written in another directory of the same path. Raises OSError."""
+    if not file.inode or file.training.directory != real_path(home):
+        return False
+    if _lasting_inode(home) in (0, file.inode):
+        return False
+    return has_checkpoints(home) or lists_framework_checkpoints(home)
+
+
+def _lasting_inode(home: Location) -> int:
+    """Return the inode number of `home`, or 0 if it has none that is the same on all nodes and after a mount."""
+    path = storage(home).mounted_path()
+    if path is None:
+        return 0
+    with suppress(OSError):
+        mount = mount_of(path.resolve())
+        if mount is not None and not mount.kind.startswith(_INVENTED_INODES):
+            return path.stat().st_ino
+    return 0

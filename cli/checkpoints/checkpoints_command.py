@@ -39,7 +39,7 @@ from ..options import Parser
 from ..printing import CommandError, UsageError, print_note
 from . import exporting
 from .copying import copy, open_source, take_key
-from .listing import Row, encode, read_rows, single_row, size, span, standby_rows, table
+from .listing import Row, encode, implied_rows, read_rows, single_row, size, span, standby_rows, table
 from .pruning import chosen_for_step, delete, outdated
 from .verifying import committed_problems, verify
 
@@ -252,10 +252,10 @@ def existing(path: _Place, named: bool) -> _Place | None:
 
 
 def do_list(args: argparse.Namespace, directories: TierDirectories) -> ExitCode:
-    standbys: list[Row] = []
+    only_listed: list[Row] = []
     if directories.save is not None and args.step is None:
-        standbys = standby_rows(directories.save)
-    show(select_rows(directories, args.step), args, directories, standbys)
+        only_listed = [*standby_rows(directories.save), *implied_rows(directories.save, directories.local)]
+    show(select_rows(directories, args.step), args, directories, only_listed)
     return ExitCode.COMPLETED
 
 
@@ -450,6 +450,9 @@ def select_rows(directories: TierDirectories, step: int | None) -> list[Row]:
         return found
     if directories.save is not None and any(row.step == step for row in standby_rows(directories.save)):
         raise CommandError(f"step {step} has only a standby checkpoint, which --step does not select; {steps_of(rows)}")
+    for row in () if directories.save is None else implied_rows(directories.save, directories.local):
+        if row.step == step:
+            raise CommandError(f"step {step} is only in the implied tier; pass --local {row.directory.parent.parent}")
     raise CommandError(f"step {step} is in neither tier; {steps_of(rows)}")
 
 
@@ -464,11 +467,13 @@ def bytes_to_read(row: Row) -> int:
     return sum(found.nbytes for found in row.found)
 
 
-def show(rows: list[Row], args: argparse.Namespace, directories: TierDirectories, standbys: Sequence[Row] = ()) -> None:
+def show(
+    rows: list[Row], args: argparse.Namespace, directories: TierDirectories, only_listed: Sequence[Row] = ()
+) -> None:
     if args.json:
-        print_lines(*encode(rows, standbys))
-    elif rows or standbys:
-        by_step = sorted([*rows, *standbys], key=lambda row: row.step)
+        print_lines(*encode(rows, only_listed))
+    elif rows or only_listed:
+        by_step = sorted([*rows, *only_listed], key=lambda row: row.step)
         print_lines(*table(by_step))
     else:
         print_lines(f"no checkpoints in {directories}")

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from ...checkpoint_io.directory.catalog import scan_durable
 from ...checkpoint_io.directory.local_scan import scan_local
+from ...checkpoint_io.directory.private_listing import implied_directories
 from ...checkpoint_io.directory.training_file import IN_HOME, read_training
 from ...checkpoint_io.format.marks import CERTIFIED
 from ...checkpoint_io.format.shards import read_manifest
@@ -69,6 +70,8 @@ class Row(msgspec.Struct, kw_only=True):
     """Whether a rollback has left the checkpoint's branch."""
     is_standby: bool = False
     """Whether it is a `standby_*` beside Megatron's checkpoints."""
+    is_implied: bool = False
+    """Whether it is in the directory that `replication` implies, and the command was not given that directory."""
 
     @property
     def is_kept(self) -> bool:
@@ -91,10 +94,10 @@ class Row(msgspec.Struct, kw_only=True):
 
     @property
     def name(self) -> str:
-        """The checkpoint's directory, relative to that of its tier."""
+        """The checkpoint's directory, relative to that of its tier if the user has named that."""
         directory = self.directory
         if self.tier is Tier.LOCAL:
-            name = f"{directory.parent.name}/{directory.name}"
+            name = str(directory) if self.is_implied else f"{directory.parent.name}/{directory.name}"
             if len(self.directories) > 1:
                 name += f" (+{len(self.directories) - 1})"
             return name
@@ -143,6 +146,18 @@ def standby_rows(save: Location) -> list[Row]:
     with suppress(BadFormat):
         mark_unused(rows, save)
     return rows
+
+
+def implied_rows(save: Location, local: Path | None) -> list[Row]:
+    """Return this machine's checkpoints in the implied tier of `save`, unless that is `local`. They are only listed."""
+    rows: list[Row] = []
+    for directory in implied_directories(save):
+        if directory != local:
+            with suppress(FileNotFoundError):  # its job has just ended
+                rows += (replace(row, is_implied=True) for row in local_rows(directory))
+    with suppress(BadFormat):
+        mark_unused(rows, save)
+    return sorted(rows, key=lambda row: row.step)
 
 
 def mark_unused(rows: Iterable[Row], save: Location) -> None:
@@ -290,11 +305,15 @@ def completeness(row: Row) -> str:
     return ", ".join(parts)
 
 
-def encode(rows: Iterable[Row], standbys: Sequence[Row] = ()) -> list[str]:
-    """Return one line of JSON per checkpoint. Standbys are inside the last line, because programs select a line."""
+def encode(rows: Iterable[Row], only_listed: Sequence[Row] = ()) -> list[str]:
+    """Return one line of JSON per checkpoint. The `only_listed` are inside the last, because programs select a line."""
     lines = [described(row) for row in rows]
+    standbys = [described(row) for row in only_listed if row.is_standby]
+    implied = [described(row) for row in only_listed if row.is_implied]
     if lines and standbys:
-        lines[-1]["standbys"] = [described(row) for row in standbys]
+        lines[-1]["standbys"] = standbys
+    if lines and implied:
+        lines[-1]["implied"] = implied
     return [json.dumps(line) for line in lines]
 
 

@@ -24,6 +24,17 @@ def private_directory(user: int, save: str) -> str:
     return f"{SHARED_MEMORY}/perdure-{user}-{digest}"
 
 
+def own_private_directories() -> list[Path]:
+    """Return the private directories of all of this user's trainings on this machine."""
+    directories: list[Path] = []
+    for path in sorted(Path(SHARED_MEMORY).glob(f"perdure-{host_user()}-*")):
+        with suppress(OSError):
+            own_status(path)
+            if is_in_private_directory(path):
+                directories.append(path)
+    return directories
+
+
 def is_in_private_directory(path: str | Path | None) -> bool:
     return path is not None and _PATH.fullmatch(str(path)) is not None
 

@@ -359,6 +359,18 @@ class TrainingEvent(LogEvent, tag="training", frozen=True):
     """
 
 
+class LeftoverTierEvent(LogEvent, tag="leftover_tier", frozen=True, kw_only=True):
+    """Checkpoints of this user's other trainings, which no running job claims, take up the nodes' shared memory.
+
+    Action: Remove the directories with the line's command, unless those trainings should resume from them.
+    """
+
+    directories: Sequence[str]
+    """The largest of the directories."""
+    nbytes: int
+    """The most bytes that such directories take on one node."""
+
+
 class NameTakenEvent(LogEvent, tag="name_taken", frozen=True, kw_only=True):
     """A checkpoint takes the name of another resilient function's last checkpoint, which is kept under another name."""
 

@@ -15,6 +15,7 @@ from ..policies.processes import preview
 from ..saves import orders
 from ..saves.ownership import directories, training
 from ..saves.resume.resume_wait import INVENTORY_TIMEOUT_S, give_up_inventories
+from ..saves.tiers import leftovers
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
@@ -168,6 +169,7 @@ def _begin(job: JobState) -> bool:
     training.identify(job)
     if job.phase is not JobPhase.FORMING:  # the training belongs to another job
         return True
+    leftovers.log_once(job)
     job.disarm(Timer.STOCK, Timer.FORMING, Timer.ENOUGH)
     # The wait for processes is over, so planning must not begin another one.
     job.arm(Timer.RESPAWN, 0.0)

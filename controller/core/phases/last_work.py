@@ -150,7 +150,7 @@ def decide_removal(job: JobState) -> bool:
     has_copied = copy.record is None or _is_stored(job, copy.record)
     # The log has advised to stop this job if `save` is not mounted. The other training then needs its checkpoints.
     keeps_orphans = bool(job.training.orphans_on) and not job.completes_training
-    is_needed = keeps_orphans or bool(final_choice.newer_than_save(job))
+    is_needed = keeps_orphans or bool(job.training.disowned_on) or bool(final_choice.newer_than_save(job))
     copy.is_all_stored = knows_its_checkpoints and has_copied and not is_needed
     job.touch_all()
     return False
@@ -171,7 +171,8 @@ def update_remark(job: JobState) -> None:
         parts.append(f"step {record.step} is only on the local tier of {nodes}, and was not copied to save: {why}")
     if _has_private_directory(job) and (keepers := _nodes_with_leftovers(job)):
         where = f"{job.settings.non_persistent_local_ckpt_dir} stays on {wording.listing(sorted(keepers))}"
-        parts.append(f"{where}, and uses memory until you delete it or this training ends there again")
+        or_end = "" if job.training.disowned_on else " or this training ends there again"
+        parts.append(f"{where}, and uses memory until you delete it{or_end}")
     if parts:
         job.training.remarks[Topic.ONLY_LOCAL] = "; ".join(parts)
 
@@ -180,7 +181,7 @@ def _nodes_with_leftovers(job: JobState) -> set[str]:
     """Return the nodes that may keep checkpoints in the private directory. An agent cleans its whole machine."""
     agents = job.roster.agents.values()
     nodes = {agent.node for agent, reports in job.training.held.items() if reports}
-    nodes.update(job.training.orphans_on)
+    nodes.update(job.training.orphans_on, job.training.disowned_on)
     for record in job.saves.records.values():
         if not record.local.dropped:
             nodes.update(record.local.held)

@@ -7,7 +7,7 @@ from ....protocol.arguments import Arguments
 from ....protocol.checkpoints import SaveId, SaveReport
 from ....protocol.divergence import Divergence, LossReport
 from ....protocol.remarks import Remarks
-from ....protocol.training import Rollback, TrainingRecord, TrainingScan
+from ....protocol.training import Leftover, Rollback, TrainingRecord, TrainingScan
 from .roster import AgentRecord
 from .saves import CheckpointRecord
 
@@ -66,6 +66,10 @@ class TrainingState(msgspec.Struct):
     """The local shards that agents have found, until the training is identified."""
     orphans_on: set[str] = set()
     """The nodes with local checkpoints of a training that the home no longer holds, perhaps for lack of a mount."""
+    disowned_on: set[str] = set()
+    """The nodes with local checkpoints of the record's `disowned` attempts."""
+    leftovers: dict[str, tuple[Leftover, ...]] = {}
+    """What each node has reported, until the job has formed."""
     losses: Losses = msgspec.field(default_factory=Losses)
     code: CodeVersions = msgspec.field(default_factory=CodeVersions)
     remarks: Remarks = {}

@@ -32,7 +32,8 @@ def test_a_resubmitted_job_resumes_each_function_from_its_own_checkpoint(launch,
         job = launch(SOURCE, nproc=1, torch=True, save=saves, most_recent_k=2)
         assert job.wait_end(120) == 0
         assert [(each.more["step"], each.more["weights"]) for each in job.events("resumed")] == expected
-        assert [line["text"] for line in job.log() if line["level"] in ("warning", "error")] == []
+        own = [line for line in job.log() if line["event"] != "leftover_tier"]  # other tests share /dev/shm
+        assert [line["text"] for line in own if line["level"] in ("warning", "error")] == []
 
     def kept_after(*words):
         command = [sys.executable, "-m", "perdure", "checkpoints", "--save", saves, *words]

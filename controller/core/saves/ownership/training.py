@@ -8,6 +8,7 @@ until the job has formed. The record in the home (see `protocol/training.py`) th
     was moved: the named directory is gone    new        are used                    stay abandoned
     is a copy: the named one still exists     new        are ignored                 stay abandoned
     is a backup: it once had a newer record   new        are ignored                 stay abandoned
+    has the same path but another inode       see `same_path.py`
     has no record, or lost its checkpoints    new        are ignored
 
 If the latest record could not be written to the home, the one on the nodes takes its place.
@@ -43,7 +44,7 @@ from ...state.phase import JobPhase
 from .. import ledger
 from ..resume import rollback
 from ..tiers import implied_tier
-from . import framework, inherited, launches
+from . import framework, inherited, launches, same_path
 
 ATTEMPT_IDS_KEPT = 32
 """How many of the latest attempts stay in the record, for their checkpoints on nodes that this job does not have."""
@@ -58,6 +59,8 @@ def on_inventory(job: JobState, event: InventoryReceived) -> None:
         if job.phase is JobPhase.FORMING:
             state.scans[scan.home] = max(scan, state.scans.get(scan.home, scan), key=_evidence)
             state.on_nodes.update(scan.on_node)
+            if scan.leftovers:
+                state.leftovers[agent.node] = scan.leftovers
             state.held.setdefault(agent, []).extend(report for report in event.reports if report.tier is Tier.LOCAL)
             if scan.problem:
                 job.end(ExitCode.USAGE, scan.problem)
@@ -132,6 +135,7 @@ def identify(job: JobState) -> None:
     local = {report.save for reports in state.held.values() for report in reports}
     durable = set(job.saves.records)
     record = _record_on_nodes(job) if scan.home is None else _record_in_home(job, scan, durable)
+    record = same_path.disown(job, scan, record, local)
     state.arguments = min(job.roster.agents.values(), key=lambda agent: agent.order).arguments
     launches.note_changes(job, record)
     launch = digest_of(state.arguments)
@@ -159,7 +163,10 @@ def identify(job: JobState) -> None:
         if job.roster.agents.get(agent.name) is agent:
             own = tuple(report for report in reports if record.owns(report.save.attempt_id))
             ledger.take(job, agent, own, from_scan=True)
-    _log_ignored(job, scan, {save for save in local if not record.owns(save.attempt_id)})
+    ignored = {save for save in local if not record.owns(save.attempt_id)}
+    disowned = {save for save in ignored if save.attempt_id in record.disowned}
+    _log_ignored(job, scan, ignored - disowned)
+    same_path.warn(job, scan, disowned)
     state.record = rollback.inherit(job, record, is_copy=scan.is_copy)
     if sibling and is_doubtful:
         inherited.begin(job, sibling)
@@ -258,8 +265,12 @@ def _adopted(
     attempt_ids -= taken.union(scan.saved_elsewhere)
     own = durable | {save for save in local if record.owns(save.attempt_id) or save.attempt_id in attempt_ids}
     step = job.settings.ckpt_step
-    if not record.is_step_used and all(save.step != step for save in own):
-        attempt_ids |= {save.attempt_id for save in local if save.step == step and _has_no_home(save)} - taken
+    if all(save.step != step for save in own):
+        of_step = {save for save in local if save.step == step}
+        if not record.is_step_used:
+            attempt_ids |= {save.attempt_id for save in of_step if _has_no_home(save)} - taken
+        if not rollback.is_rollback_done(job, record):
+            attempt_ids |= {save.attempt_id for save in of_step}.intersection(record.disowned)
     return attempt_ids
 
 

@@ -34,7 +34,7 @@ def inherit(job: JobState, record: TrainingRecord, *, is_copy: bool) -> Training
         if any(checkpoint.durable.complete or checkpoint.local.complete or checkpoint.spent for checkpoint in saved):
             record = take_effect(record)
     job.training.rollbacks = record.rollbacks
-    job.training.is_rollback_done = is_done = not is_copy and _is_rollback_done(job, record)
+    job.training.is_rollback_done = is_done = not is_copy and is_rollback_done(job, record)
     if is_done and (step := job.settings.ckpt_step) is not None:
         again = (job.settings.rollback_id or 0) + 1
         text = f"ckpt_step = {step}: an earlier job has rolled back to that step, and this job continues its work"
@@ -54,7 +54,8 @@ def _is_left_to_framework(job: JobState) -> bool:
     return all(record.step != step for record in usable_checkpoints(job))
 
 
-def _is_rollback_done(job: JobState, record: TrainingRecord) -> bool:
+def is_rollback_done(job: JobState, record: TrainingRecord) -> bool:
+    """Whether an earlier job has carried out this job's `ckpt_step` and `rollback_id`."""
     asked = job.settings.ckpt_step, job.settings.rollback_id
     return record.is_step_used and any(_served(last) == asked for last in record.rollbacks[-1:])
 
