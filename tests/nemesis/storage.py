@@ -40,13 +40,14 @@ class Disk:
         linux.mount("disk", path, kind="tmpfs", options=f"size={DISK_BYTES},mode=755")
 
     @contextmanager
-    def full(self):
-        """Leave no free space, except what the job frees by deleting files."""
+    def full(self, free_bytes=0):
+        """Leave only `free_bytes`, and what the job frees by deleting files."""
         filler = self.path / "filler"
         self._remount(size=shutil.disk_usage(self.path).used + (1 << 22))
         with open(filler, "wb", buffering=0) as file, suppress(OSError):
             while True:
                 file.write(bytes(1 << 20))
+        os.truncate(filler, max(filler.stat().st_size - free_bytes, 0))
         try:
             yield
         finally:

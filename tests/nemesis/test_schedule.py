@@ -4,7 +4,7 @@ from itertools import islice
 
 import pytest
 
-from .bridge.schedule import Moment, draw_trainings
+from .bridge.schedule import STEPS, Moment, draw_trainings
 from .ends import Ending
 from .schedule import (
     BRIDGE_SEEDS,
@@ -76,6 +76,17 @@ def test_a_bridge_seed_reaches_every_moment_and_the_workers_of_its_writer(seed):
     assert {episode.moment for episode in episodes} == set(Moment)
     kinds = {planned.kind for episode in episodes for planned in episode.actions}
     assert (kinds >= NEEDS_MEGATRON) == draw_setup(seed).has_megatrons_writer == (seed % 2 == 1)
+
+
+@pytest.mark.parametrize("seed", BRIDGE_SEEDS[:2])
+def test_a_bridge_seed_fills_both_tiers_and_frees_save_before_the_last_step(seed):
+    outages = [(plan, outage) for plan in islice(draw_trainings(seed), 30) for outage in plan.outages]
+    assert {outage.planned.kind for _, outage in outages} == {Kind.FILL_DURABLE, Kind.FILL_LOCAL}
+    for plan, outage in outages:
+        if outage.planned.kind is Kind.FILL_LOCAL:
+            assert plan.variant.replication
+        else:
+            assert plan.episodes[outage.until].step < STEPS
 
 
 def test_every_kind_can_be_carried_out():

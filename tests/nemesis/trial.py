@@ -11,6 +11,7 @@ Like Kubernetes, the cluster starts an agent again whenever one has exited.
 
 import time
 from concurrent.futures import ThreadPoolExecutor
+from math import inf
 
 from perdure.protocol.exit_codes import ExitCode
 
@@ -133,7 +134,8 @@ class Trial:
     def _end_episode(self) -> None:
         self._starts.clear()
         for action in self.history.actions:
-            action.settled = min(action.settled, time.time())
+            if action.end < inf:  # an outage may last for several episodes
+                action.settled = min(action.settled, time.time())
 
     def _is_training(self, since: float) -> bool:
         world_size = self.history.setup.world_size
@@ -168,10 +170,13 @@ class Trial:
             node.await_exit()
 
         def is_clean():
-            self.history.leftovers = [text for node in self.cluster.nodes if node.is_on for text in node.leftovers()]
+            self.history.leftovers = self._leftovers()
             return not self.history.leftovers
 
         wait_until(is_clean, "the end of all that the job has left", poll_s=0.2)
+
+    def _leftovers(self) -> list[str]:
+        return [text for node in self.cluster.nodes if node.is_on for text in node.leftovers()]
 
     def _furthest_step(self) -> int:
         return max(note.step for note in self.cluster.read_trace() if note.point is not Point.END)

@@ -49,6 +49,7 @@ class BridgeCluster(Cluster):
             "active-world-size": self.setup.world_size,
             "min-world-size": self.setup.world_size,
             "standby-interval": self.variant.standby_interval,
+            "replication": self.variant.replication,
             "replacement-timeout": 600,
             "rank-section-timeouts": "setup=300",  # it also limits the wait at a moment
             "barrier-timeout": 120,

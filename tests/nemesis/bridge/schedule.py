@@ -2,6 +2,7 @@
 
 A seed runs one short training after another, because the set-up and the end come only once in each. All have the same
 recipe, so one run of plain Bridge is the reference for all. Each episode aims at a *moment*, at which the ranks wait.
+An *outage* is a full file system, which lasts from one moment to a later one.
 """
 
 import enum
@@ -41,6 +42,12 @@ STRETCHES = (
     [(Moment.SAVE, STEPS), (Moment.END, STEPS), (Moment.END, STEPS), (Moment.EXPORT, STEPS)],
 )
 """A training has one episode in each stretch, at one of these moments and steps."""
+QUIET_STEPS = (11, 13)
+"""Outages also begin and end at these steps, which have no other action. A save lies between them."""
+OUTAGE_SHARES = {Kind.FILL_DURABLE: 0.7, Kind.FILL_LOCAL: 0.6}
+"""The share of the trainings that have each kind of outage."""
+OUTAGE_TAIL_S = 2.0
+"""How long an outage continues at its last moment, so that a write in the background meets it."""
 
 WEIGHTS = {
     Kind.KILL_RANK: 6,
@@ -81,6 +88,15 @@ class Variant(NamedTuple):
     """The script reads RANK at its top. Otherwise it asks Bridge after `pretrain()`."""
     restarts_in_process: bool = False
     standby_interval: int | str = "auto"
+    replication: int = 0
+
+
+class Outage(NamedTuple):
+    """It begins before the actions of the episode with the index `first`, and ends before those of `until`."""
+
+    planned: Planned
+    first: int
+    until: int
 
 
 class Plan(NamedTuple):
@@ -88,11 +104,13 @@ class Plan(NamedTuple):
 
     variant: Variant
     episodes: list[Episode]
+    outages: list[Outage]
 
 
 def draw_trainings(seed: int) -> Iterator[Plan]:
     """Yield trainings without end."""
     random = Random(f"trainings {seed}")
+    of_storage = Random(f"storage {seed}")
     setup = draw_setup(seed)
     numbers = count(1)
     while True:
@@ -107,7 +125,19 @@ def draw_trainings(seed: int) -> Iterator[Plan]:
             kinds = _draw_kinds(random, setup, moment, step)
             actions = [_draw_action(random, next(numbers), kind) for kind in kinds]
             episodes.append(Episode(moment, step, actions))
-        yield Plan(variant, episodes)
+        episodes[-1:-1] = [Episode(Moment.STEP, step, []) for step in QUIET_STEPS]
+        kinds = [kind for kind, share in OUTAGE_SHARES.items() if of_storage.random() < share]
+        outages = [_draw_outage(of_storage, next(numbers), kind, len(episodes)) for kind in kinds]
+        has_tier = Kind.FILL_LOCAL in kinds or of_storage.random() < 0.5
+        yield Plan(variant._replace(replication=int(has_tier)), episodes, outages)
+
+
+def _draw_outage(random: Random, number: int, kind: Kind, episode_count: int) -> Outage:
+    ends = episode_count
+    if kind is Kind.FILL_DURABLE:  # the script needs its last checkpoint, and room for the export
+        ends -= 1
+    first, until = sorted(random.sample(range(ends), 2))
+    return Outage(Planned(number, kind, 0.0, OUTAGE_TAIL_S, random.getrandbits(32)), first, until)
 
 
 def _possible_kinds(setup: Setup, moment: Moment, step: int) -> list[Kind]:

@@ -95,6 +95,12 @@ def test_a_preemption_must_save_unless_a_fault_has_come_with_it(correct):
     assert rules(correct) == []
 
 
+def test_a_full_disk_is_no_reason_for_a_restart(correct):
+    del correct.exits[0]
+    correct.actions = [replace(action, kind=Kind.FILL_DURABLE) for action in correct.actions]
+    assert rules(correct) == ["restart"]
+
+
 def test_only_the_death_of_a_rank_after_pretrain_may_fail_the_job(correct):
     last = correct.exits[-1]
     correct.exits[-1] = Exit(last.at, last.node, 137)

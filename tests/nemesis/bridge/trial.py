@@ -2,12 +2,15 @@
 
 For each episode, the job must bring all ranks to its moment, with all agents connected. After the last one, it must
 complete. If it has ended with another code, it starts again on empty nodes. Plain Bridge then trains for comparison.
+A preemption ends all outages, because a job does not start while its `save` is full.
 """
 
+import re
 import shutil
 import time
 from collections.abc import Iterator
 from concurrent import futures
+from contextlib import ExitStack
 from pathlib import Path
 
 from perdure.protocol.exit_codes import ExitCode
@@ -19,7 +22,8 @@ from ..schedule import ENDS, Kind, Planned
 from ..trial import Trial
 from ..waiting import Stuck, wait_until
 from .cluster import BridgeCluster
-from .schedule import PLACES, STEPS, Episode, Moment, Plan
+from .outages import Filling
+from .schedule import PLACES, STEPS, Episode, Moment, Outage, Plan
 
 POINTS = {
     Moment.SETUP: Point.BEGIN,
@@ -31,6 +35,7 @@ POINTS = {
 }
 """Where the ranks wait for an episode."""
 HOLD_IN_SETUP = Path("orders", "hold.enter")
+PRIVATE_DIRECTORY = re.compile(r"shm/perdure-\d+-[0-9a-f]{16}$")
 HEAD_START_S = 1.0
 """How long the ranks keep waiting for the end of an action that is meant to find them at the moment."""
 
@@ -39,6 +44,10 @@ class BridgeTrial(Trial):
     """The run of one Bridge seed."""
 
     cluster: BridgeCluster
+
+    def __init__(self, cluster: BridgeCluster) -> None:
+        super().__init__(cluster)
+        self._outages: dict[Kind, ExitStack] = {}
 
     def run(self, plans: Iterator[Plan], actions: int) -> None:
         """Run whole trainings until that many actions have found a target."""
@@ -66,9 +75,13 @@ class BridgeTrial(Trial):
         self._aim_at(first)
         if first.step == 0:
             HOLD_IN_SETUP.touch()
-        for episode, following in zip(plan.episodes, [*plan.episodes[1:], None], strict=True):
+        for index, (episode, following) in enumerate(zip(plan.episodes, [*plan.episodes[1:], None], strict=True)):
             self._await_moment(episode)
-            self._strike(episode, following)
+            self._switch_outages(plan.outages, index)
+            if episode.actions:
+                self._strike(episode, following)
+            else:
+                self._aim_at(following)
         self._await_completion()
 
         saved_bits = cluster.read_saves(cluster.home)
@@ -93,6 +106,29 @@ class BridgeTrial(Trial):
         for node in self.cluster.nodes:
             if not node.is_on:
                 node.boot()
+
+    # ---- outages --------------------------------------------------------------------------------------------------
+
+    def _switch_outages(self, outages: list[Outage], index: int) -> None:
+        """Begin and end the outages at the episode with that `index`."""
+        for planned, first, until in outages:
+            if index == first:
+                self._outages[planned.kind] = ExitStack()
+                self._outages[planned.kind].enter_context(Filling(self.cluster, planned).applied())
+            elif index == until and planned.kind in self._outages:
+                time.sleep(planned.duration_s)
+                self._outages.pop(planned.kind).close()
+
+    def _end_outages(self) -> None:
+        while self._outages:
+            _, outage = self._outages.popitem()
+            outage.close()
+
+    def _leftovers(self) -> list[str]:
+        found = super()._leftovers()
+        if Kind.FILL_DURABLE in self._outages:  # the local tier stays if it has steps that `save` lacks
+            return [text for text in found if not PRIVATE_DIRECTORY.search(text)]
+        return found
 
     # ---- an episode -----------------------------------------------------------------------------------------------
 
@@ -159,6 +195,7 @@ class BridgeTrial(Trial):
             future.result()  # each action has a deadline of its own
         if is_preempted:
             self._await_end()
+            self._end_outages()
             self.cluster.replace_all_nodes()
             self._aim_at(following)
 
