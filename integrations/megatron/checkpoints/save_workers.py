@@ -4,13 +4,14 @@
 - A worker that outlived its round would write into a directory that the next round is about to write again. So it is
   killed at once. Its checkpoint has not been committed, and no round would commit it.
 - A killed worker does not release the rank's GPU memory, so the rank does that (see `shared_tensors.py`).
-- A worker that has died stays recorded, so that `worker_watch.py` finds it.
+- A worker that has died stays recorded, so that `worker_watch.py` finds it. So does a request that could not be sent.
 """
 
 import multiprocessing
 import os
 import signal
 import sys
+import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -23,6 +24,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from ....protocol.host.notes import described
 from ....protocol.host.text import signal_name
 from ....protocol.patching.patches import fields_of, imported_value
 from .save_lines import print_scheduling
@@ -39,20 +41,27 @@ CORE_QUEUES = "megatron.core.dist_checkpointing.strategies.async_utils"
 KILL_LIMIT_S = 5.0
 
 _workers: set[BaseProcess] = set()
+_send_errors: list[str] = []
 
 
 @dataclass(frozen=True)
 class Death:
-    """The end of a worker. `code` is its exit code, or the negative number of a signal."""
+    """The end of a worker. `code` is its exit code, or the negative number of a signal.
+
+    send_error: Why a request has not reached the worker. It may be alive, but counts as having failed by itself.
+    """
 
     pid: int | None
     code: int
+    send_error: str | None = None
 
     @property
     def is_by_signal(self) -> bool:
         return self.code < 0
 
     def __str__(self) -> str:
+        if self.send_error is not None:
+            return f"a request has not reached Megatron's save worker ({self.send_error})"
         worker = f"Megatron's save worker (pid {self.pid})"
         if self.is_by_signal:
             return f"{worker} was killed by {signal_name(-self.code)}"
@@ -62,7 +71,14 @@ class Death:
 def first_death() -> Death | None:
     """Return the end of a failed worker. A signal comes first, because it makes the other workers fail."""
     deaths = [Death(worker.pid, worker.exitcode) for worker in _workers if worker.exitcode]
+    deaths += [Death(pid=None, code=1, send_error=error) for error in _send_errors]
     return min(deaths, key=lambda death: death.code, default=None)
+
+
+def note_send_error(error: Exception, request: object) -> None:
+    """Take the error of a queue's thread, which would only print it. Sending tensors needs room in /dev/shm."""
+    traceback.print_exception(error)
+    _send_errors.append(described(error))
 
 
 def track_persistent_worker(queue: Any) -> None:
@@ -145,6 +161,7 @@ def kill_workers(queue: Any) -> None:
         if (results := getattr(sys.modules.get(name), "_results_queue", None)) is not None:
             results._manager.shutdown()  # it removes its temporary directory, which a kill would leave behind
             vars(sys.modules[name])["_results_queue"] = None
+    _send_errors.clear()
     while _workers:
         worker = _workers.pop()
         if worker.pid is not None and worker.is_alive():

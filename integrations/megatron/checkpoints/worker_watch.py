@@ -6,7 +6,7 @@ wherever Megatron finalizes its saves: before each step, and while it waits for 
 - If no save is pending, the rank replaces its workers, and the other ranks take no part.
 - Otherwise all ranks give the pending saves up, and save the current step synchronously, which needs no worker.
 - A worker that has failed by itself would fail at every save, for example if the container forbids CUDA IPC. So the
-  round's later saves are synchronous too.
+  round's later saves are synchronous too. The same follows if a request cannot be sent, as with a full /dev/shm.
 - If a signal has killed the worker, its rank fails, so that a worker which keeps dying counts against the job's budget.
   A loop that has ended, as after a preemption, does not restart.
 """
@@ -24,9 +24,9 @@ from ....worker_runtime import Round
 from ..settings import warn_once
 from .framework import Framework
 from .ranks import distributed
-from .save_workers import CORE_QUEUES, Death, first_death, kill_workers, track_persistent_worker
+from .save_workers import CORE_QUEUES, Death, first_death, kill_workers, note_send_error, track_persistent_worker
 
-OPTIONAL_INTERNALS = ("_cond", "_unfinished_tasks")
+OPTIONAL_INTERNALS = ("_cond", "_on_queue_feeder_error", "_unfinished_tasks")
 QUEUE_MODULES = (CORE_QUEUES, "nvidia_resiliency_ext.checkpointing.async_ckpt.core")
 """The modules that define an `AsyncCallsQueue`. The version of Megatron decides which one is used."""
 POLL_S = 0.1
@@ -100,6 +100,8 @@ class WorkerWatch:
 
         with Patches() as patches:
             patches.replace(JoinableQueue, "join", join)
+            # The queue's thread begins at the first request, and keeps this function.
+            patches.replace(JoinableQueue, "_on_queue_feeder_error", staticmethod(note_send_error))
             return method(queue, *args, **kwargs)
 
     def _finalize(

@@ -80,6 +80,15 @@ def test_a_worker_that_cannot_receive_expandable_segments_makes_the_saves_synchr
     assert weights(job) == undisturbed(train=SHORT)
 
 
+@pytest.mark.parametrize("old", [False, pytest.param("0.6", marks=release)])
+def test_a_request_that_cannot_reach_the_worker_makes_the_saves_synchronous(pretrain, undisturbed, old):
+    given = options("dp", ["fill_shared_memory:1:6"], train=SHORT, checkpoint=ASYNC)
+    job = run(pretrain, given, standby_interval="off", old=old)
+    assert lines(job, "are lost") == [Mentions("save worker", "No space left")]
+    assert (resumed_from(job), steps(job)) == ([0], [4, 8, 10])
+    assert weights(job) == undisturbed(train=SHORT, old=old)
+
+
 @release
 @pytest.mark.stub
 def test_megatron_lm_saves_synchronously_too(pretrain):

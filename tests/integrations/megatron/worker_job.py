@@ -2,6 +2,7 @@
 
 kill_worker, kill_manager: kill the worker, or the process that passes its results on, before the step.
 kill_in_copy: kill the worker while the rank waits for it to copy the state of the step's save.
+fill_shared_memory: let the rank find no room in /dev/shm for the tensors that it sends to the worker.
 block_write: keep the worker from finishing the step's save.
 """
 
@@ -16,6 +17,9 @@ from pathlib import Path
 
 import perdure.megatron  # noqa: F401  (the launcher looks for this import)
 from perdure.tests.integrations.megatron import tiny_bridge
+
+# isort: split
+import torch
 
 
 def child(kind):
@@ -40,6 +44,10 @@ def kill_at_next_request(worker):
     JoinableQueue.put = put_and_kill
 
 
+def refuse_sharing(*arguments):
+    raise RuntimeError("unable to allocate shared memory(shm) for file </torch_1>: No space left on device (28)")
+
+
 class WorkerFaults(tiny_bridge.Faults):
     def disturb_forward(self, context, step):
         if self.is_due("kill_worker", step):
@@ -48,6 +56,9 @@ class WorkerFaults(tiny_bridge.Faults):
             kill(child("Manager"))
         if self.is_due("kill_in_copy", step):
             kill_at_next_request(child("Process"))
+        if self.is_due("fill_shared_memory", step):
+            torch.UntypedStorage._share_fd_cpu_ = refuse_sharing
+            torch.UntypedStorage._share_cuda_ = refuse_sharing
         if self.is_due("block_write", step):
             checkpoint = Path(f"checkpoints/iter_{step:07d}")
             checkpoint.mkdir(parents=True, exist_ok=True)
