@@ -3,6 +3,7 @@
 import pytest
 
 from perdure.controller.core.state.events import LinkLost
+from perdure.controller.journal.snapshot import decode_state, encode_state
 from perdure.protocol.checkpoints import NoRoomForTier, SaveEvent, ShardFailure
 from perdure.protocol.divergence import LossReport, LossState
 from perdure.protocol.settings import LOCAL as DIRECTORY
@@ -163,6 +164,13 @@ def test_a_deleted_shard_that_is_being_copied_to_save_still_takes_room():
     assert job.replicated(8).delete().room_after == -1
     job.published(4)
     assert job.room_after == 8
+
+
+def test_a_journal_snapshot_keeps_the_state_of_a_tight_tier():
+    job = Tiered().open().replicated(4).write_fails(8)
+    restored = decode_state(encode_state(job.job)).state
+    assert restored.round.transfers == job.state.round.transfers
+    assert restored.speeds.tight_round == 0
 
 
 def test_the_second_round_without_a_shortage_keeps_two_checkpoints_again():
