@@ -1,12 +1,16 @@
-"""Computes the minutes that a fault costs a large job, under perdure and under its peers. **Nothing is measured here.**
+"""Computes the minutes that a fault costs a large job, under perdure and under its peers. **No job runs here.**
 
 Each kind of fault sends a system back to some saved state. For perdure, `fault_mix.py` has measured which, and its
 result is stored in `fault_matrix.json`. For the peers, that follows from their documentation. The cost of each kind is
-weighed by its share in a published mix of faults. All times are assumptions, which the options change.
+weighed by its share in a published mix of faults. The options change all times, most of which are assumed.
 
-Every system gets the same detection, restart, storage, spare nodes and interval of durable checkpoints, so the
-differences come only from the state that each keeps. perdure's `auto` learns its intervals from the job's faults,
-so its loss is the mean over a whole training. The peers get the best interval from the start.
+Every system gets the same detection, restart, storage, spare nodes and interval of durable checkpoints. perdure's
+`auto` learns its intervals from the job's faults, so its loss is the mean over a whole training. The peers get the best
+interval from the start.
+
+perdure alone is also charged two costs that were measured on CPUs: its own part of a restart (`large_world.py`), and
+the CPU time of its replication (`transfer.py`). Its new processes must pin new staging buffers too. That time is
+unknown, because it needs a GPU, and is not charged.
 
 The first table gives every system the same stall for a copy. The second gives perdure and NVRx their own.
 
@@ -64,6 +68,9 @@ class Job:
     local_s: float = assumption(10, "writing a local checkpoint")
     transfer_s: float = assumption(20, "moving a node's state to another node")
     memory_s: float = assumption(2, "restoring from the node's own memory")
+    rank_gb: float = assumption(10, "the state of one rank")
+    own_restart_s: float = assumption(2.7, "perdure's own part of a restart, as measured for 8,192 ranks")
+    cpu_s_per_gb: float = assumption(3.2, "the CPU time of perdure's replication at both ends, as measured")
     replicas: float = assumption(8, "the number of replicas in the layout that has them")
 
     def behind_s(self, steps: int, write_s: float = 0.0) -> float:
@@ -77,6 +84,11 @@ class Job:
     @property
     def save_interval(self) -> int:
         return max(round(self.save_interval_s / self.step_s), 1)
+
+    @property
+    def replication_s(self) -> float:
+        """How long perdure replicates a checkpoint. A node's shards move in parallel, each at the speed of one core."""
+        return max(self.transfer_s, self.cpu_s_per_gb * self.rank_gb)
 
     def faults_in(self, seconds: float) -> int:
         return max(round(seconds / self.between_faults_s), 1)
@@ -178,7 +190,7 @@ def automatic_intervals(job: Job, *, rescued: float, lost_nodes: float, has_loca
     """
     ranks = math.ceil(job.ranks)
     history = StandbyHistory(ranks)
-    cost = Cost(job.step_s, job.stall_s, job.local_s, job.transfer_s)
+    cost = Cost(job.step_s, job.stall_s, job.local_s, job.replication_s)
     for earlier in range(job.faults_in(job.training_s)):
         history = history.plus(FaultRate(worked_s=job.between_faults_s))
         if has_local_tier:
@@ -222,7 +234,7 @@ def loss_at(intervals: Intervals, job: Job, shares: Mapping[str, float], sources
             return Way(job.restore_s(kind), staged_behind_s)
         if intervals.written is None:
             return from_durable(job)
-        return Way(job.transfer_s, job.behind_s(intervals.written, job.local_s + job.transfer_s))
+        return Way(job.transfer_s, job.behind_s(intervals.written, job.local_s + job.replication_s))
 
     def way_of(kind: str) -> Way:
         if sources[kind] is not Source.RESCUE:
@@ -232,7 +244,8 @@ def loss_at(intervals: Intervals, job: Job, shares: Mapping[str, float], sources
         restore_s = (1 - UPDATE_SHARE) * rescue_s + UPDATE_SHARE * in_update.restore_s
         return Way(restore_s, UPDATE_SHARE * in_update.behind_s)
 
-    return weighted(job, shares, {kind: way_of(kind) for kind in shares}, copy_steps=intervals.staged)
+    loss = weighted(job, shares, {kind: way_of(kind) for kind in shares}, copy_steps=intervals.staged)
+    return loss._replace(idle_s=loss.idle_s + job.own_restart_s)
 
 
 def sources_of(matrix: Mapping[str, Any], layout: str, settings: str) -> dict[str, Source]:
@@ -316,6 +329,7 @@ def main() -> None:
         harness.print_table([list(table[0]), *([str(value) for value in row.values()] for row in table)])
         print()
     print("Minutes per fault. Computed from assumptions, and not measured: see --help.")
+    print("perdure's rows lack the pinning of new staging buffers, whose time is unknown.")
 
 
 if __name__ == "__main__":

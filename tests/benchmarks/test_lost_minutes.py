@@ -53,7 +53,15 @@ def test_perdure_gains_nothing_from_a_matrix_in_which_it_keeps_no_work(model):
     shares = model.shares_of(model.MIXES["llama-3"])
     sources = dict.fromkeys([*shares, "update"], model.Source.EARLIER)
     ours = model.perdure(job, shares, sources, has_local_tier=False)
-    assert ours[:2] == pytest.approx(model.durable_checkpoints_only(job, shares)[:2])
+    theirs = model.durable_checkpoints_only(job, shares)
+    assert ours[:2] == pytest.approx((theirs.idle_s + job.own_restart_s, theirs.repeated_s))
+
+
+@pytest.mark.parametrize(("rank_gb", "replication_s"), [(1, 20), (10, 32), (60, 192)])
+def test_a_lost_node_lacks_the_steps_during_a_replication_at_its_cpu_cost(model, rank_gb, replication_s):
+    sources = dict.fromkeys(["node", "update"], model.Source.STANDBY)
+    loss = model.loss_at(model.Intervals(1, 1), model.Job(rank_gb=rank_gb), {"node": 1.0}, sources)
+    assert loss.repeated_s == pytest.approx(5 + 10 + replication_s)
 
 
 def test_a_node_that_is_lost_during_the_update_takes_the_standby_checkpoint_with_it(model):
@@ -109,7 +117,7 @@ def test_the_manual_has_the_computed_minutes(minutes):
 def test_the_readme_has_the_computed_minutes(minutes):
     lost = {key: row["lost"] for key, row in minutes().items()}
     shown = re.search(r"\[computed\](.*?)\n\n", README, re.DOTALL)[1]
-    systems = ["perdure, --replication 1", "NVRx, replicated local checkpoints", "torchrun + DCP"]
+    systems = ["perdure, --replication 1", "NVRx, replicated local checkpoints", "torchrun + DCP", "perdure, default"]
     assert re.findall(r"\d+\.\d", shown) == [str(lost["fully sharded", system]) for system in systems]
 
 
