@@ -18,6 +18,7 @@ SCRIPTS = [
     "transfer.py",
     "scale.py",
     "report_bursts.py",
+    "large_world.py",
     "stragglers.py",
     "validation.py",
     "compilation.py",

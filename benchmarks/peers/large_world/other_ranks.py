@@ -1,0 +1,110 @@
+"""Stands in for the other ranks inside rank 0 of large_world.py: in its collectives, and in its store.
+
+Their requests to the store are real, and precede those of rank 0. The last rank to arrive does the work for all, so
+rank 0 is the slowest rank in every part.
+"""
+
+import os
+import sys
+from functools import partial
+
+import msgspec
+import torch
+import torch.distributed as dist
+from meter import Meter
+from torch.testing._internal.distributed import fake_pg
+
+from perdure.checkpoint_io.format.sidecar import digest_of
+from perdure.checkpoint_io.restore import unrequested_tensors
+from perdure.checkpoint_io.saving.replicas import ReplicaFinder
+from perdure.worker_runtime.collectives import hooks
+from perdure.worker_runtime.rank.rescue import state_backups
+
+STORE_REQUESTS = ("set", "get", "add", "check", "wait", "append", "compare_set", "multi_get", "multi_set", "delete_key")
+
+
+def use_fake_backend() -> None:
+    """Let torch's fake backend have the names of NCCL and gloo, by which perdure decides what a group needs."""
+    for name in ("nccl", "gloo"):
+        dist.Backend._plugins[name.upper()] = dist.Backend._BackendPlugin(fake_pg._create_fake_pg, True)
+        dist.Backend.backend_capability[name] = ["cpu"]
+    receive = dist.P2POp.__init__
+
+    def receive_zeros(self, operation, tensor, *args, **kwargs):
+        if operation is dist.irecv:
+            tensor.data.zero_()
+        receive(self, operation, tensor, *args, **kwargs)
+
+    dist.P2POp.__init__ = receive_zeros
+    gather = state_backups.gather
+
+    def gather_other_states(numbers, device):
+        """The fake backend repeats rank 0's numbers, which would make all ranks its replicas."""
+        return [[identity ^ rank, *rest] for rank, (identity, *rest) in enumerate(gather(numbers, device))]
+
+    state_backups.gather = gather_other_states
+
+
+def pretend_splits() -> None:
+    """Let perdure's patches see a default group that is bound to a GPU, whose subgroups torch would split off."""
+
+    def bound_device(group):
+        return torch.device("cuda", 0) if sys._getframe(1).f_globals is vars(hooks) else None
+
+    dist.ProcessGroup.bound_device_id = property(bound_device)
+
+
+def count_requests(meter: Meter) -> None:
+    for name in STORE_REQUESTS:
+        setattr(dist.Store, name, meter.counting("store", getattr(dist.Store, name)))
+    dist.all_gather_object = meter.counting("gathers", dist.all_gather_object)
+
+
+def arrive_first(meter: Meter, world_size: int) -> None:
+    """Make the other ranks' requests before each exchange of rank 0 through the store."""
+
+    def precede(owner, name, simulate):
+        real = getattr(owner, name)
+
+        def after_others(*args):
+            with meter.simulating():
+                simulate(range(1, world_size), *args)
+            return real(*args)
+
+        setattr(owner, name, after_others)
+
+    precede(hooks, "await_ranks", _meet)
+    precede(unrequested_tensors, "_left_by_all", _ask_for_keys)
+    precede(ReplicaFinder, "_exchange", _list_checksums)
+
+
+def _meet(ranks, store, world_size):
+    for _ in ranks:
+        store.add("perdure/arrivals", 1)
+        store.check(["perdure/arrivals"])  # in place of the wait
+
+
+def _ask_for_keys(ranks, asked, left, checkpoint):
+    """Each call of the real function returns at once, because rank 0 has yet to arrive."""
+    real_rank = dist.get_rank
+    for rank in ranks:
+        dist.get_rank = lambda rank=rank: rank
+        _LEFT_BY_ALL(asked, left, checkpoint)
+    dist.get_rank = real_rank
+
+
+_LEFT_BY_ALL = unrequested_tensors._left_by_all
+
+
+def _list_checksums(ranks, finder, hashed):
+    """With a distributed optimizer, every rank has other bytes than all others."""
+    store = finder._store
+    key = partial(finder._key, hashed.save)
+    for rank in ranks:
+        if hashed.checksums:
+            checksums = [os.urandom(len(checksum)) for checksum in hashed.checksums]
+            data = msgspec.msgpack.encode((checksums, hashed.sizes))
+            name = digest_of(data).hex()
+            store.set(key("list", name), data)
+            store.append(key("members"), f"{rank}:{name} ")
+        store.add(key("count"), 1)
