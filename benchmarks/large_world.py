@@ -106,10 +106,10 @@ def parts_of(job: Job) -> Parts:
     return parts
 
 
-def restart_cpu_s(parts: Parts) -> float:
-    """Return the CPU time of all three processes from the fault to the end of the next step, as if none overlapped."""
+def restart_cpu_s(parts: Parts, *roles: str) -> float:
+    """Return the CPU time of these processes from the fault to the end of the next step."""
     restart = sum((work for name, work in parts.items() if name.startswith("restart")), Counter[str]())
-    return sum(restart[f"{role}.cpu_us"] for role in ROLES) / 1e6
+    return sum(restart[f"{role}.cpu_us"] for role in roles) / 1e6
 
 
 def print_parts(world_size: int, parts: Parts) -> None:
@@ -119,7 +119,8 @@ def print_parts(world_size: int, parts: Parts) -> None:
         seconds = [f"{work[f'{role}.cpu_us'] / 1e6:.2f}" for role in ROLES]
         table.append([name, *seconds, *(str(work[count]) for count in counts)])
     print_table(table)
-    print(f"CPU time of the restart: {restart_cpu_s(parts):.1f} s\n", flush=True)
+    print(f"CPU time of the restart's critical path, in rank and agent: {restart_cpu_s(parts, 'rank', 'agent'):.1f} s")
+    print(f"beside it, in the daemon: {restart_cpu_s(parts, 'daemon'):.1f} s\n", flush=True)
 
 
 def main() -> None:

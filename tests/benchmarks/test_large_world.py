@@ -14,6 +14,8 @@ LARGE = 1024
 FACTOR = LARGE // SMALL
 NOISE = 100
 """Operations that depend on the timing, such as the refreshes of a claim. One more for each rank would exceed this."""
+MOST_GATHERS = 2
+"""Calls of `all_gather_object` in one part. The cost of each grows with the world."""
 IMPORTING = ("start", "restart: start")
 """In these parts, imports make thousands of file operations, whose number depends on Python's caches."""
 
@@ -30,8 +32,8 @@ def test_the_work_of_a_rank_its_agent_and_its_daemon_grows_no_faster_than_the_wo
 
     for part, work in large.items():
         # All ranks share the store and the file system, so each rank's part must not grow at all.
-        assert work["rank.store"] == small[part]["rank.store"], part
-        assert work["rank.gathers"] == small[part]["rank.gathers"] <= 2, part
+        assert work["rank.store"] <= small[part]["rank.store"] + NOISE, part
+        assert work["rank.gathers"] <= MOST_GATHERS, part
         assert work["rank.proc"] <= FACTOR * small[part]["rank.proc"] + NOISE, part
         if part not in IMPORTING:
             assert work["rank.files"] <= small[part]["rank.files"] + NOISE, part

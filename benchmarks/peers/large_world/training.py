@@ -22,7 +22,7 @@ from megatron.core import parallel_state
 
 import perdure.megatron
 from perdure.examples.megatron_bridge import tiny_gpt
-from perdure.integrations.megatron.checkpoints.option import BRIDGES_MANAGER, MANAGER
+from perdure.integrations.megatron.checkpoints.option import BRIDGES_MANAGER
 
 PARTS = {
     1: ("first step", None),
@@ -112,7 +112,8 @@ def configuration():
     checkpoint = config.checkpoint
     checkpoint.save = checkpoint.load = str(folder() / "save")
     checkpoint.async_save = True
-    checkpoint.custom_manager_class = MANAGER if options["writer"] == "perdure" else BRIDGES_MANAGER
+    if options["writer"] == "megatron":
+        checkpoint.custom_manager_class = BRIDGES_MANAGER
     checkpoint.save_interval = 5
     checkpoint.non_persistent_ckpt_type = "local"
     checkpoint.non_persistent_local_ckpt_dir = str(folder() / "local")
