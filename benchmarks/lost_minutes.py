@@ -69,7 +69,7 @@ class Job:
     transfer_s: float = assumption(20, "moving a node's state to another node")
     memory_s: float = assumption(2, "restoring from the node's own memory")
     rank_gb: float = assumption(10, "the state of one rank")
-    own_restart_s: float = assumption(2.7, "perdure's own part of a restart, as measured for 8,192 ranks")
+    own_restart_s: float = assumption(3.0, "perdure's own part of a restart, as measured for 8,192 ranks")
     cpu_s_per_gb: float = assumption(3.2, "the CPU time of perdure's replication at both ends, as measured")
     replicas: float = assumption(8, "the number of replicas in the layout that has them")
 
