@@ -236,7 +236,7 @@ class ReplicaFinder:
                 rank, _, name = entry.partition(":")
                 members.setdefault(name, []).append(int(rank))
             names = sorted(members)
-            stored = store.multi_get([key("list", name) for name in names]) if names else []
+            stored: list[bytes] = store.multi_get([key("list", name) for name in names]) if names else []
             lists = dict(zip(names, map(_LISTS.decode, stored), strict=True))
             if len(lists) > MANY_LISTS:
                 lists = _with_shared_tensors(lists, members)
