@@ -36,6 +36,11 @@ def without_hints(message: str) -> str:
     return _NOISE.sub("", message)
 
 
+def is_rejected_by_megatron(message: str) -> bool:
+    """Whether this is the error of Megatron's own check of a result, such as a NaN loss. It may only lead to advice."""
+    return re.search(r"iteration -?\d+: Unexpected result ", message) is not None
+
+
 def is_gpu_occupied(message: str) -> bool:
     """Whether the figures in the error of torch's allocator show that other processes hold the memory that it lacks."""
     wanted = _bytes_in(message, "Tried to allocate {}")

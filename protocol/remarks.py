@@ -20,6 +20,7 @@ class Topic(StrEnum):
     ONLY_LOCAL = "only_local"
     FAILING_GPU = "failing_gpu"
     MEMORY_ERROR = "memory_error"
+    SKIPPED_STEPS = "skipped_steps"
 
 
 Remarks = dict[str, str]

@@ -473,6 +473,16 @@ class Settings(msgspec.Struct, frozen=True):
         int | None,
         Knob("Run every Nth step twice and require bitwise identical results.", Settable.BY_SCRIPT, off="never replay"),
     ] = None
+    skip_bad_batches: Annotated[
+        int | None,
+        Knob(
+            "Let a Megatron training skip at most N steps whose results two devices reject alike. This turns the rerun "
+            "state machine on. 0 also ignores the steps that earlier jobs have skipped.",
+            Settable.AT_LAUNCH,
+            off="skip no further step",
+            zero=True,
+        ),
+    ] = None
 
     respawn: Annotated[
         bool,

@@ -27,6 +27,7 @@ from .exactness import NO_EVIDENCE, Exactness
 from .lost_work import Setback
 from .reports.standby import StandbyHistory
 from .settings import Settings
+from .skips import Skip
 
 VERSION = 1
 ID_BITS = 30
@@ -122,6 +123,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         divergences: The resilient functions whose loss is no longer finite.
         longest_setup_s: The longest time from the start of a round to its training; 0 if all were short.
         has_voted: All ranks have come to a vote through the store for an update, so they do not update in turn.
+        skips: The steps that the training skips, and those whose skip was withdrawn.
         setback: The last finished step and the stated risk of an attempt that has ended early.
         function_homes: The `trainer_save_dir` of the resilient functions after the first.
         home_age: Only on a node that also stores the record in the home: the greatest `age` that it has stored there.
@@ -151,6 +153,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     longest_setup_s: float = 0.0
     setback: Setback | None = None
     has_voted: bool = False
+    skips: tuple[Skip, ...] = ()
     disowned: tuple[int, ...] = ()
 
     @property

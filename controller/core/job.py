@@ -50,7 +50,7 @@ from .policies.diagnosis import debuggers, hangs, learned_limits, output_timeout
 from .policies.nodes import early_findings, early_loss, move_conditions, node_health, node_replacement, stragglers
 from .policies.processes import deaths, edited_code, preview, process_replacement
 from .policies.requests import chaos, directory_move, script_requests
-from .policies.results import replica_mismatch, resume_checks, stored_cases
+from .policies.results import replica_mismatch, resume_checks, skips, stored_cases
 from .policies.retries import first_vote, optional_parts, overwrite_guard, teardown_hangs
 from .policies.stops import stop_deadline, stop_rescue, stopping
 from .saves import retention
@@ -130,6 +130,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     risk.RiskReport: optional_parts.guarded(OptionalPart.RISK_REPORT, risk.on_report),
     SetbackFound: optional_parts.guarded(OptionalPart.RISK_REPORT, lost_work.on_found),
     PartFailure: optional_parts.switch_off,
+    skips.SkipOptions: skips.on_options,
     FirstVote: first_vote.on_report,
     StandbyCost: standbys.on_cost,
     NoRoomForTier: implied_tier.on_no_room,

@@ -76,7 +76,7 @@ def past_of(directory: RunDirectory, logbook: Logbook) -> AttemptCarryover:
         logbook.line(JournalEvent(f"{end.reason}; this attempt continues its counts: {counts}", level="warning"))
         return past
     if end.code in REJECTED_RESULT_CODES:
-        return AttemptCarryover(cases=past.cases)
+        return AttemptCarryover(cases=past.cases, skips=past.skips)
     return replace(past, rank_faults=0, restarts=0)
 
 

@@ -15,13 +15,14 @@ from enum import Enum
 from functools import partial
 from math import isfinite
 from statistics import median
-from typing import Any, Literal, NoReturn, cast
+from typing import Any, Literal, cast
 
 import torch
 
 from ...worker_runtime.results.agreement import PeerResultRejected
 from ...worker_runtime.results.steps import ResultRejected
 from ...worker_runtime.training.step_checker import StepChecker
+from .rejected_tracker import skipped_steps
 
 _logger = logging.getLogger("RerunStateMachine")
 
@@ -149,13 +150,13 @@ class RerunStateMachine:
         state_restore_func: Receives that state before a rerun.
         mode: When steps are rerun.
         error_injector: Rejects correct results, for testing.
-        result_rejected_tracker_filename: Not supported; must be None. Rejected results are in the job's log.
+        result_rejected_tracker_filename: Only perdure's adapter for Megatron-LM writes to this file. In another loop,
+            rejected results are in the job's log.
         spike_baseline: Whether `is_unexpectedly_large` compares with the `last` steps, or with the `first` values as
             Megatron does.
 
     Raises:
-        ValueError: If `mode` or `spike_baseline` is invalid, a tracker file is given, or errors are to be injected in
-            the mode `DISABLED`.
+        ValueError: If `mode` or `spike_baseline` is invalid, or errors are to be injected in the mode `DISABLED`.
 
     Example::
 
@@ -190,7 +191,7 @@ class RerunStateMachine:
         if spike_baseline not in ("last", "first"):
             raise ValueError(f"spike_baseline={spike_baseline!r}: must be 'last' or 'first'")
         if result_rejected_tracker_filename is not None:
-            self.get_skipped_iterations_from_tracker_file(result_rejected_tracker_filename)
+            _logger.warning("nothing is written to %s: see the job's log instead", result_rejected_tracker_filename)
         self.mode = RerunMode(mode)
         self._injector = error_injector or RerunErrorInjector()
         if self._injector.error_injection_rate and self.mode is RerunMode.DISABLED:
@@ -239,10 +240,9 @@ class RerunStateMachine:
         return self.mode
 
     @classmethod
-    def get_skipped_iterations_from_tracker_file(cls, tracker_file_name: str) -> NoReturn:
-        """Raise ValueError, because tracker files are not supported."""
-        text = f"result_rejected_tracker_filename={tracker_file_name}: tracker files are not supported"
-        raise ValueError(f"{text}; the job's log has a `result` event for each rejected result")
+    def get_skipped_iterations_from_tracker_file(cls, tracker_file_name: str) -> list[int]:
+        """Return the steps that one rank has rejected twice according to Megatron's tracker file, counted from 1."""
+        return skipped_steps(tracker_file_name)
 
     # ---- steps ------------------------------------------------------------------------------------------------
 

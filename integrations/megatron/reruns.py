@@ -62,6 +62,7 @@ class _MachineForMegatron(RerunStateMachine):
     def __init__(self, error_injector: Any = None, **arguments: Any) -> None:
         theirs = error_injector or RerunErrorInjector()
         ours = RerunErrorInjector(theirs.error_injection_rate, theirs.error_injection_type)
+        arguments.pop("result_rejected_tracker_filename", None)  # `skips.py` writes that file
         super().__init__(error_injector=ours, **arguments)
         self._borrowed: list[Any] = []
 

@@ -182,6 +182,14 @@ def other_violations(settings: Settings) -> Iterator[Violation]:
     if settings.replay_every is not None and settings.rerun_mode == "disabled":
         rule = "replay_every needs a rerun_mode: no step is rerun while rerun_mode is disabled"
         yield Violation(("replay_every", "rerun_mode"), rule, "leave out replay_every, or rerun_mode")
+    yield from skip_violations(settings)
+
+
+def skip_violations(settings: Settings) -> Iterator[Violation]:
+    """Yield the conflict by which the launcher's `skip_bad_batches` overrules a script that leaves reruns off."""
+    if settings.skip_bad_batches and settings.rerun_mode == "disabled":
+        rule = "skip_bad_batches needs a rerun_mode: only a rerun on another device shows that a batch is bad"
+        yield Violation(("skip_bad_batches", "rerun_mode"), rule, "leave out skip_bad_batches, or rerun_mode")
 
 
 def cite(violation: Violation, settings: Settings, sources: Mapping[str, str]) -> Violation:

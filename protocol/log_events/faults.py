@@ -245,6 +245,18 @@ class FirstVoteEvent(LogEvent, tag="first_vote", frozen=True, kw_only=True):
     """Whether the round has failed after that wait, and its restart uses no budget."""
 
 
+class SkipEvent(LogEvent, tag="skip", frozen=True, kw_only=True):
+    """A Megatron training skips a step whose batch is bad, or no longer does.
+
+    Action: Examine that batch. To continue without perdure, add the option that the message gives.
+    """
+
+    steps: list[int]
+    """The steps, counted from 1."""
+    withdrawn: bool = False
+    """True if the step is no longer skipped."""
+
+
 class SuspectEvent(LogEvent, tag="suspect", frozen=True):
     """Processes are excluded from later rounds because they keep failing, or are used again because too few are
     left.

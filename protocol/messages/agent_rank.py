@@ -41,6 +41,7 @@ from ..reports.spares import SpareMode
 from ..reports.stacks import DumpedStacks, DumpStacks
 from ..reports.standby import StandbyCost, StandbyHistory
 from ..settings import Settings
+from ..skips import Skip, SkipOptions
 from .log_line import LogLine
 
 RANK_MESSAGE_LIMIT = 131_072
@@ -283,6 +284,8 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     interval_is_off: bool = False
     parts_off: tuple[OptionalPart, ...] = ()
     """The optional parts that were switched off before this round."""
+    skips: tuple[Skip, ...] = ()
+    """The steps that Megatron skips."""
 
     @property
     def original_attempt_id(self) -> int:
@@ -433,6 +436,7 @@ FromRank = (
     | RestartRequest
     | FrameworkCheckpoint
     | FrameworkSave
+    | SkipOptions
     | OwnCheckpointsDeclared
     | CommandLimits
     | PlannedSteps

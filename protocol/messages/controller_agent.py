@@ -69,6 +69,7 @@ from ..reports.stacks import AgentStacks, RequestStacks
 from ..reports.standby import StandbyCost, StandbyHistory
 from ..reports.step_times import StepTimes
 from ..settings import Settings
+from ..skips import Skip, SkipOptions
 from ..training import TrainingScan
 from .log_line import LogLine
 
@@ -512,9 +513,9 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     is_debugged: bool = False
     """A process of the job is in a debugger, so no timeout runs."""
     interval_is_off: bool = False
+    """The user has set the checkpoint interval of the tier that stores the work to `off`."""
     parts_off: tuple[OptionalPart, ...] = ()
     """The optional parts that were switched off before this round."""
-    """The user has set the checkpoint interval of the tier that stores the work to `off`."""
     longest_setup_s: float = 0.0
     """See `TrainingRecord`."""
     is_elastic: bool = False
@@ -545,6 +546,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The script creates its own process group, so new processes start only with their round."""
     start_ranks: dict[Slot, int] = {}
     """The RANK with which to start the processes of these slots, which get it in the next round."""
+    skips: tuple[Skip, ...] = ()
+    """The steps that Megatron skips in `round`."""
 
 
 class InjectFault(msgspec.Struct, frozen=True, tag="harm"):
@@ -607,6 +610,7 @@ Notice = (
     | LoadedCode
     | FrameworkCheckpoint
     | FrameworkSave
+    | SkipOptions
     | OwnCheckpointsDeclared
     | CommandLimits
     | PlannedSteps

@@ -45,6 +45,7 @@ from ...protocol.reports.restore import RestoreReport
 from ...protocol.reports.risk import RiskReport
 from ...protocol.reports.stacks import DumpedStacks
 from ...protocol.reports.standby import StandbyCost
+from ...protocol.skips import SkipOptions
 from ..shared.beat_page import W_BEFORE_RESTORE, W_GROUP_TIMEOUT
 from ..shared.section_times import seen_times
 from .context import AgentContext
@@ -129,6 +130,7 @@ class RankReceiver:
                 | ScriptSettings()
                 | FrameworkCheckpoint()
                 | FrameworkSave()
+                | SkipOptions()
                 | OwnCheckpointsDeclared()
                 | CommandLimits()
                 | PlannedSteps()

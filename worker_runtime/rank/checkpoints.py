@@ -24,6 +24,7 @@ from ...protocol.reports.rescue import RescueOffer
 from ...protocol.reports.restore import RestoreReport
 from ...protocol.reports.standby import StandbyCost, StandbyOutlook
 from ...protocol.settings import Settings
+from ...protocol.skips import Skip
 from ..collectives.hooks import ATTEMPT_S
 from .commands import restart_checks
 from .commands.step_orders import StepOrders
@@ -216,6 +217,10 @@ class Checkpoints:
         return restart_checks.check_restart(settings.save or settings.local, needed_bytes, limit_s)
 
     # ---- during a round ---------------------------------------------------------------------------------------
+
+    @property
+    def skips(self) -> tuple[Skip, ...]:
+        return () if self._enter is None else self._enter.skips
 
     def is_given(self, setting: str) -> bool:
         return self._enter is not None and setting in self._enter.given

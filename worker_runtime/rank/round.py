@@ -19,6 +19,7 @@ from ...protocol.checkpoints import Resume
 from ...protocol.control.rank_orders import SpeedReport
 from ...protocol.host.notes import Note
 from ...protocol.settings import Settings
+from ...protocol.skips import Skip
 from ..results.validation import Results
 from ..resume_check.check import RoundCheck
 from ..shared.beat_page import (
@@ -829,6 +830,11 @@ def limit_collectives(round: Round, limit_s: float) -> None:
 def is_given(round: Round, setting: str) -> bool:
     """Return whether the user has set `setting`, even if to its default."""
     return round._checkpoints.is_given(setting)  # pyright: ignore[reportPrivateUsage]
+
+
+def skips_of(round: Round) -> tuple[Skip, ...]:
+    """Return the steps that Megatron skips in this round, and those whose skip was withdrawn."""
+    return round._checkpoints.skips  # pyright: ignore[reportPrivateUsage]
 
 
 def risk_of(round: Round) -> RiskReporter:

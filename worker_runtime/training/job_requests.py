@@ -31,6 +31,7 @@ from ...protocol.log_events.processes import RankEvent
 from ...protocol.messages.codec import encode_rank
 from ...protocol.messages.log_line import LogLine
 from ...protocol.reports.first_vote import FirstVote
+from ...protocol.skips import SkipOptions
 from ..rank.link.supervision import NotSupervised, supervision
 
 SEND_LIMIT_S = 60.0
@@ -47,6 +48,7 @@ _Request = (
     | TeardownBegun
     | InexactResumes
     | FirstVote
+    | SkipOptions
     | LogLine
 )
 
@@ -205,6 +207,10 @@ def report_inexact_resumes(reason: str) -> None:
 def report_first_vote(step: int, missing: tuple[int, ...]) -> None:
     """Report that a vote has long been waiting for the `missing` ranks, or without any, that it is complete."""
     _send_if_supervised(FirstVote(_round(), step, missing))
+
+
+def report_skip_options(options: SkipOptions) -> None:
+    _send_if_supervised(options)
 
 
 def report_warning(text: str) -> None:

@@ -7,7 +7,7 @@ from ..identity.output_directory import is_placeholder, note_training, refusal_i
 from ..identity.record import current as current_run
 from ..rank.entry import Caller, restartable, run_in_rounds
 from ..rank.failure import is_device_failure, is_peer_error
-from ..rank.round import cycle_of, declare_boundaries, is_given, request_relaunch, risk_of, take_speed_reports
+from ..rank.round import cycle_of, declare_boundaries, is_given, request_relaunch, risk_of, skips_of, take_speed_reports
 from ..shared.start_times import note_steps_begin, timed_restore
 from .job_requests import (
     report_added_checkpoint,
@@ -41,6 +41,7 @@ __all__ = [
     "restartable",
     "risk_of",
     "run_in_rounds",
+    "skips_of",
     "take_speed_reports",
     "timed_restore",
 ]

@@ -185,6 +185,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         watched_step=job.chaos.watched_step,
         limits=round.limits,
         doubted=round.validation.doubted_steps,
+        skips=round.validation.skips,
         chaos=round.chaos,
         standby_history=standby_history.for_ranks(job),
         waiting=round.activities.waiting,

@@ -50,6 +50,7 @@ def on_opened(job: JobState, event: Opened) -> None:
         job.budget.inherit(past.rank_faults, past.restarts or past.carried_restarts, (past.function, past.step))
         job.speeds.inherited_stop_s = job.speeds.next_stop_s = past.stop_s
         job.diagnoses.inherit(past.cases)
+        job.training.skips = past.skips
         chaos.simulate(job, was_injected=past.simulated)
         job.learning.known = event.limits  # only the first controller loads these
         job.arm(Timer.FORMING, job.settings.forming_timeout)

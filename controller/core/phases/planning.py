@@ -20,6 +20,7 @@ from ..policies.placement import resizing
 from ..policies.placement.placement import CannotPlace
 from ..policies.placement.segments import by_domain, count_usable
 from ..policies.processes import fixed_ranks, next_round, process_replacement
+from ..policies.results import skips
 from ..policies.round_summary import NO_CHECKPOINT, framework_resumes
 from ..saves import retention
 from ..saves.after_fault import write_policy
@@ -353,7 +354,7 @@ def _next_validation(job: JobState, index: int, size: int) -> RoundValidation:
     # Which ranks are replicas is known only for the same world size and the same resilient function.
     if len(replicas) != size or index <= job.budget.first_round:
         replicas = ()
-    return RoundValidation(job.diagnoses.doubted(job.completed, size), replicas)
+    return RoundValidation(job.diagnoses.doubted(job.completed, size), replicas, skips=skips.of_next_round(job))
 
 
 def _reset_highest_step(job: JobState, plan: ResumePlan | None) -> None:

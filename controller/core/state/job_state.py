@@ -373,6 +373,7 @@ class JobState(msgspec.Struct):
             worked_s = times.ran_s or self.now - times.runs_since
         retries = self.retries.for_next_attempt(self._reached, budget.restarts_at(-1, worked_s))
         cases = self.diagnoses.for_next_attempt()
+        retries = replace(retries, skips=self.training.skips)
         return replace(retries, simulated=self.chaos.has_simulated, cases=cases, stop_s=self.speeds.next_stop_s)
 
     @property

@@ -12,6 +12,7 @@ would show its progress (`budget.py`). A rollback with `ckpt_step` lowers the hi
 import msgspec
 
 from ....protocol.host.text import counted
+from ....protocol.skips import Skip
 from .budget import LONG_ROUND_S
 from .diagnoses import Cases
 from .suspect_nodes import Exclusion
@@ -37,6 +38,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     exclusions: the exclusions of nodes that no progress has confirmed yet.
     was_killed: srun has killed the attempt, so it could not check `retries` against the limit.
     unstored_stops: how many stops in a row have stored nothing in `save`, because the framework's writes have failed.
+    skips: the steps that the training skips, for a job without a training's record.
     """
 
     retries: int = 0
@@ -54,6 +56,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     exclusions: tuple[Exclusion, ...] = ()
     was_killed: bool = False
     unstored_stops: int = 0
+    skips: tuple[Skip, ...] = ()
 
 
 class Retries:

@@ -17,6 +17,7 @@ from ....protocol.reports.checked_step import CheckedStep
 from ....protocol.reports.observation import StallReport
 from ....protocol.reports.position import Position
 from ....protocol.reports.rescue import RescueOffer, RescueOrder
+from ....protocol.skips import Skip
 from .blame import HANGS, FaultReport, RootCause, find_root_cause, is_bare_death
 from .diagnoses import CaseKey, Diagnosis
 from .replicas import ReplicaMismatch
@@ -234,6 +235,8 @@ class RoundValidation(msgspec.Struct):
     """The replica mismatch that ended the round."""
     fallback_age: Age | None = None
     """The round's checkpoints above this age may hold corrupted state."""
+    skips: tuple[Skip, ...] = ()
+    """The steps that Megatron skips in the round."""
 
     def __post_init__(self) -> None:
         self.doubted_steps = tuple(sorted({step for step, _ in self.doubted}))

@@ -14,6 +14,7 @@ from ....protocol.control.script_requests import (
 )
 from ....protocol.reports.observation import TrainingSpan
 from ....protocol.settings import Settings
+from ....protocol.skips import SkipOptions
 from .roster import SlotRecord
 
 SCRIPT = "script"
@@ -57,6 +58,8 @@ class ScriptState(msgspec.Struct):
     """The world size of the latest round in which the framework has committed a checkpoint, or 0."""
     pending_save: FrameworkSave | None = None
     """The framework's oldest unfinished save."""
+    skip_options: SkipOptions | None = None
+    """The latest such report; None unless the trainer can skip steps."""
     own_saves_round: int = -1
     """The latest round whose trainer has declared that it saves by itself at a stop."""
     limits: CommandLimits = msgspec.field(default_factory=CommandLimits)

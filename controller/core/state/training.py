@@ -7,6 +7,7 @@ from ....protocol.arguments import Arguments
 from ....protocol.checkpoints import SaveId, SaveReport
 from ....protocol.divergence import Divergence, LossReport
 from ....protocol.remarks import Remarks
+from ....protocol.skips import Skip
 from ....protocol.training import Leftover, Rollback, TrainingRecord, TrainingScan
 from .roster import AgentRecord
 from .saves import CheckpointRecord
@@ -74,10 +75,17 @@ class TrainingState(msgspec.Struct):
     code: CodeVersions = msgspec.field(default_factory=CodeVersions)
     remarks: Remarks = {}
     """What the job's last line adds about the result; see `protocol/remarks.py`."""
+    skips: tuple[Skip, ...] = ()
+    """Those of `record`. Without a record, those of this attempt and the earlier ones."""
 
     def revise(self, record: TrainingRecord, **changes: object) -> None:
         """Make `record` with `changes` the next revision of the training's record."""
         self.record = replace(record, revision=record.revision + 1, **changes)
+
+    def set_skips(self, skips: tuple[Skip, ...]) -> None:
+        self.skips = skips
+        if self.record is not None:
+            self.revise(self.record, skips=skips)
 
     def abandons(self, checkpoint: CheckpointRecord) -> bool:
         """Whether a rollback has left the branch of `checkpoint`."""

@@ -34,6 +34,7 @@ from ..overrides import complete_overrides
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting
 from ..reruns import install_reruns
 from ..settings import adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings, warn_once
+from ..skips import skip_steps
 from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
 from ..world_sizes import allowed_sizes
 from .checkpointing import Bridge, checkpoints_of
@@ -156,6 +157,7 @@ def _run_resiliently(
             _follow_loop(patches, progress, commands, latest, callbacks)
             for event in ("on_train_step_start", "on_train_end"):
                 callbacks.register(event, functools.partial(log_speed_reports, round, blocks["nvrx_straggler"]))
+            callbacks.register("on_train_start", functools.partial(_skip_steps, round, patches))
             _serve_features(patches, config, latest)
             _leave_faults_to_perdure(patches)
             if not is_evaluation(config):
@@ -173,6 +175,10 @@ def _run_resiliently(
         in_rounds(pretrain, blocks, [forget_round, RoundGraphs().release])
     finally:
         kill_workers(getattr(latest, "async_calls_queue", None))
+
+
+def _skip_steps(round: Round, patches: Patches, context: Any) -> None:
+    skip_steps(round, patches, context.state.cfg, context.state.train_state.step, is_bridge=True)
 
 
 def _loaded(state: Any) -> Loaded:

@@ -40,6 +40,7 @@ from ..features import log_features
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting
 from ..reruns import install_reruns
 from ..settings import Blocks, adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings
+from ..skips import skip_steps
 from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
 from ..world_sizes import allowed_sizes
 from .checkpointing import MegatronLM, checkpoints_of, is_frozen
@@ -52,6 +53,7 @@ MEGATRON_LM = Internals(
     {
         f"{TRAINING}.training": (
             "pretrain",
+            "train",
             "checkpoint_and_decide_exit(iteration)",
             SAVE_NOW,
             BUILD_LOADERS,
@@ -204,6 +206,7 @@ class _Pretraining:
             _inject_once(patches, round)
         _keep_start_time(patches, round, config)
         _serve_features(patches, blocks)
+        patches.before(_module("training"), "train", functools.partial(_skip_steps, round, patches, config))
         if config.checkpoint.async_save and not was_async:  # the launcher has turned it on
             config.checkpoint.use_persistent_ckpt_worker = True  # newer versions require that
         checkpoints = None
@@ -345,6 +348,11 @@ def _serve_features(patches: Patches, blocks: Blocks) -> None:
             patches.replace(fault_tolerance, name, ignored)
     if checkpoint.async_save:
         patches.wrap(_module("async_utils"), "init_persistent_async_worker", tracking_workers, also_in=EVERYWHERE)
+
+
+def _skip_steps(round: Round, patches: Patches, config: Any) -> None:
+    step = (global_variable("_GLOBAL_TRAIN_STATE") or config.train).iteration
+    skip_steps(round, patches, config, step, is_bridge=False)
 
 
 def _leave_saves_alone(patches: Patches, round: Round, config: Any) -> None:

@@ -196,10 +196,6 @@ def test_unsupported_arguments_are_refused() -> None:
         Loop().machine.should_run_forward_backward(iter([1]))  # pyright: ignore[reportArgumentType]
     with pytest.raises(ValueError, match="error_injection_rate=100 has no effect with mode=disabled"):
         rerun.initialize_rerun_state_machine(error_injector=RerunErrorInjector(100))
-    with pytest.raises(ValueError, match="tracker files are not supported"):
-        rerun.initialize_rerun_state_machine(result_rejected_tracker_filename="log")
-    with pytest.raises(ValueError, match="tracker files are not supported"):
-        rerun.RerunStateMachine.get_skipped_iterations_from_tracker_file("log")
 
 
 def test_nothing_is_stored_in_megatron_checkpoints() -> None:

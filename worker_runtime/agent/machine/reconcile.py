@@ -280,6 +280,7 @@ def enter_message(local: LocalSlot, assignment: SlotAssignment, directive: Direc
         keys=terms.keys,
         function=directive.completed,
         doubted=directive.doubted,
+        skips=directive.skips,
         chaos=tuple(fault for fault in directive.chaos if fault.rank_in(directive.world_size) == assignment.rank),
         given=directive.given,
         standby_history=directive.standby_history,

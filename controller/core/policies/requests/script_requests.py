@@ -21,7 +21,14 @@ from msgspec.structs import replace
 from .....protocol.checkpoints import Tier
 from .....protocol.config.given_sections import GIVEN_SECTIONS, SECTIONS, as_fields, as_given
 from .....protocol.config.knobs import Settable, Value, show
-from .....protocol.config.rules import Violation, cite, derived_timeouts, order_violations, world_violations
+from .....protocol.config.rules import (
+    Violation,
+    cite,
+    derived_timeouts,
+    order_violations,
+    skip_violations,
+    world_violations,
+)
 from .....protocol.control.script_requests import (
     MEGATRON_BLOCKS,
     OPTIONAL_SAVE,
@@ -244,7 +251,7 @@ def with_script_settings(
 
 
 def _conflicts(settings: Settings) -> list[Violation]:
-    return [*order_violations(settings), *world_violations(settings)]
+    return [*order_violations(settings), *world_violations(settings), *skip_violations(settings)]
 
 
 def _without_launch_settings(

@@ -8,7 +8,7 @@
 3. A wrong result right after a restart may come from the checkpoint. If several ranks have one, or there is only one
    rank, another checkpoint is tried first. If only one of several ranks has one, another device is tried first, because
    the other ranks trained correctly from the same checkpoint.
-4. If no device is the cause, another checkpoint is tried.
+4. If no device is the cause, the step may be skipped (`skips.py`). Otherwise another checkpoint is tried.
 5. Retries are bounded. If no other device was available, the job exits with code 16 and the next attempt inherits the
    case. If the result is also wrong on another device or in a second attempt, the job exits with code 17.
 6. A device that is known to be faulty may rejoin with another agent or attempt. It is excluded again at once.
@@ -29,6 +29,7 @@ from ...state.job_state import JobState
 from ...state.roster import LeftOut, SlotRecord, is_on_its_way
 from ...state.round import RoundState
 from ..placement.segments import keeps_segments
+from . import skips
 
 TRIES = 2
 """The number of rounds in which a case may fail before no further hot spare is tried."""
@@ -53,10 +54,14 @@ def choose_remedy(job: JobState, round: RoundState, cause: Fault) -> bool:
     settled = next((key for key, case in zip(keys, cases, strict=True) if not case.is_open), None)
     # The diagnosis is final and blames no device of this round, so only another checkpoint can help.
     if settled is not None and not is_broken:
+        if skips.skip(job, settled, known[settled]):
+            return False
+        skips.withdraw_before(job, settled.step)
         if may_go_on and _try_another_checkpoint(job, round, [settled], cause):
             return False
         why = f"{_describe(settled, known[settled])}; the diagnosis is {known[settled].diagnosis.value}"
-        return job.end(ExitCode.FAILED_VALIDATION, f"{why}: a restart would reject it again")
+        advice = skips.advice_for_step(job, settled.step)
+        return job.end(ExitCode.FAILED_VALIDATION, f"{why}: a restart would reject it again{advice}")
 
     rounds = max(case.rounds for case in cases)
     inherited = any(case.inherited for case in cases)
@@ -66,7 +71,10 @@ def choose_remedy(job: JobState, round: RoundState, cause: Fault) -> bool:
         return (is_broken or rounds <= TRIES) and _replace_with_spares(job, suspects, keys[0].step, coming=coming)
 
     def try_checkpoint() -> bool:
-        return _has_just_resumed(round, keys[0].step) and _try_another_checkpoint(job, round, keys, cause)
+        if not _has_just_resumed(round, keys[0].step) or not _try_another_checkpoint(job, round, keys, cause):
+            return False
+        skips.withdraw_before(job, keys[0].step)
+        return True
 
     tries_again = rounds < TRIES and not inherited and not is_broken
     others_accept = len(keys) == 1 < round.size
@@ -78,9 +86,10 @@ def choose_remedy(job: JobState, round: RoundState, cause: Fault) -> bool:
         if tries_again or try_spares(coming=True):
             return False
     why = f"{_describe(keys[0], cases[0])} each time, and no hot spare is available to recompute it on another device"
+    advice = skips.advice_for_step(job, keys[0].step)
     if inherited:
-        return job.end(ExitCode.FAILED_VALIDATION, f"{why}, in a second attempt")
-    return job.end(ExitCode.RESUME_TO_DISAMBIGUATE, f"{why}: start the job again on other nodes")
+        return job.end(ExitCode.FAILED_VALIDATION, f"{why}, in a second attempt{advice}")
+    return job.end(ExitCode.RESUME_TO_DISAMBIGUATE, f"{why}: start the job again on other nodes{advice}")
 
 
 def _has_just_resumed(round: RoundState, step: int) -> bool:

@@ -31,6 +31,7 @@ from ...state.budget import SAME_FAILURE_LIMIT
 from ...state.job_state import JobState
 from ..nodes import suspect_nodes
 from ..processes.process_replacement import may_replace_processes
+from ..results import skips
 from .code_errors import is_code_error
 
 RETRY_S = 5.0
@@ -206,6 +207,7 @@ def _end(job: JobState, reason: str, timeout: ExpiredTimeout | None, *, retry: b
     has_checkpoint = job.round.resumes_from is not None or resumable.last_step(job) >= 0
     if is_error and has_checkpoint:
         reason += "; after a fix, the same command continues from the latest checkpoint"
+    reason += skips.advice_for_fault(job, blame.cause.fault)
     return job.end(ExitCode.NO_PROGRESS, reason, retry=retry, timeout=timeout)
 
 

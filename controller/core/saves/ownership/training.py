@@ -171,6 +171,8 @@ def identify(job: JobState) -> None:
     if sibling and is_doubtful:
         inherited.begin(job, sibling)
     job.resumes.exactness = record.exactness
+    if scan.home is not None:
+        state.skips = record.skips
     state.home = scan.home
     state.held = {}
     state.on_nodes = set()
@@ -192,7 +194,7 @@ def _record_in_home(job: JobState, scan: TrainingScan, durable: set[SaveId]) -> 
         return new
     if scan.is_copy:
         job.log(TrainingEvent(f"{scan.home} is a copy of {stored.directory}, and is now a training of its own"))
-        new = replace(new, arguments=stored.arguments, heirs=stored.heirs)
+        new = replace(new, arguments=stored.arguments, heirs=stored.heirs, skips=stored.skips)
         new = replace(new, divergences=stored.divergences, longest_setup_s=stored.longest_setup_s)
         return replace(new, rollbacks=stored.rollbacks, pending=stored.pending, exactness=stored.exactness)
     later = [record for record in job.training.on_nodes if record.id == stored.id or record.owns(stored.age[0])]

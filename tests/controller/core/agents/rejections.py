@@ -23,13 +23,13 @@ def check(core: CoreHarness, slot: str, *rejected: Rejection, device: str = "", 
     core.report(slot, checked=CheckedStep(core.index, step, device or f"gpu of {slot}", rejected))
 
 
-def reject(core: CoreHarness, slot: str, *rejected: Rejection, device: str = "") -> None:
+def reject(core: CoreHarness, slot: str, *rejected: Rejection, device: str = "", step: int = STEP) -> None:
     """A rank rejects results twice, and its round ends."""
-    check(core, slot, *(rejected or (NAN,)), device=device)
-    core.fault(slot, error="ResultRejected", step=STEP)
+    check(core, slot, *(rejected or (NAN,)), device=device, step=step)
+    core.fault(slot, error="ResultRejected", step=step)
     for other in core.seats:
         if other != slot and core.states[other].fault is None:
-            core.fault(other, error="PeerResultRejected", peer_error=True, step=STEP)
+            core.fault(other, error="PeerResultRejected", peer_error=True, step=step)
     core.settle()
 
 

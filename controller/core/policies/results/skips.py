@@ -1,0 +1,125 @@
+"""Decides which steps a Megatron training skips, because their batches give a wrong result on any device.
+
+Rules:
+1. Only the user can allow a skip: with `skip_bad_batches`, or with Megatron-LM's tracker file, which has no limit.
+2. A step is skipped once two devices have rejected the same value. The last step is never skipped, because
+   Megatron may then end without its final checkpoint.
+3. If the next step is rejected too, the state is suspect and not the data. The skip is withdrawn for good, the
+   checkpoints after it are quarantined, and `rerun_elsewhere.py` searches for an older checkpoint.
+4. Skips belong to the training, so later jobs and rollbacks keep them. A job without a training's record passes them
+   to its next attempt. Only `skip_bad_batches=0` ignores them.
+"""
+
+from msgspec.structs import replace
+
+from .....protocol.error_texts import is_rejected_by_megatron
+from .....protocol.faults import Fault
+from .....protocol.host.text import counted, plural
+from .....protocol.log_events.faults import SkipEvent
+from .....protocol.remarks import Topic
+from .....protocol.skips import Skip, SkipOptions
+from ...state.diagnoses import Case, CaseKey, Diagnosis
+from ...state.job_state import JobState
+
+
+def of_next_round(job: JobState) -> tuple[Skip, ...]:
+    """Return the skips of the current resilient function, with the withdrawn ones."""
+    if job.settings.skip_bad_batches == 0:
+        return ()
+    return tuple(skip for skip in job.training.skips if skip.function == job.completed)
+
+
+def on_options(job: JobState, options: SkipOptions) -> None:
+    is_first = job.script.skip_options is None
+    job.script.skip_options = options
+    _update_remark(job)
+    if is_first and Topic.SKIPPED_STEPS in job.training.remarks:
+        job.log(SkipEvent(job.training.remarks[Topic.SKIPPED_STEPS], level="warning", steps=_skipped_steps(job)))
+
+
+def skip(job: JobState, key: CaseKey, case: Case) -> bool:
+    """Skip the step of a closed case if the rules allow that. Return whether they do."""
+    options = job.script.skip_options
+    is_proven = case.diagnosis is Diagnosis.CORRECT and not case.from_other_checkpoint
+    if options is None or not is_proven or key.step == options.last_step:
+        return False
+    if key.step - 1 in _skipped_steps(job) or any(known.step == key.step for known in of_next_round(job)):
+        return False
+    if not options.has_tracker and _count(job) >= (job.settings.skip_bad_batches or 0):
+        return False
+    job.training.set_skips((*job.training.skips, Skip(key.step, key.rank, job.completed)))
+    _update_remark(job)
+    same = f"without perdure, {options.override(_skipped_steps(job))} gives the same training"
+    text = f"skipping step {key.step}, because two devices have rejected its result; {same}"
+    job.log(SkipEvent(text, level="warning", steps=[key.step]))
+    job.budget.refund()
+    return True
+
+
+def withdraw_before(job: JobState, step: int) -> None:
+    """Apply rule 3, because `step` is rejected and no device is to blame."""
+    if step - 1 not in _skipped_steps(job):
+        return
+
+    def withdrawn(skip: Skip) -> Skip:
+        if (skip.function, skip.step) != (job.completed, step - 1):
+            return skip
+        return replace(skip, is_withdrawn=True)
+
+    job.training.set_skips(tuple(map(withdrawn, job.training.skips)))
+    _update_remark(job)
+    for record in job.saves.records.values():
+        if record.function == job.completed and record.step >= step - 1:
+            record.local.quarantined = True
+            record.durable.quarantined = True
+    text = f"step {step - 1} is no longer skipped: step {step} is rejected too, so the state may be the cause"
+    job.log(SkipEvent(text, level="warning", steps=[step - 1], withdrawn=True))
+
+
+def _skipped_steps(job: JobState) -> list[int]:
+    return sorted(skip.step for skip in of_next_round(job) if not skip.is_withdrawn)
+
+
+def _count(job: JobState) -> int:
+    return sum(not skip.is_withdrawn for skip in job.training.skips)
+
+
+def _update_remark(job: JobState) -> None:
+    options = job.script.skip_options
+    steps = _skipped_steps(job)
+    if options is not None and steps:
+        which = f"{plural(len(steps), 'step')} {', '.join(map(str, steps))}"
+        same = f"without perdure, {options.override(steps)} gives the same training"
+        job.training.remarks[Topic.SKIPPED_STEPS] = f"the training skips the bad batch of {which} ({same})"
+    elif not _count(job):
+        job.training.remarks.pop(Topic.SKIPPED_STEPS, None)
+
+
+# ---- advice for a job that ends -------------------------------------------------------------------------------
+
+
+def advice_for_step(job: JobState, step: int) -> str:
+    """Return a suffix for the reason of a job that ends because the result of `step` is rejected."""
+    options = job.script.skip_options
+    limit = job.settings.skip_bad_batches
+    if options is None and limit:
+        return "; skip_bad_batches has no effect, because only Megatron can skip a step"
+    if options is None:
+        return ""
+    text = f"; if the batch of step {step} is bad, skip it with {options.override([*_skipped_steps(job), step])}"
+    if not limit and not options.has_tracker:
+        return f"{text}, or add --skip-bad-batches {_count(job) + 1}, which first repeats the step on another device"
+    if limit and _count(job) >= limit:
+        return f"{text}, or raise skip_bad_batches, because the training has skipped {counted(_count(job), 'step')}"
+    return text
+
+
+def advice_for_fault(job: JobState, cause: Fault) -> str:
+    """Like `advice_for_step`, for a failure that keeps recurring. Without reruns, Megatron raises an exception."""
+    options = job.script.skip_options
+    if options is None or not job.budget.streak.same_step or not is_rejected_by_megatron(cause.message):
+        return ""
+    step = max(cause.step, options.resumed_step) + 1
+    while step in options.own or step in _skipped_steps(job):
+        step += 1
+    return advice_for_step(job, step)

@@ -1,0 +1,45 @@
+"""The steps that a Megatron training skips because their batches are bad; see `policies/results/skips.py`.
+
+Steps count from 1, as in the log and in Megatron's `iterations_to_skip`.
+"""
+
+import msgspec
+
+OWN_STEPS_LIMIT = 1000
+"""The most steps of a script's own list that a rank reports."""
+
+
+class Skip(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A step whose result `rank` has rejected alike on two devices. Stored in the training's record.
+
+    function: The index of the resilient function.
+    is_withdrawn: The next step was rejected too, so the step is not skipped, and never will be.
+    """
+
+    step: int
+    rank: int
+    function: int = 0
+    is_withdrawn: bool = False
+
+
+class SkipOptions(msgspec.Struct, frozen=True, tag="skip_options"):
+    """Megatron has begun to train, and can skip steps.
+
+    resumed_step, last_step: The steps that were finished before the round, and those of the whole training.
+    own: The steps that the script skips by itself.
+    is_bridge: The list is an override of Bridge, and not an argument of Megatron-LM.
+    has_tracker: The script has a `result_rejected_tracker_filename`, and thereby asks to skip bad batches.
+    """
+
+    resumed_step: int
+    last_step: int
+    own: tuple[int, ...]
+    is_bridge: bool
+    has_tracker: bool
+
+    def override(self, steps: list[int]) -> str:
+        """Return the option with which Megatron alone skips `steps` and its own ones."""
+        numbers = [str(step) for step in sorted({*self.own, *steps})]
+        if self.is_bridge:
+            return f"train.iterations_to_skip=[{','.join(numbers)}]"
+        return f"--iterations-to-skip {' '.join(numbers)}"

@@ -1,0 +1,99 @@
+"""Real jobs with a batch that gives NaN on any device."""
+
+import json
+from datetime import datetime
+
+import pytest
+
+from perdure.integrations.megatron.rejected_tracker import record_skips, skipped_steps
+from perdure.protocol.skips import Skip
+
+from ...mentions import Mentions
+from .jobs import DEADLINE_S, IN_PROCESS, SHORT, logged, options, resume_results, resumed_from, weights
+from .lm_jobs import OVERLAPS
+from .lm_jobs import SCRIPT as MEGATRON_LM
+from .lm_jobs import run as run_megatron_lm
+from .writer_jobs import lines, run
+
+release = pytest.mark.release
+
+SPARE = {"nproc": 3, "active_world_size": 2}
+BAD_BATCH = "nan:1:5:always"
+WRITERS = {"perdure": {}, "megatron": {"fully_parallel_save": False, "async_save": False}}
+
+
+@pytest.mark.fault
+@pytest.mark.xdist_group("bridge")
+@pytest.mark.parametrize("writer", ["perdure", pytest.param("megatron", marks=release)])
+def test_a_bad_batch_is_skipped_also_after_an_exception_and_in_the_next_job(pretrain, undisturbed, writer):
+    """The next job goes back before the skip, and has no option."""
+    faults = (BAD_BATCH, "raise_in_forward:0:6", "preempt:0:7")
+    given = options("dp", faults, train=SHORT, checkpoint=WRITERS[writer], inprocess_restart=IN_PROCESS)
+    first = run(pretrain, given, code=143, skip_bad_batches=1, **SPARE)
+    assert logged(first, "skip") == [Mentions("step 5", "train.iterations_to_skip=[5]")]
+    assert "differs" not in resume_results(first)
+    second = run(pretrain, given, ckpt_step=4)
+    assert resumed_from(second)[-1] == 4
+    assert weights(second) == undisturbed(train=SHORT | {"iterations_to_skip": [5]})
+    assert lines(second, "ended with code 0") == [Mentions("step 5", "train.iterations_to_skip=[5]")]
+    verdict = json.loads((second.run_dir / "verdict.json").read_text())
+    assert verdict["remarks"]["skipped_steps"] == Mentions("step 5")
+
+
+@release
+@pytest.mark.fault
+@pytest.mark.xdist_group("bridge")
+@pytest.mark.parametrize("writer", WRITERS)
+def test_a_fault_right_after_the_skip_is_exact(pretrain, undisturbed, writer):
+    faults = (BAD_BATCH, "raise_in_forward:0:6", "kill:1:7")
+    job = run(pretrain, options("dp", faults, train=SHORT, checkpoint=WRITERS[writer]), skip_bad_batches=1, **SPARE)
+    assert weights(job) == undisturbed(train=SHORT | {"iterations_to_skip": [5]})
+    assert "differs" not in resume_results(job)
+
+
+@release
+@pytest.mark.fault
+@pytest.mark.xdist_group("bridge")
+def test_without_reruns_the_end_names_the_step_that_megatron_must_skip(pretrain):
+    job = pretrain(options("dp", ("nan:0:5:always",), train=SHORT), nproc=1, num_in_job_restarts=2)
+    assert job.wait_end(DEADLINE_S) == 93
+    assert job.reason() == Mentions("train.iterations_to_skip=[5]", "--skip-bad-batches 1")
+
+
+@release
+@pytest.mark.fault
+@pytest.mark.xdist_group("bridge")
+def test_megatron_lm_alone_skips_the_step_that_perdure_has_written_to_its_tracker_file(pretrain, plain, tmp_path):
+    tracker = f"--rerun-mode validate_results --result-rejected-tracker-filename {tmp_path / 'rejected.txt'}"
+    given = {"arguments": f"{OVERLAPS} --save checkpoints --save-interval 4 {tracker}", "faults": [BAD_BATCH]}
+    job = run_megatron_lm(pretrain, given, **SPARE)
+    assert logged(job, "skip") == [Mentions("--iterations-to-skip 5")]
+    alone = plain({"arguments": f"{OVERLAPS} {tracker}"}, script=MEGATRON_LM)
+    assert "Will skip these iterations from tracker file: [5]" in alone.output()
+    assert weights(job) == weights(alone)
+
+
+def megatrons_line(job, rank, step, status):
+    place = f"node=n0 device=0 jobID={job} rank={rank} iteration={step}"
+    return f"ts={datetime.now()} {place} status=RerunValidationStatus.{status} result=nan message='found NaN'\n"
+
+
+def test_the_tracker_file_is_read_as_megatron_reads_it(tmp_path):
+    rows = [
+        *[(1, 0, 7, "INITIAL_RUN"), (1, 0, 7, "FIRST_RERUN_REPRODUCIBLE"), (2, 0, 7, "SECOND_RERUN_REPRODUCIBLE")],
+        *[(1, 0, 8, "INITIAL_RUN"), (1, 0, 8, "FIRST_RERUN_REPRODUCIBLE")],  # only once
+        *[(1, 0, 9, "RERUN_DISABLED"), (2, 0, 9, "RERUN_DISABLED"), (2, 1, 9, "RERUN_DISABLED")],  # several ranks
+    ]
+    path = tmp_path / "rejected.txt"
+    assert skipped_steps(path) == []
+    path.write_text("".join(megatrons_line(*row) for row in rows))
+    assert skipped_steps(path) == [7]
+
+
+def test_a_skip_is_written_once_and_can_be_withdrawn(tmp_path):
+    path = tmp_path / "rejected.txt"
+    for _ in range(2):
+        record_skips(path, [Skip(5, 3), Skip(9, 0)])
+    assert (skipped_steps(path), len(path.read_text().splitlines())) == ([5, 9], 4)
+    record_skips(path, [Skip(5, 3, is_withdrawn=True), Skip(9, 0)])
+    assert skipped_steps(path) == [9]
