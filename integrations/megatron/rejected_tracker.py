@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from datetime import datetime
 from pathlib import Path
 
-from ...protocol.skips import Skip
+from ...worker_runtime.training.runtime_notes import Skip
 
 _LINE = re.compile(r"ts=.+ jobID=(.+) rank=(\d+) iteration=(\d+) status=(?:\w+\.)?(\w+) result=.+ message=.")
 _REJECTIONS = ("RERUN_DISABLED", "FIRST_RERUN_REPRODUCIBLE", "SECOND_RERUN_REPRODUCIBLE")

@@ -4,10 +4,9 @@ from importlib import import_module
 from typing import Any
 
 from ...protocol.patching.patches import Patches
-from ...protocol.skips import OWN_STEPS_LIMIT, SkipOptions
 from ...worker_runtime import Round
 from ...worker_runtime.training.job_requests import report_skip_options
-from ...worker_runtime.training.runtime_notes import skips_of
+from ...worker_runtime.training.runtime_notes import OWN_STEPS_LIMIT, SkipOptions, skips_of
 from .rejected_tracker import record_skips
 from .settings import warn_once
 

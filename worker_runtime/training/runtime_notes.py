@@ -3,6 +3,7 @@
 from ...checkpoint_io.state.kinds import ResizingState
 from ...checkpoint_io.state.objects.iterators import is_iterator
 from ...protocol.reports.spares import SpareMode
+from ...protocol.skips import OWN_STEPS_LIMIT, Skip, SkipOptions
 from ..identity.output_directory import is_placeholder, note_training, refusal_in
 from ..identity.record import current as current_run
 from ..rank.entry import Caller, restartable, run_in_rounds
@@ -18,8 +19,11 @@ from .job_requests import (
 )
 
 __all__ = [
+    "OWN_STEPS_LIMIT",
     "Caller",
     "ResizingState",
+    "Skip",
+    "SkipOptions",
     "SpareMode",
     "current_run",
     "cycle_of",

@@ -32,7 +32,7 @@ def test_a_bad_batch_is_skipped_also_after_an_exception_and_in_the_next_job(pret
     first = run(pretrain, given, code=143, skip_bad_batches=1, **SPARE)
     assert logged(first, "skip") == [Mentions("step 5", "train.iterations_to_skip=[5]")]
     assert "differs" not in resume_results(first)
-    second = run(pretrain, given, ckpt_step=4)
+    second = run(pretrain, given, save=first.home / "checkpoints", ckpt_step=4)
     assert resumed_from(second)[-1] == 4
     assert weights(second) == undisturbed(train=SHORT | {"iterations_to_skip": [5]})
     assert lines(second, "ended with code 0") == [Mentions("step 5", "train.iterations_to_skip=[5]")]
@@ -45,10 +45,21 @@ def test_a_bad_batch_is_skipped_also_after_an_exception_and_in_the_next_job(pret
 @pytest.mark.xdist_group("bridge")
 @pytest.mark.parametrize("writer", WRITERS)
 def test_a_fault_right_after_the_skip_is_exact(pretrain, undisturbed, writer):
-    faults = (BAD_BATCH, "raise_in_forward:0:6", "kill:1:7")
+    faults = ("nan:1:6:always", "raise_in_forward:0:7", "barrier:8", "kill:1:8", "barrier:10", "kill:0:10")
     job = run(pretrain, options("dp", faults, train=SHORT, checkpoint=WRITERS[writer]), skip_bad_batches=1, **SPARE)
-    assert weights(job) == undisturbed(train=SHORT | {"iterations_to_skip": [5]})
+    assert weights(job) == undisturbed(train=SHORT | {"iterations_to_skip": [6]})
     assert "differs" not in resume_results(job)
+
+
+@release
+@pytest.mark.fault
+@pytest.mark.xdist_group("bridge")
+@pytest.mark.parametrize("fault", ["raise:0:7", "raise_in_forward:0:7"])
+def test_the_step_before_a_skipped_one_is_rescued_exactly(pretrain, undisturbed, fault):
+    train = SHORT | {"iterations_to_skip": [6]}
+    job = run(pretrain, options("dp", (fault,), train=train))
+    assert resumed_from(job) == [0, 5]
+    assert weights(job) == undisturbed(train=train)
 
 
 @release
