@@ -20,11 +20,13 @@ from .seeds import FIXED_SEEDS
 
 
 def kinds_of(seed, actions):
+    outages = []
     if seed in BRIDGE_SEEDS:
-        episodes = next(draw_trainings(seed)).episodes
+        _, episodes, outages = next(draw_trainings(seed))
     else:
         episodes = draw_episodes(seed, actions)
-    return [planned.kind for episode in episodes for planned in episode.actions]
+    kinds = [planned.kind for episode in episodes for planned in episode.actions]
+    return kinds + [outage.planned.kind for outage in outages]
 
 
 @pytest.mark.parametrize("name", FIXED_SEEDS)
