@@ -236,6 +236,10 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         Rule(running.abort_on_fault),
         _REPLACE_SPENT,  # a process that has left its round too late to get a rank in this one
         Rule(running.note_all_entered),
+        Rule(
+            skips.warn_without_megatron,
+            when=lambda job: job.settings.skip_bad_batches and not job.script.has_checked_skips,
+        ),
         Rule(running.on_entry_timeout, on_timer=Timer.ENTRY),
         Rule(running.start_completing),
         Rule(stop_rescue.on_timer, on_timer=Timer.RESCUE),

@@ -2,6 +2,8 @@
 
 import pytest
 
+from perdure.cli.main import main
+
 from ...controller.conftest import mounted
 from ...mentions import Mentions
 from .fp8_jobs import fp8_options, states
@@ -121,11 +123,17 @@ def test_the_local_tier_keeps_the_step_of_a_stop_that_megatron_cannot_store(pret
 
 
 @release
-def test_a_blocked_save_gets_a_warning_and_the_hang_in_the_wait_names_it(pretrain, save):
+def test_a_blocked_save_gets_a_warning_and_the_hang_in_the_wait_names_it(pretrain, save, capsys):
     checkpoint = own_writer(is_async=True, save_interval=4)
     given = options("dp", ["block_write:0:4"], train={"train_iters": 6}, checkpoint=checkpoint)
     job = start(pretrain, given, nproc=1, save=save, save_timeout=10, rank_section_timeouts="checkpointing=30")
     assert job.wait_log("save_stalled", deadline_s=DEADLINE_S)["text"] == Mentions("step 4", "save_timeout=10")
+
+    def is_in_status():
+        main(["status", str(job.run_dir)])
+        return "save of step 4" in capsys.readouterr().out or None
+
+    job.wait_for(is_in_status, "the save in the status")
     assert job.wait_log("hang", deadline_s=DEADLINE_S)["text"] == Mentions("save of step 4", "has not finished")
     assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
     assert tracked_step(job) == 6

@@ -65,6 +65,19 @@ def test_the_step_before_a_skipped_one_is_rescued_exactly(pretrain, undisturbed,
 @release
 @pytest.mark.fault
 @pytest.mark.xdist_group("bridge")
+@pytest.mark.parametrize("writer", WRITERS)
+def test_a_faulty_gpu_skips_nothing(pretrain, undisturbed, writer):
+    faulty = {"error_injection_rate": 5, "error_injection_type": "persistent_error"}
+    given = options("dp", train=SHORT, checkpoint=WRITERS[writer], rerun_state_machine=faulty)
+    job = run(pretrain, given, skip_bad_batches=1, **SPARE)
+    assert job.log("result")[-1]["verdict"] == "persistent"
+    assert (logged(job, "skip"), lines(job, "no effect, because")) == ([], [])
+    assert weights(job) == undisturbed(train=SHORT)
+
+
+@release
+@pytest.mark.fault
+@pytest.mark.xdist_group("bridge")
 def test_without_reruns_the_end_names_the_step_that_megatron_must_skip(pretrain):
     job = pretrain(options("dp", ("nan:0:5:always",), train=SHORT), nproc=1, num_in_job_restarts=2)
     assert job.wait_end(DEADLINE_S) == 93

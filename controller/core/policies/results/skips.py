@@ -16,6 +16,7 @@ from .....protocol.error_texts import is_rejected_by_megatron
 from .....protocol.faults import Fault
 from .....protocol.host.text import counted, plural
 from .....protocol.log_events.faults import SkipEvent
+from .....protocol.log_events.job import SettingsEvent
 from .....protocol.remarks import Topic
 from .....protocol.skips import Skip, SkipOptions
 from ...state.diagnoses import Case, CaseKey, Diagnosis
@@ -35,6 +36,16 @@ def on_options(job: JobState, options: SkipOptions) -> None:
     _update_remark(job)
     if is_first and Topic.SKIPPED_STEPS in job.training.remarks:
         job.log(SkipEvent(job.training.remarks[Topic.SKIPPED_STEPS], level="warning", steps=_skipped_steps(job)))
+
+
+def warn_without_megatron(job: JobState) -> bool:
+    """Warn once that `skip_bad_batches` has no effect. Only Megatron's adapter sends the fields of its training."""
+    if job.round.times.entered is None or job.round.is_unmodified_script:  # which may yet call `pretrain()`
+        return False
+    job.script.has_checked_skips = True
+    if not job.script.training_fields:
+        job.log(SettingsEvent("skip_bad_batches has no effect, because only Megatron can skip a step", level="warning"))
+    return False
 
 
 def skip(job: JobState, key: CaseKey, case: Case) -> bool:
@@ -102,8 +113,6 @@ def advice_for_step(job: JobState, step: int) -> str:
     """Return a suffix for the reason of a job that ends because the result of `step` is rejected."""
     options = job.script.skip_options
     limit = job.settings.skip_bad_batches
-    if options is None and limit:
-        return "; skip_bad_batches has no effect, because only Megatron can skip a step"
     if options is None:
         return ""
     text = f"; if the batch of step {step} is bad, skip it with {options.override([*_skipped_steps(job), step])}"

@@ -42,6 +42,11 @@ def test_a_step_that_two_devices_reject_is_skipped_up_to_the_limit():
     assert core.ending == (17, Mentions("step 20", "train.iterations_to_skip=[2,5,20]", "raise skip_bad_batches"))
 
 
+def test_another_trainer_gets_a_warning():
+    core = job(settings=replace(TWO, skip_bad_batches=1))
+    assert core.logged("settings").count(Mentions("skip_bad_batches has no effect")) == 1
+
+
 def test_a_faulty_device_skips_nothing():
     core = megatron()
     reject(core, "n1/0")
