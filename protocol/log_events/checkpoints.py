@@ -192,10 +192,19 @@ class QuarantinedEvent(LogEvent, tag="struck", frozen=True, kw_only=True):
     """The step of the checkpoint."""
     tiers: Sequence[str]
     """The tiers that hold the checkpoint."""
+    with_step: int | None = None
+    """The step of the checkpoint whose quarantine this one shares, if any."""
 
 
 class DropInSavedEvent(LogEvent, tag="drop_in_saved", frozen=True):
     """A drop-in `save` or `async_save` has succeeded after a failure, which was logged with the step -1."""
+
+
+class CommitWithheldEvent(LogEvent, tag="commit_withheld", frozen=True, kw_only=True):
+    """A write to `save` has ended after its checkpoint was quarantined, so it is deleted instead of committed."""
+
+    step: int
+    """The step of the checkpoint."""
 
 
 class QuarantineLiftedEvent(LogEvent, tag="quarantine_lifted", frozen=True, kw_only=True):

@@ -13,6 +13,7 @@ from ..policies.processes import process_replacement
 from ..policies.results import rerun_elsewhere, resume_checks
 from ..policies.retries import escalation, optional_parts, teardown_hangs
 from ..policies.stops import stopping
+from ..saves import ledger
 from ..saves.after_fault import carried_writes, standbys, write_policy
 from ..saves.resume import restores
 from ..saves.risk import standby_history
@@ -80,6 +81,8 @@ def close_when_all_left(job: JobState) -> bool:
     if has_ended:
         final_choice.note_suspects(job)
         quarantine.lift(job, "the job got no further without it")
+    ledger.review_queued(job)
+    if has_ended:
         return True
     _choose_processes(job, round)
     # The backoff counts towards the time for which `policies/retries/escalation.py` waits out a possible outage.

@@ -22,7 +22,7 @@ from ..policies.placement.segments import by_domain, count_usable
 from ..policies.processes import fixed_ranks, next_round, process_replacement
 from ..policies.results import skips
 from ..policies.round_summary import NO_CHECKPOINT, framework_resumes
-from ..saves import retention
+from ..saves import ledger, retention
 from ..saves.after_fault import write_policy
 from ..saves.choose import NoCheckpoint, choose, log_unreachable_checkpoint
 from ..saves.resume import resume_wait, rollback
@@ -184,8 +184,10 @@ def _choose_checkpoint(job: JobState, index: int, assignments: dict[int, SlotRec
 def _handle_no_checkpoint(job: JobState, error: NoCheckpoint) -> bool:
     """Lift a quarantine so that planning can try again, or end the job."""
     if quarantine.lift(job, "no other checkpoint is left to try", unreadable=False):
+        ledger.review_queued(job)
         return True
     quarantine.lift(job, "no checkpoint could be read, so the storage may be the cause")
+    ledger.review_queued(job)
     if job.closed is None:
         return job.end(error.code, str(error))
     blame = job.closed.faults.attribute()

@@ -33,6 +33,7 @@ from ..state.roster import SlotRecord
 from ..state.saves import Age, CheckpointRecord, age_of
 from .after_fault import carried_writes
 from .resume import later_functions, locations, partial_checkpoints, rollback
+from .tiers import untracked
 
 
 class NoCheckpoint(Exception):
@@ -135,7 +136,9 @@ def _has_only_standbys(job: JobState) -> bool:
 
 
 def _has_frameworks_fallback(job: JobState, record: CheckpointRecord) -> bool:
-    """Whether `record` is an automatic local checkpoint beside those that the framework writes itself."""
+    """Whether `record` is an automatic or quarantined local checkpoint beside those that the framework writes."""
+    if record.is_untracked and record.local.quarantined and untracked.frameworks_step(job) is not None:
+        return True
     if not record.ours and STANDBY_SAVE not in job.script.asked:
         return False  # perdure's writer may have saved it
     return record.is_untracked and job.settings.non_persistent_save_interval == "auto"
@@ -223,11 +226,12 @@ def log_unreachable_checkpoint(job: JobState, plan: ResumePlan | None, *, first:
         job.log(SaveLostEvent(f"{text}; falling back to step {step}", level="warning", step=newest.step))
 
 
-def has_other(job: JobState, save: SaveId) -> bool:
-    """Whether the next round could resume from a checkpoint other than `save`."""
+def fallbacks(job: JobState, save: SaveId) -> list[CheckpointRecord]:
+    """Return the checkpoints that the next round could resume from without `save` and those of the current round."""
     reachable = job.daemons.reachable()
-    others = (record for record in _allowed(job, first=False) if record.save != save)
-    return any(other.is_usable(reachable) or other.is_expected for other in others)
+    allowed = _allowed(job, first=False)
+    others = (record for record in allowed if record.save != save and not job.is_of_round(record.save))
+    return [other for other in others if other.is_usable(reachable) or other.is_expected]
 
 
 def _allowed(job: JobState, *, first: bool) -> list[CheckpointRecord]:

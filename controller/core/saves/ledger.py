@@ -21,6 +21,7 @@ from ....protocol.log_events.checkpoints import (
     BadSaveEvent,
     CheckpointEvent,
     CommitFailedEvent,
+    CommitWithheldEvent,
     LocalSaveEvent,
     NameTakenEvent,
     SaveFailedEvent,
@@ -507,11 +508,14 @@ def _bad(job: JobState, report: SaveReport) -> None:
 # ---- commits --------------------------------------------------------------------------------------------------
 
 
-def _commit_if_wanted(job: JobState, record: CheckpointRecord, agent: AgentRecord) -> None:
-    """Order a checkpoint's commit, unless its step keeps an already committed one or has another commit pending.
+def _commit_if_wanted(job: JobState, record: CheckpointRecord, agent: AgentRecord | None) -> None:
+    """Order a checkpoint's commit, unless it is quarantined, or its step has another committed one or pending commit.
 
     `agent` reported on the checkpoint last, so it is known to have access to it.
     """
+    if record.durable.quarantined and record.durable.state is not TierState.COMMITTING:
+        _withhold_commit(job, record)
+        return
     rivals = _rivals(job, record)
     original = _original_of(job, record, rivals)
     if original is not None:
@@ -529,6 +533,24 @@ def _commit_if_wanted(job: JobState, record: CheckpointRecord, agent: AgentRecor
         _log_if_last_of_function(job, record, replaced)
         order = replace(order, over=replaced.save, quarantined=not replaced.durable_is_good)
     orders.commit(job, extras.with_marks(job, record, order), agent)
+
+
+def _withhold_commit(job: JobState, record: CheckpointRecord) -> None:
+    """Keep the tracker file from moving to a quarantined checkpoint."""
+    if retention.may_leave_quarantine(job, record):
+        record.durable.move_to(TierState.QUEUED)
+        return
+    # The next job would commit the shards that it finds.
+    text = f"deleting the uncommitted checkpoint of {record.save}, because it is quarantined"
+    job.log(CommitWithheldEvent(text, step=record.step))
+    retention.drop(job, record, Tier.DURABLE)
+
+
+def review_queued(job: JobState) -> None:
+    """Reconsider the commits that wait, because a quarantine may have been lifted or confirmed."""
+    for record in list(job.saves.records.values()):
+        if record.durable.state is TierState.QUEUED:
+            _commit_if_wanted(job, record, None)
 
 
 def _committed_among(records: list[CheckpointRecord]) -> CheckpointRecord | None:

@@ -31,7 +31,7 @@ def end_carry(job: JobState, save: SaveId, tier: Tier) -> None:
 # ---- the durable tier -----------------------------------------------------------------------------------------
 
 
-def commit(job: JobState, order: CommitOrder, finder: AgentRecord) -> None:
+def commit(job: JobState, order: CommitOrder, finder: AgentRecord | None) -> None:
     """Order a checkpoint commit from the agent of rank 0, or from `finder` if no agent has rank 0 yet."""
     agent = _assigned(job, first_rank(job) or finder)
     job.saves.commits[order.save] = PendingCommit(order, job.now, agent)

@@ -320,15 +320,20 @@ def _may_be_in_use(job: JobState, record: CheckpointRecord) -> bool:
     """Whether a rank may still be reading the checkpoint, a rollback names it, or its quarantine may be lifted."""
     if any(pending.request.step == record.step and not pending.is_applied for pending in job.operator.pending):
         return True
-    suspects = job.saves.suspicions.known  # a stop ends the function without confirming anything
-    if job.stop.request is None:
-        suspects = job.saves.suspicions.unconfirmed(job.completed, job.budget.reached)
-    if any(suspicion.save == record.save for suspicion in suspects):
+    if may_leave_quarantine(job, record):
         return True
     has_trained = job.round.checkpoints.saved_step >= 0 or job.round.rescue.step >= 0
     if has_trained or job.round.standbys.ranks:
         return False
     return job.round.resumed_save == record.save
+
+
+def may_leave_quarantine(job: JobState, record: CheckpointRecord) -> bool:
+    """Whether the checkpoint has a quarantine, or shares one, that may still be lifted."""
+    suspects = job.saves.suspicions.known  # a stop ends the function without confirming anything
+    if job.stop.request is None:
+        suspects = job.saves.suspicions.unconfirmed(job.completed, job.budget.reached)
+    return any(suspicion.save in (record.save, record.quarantined_with) for suspicion in suspects)
 
 
 def _is_in_flight(job: JobState, record: CheckpointRecord, tier: OnTier) -> bool:

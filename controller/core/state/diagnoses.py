@@ -175,8 +175,8 @@ class Diagnoses:
     def __init__(self) -> None:
         self.cases: dict[CaseKey, Case] = {}
         self.counts = RejectionCounts()
-        self.checkpoints_tried: Counter[CaseKey] = Counter()
-        """The number of checkpoints that were quarantined for each case."""
+        self.steps_tried: dict[CaseKey, list[int]] = {}
+        """For each case, the steps of the older checkpoints that the job has gone back to."""
         self.left_out: list[SlotRecord] = []
         """Slots that a hot spare has replaced, so that a step is rerun on another device."""
         self.awaited_directories: set[str] = set()

@@ -48,7 +48,7 @@ class TierState(str, Enum):
     COMPLETE = "complete"
     """All shards are written. On the durable tier, the checkpoint leaves this state within the same event."""
     QUEUED = "queued"
-    """The commit waits for the commit of another checkpoint of the same step."""
+    """The commit waits for the commit of another checkpoint of the same step, or for the end of a quarantine."""
     COMMITTING = "committing"
     """An agent has been ordered to give the checkpoint its final name."""
     COMMITTED = "committed"
@@ -223,6 +223,8 @@ class CheckpointRecord:
     """Whether another function's checkpoint has taken the final name. This one stays committed and usable."""
     is_untracked: bool = False
     """Whether it stays outside the tracker file on the durable tier; see `saves/tiers/untracked.py`."""
+    quarantined_with: SaveId | None = None
+    """The checkpoint whose quarantine this one shares; see `saves/trust/quarantine.py`."""
     certified: bool = False
     """Whether model replicas still agreed well after this step; see `saves/trust/certification.py`."""
     confirmed: bool = False
@@ -326,6 +328,8 @@ class CheckpointRecord:
         local = self.local
         durable = self.durable
         if (local.is_carried and local.quarantined) or (durable.is_carried and durable.quarantined):
+            return True
+        if durable.state is TierState.QUEUED and durable.quarantined:
             return True
         if (self.is_committed or durable.bad) and not durable.dropped and not self.durable_is_good:
             return True

@@ -117,7 +117,10 @@ class Attempt(World):
         rules.check_bounds(self)
         rules.check_trials(self)
         for command in commands:
-            if isinstance(command, Log) and command.event == "struck":
+            if isinstance(command, Log) and command.event == "struck" and command.fields.get("with_step") is not None:
+                rules.check_quarantine(self, command.fields["with_step"])
+                self.training.quarantined.add(self.controller.job.state.save_id(command.fields["step"]))
+            elif isinstance(command, Log) and command.event == "struck":
                 rules.check_quarantine(self, command.fields["step"])
                 self.covers("quarantine")
                 self.training.quarantined.add(self.rounds[-1].resume.save)

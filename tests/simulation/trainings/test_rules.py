@@ -222,7 +222,7 @@ FAULTS = {
     ),
     "each requeue rolls back again": (
         Rule.ROLLBACK, "instead of", 19,
-        [(rollback, "_is_rollback_done", returns(value=False))],
+        [(rollback, "is_rollback_done", returns(value=False))],
     ),
     "trial steps count as checkpoints": (
         Rule.ROLLBACK, "a lower step is committed", SEARCHING_SEEDS[0],

@@ -16,18 +16,21 @@
 
 from msgspec.structs import replace
 
-from .....protocol.checkpoints import Tier
+from .....protocol.checkpoints import SaveId, Tier
 from .....protocol.exit_codes import ExitCode
 from .....protocol.faults import Fault
 from .....protocol.host.grouping import grouped
 from .....protocol.log_events.faults import SuspectEvent
-from ...saves.choose import has_other
+from ...saves.choose import fallbacks
+from ...saves.tiers import untracked
+from ...saves.tracking import extras
 from ...saves.trust import quarantine
 from ...state import wording
 from ...state.diagnoses import Case, CaseKey
 from ...state.job_state import JobState
 from ...state.roster import LeftOut, SlotRecord, is_on_its_way
 from ...state.round import RoundState
+from ...state.saves import CheckpointRecord
 from ..placement.segments import keeps_segments
 from . import skips
 
@@ -99,21 +102,46 @@ def _has_just_resumed(round: RoundState, step: int) -> bool:
 def _try_another_checkpoint(job: JobState, round: RoundState, keys: list[CaseKey], cause: Fault) -> bool:
     """Quarantine the checkpoint that `round` resumed from, if another one can be tried. Return whether it was."""
     plan = round.resumes_from
+    if plan is None:
+        return False
     diagnoses = job.diagnoses
-    if (
-        plan is None
-        or diagnoses.checkpoints_tried[keys[0]] >= CHECKPOINTS_TRIED
-        or not has_other(job, plan.resume.save)
-    ):
+    save = plan.resume.save
+    others = fallbacks(job, save)
+    step = _step_to_try(job, save, others, diagnoses.steps_tried.get(keys[0], []))
+    if step is None:
         return False
     for key in keys:
-        diagnoses.checkpoints_tried[key] += 1
+        diagnoses.steps_tried.setdefault(key, []).append(step)
         if diagnoses.cases[key].is_open:
             diagnoses.cases[key] = replace(diagnoses.cases[key], from_other_checkpoint=True)
     # Digests were checked when it was read, so the other tier has the same bytes.
     quarantine.quarantine_checkpoint(job, plan, (Tier.LOCAL, Tier.DURABLE), "steps after it fail validation", cause)
+    for record in others:
+        if record.step > step:
+            quarantine.extend(job, save, record, f"the last try goes back to step {step}")
     job.budget.refund()
     return True
+
+
+def _step_to_try(job: JobState, save: SaveId, others: list[CheckpointRecord], tried: list[int]) -> int | None:
+    """Return the step to go back to from `save`, or None if the search is over.
+
+    The newest checkpoints are only a few steps apart, so they probably share any damage. The last try therefore goes to
+    a regular checkpoint in `save`, if there is one. Whatever is newer than a step in `tried` may descend from it.
+    """
+    if len(tried) >= CHECKPOINTS_TRIED:
+        return None
+    untried = [record for record in others if all(record.step < step for step in tried)]
+    steps = [record.step for record in untried]
+    regular = [record.step for record in untried if record.durable_is_good and extras.displaces_regular(record)]
+    frameworks = untracked.frameworks_step(job)
+    if frameworks is not None and frameworks < min([save.step, *tried]):
+        steps.append(frameworks)
+        regular.append(frameworks)
+    is_last = len(tried) == CHECKPOINTS_TRIED - 1
+    if is_last and regular:
+        return max(regular)
+    return max(steps, default=None)
 
 
 def _replace_with_spares(job: JobState, suspects: list[SlotRecord], step: int, *, coming: bool) -> bool:

@@ -18,6 +18,14 @@ def is_default(job: JobState) -> bool:
     return _is_megatron(job) and job.command_limits.saves_itself
 
 
+def frameworks_step(job: JobState) -> int | None:
+    """Return the step that Megatron loads in a round without an untracked checkpoint, if it has written one itself."""
+    script = job.script
+    if is_default(job) and script.framework_function == job.completed and script.framework_step >= 0:
+        return script.framework_step
+    return None
+
+
 def _is_megatron(job: JobState) -> bool:
     return bool(job.script.training_fields)
 

@@ -17,11 +17,15 @@
    checkpoints are the cause after all, and no more spares are used up.
 5. Quarantined periodic checkpoints are subject to `most_recent_k`, and RESCUES_KEPT quarantined rescues are kept.
    `checkpoint_io/storage/commits/quarantined.py` bounds those that a new checkpoint of the same step has replaced.
+6. The checkpoints that the failed round has written descend from the restored one, so they share its quarantine, and
+   leave it together with that one.
+7. A quarantined checkpoint gets no final copy, and no commit is ordered for it (`ledger.py`), so the tracker file does
+   not move to it. The tracker file is not moved back either.
 """
 
 import signal
 
-from .....protocol.checkpoints import Tier
+from .....protocol.checkpoints import SaveId, Tier
 from .....protocol.faults import LINK_FLAP, ErrorOrigin, Fault, FaultKind
 from .....protocol.log_events.checkpoints import QuarantinedEvent, QuarantineLiftedEvent
 from ...state import wording
@@ -31,7 +35,7 @@ from ...state.round import RoundState
 from ...state.saves import CheckpointRecord, Suspicion, TierState
 from ...state.script_errors import is_unrelated_to_state
 from .. import retention
-from ..choose import has_other
+from ..choose import fallbacks
 
 _STATE_FAULTS = frozenset({FaultKind.EXCEPTION, FaultKind.EXIT, FaultKind.HEALTH_CHECK})
 _CRASHES = frozenset({signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.SIGILL})
@@ -147,7 +151,7 @@ def _has_older_state(job: JobState) -> bool:
     """Whether another checkpoint is usable, or the job would have started from scratch but for its rescues."""
     records = (record for record in job.saves.records.values() if record.function == job.completed)
     saved = [record for record in records if record.was_saved]
-    return has_other(job, _plan_of(job).resume.save) or all(record.is_extra for record in saved)
+    return bool(fallbacks(job, _plan_of(job).resume.save)) or all(record.is_extra for record in saved)
 
 
 def fall_back(job: JobState, cause: Fault) -> None:
@@ -193,7 +197,7 @@ def _exclude_failed_readers(job: JobState, round: RoundState, plan: ResumePlan) 
     unread.setdefault(save, set()).update(nodes)
     only_these_nodes = [unread_save for unread_save, readers in unread.items() if readers <= nodes]
     # A single unreadable checkpoint may itself be the cause, so try another one first if there is one.
-    if save not in only_these_nodes or (len(only_these_nodes) < 2 and has_other(job, save)):
+    if save not in only_these_nodes or (len(only_these_nodes) < 2 and fallbacks(job, save)):
         return False
     if suspicions.exclusion_count == MAX_EXCLUSIONS or not _can_do_without(job, round, nodes):
         return False
@@ -219,7 +223,7 @@ def _can_do_without(job: JobState, round: RoundState, nodes: set[str]) -> bool:
 
 
 def quarantine_checkpoint(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ...], why: str, cause: Fault) -> None:
-    """Quarantine the checkpoint of `plan` on those of `tiers` that the round used."""
+    """Quarantine the checkpoint of `plan` on those of `tiers` that the round used, and the round's own ones."""
     save = plan.resume.save
     record = job.saves.records.get(save)
     is_durable = plan.resume.durable or (record is not None and record.durable.in_use and save in plan.resume.carried)
@@ -228,7 +232,6 @@ def quarantine_checkpoint(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ..
     for tier in used:
         if record is not None:
             record.on[tier].quarantined = True
-    _drop_old_rescues(job)
     where = ""
     if job.has_local_tier:
         where = f", {' and '.join(tier.value for tier in used)} tier,"
@@ -240,14 +243,30 @@ def quarantine_checkpoint(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ..
             tiers=[tier.value for tier in used],
         )
     )
+    for successor in job.saves.records.values():
+        if job.is_of_round(successor.save):
+            extend(job, save, successor, f"it descends from {save}")
+    _drop_old_rescues(job)
+
+
+def extend(job: JobState, save: SaveId, record: CheckpointRecord, why: str) -> None:
+    """Let `record` share the quarantine of `save`, on both tiers."""
+    if record.local.quarantined and record.durable.quarantined:
+        return
+    record.quarantined_with = save
+    record.local.quarantined = True
+    record.durable.quarantined = True
+    tiers = [tier.value for tier, on in record.on.items() if on.is_present]
+    if tiers and record.was_saved:
+        text = f"{record.save} is quarantined too: {why}"
+        job.log(QuarantinedEvent(text, level="warning", step=record.step, tiers=tiers, with_step=save.step))
 
 
 def _drop_old_rescues(job: JobState) -> None:
     rescues = [r for r in job.saves.records.values() if r.is_extra and r.durable.quarantined and not r.durable.dropped]
-    needed = {suspicion.save for suspicion in _unconfirmed(job)}
     # An unconfirmed quarantine may be lifted, and the checkpoint is then needed again.
     for record in sorted(rescues, key=lambda record: record.age)[:-RESCUES_KEPT]:
-        if record.save not in needed:
+        if not retention.may_leave_quarantine(job, record):
             retention.drop(job, record, Tier.DURABLE)
 
 
@@ -277,10 +296,18 @@ def lift_refuted(job: JobState) -> None:
 
 
 def _release(job: JobState, record: CheckpointRecord, why: str) -> None:
+    """Make a quarantined checkpoint usable again, and those that share its quarantine."""
+    successors = [other for other in job.saves.records.values() if other.quarantined_with == record.save]
+    for released in (record, *successors):
+        _release_one(job, released, why)
+
+
+def _release_one(job: JobState, record: CheckpointRecord, why: str) -> None:
     """Make a quarantined checkpoint usable again. Delete it if the job has committed its step again since."""
-    tiers = [tier for tier, on in record.on.items() if on.quarantined and not on.dropped]
+    tiers = [tier for tier, on in record.on.items() if on.quarantined and on.is_present]
     if not tiers:
         return
+    record.quarantined_with = None
     record.local.quarantined = record.durable.quarantined = False
     text = f"the quarantine of {record.save} is lifted: {why}"
     job.log(QuarantineLiftedEvent(text, level="warning", step=record.step, tiers=[tier.value for tier in tiers]))

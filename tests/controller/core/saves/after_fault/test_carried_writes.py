@@ -241,6 +241,29 @@ def test_a_quarantined_checkpoint_is_still_written_for_the_next_job():
     assert (job.ending[0], resumable.last_step(job.state)) == (ExitCode.NO_PROGRESS, 150)
 
 
+def quarantined_and_written():
+    job = staged()
+    job.restart()
+    while source(job) == (150, "memory"):
+        fail_alike(job)
+    report(job, SaveEvent.WRITTEN)
+    assert (resumable.last_step(job.state), job.pruned("n0", DURABLE)) == (100, [])
+    return job
+
+
+def test_a_quarantined_checkpoint_is_committed_only_when_its_quarantine_is_lifted():
+    job = quarantined_and_written()
+    fail_alike(job)
+    assert [order.save.step for order in job.orders("n0").commit] == [150]
+
+
+def test_an_uncommitted_checkpoint_is_deleted_when_its_quarantine_is_confirmed():
+    job = quarantined_and_written()
+    job.report("n0/0", step=160)
+    job.restart()
+    assert (job.orders("n0").commit, job.pruned("n0", DURABLE)) == ((), [150])
+
+
 def test_repeated_failures_do_not_start_over_without_the_only_checkpoint():
     job = SlowJob()
     job.shards(150, SaveEvent.PROGRESS, staged=SERVED)

@@ -7,8 +7,11 @@ import msgspec
 import pytest
 
 from perdure.controller.core.policies.retries.escalation import OUTAGE_S
+from perdure.controller.core.saves import retention
+from perdure.controller.core.saves.trust import quarantine
 from perdure.controller.core.saves.trust.quarantine import MAX_EXCLUSIONS
 from perdure.controller.core.state.events import OperatorAsked
+from perdure.controller.core.state.saves import CheckpointKind
 from perdure.protocol.checkpoints import SaveEvent
 from perdure.protocol.control.operator_request import Action, OperatorRequest
 from perdure.protocol.exit_codes import ExitCode
@@ -16,6 +19,7 @@ from perdure.protocol.faults import FaultKind
 
 from .....mentions import Mentions
 from ...harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness, SingleUseHarness
+from ..states import fault_of
 
 
 def saved() -> SavingHarness:
@@ -47,6 +51,19 @@ def test_equal_failures_fall_back_to_the_other_tier_then_to_an_older_step() -> N
     assert core.resumed == (50, "durable")
     assert core.pruned("n0", DURABLE) == []
     assert core.pruned("n0", LOCAL) == []
+
+
+def test_the_successors_of_a_checkpoint_share_its_quarantine_until_that_is_lifted() -> None:
+    core = saved()
+    fail(core, 3)
+    successor = core.state.saves.records[core.published(102)]
+    successor.kind = CheckpointKind.STANDBY
+    core.state.round.checkpoints.saved_step = -1  # as for a standby checkpoint, which is no progress
+    quarantine.fall_back(core.state, fault_of(core.state))
+    assert not successor.durable_is_good
+    assert retention.may_leave_quarantine(core.state, successor)
+    quarantine.lift(core.state, "it is not the cause")
+    assert successor.durable_is_good
 
 
 def test_the_quarantine_stays_when_an_older_step_trains() -> None:

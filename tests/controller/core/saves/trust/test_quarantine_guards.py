@@ -1,5 +1,6 @@
 """What counts as evidence against a checkpoint, and what a quarantine may delete."""
 
+from functools import partial
 from signal import SIGSEGV
 
 import pytest
@@ -12,9 +13,11 @@ from perdure.controller.core.state.saves import CheckpointKind, Suspicion, TierS
 from perdure.protocol.faults import LINK_FLAP, FaultKind
 
 from ...harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
-from ..states import ROUND, checkpoint, deleted_steps, fail, fault_of, resume_from, running
+from .. import states
+from ..states import ROUND, deleted_steps, fail, fault_of, resume_from, running
 
 RESCUE = CheckpointKind.RESCUE
+checkpoint = partial(states.checkpoint, round=ROUND - 1)
 
 
 def suspect(job, record, *, is_unreadable=False):
