@@ -94,15 +94,17 @@ def _state_no_automatic_interval(standbys_class):
     """Keep the stated risk true, although the interval of `auto` never elapses. The local tier's wish still counts."""
     from msgspec.structs import replace
 
+    from perdure.checkpoint_io.saving.standby_policy import AUTO
+
     real_outlook = standbys_class.outlook.fget
 
     def outlook(self):
         real = real_outlook(self)
-        if not real.steps or self._interval != "auto" or self._agreement is None:
+        if not real.steps or self._interval != AUTO or self._agreement is None:
             return real
         if self._agreement.has_elapsed.__globals__ is not globals():  # the test has chosen its own interval
             return real
-        return replace(real, steps=self._agreement.votes.local_steps or max(real.steps, 10_000))
+        return replace(real, steps=self._agreement.maxima.local_steps or max(real.steps, 10_000))
 
     standbys_class.outlook = property(outlook)
 

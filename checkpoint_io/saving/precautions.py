@@ -6,8 +6,7 @@ addition to the user's checkpoints and until there is a newer one.
 
 Rules:
 1. All ranks decide alike, although only one of them may evaluate. Their votes travel with the collective that precedes
-   each update (`worker_runtime/rank/rescue/state_backups.py`), and the decision depends only on the maxima of the
-   votes.
+   each update (`worker_runtime/rank/vote/vote.py`), and the decision depends only on the maxima of the votes.
 2. A precaution must pay (`pays`). The ranks measure each kind of long work apart, because an epoch's end or a save may
    be brief in a job whose evaluations are long.
 3. It never takes the place of another checkpoint. It is left out while the previous precaution is being written or no

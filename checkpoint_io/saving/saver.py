@@ -43,7 +43,7 @@ from .rescue import Rescues
 from .sharing import PeerSkipped
 from .stagers import NoStagingMemory, Stager
 from .standby import Standbys
-from .standby_interval import Votes
+from .standby_interval import Status
 from .standby_shards import StandbyShards
 
 REPLACE_S = 2.0
@@ -144,11 +144,11 @@ class Saver:
 
     def vote(self, step: int, next_work: int) -> Sequence[int]:
         """Return this rank's numbers for the vote before the update of `step`; see `Precautions.vote`."""
-        return (*self.standbys.vote(step), *self.vote_on_precaution(next_work))
+        return (*self.standbys.status(step), *self.vote_on_precaution(next_work))
 
     def agree(self, step: int, maxima: Sequence[int]) -> None:
         """Apply the maxima of all ranks' numbers. They are empty if the update has no vote."""
-        count = len(Votes._fields)
+        count = len(Status._fields)
         self.standbys.agree(step, maxima[:count])
         if maxima and not PRECAUTIONS.has_failed:
             self.precautions.agree(step, maxima[count:])

@@ -1,16 +1,18 @@
 """*Standby checkpoints*: steps that are staged like any checkpoint, but are written only after a fault.
 
-Host memory outlives a failed process or GPU, so they bound the loss wherever no rescue is possible. This module decides
-when to stage and drop them, with `standby_interval.py`. `standby_shards.py` holds them.
+Host memory outlives a failed process or GPU, so they bound the loss wherever no rescue is possible. This module stages
+and drops them. `standby_policy.py` decides whether there are any, `standby_interval.py` makes the ranks agree on the
+steps, and `standby_shards.py` holds them.
 
 Rules:
-1. All ranks stage the same steps, because building a state may take collectives. They agree in the vote before each
-   update. A training without that vote runs a collective of its own, but only around the steps that it stages.
-   So does `auto` in single steps without it, as with a CUDA graph, if all ranks are known to be at their boundary.
-2. A standby checkpoint is dropped once that vote has shown that all ranks have a newer step, or if its buffer is the
+1. All ranks stage the same steps, because building a state may take collectives. They agree by exchanging their
+   `Status`, normally as a part of the vote before each update. A training without that vote runs a collective for the
+   exchange, but only around the steps that it stages. So does `auto` in single steps without it, as with a CUDA graph,
+   if all ranks are known to be at their boundary.
+2. A standby checkpoint is dropped once an exchange has shown that all ranks have a newer step, or if its buffer is the
    only one that a newer checkpoint can get.
 3. It never fails the job. If one rank cannot stage a step, all drop it and keep the older one. After an
-   unforeseen error, the next vote ends them on all ranks (`protocol/optional/switches.py`).
+   unforeseen error, the next exchange ends them on all ranks (`protocol/optional/switches.py`).
 4. It never waits for a write. With `auto`, it waits only briefly for an allocation.
 5. If the local tier's interval is `auto` too, it alone chooses the steps between its writes (`cadence.py`).
 6. Where they could change the result or hold up a healthy job, there are none unless the user has asked for them.
@@ -41,7 +43,8 @@ from .measurements import LEAST_COPIES, CopyKind, Measurements
 from .pipeline import Pipeline
 from .request import SaveRequest
 from .sharing import LEAST_BYTES
-from .standby_interval import Agreement, HookEffect, Votes, WriteState
+from .standby_interval import Agreement, HookEffect, Status, WriteState
+from .standby_policy import AUTO, AsLocalTierWishes, Every, Facts, Interval, Off, can_replace_writes, choose_interval
 from .standby_shards import StandbyShards
 
 ALLOCATION_S = 1.0
@@ -51,7 +54,7 @@ COMPARED_S = 10.0
 FAILURES_REPORTED = 3
 """After this many incomplete standby checkpoints in a row, the training no longer counts as protected."""
 
-_FAILED = Votes(0, has_failed=1)
+_FAILED = Status(0, has_failed=1)
 _SWITCHED_OFF = StandbyOutlook(obstacle="they are switched off after an error in perdure")
 
 StateOf = Callable[[], Mapping[str, Any]]
@@ -60,7 +63,7 @@ StateOf = Callable[[], Mapping[str, Any]]
 class Standbys:
     """The standby checkpoints of one round. All methods are for the training thread.
 
-    In each step, call `vote` and `agree` around the update's vote if there is one, and `stage` at the boundary.
+    In each step, call `status` and `agree` around the update's vote if there is one, and `stage` at the boundary.
 
     Attributes:
         latest: The latest standby checkpoint that any rank may have staged.
@@ -95,66 +98,39 @@ class Standbys:
         """Stage none and run no collective, unless the user has set `standby_interval`. For all ranks alike."""
         self._why_forgone = cause
 
-    @property
-    def _is_default(self) -> bool:
-        return self._pipeline.settings.standby_interval == "auto" and not self._context.standby_is_given
+    def _facts(self) -> Facts:
+        settings = self._pipeline.settings
+        schedule = self._pipeline.schedule
+        agreement = self._agreement or Agreement(0)
+        harm = self._why_forgone
+        if agreement.maxima.hook_effect == HookEffect.CHANGES_PARAMETER:
+            harm = "a hook for saving has changed a parameter"
+        # Megatron's own `save` needs no interval.
+        has_interval = settings.save_interval or settings.non_persistent_save_interval or settings.trainer_save_dir
+        return Facts(
+            setting=settings.standby_interval,
+            is_requested=self._context.standby_is_given,
+            has_group=self._has_group,
+            harm=harm,
+            allows_rescues=settings.rescue != "off" and self._script_allows,
+            saves_periodically=bool(has_interval) and not schedule.is_turned_off,
+            keeps_failing=agreement.failures >= FAILURES_REPORTED,
+            has_local_wish=bool(schedule.standby_wish),
+        )
 
     @property
-    def _harm(self) -> str | None:
-        """Why the default could harm this training, which is the same on all ranks."""
-        if not self._is_default:
-            return None
-        if self._agreement is not None and self._agreement.votes.hook_effect == HookEffect.CHANGES_PARAMETER:
-            return "a hook for saving has changed a parameter"
-        return self._why_forgone
+    def _interval(self) -> Interval:
+        return choose_interval(self._facts())
 
     @property
     @STANDBYS.shared(default=False)
     def can_replace_writes(self) -> bool:
         """Whether the local tier may count on standby checkpoints, which is the same on all ranks."""
-        interval = self._pipeline.settings.standby_interval
-        if self._agreement is not None and self._agreement.failures >= FAILURES_REPORTED:
-            return False
-        if interval == "auto":
-            return self._has_group and self._harm is None
-        return interval is not None
+        return can_replace_writes(self._facts())
 
     @property
-    def _serves_local_tier(self) -> bool:
-        """Whether the local tier's wish counts. A fixed `standby_interval` overrules it."""
-        pipeline = self._pipeline
-        if pipeline.settings.standby_interval != "auto" or not pipeline.schedule.standby_wish:
-            return False
-        return self.can_replace_writes
-
-    @property
-    def _why_off(self) -> str | None:
-        """Why `standby_interval` does not apply, which is the same on all ranks."""
-        settings = self._pipeline.settings
-        if settings.standby_interval is None:
-            return "standby_interval is off"
-        if settings.standby_interval != "auto":
-            return None
-        if not self._has_group:
-            return "the ranks have no common process group; set standby_interval to a number of steps"
-        if self._context.standby_is_given:
-            return None
-        if self._harm is not None:
-            return f"{self._harm}; to keep them anyway, set standby_interval = auto"
-        if settings.rescue == "off" or not self._script_allows:
-            return "rescues are turned off; set standby_interval = auto"
-        # Megatron's own `save` needs no interval.
-        has_interval = settings.save_interval or settings.non_persistent_save_interval or settings.trainer_save_dir
-        if self._pipeline.schedule.is_turned_off or not has_interval:
-            return "the job has no save_interval; set one, or standby_interval = auto"
-        return None
-
-    @property
-    def _interval(self) -> int | str | None:
-        """The interval that applies, or None if there is none or the local tier's wish replaces it."""
-        if self._why_off is not None or self._serves_local_tier:
-            return None
-        return self._pipeline.settings.standby_interval
+    def _is_default(self) -> bool:
+        return self._pipeline.settings.standby_interval == "auto" and not self._context.standby_is_given
 
     @property
     def _needs_two_buffers(self) -> bool:
@@ -167,27 +143,28 @@ class Standbys:
         """How well the training is protected at present."""
         interval = self._interval
         agreement = self._agreement or Agreement(0)
-        if agreement.votes.lacks_memory:
+        if agreement.maxima.lacks_memory:
             return StandbyOutlook(obstacle="only one staging buffer fits in host memory; give the job more memory")
         if agreement.failures >= FAILURES_REPORTED:
             why = self._shards.failure or "the log file has another rank's reason"
             return StandbyOutlook(obstacle=f"the copies to host memory keep failing: {why}")
+        if isinstance(interval, Off):
+            return StandbyOutlook(obstacle=interval.reason)
         is_delayed = self._is_delayed(agreement)
-        if isinstance(interval, int):
-            return StandbyOutlook(interval, is_delayed=is_delayed)
-        steps = agreement.votes.steps
-        if self._serves_local_tier:
-            steps = agreement.votes.local_steps
-        elif interval is None:
-            return StandbyOutlook(obstacle=self._why_off)
+        if isinstance(interval, AsLocalTierWishes):
+            steps = agreement.maxima.local_steps
+        elif interval.steps == "auto":
+            steps = agreement.maxima.steps
+        else:
+            return StandbyOutlook(interval.steps, is_delayed=is_delayed)
         # A job that saves nearly every step has no standby checkpoints to measure.
-        is_measured = agreement.votes.stall_us > 0 or self._saved_count > LEAST_COPIES[CopyKind.STANDBY]
+        is_measured = agreement.maxima.stall_us > 0 or self._saved_count > LEAST_COPIES[CopyKind.STANDBY]
         return StandbyOutlook(steps, is_measured, is_delayed=is_delayed)
 
     def _is_delayed(self, agreement: Agreement) -> bool:
-        if self._is_default and agreement.votes.hook_effect == HookEffect.UNKNOWN:
+        if self._is_default and agreement.maxima.hook_effect == HookEffect.UNKNOWN:
             return True
-        return self._is_overdue or agreement.failures > 0 or bool(agreement.votes.is_unready)
+        return self._is_overdue or agreement.failures > 0 or bool(agreement.maxima.is_unready)
 
     # ---- before an update -------------------------------------------------------------------------------------
 
@@ -196,26 +173,26 @@ class Standbys:
         return self._pipeline.schedule.measurements
 
     @STANDBYS.local(default=_FAILED)
-    def vote(self, step: int) -> Votes:
-        """Return this rank's numbers for the collective of `step`."""
+    def status(self, step: int) -> Status:
+        """Return this rank's numbers for the exchange of `step`."""
         pipeline = self._pipeline
         # A new agreement is not kept yet, because this rank may turn out to be alone in `step`.
         agreement = self._agreement or Agreement(step - 1)
         interval = self._interval
-        has_elapsed = interval is not None and agreement.has_elapsed(step, interval)
+        has_elapsed = isinstance(interval, Every) and agreement.has_elapsed(step, interval.steps)
         # A fixed interval would wait at the boundary anyway, whereas `auto` puts the next copy off.
-        if has_elapsed and interval != "auto" and pipeline.overlap.is_copying:
+        if has_elapsed and interval != AUTO and pipeline.overlap.is_copying:
             began = monotonic()
             with self._context.pause(pipeline.settings.save_timeout):
                 pipeline.overlap.finish()
             self._measurements.note_wait(monotonic() - began)
         is_copying = pipeline.overlap.is_copying  # read first, because the copy's thread may end meanwhile
         lacks_it = agreement.awaits_review and not self._has_copy(agreement.tried_step)
-        lacks_memory = interval is not None and self._lacks_memory(may_retry=has_elapsed)
+        lacks_memory = isinstance(interval, Every) and self._lacks_memory(may_retry=has_elapsed)
         local_steps = 0
-        if self._context.rank == 0 and self._serves_local_tier:
+        if self._context.rank == 0 and isinstance(interval, AsLocalTierWishes):
             local_steps = self._local_wish
-        return Votes(
+        return Status(
             tried_step=agreement.tried_step,
             lacks_it=int(lacks_it),
             is_copying=int(is_copying),
@@ -234,7 +211,7 @@ class Standbys:
         self._voted_step = None
         if maxima:
             self._voted_step = step
-            self._adopt(step, Votes(*maxima))
+            self._adopt(step, Status(*maxima))
 
     def _agreement_at(self, step: int) -> Agreement:
         if self._agreement is None:
@@ -276,18 +253,18 @@ class Standbys:
             return agreement.awaits_review or agreement.failures > 0
         return not self._shards.occupy_buffers and staging.is_busy
 
-    def _adopt(self, step: int, votes: Votes) -> None:
-        if votes.has_failed:
+    def _adopt(self, step: int, maxima: Status) -> None:
+        if maxima.has_failed:
             with self._context.pause(self._pipeline.settings.save_timeout):
                 self._shards.drop_all()
                 self._shards.await_dropped()
             STANDBYS.turn_off()
             return
         agreement = self._agreement_at(step)
-        if agreement.adopt(step, votes):
+        if agreement.adopt(step, maxima):
             self._conclude_review(agreement)
         if self._context.rank == 0 and self.latest is not None:
-            self._report_cost(votes.stall_us / 1e6)
+            self._report_cost(maxima.stall_us / 1e6)
 
     @STANDBYS.local()
     def _conclude_review(self, agreement: Agreement) -> None:
@@ -344,7 +321,7 @@ class Standbys:
         if not may_be_alone:
             self._pass_boundary(step, state_of, is_saved=is_saved)
         self._time_step(step)
-        self._is_overdue = self._interval == "auto" and agreement.has_elapsed(step, "auto")
+        self._is_overdue = self._interval == AUTO and agreement.has_elapsed(step, "auto")
         pipeline.overlap.end_step()
         self._local_wish = pipeline.schedule.standby_wish
 
@@ -364,8 +341,8 @@ class Standbys:
                 agreement.tried_step = step
             return
         lacks_vote = self._voted_step is None or self._has_missed_vote(step)
-        if lacks_vote and self._needs_vote(step, agreement):
-            self._vote_at_boundary(step)
+        if lacks_vote and self._needs_exchange(step, agreement):
+            self._exchange_at_boundary(step)
         elif lacks_vote and self._measurements.awaits_steps and pipeline.settings.standby_interval == "auto":
             self._await_device()  # without a vote, the host may be many steps ahead of the GPU that is to be timed
         if self._is_due(step, agreement):
@@ -385,32 +362,34 @@ class Standbys:
         interval = self._interval
         if STANDBYS.is_off or step <= agreement.tried_step:
             return False
-        if self._is_default and agreement.votes.hook_effect == HookEffect.UNKNOWN:
+        if self._is_default and agreement.maxima.hook_effect == HookEffect.UNKNOWN:
             return False
-        if self._serves_local_tier and agreement.is_wished(step):
-            return True
-        if interval is None or not agreement.is_due(step, interval):
+        if isinstance(interval, AsLocalTierWishes):
+            return agreement.is_wished(step)
+        if isinstance(interval, Off) or not agreement.is_due(step, interval.steps):
             return False
         # The next step's checkpoint would have to wait for the verification of an expensive copy.
-        is_expensive = interval == "auto" and agreement.votes.steps > 1
+        is_expensive = interval == AUTO and agreement.maxima.steps > 1
         return not (is_expensive and Tier.DURABLE in self._pipeline.schedule.tiers(step + 1))
 
-    def _needs_vote(self, step: int, agreement: Agreement) -> bool:
-        if self._serves_local_tier and agreement.needs_wish(step):
-            return True
+    def _needs_exchange(self, step: int, agreement: Agreement) -> bool:
         interval = self._interval
-        return interval is not None and (agreement.awaits_review or agreement.has_elapsed(step, interval))
+        if isinstance(interval, Off):
+            return False
+        if isinstance(interval, AsLocalTierWishes):
+            return agreement.needs_wish(step)
+        return agreement.awaits_review or agreement.has_elapsed(step, interval.steps)
 
-    def _vote_at_boundary(self, step: int) -> None:
+    def _exchange_at_boundary(self, step: int) -> None:
         self._await_device()
-        votes = self.vote(step)
+        status = self.status(step)
         began = monotonic()
-        maxima = self._context.control.maxima(votes)
+        maxima = self._context.control.maxima(status)
         self._measurements.note_wait(monotonic() - began)
         if maxima is None:
             self._has_group = False
         else:
-            self._adopt(step, Votes(*maxima))
+            self._adopt(step, Status(*maxima))
 
     def _await_device(self) -> float:
         """Wait for the work on a GPU, and return the seconds for that, which count as a part of the step."""
@@ -458,7 +437,7 @@ class Standbys:
             flat = self._flatten(state_of)
         update_s = self._await_device()
         patience_s = ALLOCATION_S
-        if isinstance(self._interval, int):
+        if isinstance(pipeline.settings.standby_interval, int):
             patience_s = limit_s
         with self._context.pause(limit_s):
             self._shards.stage(request, flat, patience_s=patience_s, needs_two_buffers=self._needs_two_buffers)

@@ -1,11 +1,11 @@
 """Makes all ranks stage the same steps as standby checkpoints, and finds out when all have a new one. No IO.
 
-Each rank derives an interval from its own `Measurements`, and the longest one counts. The ranks exchange their `Votes`
+Each rank derives an interval from its own `Measurements`, and the longest one counts. The ranks exchange their `Status`
 in a collective, which is normally the vote before each update. All decisions depend only on its maxima.
 
 A training's first steps are all staged, until their cost is known. Later rounds and attempts inherit that measurement.
 
-A local tier with an automatic interval replaces that interval by its *wish*, which is one of the votes. The wish counts
+A local tier with an automatic interval replaces that interval by its *wish*, which is a part of that status. The wish counts
 from the latest copy of any kind. If that copy is lost, the next step is staged in its place.
 """
 
@@ -34,7 +34,7 @@ class WriteState(IntEnum):
     """It was skipped, or its write has failed."""
 
 
-class Votes(NamedTuple):
+class Status(NamedTuple):
     """One rank's numbers, or their maxima over all ranks.
 
     tried_step: The latest step that was to be copied, for a checkpoint of any kind.
@@ -44,7 +44,7 @@ class Votes(NamedTuple):
     lacks_memory: 1 if that is because only one buffer fits.
     steps: The wanted interval.
     stall_us: The cost of a standby checkpoint; 0 until it is measured.
-    local_steps: The interval that the local tier wants, or 0 for none. Only rank 0 votes for one.
+    local_steps: The interval that the local tier wants, or 0 for none. Only rank 0 reports one.
     local_write: The `WriteState` of `Agreement.written_step`.
     hook_effect: A `HookEffect`.
     has_failed: 1 if an unforeseen error ends the standby checkpoints. The other numbers then mean nothing.
@@ -67,14 +67,14 @@ class Agreement:
     """What all ranks of a round know alike.
 
     Attributes:
-        votes: The latest maxima.
-        tried_step: See `Votes`. At first, the step after which the round has begun.
+        maxima: The latest maxima of all ranks' `Status`.
+        tried_step: See `Status`. At first, the step after which the round has begun.
         failures: How many of the latest copies were incomplete.
         written_step: The latest copy, if it is being written to the local tier alone.
     """
 
     def __init__(self, step: int) -> None:
-        self.votes = Votes(step)
+        self.maxima = Status(step)
         self.tried_step = step
         self.failures = 0
         self.written_step: int | None = None
@@ -92,27 +92,27 @@ class Agreement:
         """Whether the interval is over at `step`."""
         if isinstance(interval, int):
             return step // interval > self.tried_step // interval
-        steps = self.votes.steps
+        steps = self.maxima.steps
         if self.failures == 1:  # one retry, so that a passing obstacle does not double the work at risk
             steps = 1
         return step >= max(self.tried_step + steps, self._retry_step)
 
     def is_due(self, step: int, interval: int | str) -> bool:
-        if interval == "auto" and (self.awaits_review or self.votes.is_unready):
+        if interval == "auto" and (self.awaits_review or self.maxima.is_unready):
             return False
         return self.has_elapsed(step, interval)
 
     def is_wished(self, step: int) -> bool:
         """Whether the local tier's interval of standby checkpoints is over at `step`."""
-        if not self.votes.local_steps:
+        if not self.maxima.local_steps:
             return False
-        return self._copied_step is None or step >= self._copied_step + self.votes.local_steps
+        return self._copied_step is None or step >= self._copied_step + self.maxima.local_steps
 
     def needs_wish(self, step: int) -> bool:
         """Whether the local tier's wish is unknown or due, or the outcome of the latest copy is unknown."""
         if self.awaits_review or self.written_step is not None:
             return True
-        return not self.votes.local_steps or self.is_wished(step)
+        return not self.maxima.local_steps or self.is_wished(step)
 
     def note_copy(self, step: int, *, is_written_locally: bool = False) -> None:
         """Note that all ranks copy `step`, for a checkpoint of any kind."""
@@ -121,22 +121,22 @@ class Agreement:
         if is_written_locally:
             self.written_step = step
 
-    def adopt(self, step: int, votes: Votes) -> bool:
+    def adopt(self, step: int, maxima: Status) -> bool:
         """Take the maxima of `step`. Return whether they conclude the review of `tried_step`."""
-        self.votes = votes
-        self.tried_step = votes.tried_step
-        is_reviewed = self.awaits_review and not votes.is_copying
+        self.maxima = maxima
+        self.tried_step = maxima.tried_step
+        is_reviewed = self.awaits_review and not maxima.is_copying
         if is_reviewed:
             self._reviewed_step = self.tried_step
-            if votes.lacks_it:
+            if maxima.lacks_it:
                 self.failures += 1
             else:
                 self.failures = 0
-        if votes.local_write == WriteState.LOST or (is_reviewed and self.failures == 1):
+        if maxima.local_write == WriteState.LOST or (is_reviewed and self.failures == 1):
             self._copied_step = None
-        if votes.local_write != WriteState.PENDING:
+        if maxima.local_write != WriteState.PENDING:
             self.written_step = None
-        if votes.is_unready and self.has_elapsed(step, "auto"):
-            overdue = max(step - self.tried_step - votes.steps, 0)
+        if maxima.is_unready and self.has_elapsed(step, "auto"):
+            overdue = max(step - self.tried_step - maxima.steps, 0)
             self._retry_step = step + min(1 + overdue // 4, LONGEST_DELAY_STEPS)
         return is_reviewed

@@ -14,7 +14,7 @@ standby.monotonic = schedule.monotonic = overlap.monotonic = lambda: clock
 standby.ALLOCATION_S = 60.0
 # These undo tests/steady.py.
 measurements.LEAST_COPIES[measurements.CopyKind.STANDBY] = measurements.COPIES_REMEMBERED
-standby_interval.Agreement.has_elapsed = lambda self, step, interval: step >= self.tried_step + self.votes.steps
+standby_interval.Agreement.has_elapsed = lambda self, step, interval: step >= self.tried_step + self.maxima.steps
 
 @perdure.resilient
 def train(round):

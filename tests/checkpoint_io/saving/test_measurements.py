@@ -7,7 +7,7 @@ import pytest
 from perdure.checkpoint_io.saving import schedule as schedule_module
 from perdure.checkpoint_io.saving.measurements import QUIET_STEPS, CopyKind, Measurements
 from perdure.checkpoint_io.saving.schedule import Schedule
-from perdure.checkpoint_io.saving.standby_interval import Agreement, Votes
+from perdure.checkpoint_io.saving.standby_interval import Agreement, Status
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import SaveId, Tier
@@ -49,7 +49,7 @@ class Training:
         agreement = self.agreement
         for _ in range(steps):
             self.pass_step(other_s(self.step + 1))
-            agreement.adopt(self.step, Votes(agreement.tried_step, steps=self.measurements.wanted_steps()))
+            agreement.adopt(self.step, Status(agreement.tried_step, steps=self.measurements.wanted_steps()))
             self.measurements.end_step(self.step, self.now)
             if agreement.is_due(self.step, "auto"):
                 agreement.tried_step = self.step

@@ -68,7 +68,7 @@ class Rank:
 
     def vote(self, step, **other_ranks):
         self.saver.before_update()
-        self.saver.standbys.agree(step, self.saver.standbys.vote(step)._replace(**other_ranks))
+        self.saver.standbys.agree(step, self.saver.standbys.status(step)._replace(**other_ranks))
 
     @property
     def kept(self):

@@ -3,7 +3,7 @@
 import pytest
 
 from perdure.checkpoint_io.saving.interval import Cost, next_local_intervals, standby_steps
-from perdure.checkpoint_io.saving.standby_interval import Agreement, Votes, WriteState
+from perdure.checkpoint_io.saving.standby_interval import Agreement, Status, WriteState
 from perdure.protocol.reports.standby import FaultRate
 
 
@@ -49,7 +49,7 @@ def test_any_rank_can_put_the_next_one_off_and_a_failure_is_retried_once(votes, 
     agreement = Agreement(0)
     found = []
     for step in range(1, 41):
-        agreement.adopt(step, Votes(agreement.tried_step, steps=10, **(votes if step in during else {})))
+        agreement.adopt(step, Status(agreement.tried_step, steps=10, **(votes if step in during else {})))
         if agreement.is_due(step, "auto"):
             agreement.tried_step = step
             found.append(step)
@@ -62,7 +62,7 @@ def test_the_ranks_follow_a_local_write_to_its_end(outcome, wished):
     agreement.note_copy(10, is_written_locally=True)
     for step, state in enumerate([*[WriteState.PENDING] * 3, outcome], 11):
         assert (agreement.needs_wish(step), agreement.is_wished(step)) == (True, False)
-        agreement.adopt(step, Votes(0, local_steps=10, local_write=state))
+        agreement.adopt(step, Status(0, local_steps=10, local_write=state))
     assert next(step for step in range(14, 30) if agreement.needs_wish(step)) == wished
 
 

@@ -10,9 +10,11 @@ The vote has two transports:
 - perdure's store (`store.py`), where a rank can update alone, as in local SGD or a pipeline. A collective that one rank
   leaves out would be matched with that rank's next one, which hangs or corrupts data.
 
-Time decides nothing. A rank goes on alone only if another has answered differently or has left its loop, or if all
-missing ranks are themselves waiting (`waits.py`). A late rank is left to the hang timeouts. A limit on the wait would
-be simpler, but it takes a slow upload for a skipped update, and so moves checkpoints and gives up the rescue of a hang.
+A rank goes on alone only if another has answered differently or has left its loop, or if all missing ranks are
+themselves waiting (`waits.py`). Time counts in one case: a rank that is blocked where no wait can be seen is taken to
+be waiting after `UNSEEN_WAIT_S`. A rank that is late but working is left to the hang timeouts. A limit for that rank
+would be simpler, but it takes a slow upload for a skipped update, and so moves checkpoints and gives up the rescue of a
+hang.
 """
 
 from collections import deque
