@@ -6,11 +6,14 @@ Megatron saves only its count of consumed samples. What that count means depends
 - `cyclic` leaves out the samples of an epoch that do not fill a microbatch on every replica, so the count may fall into
   another epoch or place. With `data_sharding`, each replica also shuffles its own part of the data set.
 - An `external` loader divides its samples in its own way.
+
+Other data, such as another blend, gets only a warning, because teams change it on purpose.
 """
 
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -18,8 +21,10 @@ from msgspec.structs import replace
 from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
 from ...worker_runtime.training.data.resizing import WorldSizeMismatch, refuse_unless_allowed
+from .checkpoints.data_options import changes_of_data, data_options
 from .checkpoints.directory import read_origin
 from .checkpoints.origin import BatchSplit, Origin, ResumeCandidate, read_resumed_origin
+from .settings import warn_once
 
 BUILD_LOADERS = "build_train_valid_test_data_loaders"
 """The function that returns the training loader first, in Bridge and in Megatron-LM."""
@@ -48,22 +53,34 @@ def first_world_size() -> int:
 
 
 def check_data_order(
-    patches: Patches, module: object, round: Round, first_size: int, loaded: Callable[[], Loaded]
+    patches: Patches, module: object, round: Round, config: Any, first_size: int, loaded: Callable[[], Loaded]
 ) -> None:
     """Check the training loader that `module` builds in this round.
 
+    config: the configuration before Megatron has finalized it, as for the round's `Origin`.
     first_size: the WORLD_SIZE with which the job's processes start.
     """
+    if round.rank != 0:  # no rank can train without that one
+        return
+    data = data_options(config)
 
     def build_and_check(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         loaders = original(*args, **kwargs)
         facts = loaded()
         if facts.step not in (0, facts.last_step) and loaders[0] is not None:
-            _check(loaders[0], _saved_split(round, facts, first_size), facts.current)
+            origin = _loaded_origin(round, facts)
+            _check(loaders[0], _saved_split(round, facts, origin, first_size), facts.current)
+            if origin is not None:
+                _warn_of_changes(round, facts.step, changes_of_data(origin.data, data))
         return loaders
 
-    if round.rank == 0:  # no rank can train without it
-        patches.wrap(module, BUILD_LOADERS, build_and_check)
+    patches.wrap(module, BUILD_LOADERS, build_and_check)
+
+
+def _warn_of_changes(round: Round, step: int, changes: list[str]) -> None:
+    if changes:
+        effect = "Megatron continues from its count of consumed samples, so it may repeat some samples and skip others"
+        warn_once(round, f"the training data has changed since step {step}: {'; '.join(changes)}. {effect}")
 
 
 def _check(loader: object, saved: BatchSplit, current: BatchSplit) -> None:
@@ -110,23 +127,34 @@ def _cyclic_position(sampler: Any, split: BatchSplit) -> tuple[int, ...]:
     return epoch, consumed, total - total % split.micro_batch_size  # most versions shuffle only whole microbatches
 
 
-def _saved_split(round: Round, loaded: Loaded, first_size: int) -> BatchSplit:
-    """Return the split of the loaded checkpoint. If nothing records it, the job was launched with that one."""
-    origin: Origin | None = None
-    size = _launched_size(round, first_size)
+def _loaded_directory(loaded: Loaded) -> Path | None:
+    """Return the directory of the checkpoint that Megatron has read, unless perdure has restored it."""
     directory = ResumeCandidate(loaded.step, None, str(loaded.root)).path
     if directory.parent.name == directory.name:  # the root is the checkpoint's own directory
         directory = directory.parent
     if loaded.root and directory.is_dir():
+        return directory
+    return None
+
+
+def _loaded_origin(round: Round, loaded: Loaded) -> Origin | None:
+    if directory := _loaded_directory(loaded):
         with suppress(ValueError):
-            origin = read_origin(directory)
+            return read_origin(directory)
     elif round.resume is not None and round.resume.step == loaded.step:
-        origin = read_resumed_origin(round)
-        size = round.resume.world_size
+        return read_resumed_origin(round)
+    return None
+
+
+def _saved_split(round: Round, loaded: Loaded, origin: Origin | None, first_size: int) -> BatchSplit:
+    """Return the split of the loaded checkpoint. If nothing records it, the job was launched with that one."""
     if origin is not None and origin.split is not None:
         return origin.split
     if loaded.recorded is not None:
         return loaded.recorded
+    size = _launched_size(round, first_size)
+    if round.resume is not None and round.resume.step == loaded.step and _loaded_directory(loaded) is None:
+        size = round.resume.world_size
     current = loaded.current
     return replace(current, world_size=size, replicas=current.replicas * size // current.world_size)
 

@@ -161,7 +161,8 @@ def _run_resiliently(
             _serve_features(patches, config, latest)
             _leave_faults_to_perdure(patches)
             if not is_evaluation(config):
-                check_data_order(patches, import_module(LOADERS), round, first_size, functools.partial(_loaded, latest))
+                loaded = functools.partial(_loaded, latest)
+                check_data_order(patches, import_module(LOADERS), round, config, first_size, loaded)
             latest.cfg = config
             latest.start_time = first_start_time(round, config.train, state.start_time)
             bridge = Bridge(latest, callbacks)

@@ -18,6 +18,7 @@ from ....checkpoint_io.random_state import launched_world_size
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.checkpointer import checkpointer_of
+from .data_options import data_options
 
 ORIGIN = "perdure_origin"
 """The entry of perdure's checkpoints that holds the `Origin` as JSON. Only rank 0 is sure to have saved it."""
@@ -26,6 +27,12 @@ PACKED = "packed-"
 """The beginning of `Origin.layout` for a state from `packing.py`."""
 FULL_LOAD = {"finetune": False, "load_optim": True, "load_rng": True, "ckpt_step": None}
 """The values with which Bridge loads all of its newest checkpoint."""
+NESTED_MODEL = (
+    *("num_layers", "hidden_size", "ffn_hidden_size", "num_attention_heads", "num_query_groups", "kv_channels"),
+    *("hidden_dropout", "attention_dropout", "normalization", "gated_linear_unit", "qk_layernorm", "add_bias_linear"),
+    *("init_method_std", "num_moe_experts", "moe_ffn_hidden_size", "moe_router_topk", "moe_aux_loss_coeff"),
+)
+"""The fields of `model.transformer` that distinguish experiments. Parallel sizes and options for speed do not."""
 
 
 class BatchSplit(msgspec.Struct, frozen=True):
@@ -52,6 +59,8 @@ class Origin(msgspec.Struct):
     tracker: the digest of the tracker files in `save` after the load or Megatron's last commit. Only rank 0 knows it.
     uncommitted: the steps of Megatron's asynchronous saves that those files do not name yet.
     missing_since: the step of the first save that has failed or was interrupted since Megatron's last commit, if any.
+    nested_model: the result of `nested_model_digest`. Empty before release 0.9.
+    data: the result of `data_options`. Empty before release 0.9.
     """
 
     options: dict[str, Any] = {}
@@ -68,6 +77,8 @@ class Origin(msgspec.Struct):
     uncommitted: tuple[int, ...] = ()
     format: int = 1
     missing_since: int | None = None
+    nested_model: str = ""
+    data: dict[str, str] = {}
 
     @property
     def is_packed(self) -> bool:
@@ -174,6 +185,8 @@ def origin_of(config: Any, repeat: int, attempt: str, rollback_id: object) -> Or
         last_step=config.train.train_iters,
         element=current_element(),
         split=current_split(model, config.train),
+        nested_model=nested_model_digest(model),
+        data=data_options(config),
     )
 
 
@@ -201,6 +214,18 @@ def recipe_digest(config: Any) -> str:
         block = getattr(config, name, None)
         fields.append(_stable_text(sorted(getattr(block, "__dict__", {}).items())))
     return hashlib.sha256(repr([fields, config.train.global_batch_size]).encode()).hexdigest()[:16]
+
+
+def nested_model_digest(model: Any) -> str:
+    """Hash `model.transformer`, where most of Bridge's recipes keep the layers' numbers. Empty if there is none.
+
+    This cannot be a part of `recipe_digest`, or the checkpoints of earlier releases would seem to have another recipe.
+    """
+    transformer = getattr(model, "transformer", None)
+    if transformer is None:
+        return ""
+    fields = [(name, _stable_text(getattr(transformer, name, None))) for name in NESTED_MODEL]
+    return hashlib.sha256(repr(fields).encode()).hexdigest()[:16]
 
 
 def _stable_text(value: Any) -> object:

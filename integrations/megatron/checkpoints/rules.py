@@ -121,7 +121,9 @@ def _ends_other_experiment(saved: Origin, step: int, current: Origin) -> bool:
     starts_elsewhere = "load" in current.options or "finetune" in current.options
     if saved.attempt == current.attempt or not starts_elsewhere:
         return False
-    return saved.recipe != current.recipe and saved.last_step == step
+    has_other_model = bool(saved.nested_model) and saved.nested_model != current.nested_model
+    is_other = saved.recipe != current.recipe or has_other_model
+    return is_other and saved.last_step == step
 
 
 def _does_without(parts: tuple[str, ...], current: Origin) -> bool:

@@ -17,6 +17,7 @@ from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.runtime_notes import timed_restore
 from ..checkpoints.call import CallCheckpoints, RoundCheckpoints
+from ..checkpoints.data_options import data_options
 from ..checkpoints.fp8_state import check_before_first_step, note_fp8_state
 from ..checkpoints.framework import Framework
 from ..checkpoints.loads import LOCAL_MANAGER, WITHOUT_FILES
@@ -196,6 +197,7 @@ class MegatronLM(Framework):
             last_step=train.train_iters,
             element=current_element(),
             split=current_split(self.config.model, train),
+            data=data_options(self.config),
         )
 
     def checkpoints_at_urls(self, current: Origin) -> list[ResumeCandidate]:

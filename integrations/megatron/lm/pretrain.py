@@ -219,7 +219,7 @@ class _Pretraining:
                 megatron.connect(checkpoints, patches)
         log_features(blocks, round, checkpoints)
         loaded = _follow_load(patches, config, checkpoints)
-        check_data_order(patches, _module("training"), round, self._first_size, loaded)
+        check_data_order(patches, _module("training"), round, config, self._first_size, loaded)
 
 
 def _blocks(args: Any, config: Any) -> Blocks:

@@ -116,11 +116,15 @@ def test_a_rollback_may_name_a_step_that_only_perdure_has(fields, step, is_chose
 
 NO_OPTIMIZER = {"lacks": ("optim",)}
 FINISHED = {"recipe": "other", "last_step": 8}
+NESTED = {"nested_model": "other", "last_step": 8}
 VERDICTS = {
     "a whole checkpoint": ({}, {}, {}, LoadDecision.RESUME),
     "another experiment's end": (FINISHED, {"load": None}, {}, LoadDecision.FIRST_LOAD),
     "another experiment's end, as load": (FINISHED, {}, {}, LoadDecision.RESUME),
     "another experiment's middle": (FINISHED | {"last_step": 20}, {"load": None}, {}, LoadDecision.RESUME),
+    "another nested model's end": (NESTED, {"load": None}, {}, LoadDecision.FIRST_LOAD),
+    "the same nested model's end": (NESTED | {"nested_model": "own"}, {"load": None}, {}, LoadDecision.RESUME),
+    "an earlier release's end": (NESTED | {"nested_model": ""}, {"load": None}, {}, LoadDecision.RESUME),
     "this attempt's end": (FINISHED | {"attempt": "new"}, {"load": None}, {}, LoadDecision.RESUME),
     "no optimizer": (NO_OPTIMIZER, {}, {}, LoadDecision.REFUSE_INEXACT),
     "no optimizer, at the end": (NO_OPTIMIZER, {}, {"last_step": 8}, LoadDecision.RESUME),
@@ -146,4 +150,5 @@ VERDICTS = {
 def test_the_decision_on_the_chosen_checkpoint(case):
     saved, first_load, facts, expected = VERDICTS[case]
     found = ResumeCandidate(8, Origin(**{"attempt": "old"} | saved), "run")
-    assert judge(found, Origin(first_load, attempt="new"), **{"is_restart": False} | facts) is expected
+    current = Origin(first_load, attempt="new", nested_model="own")
+    assert judge(found, current, **{"is_restart": False} | facts) is expected

@@ -55,7 +55,8 @@ def test_the_saved_split_is_the_checkpoints_or_else_that_of_the_launch(tmp_path)
     checkpoint.mkdir()
 
     def saved_split(root, first_size):
-        return data_order._saved_split(round, Loaded(3, 10, root, HALF), first_size)
+        loaded = Loaded(3, 10, root, HALF)
+        return data_order._saved_split(round, loaded, data_order._loaded_origin(round, loaded), first_size)
 
     assert saved_split(tmp_path, first_size=3) == HALF
     assert saved_split(tmp_path, first_size=5) == SAVED
