@@ -1,15 +1,23 @@
-"""Megatron Bridge's `pretrain()` under perdure, with a tiny GPT and mock data. One rank is killed on purpose.
+"""Megatron Bridge's `pretrain()` under perdure, with a tiny GPT in bf16 and mock data. Rank 1 is killed in step 11.
 
-perdure run --nproc 2 examples/megatron_bridge.py
+perdure run --nproc 2 examples/megatron_bridge.py     # on two GPUs, where Bridge is installed
+bin/stub                                              # without a GPU: installs Bridge, and simulates the GPUs
 """
+
+import os
+import signal
 
 import torch
 from megatron.bridge.models.gpt_provider import GPTModelProvider, local_layer_spec
 from megatron.bridge.training import config as bridge
+from megatron.bridge.training.callbacks import Callback, CallbackContext
 from megatron.bridge.training.gpt_step import forward_step
 from megatron.bridge.training.pretrain import pretrain
 
 import perdure.megatron
+
+KILLED_RANK = 1
+KILLED_STEP = 11
 
 
 def tiny_gpt() -> bridge.ConfigContainer:
@@ -41,12 +49,21 @@ def tiny_gpt() -> bridge.ConfigContainer:
     )
 
 
+class KillOnce(Callback):
+    """Stands in for a real fault. perdure counts the restarts in PERDURE_ROUND."""
+
+    def on_train_step_start(self, context: CallbackContext) -> None:
+        is_due = context.state.train_state.step + 1 == KILLED_STEP and os.environ["PERDURE_ROUND"] == "0"
+        if is_due and torch.distributed.get_rank() == KILLED_RANK:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
 if __name__ == "__main__":
-    perdure.megatron.enable()  # the only line that is not Bridge's own
+    perdure.megatron.enable()  # or leave the script unedited, and pass --framework megatron to `perdure run`
 
     config = tiny_gpt()
-    config.inprocess_restart = bridge.InProcessRestartConfig(enabled=True, granularity="rank")
-    config.ft = bridge.FaultToleranceConfig(
-        enable_ft_package=True, simulate_fault=True, simulated_fault_type="rank_killed", simulated_fault_base_delay=1
-    )
-    pretrain(config, forward_step)
+    config.mixed_precision = "bf16_mixed"
+    config.optimizer.use_distributed_optimizer = True
+    config.ddp.use_distributed_optimizer = True
+    config.ft = bridge.FaultToleranceConfig(enable_ft_package=True)
+    pretrain(config, forward_step, callbacks=[KillOnce()])

@@ -27,6 +27,7 @@ from .rotation import ROTATION, Rotation
 
 READABLE_NAME = "perdure.log"
 STRUCTURED_NAME = "perdure.jsonl"
+_FOLLOW_FAULTS = ("rescue", "no_rescue", "standby", "program")
 
 
 class Logbook:
@@ -89,10 +90,10 @@ class Logbook:
     def _show(self, record: LogRecord, more: str) -> None:
         """Write a line to the console.
 
-        A rescue often begins before the kernel has reported how the rank has died. Its line then waits for the next
-        line, so that it follows its fault.
+        A recovery often begins before the kernel has reported how the rank has died. Its lines then wait for the next
+        line, so that they follow their fault.
         """
-        if self._awaits_signal and record.event in ("rescue", "no_rescue", "standby"):
+        if self._awaits_signal and record.event in _FOLLOW_FAULTS:
             self._held.append((record, more))
             return
         self._awaits_signal = False

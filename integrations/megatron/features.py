@@ -41,6 +41,9 @@ def _writes_local_checkpoints(blocks: Blocks, round: Round, checkpoints: RoundCh
     checkpoint = blocks["checkpoint"]
     if checkpoints is None or not checkpoint.save or is_url(checkpoint.save):
         return False
+    # The implied tier needs a second node and enough memory, which are not known yet. `AT_RISK` reports on it.
+    if round.settings.has_optional_tier:
+        return False
     if has_automatic_local_interval(round):
         return checkpoints.writer is not None or checkpoints.standbys.is_on
     return checkpoint.non_persistent_ckpt_type == "local" and bool(checkpoint.non_persistent_save_interval)

@@ -109,5 +109,5 @@ def test_the_killed_job_continues_from_its_implied_local_tier_and_removes_it(job
     local_tier.chmod(0o700)
     output = continue_job(job)
     assert "resumes from step 39 (local tier)" in output
-    assert "the resume from step 39 is unverified" in output, "no step had followed it"
+    assert "step 40 has no earlier loss to compare with" in output, "no step had followed it"
     assert not local_tier.exists()

@@ -15,6 +15,7 @@ from ..policies.nodes import stragglers
 from ..policies.placement import segments
 from ..policies.retries import code_errors, overwrite_guard
 from ..policies.stops import stop_rescue, stopping
+from ..saves.after_fault import standbys
 from ..saves.ownership import launches
 from ..saves.tracking import outcomes
 from ..state import wording
@@ -76,6 +77,7 @@ def _abort(job: JobState) -> bool:
         rank for rank, record in round.assignments.items() if record.rank == rank and record.left_round < round.index
     }
     job.disarm(Timer.LOCATE, Timer.OTHER_RANKS, Timer.ENTRY, Timer.COMPLETION, Timer.RESCUE, Timer.STANDBY)
+    standbys.on_abort(job)
     # A fault ends the deadline of a planned restart. That of a stop request also limits the abort.
     if job.stop.request is None:
         job.disarm(Timer.GRACE)

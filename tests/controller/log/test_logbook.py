@@ -144,6 +144,16 @@ def test_a_rescue_waits_on_the_console_for_the_signal_of_a_death(then, shown) ->
     assert [line[30:].split()[0] for line in stream.getvalue().splitlines()] == [*shown, "RESCUE"]
 
 
+def test_a_spares_new_start_follows_its_fault_on_the_console() -> None:
+    stream = io.StringIO()
+    book = Logbook(None, "llama", "head", stream)
+    book.write(Log("fault", "it has died", fields={"awaits_exit": True}, brief=""))
+    for event in ("standby", "program", "fault"):
+        log(book, event, "text")
+    book.close(20)
+    assert [line[30:].split()[0] for line in stream.getvalue().splitlines()] == ["FAULT", "STANDBY", "PROGRAM"]
+
+
 def test_the_console_has_its_own_names_and_no_routine_lines(tmp_path: Path) -> None:
     stream = io.StringIO()
     book = Logbook(tmp_path, "llama", "head", stream)

@@ -5,10 +5,17 @@ from types import SimpleNamespace
 import pytest
 
 from perdure.integrations.megatron.features import log_features
+from perdure.protocol.host.private_tier import private_directory
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank.reuse.leftover_groups import LeftoverGroups
 
 from .manual import FEATURES
+
+IMPLIED_TIER = {
+    "save": "/run",
+    "non_persistent_save_interval": "auto",
+    "non_persistent_local_ckpt_dir": private_directory(1000, "/run"),
+}
 
 
 def features(*, writer=True, checkpoint=None, **settings):
@@ -47,6 +54,7 @@ def test_the_names_are_those_of_the_manual():
         ({"checkpoint": {"save": "msc://bucket/run"}}, {"local checkpoints"}),
         ({"checkpoint": {"non_persistent_save_interval": None}}, {"local checkpoints"}),
         ({"non_persistent_save_interval": "auto"}, set()),
+        (IMPLIED_TIER, {"local checkpoints"}),
         ({"non_persistent_save_interval": "auto", "writer": False}, {"local checkpoints"}),
     ],
 )

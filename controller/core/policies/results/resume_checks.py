@@ -223,6 +223,17 @@ def _describe(rank: int, check: ResumeCheck) -> str:
     return text
 
 
+def _brief_without_comparison(job: JobState, check: ResumeCheck, *, has_remarks: bool) -> str | None:
+    """Return the console's text for a resume that has repeated no loss, which is the good outcome and no doubt."""
+    # A round that has ended before its first step has trained nothing that could differ.
+    if check.comparison is Comparison.NO_RECORD and job.phase not in IN_THE_FUNCTION:
+        return ""
+    if has_remarks or check.detail or check.comparison not in (Comparison.NO_RECORD, Comparison.SAME_INPUTS):
+        return None
+    step = check.resumed_step
+    return f"the training continues from step {step}; step {step + 1} has no earlier loss to compare with"
+
+
 def _log(job: JobState, check: ResumeCheck, result: ResumeResult, notes: list[str]) -> None:
     round = job.round
     resume = round.resume
@@ -245,13 +256,14 @@ def _log(job: JobState, check: ResumeCheck, result: ResumeResult, notes: list[st
     elif result is ResumeResult.NOT_EXACT and check.comparison is not Comparison.OTHER_STATE:
         notes.append("`perdure rehearse` can find the state that is not restored")
     head = f"the resume from step {check.resumed_step} is {result.value.replace('_', ' ')}"
-    # A round that has ended before its first step has trained nothing that could differ.
-    is_moot = level == "info" and check.comparison is Comparison.NO_RECORD and job.phase not in IN_THE_FUNCTION
+    brief = None
+    if level == "info" and result is ResumeResult.UNVERIFIED:
+        brief = _brief_without_comparison(job, check, has_remarks=any(notes[1:]))
     job.log(
         ResumeCheckEvent(
             f"{head}: {'; '.join(filter(None, notes))}",
             level=level,
-            brief="" if is_moot else None,
+            brief=brief,
             result=result.value,
             comparison=check.comparison.name.lower(),
             resumed_step=check.resumed_step,

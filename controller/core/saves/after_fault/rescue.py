@@ -37,6 +37,15 @@ class NoRescue(Exception):
     """A step is not saved at the fault. The message says why."""
 
 
+class NoReplica(NoRescue):
+    """Only ranks that have failed had a part of the step's state."""
+
+    def __init__(self, ranks: str, why: str) -> None:
+        super().__init__(f"the state of {ranks} is lost: {why}")
+        self.without_loss = f"for {ranks}, {why}"
+        """The reason for a job whose standby checkpoint may still hold that state."""
+
+
 class Unsettled(Exception):
     """The plan depends on a report about the write `key`; see `writes.is_unsettled`."""
 
@@ -199,7 +208,7 @@ def _stand_ins(
             why = "no replica with a copy of it has survived"
         else:
             why = "no surviving rank has a copy"
-        raise NoRescue(f"the state of {wording.ranks(lost)} is lost: {why}")
+        raise NoReplica(wording.ranks(lost), why)
     return tuple((rank, replica_of[rank]) for rank in absent)
 
 

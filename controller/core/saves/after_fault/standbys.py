@@ -9,6 +9,7 @@ from .....protocol.checkpoints import SaveId, SaveReport, Tier
 from .....protocol.log_events.checkpoints import NoRescueEvent, StandbyEvent
 from .....protocol.reports.standby import StandbyCost
 from ...state.job_state import JobState
+from ...state.phase import IN_THE_FUNCTION
 from ...state.saves import CheckpointKind, CheckpointRecord
 from .. import retention
 from ..resume import resumable
@@ -34,7 +35,19 @@ def note_shard(job: JobState, report: SaveReport) -> None:
     ranks.add(report.rank)
     if save in job.saves.records:
         mark(job, job.saves.records[save])
-    if len(ranks) == job.round.size and _is_newest(job, save) and trust.objection_to_standbys(job) is None:
+    # A dead rank's writer may report before its agent does. The line then waits for the abort, and so follows the fault.
+    if len(ranks) == job.round.size and job.phase not in IN_THE_FUNCTION:
+        _announce(job, save)
+
+
+def on_abort(job: JobState) -> None:
+    """Log a write that all ranks have begun before the controller knew of the fault."""
+    if whole := _whole(job):
+        _announce(job, max(whole))
+
+
+def _announce(job: JobState, save: SaveId) -> None:
+    if _is_newest(job, save) and trust.objection_to_standbys(job) is None:
         job.log(StandbyEvent(f"saving step {save.step}, which all ranks have kept in host memory", step=save.step))
 
 

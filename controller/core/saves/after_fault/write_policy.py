@@ -88,7 +88,7 @@ def answer_offers(job: JobState, *, may_wait: bool = True) -> bool:
     except NoRescue as refusal:
         is_lost = newest < 0 or (resumable.usable_step(job) < newest and not standbys.holds_step(job, newest))
         if is_lost and not state.attempts:  # or else see `check_rescue`
-            _log_no_rescue(job, newest, str(refusal))
+            _log_no_rescue(job, newest, str(refusal), brief=_brief_refusal(job, newest, refusal))
             state.is_obstacle_nan = trust.is_objection_nan(job)
     if plan is None:
         state.decline(round.index, is_saved=is_saved)
@@ -119,18 +119,18 @@ def _best_rescue(job: JobState, newest: int, *, may_wait: bool) -> rescue.Rescue
     """
     if why := trust.objection_to_rescue(job, newest):
         raise NoRescue(why)
-    why = "no rank that has finished a step has survived"
+    refusal = NoRescue("no rank that has finished a step has survived")
     for step in rescue.offered_steps(job):
         try:
             plan = rescue.plan(job, step, may_wait=may_wait)
             if plan is not None and plan.holds_up_restart:
                 _refuse_unless_it_pays(job, plan.order)
         except NoRescue as error:
-            why = str(error)
+            refusal = error
         else:
             job.round.rescue.is_sufficient = rescue.have_whole_state(job, step)
             return plan
-    raise NoRescue(why)
+    raise refusal
 
 
 def _refuse_unless_it_pays(job: JobState, order: RescueOrder) -> None:
@@ -209,13 +209,21 @@ def check_rescue(job: JobState) -> None:
     _log_no_rescue(job, order.step, f"the shards of {wording.ranks(missing)} were not written")
 
 
-def _log_no_rescue(job: JobState, step: int, why: str) -> None:
+def _brief_refusal(job: JobState, step: int, refusal: NoRescue) -> str | None:
+    """Return the console's text if that differs from the log's."""
+    if isinstance(refusal, rescue.NoReplica) and job.round.standbys.are_kept:
+        fallback = "so the job resumes from a standby checkpoint or a written one"
+        return f"step {step} cannot be rescued, {fallback}: {refusal.without_loss}"
+    return None
+
+
+def _log_no_rescue(job: JobState, step: int, why: str, *, brief: str | None = None) -> None:
     if step >= 0:
         text = f"step {step} is not saved at the fault: {why}"
     else:
         text = f"no step is saved at the fault: {why}"
     job.round.rescue.logged_obstacle = why
-    job.log(NoRescueEvent(text, level="warning", step=step, reason=why))
+    job.log(NoRescueEvent(text, level="warning", brief=brief, step=step, reason=why))
 
 
 # ---- 2. all ranks have left: carry the unfinished writes, wait for one, or go on ------------------------------

@@ -130,6 +130,8 @@ def _warn_if_too_few(job: JobState, nodes: int) -> None:
         return
     if job.settings.has_optional_tier and nodes <= 1:  # the line on the work at risk reports that
         return
+    if not job.keeps_saves and job.settings.trainer_save_dir is not None:  # that line also says why perdure saves none
+        return
     if job.keeps_saves:
         text = f"replication={wanted} needs {wanted + 1} nodes, and the job has {nodes}: shards get fewer copies"
     else:

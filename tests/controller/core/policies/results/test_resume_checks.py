@@ -56,6 +56,16 @@ class Resumed(OperatedHarness):
         return {state.generation for state in self.states.values()}
 
 
+@pytest.mark.parametrize("comparison", ["no_record", "same_inputs"])
+@pytest.mark.parametrize(("fields", "is_plain"), [({}, True), ({"detail": "the earlier loss was not finite"}, False)])
+def test_a_resume_that_has_repeated_no_loss_is_no_doubt_on_the_console(comparison, fields, is_plain):
+    job = Resumed()
+    job.all_compare(comparison, **fields)
+    [line] = [line for line in job.commands if isinstance(line, Log) and line.event == "resume_check"]
+    assert line.fields["result"] == "unverified"
+    assert (line.brief == "the training continues from step 10; step 11 has no earlier loss to compare with") == is_plain
+
+
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 @pytest.mark.parametrize(
     ("comparisons", "result", "words"),

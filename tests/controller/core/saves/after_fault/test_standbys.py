@@ -85,6 +85,28 @@ def test_the_console_has_a_reason_to_keep_no_step_once(offers_rescue, logged_ste
     assert [line for line in lines if line.brief != ""] == lines[:1]
 
 
+def test_a_write_that_begins_before_the_fault_is_known_is_logged_after_it():
+    job = start()
+    begin(job, 109)
+    begin(job, 110)
+    assert job.logged("standby") == []
+    job.fault("n1/0")
+    events = [line.event for line in job.commands if isinstance(line, Log) and line.event in ("fault", "standby")]
+    assert events == ["fault", "standby"]
+    assert job.logged("standby")[0].startswith("saving step 110,")
+
+
+@pytest.mark.parametrize("keeps_standbys", [True, False])
+def test_the_console_calls_no_state_lost_that_a_standby_may_hold(keeps_standbys):
+    job = start()
+    job.state.round.standbys.are_kept = keeps_standbys
+    job.gone("n1/0")
+    offer(job, "n0/0", step=111)
+    [line] = [line for line in job.commands if isinstance(line, Log) and line.event == "no_rescue"]
+    assert line.fields["reason"].startswith("the state of rank 1 is lost: ")
+    assert ("is lost" in (line.brief or line.text)) != keeps_standbys
+
+
 @pytest.mark.parametrize(("offered", "warnings"), [(110, 0), (111, 1)])
 def test_a_step_that_a_standby_holds_is_not_reported_as_unsaved(offered, warnings):
     job = start()

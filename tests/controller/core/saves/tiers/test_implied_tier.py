@@ -158,6 +158,12 @@ def test_a_job_without_the_tier_says_once_what_a_lost_node_costs(job, protection
     assert not job.logged("uncopied")
 
 
+@pytest.mark.parametrize(("script", "warnings"), [({}, 1), ({"trainer_save_dir": "/own"}, 0)])
+def test_only_a_script_without_save_is_told_to_set_it(script, warnings):
+    job = Launched((1,), save=..., save_interval=...).configured(**script).open()
+    assert job.logged("uncopied") == [Mentions("set save")] * warnings
+
+
 @pytest.mark.parametrize("has_worked", [False, True])
 def test_a_spare_that_cannot_store_its_first_replica_turns_the_tier_off(has_worked):
     job = Launched(active_world_size=1).open()
