@@ -316,6 +316,32 @@ def test_links_anchors_and_paths_exist(page: Path) -> None:
     assert missing + [path for path in known if ROOT / path not in PATHS] == []
 
 
+RELEASED_ANCHORS = {
+    "megatron.md": """
+        resiliency-features restarts the-code-around-pretrain world-size configuration resuming-and-fine-tuning checkpoints
+        standby-checkpoints standby-checkpoints-with-megatrons-writer local-checkpoints choosing-the-writer
+        continuing-without-perdure differences-from-bridge megatron-lm
+    """,
+    "checkpoints.md": """
+        rescues when-there-is-no-rescue standby-checkpoints local-checkpoints extra-checkpoints how-often-to-save
+        host-memory which-checkpoint-a-job-resumes-from starting-a-new-experiment one-job-per-directory
+        resuming-with-another-world-size corrupt-checkpoints missing-local-shards unreadable-checkpoints
+        checkpoints-of-earlier-releases when-saving-fails listing-verifying-and-copying-checkpoints exporting-the-model
+        s3-and-other-object-stores credentials setting-up-the-bucket replacing-torchdistributedcheckpoint
+        megatron-core-in-your-own-loop
+    """,
+    "slurm.md": """
+        before-the-first-job using-srun-or-your-own-batch-script requeueing preemption-and-scancel containers job-arrays
+        heterogeneous-jobs losing-the-controllers-node nemo-run submitit
+    """,
+}
+
+
+@pytest.mark.parametrize("name", RELEASED_ANCHORS)
+def test_a_page_keeps_its_anchors_for_the_sections_that_are_in_its_reference(name: str) -> None:
+    assert set(RELEASED_ANCHORS[name].split()) <= anchors(DOCS / name)
+
+
 def test_the_readme_links_to_every_page() -> None:
     readme = (ROOT / "README.md").read_text()
     assert [page.name for page in tracked_in(DOCS, ".md") if f"(docs/{page.name})" not in readme] == []

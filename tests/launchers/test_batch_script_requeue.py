@@ -76,7 +76,7 @@ def test_the_exit_code_decides_and_is_kept(code, preempt_time, state, calls, tmp
 
 def test_the_manuals_line_requeues_a_preempted_job(tmp_path):
     manual = (Path(__file__).parents[2] / "docs/slurm.md").read_text()
-    line = re.search(r"# Requeueing.*?```bash\n(.*?)```", manual, re.DOTALL)[1]
+    line = "srun " + re.search(r"line ends with `(.*?)`", manual)[1]
     assert run_in_job(["bash", "-ec", line], tmp_path, PREEMPTED) == (143, "requeue 7\n")
 
 
