@@ -14,7 +14,9 @@ from ...worker_runtime.training.job_requests import limit_commands
 
 LIVE_SETTINGS = ("save_interval", "non_persistent_save_interval", "most_recent_k")
 SAVE_NOW = "save_checkpoint_and_time"
-OWN_ROLLBACK = "stop the job, and start it with --ckpt-step STEP"
+OWN_ROLLBACK = (
+    "stop the job, and give the script checkpoint.ckpt_step=STEP for Bridge, or --ckpt-step STEP for Megatron-LM"
+)
 
 
 class LoopCommands:

@@ -25,6 +25,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
+from ..checkpoint_io.writing import tmpfs
 from ..faults.processes import kill_all_with
 
 DEADLINE_S = 600.0
@@ -76,13 +77,23 @@ def run_row(row, version, machine, folder):
         (folder / "kill").touch()
     name = f"compared-{secrets.token_hex(4)}"
     outcome = {"exit_code": [], "bits": [], "checkpoints": [], "resumes": []}
-    for job in row.jobs:
-        exit_code = _run_job(row, job, name, version, machine, folder)
-        outcome["exit_code"].append(exit_code)
-        outcome["bits"].append(_take_results(folder))
-        outcome["checkpoints"].append(_checkpoints(folder / (row.settings | job.settings).get("save", "save")))
-        outcome["resumes"].append(_resumes(folder / "run"))
+    with ExitStack() as stack:
+        if row.has_own_disk:
+            stack.enter_context(tmpfs(folder / "save", "16m"))
+        for job in row.jobs:
+            exit_code = _run_job(row, job, name, version, machine, folder)
+            outcome["exit_code"].append(exit_code)
+            outcome["bits"].append(_take_results(folder))
+            outcome["checkpoints"].append(_checkpoints(folder / _save_of(row.settings | job.settings)))
+            outcome["resumes"].append(_resumes(folder / "run"))
     return outcome
+
+
+def _save_of(settings):
+    """Return the name of the checkpoint directory. Without the launcher's, the programs use `save`."""
+    if settings.get("save") in (None, "off"):
+        return "save"
+    return settings["save"]
 
 
 def _run_job(row, job, name, version, machine, folder):

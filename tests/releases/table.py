@@ -34,6 +34,7 @@ class Row:
         options: What the script finds in `compare_kit.OPTIONS`.
         files: Further files in the directory, with their texts. Its subdirectory `lib` is on the jobs' PYTHONPATH.
         imports: What the template of the warm starts imports, besides torch and perdure.
+        has_own_disk: Whether `save` is a small file system of its own, which the option `room` then fills.
         is_killed: Whether a rank is killed once, by default at the start of step 8.
         sleeps: Whether the jobs mostly wait, so that more of them may run at once.
         completes: Whether the last job must end with code 0 and a result, or else the row would compare nothing.
@@ -45,6 +46,7 @@ class Row:
     jobs: tuple[Job, ...] = (Job(),)
     files: Mapping = field(default_factory=dict)
     imports: tuple[str, ...] = ()
+    has_own_disk: bool = False
     is_killed: bool = False
     sleeps: bool = False
     completes: bool = True
@@ -132,6 +134,8 @@ HANGS = USUAL | {"soft_timeout": 30}
 ON_REQUEST = USUAL | {"save_interval": 100}
 FINAL_COPY = ONE_RANK | {"standby_interval": "off", "non_persistent_save_interval": 2, "max_restarts": 0}
 TWO_NODES = COMMON | {"nnodes": 2, "min_world_size": 4, "rdzv_id": "job", "num_job_retries_on_failure": 2}
+WITH_SPARE = {"nproc": 3, "active_world_size": 2, "granularity": "rank"}
+NEARLY_FULL = {"room": 2.5}
 
 CASES = {
     "best_model_and_final_copies": replace(
@@ -159,6 +163,7 @@ CASES = {
     "generator_with_send": Row("generator_with_send.py", completes=False),
     "hanging_batch": Row("reducing_optimizer.py", HANGS, {"hanging_batch": 4}, sleeps=True),
     "killed_build": Row("killed_build.py", completes=False),
+    "nearly_full_save": Row("ddp.py", USUAL | {"most_recent_k": 1}, NEARLY_FULL, has_own_disk=True),
     "one_upload": Row(
         "one_upload.py", USUAL | {"save_interval": 25, "standby_interval": 10}, {"kill_step": 28}, sleeps=True
     ),
@@ -169,6 +174,7 @@ CASES = {
     "own_store": Row("own_store.py", ON_REQUEST | {"max_restarts": 1}, sleeps=True),
     "preloaded_variable": Row("preloaded_variable.py", ONE_RANK | {"preload": "kernel_library"}, files=LIBRARIES),
     "ranks_in_turn": Row("ranks_in_turn.py", USUAL | {"max_restarts": 1}, sleeps=True),
+    "reads_rank_with_spare": Row("ddp.py", USUAL | WITH_SPARE, {"reads_rank": True}),
     "three_slow_batches": Row(
         "reducing_optimizer.py", HANGS, {"slow_batches": [2, 3, 4], "hanging_batch": 10}, sleeps=True
     ),
@@ -179,4 +185,13 @@ TRAINER = Row("trainer.py", USUAL | {"framework": "huggingface"}, imports=("tran
 BRIDGE = Row("bridge.py", SAVING, imports=("perdure.tests.integrations.megatron.bridge_template",))
 
 ON_CPUS = VARIED | with_kills(CASES | {"trainer": TRAINER} | ordinary_rows())
-ON_GPUS = with_kills({"bridge": BRIDGE})
+ON_GPUS = with_kills(
+    {
+        "bridge": BRIDGE,
+        "bridge_reads_rank_with_spare": replace(BRIDGE, settings=SAVING | WITH_SPARE, options={"reads_rank": True}),
+        "bridge_nearly_full_save": replace(BRIDGE, options=NEARLY_FULL, has_own_disk=True),
+        "bridge_nearly_full_save_with_its_own_writer": replace(
+            BRIDGE, settings=COMMON | {"save": "off"}, options=NEARLY_FULL, has_own_disk=True
+        ),
+    }
+)

@@ -94,8 +94,11 @@ def test_programs_behave_as_in_the_release(release, tmp_path_factory):
 
 @pytest.mark.fault
 @pytest.mark.release
+@pytest.mark.gpus(3)
+@pytest.mark.timeout(3600)
 @pytest.mark.skipif(not selected(ON_GPUS), reason="no row is selected")
 def test_programs_on_gpus_behave_as_in_the_release(gpus, release, tmp_path):
+    faulthandler.cancel_dump_traceback_later()
     machine = Machine(str(PYTHON), gpus.environment() | {"TORCHDYNAMO_DISABLE": "1"})
     lines = []
     for name, row in selected(ON_GPUS).items():

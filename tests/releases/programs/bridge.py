@@ -21,6 +21,7 @@ class Observer(Callback):
 
 
 perdure.megatron.enable()
+kit.print_on_rank_0()
 config = tiny_gpt()
 config.model.num_layers = 1
 config.train.train_iters = 12

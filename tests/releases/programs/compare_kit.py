@@ -6,6 +6,7 @@ The programs run under earlier releases too, so they use only perdure's public A
 import hashlib
 import json
 import os
+import shutil
 import signal
 import time
 from pathlib import Path
@@ -25,6 +26,12 @@ KILL_ORDER = Path("kill")
 
 def rank():
     return int(os.environ["RANK"])
+
+
+def print_on_rank_0():
+    """With the option `reads_rank`, read RANK before the training, as the scripts of Megatron do."""
+    if OPTIONS.get("reads_rank") and rank() == 0:
+        print("the options are", OPTIONS)
 
 
 def is_first(name):
@@ -53,12 +60,23 @@ def die():
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+def fill_save(room):
+    """Fill the disk of `save` once, except for `room` times the size of its first checkpoint."""
+    if rank() != 0 or not is_first("was-filled"):
+        return
+    wait_for(Path("save/latest_checkpointed_iteration.txt").exists)
+    checkpoint_bytes = 512 * sum(path.stat().st_blocks for path in Path("save/iter_0000005").rglob("*"))
+    Path("save/.ballast").write_bytes(bytes(shutil.disk_usage("save").free - int(room * checkpoint_bytes)))
+
+
 def begin_step(step):
     """Kill the last rank in `KILL_STEP`, if the test has ordered that.
 
     The step of the resume must not depend on the speed of the machine. So the ranks wait for their pending
     checkpoints before the last standby checkpoint, and the kill waits until rank 0 has begun the same step.
     """
+    if step == KILL_STEP - 1 and "room" in OPTIONS:
+        fill_save(OPTIONS["room"])
     if not KILL_ORDER.exists():
         return
     if step == KILL_STEP - 2:

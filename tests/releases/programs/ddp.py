@@ -6,6 +6,7 @@ from varied_kit import STEPS, may_be_slow, train_step
 
 import perdure
 
+kit.print_on_rank_0()
 torch.distributed.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(kit.exact_model())
 optimizer = may_be_slow(kit.exact_optimizer(model))
