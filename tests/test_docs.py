@@ -318,9 +318,9 @@ def test_links_anchors_and_paths_exist(page: Path) -> None:
 
 RELEASED_ANCHORS = {
     "megatron.md": """
-        resiliency-features restarts the-code-around-pretrain world-size configuration resuming-and-fine-tuning checkpoints
-        standby-checkpoints standby-checkpoints-with-megatrons-writer local-checkpoints choosing-the-writer
-        continuing-without-perdure differences-from-bridge megatron-lm
+        resiliency-features restarts the-code-around-pretrain world-size configuration resuming-and-fine-tuning
+        checkpoints standby-checkpoints standby-checkpoints-with-megatrons-writer local-checkpoints
+        choosing-the-writer continuing-without-perdure differences-from-bridge megatron-lm
     """,
     "checkpoints.md": """
         rescues when-there-is-no-rescue standby-checkpoints local-checkpoints extra-checkpoints how-often-to-save

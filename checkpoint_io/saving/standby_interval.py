@@ -5,8 +5,8 @@ in a collective, which is normally the vote before each update. All decisions de
 
 A training's first steps are all staged, until their cost is known. Later rounds and attempts inherit that measurement.
 
-A local tier with an automatic interval replaces that interval by its *wish*, which is a part of that status. The wish counts
-from the latest copy of any kind. If that copy is lost, the next step is staged in its place.
+A local tier with an automatic interval replaces that interval by its *wish*, which is a part of that status. The wish
+counts from the latest copy of any kind. If that copy is lost, the next step is staged in its place.
 """
 
 from enum import IntEnum, auto

@@ -1,6 +1,6 @@
 """The last part of bin/stub: becomes a command with the installed Bridge, and with the variables of docs/bridge.md.
 
-    python -m perdure.tests.integrations.megatron.stub_command SCRATCH COMMAND...
+python -m perdure.tests.integrations.megatron.stub_command SCRATCH COMMAND...
 """
 
 import os

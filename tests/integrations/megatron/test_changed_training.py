@@ -38,7 +38,10 @@ def nested_model(**fields):
         ({"blend": (["a", "b"], [3, 1])}, ["the blend has other weights"]),
         ({"blend": (["a", "b"], None)}, ["the blend has other weights"]),
         ({"split": "90,10,0"}, ["the split is 90,10,0 instead of 98,2,0"]),
-        ({"random_seed": 0, "seq_length": 32}, ["the seed is 0 instead of 1", "the sequence length is 32 instead of 16"]),
+        (
+            {"random_seed": 0, "seq_length": 32},
+            ["the seed is 0 instead of 1", "the sequence length is 32 instead of 16"],
+        ),
         ({"blend": (["a", "b"], [0.25, 0.75])}, []),
         ({"blend": None, "data_path": "1 a 3 b"}, []),
         ({"blend": None, "train_data_path": ["1", "a", "3", "b"]}, []),

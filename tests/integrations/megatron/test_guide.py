@@ -53,7 +53,7 @@ def assert_has_lines(output, shown):
 
 
 def test_the_job_of_the_guide_goes_through_a_kill(stub, tmp_path):
-    # A reader repeats the command until it prints, and the job's steps are so short that a kill could precede the copies.
+    # A reader repeats this command until it prints something.
     await_risk = f"until {READ_RISK.strip()}; do kill -0 $!; sleep 0.5; done\n"
     output = stub("bash", "-ec", "".join([SUBMIT, await_risk, KILL, INSPECT, STOP, "wait"]))
     assert_has_lines(output, RISK_LINES)

@@ -35,7 +35,7 @@ def note_shard(job: JobState, report: SaveReport) -> None:
     ranks.add(report.rank)
     if save in job.saves.records:
         mark(job, job.saves.records[save])
-    # A dead rank's writer may report before its agent does. The line then waits for the abort, and so follows the fault.
+    # A dead rank's writer may report before its agent does. The line then waits, so that it follows the fault.
     if len(ranks) == job.round.size and job.phase not in IN_THE_FUNCTION:
         _announce(job, save)
 

@@ -63,7 +63,9 @@ def test_a_resume_that_has_repeated_no_loss_is_no_doubt_on_the_console(compariso
     job.all_compare(comparison, **fields)
     [line] = [line for line in job.commands if isinstance(line, Log) and line.event == "resume_check"]
     assert line.fields["result"] == "unverified"
-    assert (line.brief == "the training continues from step 10; step 11 has no earlier loss to compare with") == is_plain
+    assert (
+        line.brief == "the training continues from step 10; step 11 has no earlier loss to compare with"
+    ) == is_plain
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
