@@ -81,7 +81,8 @@ class Cluster:
             "USE_PYTORCH_KERNEL_CACHE": "0",
             "STUBCUDA_DIR": str(job.folder / "gpus"),
             "STUBCUDA_GPUS": "1",
-            "STUBCUDA_MEMORY_MB": "4096",
+            # As on an H100. On a small GPU, Transformer Engine's workspace would look like a leak of the failed round.
+            "STUBCUDA_MEMORY_MB": "81920",
             "STUBCUDA_NETWORK": "1",
             "CUDA_VISIBLE_DEVICES": "0",
             "PYTHONUNBUFFERED": "1",

@@ -228,10 +228,13 @@ def _brief_without_comparison(job: JobState, check: ResumeCheck, *, has_remarks:
     # A round that has ended before its first step has trained nothing that could differ.
     if check.comparison is Comparison.NO_RECORD and job.phase not in IN_THE_FUNCTION:
         return ""
-    if has_remarks or check.detail or check.comparison not in (Comparison.NO_RECORD, Comparison.SAME_INPUTS):
+    if has_remarks or check.comparison not in (Comparison.NO_RECORD, Comparison.SAME_INPUTS):
         return None
     step = check.resumed_step
-    return f"the training continues from step {step}; step {step + 1} has no earlier loss to compare with"
+    text = f"the training continues from step {step}; step {step + 1} has no earlier loss to compare with"
+    if check.detail:
+        text += f" ({check.detail})"
+    return text
 
 
 def _log(job: JobState, check: ResumeCheck, result: ResumeResult, notes: list[str]) -> None:
