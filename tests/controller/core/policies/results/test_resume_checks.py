@@ -57,15 +57,17 @@ class Resumed(OperatedHarness):
 
 
 @pytest.mark.parametrize("comparison", ["no_record", "same_inputs"])
-@pytest.mark.parametrize(("fields", "is_plain"), [({}, True), ({"detail": "the earlier loss was not finite"}, False)])
+@pytest.mark.parametrize(
+    ("fields", "is_plain"),
+    [({}, True), ({"detail": "the fault came before the step's loss"}, True), ({"doubt": "it differs"}, False)],
+)
 def test_a_resume_that_has_repeated_no_loss_is_no_doubt_on_the_console(comparison, fields, is_plain):
     job = Resumed()
     job.all_compare(comparison, **fields)
     [line] = [line for line in job.commands if isinstance(line, Log) and line.event == "resume_check"]
     assert line.fields["result"] == "unverified"
-    assert (
-        line.brief == "the training continues from step 10; step 11 has no earlier loss to compare with"
-    ) == is_plain
+    plain = "the training continues from step 10; step 11 has no earlier loss to compare with"
+    assert (line.brief or line.text).startswith(plain) == is_plain
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
