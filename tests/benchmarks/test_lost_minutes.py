@@ -123,11 +123,13 @@ def test_the_readme_has_the_computed_minutes(minutes):
 
 def test_the_readmes_bridge_table_has_the_manuals_figures():
     expected = []
-    for _, *faults, healthy_step, _ in table_after("One Bridge job under each system", MANUAL):
+    for system, *faults, healthy_step, _ in table_after("One Bridge job under each system", MANUAL):
+        if "NVRx's interval" in system:  # the README has only its own command
+            continue
         row = []
         for cell in faults:
             seconds, *steps = map(float, re.findall(r"[\d.]+", cell))
-            row += [seconds, round(sum(steps) / len(steps))]
+            row += [seconds, sum(steps) / len(steps)]
         expected.append([*row, float(re.sub(r"\D", "", healthy_step))])
     rows = table_after("Compared with NVRx", README)
     assert [[*map(float, re.findall(r"[\d.]+", " ".join(row[1:])))] for row in rows] == expected

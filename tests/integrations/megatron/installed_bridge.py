@@ -45,7 +45,11 @@ TINY_RECIPE = (
 
 def installed_environment(gpus, cache, *paths):
     """Return the variables of a job on `gpus`. Its libraries keep their caches and logs in the directory `cache`."""
-    packages = Path(python_path("cuda/bridge-requirements"))
+    # Under another name, perdure would take the packages that others carry along, such as tvm, for the user's code.
+    packages = cache / "site-packages"
+    cache.mkdir(exist_ok=True)
+    if not packages.exists():
+        packages.symlink_to(python_path("cuda/bridge-requirements"))
     cutlass = packages / "nvidia_cutlass_dsl" / "dsl_packages"  # its .pth file counts only in site-packages
     env = engine_environment(gpus, *paths, packages, cutlass) | OFFLINE
     env |= dict.fromkeys(CACHES, str(cache))

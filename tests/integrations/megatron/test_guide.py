@@ -57,9 +57,14 @@ def test_the_job_of_the_guide_goes_through_a_kill(stub, tmp_path):
     await_risk = f"until {READ_RISK.strip()}; do kill -0 $!; sleep 0.5; done\n"
     output = stub("bash", "-ec", "".join([SUBMIT, await_risk, KILL, INSPECT, STOP, "wait"]))
     assert_has_lines(output, RISK_LINES)
-    assert_has_lines(output, INSPECT_LINES)
+    # Measured times choose the step of the resume. So they decide its tier, its cost, and whether a step is repeated.
+    assert_has_lines(output, re.sub("not caught up.*", "...", INSPECT_LINES))
     console = (tmp_path / "trial.out").read_text()
-    assert_has_lines(console, KILL_LINES)
+    lines = re.sub(r" \(local tier\).*", "...", KILL_LINES)
+    if "NO_RESCUE" not in console or "has no earlier loss" in console:
+        lines = re.sub(r".*(NO_RESCUE|RESUME).*\n", "", lines)
+    assert_has_lines(console, lines)
+    assert "n2/0 takes rank 1" in console
     events = re.findall(r"\b(FAULT|NO_RESCUE|STANDBY|PROGRAM|RECOVERED) ", console)
     assert events[0] == "FAULT"
     for false_alarm in ("set save", " is lost", "unverified", "LOST_WORK"):
