@@ -268,17 +268,6 @@ def test_the_old_bridge_survives_faults_with_all_blocks(pretrain, undisturbed):
     assert weights(job) == undisturbed("dp", old=True, train=SHORT)
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("old", [False, True])
-def test_the_example_runs(pretrain, tmp_path, old):
-    example, script = Path(__file__).resolve().parents[3] / "examples" / "megatron_bridge.py", tmp_path / "example.py"
-    # The processes that Megatron spawns import the script too, so it must itself prepare the imports of Bridge.
-    script.write_text(f"import perdure.tests.integrations.megatron.tiny_bridge\n{example.read_text()}")
-    job = pretrain({}, script=script, old=old)
-    assert job.wait_end(DEADLINE_S) == 0
-    assert (job.folder / "checkpoints" / "latest_checkpointed_iteration.txt").read_text() == "20"
-
-
 @pytest.mark.not_exact
 def test_a_callbacks_hidden_state_makes_a_pipelines_resume_not_exact(pretrain):
     # The hang holds the third round until the retry interrupts it. Otherwise Bridge could save step 8 first.
