@@ -61,7 +61,7 @@ def assert_least(monkeypatch, need, *, times, host_gb, shared_gb):
 
 def test_the_readmes_figures_are_the_least_that_get_the_tier(monkeypatch):
     readme = " ".join((PAGE.parents[1] / "README.md").read_text().split())
-    pattern = r"(\d+) times a node's state.*? 8 ranks of 10 GB, .*?(\d+) GB of host memory.*?(\d+) GB in `/dev/shm`"
+    pattern = r"(\d+) times a node's state.*? 8 ranks of 10 GB, .*?(\d+) GB of host memory.*?(\d+) GB are in `/dev/shm`"
     times, host_gb, shared_gb = map(int, re.search(pattern, readme).groups())
     assert_least(monkeypatch, TIGHT, times=times, host_gb=host_gb, shared_gb=shared_gb)
 
