@@ -14,7 +14,7 @@ OLDEST_CORE = (0, 19)
 """Earlier versions count `iterations_to_skip` from 0, or are not known to count it from 1."""
 
 
-def skip_steps(round: Round, patches: Patches, config: Any, step: int, *, is_bridge: bool) -> None:
+def skip_steps(round: Round, patches: Patches, config: Any, step: int, last_step: int, *, is_bridge: bool) -> None:
     """Add the training's skips to the script's, until `patches` ends. Call this on all ranks, just before the loop.
 
     By then, every rank has read Megatron-LM's tracker file, so rank 0 can write to it. `step` is the last finished one.
@@ -40,7 +40,7 @@ def skip_steps(round: Round, patches: Patches, config: Any, step: int, *, is_bri
     if round.rank != 0:
         return
     listed = tuple(sorted(own)[-OWN_STEPS_LIMIT:])
-    report_skip_options(SkipOptions(step, train.train_iters, listed, is_bridge, has_tracker=tracker is not None))
+    report_skip_options(SkipOptions(step, last_step, listed, is_bridge, has_tracker=tracker is not None))
     if tracker is not None:
         try:
             record_skips(tracker, skips)

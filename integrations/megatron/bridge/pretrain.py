@@ -179,7 +179,8 @@ def _run_resiliently(
 
 
 def _skip_steps(round: Round, patches: Patches, context: Any) -> None:
-    skip_steps(round, patches, context.state.cfg, context.state.train_state.step, is_bridge=True)
+    config = context.state.cfg
+    skip_steps(round, patches, config, context.state.train_state.step, config.train.train_iters, is_bridge=True)
 
 
 def _loaded(state: Any) -> Loaded:

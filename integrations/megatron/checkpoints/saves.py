@@ -8,8 +8,10 @@ Megatron has three windows in which a fault destroys the only checkpoint that it
 3. At the end of training it can write the last step a second time, in place. Here that save is skipped.
 
 A save that the storage refuses (`write_errors.py`) is deleted and reported, and the training continues until a retry
-(`save_retries.py`). `unfinished.py` deals with what an interrupted save leaves behind, `worker_watch.py` with a worker
-that dies, and `save_stalls.py` with a save that makes no progress.
+(`save_retries.py`). No retry follows the last step or a stop, so such a save is repeated once, at once.
+
+`unfinished.py` deals with what an interrupted save leaves behind, `worker_watch.py` with a worker that dies, and
+`save_stalls.py` with a save that makes no progress.
 """
 
 import os
@@ -60,7 +62,10 @@ class MegatronSaves:
         self._framework = framework
         self._origin = origin
         self._pending = PendingSaves(round)
-        self._workers = WorkerWatch(round, framework, self._give_up_saves, self._pending.note_unfinished)
+        self._workers = WorkerWatch(
+            round, framework, self._give_up_saves, self._pending.note_unfinished, self._repeat_last_save
+        )
+        self._repeated_step: int | None = None
         self.root = config.checkpoint.save
         self.saved_step: int | None = None
         self.failed_step: int | None = None
@@ -99,6 +104,17 @@ class MegatronSaves:
         if self._origin.uncommitted and self._framework.save_queue is not None:
             with self._round.section("checkpointing"):
                 self._framework.save_queue.maybe_finalize_async_calls(blocking=True)
+
+    def repeat_failed_save(self, step: int) -> None:
+        """Save the current step once more if its save has failed, and no later step will. All ranks call this."""
+        if self.failed_step == step and self._repeated_step != step:
+            self._repeated_step = step
+            self._workers.save_again_synchronously()
+
+    def _repeat_last_save(self) -> None:
+        """The code after `pretrain()` would otherwise take an older checkpoint for the result."""
+        if last_step := self._framework.config.train.train_iters:
+            self.repeat_failed_save(last_step)
 
     def _give_up_saves(self) -> tuple[int, ...]:
         """Set aside the pending saves, whose workers are gone, and return their steps."""
@@ -168,11 +184,12 @@ class MegatronSaves:
             failure = guard.attempt(partial(self.files.prepare, save))
             if failure is not None:
                 self._fail(save, failure)
-                return
-        if config.async_save:  # a failing worker turns the option off
+        if failure is None and config.async_save:  # a failing worker turns the option off
             self._start(save, guard, write)
-        else:
+        elif failure is None:
             self._write(save, guard, write)
+        if is_trainings:
+            self._repeat_last_save()
 
     def save_locally(self, save: Callable[[], None], config: Any, optimizer: object) -> None:
         """A local checkpoint serves only to resume, so it has the whole state whatever the durable ones leave out."""

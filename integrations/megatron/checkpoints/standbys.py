@@ -175,9 +175,12 @@ class MegatronStandbys:
         step = loop.get("iteration", self._framework.step)
         is_last = step == self._framework.config.train.train_iters  # Megatron saves it after its loop
         if exits:
-            if self._packer is not None and not is_last:
-                self._saves.await_saves()
+            self._saves.await_saves()
+            has_local_tier = self._round.settings.non_persistent_local_ckpt_dir is not None
+            if self._packer is not None and has_local_tier and not is_last:
                 self._save_if_failed(step, self._packer, loop)
+            else:
+                self._saves.repeat_failed_save(step)
             return True
         save_now = partial(_save_now, module, loop)
         if self._saves.retries.take(step):
@@ -192,7 +195,7 @@ class MegatronStandbys:
     @STANDBYS.shared()
     def _save_if_failed(self, step: int, packer: Packer, loop: LoopArguments) -> None:
         """Keep the step of a stop in perdure's tiers if Megatron could not store it."""
-        if self._saves.failed_step == step and self._round.settings.non_persistent_local_ckpt_dir is not None:
+        if self._saves.failed_step == step:
             self._save_locally(step, partial(self._build_state, packer, loop))
 
     @STANDBYS.shared()

@@ -38,6 +38,7 @@ class WorkerWatch:
     Args:
         give_up_saves: Forgets the training's pending saves, and returns their steps. All ranks call it.
         note_unfinished: Is called when Megatron has found a save to be still under way.
+        after_wait: Is called on all ranks when Megatron has waited for a save, which may have failed.
 
     Attributes:
         save_again: Saves the current state. None once the next step has begun.
@@ -49,12 +50,14 @@ class WorkerWatch:
         framework: Framework,
         give_up_saves: Callable[[], tuple[int, ...]],
         note_unfinished: Callable[[], None],
+        after_wait: Callable[[], None],
     ) -> None:
         self.save_again: Callable[[], None] | None = None
         self._round = round
         self._framework = framework
         self._give_up_saves = give_up_saves
         self._note_unfinished = note_unfinished
+        self._after_wait = after_wait
         self._last_number = -1
         """The number that the queue has given to the latest request."""
         self._round_patches = Patches()
@@ -127,6 +130,8 @@ class WorkerWatch:
                 time.sleep(POLL_S)
         if not blocking:
             self._forget_state()
+        elif finalized and not no_dist:
+            self._after_wait()
         return finalized
 
     def replace_idle_workers(self, *, starts_now: bool) -> None:
@@ -153,7 +158,6 @@ class WorkerWatch:
     def _recover(self, death: Death | None, *, restarts: bool) -> None:
         """Give up the pending saves, and keep the finished steps. All ranks call this. `death` is this rank's."""
         round = self._round
-        save = self.save_again
         if death is not None:
             round.log(f"{death}; the saves that were pending are lost", "warning")
         with round.pause(max=round.settings.save_timeout):
@@ -165,14 +169,21 @@ class WorkerWatch:
             self._save_synchronously(self._round_patches)
             advice = "see its traceback; async_save=False avoids this message"
             warn_once(round, f"Megatron's save worker has failed, so checkpoints are now saved synchronously: {advice}")
-        if not lost or save is None:  # only an export was pending, or Megatron's next save is the earliest one
+        # Only an export was pending, or Megatron's next save is the earliest one.
+        if not lost or self.save_again is None:
             return
-        with round.pause(max=round.settings.save_timeout), Patches() as patches:
-            self._save_synchronously(patches)
-            save()
-            distributed.barrier()  # all ranks have run the callbacks of that checkpoint
+        self.save_again_synchronously()
         if restarts and death is not None and not has_failed:
             raise RuntimeError(f"{death} during the save of step {lost[0]}")
+
+    def save_again_synchronously(self) -> None:
+        """Save the current state without a worker, unless the next step has begun. All ranks call this."""
+        if self.save_again is None:
+            return
+        with self._round.pause(max=self._round.settings.save_timeout), Patches() as patches:
+            self._save_synchronously(patches)
+            self.save_again()
+            distributed.barrier()  # all ranks have run the callbacks of that checkpoint
 
     def _save_synchronously(self, patches: Patches) -> None:
         """Turn `async_save` off until `patches` ends."""

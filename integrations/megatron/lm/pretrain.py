@@ -352,7 +352,9 @@ def _serve_features(patches: Patches, blocks: Blocks) -> None:
 
 def _skip_steps(round: Round, patches: Patches, config: Any) -> None:
     step = (global_variable("_GLOBAL_TRAIN_STATE") or config.train).iteration
-    skip_steps(round, patches, config, step, is_bridge=False)
+    # With --train-samples, versions before 0.21 derive that number only in their arguments.
+    last_step = config.train.train_iters or global_variable("_GLOBAL_ARGS").train_iters
+    skip_steps(round, patches, config, step, last_step, is_bridge=False)
 
 
 def _leave_saves_alone(patches: Patches, round: Round, config: Any) -> None:

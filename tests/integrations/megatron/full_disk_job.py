@@ -4,6 +4,7 @@ fill, free: before the step, and after the pending saves have ended.
 await_key: wait until `save` has the key with which a later job trusts the local checkpoints.
 fill_but_little: like `fill`, but the small files of a checkpoint still fit.
 block_write: keep the worker from finishing the step's save.
+break_shard: rank 0 cannot write its shard of the step, until the failed checkpoint has been deleted.
 break_tail: after the shards of the step's save, rank 0 cannot write Megatron's configuration.
 """
 
@@ -54,6 +55,10 @@ def with_neighbour(on_train_step_start):
             checkpoint = Path(f"checkpoints/iter_{step:07d}")
             checkpoint.mkdir(parents=True, exist_ok=True)
             os.mkfifo(checkpoint / f"__{os.environ['RANK']}_0.distcp")
+        if self.is_due("break_shard", step):
+            checkpoint = Path(f"checkpoints/iter_{step:07d}")
+            checkpoint.mkdir(parents=True, exist_ok=True)
+            (checkpoint / "__0_0.distcp").symlink_to("/dev/full")
         if self.is_due("break_tail", step):
             checkpoint = Path(f"checkpoints/iter_{step:07d}")
             checkpoint.mkdir(parents=True, exist_ok=True)

@@ -98,6 +98,26 @@ def test_megatron_lm_does_the_same(pretrain, plain, save, how):
     assert weights(job) == weights(plain({"arguments": OVERLAPS}, script=MEGATRON_LM))
 
 
+@pytest.mark.parametrize(
+    ("train", "is_async"),
+    [
+        ({"train_iters": 6}, False),
+        ({"train_iters": 6}, True),
+        ({"train_iters": 9, "exit_interval": 6}, True),
+        pytest.param({"train_iters": 9, "exit_interval": 6}, False, marks=release),
+    ],
+)
+def test_a_failed_save_that_no_step_follows_is_repeated(pretrain, plain, save, train, is_async):
+    """The storage fails once. Without the repetition, the job would lose the steps since its save of step 4."""
+    checkpoint = own_writer(is_async=is_async, save_interval=4)
+    job = run(pretrain, options("dp", ["break_shard:0:6"], train=train, checkpoint=checkpoint))
+    assert (resumed_from(job), failed_steps(job)) == ([0], [6])
+    assert (tracked_step(job), steps(job)) == (6, [4, 6])
+    further = {"train_iters": train["train_iters"]}
+    continued = plain(options("dp", train=further), home="home")
+    assert weights(continued) == weights(plain(options("dp", train=further)))
+
+
 @release
 def test_a_result_that_is_not_stored_ends_the_job_with_99(pretrain, save):
     """The local checkpoint of the last step is no substitute."""
