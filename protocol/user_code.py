@@ -16,7 +16,8 @@ _PACKAGE = Path(__file__).absolute().parents[1]
 OURS = tuple(f"{_PACKAGE / name}/" for name in ("worker_runtime", "protocol", "checkpoint_io", "integrations"))
 """The path prefixes of perdure's code in a rank."""
 _ENVIRONMENT = tuple(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib", "purelib", "platlib"))
-_LIBRARY_PREFIXES = (*OURS, *_ENVIRONMENT, "<frozen ")
+_LIBRARY_PREFIXES = (*OURS, *_ENVIRONMENT, "<frozen ", "<internal>")
+"""One of Megatron Bridge's compiled dependencies runs code with the last name at the process's exit."""
 
 
 def is_library(file: str) -> bool:

@@ -27,7 +27,7 @@ from .rotation import ROTATION, Rotation
 
 READABLE_NAME = "perdure.log"
 STRUCTURED_NAME = "perdure.jsonl"
-_FOLLOW_FAULTS = ("rescue", "no_rescue", "standby", "program")
+_FOLLOW_FAULTS = ("rescue", "no_rescue", "standby", "checkpoint", "program")
 
 
 class Logbook:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from ...protocol.exit_codes import ExitCode
 from ...protocol.faults import Fault, FaultKind
 from ...protocol.host.text import shell_word
+from ...protocol.reports.checked_step import REJECTED
 from ..core.state import wording
 from ..core.state.blame import symptom_of
 from ..core.state.script_errors import lacks_memory, may_come_from_node
@@ -74,6 +75,7 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
     nodes_at: dict[str, set[str]] = {}
     for cause in real:
         nodes_at.setdefault(cause.place, set()).add(cause.node)
+    skipped = _skipped_steps(setbacks)
 
     def advise(setback: IncidentCost) -> tuple[Remedy, str]:
         cause = _cause(setback)
@@ -85,6 +87,8 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
             return Remedy.FIX_OTHER_CAUSE, "check the network, because the node has returned"
         if cause.kind == FaultKind.EXIT and cause.code == ExitCode.REQUEUE:
             return Remedy.NONE, "none: the rank asked for a requeue"
+        if cause.error == REJECTED and cause.step + 1 in skipped:
+            return Remedy.INVESTIGATE, f"examine the batch of step {cause.step + 1}, which the training has skipped"
         kind = FaultKind(cause.kind)
         times = places[cause.kind, cause.error, cause.place]
         is_bug = times > 1 and kind not in _NODE_KINDS and (len(nodes_at[cause.place]) > 1 or not has_peers)
@@ -105,6 +109,17 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
         return _REMEDIES.get(kind, Remedy.INVESTIGATE), action
 
     return tuple(_incident(setback, *advise(setback)) for setback in setbacks), repeated
+
+
+def _skipped_steps(setbacks: Sequence[IncidentCost]) -> set[int]:
+    skipped: set[int] = set()
+    for setback in setbacks:
+        for line in setback.round.logged("skip"):
+            if line.fields.get("withdrawn"):
+                skipped.difference_update(line.fields["steps"])
+            else:
+                skipped.update(line.fields["steps"])
+    return skipped
 
 
 def _script_errors(causes: Sequence[RankFailure]) -> set[RankFailure]:

@@ -144,14 +144,15 @@ def test_a_rescue_waits_on_the_console_for_the_signal_of_a_death(then, shown) ->
     assert [line[30:].split()[0] for line in stream.getvalue().splitlines()] == [*shown, "RESCUE"]
 
 
-def test_a_spares_new_start_follows_its_fault_on_the_console() -> None:
+def test_a_standbys_write_and_a_spares_new_start_follow_their_fault_on_the_console() -> None:
     stream = io.StringIO()
     book = Logbook(None, "llama", "head", stream)
     book.write(Log("fault", "it has died", fields={"awaits_exit": True}, brief=""))
-    for event in ("standby", "program", "fault"):
+    for event in ("standby", "checkpoint", "program", "fault"):
         log(book, event, "text")
     book.close(20)
-    assert [line[30:].split()[0] for line in stream.getvalue().splitlines()] == ["FAULT", "STANDBY", "PROGRAM"]
+    shown = [line[30:].split()[0] for line in stream.getvalue().splitlines()]
+    assert shown == ["FAULT", "STANDBY", "CHECKPOINT", "PROGRAM"]
 
 
 def test_the_console_has_its_own_names_and_no_routine_lines(tmp_path: Path) -> None:

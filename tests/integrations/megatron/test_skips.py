@@ -5,6 +5,7 @@ from datetime import datetime
 
 import pytest
 
+from perdure.cli.main import main
 from perdure.integrations.megatron.rejected_tracker import record_skips, skipped_steps
 from perdure.protocol.skips import Skip
 
@@ -25,13 +26,15 @@ WRITERS = {"perdure": {}, "megatron": {"fully_parallel_save": False, "async_save
 @pytest.mark.fault
 @pytest.mark.xdist_group("bridge")
 @pytest.mark.parametrize("writer", ["perdure", pytest.param("megatron", marks=release)])
-def test_a_bad_batch_is_skipped_also_after_an_exception_and_in_the_next_job(pretrain, undisturbed, writer):
+def test_a_bad_batch_is_skipped_also_after_an_exception_and_in_the_next_job(pretrain, undisturbed, writer, capsys):
     """The next job goes back before the skip, and has no option."""
     faults = (BAD_BATCH, "raise_in_forward:0:6", "preempt:0:7")
     given = options("dp", faults, train=SHORT, checkpoint=WRITERS[writer], inprocess_restart=IN_PROCESS)
     first = run(pretrain, given, code=143, skip_bad_batches=1, **SPARE)
     assert logged(first, "skip") == [Mentions("step 5", "train.iterations_to_skip=[5]")]
     assert "differs" not in resume_results(first)
+    main(["inspect", str(first.run_dir)])
+    assert capsys.readouterr().out.count("examine the batch of step 5") == 2
     second = run(pretrain, given, save=first.home / "checkpoints", ckpt_step=4)
     assert resumed_from(second)[-1] == 4
     assert weights(second) == undisturbed(train=SHORT | {"iterations_to_skip": [5]})

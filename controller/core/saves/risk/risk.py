@@ -333,6 +333,8 @@ def _shortfall_of_replication(job: JobState, protection: Protection, advice: str
     """Return what replaces `advice` if `replication` should have implied a local tier, and none protects the job."""
     if advice is None or not implied_tier.is_requested(job.settings, job.sources):
         return None
+    if Tier.DURABLE in job.speeds.failing:  # `advice` names that, which is more urgent
+        return None
     text = "replication has no effect"
     if not (job.has_local_tier or job.settings.save) or not protection.has_local_tier:  # the trainer saves by itself
         return f"{text} on these checkpoints; {advice}"
