@@ -87,8 +87,8 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
             return Remedy.FIX_OTHER_CAUSE, "check the network, because the node has returned"
         if cause.kind == FaultKind.EXIT and cause.code == ExitCode.REQUEUE:
             return Remedy.NONE, "none: the rank asked for a requeue"
-        if cause.error == REJECTED and cause.step + 1 in skipped:
-            return Remedy.INVESTIGATE, f"examine the batch of step {cause.step + 1}, which the training has skipped"
+        if cause.error == REJECTED and (step := _failed_step(setback, cause)) in skipped:
+            return Remedy.INVESTIGATE, f"examine the batch of step {step}, which the training has skipped"
         kind = FaultKind(cause.kind)
         times = places[cause.kind, cause.error, cause.place]
         is_bug = times > 1 and kind not in _NODE_KINDS and (len(nodes_at[cause.place]) > 1 or not has_peers)
@@ -109,6 +109,12 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
         return _REMEDIES.get(kind, Remedy.INVESTIGATE), action
 
     return tuple(_incident(setback, *advise(setback)) for setback in setbacks), repeated
+
+
+def _failed_step(setback: IncidentCost, cause: RankFailure) -> int:
+    """Return the step in which a fault has occurred. A rank reports no step before it has finished one in its round."""
+    resume = setback.round.resume
+    return max(cause.step, resume.step if resume is not None else 0) + 1
 
 
 def _skipped_steps(setbacks: Sequence[IncidentCost]) -> set[int]:
