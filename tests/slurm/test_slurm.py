@@ -290,6 +290,8 @@ def test_preempted_jobs_are_requeued_and_resume(submit: Callable[..., SlurmJob],
 
 def test_only_the_third_sigterm_to_the_controller_of_a_batch_job_forces_its_end(submit) -> None:
     never_stops = SAVES.replace("            break", "            pass")
+    # The job would end by itself once the step of the stop is committed.
+    never_stops = never_stops.replace("round.checkpointer.due(step)", "step == 10")
     settings = {"save": "ckpt", "save_interval": 10, "preempt_time": 3000}
     job = submit("python", "-c", never_stops, options=("--nodes=1",), ranks=1, **settings)
     until(lambda: job.log("checkpoint"), job.story)

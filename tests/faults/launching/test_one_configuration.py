@@ -71,6 +71,7 @@ SET: dict[str, Any] = {
     "num_gpu_perf_scores_to_print": 4,
     "rerun_mode": "report_determinism_stats",
     "replay_every": 7,
+    "skip_bad_batches": 0,
     "check_for_nan_in_loss": False,
     "check_for_spiky_loss": True,
     "spiky_loss_factor": 20,

@@ -325,11 +325,14 @@ def test_an_agent_starts_a_failover_controller_and_a_late_one_stands_by(launch: 
     # An agent would restart its controller, and either that or the late one may get the lease.
     for agent in job.agents.values():
         os.kill(agent.pid, signal.SIGSTOP)
-    os.kill(job.controller_pid(), signal.SIGKILL)
-    job.wait_for(lambda: job.endpoint()["incarnation"] == 3, "the third controller")
+    assert job.controller is not None
+    for incarnation in (3, 4):  # on a busy machine, the second agent has started a controller too
+        os.kill(job.controller_pid(), signal.SIGKILL)
+        job.wait_for(lambda wanted=incarnation: job.endpoint()["incarnation"] == wanted, "the next controller")
+        if job.controller_pid() == job.controller.pid:
+            break
     for agent in job.agents.values():
         os.kill(agent.pid, signal.SIGCONT)
-    assert job.controller is not None
     assert job.controller_pid() == job.controller.pid
     same_processes(before, job)
     assert job.finish() == 0

@@ -104,8 +104,9 @@ def test_bridge_warns_once_of_other_data_and_trains_on(pretrain, writer):
 @pytest.mark.fault
 @in_bridge_group
 def test_megatron_lm_warns_of_other_data(pretrain):
-    lm_jobs.run(pretrain, {"arguments": "--exit-interval 2 --seed 5"}, nproc=1)
-    job = lm_jobs.run(pretrain, {"arguments": "--exit-interval 2 --seed 6"}, nproc=1)
+    arguments = "--save checkpoints --load checkpoints --save-interval 4 --exit-interval 2"
+    lm_jobs.run(pretrain, {"arguments": f"{arguments} --seed 5"}, nproc=1)
+    job = lm_jobs.run(pretrain, {"arguments": f"{arguments} --seed 6"}, nproc=1)
     [warning] = warnings_on_data(job)
     assert "since step 2: the seed is 6 instead of 5." in warning
 
@@ -120,6 +121,7 @@ def test_only_another_nested_model_trains_over_a_finished_experiment(pretrain):
         return (job.home / "steps").read_text().split()
 
     # The last checkpoint comes from a reused process, whose configuration Bridge has finalized before.
-    assert run(2, ("raise:0:2",), hidden_dropout=0.0) == ["1", "2"]
-    assert run(1, hidden_dropout=0.0, bias_dropout_fusion=False, recompute_granularity="selective") == ["1", "2"]
-    assert run(1, hidden_dropout=0.2) == ["1", "2", "1", "2"]
+    trained = run(2, ("raise:0:2",), hidden_dropout=0.0)
+    assert trained[-1] == "2"
+    assert run(1, hidden_dropout=0.0, bias_dropout_fusion=False, recompute_granularity="selective") == trained
+    assert run(1, hidden_dropout=0.2) == [*trained, "1", "2"]

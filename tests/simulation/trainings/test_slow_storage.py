@@ -4,6 +4,7 @@ from itertools import pairwise
 
 import pytest
 
+from perdure.controller.core.saves.tracking.speeds import EARLY_S
 from perdure.controller.core.state.events import AllocationEnds
 
 from ..world import settings_with
@@ -80,7 +81,9 @@ def test_restart_waits_for_a_checkpoint_only_if_its_steps_take_longer(write_s: f
     run_until(attempt, lambda: len(attempt.rounds) == 2)
     first, second = attempt.rounds
     assert (second.resume and second.resume.step) == resumed
-    assert second.began_at - first.began_at < 9.0
+    # A write counts as too slow only once it has had the time to show its rate.
+    waited_s = EARLY_S if resumed is None else 0.0
+    assert second.began_at - first.began_at < 9.0 + waited_s
 
 
 @pytest.mark.parametrize("write_s", [0.0, 1.0])
