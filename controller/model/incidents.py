@@ -87,7 +87,7 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
             return Remedy.FIX_OTHER_CAUSE, "check the network, because the node has returned"
         if cause.kind == FaultKind.EXIT and cause.code == ExitCode.REQUEUE:
             return Remedy.NONE, "none: the rank asked for a requeue"
-        if cause.error == REJECTED and (step := _failed_step(setback, cause)) in skipped:
+        if cause.error == REJECTED and (step := _rejected_step(setback)) in skipped:
             return Remedy.INVESTIGATE, f"examine the batch of step {step}, which the training has skipped"
         kind = FaultKind(cause.kind)
         times = places[cause.kind, cause.error, cause.place]
@@ -111,10 +111,9 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
     return tuple(_incident(setback, *advise(setback)) for setback in setbacks), repeated
 
 
-def _failed_step(setback: IncidentCost, cause: RankFailure) -> int:
-    """Return the step in which a fault has occurred. A rank reports no step before it has finished one in its round."""
-    resume = setback.round.resume
-    return max(cause.step, resume.step if resume is not None else 0) + 1
+def _rejected_step(setback: IncidentCost) -> int | None:
+    """Return the last step of the incident's round that has failed a check."""
+    return next((line.fields.get("step") for line in reversed(setback.round.logged("result"))), None)
 
 
 def _skipped_steps(setbacks: Sequence[IncidentCost]) -> set[int]:

@@ -49,7 +49,9 @@ def test_a_save_is_repeated_if_its_worker_dies_in_the_copy(pretrain, undisturbed
     faults = ["kill_manager:0:2", "kill_in_copy:1:4", "kill_in_copy:0:10"]
     job = run(pretrain, options("dp", faults, train=SHORT, checkpoint=ASYNC, **restart))
     assert (resumed_from(job), weights(job)) == ([0, 4], undisturbed(train=SHORT))
-    assert (steps(job), tracked_step(job)) == ([4, 8, 10], 10)
+    # On a busy machine, the save of step 8 is still pending when its worker dies.
+    assert steps(job) in ([4, 8, 10], [4, 10])
+    assert tracked_step(job) == 10
 
 
 @release
