@@ -135,7 +135,8 @@ ON_REQUEST = USUAL | {"save_interval": 100}
 FINAL_COPY = ONE_RANK | {"standby_interval": "off", "non_persistent_save_interval": 2, "max_restarts": 0}
 TWO_NODES = COMMON | {"nnodes": 2, "min_world_size": 4, "rdzv_id": "job", "num_job_retries_on_failure": 2}
 WITH_SPARE = {"nproc": 3, "active_world_size": 2, "granularity": "rank"}
-NEARLY_FULL = {"room": 2.5}
+NEARLY_FULL = {"room": 3.5}
+"""The steps are so short that a rescue and two later checkpoints may be on the disk at once, beside the first one."""
 
 CASES = {
     "best_model_and_final_copies": replace(
