@@ -113,8 +113,9 @@ class MegatronSaves:
 
     def _repeat_last_save(self) -> None:
         """The code after `pretrain()` would otherwise take an older checkpoint for the result."""
-        if last_step := self._framework.config.train.train_iters:
-            self.repeat_failed_save(last_step)
+        step = self.failed_step
+        if step is not None and step == self._framework.config.train.train_iters:
+            self.repeat_failed_save(step)
 
     def _give_up_saves(self) -> tuple[int, ...]:
         """Set aside the pending saves, whose workers are gone, and return their steps."""
