@@ -3,6 +3,7 @@
 Only a missing file or wrong contents count as damage. Any other file system error is raised, because it may pass.
 """
 
+import hashlib
 import io
 import os
 import pickle
@@ -89,6 +90,15 @@ def tracked_step(root: Path) -> int:
             return -1
         return int(counters["step"])
     return read_tracker(root) or max(steps_in(root), default=-1)
+
+
+def tracker_digest(root: Path) -> str:
+    """Return a digest of Megatron's tracker files. It has their times, as another training may reach the same step."""
+    facts: list[object] = []
+    for path in (root / TRACKER, root / TRAIN_STATE_TRACKER):
+        with suppress(FileNotFoundError, FileTooLarge):
+            facts += [read_limited(path), int(path.stat().st_mtime)]
+    return hashlib.sha256(repr(facts).encode()).hexdigest()[:16]
 
 
 def point_trackers(root: Path, step: int) -> None:

@@ -5,13 +5,14 @@ unfinished or abandoned. So each directory that Megatron saves to offers one can
 to the tracked step.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
 from ....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
-from ....checkpoint_io.format.names import DCP_METADATA, TRACKER
+from ....checkpoint_io.format.names import DCP_METADATA, TRACKER, committed_name
 from ....protocol.host.files import sync_directory
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.checkpoint_choice import Candidate, NativeCheckpointFormat, Relation
@@ -170,3 +171,43 @@ def verify_integrity(round: Round, original: Callable[[str], None], checkpoint_d
         original(checkpoint_dir)
     elif why := _verify(round, path):
         raise ValueError(f"verify_integrity: {path} is damaged: {why}")
+
+
+def unloadable_steps(
+    root: Path, current: Origin, layout: str, local: Mapping[int, Origin | None]
+) -> list[tuple[int, int]]:
+    """Return the ranges of steps in which the search would not follow the controller's choice after a rollback.
+
+    A checkpoint with other first-load options is not this training's, and one that Megatron has written wins over the
+    earlier ones. Each range begins after a loadable checkpoint, so that it covers the local checkpoints in between.
+
+    local: the origins of local checkpoints, by step.
+    """
+    durable = steps_in(root)
+    all_steps = sorted({*durable, *local})
+    megatrons = [step for step in durable if not is_perdures(root / committed_name(step))]
+    if tracked_step(root) in megatrons:
+        return [(0, all_steps[-1])]
+    after_rollback = Origin(current.options)  # without an attempt, because only the options count here
+
+    def is_loadable(step: int) -> bool:
+        if step <= max(megatrons, default=-1):
+            return False
+        saved = local[step] if step in local else _readable_origin(root / committed_name(step))
+        return saved is not None and saved.layout == layout and is_own(ResumeCandidate(step, saved), after_rollback)
+
+    ranges: list[tuple[int, int]] = []
+    first = 0
+    for loadable, steps in groupby(all_steps, is_loadable):
+        last = max(steps)
+        if not loadable:
+            ranges.append((first, last))
+        first = last + 1
+    return ranges
+
+
+def _readable_origin(checkpoint: Path) -> Origin | None:
+    try:
+        return read_origin(checkpoint)
+    except (OSError, ValueError):
+        return None

@@ -17,7 +17,7 @@ from ....protocol.patching.patches import Patches
 from .fp8_state import delayed_scalings, note_fp8_state
 from .framework import Framework
 from .packing import LocalSave, core_module, dequantized
-from .state import COUNTERS, unchained
+from .state_layout import COUNTERS, unchained
 
 OPTIONAL_INTERNALS = ("_modelopt_state",)
 OPTIONS = {

@@ -1,4 +1,4 @@
-"""Gives the check of a resume what it cannot see by itself: Megatron's loads, its own saves, and a pipeline's passes.
+"""Gives the check of a resume what it cannot see by itself: Megatron's loads, and a pipeline's passes.
 
 The check finds the batches, the learning rates and perdure's checkpoints without help. Only the last stage of a
 pipeline has a loss, and that loss depends on the state of all stages.
@@ -68,7 +68,3 @@ def _recorded_as(round: Round, chosen: ResumeCandidate | None, config: Any) -> S
     if any(is_same_directory(chosen.root, root) for root in save_roots(config)):
         return native_id(chosen.step)
     return None
-
-
-def note_own_save(step: int) -> None:
-    current_check().note_checkpoint(native_id(step), "durable")

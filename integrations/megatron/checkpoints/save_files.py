@@ -26,11 +26,11 @@ from .directory import (
     save_roots,
     set_aside,
     tracked_step,
+    tracker_digest,
 )
 from .divergence import without_last_good
 from .formats import UNCOMMITTED, MegatronFormat
 from .origin import Origin, ResumeCandidate
-from .standby_rules import tracker_digest
 from .unfinished import read_uncommitted, record_uncommitted, set_aside_unfinished, unfinished_in
 
 

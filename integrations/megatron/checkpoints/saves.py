@@ -27,6 +27,8 @@ from ....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ....checkpoint_io.format.names import TRACKER
 from ....protocol.patching.patches import Patches
 from ....worker_runtime import Round
+from ....worker_runtime.resume_check.check import current_check
+from ....worker_runtime.resume_check.records import native_id
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.job_requests import report_checkpoint, report_failed_save
 from ..settings import warn_once
@@ -36,7 +38,6 @@ from .formats import UNCOMMITTED, verify_integrity
 from .framework import Framework
 from .origin import Origin, omitted_state
 from .ranks import distributed
-from .records import note_own_save
 from .save_files import DurableSave, SaveFiles
 from .save_lines import SaveLines
 from .save_retries import SaveRetries
@@ -164,7 +165,7 @@ class MegatronSaves:
             fire=after_commit,
         )
         if is_trainings:
-            note_own_save(step)
+            current_check().note_checkpoint(native_id(step), "durable")
             self._origin.uncommitted += (step,)
             self._pending.add(save)
             self._workers.save_again = partial(

@@ -4,10 +4,8 @@ The candidates are the controller's choice among perdure's checkpoints, and the 
 directory that Megatron writes to. They do not depend on which writer the round uses, so a job can change its writer.
 """
 
-from collections.abc import Mapping
 from enum import Enum, auto
 from functools import partial
-from itertools import groupby
 from pathlib import Path
 
 from ....checkpoint_io.directory.catalog import inspect_committed
@@ -22,9 +20,7 @@ from .directory import (
     has_trackers,
     initial_weights,
     is_perdures,
-    read_origin,
     remove_stale_files,
-    steps_in,
     tracked_step,
 )
 from .formats import MegatronFormat
@@ -34,7 +30,7 @@ from .origin import Origin, ResumeCandidate, is_evaluation, is_same_directory, r
 from .ranks import from_rank_zero, refuse_resume
 from .rules import as_candidate, is_of_other_call, is_own
 from .standby_rules import packed_layout, why_outdated
-from .state import layout_of
+from .state_layout import layout_of
 
 
 class _Tracked(Enum):
@@ -224,43 +220,3 @@ def _is_beside_megatrons(resume: Resume, saved: Origin) -> bool:
     if saved.is_packed:
         return True
     return not saved.layout and resume.is_untracked and not resume.local and bool(saved.tracker)
-
-
-def unloadable_steps(
-    root: Path, current: Origin, layout: str, local: Mapping[int, Origin | None]
-) -> list[tuple[int, int]]:
-    """Return the ranges of steps in which the search would not follow the controller's choice after a rollback.
-
-    A checkpoint with other first-load options is not this training's, and one that Megatron has written wins over the
-    earlier ones. Each range begins after a loadable checkpoint, so that it covers the local checkpoints in between.
-
-    local: the origins of local checkpoints, by step.
-    """
-    durable = steps_in(root)
-    all_steps = sorted({*durable, *local})
-    megatrons = [step for step in durable if not is_perdures(root / committed_name(step))]
-    if tracked_step(root) in megatrons:
-        return [(0, all_steps[-1])]
-    after_rollback = Origin(current.options)  # without an attempt, because only the options count here
-
-    def is_loadable(step: int) -> bool:
-        if step <= max(megatrons, default=-1):
-            return False
-        saved = local[step] if step in local else _readable_origin(root / committed_name(step))
-        return saved is not None and saved.layout == layout and is_own(ResumeCandidate(step, saved), after_rollback)
-
-    ranges: list[tuple[int, int]] = []
-    first = 0
-    for loadable, steps in groupby(all_steps, is_loadable):
-        last = max(steps)
-        if not loadable:
-            ranges.append((first, last))
-        first = last + 1
-    return ranges
-
-
-def _readable_origin(checkpoint: Path) -> Origin | None:
-    try:
-        return read_origin(checkpoint)
-    except (OSError, ValueError):
-        return None

@@ -1,21 +1,17 @@
 """Decides which jobs with Megatron's writer keep standby checkpoints, and whether a round may resume from one."""
 
-import hashlib
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from ....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ....checkpoint_io.format.names import TRACKER, committed_name
-from ....protocol.host.limited_reads import FileTooLarge, read_limited
 from ....worker_runtime.training.boundary.files import is_url
-from .directory import read_origin, tracked_step
+from .directory import read_origin, tracked_step, tracker_digest
 from .option import REQUIRED, TESTED, has_foreign_manager, other_value
 from .origin import PACKED, Origin, is_evaluation, is_same_directory
-from .state import layout_of
+from .state_layout import layout_of
 
 PACKED_FORMAT = 1
 NEEDED = {
@@ -102,15 +98,6 @@ def packed_layout(config: Any) -> str:
     version = import_module("megatron.core.package_info")
     context = getattr(config.model, "context_parallel_size", None) or 1
     return f"{PACKED}{PACKED_FORMAT} {layout_of(config)} cp{context} core-{version.MAJOR}.{version.MINOR}"
-
-
-def tracker_digest(root: Path) -> str:
-    """Return a digest of Megatron's tracker files. It has their times, as another training may reach the same step."""
-    facts: list[object] = []
-    for path in (root / TRACKER, root / TRAIN_STATE_TRACKER):
-        with suppress(FileNotFoundError, FileTooLarge):
-            facts += [read_limited(path), int(path.stat().st_mtime)]
-    return hashlib.sha256(repr(facts).encode()).hexdigest()[:16]
 
 
 def why_outdated(saved: Origin, current: Origin, root: Path) -> str | None:

@@ -28,9 +28,9 @@ from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.updates import RecordedState, SourceState, StateParts
 from ....worker_runtime.training.checkpointer import checkpointer_of
 from ..autograd_graphs import RoundGraphs
-from .earlier_bridge import layout_suffix
 from .origin import ORIGIN, ORIGIN_FILE, Origin
 from .ranks import first_of_any_rank, gathered
+from .state_layout import COUNTERS, layout_of, unchained
 from .weights import OwnWeights
 
 OPTIONAL_INTERNALS = ("_modelopt_state", "_all_gather_param_group_metadata")
@@ -38,21 +38,8 @@ LAYER_WISE = "megatron.core.optimizer.layer_wise_optimizer"
 INTEGRITY = {"integrity.json": b'{"algorithm": "sha256", "files": {}}'}
 """With `verify_integrity`, Megatron's load needs this file. It lists nothing, because perdure has its own checksums,
 and a commit that hashed all shards again would take one process hours for a large model."""
-COUNTERS = "train_state_metadata"
-"""The entry in which Megatron looks for the `TrainState` of a local checkpoint."""
 GROUP = "dp_cp_group"
 """The entry of a sharded state dict's metadata that is not saved."""
-
-
-def layout_of(config: Any) -> str:
-    """Describe what must stay the same for perdure to restore a checkpoint. Megatron's reader handles other changes."""
-    kinds = ("tensor_model", "pipeline_model", "virtual_pipeline_model", "expert_model", "expert_tensor")
-    sizes = "x".join(str(getattr(config.model, f"{kind}_parallel_size", None) or 1) for kind in kinds)
-    # Muon leaves some parameters to a distributed Adam, although Bridge turns that option off for it.
-    is_distributed = config.optimizer.use_distributed_optimizer or config.optimizer.optimizer != "adam"
-    is_bucketed = is_distributed and not config.checkpoint.dist_ckpt_optim_fully_reshardable
-    sharding = "dp_reshardable" if is_bucketed else "other"
-    return f"{sizes} {config.checkpoint.ckpt_format} {sharding}{layout_suffix(config)}"
 
 
 class MegatronState(ABC):
@@ -231,13 +218,6 @@ def _groups_of(model: Any) -> Any:
     if groups is None:
         return import_module("megatron.core.process_groups_config").ProcessGroupCollection.use_mpu_process_groups()
     return groups
-
-
-def unchained(optimizer: Any) -> list[Any]:
-    """Return the optimizers in nested chains, without the stubs that stand in for frozen parts of the model."""
-    if hasattr(optimizer, "chained_optimizers"):
-        return [inner for each in optimizer.chained_optimizers for inner in unchained(each)]
-    return [] if optimizer.is_stub_optimizer else [optimizer]
 
 
 def _is_megatrons(optimizer: object) -> bool:

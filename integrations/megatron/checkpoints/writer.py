@@ -42,14 +42,15 @@ from .directory import (
     tracked_step,
 )
 from .divergence import store_divergence, without_last_good
+from .formats import unloadable_steps
 from .framework import Framework
 from .option import uncovered_field
 from .origin import Origin, ResumeCandidate
 from .ranks import distributed, first_of_any_rank, from_rank_zero, on_any_rank
 from .saves import MegatronSaves
-from .search import unloadable_steps
 from .standbys import MegatronStandbys
-from .state import MegatronState, RescuedState, layout_of
+from .state import MegatronState, RescuedState
+from .state_layout import layout_of
 
 POLL_S = 0.02
 
