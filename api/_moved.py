@@ -59,6 +59,7 @@ MOVED = {
     "controller.story.text": "controller.views.details",
     "integrations.common": "worker_runtime.training.boundary",
     "integrations.loop": "worker_runtime.training.loop",
+    "integrations.megatron.checkpoints.option": "integrations.megatron.checkpoints.writer_choice",
     "integrations.pytorch": "worker_runtime.training.state",
     "protocol.chaos": "protocol.control.chaos",
     "protocol.endpoint": "protocol.run_files.endpoint",

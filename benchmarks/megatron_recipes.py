@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from unittest import mock
 
 from perdure.integrations.megatron.bridge.checkpointing import _objection_to_default, _standby_support
-from perdure.integrations.megatron.checkpoints.option import uncovered_field
+from perdure.integrations.megatron.checkpoints.writer_choice import uncovered_field
 from perdure.tests.integrations.megatron import bridge_imports
 
 RECIPES = "megatron.bridge.recipes"

@@ -135,7 +135,7 @@ def test_integrations_use_only_the_public_api_and_the_training_layer() -> None:
         for module in imports_of(path)
         if module.startswith("perdure.") and module not in public
         # These modules share a directory, its tracker files and its format with perdure's own commit.
-        if not any(path.match(f"megatron/{name}.py") for name in ("checkpoints/*", "bridge/checkpointing", "lm/state"))
+        if not re.search(r"megatron/(checkpoints/|bridge/checkpointing|lm/state)", name_of(path))
         if not module.startswith("perdure.checkpoint_io.restore.optimizer_casts")  # Lightning loads optimizers itself
         if not module.startswith("perdure.protocol.frameworks")  # the names that `--framework` accepts
         if not module.startswith("perdure.protocol.user_code")  # the modules that a new round imports again

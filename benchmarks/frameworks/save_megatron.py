@@ -17,7 +17,7 @@ from megatron.bridge.training.gpt_step import forward_step
 from megatron.bridge.training.pretrain import pretrain
 
 import perdure.megatron
-from perdure.integrations.megatron.checkpoints.option import BRIDGES_MANAGER, MANAGER
+from perdure.integrations.megatron.checkpoints.writer_choice import BRIDGES_MANAGER, MANAGER
 
 
 class Gaps(Callback):

@@ -2,7 +2,7 @@
 
 A feature gets its lines only if the script has enabled its block, as in Megatron. Every line is derived from one that
 the job has just logged, so it is true for the same reason. The lines about checkpoints are printed by rank 0, where
-Megatron prints them (`integrations/megatron/checkpoints/save_lines.py`). Rank 0 also gets the reports of
+Megatron prints them (`megatron_writer/save_lines.py` in its adapter). Rank 0 also gets the reports of
 speeds, for the script's own logger (`controller/core/stragglers/bridge_report.py`).
 
 The console shows only the lines that the guide tells its readers to look for: the section timeouts when the training

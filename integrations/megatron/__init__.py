@@ -11,7 +11,7 @@ from ...protocol.patching.patches import PERMANENT
 from ...worker_runtime import NotSupervised, require
 from ...worker_runtime.training.rank_reads import watch_rank_reads
 from ...worker_runtime.training.script_group import watch_script_group
-from .checkpoints.option import CheckpointManager, allow_manager
+from .checkpoints.writer_choice import CheckpointManager, allow_manager
 from .overrides import watch_overrides
 
 __all__ = ["CheckpointManager", "UnsupportedVersion", "enable"]

@@ -7,7 +7,7 @@ on by default. docs/megatron.md#resiliency-features quotes the names.
 from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.script_group import ScriptGroup
-from .checkpoints.call import RoundCheckpoints
+from .checkpoints.round_setup import RoundCheckpoints
 from .settings import Blocks, has_automatic_local_interval, is_enabled
 
 

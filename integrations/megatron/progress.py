@@ -29,7 +29,7 @@ from ...worker_runtime.training.runtime_notes import (
     report_training_phase,
 )
 from ...worker_runtime.training.script_group import ScriptGroup
-from .checkpoints.records import follow_passes
+from .checkpoints.resume.check_notes import follow_passes
 
 SCHEDULES = "megatron.core.pipeline_parallel.schedules"
 TIMER_LOGGER = "megatron.core.utils"

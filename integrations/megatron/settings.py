@@ -27,7 +27,7 @@ from ...worker_runtime.training.runtime_notes import (
     run_in_rounds,
 )
 from ...worker_runtime.training.script_group import ScriptGroup
-from .checkpoints.option import is_scripts_save
+from .checkpoints.writer_choice import is_scripts_save
 from .rehearsal import redirect_in_rehearsal
 from .training_fields import use_jobs_paths
 

@@ -20,7 +20,7 @@ from ...protocol.errors import PerdureError
 from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.runtime_notes import report_warning
-from .checkpoints.option import as_training_fields, is_scripts_save, jobs_training_fields
+from .checkpoints.writer_choice import as_training_fields, is_scripts_save, jobs_training_fields
 
 EVALUATION = ("eval_interval", "eval_iters", "eval_global_batch_size", "eval_micro_batch_size")
 FIELDS = {

@@ -22,7 +22,7 @@ from megatron.core import parallel_state
 
 import perdure.megatron
 from perdure.examples.megatron_bridge import tiny_gpt
-from perdure.integrations.megatron.checkpoints.option import BRIDGES_MANAGER
+from perdure.integrations.megatron.checkpoints.writer_choice import BRIDGES_MANAGER
 
 PARTS = {
     1: ("first step", None),

@@ -1,4 +1,4 @@
-"""Routes Megatron Bridge's loads and saves to the round's checkpoints (`checkpoints/call.py`)."""
+"""Routes Megatron Bridge's loads and saves to the round's checkpoints (`checkpoints/round_setup.py`)."""
 
 import inspect
 import os
@@ -15,13 +15,10 @@ from ....protocol.patching.patches import Patches, argument, ignored
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.runtime_notes import timed_restore
-from ..checkpoints.call import CallCheckpoints, RoundCheckpoints
+from ..checkpoints.collectives import from_rank_zero
 from ..checkpoints.directory import RUN_CONFIG, save_roots
-from ..checkpoints.earlier_bridge import version_obstacle
 from ..checkpoints.fp8_state import check_before_first_step, note_fp8_state
 from ..checkpoints.framework import Framework
-from ..checkpoints.loads import WITHOUT_FILES
-from ..checkpoints.option import BRIDGES_MANAGER, MANAGER, REQUIRED, TESTED, WriterChoice, objection_to_default
 from ..checkpoints.origin import (
     FULL_LOAD,
     Origin,
@@ -31,10 +28,9 @@ from ..checkpoints.origin import (
     omitted_state,
     origin_of,
 )
-from ..checkpoints.ranks import from_rank_zero
-from ..checkpoints.standby_rules import StandbySupport, standby_support
-from ..checkpoints.state import WrittenState
-from ..checkpoints.versions import (
+from ..checkpoints.perdure_writer.earlier_bridge import version_obstacle
+from ..checkpoints.perdure_writer.saved_state import WrittenState
+from ..checkpoints.perdure_writer.version_checks import (
     CHECKPOINTING,
     bridge_release,
     bridge_version,
@@ -42,7 +38,11 @@ from ..checkpoints.versions import (
     unknown_interface,
     unknown_option,
 )
-from ..checkpoints.writer import PerdureWriter
+from ..checkpoints.perdure_writer.writer import PerdureWriter
+from ..checkpoints.resume.loading import WITHOUT_FILES
+from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
+from ..checkpoints.standbys.eligibility import StandbySupport, standby_support
+from ..checkpoints.writer_choice import BRIDGES_MANAGER, MANAGER, REQUIRED, TESTED, WriterChoice, objection_to_default
 from .state import STATE_SEAMS, BridgeState
 
 TRAIN = "megatron.bridge.training.train"

@@ -25,8 +25,8 @@ from ....worker_runtime.training.last_graphs import watch_graphs
 from ....worker_runtime.training.runtime_notes import take_speed_reports
 from ..autograd_graphs import RoundGraphs
 from ..baselines import ConfigBaseline
+from ..checkpoints.megatron_writer.save_workers import kill_workers, tracking_workers
 from ..checkpoints.origin import current_split, is_evaluation
-from ..checkpoints.save_workers import kill_workers, tracking_workers
 from ..commands import SAVE_NOW, LoopCommands
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
 from ..features import log_features

@@ -7,12 +7,18 @@ from importlib import import_module
 from typing import Any
 
 from ....protocol.patching.patches import Patches, ignored
+from ..checkpoints.collectives import first_of_any_rank
 from ..checkpoints.directory import RUN_CONFIG
-from ..checkpoints.earlier_bridge import version_obstacle
 from ..checkpoints.origin import Origin
-from ..checkpoints.ranks import first_of_any_rank
-from ..checkpoints.state import GROUP, MegatronState
-from ..checkpoints.versions import CHECKPOINTING, TrialSave, bridge_release, is_tested_version, unknown_interface
+from ..checkpoints.perdure_writer.earlier_bridge import version_obstacle
+from ..checkpoints.perdure_writer.saved_state import GROUP, MegatronState
+from ..checkpoints.perdure_writer.version_checks import (
+    CHECKPOINTING,
+    TrialSave,
+    bridge_release,
+    is_tested_version,
+    unknown_interface,
+)
 
 STATE_SEAMS = (
     "generate_state_dict(iteration, optim_sd_kwargs, model_sd_kwargs, pg_collection)",
@@ -21,7 +27,7 @@ STATE_SEAMS = (
     *("_get_model_glu_interleave_sizes", "apply_peft_adapter_filter_to_state_dict", "save_tokenizer_assets"),
 )
 OPTIONAL_INTERNALS = ("_checkpoint_dp_cp_group", "_uses_distributed_optimizer")
-"""Bridge 0.6 lacks these. See `checkpoints/earlier_bridge.py`."""
+"""Bridge 0.6 lacks these. See `checkpoints/perdure_writer/earlier_bridge.py`."""
 STATE_ARGUMENTS = {"ckpt_cfg", "pg_collection"}
 """The parameters of Bridge's `generate_state_dict` that Megatron-LM's lacks."""
 

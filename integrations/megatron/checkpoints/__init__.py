@@ -1,1 +1,1 @@
-"""The checkpoints of Megatron Bridge and Megatron-LM, with either writer. Read `call.py` first."""
+"""The checkpoints of Megatron Bridge and Megatron-LM, with either writer. Read `round_setup.py` first."""

@@ -10,8 +10,8 @@ from ....worker_runtime.resume_check.check import current_check
 from ....worker_runtime.resume_check.divergence_file import DivergenceFile
 from ....worker_runtime.resume_check.postponed_deletions import choose_witness
 from ....worker_runtime.training.boundary.files import is_url
+from .collectives import distributed, gathered
 from .directory import LAST_FILES, delete_checkpoints, steps_in
-from .ranks import distributed, gathered
 
 
 class Protection(NamedTuple):

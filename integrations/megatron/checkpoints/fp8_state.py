@@ -24,7 +24,7 @@ from xxhash import xxh3_64
 from ....protocol.optional.switches import RESUME_CHECK
 from ....protocol.patching.patches import Call, Patches
 from ....worker_runtime.resume_check.check import current_check
-from .ranks import distributed
+from .collectives import distributed
 
 FORWARD = "scaling_fwd"
 WEIGHTS = slice(1, None, 3)

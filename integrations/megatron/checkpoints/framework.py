@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 from ....protocol.patching.patches import Patches
 from ....worker_runtime import Round
 from .origin import Origin, ResumeCandidate
-from .state import MegatronState, WrittenState
+from .perdure_writer.saved_state import MegatronState, WrittenState
 
 
 class Framework(ABC):

@@ -1,6 +1,6 @@
 """The *origin* of a checkpoint of Megatron: the options, the recipe and the job with which it was saved.
 
-Each checkpoint stores its `Origin`, and `rules.py` compares that with the origin of the current round.
+Each checkpoint stores its `Origin`, and `resume/load_decision.py` compares that with the origin of the current round.
 """
 
 import hashlib
@@ -24,7 +24,7 @@ ORIGIN = "perdure_origin"
 """The entry of perdure's checkpoints that holds the `Origin` as JSON. Only rank 0 is sure to have saved it."""
 ORIGIN_FILE = "perdure_origin.json"
 PACKED = "packed-"
-"""The beginning of `Origin.layout` for a state from `packing.py`."""
+"""The beginning of `Origin.layout` for a state from `standbys/packing.py`."""
 FULL_LOAD = {"finetune": False, "load_optim": True, "load_rng": True, "ckpt_step": None}
 """The values with which Bridge loads all of its newest checkpoint."""
 NESTED_MODEL = (

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from .earlier_bridge import layout_suffix
+from .perdure_writer.earlier_bridge import layout_suffix
 
 COUNTERS = "train_state_metadata"
 """The entry in which Megatron looks for the `TrainState` of a local checkpoint."""

@@ -1,4 +1,4 @@
-"""Routes Megatron-LM's loads and saves to the round's checkpoints (`checkpoints/call.py`).
+"""Routes Megatron-LM's loads and saves to the round's checkpoints (`checkpoints/round_setup.py`).
 
 Every version gets the choice of a checkpoint, the fallback from a damaged one and the safe commit. perdure's writer
 needs the configuration container, the `TrainState` and the callbacks of version 0.21.
@@ -16,12 +16,11 @@ from ....protocol.patching.patches import Patches, argument, ignored, imported_v
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.runtime_notes import timed_restore
-from ..checkpoints.call import CallCheckpoints, RoundCheckpoints
+from ..checkpoints.collectives import from_rank_zero, refuse_resume
 from ..checkpoints.data_options import data_options
 from ..checkpoints.fp8_state import check_before_first_step, note_fp8_state
 from ..checkpoints.framework import Framework
-from ..checkpoints.loads import LOCAL_MANAGER, WITHOUT_FILES
-from ..checkpoints.option import WriterChoice, objection_to_default
+from ..checkpoints.megatron_writer.save_workers import tracking_workers
 from ..checkpoints.origin import (
     FULL_LOAD,
     Origin,
@@ -32,11 +31,12 @@ from ..checkpoints.origin import (
     is_evaluation,
     omitted_state,
 )
-from ..checkpoints.ranks import from_rank_zero, refuse_resume
-from ..checkpoints.save_workers import tracking_workers
-from ..checkpoints.standby_rules import StandbySupport, standby_support
-from ..checkpoints.state import WrittenState
-from ..checkpoints.versions import unknown_option
+from ..checkpoints.perdure_writer.saved_state import WrittenState
+from ..checkpoints.perdure_writer.version_checks import unknown_option
+from ..checkpoints.resume.loading import LOCAL_MANAGER, WITHOUT_FILES
+from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
+from ..checkpoints.standbys.eligibility import StandbySupport, standby_support
+from ..checkpoints.writer_choice import WriterChoice, objection_to_default
 from ..commands import SAVE_NOW
 from ..settings import warn_of_failing_resumes, warn_once
 from .options import NEGATED, TRAINING, global_variable

@@ -30,10 +30,10 @@ from ....worker_runtime.training.last_graphs import watch_graphs
 from ....worker_runtime.training.runtime_notes import current_run, request_relaunch
 from ..autograd_graphs import RoundGraphs
 from ..baselines import ConfigBaseline, GlobalsBaseline
-from ..checkpoints.call import CallCheckpoints, RoundCheckpoints
+from ..checkpoints.collectives import from_rank_zero
+from ..checkpoints.megatron_writer.save_workers import kill_workers, schedule_async_save, tracking_workers
 from ..checkpoints.origin import BatchSplit, current_split, split_of
-from ..checkpoints.ranks import from_rank_zero
-from ..checkpoints.save_workers import kill_workers, schedule_async_save, tracking_workers
+from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
 from ..commands import LIVE_SETTINGS, SAVE_NOW, LoopCommands, declare_limits
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
 from ..features import log_features

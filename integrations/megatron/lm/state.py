@@ -8,11 +8,11 @@ from ....checkpoint_io.format.extra_files import EXTRA_FILES, unpack_files
 from ....protocol.patching.patches import Patches, ignored
 from ....worker_runtime import Round
 from ....worker_runtime.training.checkpointer import checkpointer_of
+from ..checkpoints.collectives import first_of_any_rank
 from ..checkpoints.directory import RUN_CONFIG
 from ..checkpoints.origin import Origin
-from ..checkpoints.ranks import first_of_any_rank
-from ..checkpoints.state import GROUP, MegatronState
-from ..checkpoints.versions import TrialSave
+from ..checkpoints.perdure_writer.saved_state import GROUP, MegatronState
+from ..checkpoints.perdure_writer.version_checks import TrialSave
 from .options import TRAINING
 
 CHECKPOINTING = f"{TRAINING}.checkpointing"

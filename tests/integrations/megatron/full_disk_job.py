@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 
 import perdure.megatron  # noqa: F401  (the launcher looks for this import)
-from perdure.integrations.megatron.checkpoints.worker_watch import QUEUE_MODULES
+from perdure.integrations.megatron.checkpoints.megatron_writer.worker_watch import QUEUE_MODULES
 from perdure.tests.integrations.megatron import tiny_bridge
 
 # isort: split

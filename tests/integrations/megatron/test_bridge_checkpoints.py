@@ -13,10 +13,10 @@ from perdure.checkpoint_io.format.extra_files import EXTRA_FILES, pack_files, re
 from perdure.checkpoint_io.format.sidecar import BadFormat, digest_of
 from perdure.checkpoint_io.state.values import dump
 from perdure.integrations.megatron.bridge import checkpointing as bridge_checkpoints
-from perdure.integrations.megatron.checkpoints.formats import verify_integrity
+from perdure.integrations.megatron.checkpoints.megatron_writer.guarded_saves import MegatronSaves
+from perdure.integrations.megatron.checkpoints.native_format import verify_integrity
 from perdure.integrations.megatron.checkpoints.origin import Origin, decode_origin
-from perdure.integrations.megatron.checkpoints.saves import MegatronSaves
-from perdure.integrations.megatron.checkpoints.weights import blocks_of
+from perdure.integrations.megatron.checkpoints.perdure_writer.own_weights import blocks_of
 
 STORED_ORIGIN = (
     '{"options":{"ckpt_step":4},"created":2.5,"lacks":["rng"],"layout":"","checkpoint_version":0.0,"format":1}'

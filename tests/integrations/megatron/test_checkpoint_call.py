@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
-from perdure.integrations.megatron.checkpoints.call import RoundCheckpoints, warn_of_unloadable_state
 from perdure.integrations.megatron.checkpoints.origin import Origin
+from perdure.integrations.megatron.checkpoints.round_setup import RoundCheckpoints, warn_of_unloadable_state
 from perdure.integrations.megatron.lm.checkpointing import MegatronLM
 
 from ...mentions import Mentions
@@ -83,8 +83,8 @@ FLEX = {"num_moe_experts": 8, "moe_token_dispatcher_type": "flex"}
 )
 def test_the_risk_names_the_features_whose_kernels_no_abort_releases(monkeypatch, model, names):
     risk = mock.Mock()
-    monkeypatch.setattr("perdure.integrations.megatron.checkpoints.call.risk_of", lambda round: risk)
-    monkeypatch.setattr("perdure.integrations.megatron.checkpoints.call.note_load", mock.Mock())
+    monkeypatch.setattr("perdure.integrations.megatron.checkpoints.round_setup.risk_of", lambda round: risk)
+    monkeypatch.setattr("perdure.integrations.megatron.checkpoints.round_setup.note_load", mock.Mock())
     framework = mock.Mock(**{"config.model": SimpleNamespace(**model)})
     RoundCheckpoints(mock.Mock(), framework, mock.Mock(chosen=None), mock.Mock(), None, None).finish_load()
     risk.note_blocking_features.assert_called_once_with(tuple(map(Mentions, names)))

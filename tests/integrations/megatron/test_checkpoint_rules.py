@@ -12,7 +12,7 @@ from perdure.integrations.megatron.checkpoints.origin import (
     decode_origin,
     first_load_options,
 )
-from perdure.integrations.megatron.checkpoints.rules import LoadDecision, as_candidate, judge
+from perdure.integrations.megatron.checkpoints.resume.load_decision import LoadDecision, as_candidate, judge
 from perdure.protocol.training import new_attempt_id
 from perdure.worker_runtime.training.boundary.checkpoint_choice import choose
 

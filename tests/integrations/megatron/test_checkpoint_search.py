@@ -11,9 +11,9 @@ from perdure.checkpoint_io.directory.prune import prune
 from perdure.checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from perdure.checkpoint_io.format.names import TRACKER
 from perdure.integrations.megatron.checkpoints import directory
-from perdure.integrations.megatron.checkpoints import search as checkpoint_search
+from perdure.integrations.megatron.checkpoints.collectives import CannotResume
 from perdure.integrations.megatron.checkpoints.origin import Origin
-from perdure.integrations.megatron.checkpoints.ranks import CannotResume
+from perdure.integrations.megatron.checkpoints.resume import search as checkpoint_search
 from perdure.protocol.checkpoints import SaveId, Tier
 from perdure.protocol.settings import Settings
 

@@ -6,7 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from perdure.integrations.megatron.checkpoints.versions import CHECKPOINTING, unknown_interface, unknown_option
+from perdure.integrations.megatron.checkpoints.perdure_writer.version_checks import (
+    CHECKPOINTING,
+    unknown_interface,
+    unknown_option,
+)
 
 
 @pytest.fixture(autouse=True)

@@ -2,7 +2,7 @@
 
 from unittest.mock import MagicMock
 
-from perdure.integrations.megatron.checkpoints import writer as checkpoint_writer
+from perdure.integrations.megatron.checkpoints.perdure_writer import writer as checkpoint_writer
 
 
 def test_megatrons_callbacks_follow_the_commit_of_that_precaution():

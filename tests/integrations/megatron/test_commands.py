@@ -10,9 +10,9 @@ from perdure.checkpoint_io.format.marks import KEEP
 from perdure.checkpoint_io.format.names import MANIFEST, TRACKER, committed_name
 from perdure.integrations.megatron import commands
 from perdure.integrations.megatron.checkpoints.directory import RUN_CONFIG, SUPERSEDED, beyond_most_recent, steps_in
-from perdure.integrations.megatron.checkpoints.formats import UNCOMMITTED, unloadable_steps
+from perdure.integrations.megatron.checkpoints.megatron_writer.save_files import DurableSave, SaveFiles
+from perdure.integrations.megatron.checkpoints.native_format import UNCOMMITTED, unloadable_steps
 from perdure.integrations.megatron.checkpoints.origin import ORIGIN_FILE, Origin
-from perdure.integrations.megatron.checkpoints.save_files import DurableSave, SaveFiles
 from perdure.protocol.settings import Settings
 
 OWN, OTHER = Origin({"finetune": True}, layout="1x1"), Origin({"ckpt_step": 2}, layout="1x1")

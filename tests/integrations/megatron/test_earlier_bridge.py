@@ -5,8 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from perdure.integrations.megatron.checkpoints.earlier_bridge import HELPERS, layout_suffix, version_obstacle
-from perdure.integrations.megatron.checkpoints.versions import CHECKPOINTING
+from perdure.integrations.megatron.checkpoints.perdure_writer.earlier_bridge import (
+    HELPERS,
+    layout_suffix,
+    version_obstacle,
+)
+from perdure.integrations.megatron.checkpoints.perdure_writer.version_checks import CHECKPOINTING
 
 from ...mentions import Mentions
 

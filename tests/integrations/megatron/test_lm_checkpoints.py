@@ -9,9 +9,8 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from perdure.checkpoint_io.directory.commit import commit
-from perdure.integrations.megatron.checkpoints import formats as checkpoint_formats
-from perdure.integrations.megatron.checkpoints import loads as checkpoint_loads
-from perdure.integrations.megatron.checkpoints import search as checkpoint_search
+from perdure.integrations.megatron.checkpoints import native_format as checkpoint_formats
+from perdure.integrations.megatron.checkpoints.collectives import CannotResume
 from perdure.integrations.megatron.checkpoints.origin import (
     FULL_LOAD,
     ORIGIN_FILE,
@@ -19,7 +18,8 @@ from perdure.integrations.megatron.checkpoints.origin import (
     ResumeCandidate,
     omitted_state,
 )
-from perdure.integrations.megatron.checkpoints.ranks import CannotResume
+from perdure.integrations.megatron.checkpoints.resume import loading as checkpoint_loads
+from perdure.integrations.megatron.checkpoints.resume import search as checkpoint_search
 from perdure.integrations.megatron.lm.checkpointing import MegatronLM
 from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.settings import Settings

@@ -9,8 +9,8 @@ from unittest.mock import MagicMock
 import pytest
 
 from perdure.checkpoint_io.format.names import TRACKER
-from perdure.integrations.megatron.checkpoints import saves as checkpoint_saves
-from perdure.integrations.megatron.checkpoints import write_errors
+from perdure.integrations.megatron.checkpoints.megatron_writer import guarded_saves as checkpoint_saves
+from perdure.integrations.megatron.checkpoints.megatron_writer import write_errors
 from perdure.integrations.megatron.checkpoints.origin import Origin
 from perdure.integrations.megatron.lm import pretrain as megatron_lm
 from perdure.integrations.megatron.lm.checkpointing import is_frozen

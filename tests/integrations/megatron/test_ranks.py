@@ -9,7 +9,7 @@ from ...checkpoint_io.ranks import run_ranks
 def test_all_ranks_get_the_lowest_ranks_reason_without_gathering_objects():
     source = """
     import torch.distributed as dist
-    from perdure.integrations.megatron.checkpoints.ranks import first_of_any_rank, on_any_rank
+    from perdure.integrations.megatron.checkpoints.collectives import first_of_any_rank, on_any_rank
 
     dist.init_process_group("gloo")
     del dist.all_gather_object

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from perdure.integrations.megatron.checkpoints import save_lines
+from perdure.integrations.megatron.checkpoints.megatron_writer import save_lines
 from perdure.protocol.checkpoints import Resume, SaveId
 
 SAVED = "  successfully saved checkpoint from iteration       4 to /save [ t 1/2, p 1/1 ]"

@@ -2,8 +2,8 @@
 
 import pytest
 
+from perdure.integrations.megatron.checkpoints.megatron_writer.save_retries import SaveRetries
 from perdure.integrations.megatron.checkpoints.origin import Origin, decode_origin
-from perdure.integrations.megatron.checkpoints.save_retries import SaveRetries
 
 
 def failing_retries(retries, steps, save_interval):

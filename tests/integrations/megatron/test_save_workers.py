@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from perdure.integrations.megatron.checkpoints.save_workers import schedule_async_save
+from perdure.integrations.megatron.checkpoints.megatron_writer.save_workers import schedule_async_save
 
 from .jobs import DEADLINE_S, SHORT, options, resumed_from, weights
 
@@ -26,8 +26,8 @@ def test_training_cannot_change_a_cpu_tensor_that_is_being_saved():
 def test_only_the_tensors_that_a_dead_worker_still_holds_are_released(run_on_gpus):
     run_on_gpus("""
         import multiprocessing
-        from perdure.integrations.megatron.checkpoints.shared_tensors import record_shared_tensors
-        from perdure.integrations.megatron.checkpoints.shared_tensors import release_shared_tensors
+        from perdure.integrations.megatron.checkpoints.megatron_writer.shared_tensors import record_shared_tensors
+        from perdure.integrations.megatron.checkpoints.megatron_writer.shared_tensors import release_shared_tensors
 
         class Handle:
             '''Is sent like a tensor, but arrives as the bare handle, which this process can receive itself.'''

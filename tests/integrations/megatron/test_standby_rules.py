@@ -9,15 +9,16 @@ import torch
 from msgspec.structs import replace
 
 from perdure.checkpoint_io.format.names import TRACKER, committed_name
-from perdure.integrations.megatron.checkpoints import loads, standbys
 from perdure.integrations.megatron.checkpoints.origin import ORIGIN_FILE, Origin, ResumeCandidate
-from perdure.integrations.megatron.checkpoints.packing import divide
-from perdure.integrations.megatron.checkpoints.standby_rules import (
+from perdure.integrations.megatron.checkpoints.resume import loading as loads
+from perdure.integrations.megatron.checkpoints.standbys import saving as standbys
+from perdure.integrations.megatron.checkpoints.standbys.eligibility import (
     awaits_commit,
     standby_support,
     tracker_digest,
     why_outdated,
 )
+from perdure.integrations.megatron.checkpoints.standbys.packing import divide
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.training.job_requests import ScriptRefused
 

@@ -5,7 +5,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from perdure.integrations.megatron.checkpoints.writer import PerdureWriter
+from perdure.integrations.megatron.checkpoints.perdure_writer.writer import PerdureWriter
 from perdure.protocol.patching.patches import Patches
 
 from ...worker_runtime.mock_rounds import mock_round

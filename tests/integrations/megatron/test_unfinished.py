@@ -8,11 +8,11 @@ from unittest.mock import MagicMock
 import pytest
 
 from perdure.checkpoint_io.format.names import TRACKER, committed_name
-from perdure.integrations.megatron.checkpoints import saves as checkpoint_saves
-from perdure.integrations.megatron.checkpoints import write_errors
 from perdure.integrations.megatron.checkpoints.directory import SUPERSEDED, steps_in
+from perdure.integrations.megatron.checkpoints.megatron_writer import guarded_saves as checkpoint_saves
+from perdure.integrations.megatron.checkpoints.megatron_writer import write_errors
+from perdure.integrations.megatron.checkpoints.megatron_writer.unfinished import RECORD, unfinished_in
 from perdure.integrations.megatron.checkpoints.origin import Origin, ResumeCandidate
-from perdure.integrations.megatron.checkpoints.unfinished import RECORD, unfinished_in
 
 STORED_RECORD = Path(__file__).parents[2] / "stored/megatron-uncommitted-1.json"
 

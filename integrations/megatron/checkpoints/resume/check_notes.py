@@ -7,17 +7,17 @@ pipeline has a loss, and that loss depends on the state of all stages.
 from collections.abc import Callable
 from typing import Any
 
-from ....protocol.checkpoints import SaveId
-from ....protocol.patching.patches import Patches
-from ....protocol.reports.resume_check import Comparison
-from ....worker_runtime import Round
-from ....worker_runtime.resume_check.check import current_check
-from ....worker_runtime.resume_check.records import native_id
-from ....worker_runtime.training.checkpointer import checkpointer_of
-from ....worker_runtime.training.runtime_notes import cycle_of, report_inexact_resumes
-from .directory import save_roots
-from .divergence import inherit_divergence
-from .origin import ResumeCandidate, is_same_directory
+from .....protocol.checkpoints import SaveId
+from .....protocol.patching.patches import Patches
+from .....protocol.reports.resume_check import Comparison
+from .....worker_runtime import Round
+from .....worker_runtime.resume_check.check import current_check
+from .....worker_runtime.resume_check.records import native_id
+from .....worker_runtime.training.checkpointer import checkpointer_of
+from .....worker_runtime.training.runtime_notes import cycle_of, report_inexact_resumes
+from ..directory import save_roots
+from ..divergence import inherit_divergence
+from ..origin import ResumeCandidate, is_same_directory
 
 
 def follow_passes(patches: Patches, schedules: object) -> None:

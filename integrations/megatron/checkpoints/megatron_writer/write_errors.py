@@ -23,9 +23,9 @@ import torch
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystem
 
-from ....protocol.host.notes import described
-from ....protocol.patching.patches import Patches
-from .ranks import distributed, first_of_any_rank
+from .....protocol.host.notes import described
+from .....protocol.patching.patches import Patches
+from ..collectives import distributed, first_of_any_rank
 
 SMALL_WRITES = ("ensure_directory_exists", "save_config", "save_integrity_manifest")
 """The functions for rule 2 in Megatron's modules, apart from `torch.save`."""

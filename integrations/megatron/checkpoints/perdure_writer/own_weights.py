@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ....checkpoint_io.state.flatten import MEGATRON
-from .versions import chunk_names
+from .....checkpoint_io.state.flatten import MEGATRON
+from .version_checks import chunk_names
 
 Block = tuple[tuple[int, int], ...]
 """The start and the end along each axis."""

@@ -15,26 +15,26 @@ from typing import Any
 
 import torch.distributed.checkpoint
 
-from ....checkpoint_io.format.names import committed_name
-from ....checkpoint_io.restore.locate import RestoreError
-from ....checkpoint_io.saving.standby import lacks_room
-from ....protocol.errors import permanent
-from ....protocol.host.slurm import runs_in_turn
-from ....protocol.optional.switches import STANDBYS
-from ....protocol.patching.patches import Patches
-from ....worker_runtime import Round
-from ....worker_runtime.training.job_requests import report_checkpoint
-from ....worker_runtime.training.runtime_notes import is_device_failure, is_peer_error
-from ..settings import warn_once
-from .directory import LOAD_FAILED, tracked_step
-from .framework import Framework
-from .option import has_foreign_manager
-from .origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_evaluation
-from .packing import PackedState
-from .ranks import CannotResume, from_rank_zero, gathered, refuse_resume
-from .rules import LoadDecision, is_of_other_call, judge
+from .....checkpoint_io.format.names import committed_name
+from .....checkpoint_io.restore.locate import RestoreError
+from .....checkpoint_io.saving.standby import lacks_room
+from .....protocol.errors import permanent
+from .....protocol.host.slurm import runs_in_turn
+from .....protocol.optional.switches import STANDBYS
+from .....protocol.patching.patches import Patches
+from .....worker_runtime import Round
+from .....worker_runtime.training.job_requests import report_checkpoint
+from .....worker_runtime.training.runtime_notes import is_device_failure, is_peer_error
+from ...settings import warn_once
+from ..collectives import CannotResume, from_rank_zero, gathered, refuse_resume
+from ..directory import LOAD_FAILED, tracked_step
+from ..framework import Framework
+from ..origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_evaluation
+from ..perdure_writer.saved_state import WrittenState
+from ..standbys.packing import PackedState
+from ..writer_choice import has_foreign_manager
+from .load_decision import LoadDecision, is_of_other_call, judge
 from .search import ResumeSearch
-from .state import WrittenState
 
 LOCAL_MANAGER = "local_checkpoint_manager"
 WITHOUT_FILES = {LOCAL_MANAGER: SimpleNamespace(local_ckpt_dir="")}
@@ -383,6 +383,6 @@ class _LocalCheckpoints:
         return self._manager().save(state_dict, iteration, is_async)
 
     def _manager(self) -> Any:
-        from ...nvrx.local_checkpoints import LabelledCheckpoints
+        from ....nvrx.local_checkpoints import LabelledCheckpoints
 
         return LabelledCheckpoints(self._round, {ORIGIN: self._origin.stamped()})

@@ -11,13 +11,13 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor
 
-from ....checkpoint_io.saving.device_sums import hash_on_devices
-from ....checkpoint_io.state.kinds import UnsavableState
-from ....protocol.patching.patches import Patches
-from .fp8_state import delayed_scalings, note_fp8_state
-from .framework import Framework
+from .....checkpoint_io.saving.device_sums import hash_on_devices
+from .....checkpoint_io.state.kinds import UnsavableState
+from .....protocol.patching.patches import Patches
+from ..fp8_state import delayed_scalings, note_fp8_state
+from ..framework import Framework
+from ..state_layout import COUNTERS, unchained
 from .packing import LocalSave, core_module, dequantized
-from .state_layout import COUNTERS, unchained
 
 OPTIONAL_INTERNALS = ("_modelopt_state",)
 OPTIONS = {

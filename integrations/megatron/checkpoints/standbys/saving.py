@@ -14,27 +14,27 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ....checkpoint_io.saving.standby import lacks_room
-from ....checkpoint_io.state.kinds import UnsavableState
-from ....checkpoint_io.state.statefuls import without_side_effects
-from ....protocol.host.notes import described
-from ....protocol.optional.switches import STANDBYS
-from ....protocol.patching.patches import Patches
-from ....worker_runtime import Round
-from ....worker_runtime.training.checkpointer import checkpointer_of
-from ....worker_runtime.training.job_requests import report_detail
-from ....worker_runtime.training.runtime_notes import cycle_of, is_given, risk_of
-from ..commands import SAVE_NOW
-from ..settings import has_automatic_local_interval, warn_once
-from .directory import tracked_step
-from .framework import Framework
+from .....checkpoint_io.saving.standby import lacks_room
+from .....checkpoint_io.state.kinds import UnsavableState
+from .....checkpoint_io.state.statefuls import without_side_effects
+from .....protocol.host.notes import described
+from .....protocol.optional.switches import STANDBYS
+from .....protocol.patching.patches import Patches
+from .....worker_runtime import Round
+from .....worker_runtime.training.checkpointer import checkpointer_of
+from .....worker_runtime.training.job_requests import report_detail
+from .....worker_runtime.training.runtime_notes import cycle_of, is_given, risk_of
+from ...commands import SAVE_NOW
+from ...settings import has_automatic_local_interval, warn_once
+from ..collectives import first_of_any_rank, from_rank_zero, on_any_rank
+from ..directory import tracked_step
+from ..framework import Framework
+from ..megatron_writer.guarded_saves import MegatronSaves
+from ..origin import ORIGIN, Origin, ResumeCandidate
+from ..writer_choice import other_value
+from .eligibility import StandbySupport, awaits_commit, packed_layout, standby_support, starts_elsewhere
 from .local_save import LoopArguments, find_unsaved, gather_weights, has_updated, run_local_save, try_local_save
-from .option import other_value
-from .origin import ORIGIN, Origin, ResumeCandidate
 from .packing import PACKING_INTERNALS, Packer
-from .ranks import first_of_any_rank, from_rank_zero, on_any_rank
-from .saves import MegatronSaves
-from .standby_rules import StandbySupport, awaits_commit, packed_layout, standby_support, starts_elsewhere
 
 OVERLAPPING: dict[str, tuple[object, ...]] = {
     "model.cuda_graph_impl": (None, "none"),

@@ -7,8 +7,8 @@ differently. Its load also lacks parts on which the writer relies, so a few more
 from importlib import import_module
 from typing import Any
 
-from ....protocol.host.versions import numbers
-from .versions import CHECKPOINTING, bridge_release, bridge_version
+from .....protocol.host.versions import numbers
+from .version_checks import CHECKPOINTING, bridge_release, bridge_version
 
 HELPERS = ("_checkpoint_dp_cp_group", "_uses_distributed_optimizer")
 OLDEST = (0, 6)

@@ -20,14 +20,14 @@ from ..commands import OWN_ROLLBACK, declare_limits
 from ..settings import has_automatic_local_interval, warn_of_failing_resumes, warn_once
 from ..training_fields import jobs_path
 from .framework import Framework
-from .loads import CheckpointLoad
-from .option import AS_DEFAULT, WriterChoice, blocking_features, has_foreign_manager
+from .megatron_writer.guarded_saves import MegatronSaves
 from .origin import is_evaluation, is_same_directory, omitted_state
-from .records import note_load
-from .saves import MegatronSaves
-from .standby_rules import StandbySupport, starts_elsewhere
-from .standbys import MegatronStandbys
-from .writer import PerdureWriter, describe_delegation
+from .perdure_writer.writer import PerdureWriter, describe_delegation
+from .resume.check_notes import note_load
+from .resume.loading import CheckpointLoad
+from .standbys.eligibility import StandbySupport, starts_elsewhere
+from .standbys.saving import MegatronStandbys
+from .writer_choice import AS_DEFAULT, WriterChoice, blocking_features, has_foreign_manager
 
 OPTIONAL_INTERNALS = ("_extra_state",)
 

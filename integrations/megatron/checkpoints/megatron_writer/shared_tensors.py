@@ -22,7 +22,7 @@ from importlib import import_module
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from ....protocol.patching.patches import PERMANENT
+from .....protocol.patching.patches import PERMANENT
 
 OPTIONAL_INTERNALS = ("_share_cuda_", "_release_ipc_counter_cuda", "_thread")
 SHARED_MEMORY = b"/dev/shm"

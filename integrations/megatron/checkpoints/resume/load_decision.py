@@ -11,9 +11,9 @@ the chosen one. These functions are pure, and serve both Bridge and Megatron-LM.
 
 from enum import Enum, auto
 
-from ....protocol.training import start_time_of
-from ....worker_runtime.training.boundary.checkpoint_choice import Candidate, Relation
-from .origin import Origin, ResumeCandidate
+from .....protocol.training import start_time_of
+from .....worker_runtime.training.boundary.checkpoint_choice import Candidate, Relation
+from ..origin import Origin, ResumeCandidate
 
 ROLLBACK_OPTIONS = {"ckpt_step", "rollback_id"}
 

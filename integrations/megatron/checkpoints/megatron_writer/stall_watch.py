@@ -11,9 +11,9 @@ from math import inf
 from pathlib import Path
 from time import monotonic
 
-from ....worker_runtime import Round
-from ....worker_runtime.training.job_requests import report_pending_save
-from .directory import size_of
+from .....worker_runtime import Round
+from .....worker_runtime.training.job_requests import report_pending_save
+from ..directory import size_of
 from .save_files import DurableSave
 
 LOOKS_PER_LIMIT = 8

@@ -8,29 +8,29 @@ from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 
-from ....checkpoint_io.directory.catalog import inspect_committed
-from ....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
-from ....checkpoint_io.format.names import TRACKER, committed_name
-from ....protocol.checkpoints import Resume
-from ....worker_runtime import Round
-from ....worker_runtime.training.boundary.checkpoint_choice import find_checkpoint
-from ....worker_runtime.training.boundary.files import is_url
-from ....worker_runtime.training.checkpointer import context_of
-from .directory import (
+from .....checkpoint_io.directory.catalog import inspect_committed
+from .....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
+from .....checkpoint_io.format.names import TRACKER, committed_name
+from .....protocol.checkpoints import Resume
+from .....worker_runtime import Round
+from .....worker_runtime.training.boundary.checkpoint_choice import find_checkpoint
+from .....worker_runtime.training.boundary.files import is_url
+from .....worker_runtime.training.checkpointer import context_of
+from ..collectives import from_rank_zero, refuse_resume
+from ..directory import (
     has_trackers,
     initial_weights,
     is_perdures,
     remove_stale_files,
     tracked_step,
 )
-from .formats import MegatronFormat
-from .framework import Framework
-from .option import has_foreign_manager
-from .origin import Origin, ResumeCandidate, is_evaluation, is_same_directory, read_resumed_origin
-from .ranks import from_rank_zero, refuse_resume
-from .rules import as_candidate, is_of_other_call, is_own
-from .standby_rules import packed_layout, why_outdated
-from .state_layout import layout_of
+from ..framework import Framework
+from ..native_format import MegatronFormat
+from ..origin import Origin, ResumeCandidate, is_evaluation, is_same_directory, read_resumed_origin
+from ..standbys.eligibility import packed_layout, why_outdated
+from ..state_layout import layout_of
+from ..writer_choice import has_foreign_manager
+from .load_decision import as_candidate, is_of_other_call, is_own
 
 
 class _Tracked(Enum):

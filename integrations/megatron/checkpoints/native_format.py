@@ -17,6 +17,7 @@ from ....protocol.host.files import sync_directory
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.checkpoint_choice import Candidate, NativeCheckpointFormat, Relation
 from ....worker_runtime.training.boundary.files import is_url, sync
+from .collectives import first_of_any_rank, from_rank_zero
 from .directory import (
     LOAD_FAILED,
     content_damage,
@@ -29,10 +30,9 @@ from .directory import (
     tracked_step,
     visible_damage,
 )
-from .option import has_foreign_manager
 from .origin import ORIGIN_FILE, Origin, ResumeCandidate, is_same_directory
-from .ranks import first_of_any_rank, from_rank_zero
-from .rules import as_candidate, is_own
+from .resume.load_decision import as_candidate, is_own
+from .writer_choice import has_foreign_manager
 
 UNCOMMITTED = ".uncommitted"
 """The suffix of the tracker files that Megatron writes, until the commit renames them."""

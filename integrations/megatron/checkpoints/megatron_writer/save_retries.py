@@ -4,7 +4,7 @@ Without a retry, Megatron's newest checkpoint would become two intervals old. A 
 save, and may fail or restart the job like the save before it. So the distance doubles, up to half an interval.
 """
 
-from .origin import Origin
+from ..origin import Origin
 
 FIRST_DISTANCE = 2
 LONGEST_DISTANCE = 1024

@@ -15,9 +15,9 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from ....checkpoint_io.format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
-from ....checkpoint_io.format.names import TRACKER, committed_name
-from ....protocol.patching.patches import Call, Patches, ignored
+from .....checkpoint_io.format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
+from .....checkpoint_io.format.names import TRACKER, committed_name
+from .....protocol.patching.patches import Call, Patches, ignored
 
 CHECKPOINTING = "megatron.bridge.training.checkpointing"
 TESTED_VERSION = "0.8.0"

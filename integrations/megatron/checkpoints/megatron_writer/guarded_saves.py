@@ -11,7 +11,7 @@ A save that the storage refuses (`write_errors.py`) is deleted and reported, and
 (`save_retries.py`). No retry follows the last step or a stop, so such a save is repeated once, at once.
 
 `unfinished.py` deals with what an interrupted save leaves behind, `worker_watch.py` with a worker that dies, and
-`save_stalls.py` with a save that makes no progress.
+`stall_watch.py` with a save that makes no progress.
 """
 
 import os
@@ -23,26 +23,26 @@ from pathlib import Path
 from time import monotonic
 from typing import Any
 
-from ....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
-from ....checkpoint_io.format.names import TRACKER
-from ....protocol.patching.patches import Patches
-from ....worker_runtime import Round
-from ....worker_runtime.resume_check.check import current_check
-from ....worker_runtime.resume_check.records import native_id
-from ....worker_runtime.training.boundary.files import is_url
-from ....worker_runtime.training.job_requests import report_checkpoint, report_failed_save
-from ..settings import warn_once
-from .directory import beyond_most_recent, non_persistent_root, size_of
-from .divergence import store_divergence
-from .formats import UNCOMMITTED, verify_integrity
-from .framework import Framework
-from .origin import Origin, omitted_state
-from .ranks import distributed
+from .....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
+from .....checkpoint_io.format.names import TRACKER
+from .....protocol.patching.patches import Patches
+from .....worker_runtime import Round
+from .....worker_runtime.resume_check.check import current_check
+from .....worker_runtime.resume_check.records import native_id
+from .....worker_runtime.training.boundary.files import is_url
+from .....worker_runtime.training.job_requests import report_checkpoint, report_failed_save
+from ...settings import warn_once
+from ..collectives import distributed
+from ..directory import beyond_most_recent, non_persistent_root, size_of
+from ..divergence import store_divergence
+from ..framework import Framework
+from ..native_format import UNCOMMITTED, verify_integrity
+from ..origin import Origin, omitted_state
 from .save_files import DurableSave, SaveFiles
 from .save_lines import SaveLines
 from .save_retries import SaveRetries
-from .save_stalls import PendingSaves
 from .save_workers import schedule_async_save, tracking_workers
+from .stall_watch import PendingSaves
 from .worker_watch import WorkerWatch
 from .write_errors import WriteGuard
 

@@ -24,9 +24,9 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from ....protocol.host.notes import described
-from ....protocol.host.text import signal_name
-from ....protocol.patching.patches import fields_of, imported_value
+from .....protocol.host.notes import described
+from .....protocol.host.text import signal_name
+from .....protocol.patching.patches import fields_of, imported_value
 from .save_lines import print_scheduling
 from .shared_tensors import record_shared_tensors, release_shared_tensors
 

@@ -18,20 +18,20 @@ from typing import Any, cast
 
 import torch
 
-from ....checkpoint_io.api.early_check import check_savable
-from ....checkpoint_io.format.extra_files import EXTRA_FILES, TRAIN_STATE, pack_files
-from ....checkpoint_io.state.flatten import OneValue
-from ....checkpoint_io.state.kinds import UnsavableState
-from ....checkpoint_io.state.sharded import ShardedState
-from ....protocol.patching.patches import Patches
-from ....worker_runtime import Round
-from ....worker_runtime.training.boundary.updates import RecordedState, SourceState, StateParts
-from ....worker_runtime.training.checkpointer import checkpointer_of
-from ..autograd_graphs import RoundGraphs
-from .origin import ORIGIN, ORIGIN_FILE, Origin
-from .ranks import first_of_any_rank, gathered
-from .state_layout import COUNTERS, layout_of, unchained
-from .weights import OwnWeights
+from .....checkpoint_io.api.early_check import check_savable
+from .....checkpoint_io.format.extra_files import EXTRA_FILES, TRAIN_STATE, pack_files
+from .....checkpoint_io.state.flatten import OneValue
+from .....checkpoint_io.state.kinds import UnsavableState
+from .....checkpoint_io.state.sharded import ShardedState
+from .....protocol.patching.patches import Patches
+from .....worker_runtime import Round
+from .....worker_runtime.training.boundary.updates import RecordedState, SourceState, StateParts
+from .....worker_runtime.training.checkpointer import checkpointer_of
+from ...autograd_graphs import RoundGraphs
+from ..collectives import first_of_any_rank, gathered
+from ..origin import ORIGIN, ORIGIN_FILE, Origin
+from ..state_layout import COUNTERS, layout_of, unchained
+from .own_weights import OwnWeights
 
 OPTIONAL_INTERNALS = ("_modelopt_state", "_all_gather_param_group_metadata")
 LAYER_WISE = "megatron.core.optimizer.layer_wise_optimizer"

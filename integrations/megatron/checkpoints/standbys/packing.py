@@ -19,10 +19,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ....protocol.patching.internals import Internals
-from ....worker_runtime import Round
-from ....worker_runtime.training.checkpointer import checkpointer_of
-from .ranks import distributed, gathered
+from .....protocol.patching.internals import Internals
+from .....worker_runtime import Round
+from .....worker_runtime.training.checkpointer import checkpointer_of
+from ..collectives import distributed, gathered
 
 CORE = "megatron.core.dist_checkpointing"
 PACKING_INTERNALS = Internals(

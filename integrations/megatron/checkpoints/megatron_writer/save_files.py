@@ -1,6 +1,6 @@
 """The work in Megatron's directories before and after one of its saves. Only rank 0 does any of it.
 
-`saves.py` decides when. A method raises `OSError` unless it says otherwise.
+`guarded_saves.py` decides when. A method raises `OSError` unless it says otherwise.
 """
 
 import threading
@@ -12,12 +12,12 @@ from pathlib import Path
 from time import monotonic
 from typing import Any
 
-from ....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
-from ....checkpoint_io.format.names import TRACKER, committed_name
-from ....worker_runtime import Round
-from ....worker_runtime.training.boundary.files import is_url
-from ....worker_runtime.training.job_requests import report_unfinished_checkpoint
-from .directory import (
+from .....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
+from .....checkpoint_io.format.names import TRACKER, committed_name
+from .....worker_runtime import Round
+from .....worker_runtime.training.boundary.files import is_url
+from .....worker_runtime.training.job_requests import report_unfinished_checkpoint
+from ..directory import (
     LAST_FILES,
     beyond_most_recent,
     delete_checkpoints,
@@ -28,9 +28,9 @@ from .directory import (
     tracked_step,
     tracker_digest,
 )
-from .divergence import without_last_good
-from .formats import UNCOMMITTED, MegatronFormat
-from .origin import Origin, ResumeCandidate
+from ..divergence import without_last_good
+from ..native_format import UNCOMMITTED, MegatronFormat
+from ..origin import Origin, ResumeCandidate
 from .unfinished import read_uncommitted, record_uncommitted, set_aside_unfinished, unfinished_in
 
 

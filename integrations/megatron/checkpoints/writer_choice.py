@@ -11,7 +11,7 @@ from typing import Any
 
 from ....protocol.control.script_requests import MEGATRON_UNTESTED, OPTIONAL_SAVE, SCRIPT_SAVE, TRAINING_FIELDS
 from ....protocol.patching.patches import PERMANENT
-from .versions import CHECKPOINTING
+from .perdure_writer.version_checks import CHECKPOINTING
 
 MANAGER = "perdure.megatron.CheckpointManager"
 BRIDGES_MANAGER = f"{CHECKPOINTING}.DefaultCheckpointManager"

@@ -19,11 +19,11 @@ from typing import Any
 
 import torch
 
-from ....protocol.patching.patches import Patches, ignored
-from ....worker_runtime import Round
-from ..settings import warn_once
-from .framework import Framework
-from .ranks import distributed
+from .....protocol.patching.patches import Patches, ignored
+from .....worker_runtime import Round
+from ...settings import warn_once
+from ..collectives import distributed
+from ..framework import Framework
 from .save_workers import CORE_QUEUES, Death, first_death, kill_workers, note_send_error, track_persistent_worker
 
 OPTIONAL_INTERNALS = ("_cond", "_on_queue_feeder_error", "_unfinished_tasks")

@@ -8,8 +8,8 @@ has Megatron's lines about faults and stragglers (`controller/log/megatron_lines
 from collections.abc import Callable
 from typing import Any
 
-from ....worker_runtime import Round
-from ....worker_runtime.rank.process_hooks import current_round
+from .....worker_runtime import Round
+from .....worker_runtime.rank.process_hooks import current_round
 
 _reported_steps: set[int] = set()
 """The steps whose commit this process has reported."""

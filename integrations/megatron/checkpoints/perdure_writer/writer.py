@@ -1,7 +1,7 @@
 """Saves the checkpoints of Bridge or Megatron-LM with perdure's writer, and marks the framework's updates.
 
 An update lasts from the optimizer's step to the step boundary, where Megatron decides whether to save. Megatron
-still does the loads (`loads.py`), and the saves that perdure's writer does not cover.
+still does the loads (`resume/loading.py`), and the saves that perdure's writer does not cover.
 
 Megatron knows nothing of standby checkpoints, nor of the local ones of an automatic interval. Its own save would gather
 the weights, wait at barriers, log and run callbacks. These checkpoints follow its decision, so that they never take the
@@ -21,19 +21,20 @@ from typing import Any, cast
 
 import torch
 
-from ....checkpoint_io.format.names import saving_name
-from ....checkpoint_io.saving.handle import Saving
-from ....checkpoint_io.storage.commits.tracker import read_tracker
-from ....protocol.checkpoints import Tier
-from ....protocol.optional.switches import PRECAUTIONS
-from ....protocol.patching.patches import Patches
-from ....worker_runtime import Round
-from ....worker_runtime.training.boundary.updates import LongWork, has_group_of_all_ranks
-from ....worker_runtime.training.checkpointer import checkpointer_of
-from ....worker_runtime.training.runtime_notes import cycle_of, risk_of
-from ..commands import declare_limits
-from ..settings import has_automatic_local_interval, warn_once
-from .directory import (
+from .....checkpoint_io.format.names import saving_name
+from .....checkpoint_io.saving.handle import Saving
+from .....checkpoint_io.storage.commits.tracker import read_tracker
+from .....protocol.checkpoints import Tier
+from .....protocol.optional.switches import PRECAUTIONS
+from .....protocol.patching.patches import Patches
+from .....worker_runtime import Round
+from .....worker_runtime.training.boundary.updates import LongWork, has_group_of_all_ranks
+from .....worker_runtime.training.checkpointer import checkpointer_of
+from .....worker_runtime.training.runtime_notes import cycle_of, risk_of
+from ...commands import declare_limits
+from ...settings import has_automatic_local_interval, warn_once
+from ..collectives import distributed, first_of_any_rank, from_rank_zero, on_any_rank
+from ..directory import (
     beyond_most_recent,
     delete_checkpoints,
     is_perdures,
@@ -41,16 +42,15 @@ from .directory import (
     set_aside,
     tracked_step,
 )
-from .divergence import store_divergence, without_last_good
-from .formats import unloadable_steps
-from .framework import Framework
-from .option import uncovered_field
-from .origin import Origin, ResumeCandidate
-from .ranks import distributed, first_of_any_rank, from_rank_zero, on_any_rank
-from .saves import MegatronSaves
-from .standbys import MegatronStandbys
-from .state import MegatronState, RescuedState
-from .state_layout import layout_of
+from ..divergence import store_divergence, without_last_good
+from ..framework import Framework
+from ..megatron_writer.guarded_saves import MegatronSaves
+from ..native_format import unloadable_steps
+from ..origin import Origin, ResumeCandidate
+from ..standbys.saving import MegatronStandbys
+from ..state_layout import layout_of
+from ..writer_choice import uncovered_field
+from .saved_state import MegatronState, RescuedState
 
 POLL_S = 0.02
 

@@ -1,0 +1,1 @@
+"""Saves Megatron's checkpoints with perdure's writer. Read `writer.py` first."""
