@@ -22,7 +22,7 @@ from unittest import mock
 
 STORED = Path(__file__).parent / "stored"
 
-RELEASED = ("dce0f70", "782fc1d", "0.2.0", "328f39a", "3a87bab", "056f9a7", "0.5.0", "0.6.0", "0.7.0", "0.8.0")
+RELEASED = ("dce0f70", "782fc1d", "0.2.0", "328f39a", "3a87bab", "056f9a7", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0")
 """The pins that never change. 0.2.0 is an earlier, partial pin of 328f39a. CONTRIBUTING.md has the other commits."""
 
 FRAMEWORKS = ("huggingface", "lightning", "torchtitan", "megatron", "inprocess")
