@@ -26,6 +26,7 @@ TIMEOUTS = (
 """The fields that are perdure settings of the same name."""
 
 _HEALTH = "perdure checks each node's GPUs, NVLinks and NICs at the start and after faults (gpu_health_check)"
+_LINKS = "perdure finds each GPU's ports in /sys, and moves ranks off a failed one after a fault (gpu_health_check)"
 _STORAGE = "perdure tests the checkpoint directories at the start, and `perdure doctor` checks the storage"
 _MEMORY = "perdure waits for the old processes to exit, and does not poll the GPU's memory"
 _PROGRESS = "any new step or checkpoint that perdure sees counts as progress, and so does a round of ten minutes"
@@ -59,8 +60,9 @@ IGNORED = {
     "check_remaining_processes": "perdure always kills a rank's remaining processes, and logs those that survive",
     "install_exception_hook": "perdure logs each rank's exception, and kills a rank that does not exit (exit_timeout)",
     "nvrx_logfile": "the controller writes the job's log to the run directory",
-    **dict.fromkeys(("node_health_check_interval", "enable_nic_monitor", "enable_nic_healthcheck"), _HEALTH),
-    **dict.fromkeys(("pci_topo_file", "link_down_path_template", "link_state_path_template"), _HEALTH),
+    "node_health_check_interval": _HEALTH,
+    **dict.fromkeys(("enable_nic_monitor", "enable_nic_healthcheck"), _LINKS),
+    **dict.fromkeys(("pci_topo_file", "link_down_path_template", "link_state_path_template"), _LINKS),
     **dict.fromkeys(("enable_dist_storage_healthcheck", "storage_health_check_path"), _STORAGE),
     **dict.fromkeys(("gpu_memory_reclaim_timeout", "gpu_memory_tolerance_mb", "gpu_memory_poll_interval"), _MEMORY),
     **dict.fromkeys(("min_progress_iterations", "checkpoint_iteration_file"), _PROGRESS),

@@ -30,6 +30,8 @@ class Problem(str, Enum):
     """The hardware works and keeps its rank, but as a hot spare it is chosen after the others."""
     LINK_FLAP = "link_flap"
     """A network link went down, which can explain a fault but corrupts no data."""
+    LINK_DOWN = "link_down"
+    """A port that was active is down, or its adapter has vanished. During training, this counts as MINOR."""
     NOTE = "note"
     """An event that helps to understand a fault, such as an Xid that the application has caused."""
 
@@ -54,7 +56,16 @@ class HealthFinding(msgspec.Struct, frozen=True, array_like=True):
     damage: Damage = Damage.NONE
 
 
-LASTING = (Problem.BROKEN_GPU, Problem.SUSPECT_GPU, Problem.MINOR)
+class ActivePort(msgspec.Struct, frozen=True, array_like=True):
+    """An active network port that is nearest to one of a node's GPUs. `name` is like `mlx5_0:1`."""
+
+    name: str
+    rate_gbps: float
+
+
+LESSER = (Problem.LINK_DOWN, Problem.MINOR)
+"""The kinds of finding for which a healthy training moves its ranks only with `preventive_moves=all`."""
+LASTING = (Problem.BROKEN_GPU, Problem.SUSPECT_GPU, *LESSER)
 """The kinds of finding that matter during training, worst first."""
 
 
@@ -63,12 +74,14 @@ class NodeHealth(msgspec.Struct, frozen=True, tag="node_health"):
 
     round: The round whose end has caused the check; NO_ROUND for the first check.
     domain: The node's NVLink domain; empty if its NVLinks reach no other node.
+    ports: The node's active ports, in the first check; None if they are unknown.
     """
 
     agent: AgentName
     round: int
     findings: tuple[HealthFinding, ...] = ()
     domain: str = ""
+    ports: tuple[ActivePort, ...] | None = None
 
 
 class HealthUpdate(msgspec.Struct, frozen=True, tag="health_update"):

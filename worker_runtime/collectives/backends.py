@@ -143,6 +143,16 @@ def _abort_nccl2(backend: Any) -> None:
         raise RuntimeError(f"NCCL's abort has returned the error code {result}")
 
 
+def last_nccl_warning() -> str:
+    """Return NCCL's latest warning in this process, which it keeps whatever NCCL_DEBUG is. Makes no CUDA call."""
+    function = getattr(_nccl_library(), "ncclGetLastError", None)
+    if function is None:
+        return ""
+    function.restype = ctypes.c_char_p
+    warning: bytes = function(None) or b""  # NCCL ignores the communicator
+    return " ".join(warning.decode(errors="replace").split())
+
+
 def _nccl_library() -> ctypes.CDLL | None:
     """Return the NCCL that torch calls, or None if it is hidden in torch. `ProcessGroupNCCL2` cannot open a group."""
     for name in (None, "libtorch_cuda.so", "libtorch_hip.so"):  # a preloaded library comes first, as for torch

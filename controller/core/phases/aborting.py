@@ -7,7 +7,7 @@ from ....protocol.log_events.faults import RestartModeEvent
 from ..agents import intake
 from ..policies import round_summary
 from ..policies.diagnosis import debuggers, learned_limits
-from ..policies.nodes import node_health
+from ..policies.nodes import bad_ports, node_health
 from ..policies.placement import resizing
 from ..policies.processes import process_replacement
 from ..policies.results import rerun_elsewhere, resume_checks
@@ -68,6 +68,7 @@ def close_when_all_left(job: JobState) -> bool:
     round.times.quiesced = job.now
     job.disarm(Timer.BARRIER)
     node_health.confirm_suspects(job)
+    bad_ports.conclude(job)
     optional_parts.confirm_deadlock(job)
     write_policy.check_rescue(job)
     standbys.check(job)

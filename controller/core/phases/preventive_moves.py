@@ -15,7 +15,7 @@ Rules:
 from ....protocol.control.operator_request import Action, OperatorRequest
 from ....protocol.log_events.faults import NotMovedEvent
 from ....protocol.remarks import Topic
-from ....protocol.reports.node_health import Damage, HealthFinding, HealthUpdate, Problem
+from ....protocol.reports.node_health import LESSER, Damage, HealthFinding, HealthUpdate, Problem
 from ..agents import intake
 from ..policies.nodes import early_findings, move_conditions, node_health
 from ..policies.nodes.move_conditions import MOVES_LIMIT, Findings
@@ -88,7 +88,7 @@ def _reasons_to_leave(job: JobState) -> dict[SlotRecord, HealthFinding]:
     includes_minor = job.settings.preventive_moves == "all"
     reasons: dict[SlotRecord, HealthFinding] = {}
     for record, finding in state.findings(job.roster).items():
-        counts_as_minor = includes_minor and finding.problem is Problem.MINOR and record not in state.left
+        counts_as_minor = includes_minor and finding.problem in LESSER and record not in state.left
         if record.rank is not None and (finding.problem is Problem.BROKEN_GPU or counts_as_minor):
             reasons[record] = finding
     return reasons

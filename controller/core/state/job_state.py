@@ -23,6 +23,7 @@ from ....protocol.messages.controller_agent import Directive, ExplicitSetting
 from ....protocol.names import AgentName, Slot
 from ....protocol.settings import Settings
 from . import wording
+from .bad_ports import BadPorts
 from .budget import Budget
 from .chaos import Chaos
 from .commands import Answer, Command, Log
@@ -257,6 +258,7 @@ class JobState(msgspec.Struct):
     swapped: dict[int, Slot] = {}
     """For each rank that was moved off a straggling slot, that slot."""
     preventive: PreventiveMoves = field(default_factory=PreventiveMoves)
+    ports: BadPorts = field(default_factory=BadPorts)
     late_codes: dict[SlotRecord, int] = {}
     """Non-zero exit codes of processes that exited after they had left the training function."""
     parts: PartsState = field(default_factory=PartsState)

@@ -1,7 +1,8 @@
 """Runs a node's health checks before its first process starts, during training and after each fault.
 
 After a fault the checks run while the ranks leave the round, so that they rarely delay the restart. During training
-only the GPUs are checked, once a minute and after a new kind of Xid, and only changes are reported (`updates.py`).
+only the GPUs and their ports are checked, once a minute and after a new kind of Xid, and only changes are reported
+(`updates.py`).
 """
 
 import os
@@ -20,6 +21,7 @@ from ....protocol.names import NO_ROUND, Slot
 from ....protocol.reports.node_health import (
     LASTING,
     UNKNOWN_DOMAIN,
+    ActivePort,
     Damage,
     HealthFinding,
     NodeHealth,
@@ -61,6 +63,8 @@ class NodeChecks:
         self._job = context.machine.job
         self._monitor: GpuMonitor | None = None
         self._domain = UNKNOWN_DOMAIN
+        self._ports: tuple[ActivePort, ...] | None = None
+        """The active ports at the first check."""
         self._uses_nvml = False
         self._nvml_thread = trio.CapacityLimiter(1)
         """A thread that is blocked in the driver keeps this, so that no further ones pile up."""
@@ -90,6 +94,7 @@ class NodeChecks:
         async with trio.open_nursery() as nursery:
             if settings.gpu_health_check:
                 nursery.start_soon(self._watch_events)
+                nursery.start_soon(self._watch_ports)
             while True:
                 await self._check_until_fault()
                 await self._check_node(self._job.directive.round)
@@ -141,6 +146,13 @@ class NodeChecks:
                 xid_count = monitor.xid_count
                 self._pause.cancel()
 
+    async def _watch_ports(self) -> None:
+        """Poll the ports in a task of their own, so that an adapter that blocks delays no Xid event."""
+        while self._uses_nvml:
+            await trio.sleep(EVENT_INTERVAL_S)
+            if self._monitor is not None:
+                await run_abandonable(self._monitor.poll_ports)
+
     def _report_changes(self) -> None:
         if self._has_new_fault:
             return  # the check after the fault reports everything
@@ -187,7 +199,8 @@ class NodeChecks:
     def _report(self, round: int, of_command: list[HealthFinding]) -> None:
         findings = (*self._events, *self._gpu_findings(), *of_command)
         self._updates.note_reported(findings)
-        self._context.link.deliver(NodeHealth(self._context.options.agent, round, findings, self._domain))
+        ports = self._ports if round == NO_ROUND else None
+        self._context.link.deliver(NodeHealth(self._context.options.agent, round, findings, self._domain, ports))
 
     # ---- the checks -------------------------------------------------------------------------------------------
 
@@ -238,6 +251,8 @@ class NodeChecks:
             self._domain = domain
         if not self._job.settings.gpu_health_check:
             return []  # only the NVLink domain is needed
+        if self._ports is None:
+            self._ports = self._monitor.active_ports()
         return list(self._monitor.check(self._context.used_gpus.copy()))
 
     async def _check_with_command(self, command: str, findings: list[HealthFinding]) -> None:

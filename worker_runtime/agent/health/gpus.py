@@ -13,8 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ....protocol.reports.node_health import UNKNOWN_DOMAIN, Damage, HealthFinding, Problem
-from .infiniband import NearestPorts
+from ....protocol.reports.node_health import UNKNOWN_DOMAIN, ActivePort, Damage, HealthFinding, Problem
+from .infiniband import nearest_ports
 
 RECOVERY_ACTION = 230
 """NVML_FI_DEV_GET_GPU_RECOVERY_ACTION, from driver 570 on. Older versions of pynvml lack the name."""
@@ -82,7 +82,7 @@ class GpuFinding(NamedTuple):
 class Gpu:
     """The GPU with `index` in NVML's order. The constructor records the state with which later checks compare."""
 
-    def __init__(self, nvml: Any, index: int) -> None:
+    def __init__(self, nvml: Any, index: int, environ: Mapping[str, str]) -> None:
         self._nvml = nvml
         self.index = index
         self._name = f"GPU {index}"
@@ -97,7 +97,7 @@ class Gpu:
         self._nvlinks = [link for link in range(nvml.NVML_NVLINK_MAX_LINKS) if self._query("GetNvLinkState", link)]
         self._ecc_errors = self._count_ecc_errors()
         pci = self._query("GetPciInfo")
-        self._ports = NearestPorts(SYSFS, pci and pci.busId)
+        self.ports = nearest_ports(SYSFS, pci and pci.busId, environ.get("NCCL_IB_HCA", ""))
         self._events = self._call("nvmlEventSetCreate")
         self._query("RegisterEvents", nvml.nvmlEventTypeXidCriticalError, self._events)
 
@@ -143,8 +143,9 @@ class Gpu:
         else:
             yield from self._describe_memory(has_pending_row=has_pending_row)
             yield from self._check_fabric(is_used=is_used)
-        for problem, text in self._ports.check():
-            yield GpuFinding(problem, text)
+        for port in self.ports:
+            for problem, text in port.check():
+                yield GpuFinding(problem, text)
 
     def _call(self, function: str, *args: object) -> Any:
         """Return the result of an NVML function, or None if it fails."""
@@ -280,7 +281,7 @@ class GpuMonitor:
 
     def __init__(self, nvml: Any, environ: Mapping[str, str], local_ranks: range) -> None:
         nvml.nvmlInit()
-        self._gpus = [Gpu(nvml, index) for index in range(nvml.nvmlDeviceGetCount())]
+        self._gpus = [Gpu(nvml, index, environ) for index in range(nvml.nvmlDeviceGetCount())]
         self._devices = _cuda_devices(self._gpus, environ)
         self._local_ranks = local_ranks
 
@@ -303,6 +304,17 @@ class GpuMonitor:
             gpu.poll_events()
             findings += self._assign(gpu, gpu.known_defects(), used)
         return findings
+
+    def poll_ports(self) -> None:
+        """Watch the ports whose flaps no counter shows. The next check reports those flaps."""
+        for gpu in self._gpus:
+            for port in gpu.ports:
+                port.poll()
+
+    def active_ports(self) -> tuple[ActivePort, ...]:
+        """Return the active ports that are nearest to any GPU."""
+        described = (port.describe() for gpu in self._gpus for port in gpu.ports)
+        return tuple(dict.fromkeys(filter(None, described)))
 
     @property
     def xid_count(self) -> int:

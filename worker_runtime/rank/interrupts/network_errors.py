@@ -5,18 +5,25 @@ forever. A recorded *timeout* is left to the hang detection, which finds the ran
 
 `ProcessGroupNCCL2` records the same error when its watchdog meets a sticky CUDA error. That is this rank's own fault,
 and is reported as the CUDA error.
+
+torch's record has no text, so the report quotes NCCL's last warning, which names the local adapter and the peer.
 """
 
+import re
 import sys
 from collections.abc import Callable
 
 from ....checkpoint_io.collective_errors import recorded_errors
 from ....protocol.messages.agent_rank import Raised
 from ....protocol.names import NO_ROUND
+from ...collectives.backends import last_nccl_warning
 from ...collectives.devices import uses_cuda
 from ...collectives.sticky_errors import ask_devices
 from ..failure import FaultFactory
 from .interrupt import FunctionCall
+
+_NETWORK_WARNING = re.compile(r"^NET/|socket|\bibv_", re.IGNORECASE)
+"""NCCL never clears its last warning. An old one about CUDA or memory would pass for a fault of the rank's own GPU."""
 
 
 class NetworkErrorWatch:
@@ -33,10 +40,17 @@ class NetworkErrorWatch:
             return
         if uses_cuda() and (groups := [name for name, error in recorded_errors() if error == "COMM_ERROR"]):
             self._reported_round = call.index
-            text = f"NCCL reports COMM_ERROR in process group {groups[0]!r}: a network link or a peer has failed"
+            text = f"NCCL reports COMM_ERROR in process group {groups[0]!r}: {_reason()}"
             error = sys.modules["torch.distributed"].DistBackendError(text)
             answer = ask_devices()
             if answer is not None and answer.sticky_error is not None:
                 error_type = getattr(sys.modules["torch"], "AcceleratorError", RuntimeError)
                 error = error_type(answer.sticky_error)
             self._send(Raised(self._faults.exception(error, call.index, step)))
+
+
+def _reason() -> str:
+    warning = last_nccl_warning()
+    if _NETWORK_WARNING.search(warning):
+        return warning
+    return "a network link or a peer has failed"

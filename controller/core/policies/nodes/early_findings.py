@@ -3,7 +3,7 @@
 The findings come from the agents' checks and from Slurm. `phases/preventive_moves.py` decides whether ranks move.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from .....protocol.host.grouping import grouped
 from .....protocol.host.text import first_few
@@ -15,12 +15,14 @@ from ...state.job_state import JobState
 from ...state.preventive_moves import severity
 from ...state.roster import AgentRecord, SlotRecord
 from ..placement.segments import avoid, count_usable
+from . import bad_ports
 
 FINDINGS_NAMED = 3
 
 
-def record(job: JobState, agent: AgentRecord, findings: Iterable[HealthFinding]) -> None:
+def record(job: JobState, agent: AgentRecord, findings: Sequence[HealthFinding]) -> None:
     """Replace the findings about the agent's slots."""
+    bad_ports.note_down(job, agent, findings)
     state = job.preventive
     lasting = sorted((finding for finding in findings if finding.problem in LASTING), key=severity)
     if not lasting and not state.by_slot:
@@ -43,6 +45,8 @@ def log_once(job: JobState, agent: AgentRecord, finding: HealthFinding) -> None:
     text = f"node {agent.node}: {finding.text}"
     if finding.problem is Problem.MINOR:
         text += _consequence_of_minor(job, [agent.node])
+    elif finding.problem is Problem.LINK_DOWN:
+        text += "; other nodes are preferred at the next restart"
     job.log(NodeHealthEvent(text, level="warning", host=agent.host))
 
 
@@ -85,9 +89,12 @@ def describe(findings: Mapping[SlotRecord, HealthFinding]) -> str:
 
 def prefer_healthy(job: JobState, ready: list[SlotRecord], size: int) -> list[SlotRecord]:
     """Return the slots from which a round of `size` ranks chooses."""
+    bad_ports.compare_nodes(job)
     ready = _without_broken(job, ready, size)
+    ready = _without_groups(job, ready, size, bad_ports.dead_groups(job))
     if job.roster.doubted:
         ready = avoid(job, ready, size, job.roster.doubted)
+    ready = _without_groups(job, ready, size, bad_ports.flapped_groups(job))
     return _without_worse_spares(job, ready, size)
 
 
@@ -103,7 +110,10 @@ def _without_broken(job: JobState, ready: list[SlotRecord], size: int) -> list[S
 def _without_worse_spares(job: JobState, ready: list[SlotRecord], size: int) -> list[SlotRecord]:
     """Return `ready` without as many hot spares that have or had a finding as `size` ranks allow."""
     state = job.preventive
-    worst_first = [*state.findings(job.roster), *sorted(state.left, key=lambda slot: slot.slot)]
+    findings = state.findings(job.roster)
+    serious = [slot for slot, finding in findings.items() if finding.problem is not Problem.MINOR]
+    left = sorted(state.left, key=lambda slot: slot.slot)
+    worst_first = [*serious, *bad_ports.worse_slots(job), *findings, *left]
     return _without(job, ready, size, [slot for slot in worst_first if _is_spare(job, slot)])
 
 
@@ -112,11 +122,18 @@ def _is_spare(job: JobState, slot: SlotRecord) -> bool:
 
 
 def _without(job: JobState, ready: list[SlotRecord], size: int, worst_first: list[SlotRecord]) -> list[SlotRecord]:
+    return _without_groups(job, ready, size, [job.excluded_with(slot) for slot in worst_first])
+
+
+def _without_groups(
+    job: JobState, ready: list[SlotRecord], size: int, worst_first: list[list[SlotRecord]]
+) -> list[SlotRecord]:
+    """Return `ready` without each whole group of slots that `size` ranks can spare."""
     if not worst_first:
         return ready
     kept = set(ready)
-    for slot in worst_first:
-        group = kept.intersection(job.excluded_with(slot))
+    for slots in worst_first:
+        group = kept.intersection(slots)
         if not group or len(kept) - len(group) < size:
             continue
         kept -= group

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from .....protocol.control.script_requests import InexactResumes
 from .....protocol.optional.parts import OptionalPart
 from .....protocol.remarks import Topic
-from .....protocol.reports.node_health import Damage, HealthFinding, Problem
+from .....protocol.reports.node_health import LESSER, Damage, HealthFinding, Problem
 from ...saves.trust import trust
 from ...state.job_state import JobState
 from ...state.roster import SlotRecord
@@ -104,6 +104,6 @@ def _find_spares(job: JobState) -> tuple[set[SlotRecord], set[SlotRecord]]:
     healthy = set(acceptable)
     for record, finding in state.findings(job.roster).items():
         healthy.difference_update(job.excluded_with(record))
-        if finding.problem is not Problem.MINOR:
+        if finding.problem not in LESSER:
             acceptable.difference_update(job.excluded_with(record))
     return healthy, acceptable

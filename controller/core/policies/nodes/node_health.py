@@ -9,6 +9,7 @@ Rules:
    A broken GPU that a slot is only guessed to use is a doubt too, until the slot's rank fails with an error of CUDA:
    a process cannot report a GPU on which it gets no context.
 4. A rank's broken GPU is the root cause of the round, and its link flap can be. Other findings only annotate the cause.
+5. `bad_ports.py` logs the ports that have failed, and decides whether ranks leave them.
 """
 
 from msgspec.structs import replace
@@ -21,10 +22,11 @@ from ...state.job_state import JobState
 from ...state.node_checks import is_unchecked
 from ...state.phase import JobPhase
 from ...state.roster import ALIVE, SlotRecord, SlotStatus
-from . import early_findings
+from . import bad_ports, early_findings
 
 _EXCLUDING = (Problem.BROKEN_GPU, Problem.BAD_NODE)
 _DOUBTS = (Problem.DOUBT, Problem.SUSPECT_GPU)
+_LOGGED_ELSEWHERE = (*_EXCLUDING, Problem.LINK_FLAP, Problem.LINK_DOWN)
 _FAULT_ERRORS = {Problem.BROKEN_GPU: DEVICE_FAULT, Problem.LINK_FLAP: LINK_FLAP}
 _GPU_ERRORS = (DeviceError.POSSIBLE, DeviceError.FAILED)
 
@@ -38,10 +40,11 @@ def on_report(job: JobState, report: NodeHealth) -> None:
     known = agent.health.findings if agent.health is not None else ()
     agent.health = report
     early_findings.record(job, agent, report.findings)
+    bad_ports.note_start(job, agent, report)
     for finding in {each.text: each for each in report.findings}.values():  # several slots may share a finding
         if finding.problem is Problem.MINOR:
             early_findings.log_once(job, agent, finding)
-        elif finding.problem not in _EXCLUDING and finding not in known:
+        elif finding.problem not in _LOGGED_ELSEWHERE and finding not in known:
             text = f"node {agent.node}: {finding.text}"
             if finding.problem in _DOUBTS:
                 text += "; a hot spare is preferred if there is one"

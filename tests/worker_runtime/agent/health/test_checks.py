@@ -123,6 +123,22 @@ def test_a_link_flap_is_forgotten_only_if_the_training_outlasts_it(node, counter
     node.run(scenario)
 
 
+def test_a_flap_between_two_checks_is_seen_although_the_counter_is_at_its_maximum(node, counters):
+    state = counters[0].parents[1] / "state"
+    state.write_text("4: ACTIVE\n")
+    counters[0].write_text("255\n")
+
+    async def scenario(first):
+        assert (problems(first), [port.name for port in first.ports]) == ([], ["mlx5_0:1"])
+        state.write_text("1: DOWN\n")
+        await trio.sleep(2 * checks.EVENT_INTERVAL_S)
+        state.write_text("4: ACTIVE\n")
+        assert problems(await node.fail_round()) == [Problem.LINK_FLAP]
+        assert problems(await node.fail_round()) == [Problem.DOUBT], "a shorter flap would have been missed"
+
+    node.run(scenario)
+
+
 @pytest.mark.parametrize(("xids", "within_s"), [([], checks.CHECK_INTERVAL_S), ([154], checks.EVENT_INTERVAL_S)])
 def test_each_change_during_training_is_reported_once(node, xids, within_s):
     async def scenario(first):

@@ -94,7 +94,9 @@ def test_only_a_link_that_was_active_counts_as_down(counters):
     state.write_text("4: ACTIVE\n")
     monitor = GpuMonitor(nvml(), {}, range(2))
     state.write_text("1: DOWN\n")
-    assert list(monitor.check({})) == [HealthFinding(Problem.MINOR, "the link of mlx5_0 port 1 is down", 0)]
+    down = HealthFinding(Problem.LINK_DOWN, "the link of mlx5_0 port 1 is down", 0)
+    assert list(monitor.check({})) == [HealthFinding(Problem.LINK_FLAP, "the link of mlx5_0 port 1 went down", 0), down]
+    assert list(monitor.check({})) == [down]
 
 
 def test_a_pending_row_remapping_is_a_lesser_finding():
