@@ -5,6 +5,9 @@ not depend on the rules or the length of the previous attempt's journal.
 
 Releases with journal format 1 wrote no such file. Their counts are read from the journal's first event, which holds
 what the attempt inherited, and from the decisions in its log.
+
+Up to 0.9.0, a function that returned for a stop counted as complete, and all later attempts passed that count on. Such
+a file looks like that of a program with one more function, so the next attempt's steps decide (`stopped_step`).
 """
 
 import os
@@ -41,13 +44,15 @@ class StoredCounts(msgspec.Struct, frozen=True):
     version: int = 1
     framework_saved: tuple[int, int] = (0, -1)
     """The function and step of the framework's own newest checkpoint. A killed attempt has reported no later step."""
+    knows_stops: bool = False
+    """Whether `past.function` leaves out a function that has returned for a stop."""
 
 
 def encode_counts(state: JobState) -> bytes:
     budget = state.budget
     past = replace(state.past, rank_faults=budget.rank_faults, restarts=budget.restarts)
     framework_saved = state.script.framework_function, state.script.framework_step
-    return encode_readable(StoredCounts(past, framework_saved=framework_saved))
+    return encode_readable(StoredCounts(past, framework_saved=framework_saved, knows_stops=True))
 
 
 def past_of(directory: RunDirectory, logbook: Logbook) -> AttemptCarryover:
@@ -59,14 +64,15 @@ def past_of(directory: RunDirectory, logbook: Logbook) -> AttemptCarryover:
             return AttemptCarryover()
         counts = last_attempt / directory.counts.name
         if os.path.exists(last_attempt / STEP_DIRECTORY / KILLED):
-            return _after_kill(decode_versioned(read_limited(counts), StoredCounts, counts))
+            return _after_kill(decode_versioned(read_limited(counts), StoredCounts, counts), end)
         if end.code not in (*REQUEUE_CODES, *REJECTED_RESULT_CODES):
             return AttemptCarryover()
         journal = last_attempt / directory.journal.name
         if not counts.exists() and read_header(journal).format == 1:
-            past = _counts_of_format_1(journal, last_attempt / directory.log_json.name)
+            stored = StoredCounts(_counts_of_format_1(journal, last_attempt / directory.log_json.name))
         else:
-            past = decode_versioned(read_limited(counts), StoredCounts, counts).past
+            stored = decode_versioned(read_limited(counts), StoredCounts, counts)
+        past = _migrated(stored, end)
     except (OSError, JournalError, msgspec.MsgspecError) as error:
         text = f"the retry count is reset, because that of the previous attempt cannot be read: {error}"
         logbook.line(JournalEvent(text, level="warning"))
@@ -80,13 +86,36 @@ def past_of(directory: RunDirectory, logbook: Logbook) -> AttemptCarryover:
     return replace(past, rank_faults=0, restarts=0)
 
 
-def _after_kill(stored: StoredCounts) -> AttemptCarryover:
-    """Count the retry that an attempt could not ask for, because srun has killed it."""
+def _may_count_stop(stored: StoredCounts) -> bool:
+    """Whether the release that wrote the counts may have taken a stop for the completion of a function."""
+    return not stored.knows_stops and stored.past.function > 0
+
+
+def _migrated(stored: StoredCounts, end: JobEnd) -> AttemptCarryover:
+    """Return the stored history, with a `stopped_step` if it needs one."""
     past = stored.past
-    if stored.framework_saved > (past.function, past.step):
-        function, step = stored.framework_saved
-        past = replace(past, retries=0, function=function, step=step)
-    return replace(past, retries=past.retries + 1, was_killed=True, rank_faults=0, restarts=0, carried_restarts=0)
+    if not _may_count_stop(stored):
+        return past
+    # `past.step` is that of the stop's checkpoint, if the checkpoint was completed after the function had returned.
+    steps = [past.step, end.safe_step]
+    framework_function, framework_step = stored.framework_saved
+    if framework_function == past.function - 1:
+        steps.append(framework_step)
+    if past.function == 1:  # otherwise the failure may have been in a still earlier function
+        steps.append(past.failed_at)
+    return replace(past, stopped_step=max(steps))
+
+
+def _after_kill(stored: StoredCounts, end: JobEnd) -> AttemptCarryover:
+    """Count the retry that an attempt could not ask for, because srun has killed it."""
+    past = _migrated(stored, end)
+    if past.is_exceeded_by(stored.framework_saved):
+        past = replace(past.advanced_to(stored.framework_saved), retries=0)
+    retries = past.retries + 1
+    if _may_count_stop(stored):
+        # The file cannot show the killed attempt's progress, and a doubt must not keep the next one from training.
+        retries = max(past.retries, 1)
+    return replace(past, retries=retries, was_killed=True, rank_faults=0, restarts=0, carried_restarts=0)
 
 
 # ---- attempts with journal format 1 -------------------------------------------------------------------------------

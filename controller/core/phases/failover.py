@@ -47,7 +47,7 @@ def on_opened(job: JobState, event: Opened) -> None:
         job.origin = event.wall
         past = event.past
         job.retries.follow(past)
-        job.budget.inherit(past.rank_faults, past.restarts or past.carried_restarts, (past.function, past.step))
+        job.budget.inherit(past.rank_faults, past.restarts or past.carried_restarts, past.certain_progress)
         job.speeds.inherited_stop_s = job.speeds.next_stop_s = past.stop_s
         job.diagnoses.inherit(past.cases)
         job.training.skips = past.skips

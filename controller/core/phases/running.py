@@ -194,6 +194,7 @@ def _complete_function(job: JobState) -> None:
         job.log(WaitingEvent(text))
     outcomes.note_returned(job)
     launches.note_returned(job)
+    job.retries.last_return = job.function_progress()
     job.completed += 1
     job.chaos.lasting.clear()  # the next function has other steps
     job.budget.function_completed(job.round.index + 1)

@@ -375,9 +375,12 @@ def _count_for_round(job: JobState, record: CheckpointRecord, round: RoundState)
         return
     if round.rescue.step == record.step and not round.rescue.is_periodic:
         record.kind = CheckpointKind.RESCUE
+        return
+    round.checkpoints.saved_step = max(round.checkpoints.saved_step, record.step)
+    if round.index < job.budget.first_round:  # the budget already counts the next function's steps
+        job.retries.note_late_save(record.function, record.step)
     else:
         job.budget.saved(record.step)
-        round.checkpoints.saved_step = max(round.checkpoints.saved_step, record.step)
 
 
 def _measure(job: JobState, record: CheckpointRecord, tier: Tier) -> None:

@@ -38,7 +38,7 @@ from .optional_parts import PartsState
 from .phase import ENDING, IN_THE_FUNCTION, TRANSITIONS, IllegalTransition, JobPhase, Timer
 from .preventive_moves import PlannedMove, PreventiveMoves
 from .resume_checks import JobResumes
-from .retries import AttemptCarryover, Retries
+from .retries import AttemptCarryover, FunctionProgress, Retries
 from .risk import RiskState
 from .roster import AgentRecord, LeftOut, Roster, SlotRecord, SlotStatus
 from .round import RoundState, before_the_first
@@ -361,19 +361,53 @@ class JobState(msgspec.Struct):
         return limits if limits.round >= self.budget.first_round else CommandLimits()
 
     @property
-    def _reached(self) -> tuple[int, int]:
-        """The number of completed resilient functions, and the highest step of the current one."""
-        return self.completed, self.budget.reached
+    def _is_stopped(self) -> bool:
+        """Whether the training is stopped on request, at `exit_interval`, or by the script's own exit with REQUEUE."""
+        if self.stop.request is not None or self.late_code == ExitCode.REQUEUE:
+            return True
+        if self.exit_cause is not None and self.exit_cause.code == ExitCode.REQUEUE:
+            return True
+        return self._has_returned and self.script.exit_step > 0
 
     @property
-    def past(self) -> AttemptCarryover:
-        """The history to pass to the next attempt if the job is requeued."""
+    def _has_returned(self) -> bool:
+        """Whether the latest round's resilient function has returned, and the next one has had no round."""
+        return self.completed > 0 and self.round.index < self.budget.first_round
+
+    @property
+    def _has_returned_early(self) -> bool:
+        """Whether that function may have steps left, so that the next attempt would continue it."""
+        if not self._has_returned:
+            return False
+        # A framework also leaves its loop at limits of its own, such as Megatron's `exit_duration_in_mins`.
+        phase = self.script.phase
+        is_unfinished = phase.round == self.round.index and not phase.is_finished
+        return is_unfinished or self._is_stopped
+
+    @property
+    def _reached(self) -> tuple[int, int]:
+        """The number of resilient functions that need no further attempt, and the highest step of the next one."""
+        if self._has_returned_early:
+            return self.completed - 1, self.retries.last_return.step
+        return self.completed, self.budget.reached
+
+    def function_progress(self) -> FunctionProgress:
+        """Return the progress of the current resilient function."""
         budget = self.budget
         times = self.round.times
         worked_s = 0.0
         if times.runs_since is not None and budget.counts_time(self.round, self.settings):
             worked_s = times.ran_s or self.now - times.runs_since
-        retries = self.retries.for_next_attempt(self._reached, budget.restarts_at(-1, worked_s))
+        return FunctionProgress(budget.reached, budget.restarts_at(-1, worked_s), worked_s)
+
+    @property
+    def past(self) -> AttemptCarryover:
+        """The history to pass to the next attempt if the job is requeued."""
+        progress = self.retries.last_return if self._has_returned_early else self.function_progress()
+        stopped_after_s = 0.0
+        if self._is_stopped and self.round.times.fault is None:  # `Retries.failed` judges a round that has failed
+            stopped_after_s = progress.worked_s
+        retries = self.retries.for_next_attempt(self._reached, progress.restarts, stopped_after_s=stopped_after_s)
         cases = self.diagnoses.for_next_attempt()
         retries = replace(retries, skips=self.training.skips)
         return replace(retries, simulated=self.chaos.has_simulated, cases=cases, stop_s=self.speeds.next_stop_s)

@@ -7,9 +7,14 @@ broken, or the restarts are used up. A bug in the program would recur, so it has
 An attempt has made progress if it reached a higher step or a later resilient function than all earlier attempts. So has
 an attempt that ran for LONG_ROUND_S, unless it failed at the same step as the previous one, or has checkpoints that
 would show its progress (`budget.py`). A rollback with `ckpt_step` lowers the highest step, once.
+
+A function that returns for a stop is not complete. The next attempt continues it, so its steps remain the measure.
 """
 
+from dataclasses import dataclass
+
 import msgspec
+from msgspec.structs import replace
 
 from ....protocol.host.text import counted
 from ....protocol.skips import Skip
@@ -39,6 +44,8 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     was_killed: srun has killed the attempt, so it could not check `retries` against the limit.
     unstored_stops: how many stops in a row have stored nothing in `save`, because the framework's writes have failed.
     skips: the steps that the training skips, for a job without a training's record.
+    stopped_step: set if a stop may have been counted as the completion of the function before `function`, as up to
+        perdure 0.9.0. The highest step that is known of that function. A higher one proves that it was not complete.
     """
 
     retries: int = 0
@@ -57,6 +64,43 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     was_killed: bool = False
     unstored_stops: int = 0
     skips: tuple[Skip, ...] = ()
+    stopped_step: int | None = None
+
+    @property
+    def certain_progress(self) -> tuple[int, int]:
+        """The function and step that earlier attempts have reached for certain."""
+        if self.stopped_step is None:
+            return self.function, self.step
+        return self.function - 1, self.stopped_step
+
+    def is_exceeded_by(self, reached: tuple[int, int]) -> bool:
+        """Whether an attempt that has `reached` this function and step has come further than all earlier ones."""
+        if reached[0] < self.function:
+            return reached > self.certain_progress
+        return reached > (self.function, self.step)
+
+    def advanced_to(self, reached: tuple[int, int]) -> "AttemptCarryover":
+        """Return this history with the best progress after an attempt that has `reached` this function and step."""
+        function, step = reached
+        if self.is_exceeded_by(reached):
+            return replace(self, function=function, step=step, stopped_step=None)
+        if function == self.function:  # so the function before it is complete
+            return replace(self, stopped_step=None)
+        return self
+
+
+@dataclass(slots=True)
+class FunctionProgress:
+    """How far this attempt has come in one resilient function.
+
+    step: its highest step.
+    restarts: its restarts since the last progress.
+    worked_s: the duration of its latest round, if that counts as progress; see `Budget.counts_time`.
+    """
+
+    step: int = -1
+    restarts: int = 0
+    worked_s: float = 0.0
 
 
 class Retries:
@@ -69,6 +113,8 @@ class Retries:
         self._is_asked_for = False
         self._first_errors: dict[str, int | None] = {}
         self._unstored_stops = 0
+        self.last_return = FunctionProgress()
+        """The progress of the function that has returned last, which `Budget` forgets at that moment."""
         self.has_judged_stop = False
         """See `saves/ownership/framework_failures.py`."""
         self.exclusions: list[Exclusion] = []
@@ -112,6 +158,14 @@ class Retries:
             self._worked_long = True
         self._failed_at = step
 
+    def note_late_save(self, function: int, step: int) -> None:
+        """Record a checkpoint that has become complete after its resilient function had returned."""
+        if step <= self.last_return.step:
+            return
+        self.last_return.step = step
+        if self._past.is_exceeded_by((function, step)):
+            self.last_return.restarts = 0
+
     def ask(self, limit: int | None, reached: tuple[int, int]) -> tuple[bool, str]:
         """Return whether to requeue the job after this failure, and a suffix for the log message.
 
@@ -154,28 +208,35 @@ class Retries:
         of = f" of {limit}" if limit is not None else ""
         return True, f"{what}; this is retry {row}{of} (num_job_retries_on_failure)"
 
-    def for_next_attempt(self, reached: tuple[int, int], restarts: int = 0) -> AttemptCarryover:
-        """Return the history for the next attempt. restarts: those since the last progress."""
-        function, step = max(reached, (self._past.function, self._past.step))
-        retries = self._row(reached) + self._is_asked_for
+    def for_next_attempt(
+        self, reached: tuple[int, int], restarts: int = 0, *, stopped_after_s: float = 0.0
+    ) -> AttemptCarryover:
+        """Return the history for the next attempt.
+
+        restarts: those since the last progress.
+        stopped_after_s: the seconds of training that a stop has ended, if they count as progress.
+        """
+        best = self._past.advanced_to(reached)
+        row = 0 if stopped_after_s >= LONG_ROUND_S else self._row(reached)
+        retries = row + self._is_asked_for
         rollback = self._past.rolled_back_to
         # A requeue after a failure counts as a retry, and gives the next attempt all its restarts.
         carried = 0 if self._is_asked_for else restarts
         return AttemptCarryover(
             retries,
-            function,
-            step,
+            best.function,
+            best.step,
             self._failed_at,
             rolled_back_to=rollback,
             carried_restarts=carried,
             first_errors=tuple(self._first_errors.items()),
             exclusions=tuple(exclusion for exclusion in self.exclusions if reached <= exclusion.reached),
             unstored_stops=self._unstored_stops,
+            stopped_step=best.stopped_step,
         )
 
     def _row(self, reached: tuple[int, int]) -> int:
         """Return the number of consecutive retries without progress, including this attempt."""
-        came_further = reached > (self._past.function, self._past.step)
-        if came_further or self._worked_long:
+        if self._past.is_exceeded_by(reached) or self._worked_long:
             return 0
         return self._past.retries
