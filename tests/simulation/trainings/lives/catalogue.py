@@ -1,0 +1,481 @@
+"""The incidents of a life: the defects of a node or a path, outages, and the bugs of the program.
+
+A defect lasts until the job has left its node and the site has repaired it (`cluster.py`). An outage lasts from a
+minute to half an hour. A new kind needs a subclass of `Incident`, or just a row in `INCIDENTS` or `BUGS`.
+
+Which rank reports a fault, and when, is an assumption. So is one action of the site. A bad path is *hidden* if its
+ports are clean, and neither the failing ranks nor their errors lead to its node. No job can leave such a path while the
+scheduler hands it the same nodes. So the site tests the network of a job's nodes after a failed attempt, and drains the
+node of a hidden path at the first or second test. It drains no other node, except one that is lost.
+
+The catalogue has no file system that stalls, and no outage of the Ethernet that connects the agents.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable
+from enum import Enum
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING
+
+from perdure.protocol.messages.controller_agent import ExitRecord
+from perdure.protocol.reports.node_health import Damage, HealthFinding, Problem
+
+from . import errors
+from .cluster import ALLOCATION_SIZE, FULL_RATE, RANKS_PER_NODE, WORLD_SIZE, Node
+from .errors import Error
+from .rounds import Failure, Round, Stage
+
+if TYPE_CHECKING:
+    from .life import Life
+
+NCCL_ERROR_S = 30.0
+"""How long InfiniBand retries before NCCL reports an error."""
+OUTAGE_S = (60.0, 1800.0)
+FLAP_INTERVAL_S = (60.0, 1200.0)
+DEGRADED_SLOWDOWN = 1.25
+"""The step time of a job with a port at a quarter of its rate, relative to the usual one."""
+
+KILLED = ExitRecord(-signal.SIGKILL)
+OUT_OF_MEMORY = ExitRecord(-signal.SIGKILL, oom=True)
+CRASHED = ExitRecord(-signal.SIGSEGV, stderr="Fatal Python error: Segmentation fault")
+
+
+class Incident:
+    """One occurrence of a kind of incident. The constructor draws its details."""
+
+    kind = ""
+    """Its name in `INCIDENTS` or `BUGS`."""
+    node: Node | None = None
+    """The node that has it, if it belongs to one."""
+    misleads = False
+    """Whether the job may exclude one healthy node for it, because it looks like a defect of that node."""
+    is_outage = False
+    tests_to_find: int | None = None
+    """For a hidden path, how many more of the site's tests it takes to find it."""
+    slowdown = 1.0
+
+    def __init__(self, chance: Random) -> None:
+        self.chance = chance
+        self.position = chance.randrange(ALLOCATION_SIZE)
+        """The node's position among those of the job. The last one is usually the spare."""
+        self.index = chance.randrange(RANKS_PER_NODE)
+        """The GPU or the rank of the node, if the incident concerns only one."""
+        self.cost_s = 0.0
+        """The time that the training has lost to it."""
+
+    def __repr__(self) -> str:
+        return self.kind if self.node is None else f"{self.kind} on {self.node}"
+
+    def begin(self, life: Life, node: Node) -> None:
+        """Begin now. `node` is one of the job's, which may be the spare."""
+        self.node = node
+        node.defects.append(self)
+
+    def failure(self, round: Round) -> Failure | None:
+        """Return what the incident does at the round's stage. A defect is asked only if its node has ranks."""
+        return None
+
+    def own_rank(self, round: Round) -> int:
+        return round.ranks_on(self.node)[self.index]
+
+
+# ---- the defects of a node ----------------------------------------------------------------------------------------
+
+
+class SetupDefect(Incident):
+    """The node's new processes raise `error` at `stage`. The running ones work until the next restart.
+
+    That is the time limit, or in half of the cases the kill of a rank on the same node.
+    """
+
+    def __init__(self, chance: Random, stage: Stage, error: Error, delay_s: float = 1.0) -> None:
+        super().__init__(chance)
+        self._stage = stage
+        self._error = error
+        self._delay_s = delay_s
+        self._kills = chance.random() < 0.5
+
+    def failure(self, round: Round) -> Failure | None:
+        if round.stage is Stage.STEP and self._kills:
+            self._kills = False
+            return Failure(killed={self.own_rank(round): KILLED})
+        if round.stage is self._stage:
+            return Failure(self._delay_s, dict.fromkeys(round.ranks_on(self.node), self._error))
+        return None
+
+
+class StaleMount(Incident):
+    """The node's mount of the data is stale, for the running loaders and for new processes."""
+
+    def failure(self, round: Round) -> Failure | None:
+        ranks = round.ranks_on(self.node)
+        if round.stage is Stage.STEP:
+            return Failure(raised=dict.fromkeys(ranks, errors.loader_error(errors.STALE_HANDLE)))
+        if round.stage is Stage.DATASET:
+            return Failure(raised=dict.fromkeys(ranks, errors.dataset_error(errors.STALE_HANDLE)))
+        return None
+
+
+class BrokenGpu(Incident):
+    """A GPU has an Xid, which NVML shows. Its rank gets `error`, and a new process gets no context."""
+
+    def __init__(self, chance: Random, xid: int, damage: Damage, error: Error) -> None:
+        super().__init__(chance)
+        self._finding = HealthFinding(Problem.BROKEN_GPU, f"GPU {self.index} had Xid {xid}", self.index, damage)
+        self._error = error
+
+    def begin(self, life: Life, node: Node) -> None:
+        super().begin(life, node)
+        node.gpu_findings.append(self._finding)
+
+    def failure(self, round: Round) -> Failure | None:
+        if round.stage is Stage.IMPORT:
+            return None
+        error = errors.NO_DEVICE if round.stage is Stage.DEVICE else self._error
+        return Failure(raised={self.own_rank(round): error})
+
+
+class FailingRank(Incident):
+    """One rank of the node raises an error, dies or, with neither, hangs. It does so whenever it runs a step."""
+
+    def __init__(self, chance: Random, error: Error | None = None, exit: ExitRecord | None = None) -> None:
+        super().__init__(chance)
+        self._error = error
+        self._exit = exit
+
+    def failure(self, round: Round) -> Failure | None:
+        if round.stage not in (Stage.FIRST_STEP, Stage.STEP):
+            return None
+        return _failure_of([self.own_rank(round)], self._error, self._exit)
+
+
+class PassingFault(FailingRank):
+    """The same, but only once."""
+
+    def failure(self, round: Round) -> Failure | None:
+        failure = super().failure(round)
+        if failure is not None:
+            self.node.defects.remove(self)
+        return failure
+
+
+class LostNode(Incident):
+    """The node loses its power. Its neighbour reports that before the controller misses its heartbeats."""
+
+    def begin(self, life: Life, node: Node) -> None:
+        controllers_node, *others = life.scheduler.allocation
+        if node is controllers_node:  # the other simulations cover a failover of the controller
+            node = next(other for other in others if not other.is_down)
+        super().begin(life, node)
+        node.is_down = True
+        life.attempt.lose(node)
+
+    def failure(self, round: Round) -> Failure | None:
+        sender = _sender_to(round, self.node)
+        return Failure(NCCL_ERROR_S, {round.ranks_on(sender)[self.index]: errors.retries_exceeded(self.node.address)})
+
+
+def _failure_of(ranks: list[int], error: Error | None, exit: ExitRecord | None) -> Failure:
+    if error is not None:
+        return Failure(raised=dict.fromkeys(ranks, error))
+    if exit is not None:
+        return Failure(killed=dict.fromkeys(ranks, exit))
+    return Failure(hung=tuple(ranks))
+
+
+# ---- ports and paths ----------------------------------------------------------------------------------------------
+
+
+class Reporter(Enum):
+    """Which end of a bad link gets an error before the round is aborted."""
+
+    SENDER = "the node that sends to the bad one"
+    BOTH = "both ends"
+    IN_TURNS = "one end, and in the next round the other"
+    NOBODY = "all ranks hang in one collective"
+
+
+def _sender_to(round: Round, node: Node) -> Node:
+    nodes = round.nodes
+    return nodes[nodes.index(node) - 1]
+
+
+def _without_address(_: str) -> Error:
+    return errors.retries_exceeded(None)
+
+
+class BadLink(Incident):
+    """The node receives nothing over one rail. NCCL connects that rail in the set-up, or only in the first step.
+
+    error_of: returns the error of a new process, given its peer's address.
+    """
+
+    def __init__(self, chance: Random, reporter: Reporter, error_of: Callable[[str], Error]) -> None:
+        super().__init__(chance)
+        self._reporter = reporter
+        self._error_of = error_of
+        self._stage = chance.choice((Stage.CONNECT, Stage.FIRST_STEP))
+        self._turn = chance.randrange(2)
+
+    def failure(self, round: Round) -> Failure | None:
+        if round.stage not in (self._stage, Stage.FIRST_STEP, Stage.STEP):
+            return None
+        return self._between(round, _sender_to(round, self.node))
+
+    def _between(self, round: Round, sender: Node) -> Failure:
+        self._turn += 1
+        ends = [(sender, self.node), (self.node, sender)]
+        reporting = {
+            Reporter.SENDER: ends[:1],
+            Reporter.BOTH: ends,
+            Reporter.IN_TURNS: [ends[self._turn % 2]],
+            Reporter.NOBODY: [],
+        }[self._reporter]
+        raised = {round.ranks_on(end)[self.index]: self._error_of(peer.address) for end, peer in reporting}
+        return Failure(NCCL_ERROR_S, raised)
+
+
+class BadPath(BadLink):
+    """A bad cable, switch port or route behind an active port. It affects all senders, or only one."""
+
+    misleads = True
+
+    def __init__(self, chance: Random, reporter: Reporter, error_of: Callable[[str], Error]) -> None:
+        super().__init__(chance, reporter, error_of)
+        self._has_one_sender = chance.random() < 0.25
+        self._sender: Node | None = None
+        is_unnamed = reporter is Reporter.SENDER and error_of is _without_address
+        if reporter is Reporter.NOBODY or is_unnamed:
+            self.tests_to_find = chance.choice((1, 2))
+
+    def _between(self, round: Round, sender: Node) -> Failure | None:
+        if self._has_one_sender:
+            sender = self._sender = self._sender or sender
+        if sender not in round.nodes:
+            return None
+        return super()._between(round, sender)
+
+
+class DeadPort(BadLink):
+    """The port goes down, and no other rail reaches its GPUs."""
+
+    def __init__(self, chance: Random) -> None:
+        super().__init__(chance, chance.choice(list(Reporter)), errors.retries_exceeded)
+
+    def begin(self, life: Life, node: Node) -> None:
+        super().begin(life, node)
+        node.port.is_active = False
+        node.port.link_downs += 1
+
+
+class FlappingPort(BadLink):
+    """The port goes down at intervals, and is up again when the round has failed."""
+
+    def __init__(self, chance: Random) -> None:
+        super().__init__(chance, Reporter.BOTH, errors.retries_exceeded)
+        self._interval_s = chance.uniform(*FLAP_INTERVAL_S)
+        self.flaps_at = 0.0
+
+    def begin(self, life: Life, node: Node) -> None:
+        super().begin(life, node)
+        self.flaps_at = life.clock.now
+
+    def failure(self, round: Round) -> Failure | None:
+        if round.stage not in (Stage.FIRST_STEP, Stage.STEP):
+            return None
+        now = round.clock.now
+        if now < self.flaps_at:
+            round.clock.at(self.flaps_at, round.life.strike)
+            return None
+        self.flaps_at = now + self._interval_s
+        self.node.port.link_downs += 1
+        return super().failure(round)
+
+
+class DegradedPort(Incident):
+    """The port has a quarter of its rate, which slows every step."""
+
+    slowdown = DEGRADED_SLOWDOWN
+
+    def begin(self, life: Life, node: Node) -> None:
+        super().begin(life, node)
+        node.port.rate = FULL_RATE // 4
+
+
+# ---- outages ------------------------------------------------------------------------------------------------------
+
+
+class Outage(Incident):
+    """A fault of many nodes that ends by itself."""
+
+    is_outage = True
+
+    def __init__(self, chance: Random) -> None:
+        super().__init__(chance)
+        self.lasts_s = chance.uniform(*OUTAGE_S)
+        self.ends_at = 0.0
+
+    def __repr__(self) -> str:
+        return f"{self.kind} for {self.lasts_s:.0f} s"
+
+    def begin(self, life: Life, node: Node) -> None:
+        self.ends_at = life.clock.now + self.lasts_s
+        life.outages.append(self)
+
+
+class FabricOutage(Outage):
+    """A spine switch reboots. The ports stay active, and each node gets an error about its neighbour."""
+
+    def failure(self, round: Round) -> Failure | None:
+        if round.stage.value < Stage.CONNECT.value or round.stage in (Stage.DATASET, Stage.RESTORE):
+            return None
+        raised = {}
+        for node in round.nodes:
+            error = errors.retries_exceeded(node.address)
+            if round.stage is Stage.CONNECT:
+                error = errors.QUEUE_PAIR_TIMEOUT
+            raised |= dict.fromkeys(round.ranks_on(_sender_to(round, node)), error)
+        return Failure(NCCL_ERROR_S, raised)
+
+
+class SilentOutage(Outage):
+    """The fabric delivers nothing and reports no error, so all ranks wait in the same collective."""
+
+    def failure(self, round: Round) -> Failure | None:
+        return Failure() if round.stage in (Stage.CONNECT, Stage.FIRST_STEP, Stage.STEP) else None
+
+
+class ImexOutage(Outage):
+    """The IMEX daemons of several nodes fail, which breaks NVLink between them."""
+
+    def __init__(self, chance: Random) -> None:
+        super().__init__(chance)
+        self._error = chance.choice((errors.NO_IMEX, errors.NO_IMEX_HANDLE))
+        self._nodes: list[Node] = []
+
+    def begin(self, life: Life, node: Node) -> None:
+        super().begin(life, node)
+        self._nodes = life.scheduler.allocation[: self.chance.choice((4, 8, 17))]
+
+    def failure(self, round: Round) -> Failure | None:
+        ranks = round.ranks_on(*self._nodes)
+        if not ranks or round.stage not in (Stage.CONNECT, Stage.STEP):
+            return None
+        return Failure(raised=dict.fromkeys(ranks, self._error))
+
+
+class FileServerOutage(Outage):
+    """The server of the data returns errors. With `has_checkpoints`, it also serves `save`.
+
+    New processes fail when they open the dataset, or only when they read their first batch after the restore.
+    """
+
+    def __init__(self, chance: Random, *, has_checkpoints: bool) -> None:
+        super().__init__(chance)
+        self._has_checkpoints = has_checkpoints
+        self._reason = chance.choice(errors.SERVER_ERRORS)
+        self._fails_at_open = chance.random() < 0.5
+
+    def begin(self, life: Life, node: Node) -> None:
+        super().begin(life, node)
+        if self._has_checkpoints:
+            life.storage.error = self._reason
+            life.storage.returns_at = self.ends_at
+
+    def failure(self, round: Round) -> Failure | None:
+        ranks = range(round.size)
+        if round.stage is Stage.DATASET and self._fails_at_open:
+            return Failure(raised=dict.fromkeys(ranks, errors.dataset_error(self._reason)))
+        patience_s = round.attempt.settings.save_timeout
+        if round.stage is Stage.RESTORE and round.life.storage_wait_s(round) > patience_s:
+            return Failure(patience_s, dict.fromkeys(ranks, errors.restore_error(round.first_step, self._reason)))
+        if round.stage in (Stage.FIRST_STEP, Stage.STEP):
+            return Failure(raised=dict.fromkeys(ranks, errors.loader_error(self._reason)))
+        return None
+
+
+# ---- the program --------------------------------------------------------------------------------------------------
+
+
+class Bug(Incident):
+    """In step `step`, `count` ranks raise an error, die or, with neither, hang. That happens on any nodes."""
+
+    def __init__(self, chance: Random, count: int, error: Error | None = None, exit: ExitRecord | None = None) -> None:
+        super().__init__(chance)
+        self.step = 0
+        self.misleads = count == 1  # only other nodes can show that the rank's node is not the cause
+        self._failure = _failure_of(chance.sample(range(WORLD_SIZE), count), error, exit)
+
+    def __repr__(self) -> str:
+        return f"{self.kind} in step {self.step}"
+
+    def failure(self, round: Round) -> Failure:
+        return self._failure
+
+
+# ---- the catalogue ------------------------------------------------------------------------------------------------
+
+INCIDENTS: dict[str, Callable[[Random], Incident]] = {
+    "dead port": DeadPort,
+    "flapping port": FlappingPort,
+    "degraded port": DegradedPort,
+    "bad path, both ends report": partial(BadPath, reporter=Reporter.BOTH, error_of=errors.retries_exceeded),
+    "bad path, both ends report no peer": partial(BadPath, reporter=Reporter.BOTH, error_of=_without_address),
+    "bad path, the ends take turns": partial(BadPath, reporter=Reporter.IN_TURNS, error_of=errors.retries_exceeded),
+    "bad path, the ends take turns and name no peer": partial(
+        BadPath, reporter=Reporter.IN_TURNS, error_of=_without_address
+    ),
+    "bad path, the sender reports": partial(BadPath, reporter=Reporter.SENDER, error_of=errors.retries_exceeded),
+    "bad path, the sender reports no peer": partial(BadPath, reporter=Reporter.SENDER, error_of=_without_address),
+    "bad path, all ranks hang": partial(BadPath, reporter=Reporter.NOBODY, error_of=_without_address),
+    "both ends time out in ibv_modify_qp": partial(
+        BadPath, reporter=Reporter.BOTH, error_of=lambda _: errors.QUEUE_PAIR_TIMEOUT
+    ),
+    "the peer has no route to a node": partial(BadPath, reporter=Reporter.SENDER, error_of=errors.no_route),
+    "a node has no route": partial(
+        SetupDefect, stage=Stage.CONNECT, error=errors.no_route("10.1.0.1"), delay_s=NCCL_ERROR_S
+    ),
+    "a node's connection times out": partial(
+        SetupDefect, stage=Stage.CONNECT, error=errors.STORE_TIMEOUT, delay_s=NCCL_ERROR_S
+    ),
+    "a node has no socket interface": partial(SetupDefect, stage=Stage.CONNECT, error=errors.NO_SOCKET_INTERFACE),
+    "a node has no IMEX": partial(SetupDefect, stage=Stage.CONNECT, error=errors.NO_IMEX),
+    "a node has error 802": partial(SetupDefect, stage=Stage.DEVICE, error=errors.ERROR_802),
+    "a node lacks the mount of the code": partial(SetupDefect, stage=Stage.IMPORT, error=errors.NO_MODULE),
+    "a node lacks the mount of the data": partial(SetupDefect, stage=Stage.DATASET, error=errors.NO_DATA),
+    "a node has a stale file handle": StaleMount,
+    "a node runs out of host memory": partial(FailingRank, exit=OUT_OF_MEMORY),
+    "outage of the fabric": FabricOutage,
+    "outage of the fabric, all ranks hang": SilentOutage,
+    "outage of IMEX on many nodes": ImexOutage,
+    "outage of the data's file server": partial(FileServerOutage, has_checkpoints=False),
+    "outage of the file server, with checkpoints": partial(FileServerOutage, has_checkpoints=True),
+    "Xid 79": partial(BrokenGpu, xid=79, damage=Damage.FATAL, error=errors.LAUNCH_FAILURE),
+    "uncorrectable ECC error": partial(BrokenGpu, xid=48, damage=Damage.MEMORY, error=errors.ECC_ERROR),
+    "another process fills a GPU": partial(FailingRank, error=errors.FILLED_GPU),
+    "a node's rank keeps hanging": FailingRank,
+    "lost node": LostNode,
+    "a rank is killed once": partial(PassingFault, exit=KILLED),
+    "a rank hangs once": PassingFault,
+}
+
+BUGS: dict[str, Callable[[Random], Bug]] = {
+    "bug: ValueError on one rank": partial(Bug, count=1, error=errors.BAD_SAMPLE),
+    "bug: KeyError on one rank": partial(Bug, count=1, error=errors.KEY_ERROR),
+    "bug: RuntimeError on all ranks": partial(Bug, count=WORLD_SIZE, error=errors.SHAPE_ERROR),
+    "bug: TypeError on all ranks": partial(Bug, count=WORLD_SIZE, error=errors.TYPE_ERROR),
+    "bug: device-side assert": partial(Bug, count=1, error=errors.DEVICE_SIDE_ASSERT),
+    "bug: crash of one rank": partial(Bug, count=1, exit=CRASHED),
+    "bug: hang of one rank": partial(Bug, count=1),
+    "bug: all ranks hang in one collective": partial(Bug, count=0),
+}
+
+
+def draw(kind: str, chance: Random) -> Incident:
+    """Return an incident of this kind, whose later choices do not depend on what the job does."""
+    incident = (INCIDENTS | BUGS)[kind](Random(chance.getrandbits(32)))
+    incident.kind = kind
+    return incident

@@ -1,0 +1,100 @@
+"""The site: a pool of nodes, and a scheduler that hands them out and honours the job's exclusions."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from random import Random
+from typing import TYPE_CHECKING
+
+from perdure.protocol.reports.node_health import HealthFinding
+
+if TYPE_CHECKING:
+    from .catalogue import Incident
+
+POOL_SIZE = 64
+ALLOCATION_SIZE = 17
+RANKS_PER_NODE = 2
+"""The fewest with which a node differs from a rank."""
+WORLD_SIZE = 16 * RANKS_PER_NODE
+REPAIR_S = 86_400.0
+"""The site repairs a node once the job has not held it for this long."""
+FULL_RATE = 400
+
+
+@dataclass
+class Port:
+    """An InfiniBand port, as sysfs shows it. `rate` is in Gb/s."""
+
+    is_active: bool = True
+    link_downs: int = 0
+    rate: int = FULL_RATE
+
+
+@dataclass(eq=False)
+class Node:
+    """One machine.
+
+    defects: the incidents that last until it is repaired.
+    gpu_findings: what NVML shows.
+    is_down: the scheduler does not hand it out, because it is lost or the site has drained it.
+    released_at: when the job has last held it.
+    """
+
+    name: str
+    address: str
+    defects: list[Incident] = field(default_factory=list)
+    port: Port = field(default_factory=Port)
+    gpu_findings: list[HealthFinding] = field(default_factory=list)
+    is_down: bool = False
+    released_at: float = 0.0
+
+    def __repr__(self) -> str:
+        return self.name
+
+    def repair(self) -> None:
+        self.defects.clear()
+        self.gpu_findings.clear()
+        self.port = Port()
+        self.is_down = False
+
+
+class Scheduler:
+    """Slurm, for one job. A requeued job gets its nodes again, except for the share `churn` that other jobs take."""
+
+    def __init__(self, chance: Random, churn: float) -> None:
+        self._chance = chance
+        self._churn = churn
+        self.pool = [Node(f"node{number:02}", f"10.0.0.{number + 1}") for number in range(POOL_SIZE)]
+        self.allocation: list[Node] = []
+        self.excluded: list[Node] = []
+        """The job's `ExcNodeList`, which only grows."""
+
+    def allocate(self, now: float) -> list[Node]:
+        """Start the job. Slurm prefers the first nodes of the pool, so a node that the job has left can come back."""
+        for node in self.pool:
+            if node not in self.allocation and now >= node.released_at + REPAIR_S:
+                node.repair()
+        usable = self._usable()
+        free = [node for node in usable if self._chance.random() >= self._churn]
+        if len(free) < ALLOCATION_SIZE:
+            free = usable
+        self.allocation = free[:ALLOCATION_SIZE]
+        return self.allocation
+
+    def release(self, now: float) -> None:
+        for node in self.allocation:
+            node.released_at = now
+
+    def exclude(self, names: Collection[str]) -> list[Node]:
+        """Exclude the nodes that the job can do without, as `launchers/requeue.sh` does, and return them."""
+        before = len(self.excluded)
+        for node in self.pool:
+            if node.name not in names or node in self.excluded:
+                continue
+            if node.is_down or len(self._usable()) > ALLOCATION_SIZE:
+                self.excluded.append(node)
+        return self.excluded[before:]
+
+    def _usable(self) -> list[Node]:
+        return [node for node in self.pool if not node.is_down and node not in self.excluded]

@@ -1,0 +1,273 @@
+"""A training's whole life under Slurm: the README's job, requeued until it ends, through incidents that last."""
+
+from __future__ import annotations
+
+import tempfile
+from collections import deque
+from collections.abc import Iterable
+from pathlib import Path
+from random import Random
+
+from perdure.cli.launch.bad_nodes import bad_nodes
+from perdure.controller.core.state.retries import AttemptCarryover
+from perdure.controller.history.attempt import AttemptHistory
+from perdure.controller.journal.counts import encode_counts, past_of
+from perdure.controller.journal.run_directory import RunDirectory
+from perdure.controller.model.build import build_model
+from perdure.protocol.exit_codes import ExitCode
+from perdure.protocol.run_files.verdict import JobEnd
+from perdure.protocol.run_files.versions import encode_readable
+from perdure.protocol.settings import Settings
+
+from ...clockwork import Clockwork
+from ..rules import require
+from .attempt import EPOCH, Attempt
+from .catalogue import BUGS, INCIDENTS, Bug, Incident, Outage, draw
+from .cluster import ALLOCATION_SIZE, WORLD_SIZE, Scheduler
+from .daemon import SAVE, Storage
+from .oracle import Oracle, Rule
+from .rounds import SAVE_INTERVAL, STEP_S, Round
+
+HOUR_S = 3600.0
+DAY_S = 24 * HOUR_S
+DAYS = 30
+INCIDENT_COUNT = 10
+"""The incidents of a life. A real job of 128 GPUs has about two in a month."""
+QUEUE_S = 120.0
+"""Slurm holds a requeued job for this long. The pool has free nodes, so the job waits no longer."""
+NEAR_S = 600.0
+"""An incident this near to a time limit gets that limit, even in a quiet attempt."""
+CHURNS = (0.0, 0.0, 0.05, 0.3)
+BUG_SHARE = 0.2
+
+OPTIONS = {
+    "active_world_size": WORLD_SIZE,
+    "min_world_size": WORLD_SIZE,
+    "replication": 1,
+    "save": SAVE,
+    "save_interval": SAVE_INTERVAL,
+    "most_recent_k": 3,
+}
+"""The README's options, and the checkpoints of the script. All other settings have their defaults."""
+
+
+class Life:
+    """One training of `days`, on a scheduler with this `churn`.
+
+    plan: the incidents, each with its time. One waits until the training has got past the failures before it.
+    """
+
+    def __init__(
+        self,
+        seed: int,
+        days: float,
+        plan: Iterable[tuple[float, Incident]],
+        bug: Bug | None = None,
+        *,
+        churn: float = 0.0,
+        tracing: bool = False,
+    ) -> None:
+        self.settings = Settings(**OPTIONS)
+        self.sources = {name: f"--{name.replace('_', '-')}" for name in OPTIONS}
+        self.steps = int(days * DAY_S / STEP_S)
+        self.bug = bug
+        self.scheduler = Scheduler(Random(f"scheduler {seed}"), churn)
+        self.storage = Storage()
+        self.oracle = Oracle(self)
+        self.outages: list[Outage] = []
+        self.incidents: list[Incident] = []
+        """Those that have begun."""
+        self.histories: list[AttemptHistory] = []
+        self.trace: list[str] = []
+        self.furthest_step = 0
+        self.clock = Clockwork(seed)
+        self.attempt: Attempt | None = None
+        self._seed = seed
+        self._tracing = tracing
+        self._plan = deque(plan)
+        self._setback: tuple[Incident, float] | None = None
+        """While the training is behind its furthest step: the last incident that has struck, and when."""
+        self._slowed_since = 0.0
+        self._slowing: Incident | None = None
+
+    @classmethod
+    def of_seed(cls, seed: int, *, tracing: bool = False) -> Life:
+        """Return a life of 30 days. A third of its incidents follow another within hours, when the spare is in use."""
+        chance = Random(f"life {seed}")
+        times: list[float] = []
+        for _ in range(INCIDENT_COUNT):
+            if times and chance.random() < 1 / 3:
+                times.append(times[-1] + chance.uniform(600.0, 4 * HOUR_S))
+            else:
+                times.append(chance.uniform(HOUR_S, DAYS * DAY_S))
+        plan = [(at, draw(chance.choice(list(INCIDENTS)), chance)) for at in sorted(times)]
+        bug = None
+        if chance.random() < BUG_SHARE:
+            bug = draw(chance.choice(list(BUGS)), chance)
+            bug.step = chance.randrange(1000, int(DAYS * DAY_S / STEP_S))
+        return cls(seed, DAYS, plan, bug, churn=chance.choice(CHURNS), tracing=tracing)
+
+    @classmethod
+    def of_kind(cls, kind: str, seed: int = 0, *, has_spare: bool = True, tracing: bool = False) -> Life:
+        """Return a life of a day, in whose second attempt a node with ranks has one incident, or a bug begins."""
+        chance = Random(f"{kind} {seed}")
+        plan = []
+        if not has_spare:
+            plan.append((4.5 * HOUR_S, draw("lost node", chance)))
+            plan[0][1].position = 1
+        incident = draw(kind, chance)
+        if isinstance(incident, Bug):
+            incident.step = int(5 * HOUR_S / STEP_S) + chance.randrange(SAVE_INTERVAL)
+            return cls(seed, 1, plan, incident, tracing=tracing)
+        incident.position = chance.randrange(ALLOCATION_SIZE - 1)
+        return cls(seed, 1, [*plan, (5 * HOUR_S, incident)], tracing=tracing)
+
+    # ---- the attempts -----------------------------------------------------------------------------------------
+
+    def run(self) -> Life:
+        """Run the job until it ends for good. Raises `Violation` if a rule is broken."""
+        past = AttemptCarryover()
+        with tempfile.TemporaryDirectory(prefix="perdure-life-") as path:
+            run_directory = RunDirectory(Path(path))
+            (run_directory.path / "attempt-1").mkdir()
+            while self._run_attempt(past) == ExitCode.REQUEUE:
+                self._requeue()
+                past = self._carry_over(run_directory)
+        return self
+
+    def _run_attempt(self, past: AttemptCarryover) -> int:
+        now = self.clock.now + QUEUE_S
+        require(now < 2 * self.steps * STEP_S + DAY_S, Rule.COMPLETES, "the job takes twice its time")
+        # Each attempt has its own clock, so that nothing of the previous one is left to happen.
+        self.clock = Clockwork(self._seed << 16 | len(self.histories), tracing=self._tracing)
+        self.clock.now = now
+        self.clock.trace = self.trace
+        nodes = self.scheduler.allocate(now)
+        self.clock.say("SLURM", f"attempt {len(self.histories) + 1} runs on {nodes}")
+        self.oracle.begin_attempt()
+        self.attempt = attempt = Attempt(self, nodes, past, self.clock)
+        self._await_incident()
+        attempt.run()
+        self.histories.append(attempt.history)
+        self.scheduler.release(self.clock.now)
+        self.oracle.check_attempt(attempt)
+        self.clock.say("SLURM", f"the job exits with {attempt.end.code}: {attempt.end.reason.splitlines()[0]}")
+        if attempt.end.code != ExitCode.REQUEUE:
+            self._charge_setback(self.clock.now)
+        return attempt.end.code
+
+    def _requeue(self) -> None:
+        """Exclude the nodes that `perdure requeue` would, and let the site test the nodes of a failed attempt."""
+        attempt = self.attempt
+        incidents = []
+        if any(round.failure for round in attempt.history.rounds):
+            model = build_model(self.histories, EPOCH + self.clock.now)
+            incidents = [incident for incident in model.incidents if incident.attempt == attempt.number]
+        if excluded := self.scheduler.exclude(bad_nodes(attempt.job.state, incidents)):
+            self.clock.say("SLURM", f"the job excludes {excluded}")
+            self.oracle.check_exclusions(excluded)
+        if attempt.has_reached_limit:
+            return
+        for node in self.scheduler.allocation:
+            for defect in node.defects:
+                if defect.tests_to_find is not None:
+                    defect.tests_to_find -= 1
+                    node.is_down |= defect.tests_to_find <= 0
+
+    def _carry_over(self, run_directory: RunDirectory) -> AttemptCarryover:
+        """Store the attempt's counts and its exit code, and read them as the next controller does."""
+        archive = run_directory.last_attempt()
+        end = self.attempt.end
+        verdict = JobEnd(end.code, end.reason, end.reason, EPOCH + self.clock.now, end.safe_step)
+        (archive / run_directory.verdict.name).write_bytes(encode_readable(verdict))
+        (archive / run_directory.counts.name).write_bytes(encode_counts(self.attempt.job.state))
+        return past_of(run_directory, logbook=None)  # only a file that cannot be read is logged
+
+    # ---- the incidents ----------------------------------------------------------------------------------------
+
+    def expects_incident_near(self, at: float) -> bool:
+        """Whether an incident is due before the time `at`, or soon after it."""
+        return bool(self._plan) and self._plan[0][0] < at + NEAR_S
+
+    def _await_incident(self) -> None:
+        if self._plan:
+            self.clock.at(max(self._plan[0][0], self.clock.now + 1.0), self._prepare_incident)
+
+    def _prepare_incident(self) -> None:
+        """Begin the next incident, once the checkpoints before it are committed."""
+        round = self.attempt.round
+        if round is not None and round.is_training:
+            self.account(round)
+        if self._setback is not None:
+            self.clock.after(NEAR_S, self._prepare_incident)
+            return
+        if round is not None:
+            round.report_checkpoints()
+        self.clock.after(1.0, self._begin_incident)
+
+    def _begin_incident(self) -> None:
+        _, incident = self._plan.popleft()
+        self.incidents.append(incident)
+        self.attempt.is_quiet = False
+        nodes = [node for node in self.scheduler.allocation if not node.is_down]
+        incident.begin(self, nodes[incident.position % len(nodes)])
+        self.clock.say("INCIDENT", repr(incident))
+        self.strike()
+        self._await_incident()
+
+    def strike(self) -> None:
+        """Let the present incidents act on a round that trains. A round in its set-up meets them at its next stage."""
+        round = self.attempt.round
+        if round is None or not round.is_training or round.meet_incidents():
+            return
+        if self._slowing is None and any(defect.slowdown > 1 for defect in self.present_incidents(round)):
+            round.change_pace()
+
+    def present_incidents(self, round: Round) -> list[Incident]:
+        outages = [outage for outage in self.outages if self.clock.now < outage.ends_at]
+        return [*outages, *(defect for node in round.nodes for defect in node.defects)]
+
+    def storage_wait_s(self, round: Round) -> float:
+        """Return how long the round's restore would have to wait for `save`."""
+        if round.resume is None or round.resume.local:
+            return 0.0
+        return max(self.storage.returns_at - self.clock.now, 0.0)
+
+    # ---- what the incidents cost ------------------------------------------------------------------------------
+
+    def round_began(self, round: Round) -> None:
+        idle = [node for node in self.scheduler.allocation if node not in round.nodes]
+        self.clock.say("ROUND", f"{round.index} resumes from step {round.first_step}, without {idle}")
+        self.oracle.check_round(round)
+
+    def slowdown(self, round: Round) -> float:
+        """Return how much longer than usual the round's steps take from now on."""
+        slowing = [incident for incident in self.present_incidents(round) if incident.slowdown > 1]
+        self._slowing = slowing[0] if slowing else None
+        self._slowed_since = self.clock.now
+        return slowing[0].slowdown if slowing else 1.0
+
+    def account(self, round: Round) -> None:
+        """Record the round's progress up to now. A setback ends when the training is back at its furthest step."""
+        now = self.clock.now
+        if self._slowing is not None and round.is_training:
+            self._slowing.cost_s += (now - self._slowed_since) * (1 - 1 / self._slowing.slowdown)
+        self._slowed_since = now
+        if round.step > self.furthest_step:
+            self._charge_setback(round.time_of(self.furthest_step))
+            self.furthest_step = round.step
+            self.oracle.note_progress()
+
+    def round_failed(self, round: Round) -> None:
+        self.clock.say("ROUND", f"{round.index} meets {round.cause} at {round.stage.name}, after step {round.step}")
+        self.attempt.is_quiet = False
+        self._slowing = None
+        self._charge_setback(self.clock.now)
+        self._setback = (round.cause, self.clock.now)
+        self.oracle.note_failure(round.cause)
+
+    def _charge_setback(self, until: float) -> None:
+        if self._setback is not None:
+            incident, since = self._setback
+            incident.cost_s += max(until - since, 0.0)
+        self._setback = None

@@ -1,0 +1,110 @@
+"""The rules of a life, checked against the simulated world and the job's output, and never against the core's state."""
+
+from __future__ import annotations
+
+import re
+from enum import Enum
+from typing import TYPE_CHECKING
+
+from perdure.controller.core.state import wording
+from perdure.controller.core.state.commands import Log
+from perdure.protocol.exit_codes import ExitCode
+
+from ..rules import require
+from .catalogue import Incident, LostNode
+from .cluster import WORLD_SIZE, Node
+
+if TYPE_CHECKING:
+    from .attempt import Attempt
+    from .life import Life
+    from .rounds import Round
+
+
+class Rule(Enum):
+    COMPLETES = "a training without a bug completes without a human"
+    EXCLUSIONS = "at most one healthy node is excluded for each bad path"
+    CHECKPOINTS = "an outage quarantines no checkpoint"
+    LIMITS = "the user's limits hold"
+    BUG = "a bug ends the training, and the last line names its step"
+
+
+class Oracle:
+    """Progress is a step or a checkpoint beyond all earlier ones."""
+
+    def __init__(self, life: Life) -> None:
+        self._life = life
+        self._settings = life.settings
+        self._furthest_save = 0
+        self._failed_rounds = 0
+        """Those of the present attempt since the last progress."""
+        self._failed_attempts = 0
+        """Those since the last progress."""
+        self._cause: Incident | None = None
+        """The incident that has struck last."""
+        self._struck: list[Incident] = []
+        """The incidents that have struck in the present attempt."""
+        self._excused: set[Incident] = set()
+        """The bad paths and bugs for which a healthy node has been excluded."""
+
+    def note_progress(self) -> None:
+        self._failed_rounds = 0
+        self._failed_attempts = 0
+
+    def note_save(self, step: int) -> None:
+        if step > self._furthest_save:
+            self._furthest_save = step
+            self.note_progress()
+
+    def note_failure(self, cause: Incident) -> None:
+        self._cause = cause
+        self._struck.append(cause)
+        if not isinstance(cause, LostNode):  # `num_in_job_restarts` does not count the first loss of a node
+            self._failed_rounds += 1
+
+    def check_round(self, round: Round) -> None:
+        require(round.size == WORLD_SIZE, Rule.LIMITS, f"a round has {round.size} ranks")
+        restarts = self._failed_rounds
+        require(restarts <= self._settings.num_in_job_restarts, Rule.LIMITS, f"{restarts} restarts without progress")
+        if self._cause is None or self._cause.is_outage:
+            committed = max(self._life.storage.committed, default=0)
+            text = f"a round resumes from step {round.first_step}, although step {committed} is committed"
+            require(round.first_step >= committed, Rule.CHECKPOINTS, text)
+
+    def check_line(self, line: Log) -> None:
+        assert line.event != "switched_off", line.text
+        if line.event == "struck":
+            require(not self._cause.is_outage, Rule.CHECKPOINTS, f"{self._cause}: {line.text}")
+
+    def check_exclusions(self, nodes: list[Node]) -> None:
+        """Check the nodes that a requeue has excluded. One is healthy if it has no defect, and none has just struck."""
+        for node in nodes:
+            if node.defects or any(incident.node is node for incident in self._struck):
+                continue
+            excuses = [incident for incident in self._struck if incident.misleads and incident not in self._excused]
+            causes = list(dict.fromkeys(self._struck))
+            require(excuses, Rule.EXCLUSIONS, f"the healthy {node} is excluded after {causes}")
+            self._excused.add(excuses[-1])
+
+    def check_attempt(self, attempt: Attempt) -> None:
+        """Check the end of an attempt."""
+        end = attempt.end
+        require(end is not None, Rule.LIMITS, "Slurm kills the job at its time limit")
+        last_line = wording.ended(end)
+        bug = self._life.bug
+        if end.code == ExitCode.REQUEUE:
+            self._failed_attempts += not attempt.has_reached_limit
+            requeues = self._failed_attempts
+            limit = self._settings.num_job_retries_on_failure
+            require(requeues <= limit, Rule.LIMITS, f"{requeues} requeues for failures without progress")
+        elif bug is not None and self._cause is bug:
+            require(end.code != ExitCode.COMPLETED, Rule.BUG, last_line)
+            # Ranks report finished steps, so the line may name the last one before the bug.
+            names_step = re.search(rf"\bstep ({bug.step - 1}|{bug.step})\b|\bafter {bug.step - 1} steps", last_line)
+            require(names_step, Rule.BUG, f"{bug}: {last_line}")
+        else:
+            require(end.code == ExitCode.COMPLETED, Rule.COMPLETES, f"{self._cause}: {last_line}")
+            require(self._life.steps in self._life.storage.committed, Rule.COMPLETES, "the last step is not stored")
+
+    def begin_attempt(self) -> None:
+        self._struck.clear()
+        self._failed_rounds = 0
