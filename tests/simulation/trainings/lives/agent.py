@@ -58,7 +58,7 @@ class Agent:
         self.round: Round | None = None
         self.ranks: list[int] = []
         """The rank of each slot in `round`."""
-        self._health = HealthCheck(self.name, node)
+        self._health = HealthCheck(self.name, node, self.clock)
         self._checked_round = NO_ROUND
         self._left_round = NO_ROUND
         self._directive: Directive | None = None

@@ -267,8 +267,7 @@ class DeadPort(BadLink):
 
     def begin(self, life: Life, node: Node) -> None:
         super().begin(life, node)
-        node.port.is_active = False
-        node.port.link_downs += 1
+        node.ports[self.index].is_active = False
 
 
 class FlappingPort(BadLink):
@@ -277,22 +276,23 @@ class FlappingPort(BadLink):
     def __init__(self, chance: Random) -> None:
         super().__init__(chance, Reporter.BOTH, errors.retries_exceeded)
         self._interval_s = chance.uniform(*FLAP_INTERVAL_S)
-        self.flaps_at = 0.0
 
     def begin(self, life: Life, node: Node) -> None:
         super().begin(life, node)
-        self.flaps_at = life.clock.now
+        port = node.ports[self.index]
+        port.flaps_since = life.clock.now
+        port.flap_interval_s = self._interval_s
 
     def failure(self, round: Round) -> Failure | None:
         if round.stage not in (Stage.FIRST_STEP, Stage.STEP):
             return None
+        port = self.node.ports[self.index]
         now = round.clock.now
-        if now < self.flaps_at:
-            round.clock.at(self.flaps_at, round.life.strike)
-            return None
-        self.flaps_at = now + self._interval_s
-        self.node.port.link_downs += 1
-        return super().failure(round)
+        flaps = port.count_flaps(now)
+        if flaps > port.count_flaps(now - 0.001):
+            return super().failure(round)
+        round.clock.at(port.flaps_since + flaps * port.flap_interval_s, round.life.strike)
+        return None
 
 
 class DegradedPort(Incident):
@@ -302,7 +302,7 @@ class DegradedPort(Incident):
 
     def begin(self, life: Life, node: Node) -> None:
         super().begin(life, node)
-        node.port.rate = FULL_RATE // 4
+        node.ports[self.index].rate = FULL_RATE // 4
 
 
 # ---- outages ------------------------------------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from random import Random
@@ -24,11 +25,21 @@ FULL_RATE = 400
 
 @dataclass
 class Port:
-    """An InfiniBand port, as sysfs shows it. `rate` is in Gb/s."""
+    """An InfiniBand port. `rate` is in Gb/s. From `flaps_since` on, it goes down briefly every `flap_interval_s`."""
 
     is_active: bool = True
-    link_downs: int = 0
     rate: int = FULL_RATE
+    flaps_since: float = math.inf
+    flap_interval_s: float = math.inf
+
+    def count_flaps(self, now: float) -> int:
+        if now < self.flaps_since:
+            return 0
+        return 1 + int((now - self.flaps_since + 1e-6) / self.flap_interval_s)
+
+
+def _new_ports() -> list[Port]:
+    return [Port() for _ in range(RANKS_PER_NODE)]
 
 
 @dataclass(eq=False)
@@ -36,6 +47,7 @@ class Node:
     """One machine.
 
     defects: the incidents that last until it is repaired.
+    ports: that of each GPU.
     gpu_findings: what NVML shows.
     is_down: the scheduler does not hand it out, because it is lost or the site has drained it.
     released_at: when the job has last held it.
@@ -44,7 +56,7 @@ class Node:
     name: str
     address: str
     defects: list[Incident] = field(default_factory=list)
-    port: Port = field(default_factory=Port)
+    ports: list[Port] = field(default_factory=_new_ports)
     gpu_findings: list[HealthFinding] = field(default_factory=list)
     is_down: bool = False
     released_at: float = 0.0
@@ -55,7 +67,7 @@ class Node:
     def repair(self) -> None:
         self.defects.clear()
         self.gpu_findings.clear()
-        self.port = Port()
+        self.ports = _new_ports()
         self.is_down = False
 
 
