@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs each tests/integrations/packages/NAME.txt into build/packages/NAME, or only the sets that are named.
 # These sets are for the Python of .venv. The sets cuda/NAME are for build/cuda, and `install.sh cuda` installs all of them.
-# `install.sh release` installs the sets release/NAME, which only the release suite needs.
+# `install.sh release` installs the sets release/NAME, which only the release suite needs. So does `install.sh cuda/release`.
 # tests/newest_python.sh installs the sets newest/NAME for its own Python.
 # These packages stay out of both, because frameworks change their behaviour when they find one of them, and because
 # some are other versions of a package there. Each file lists all that its Python lacks, so pip never pulls another torch.
@@ -11,7 +11,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 lists=tests/integrations/packages
 case "$*" in
 "") mapfile -t names < <(basename -s .txt $lists/*.txt) ;;
-cuda | newest | release) mapfile -t names < <(basename -s .txt $lists/"$1"/*.txt | sed "s|^|$1/|") ;;
+cuda | cuda/release | newest | release) mapfile -t names < <(basename -s .txt $lists/"$1"/*.txt | sed "s|^|$1/|") ;;
 *) names=("$@") ;;
 esac
 

@@ -43,11 +43,12 @@ from ..checkpoints.resume.loading import WITHOUT_FILES
 from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
 from ..checkpoints.standbys.eligibility import StandbySupport, standby_support
 from ..checkpoints.writer_choice import BRIDGES_MANAGER, MANAGER, REQUIRED, TESTED, WriterChoice, objection_to_default
+from ..tested_versions import BRIDGES, BRIDGES_WITH_WRITER, RELEASES
 from .state import STATE_SEAMS, BridgeState
 
 TRAIN = "megatron.bridge.training.train"
 SETUP = "megatron.bridge.training.setup"
-STANDBY_VERSIONS = ("0.6.2", "0.8.0")
+STANDBY_VERSIONS = [release.bridge for release in RELEASES if release.has_default_standbys]
 """The versions that have resumed exactly from the state of their own local save."""
 IMPORTERS = ("megatron", "__main__")
 LOGGERS = ("wandb_utils", "mlflow_utils", "comet_utils")
@@ -65,7 +66,7 @@ CHECKPOINT_INTERNALS = Internals(
             "get_checkpoint_tracker_filename",
         )
     },
-    "Use a version that perdure is tested with (0.3.1, 0.6.2 or 0.8.0)",
+    f"Use a version that perdure is tested with ({BRIDGES})",
 )
 WRITER_INTERNALS = Internals(
     "perdure's writer",
@@ -74,7 +75,7 @@ WRITER_INTERNALS = Internals(
         CHECKPOINTING: ("DefaultCheckpointManager", *STATE_SEAMS, *LOGGERS),
         SETUP: ("create_checkpoint_manager",),
     },
-    "It is tested with 0.6.2 and 0.8.0",
+    f"Use a version that this writer is tested with ({BRIDGES_WITH_WRITER})",
 )
 
 
@@ -150,6 +151,10 @@ class Bridge(Framework):
     @property
     def step(self) -> int:
         return self._state.train_state.step
+
+    @property
+    def last_step(self) -> int | None:
+        return self.config.train.train_iters
 
     @property
     def evaluates(self) -> bool:

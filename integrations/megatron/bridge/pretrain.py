@@ -35,13 +35,14 @@ from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, ref
 from ..reruns import install_reruns
 from ..settings import adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings, warn_once
 from ..skips import skip_steps
+from ..tested_versions import BRIDGES
 from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
 from ..world_sizes import allowed_sizes
 from .checkpointing import Bridge, checkpoints_of
 
 TRAINING = "megatron.bridge.training"
 LOADERS = "megatron.bridge.data.loaders"
-ADVICE = "Use a version that perdure is tested with (0.3.1 or 0.8.0), or run without perdure.megatron"
+ADVICE = f"Use a version that perdure is tested with ({BRIDGES}), or run without perdure.megatron"
 BRIDGE = Internals(
     "perdure.megatron",
     "Megatron Bridge",

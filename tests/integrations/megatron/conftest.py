@@ -34,11 +34,17 @@ class BridgePopen(CudaPopen):
     requires = ("megatron.bridge",)
 
 
+def package_set(series):
+    """Return the name of the set of packages with this series of Bridge."""
+    name = f"cuda/bridge-{series}"
+    return name if (HERE.parent / f"packages/{name}.txt").exists() else f"cuda/release/bridge-{series}"
+
+
 def environment(gpus, temporary=None, *, old=False, engine=False):
     """Return the variables of a job on `gpus`. `temporary` is its directory for temporary files."""
     paths = [Path(harness.__file__).parent]
     if isinstance(old, str):
-        paths.append(python_path(f"cuda/bridge-{old}"))
+        paths.append(python_path(package_set(old)))
     elif old:
         if not OLD_BRIDGE.exists():
             pytest.skip(f"{OLD_BRIDGE} does not exist; bin/test installs it")

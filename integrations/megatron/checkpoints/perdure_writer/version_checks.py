@@ -18,9 +18,9 @@ from typing import Any
 from .....checkpoint_io.format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
 from .....checkpoint_io.format.names import TRACKER, committed_name
 from .....protocol.patching.patches import Call, Patches, ignored
+from ...tested_versions import NEWEST
 
 CHECKPOINTING = "megatron.bridge.training.checkpointing"
-TESTED_VERSION = "0.8.0"
 
 MANAGER_METHODS = {"checkpointing_context", "save", "load", "finalize_async_saves"}
 SAVE_CONTEXT = {
@@ -71,7 +71,7 @@ def bridge_release() -> str:
 
 
 def is_tested_version() -> bool:
-    return bridge_version() == TESTED_VERSION
+    return bridge_version() == NEWEST.bridge
 
 
 def _reason(release: str, what: str, names: Collection[str]) -> str | None:

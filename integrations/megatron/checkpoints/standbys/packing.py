@@ -22,6 +22,7 @@ from torch import Tensor
 from .....protocol.patching.internals import Internals
 from .....worker_runtime import Round
 from .....worker_runtime.training.checkpointer import checkpointer_of
+from ...tested_versions import CORES_WITH_WRITER
 from ..collectives import distributed, gathered
 
 CORE = "megatron.core.dist_checkpointing"
@@ -35,7 +36,7 @@ PACKING_INTERNALS = Internals(
         f"{CORE}.mapping": ("ShardedTensor", "apply_factory_merges"),
         f"{CORE}.utils": ("extract_sharded_base",),
     },
-    "They are tested with 0.19.2 and 0.21.0",
+    f"Use a version that they are tested with ({CORES_WITH_WRITER})",
 )
 
 Shapes = Mapping[str, tuple[tuple[int, ...], torch.dtype]]
