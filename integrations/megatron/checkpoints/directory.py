@@ -36,6 +36,7 @@ from ....checkpoint_io.format.shards import read_manifest, sidecar_ranks
 from ....checkpoint_io.storage.commits.tracker import copy_train_state, read_tracker
 from ....protocol.host.files import sync_directory, write_atomic
 from ....protocol.host.limited_reads import FileTooLarge, read_limited
+from ....protocol.patching.patches import imported_value
 from ....worker_runtime.training.boundary.files import remove
 from .origin import ORIGIN_FILE, Origin, decode_origin
 
@@ -79,17 +80,44 @@ def tracked_step(root: Path) -> int:
     A `release` checkpoint has no step.
     """
     try:
-        content = read_limited(root / TRAIN_STATE_TRACKER)
+        counted = _counted_step(root / TRAIN_STATE_TRACKER)
     except FileNotFoundError:  # the deletion of the only checkpoint may remove it at any time
         return read_tracker(root) or -1
+    named = read_tracker(root)
+    if counted is None:
+        return named or max(steps_in(root), default=-1)
+    if named and named != counted and (_ignores_train_state() or _is_miscounted(root, named)):
+        return named
+    return counted
+
+
+def _ignores_train_state() -> bool:
+    """Whether this process trains with a Megatron-LM before 0.21, which reads only `TRACKER`. Users edit that file."""
+    is_megatron_lm = imported_value("megatron.training.global_vars", "_GLOBAL_ARGS") is not None
+    return is_megatron_lm and imported_value("megatron.training.checkpointing", "read_train_state") is None
+
+
+def _is_miscounted(root: Path, step: int) -> bool:
+    """Whether Megatron-LM 0.20 has saved `step` after a resume, from which its `TrainState` counts anew."""
+    try:
+        counted = _counted_step(root / committed_name(step) / TRAIN_STATE)
+    except FileNotFoundError:
+        return False
+    return counted is not None and 0 <= counted < step
+
+
+def _counted_step(train_state: Path) -> int | None:
+    """Return the step in a file with Megatron's `TrainState`, -1 for a `release`, or None if the file is damaged."""
+    try:
+        content = read_limited(train_state)
     except FileTooLarge:
-        content = b""
+        return None
     with suppress(Exception):  # torch raises many kinds for a damaged file
         counters = torch.load(io.BytesIO(content), weights_only=True)
         if counters.get("release"):
             return -1
         return int(counters["step"])
-    return read_tracker(root) or max(steps_in(root), default=-1)
+    return None
 
 
 def tracker_digest(root: Path) -> str:

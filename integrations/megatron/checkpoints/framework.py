@@ -37,6 +37,11 @@ class Framework(ABC):
 
     @property
     @abstractmethod
+    def last_step(self) -> int | None:
+        """The step after which the training ends; None until the framework has derived it from samples or epochs."""
+
+    @property
+    @abstractmethod
     def evaluates(self) -> bool:
         """Whether the training loop has validation data."""
 

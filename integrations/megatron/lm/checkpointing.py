@@ -39,8 +39,19 @@ from ..checkpoints.standbys.eligibility import StandbySupport, standby_support
 from ..checkpoints.writer_choice import WriterChoice, objection_to_default
 from ..commands import SAVE_NOW
 from ..settings import warn_of_failing_resumes, warn_once
+from ..tested_versions import MEGATRON_LMS, NEWEST
 from .options import NEGATED, TRAINING, global_variable
-from .state import CHECKPOINTING, GLU, STATE_SEAMS, MegatronLMState, lm_release, saved_configuration
+from .state import (
+    CHECKPOINTING,
+    GLU,
+    STATE_SEAMS,
+    MegatronLMState,
+    is_newest_series,
+    lm_release,
+    read_true_counts,
+    saved_configuration,
+)
+from .steps import correct_train_state, finished_steps, last_step
 
 LOOP = f"{TRAINING}.training"
 ASYNC_SAVES = f"{TRAINING}.async_utils"
@@ -61,7 +72,7 @@ CHECKPOINT_INTERNALS = Internals(
             "cleanup_old_non_persistent_checkpoint(save_dir, leave_ckpt_num)",
         ),
     },
-    "Use the version that perdure is tested with (0.21.0)",
+    f"Use a version that perdure is tested with ({MEGATRON_LMS})",
 )
 WRITER_INTERNALS = Internals(
     "perdure's writer",
@@ -73,7 +84,7 @@ WRITER_INTERNALS = Internals(
         ASYNC_SAVES: ("maybe_finalize_async_save(blocking)",),
         f"{TRAINING}.state": ("TrainState",),
     },
-    "It is tested with 0.21.0",
+    f"Use a version that this writer is tested with ({NEWEST.core})",
 )
 OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE", "_get_async_calls_queue")
 MORE_FULL_LOAD = {"override_ckpt_iteration": None, "moe_use_upcycling": False, "load_main_params_from_ckpt": False}
@@ -119,8 +130,7 @@ def checkpoints_of(config: Any, container: Any, given: Mapping[str, Any], callba
     if setup := _uncovered_setup(container, given):
         support = StandbySupport(f"they do not support {setup}")
     else:
-        is_tested = lm_release().startswith("Megatron-LM 0.21.")
-        support = standby_support(config, callback=callback or _wrapped_save(), is_tested=is_tested)
+        support = standby_support(config, callback=callback or _wrapped_save(), is_tested=is_newest_series())
     return CallCheckpoints(config.checkpoint, choice, find_objection, support)
 
 
@@ -168,7 +178,11 @@ class MegatronLM(Framework):
 
     @property
     def step(self) -> int:
-        return (global_variable("_GLOBAL_TRAIN_STATE") or self.config.train).iteration
+        return finished_steps()
+
+    @property
+    def last_step(self) -> int | None:
+        return last_step(self.config.train)
 
     @property
     def evaluates(self) -> bool:
@@ -194,7 +208,7 @@ class MegatronLM(Framework):
             options,
             attempt=f"{round.attempt_id:x}/{call}",
             recipe=hashlib.sha256(recipe.encode()).hexdigest()[:16],
-            last_step=train.train_iters,
+            last_step=self.last_step,
             element=current_element(),
             split=current_split(self.config.model, train),
             data=data_options(self.config),
@@ -283,16 +297,16 @@ class MegatronLM(Framework):
         checkpointing = import_module(CHECKPOINTING)
         checkpoint = self.config.checkpoint
 
-        def cleanup(original: Callable[..., None], save_dir: str, leave_ckpt_num: int = 1, **kwargs: Any) -> None:
+        def cleanup(original: Any, save_dir: str, leave_ckpt_num: int = 1, *args: Any, **kwargs: Any) -> None:
             """Megatron-LM counts the checkpoints to keep before it writes another one."""
             if not is_url(save_dir):
                 leave_ckpt_num += 1
-            checkpoints.saves.cleanup_old_non_persistent_checkpoint(original, save_dir, leave_ckpt_num, **kwargs)
+            checkpoints.saves.cleanup_old_non_persistent_checkpoint(original, save_dir, leave_ckpt_num, *args, **kwargs)
 
-        def finalize(original: Callable[..., None], blocking: bool = False, *args: Any, **kwargs: Any) -> None:
-            original(blocking, *args, **kwargs)
+        def finalize(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+            original(*args, **kwargs)
             if checkpoints.writer is not None:
-                checkpoints.writer.finalize(blocking=blocking)
+                checkpoints.writer.finalize(blocking=bool(argument(original, "blocking", args, kwargs)))
 
         patches.wrap(loop, "setup_model_and_optimizer", partial(self._set_up, checkpoints))
         patches.wrap(checkpointing, "load_checkpoint", partial(self._load, checkpoints), also_in=IMPORTERS)
@@ -339,17 +353,19 @@ class MegatronLM(Framework):
             return original(*args, **kwargs)
         model = argument(original, "ddp_model", args, kwargs)
         scheduler = argument(original, "opt_param_scheduler", args, kwargs)
-        with timed_restore():
+        with timed_restore(), Patches() as patches:
+            if hasattr(import_module(CHECKPOINTING), "read_train_state"):
+                patches.wrap(import_module(CHECKPOINTING), "read_train_state", read_true_counts)
             return checkpoints.load.run(partial(original, *args, **kwargs), model, scheduler)
 
     def _repeat_last_save(self, checkpoints: RoundCheckpoints, context: Any) -> None:
         """Save the last step if the round has resumed from a non-persistent checkpoint of it.
 
-        Megatron-LM omits its final save if it has trained no step.
+        From version 0.21 on, Megatron-LM omits its final save if it has trained no step.
         """
         chosen = checkpoints.load.chosen
         checkpoint = self.config.checkpoint
-        if chosen is None or chosen.step < self.config.train.train_iters:
+        if chosen is None or checkpoints.load.finished_step() < 0 or not hasattr(context, "train_state"):
             return
         if not checkpoint.save or context.optimizer is None or chosen.step == checkpoints.saves.saved_step:
             return
@@ -377,6 +393,7 @@ class MegatronLM(Framework):
             return
         self.start_workers()
         if is_trainings:
+            correct_train_state(given["iteration"])
             note_fp8_state(given["iteration"], given["model"], self.config.model)
         if not is_trainings:
             tracking_workers(original, *args, **kwargs)

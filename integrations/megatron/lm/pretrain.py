@@ -18,7 +18,7 @@ import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from importlib import import_module
-from inspect import signature
+from inspect import BoundArguments, signature
 from types import SimpleNamespace
 from typing import Any
 
@@ -41,10 +41,12 @@ from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopP
 from ..reruns import install_reruns
 from ..settings import Blocks, adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings
 from ..skips import skip_steps
+from ..tested_versions import MEGATRON_LMS
 from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
 from ..world_sizes import allowed_sizes
 from .checkpointing import MegatronLM, checkpoints_of, is_frozen
 from .options import TRAINING, as_bridge_config, global_variable
+from .steps import finished_steps, last_step
 
 HOOKS = (*STEP_HOOKS, *EVAL_HOOKS, *SAVE_HOOKS)
 MEGATRON_LM = Internals(
@@ -64,7 +66,7 @@ MEGATRON_LM = Internals(
         f"{TRAINING}.ft_integration": HOOKS,
         f"{TRAINING}.dist_signal_handler": SIGNAL_HANDLER,
     },
-    "Use the version that perdure is tested with (0.21.0), or run without perdure.megatron",
+    f"Use a version that perdure is tested with ({MEGATRON_LMS}), or run without perdure.megatron",
 )
 OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE", "_TRAIN_START_TIME")
 EVERYWHERE = ("megatron", "__main__")
@@ -86,7 +88,7 @@ def install() -> None:
 
 
 def _remove_wrapper(module: object) -> None:
-    def unwrapped(original: object, pretrain: Any) -> tuple[Any, None]:
+    def unwrapped(original: object, pretrain: Any, *args: Any, **kwargs: Any) -> tuple[Any, None]:
         ours = _module("training").pretrain
         return ours if pretrain is ours.__wrapped__ else pretrain, None
 
@@ -99,7 +101,7 @@ def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -
     MEGATRON_LM.require()
     if (handler := global_variable("_GLOBAL_SIGNAL_HANDLER")) is not None:
         handler.release()  # some versions install it while the script parses its arguments
-    call = _Pretraining(original, signature(original).bind(*args, **kwargs).arguments)
+    call = _Pretraining(original, signature(original).bind(*args, **kwargs))
     configure(call.settings)
 
     def pretrain(round: Round) -> None:
@@ -113,16 +115,17 @@ def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -
 
 
 class _Pretraining:
-    """One call of Megatron-LM's `pretrain()`, with its arguments `given` by name.
+    """One call of Megatron-LM's `pretrain()`.
 
     Attributes:
         settings: The argument for `perdure.configure`.
         blocks: The script's configuration.
     """
 
-    def __init__(self, original: Callable[..., None], given: dict[str, Any]) -> None:
+    def __init__(self, original: Callable[..., None], call: BoundArguments) -> None:
         self._original = original
-        self._given = given
+        self._call = call
+        given = call.arguments
         self._parsed = global_variable("_GLOBAL_ARGS")
         """None if `pretrain()` parses the command line."""
         self._container = next((value for value in given.values() if hasattr(value, "rerun_state_machine")), None)
@@ -161,18 +164,19 @@ class _Pretraining:
 
         self._restore()  # `resets.py` has cleared the arguments and the configuration
         self._fields.check(round)
-        given = dict(self._given)
+        call = BoundArguments(self._call.signature, self._call.arguments.copy())
         callbacks = None
         if self._callbacks is not None:
-            callbacks = given["callbacks"] = _callbacks_before(self._callbacks)
-        progress = LoopProgress(round, _finished_steps, uses_sections=is_enabled(self.blocks, "ft"))
+            callbacks = _callbacks_before(self._callbacks)
+            call.arguments["callbacks"] = callbacks
+        progress = LoopProgress(round, finished_steps, uses_sections=is_enabled(self.blocks, "ft"))
         with progress, Patches() as patches:
             if self._parsed is None:
                 patches.wrap(_module("global_vars"), "set_global_variables", set_global_variables, also_in=EVERYWHERE)
             else:
                 _adopt_rank(as_bridge_config(self._parsed, self._container).dist, round)
                 self._adopt(self._parsed, round, progress, patches, callbacks)
-            self._original(**given)
+            self._original(*call.args, **call.kwargs)
 
     def forget_round(self) -> None:
         _forget_saves()
@@ -272,7 +276,7 @@ def _follow_loop(patches: Patches, progress: LoopProgress, commands: LoopCommand
 
     def decide_exit(original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
         step = argument(original, "iteration", args, kwargs)
-        is_last = step == config.train.train_iters
+        is_last = step == last_step(config.train)
         if progress.finish_step(step):
             config.train.exit_signal_handler = True
             patches.replace(_module("global_vars"), "_GLOBAL_SIGNAL_HANDLER", handler())
@@ -307,7 +311,7 @@ def _relaunching(patches: Patches, round: Round) -> Generator[None]:
         yield
     except SystemExit as error:
         if not error.code and trained_size and trained_size != batch_size():
-            request_relaunch(round, _finished_steps())
+            request_relaunch(round, finished_steps())
         raise
 
 
@@ -351,10 +355,7 @@ def _serve_features(patches: Patches, blocks: Blocks) -> None:
 
 
 def _skip_steps(round: Round, patches: Patches, config: Any) -> None:
-    step = (global_variable("_GLOBAL_TRAIN_STATE") or config.train).iteration
-    # With --train-samples, versions before 0.21 derive that number only in their arguments.
-    last_step = config.train.train_iters or global_variable("_GLOBAL_ARGS").train_iters
-    skip_steps(round, patches, config, step, last_step, is_bridge=False)
+    skip_steps(round, patches, config, finished_steps(), last_step(config.train) or 0, is_bridge=False)
 
 
 def _leave_saves_alone(patches: Patches, round: Round, config: Any) -> None:
@@ -379,17 +380,10 @@ def _follow_load(patches: Patches, config: Any, checkpoints: RoundCheckpoints | 
         root = config.checkpoint.load
         if checkpoints is not None and checkpoints.load.chosen is not None:
             root = checkpoints.load.chosen.root
-        step = (global_variable("_GLOBAL_TRAIN_STATE") or train).iteration
-        return Loaded(step, train.train_iters, root, current_split(config.model, train), recorded)
+        return Loaded(finished_steps(), last_step(train), root, current_split(config.model, train), recorded)
 
     patches.intercept(_module("checkpointing"), "check_checkpoint_args", note_arguments)
     return loaded
-
-
-def _finished_steps() -> int:
-    if (state := global_variable("_GLOBAL_TRAIN_STATE")) is not None:
-        return state.iteration
-    return global_variable("_GLOBAL_ARGS").curr_iteration + 1  # set before each step
 
 
 def _forget_saves() -> None:

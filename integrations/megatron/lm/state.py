@@ -1,11 +1,15 @@
 """The parts of a checkpoint's state that are particular to Megatron-LM."""
 
 import inspect
+from collections.abc import Callable
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
-from ....checkpoint_io.format.extra_files import EXTRA_FILES, unpack_files
-from ....protocol.patching.patches import Patches, ignored
+from ....checkpoint_io.format.extra_files import EXTRA_FILES, TRAIN_STATE, unpack_files
+from ....checkpoint_io.format.names import committed_step
+from ....protocol.host.versions import numbers
+from ....protocol.patching.patches import Call, Patches, ignored
 from ....worker_runtime import Round
 from ....worker_runtime.training.checkpointer import checkpointer_of
 from ..checkpoints.collectives import first_of_any_rank
@@ -13,6 +17,7 @@ from ..checkpoints.directory import RUN_CONFIG
 from ..checkpoints.origin import Origin
 from ..checkpoints.perdure_writer.saved_state import GROUP, MegatronState
 from ..checkpoints.perdure_writer.version_checks import TrialSave
+from ..tested_versions import NEWEST
 from .options import TRAINING
 
 CHECKPOINTING = f"{TRAINING}.checkpointing"
@@ -31,8 +36,26 @@ STATE_ARGUMENTS = {ARGUMENTS, "ckpt_format", "save", "verify_integrity"}
 """The parameters of Megatron-LM's `generate_state_dict` that Bridge's lacks."""
 
 
+def lm_version() -> str:
+    return import_module("megatron.core.package_info").__version__
+
+
 def lm_release() -> str:
-    return f"Megatron-LM {import_module('megatron.core.package_info').__version__}"
+    return f"Megatron-LM {lm_version()}"
+
+
+def is_newest_series() -> bool:
+    return numbers(lm_version())[:2] == numbers(NEWEST.core)[:2]
+
+
+def read_true_counts(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Replace `read_train_state`. Without a result, Megatron-LM takes the counts from the checkpoint's arguments."""
+    state = original(*args, **kwargs)
+    path = Path(Call(original, list(args), kwargs).get(0, "train_state_filename"))
+    step = committed_step(path.parent.name)
+    if path.name == TRAIN_STATE and step is not None and state.iteration < step:
+        return None  # version 0.20 has counted only the steps of its last job
+    return state
 
 
 class MegatronLMState(MegatronState):

@@ -115,7 +115,7 @@ class MegatronSaves:
     def _repeat_last_save(self) -> None:
         """The code after `pretrain()` would otherwise take an older checkpoint for the result."""
         step = self.failed_step
-        if step is not None and step == self._framework.config.train.train_iters:
+        if step is not None and step == self._framework.last_step:
             self.repeat_failed_save(step)
 
     def _give_up_saves(self) -> tuple[int, ...]:
@@ -275,14 +275,15 @@ class MegatronSaves:
             return path
         return path + UNCOMMITTED
 
-    def _log_progress(self, original: Callable[..., None], save_dir: str, text: str, *args: Any, **kwargs: Any) -> None:
-        """Replace `append_to_progress_log`, which writes to `save` after its barrier."""
-        if self.failed_step == self._framework.step and text.startswith("Saved checkpoint"):
+    def _log_progress(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Replace `append_to_progress_log`, which writes after its barrier. Its parameters differ by version."""
+        claims_save = any(str(each).startswith("Saved checkpoint") for each in (*args, *kwargs.values()))
+        if claims_save and self.failed_step == self._framework.step:
             return
         try:
-            original(save_dir, text, *args, **kwargs)
+            original(*args, **kwargs)
         except OSError as error:
-            warn_once(self._round, f"lines are missing in progress.txt in {save_dir}: {error.strerror}")
+            warn_once(self._round, f"lines are missing in progress.txt in {self.root}: {error.strerror}")
 
     def after_commit(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Replace a function that reports a new checkpoint to a logger."""
