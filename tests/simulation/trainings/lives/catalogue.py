@@ -267,7 +267,7 @@ class DeadPort(BadLink):
 
     def begin(self, life: Life, node: Node) -> None:
         super().begin(life, node)
-        node.ports[self.index].is_active = False
+        node.ports[self.index].go_down()
 
 
 class FlappingPort(BadLink):
@@ -327,18 +327,37 @@ class Outage(Incident):
 
 
 class FabricOutage(Outage):
-    """A spine switch reboots. The ports stay active, and each node gets an error about its neighbour."""
+    """A spine switch reboots. The ports stay active, and each node gets an error about its neighbour.
+
+    most_reporters: if set, the round is aborted before more nodes than this have the error. Each round has others.
+    """
+
+    def __init__(self, chance: Random, most_reporters: int | None = None) -> None:
+        super().__init__(chance)
+        self._most_reporters = most_reporters
 
     def failure(self, round: Round) -> Failure | None:
-        if round.stage.value < Stage.CONNECT.value or round.stage in (Stage.DATASET, Stage.RESTORE):
+        if round.stage not in (Stage.CONNECT, Stage.FIRST_STEP, Stage.STEP):
             return None
+        peers = round.nodes
+        if self._most_reporters is not None:
+            peers = self.chance.sample(peers, self.chance.randint(1, self._most_reporters))
         raised = {}
-        for node in round.nodes:
-            error = errors.retries_exceeded(node.address)
+        for peer in peers:
+            error = errors.retries_exceeded(peer.address)
             if round.stage is Stage.CONNECT:
                 error = errors.QUEUE_PAIR_TIMEOUT
-            raised |= dict.fromkeys(round.ranks_on(_sender_to(round, node)), error)
+            raised |= dict.fromkeys(round.ranks_on(_sender_to(round, peer)), error)
         return Failure(NCCL_ERROR_S, raised)
+
+
+class LeafOutage(FabricOutage):
+    """The leaf switch of one rail reboots, so one port of every node is down meanwhile."""
+
+    def begin(self, life: Life, node: Node) -> None:
+        super().begin(life, node)
+        for each in life.scheduler.pool:
+            each.ports[self.index].go_down(until=self.ends_at)
 
 
 class SilentOutage(Outage):
@@ -370,14 +389,15 @@ class ImexOutage(Outage):
 class FileServerOutage(Outage):
     """The server of the data returns errors. With `has_checkpoints`, it also serves `save`.
 
-    New processes fail when they open the dataset, or only when they read their first batch after the restore.
+    New processes fail when they read their first batch after the restore, or earlier when they open the dataset. There
+    rank 0 may fail alone, because Megatron lets it go first.
     """
 
     def __init__(self, chance: Random, *, has_checkpoints: bool) -> None:
         super().__init__(chance)
         self._has_checkpoints = has_checkpoints
         self._reason = chance.choice(errors.SERVER_ERRORS)
-        self._fails_at_open = chance.random() < 0.5
+        self._ranks_that_open = chance.choice((0, 1, WORLD_SIZE))
 
     def begin(self, life: Life, node: Node) -> None:
         super().begin(life, node)
@@ -387,8 +407,8 @@ class FileServerOutage(Outage):
 
     def failure(self, round: Round) -> Failure | None:
         ranks = range(round.size)
-        if round.stage is Stage.DATASET and self._fails_at_open:
-            return Failure(raised=dict.fromkeys(ranks, errors.dataset_error(self._reason)))
+        if round.stage is Stage.DATASET and self._ranks_that_open:
+            return Failure(raised=dict.fromkeys(range(self._ranks_that_open), errors.dataset_error(self._reason)))
         patience_s = round.attempt.settings.save_timeout
         if round.stage is Stage.RESTORE and round.life.storage_wait_s(round) > patience_s:
             return Failure(patience_s, dict.fromkeys(ranks, errors.restore_error(round.first_step, self._reason)))
@@ -449,6 +469,8 @@ INCIDENTS: dict[str, Callable[[Random], Incident]] = {
     "a node has a stale file handle": StaleMount,
     "a node runs out of host memory": partial(FailingRank, exit=OUT_OF_MEMORY),
     "outage of the fabric": FabricOutage,
+    "outage of the fabric, a few nodes report": partial(FabricOutage, most_reporters=3),
+    "outage of the fabric, the ports go down": LeafOutage,
     "outage of the fabric, all ranks hang": SilentOutage,
     "outage of IMEX on many nodes": ImexOutage,
     "outage of the data's file server": partial(FileServerOutage, has_checkpoints=False),

@@ -27,10 +27,16 @@ FULL_RATE = 400
 class Port:
     """An InfiniBand port. `rate` is in Gb/s. From `flaps_since` on, it goes down briefly every `flap_interval_s`."""
 
-    is_active: bool = True
     rate: int = FULL_RATE
+    down_until: float = 0.0
+    link_downs: int = 0
+    """How often `go_down` was called."""
     flaps_since: float = math.inf
     flap_interval_s: float = math.inf
+
+    def go_down(self, until: float = math.inf) -> None:
+        self.down_until = max(self.down_until, until)
+        self.link_downs += 1
 
     def count_flaps(self, now: float) -> int:
         if now < self.flaps_since:

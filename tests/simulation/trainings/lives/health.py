@@ -36,11 +36,11 @@ class SysfsPath:
     def read_text(self) -> str:
         port = self.port
         if self.file == "state":
-            return "4: ACTIVE\n" if port.is_active else "1: DOWN\n"
+            return "4: ACTIVE\n" if self.clock.now >= port.down_until else "1: DOWN\n"
         if self.file == "rate":
             return f"{port.rate} Gb/sec\n"
         assert self.file == "counters/link_downed", self.file
-        link_downs = port.count_flaps(self.clock.now) + (not port.is_active)
+        link_downs = port.link_downs + port.count_flaps(self.clock.now)
         return f"{min(link_downs, MOST_LINK_DOWNS)}\n"
 
 
