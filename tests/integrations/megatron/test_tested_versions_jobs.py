@@ -44,7 +44,7 @@ def test_bridge(pretrain, undisturbed, version):
     train = {"train_iters": 9}
     checkpoint = {"fully_parallel_save": False, "async_save": False}
     given = options("dp", FAULTS, train=train | {"exit_interval": 7}, checkpoint=checkpoint)
-    given |= {"script": "tiny_bridge.py"}
+    given |= {"script": "checkpoint_job.py"}
     job = run_two_jobs(pretrain, given, script="full_disk_job.py", old=old_of(version))
     assert weights(job) == undisturbed(train=train, old=old_of(version))
 
