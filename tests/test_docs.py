@@ -24,6 +24,7 @@ import perdure
 from perdure import checkpoint_io
 from perdure.checkpoint_io.saving.handle import Saving
 from perdure.cli.main import COMMANDS, build_parsers
+from perdure.integrations.megatron.tested_versions import RELEASES
 from perdure.protocol import frameworks
 from perdure.protocol.config.bridge import IGNORED, REFUSED
 from perdure.protocol.exit_codes import ExitCode
@@ -247,11 +248,20 @@ def events() -> Iterator[str]:
         yield ""
 
 
+def megatron_releases() -> Iterator[str]:
+    yield "| Bridge | megatron-core | Megatron-LM | perdure's writer with that Bridge |"
+    yield "|---|---|---|---|"
+    for release in RELEASES:
+        megatron_lm = release.core if release.has_megatron_lm else "Not in that package"
+        yield f"| {release.bridge} | {release.core} | {megatron_lm} | {'Yes' if release.has_writer else 'No'} |"
+
+
 GENERATED = {
     "log.md": (events,),
     "configuration.md": (settings, rules, refused),
     "commands.md": (commands,),
     "api.md": (api,),
+    "support.md": (megatron_releases,),
 }
 
 
