@@ -96,6 +96,7 @@ settings.load_profile("perdure")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite-docs", action="store_true", help="regenerate the generated parts of docs/")
+    parser.addoption("--rewrite-hashes", action="store_true", help="store the hashes of the installed Megatron")
     parser.addoption("--cold", action="store_true", help="every trainer imports torch itself: see tests/warm.py")
     parser.addoption("--suite", choices=SUITES, default="all", help="the tests to run: see tests/suites.py")
     parser.addoption("--parts", metavar="LIST", help="run only these parts, such as core,2: see tests/shares")
