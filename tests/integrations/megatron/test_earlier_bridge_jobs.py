@@ -5,13 +5,16 @@ import signal
 
 import pytest
 
+from perdure.integrations.megatron.tested_versions import RELEASES
+
 from .jobs import DEADLINE_S, IN_PROCESS, LAYOUTS, SHORT, options, resumed_from, weights
+from .releases import old_of
 from .writer_jobs import lines, release, run, steps
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 
 SERIES = "0.6"
-FURTHER_SERIES = ("0.6.0", "0.7")
+FURTHER_SERIES = [old_of(each) for each in RELEASES[:-1] if each.has_writer and old_of(each) != SERIES]
 STOPPED = 128 + signal.SIGTERM
 STRICT_LOAD = {"save": None, "dist_ckpt_strictness": "raise_all"}
 
