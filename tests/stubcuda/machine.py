@@ -19,6 +19,12 @@ BUILT = Path(os.environ.get("STUBCUDA_BUILD") or HERE.parents[1] / "build" / "st
 """The directory of the libraries. They work only with the torch that they were built for."""
 NEW_RECOVERY_ACTION = 154
 """The Xid with which the driver announces a change of a GPU's recovery action."""
+REPORTS = ("sender", "receiver", "both", "turns", "none")
+"""Which end of a cut gets NCCL's error: the node that sends to the faulty one, that node itself, both, each in every
+other restart, or none, so that all ranks hang."""
+FULL_RATE = "400 Gb/sec (4X NDR)"
+MOST_LINK_DOWNS = 255
+"""A port's counter `link_downed` has eight bits, and stops at its maximum."""
 
 
 def unbuildable_reason():
@@ -138,6 +144,68 @@ class StubMachine:
         """ncclCommAbort on this GPU has no effect and does not return."""
         self._set_for_gpu(gpu, "abort-hangs", on, node)
 
+    # ---- the network between the nodes --------------------------------------------------------------------------
+
+    def connect(self, node, address, *, rate=FULL_RATE, link_downs=0):
+        """Give each GPU of a node an adapter mlx5_N with one active port, under the same PCI switch.
+
+        The node's processes see them in /sys. NCCL's errors on other nodes name the node by `address`.
+        """
+        root = self.directory / "nodes" / node
+        (root / "sys/bus/pci/devices").mkdir(parents=True)
+        (root / "address").write_text(address)
+        for gpu in range(self.gpus):
+            switch = root / f"sys/devices/pci0000:{0x10 + gpu:02x}/0000:{0x10 + gpu:02x}:01.0"
+            device = switch / f"0000:{gpu:02x}:00.0"
+            adapter = switch / f"0000:{0x20 + gpu:02x}:00.0"
+            port = self._port(node, gpu)
+            for directory in (device, adapter, port / "counters"):
+                directory.mkdir(parents=True)
+            (root / "sys/bus/pci/devices" / device.name).symlink_to(device)
+            (port.parents[1] / "device").symlink_to(adapter)
+            self._write(port / "counters/link_downed", f"{link_downs}\n")
+            self._write(port / "rate", f"{rate}\n")
+            self._write(port / "state", "4: ACTIVE\n")
+
+    def port_down(self, node, gpu=0, on=True, *, reports="both"):
+        """The port of a connected node's GPU is down in /sys, and all traffic to the node is lost."""
+        if on:
+            self._count_link_down(node, gpu)
+        self._write(self._port(node, gpu) / "state", "1: DOWN\n" if on else "4: ACTIVE\n")
+        self._cut(f"port{gpu}@{node}", on, node, reports, adapter=gpu)
+
+    def port_flaps(self, node, gpu=0, *, reports="both"):
+        """The port has been down long enough to break the communicators that exist now. Only its counter shows it."""
+        self._count_link_down(node, gpu)
+        self._cut(f"flap{gpu}@{node}", True, node, reports, adapter=gpu, ended_ns=time.monotonic_ns())
+
+    def adapter_vanishes(self, node, gpu=0, *, reports="both"):
+        """The adapter leaves /sys for good, and all traffic to the node is lost."""
+        adapter = self._port(node, gpu).parents[1]
+        adapter.rename(self.directory / "nodes" / node / adapter.name)
+        self._cut(f"adapter{gpu}@{node}", True, node, reports, adapter=gpu)
+
+    def bad_path(self, node, on=True, *, reports="both"):
+        """All traffic to the node is lost although its ports are active, as behind a bad switch port or route."""
+        self._cut(f"path@{node}", on, node, reports)
+
+    def fabric_down(self, on=True, *, reports="both"):
+        """All traffic between nodes is lost, although their ports are active."""
+        self._cut("fabric", on, "*", reports)
+
+    def _port(self, node, gpu):
+        return self.directory / "nodes" / node / f"sys/class/infiniband/mlx5_{gpu}/ports/1"
+
+    def _count_link_down(self, node, gpu):
+        counter = self._port(node, gpu) / "counters/link_downed"
+        self._write(counter, f"{min(int(counter.read_text()) + 1, MOST_LINK_DOWNS)}\n")
+
+    def _cut(self, name, on, node, reports, *, adapter=-1, ended_ns=0):
+        """Begin or end a fault that src/nccl/network.cpp reads."""
+        assert reports in REPORTS, reports
+        (self.directory / "cuts").mkdir(exist_ok=True)
+        self._set(f"cuts/{name}", on, text=f"{node} {reports} {adapter} {ended_ns}")
+
     # ---- other faults -------------------------------------------------------------------------------------------
 
     def miscomputes(self, pid, on=True):
@@ -177,13 +245,16 @@ class StubMachine:
         if not on:
             path.unlink(missing_ok=True)
             return
-        draft = self.directory / f"draft-{os.getpid()}-{fault}"
-        draft.write_text(text)
-        draft.replace(path)
+        self._write(path, text)
         # The stub has mapped this byte, and looks for faults only once it is set. So the file must never be truncated.
         flag = os.open(self.directory / "has-faults", os.O_WRONLY | os.O_CREAT, 0o600)
         os.write(flag, b"1")
         os.close(flag)
+
+    def _write(self, path, text):
+        draft = self.directory / f"draft-{os.getpid()}-{path.name}"
+        draft.write_text(text)
+        draft.replace(path)
 
     # ---- the log of calls ---------------------------------------------------------------------------------------
 

@@ -79,6 +79,16 @@ struct EventSet {
   }
 };
 
+struct PciInfo {
+  char legacy_bus_id[16];
+  unsigned domain;
+  unsigned bus;
+  unsigned device;
+  unsigned device_id;
+  unsigned subsystem_id;
+  char bus_id[32];
+};
+
 struct FabricInfo {
   uint8_t cluster[16];
   NvmlResult status;
@@ -98,7 +108,6 @@ DEFINE_CONSTANT(nvmlInit, NVML_SUCCESS)
 DEFINE_CONSTANT(nvmlInit_v2, NVML_SUCCESS)
 DEFINE_CONSTANT(nvmlInitWithFlags, NVML_SUCCESS)
 DEFINE_CONSTANT(nvmlShutdown, NVML_SUCCESS)
-DEFINE_CONSTANT(nvmlDeviceGetPciInfo_v3, NVML_ERROR_NOT_SUPPORTED)
 DEFINE_CONSTANT(nvmlDeviceGetNvLinkRemoteDeviceType, NVML_ERROR_NOT_SUPPORTED)
 DEFINE_CONSTANT(nvmlDeviceGetNvLinkRemotePciInfo_v2, NVML_ERROR_NOT_SUPPORTED)
 DEFINE_CONSTANT(nvmlDeviceGetGpuFabricInfoV, NVML_ERROR_NOT_SUPPORTED)
@@ -134,6 +143,14 @@ API int nvmlDeviceGetHandleByPciBusId_v2(const char* id, NvmlHandle* handle) {
     return NVML_ERROR_INVALID_ARGUMENT;
   }
   return nvmlDeviceGetHandleByIndex_v2(bus, handle);
+}
+
+API int nvmlDeviceGetPciInfo_v3(NvmlHandle handle, PciInfo* info) {
+  *info = {};
+  info->bus = gpu_of(handle);
+  snprintf(info->legacy_bus_id, sizeof info->legacy_bus_id, "0000:%02X:00.0", uint8_t(info->bus));
+  snprintf(info->bus_id, sizeof info->bus_id, "00000000:%02X:00.0", uint8_t(info->bus));
+  return status_of_gpu(handle);
 }
 
 API int nvmlDeviceGetName(NvmlHandle handle, char* text, unsigned size) {

@@ -87,7 +87,8 @@ def nearest_ports(sysfs: Path, bus_id: str | None, selection: str) -> list[Port]
 
     selection: The value of `NCCL_IB_HCA`.
     """
-    ports = [port for port in sorted(sysfs.glob("class/infiniband/*/ports/*")) if _is_selected(port, selection)]
+    adapters = sysfs / "class/infiniband"
+    ports = [port for port in sorted(adapters.glob("*/ports/*")) if _is_selected(port, selection)]
     if bus_id is None or not ports:
         return []
     # NVML pads the PCI domain to eight digits, sysfs to four.

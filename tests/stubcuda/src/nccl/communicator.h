@@ -41,6 +41,7 @@ struct Ring {
 struct Member {
   std::atomic<int> pid;
   std::atomic<size_t> node_hash;
+  char node[256];
   std::atomic<bool> has_aborted;
   std::atomic<bool> has_abandoned_kernel;
 };
@@ -104,6 +105,7 @@ struct ncclComm {
 
   std::atomic<ncclResult_t> background_result = ncclSuccess;  // of the latest call, if it is non-blocking
   std::atomic<ncclResult_t> network_result = ncclSuccess;
+  std::atomic<bool> has_met_cut = false;
   std::atomic<bool> abort_flag = false;
   std::atomic<bool> is_revoked = false;
   std::atomic<bool> is_finalised = false;
@@ -165,6 +167,14 @@ bool is_aborted(ncclComm_t comm);
 bool is_network_down(ncclComm_t comm);
 bool has_left(const Member& member);
 void fill_with_garbage(char* data, size_t bytes);
+
+// ---- network.cpp
+
+// Returns whether a fault of the network stalls the transfer of a kernel. May set the communicator's error.
+bool meets_cut(const Transfer& transfer);
+
+// Sets the communicator's error and the last warning. `adapter` is -1 for that of the rank's own GPU.
+void report_lost_packets(ncclComm_t comm, int peer, int adapter = -1);
 
 // ---- reductions.cpp
 

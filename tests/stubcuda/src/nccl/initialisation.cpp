@@ -99,6 +99,7 @@ void join(ncclComm_t comm, const std::string& name, int size, int rank) {
   Place place = {.node_hash = std::hash<std::string>()(node_name()), .gpu = comm->gpu};
   comm->shared->members[rank].pid = getpid();
   comm->shared->members[rank].node_hash = place.node_hash;
+  snprintf(comm->shared->members[rank].node, sizeof(Member::node), "%s", node_name().c_str());
 
   std::vector<Place> places = gather_values(comm, place);
   unlink(machine_file(name).c_str());  // every rank has mapped it

@@ -33,7 +33,7 @@ Task single_rank_copy(const Operation& operation) {
     size_t bytes = operation.count * bytes_of(operation.type);
     if (is_network_down(operation.comm)) {
       if (!is_aborted(operation.comm)) {
-        operation.comm->network_result = ncclRemoteError;
+        report_lost_packets(operation.comm, 0);
         return false;
       }
       fill_with_garbage(output, bytes);

@@ -103,7 +103,8 @@ bool advance_one(Transfer& transfer) {
   // The peer is examined first, so that the data that it sent before it left is still received.
   bool is_closed = is_in_kernel(transfer) && comm->is_over_network && has_left(comm->shared->members[transfer.peer]);
   bool is_cut_off = is_in_kernel(transfer) && is_network_down(comm);
-  if (!is_cut_off) {
+  bool is_stalled = is_cut_off || (is_in_kernel(transfer) && meets_cut(transfer));
+  if (!is_stalled) {
     move_bytes(transfer);
   }
   if (transfer.remaining_bytes == 0) {
@@ -113,7 +114,9 @@ bool advance_one(Transfer& transfer) {
     abandon(transfer);
     return true;
   }
-  if (is_closed || is_cut_off) {
+  if (is_cut_off) {
+    report_lost_packets(comm, transfer.channel == POINT_TO_POINT ? transfer.peer : (comm->rank + 1) % comm->size);
+  } else if (is_closed) {
     comm->network_result = ncclRemoteError;
   }
   return false;

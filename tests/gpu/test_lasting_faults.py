@@ -1,0 +1,77 @@
+"""Jobs whose network stays broken after a restart. The trainer does nothing to cause or to see the faults."""
+
+import pytest
+
+pytestmark = [pytest.mark.fault, pytest.mark.stub]
+
+NODES = ("n0", "n1", "n2", "n3")
+TRAINER = """
+import torch, torch.distributed as dist
+
+@perdure.resilient
+def train(round):
+    emit("entered", round)
+    device = torch.device("cuda", round.local_rank)
+    torch.cuda.set_device(device)
+    dist.init_process_group("nccl", device_id=device)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2).to(device))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    for count, step in enumerate(round.steps(100_000, model=model, optimizer=optimizer)):
+        if count == 5:
+            emit("trains", round)
+        time.sleep(0.1)
+        model(torch.ones(2, device=device)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+train()
+"""
+
+
+def address_of(node):
+    return f"127.0.0.{10 + NODES.index(node)}"
+
+
+@pytest.fixture
+def start(launch_on_gpus, gpus, tmp_path):
+    """Return a function that starts a job on four nodes, of which those in `slow` have ports of a quarter the rate."""
+
+    def start(ranks, slow=(), **settings):
+        gpus.gpus = 1
+        gpus.network = True
+        for node in NODES:
+            rate = "100 Gb/sec (1X NDR)" if node in slow else "400 Gb/sec (4X NDR)"
+            gpus.connect(node, address_of(node), rate=rate)
+        settings |= {"active_world_size": ranks, "min_world_size": ranks, "granularity": "node"}
+        node_env = {node: {"PET_LOCAL_ADDR": address_of(node)} for node in NODES}
+        return launch_on_gpus(TRAINER, nproc=1, nodes=NODES, node_env=node_env, save=tmp_path / "save", **settings)
+
+    return start
+
+
+def await_training(job, after=-1):
+    """Wait until a round later than `after` trains. Return its index, and the node of each rank."""
+    (first, *_) = job.wait_for(lambda: [each for each in job.events("trains") if each.round > after], "new steps")
+    seats = job.wait_round(first.round, "trains")
+    return first.round, [seats[rank].slot.partition("/")[0] for rank in sorted(seats)]
+
+
+def stop(job):
+    job.signal_agent()
+    job.wait_end()
+
+
+def test_ranks_avoid_a_slow_port_and_leave_a_dead_and_a_flapping_one(start, gpus):
+    job = start(2, slow=["n1"])
+    assert await_training(job) == (0, ["n0", "n2"])
+    (warning,) = job.log("node_health")
+    assert "n1 has mlx5_0:1 at 100 Gb/s" in warning["text"]
+
+    gpus.port_down("n2", reports="sender")
+    assert await_training(job, after=0) == (1, ["n0", "n3"])
+    assert "mlx5_0 port 1 went down" in job.wait_log("recovered")["text"]
+
+    gpus.port_flaps("n0")
+    assert await_training(job, after=1) == (2, ["n1", "n3"]), "a slow port is better than a dead one"
+    stop(job)
+    assert job.log("slot_empty") == job.log("suspect") == []
