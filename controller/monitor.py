@@ -60,6 +60,9 @@ RESTORE_S = 600.0
 ACTIVITY_S = 10.0
 """A pause, section or stopped rank counts only if an agent has confirmed it within this time."""
 
+SPARES_INTERVAL_S = 10.0
+"""The longest time between two counts of the hot spares. Some exclusions change nothing that is cheap to watch."""
+
 FLUSH_TIMEOUT_S = 1.0
 READ_TIMEOUT_S = 4.0
 
@@ -241,12 +244,14 @@ class JobMonitor:
             self._rank_times_at = at
             self._writer.append([rank_times(at, round.index, [work.get(rank) for rank in range(round.size)])])
 
-    def _count_spares(self) -> int | None:
-        """Return the number of hot spares that are not excluded, or None between rounds."""
+    def _count_spares(self, at: float) -> int | None:
+        """Return the number of hot spares, or None between rounds."""
         job = self._job.state
         if job.phase not in IN_THE_FUNCTION or job.round.to_enter:
             return None
-        circumstances = job.round.index, job.roster.census.ready, len(job.roster.defective)
+        roster = job.roster
+        period = int(at // SPARES_INTERVAL_S)
+        circumstances = job.round.index, roster.census.ready, len(roster.defective), roster.version, period
         if circumstances != self._spares_counted_for:  # counting scans all slots
             self._spares_counted_for = circumstances
             self._spares = job.count_usable_spares()
@@ -273,7 +278,7 @@ class JobMonitor:
             at=at,
             controller=self._process,
             phase=job.phase.value,
-            spares=self._count_spares(),
+            spares=self._count_spares(at),
             agents=job.roster.agents_not_lost(),
             disconnected_agents=len(job.links),
             restarts=job.budget.restarts_at(

@@ -21,7 +21,7 @@ from perdure.controller.history.reader import HistoryReader
 from perdure.controller.log.logbook import Logbook
 from perdure.controller.model.build import build_model
 from perdure.controller.model.types import Health, Reason
-from perdure.controller.monitor import JobMonitor
+from perdure.controller.monitor import SPARES_INTERVAL_S, JobMonitor
 from perdure.controller.views.status import status_record, status_screen
 from perdure.controller.views.summary import summary
 from perdure.controller.views.terminal import console_for, render
@@ -106,6 +106,17 @@ def test_an_excluded_process_is_not_a_hot_spare(watch, is_excluded, spares):
         job.job.state.leave_out(job.job.state.reserves, "it keeps failing")
     job.entered(0, 0, 1)
     assert job.model().spares == spares
+
+
+def test_a_spare_that_is_excluded_during_a_round_leaves_the_status(watch):
+    job = watch(active_world_size=2)
+    job.opened()
+    job.attached()
+    job.entered(0, 0, 1)
+    assert job.model().spares == 1
+    job.job.state.leave_out(job.job.state.reserves, "it keeps failing")
+    job.wait(SPARES_INTERVAL_S)
+    assert job.model().spares == 0
 
 
 def test_health_follows_the_job_and_names_what_it_waits_for(watch):

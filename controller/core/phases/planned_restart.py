@@ -26,7 +26,7 @@ from ..saves.tracking import outcomes
 from ..state import wording
 from ..state.job_state import JobState, StopState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
-from ..state.roster import ALIVE, COMING, LeftOut, SlotRecord
+from ..state.roster import LeftOut, SlotRecord
 from . import planning, tentative_restart
 
 
@@ -157,7 +157,7 @@ def _size_refusal(job: JobState, out: Collection[SlotRecord]) -> str:
 def size_without(job: JobState, out: Collection[SlotRecord] = ()) -> int:
     """Return the next round's world size without `out`. Raises `CannotPlace` if too few ranks would remain."""
     settings = job.settings
-    there = [r for r in job.roster.slots() if r.standing in ALIVE | COMING and not r.suspect and r not in out]
+    there = [record for record in job.roster.remaining(settings.granularity) if record not in out]
     rules = job.script.size_rules(settings)
     usable = count_usable(there, settings.segment_size)
     return world_size(usable, settings.active_world_size, settings.min_world_size, *rules)

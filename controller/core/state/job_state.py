@@ -40,7 +40,7 @@ from .preventive_moves import PlannedMove, PreventiveMoves
 from .resume_checks import JobResumes
 from .retries import AttemptCarryover, FunctionProgress, Retries
 from .risk import RiskState
-from .roster import AgentRecord, LeftOut, Roster, SlotRecord, SlotStatus
+from .roster import AgentRecord, LeftOut, Roster, SlotRecord
 from .round import RoundState, before_the_first
 from .saves import Saves
 from .script import ScriptState
@@ -333,12 +333,28 @@ class JobState(msgspec.Struct):
 
     @property
     def reserves(self) -> list[SlotRecord]:
-        """The hot spares: slots that have no rank in the current round, and wait at the restart barrier."""
-        return [record for record in self.roster.slots() if record.rank is None and record.standing is SlotStatus.READY]
+        """The hot spares: the `expected_reserves` that already wait at the restart barrier.
+
+        Decisions, the log, the status and the metrics all count these. This scans all slots.
+        """
+        return [record for record in self.expected_reserves if record.waits_for(self.completed)]
+
+    @property
+    def expected_reserves(self) -> list[SlotRecord]:
+        """The slots beyond the current round's that can get a rank, once the processes on their way have arrived."""
+        settings = self.settings
+        slots = self.roster.expected(self.completed, settings.granularity, respawn=settings.respawn)
+        # A rank's new process has no rank yet, but its slot is needed for its own.
+        idle = [record for record in slots if record.rank is None and record not in self.round.rank_of]
+        if not idle:
+            return []
+        # A defective slot still has its process for a while, so `slots` may not show its exclusion yet.
+        remaining = set(self.roster.remaining(settings.granularity))
+        return [record for record in idle if record in remaining and not record.agent.evicted]
 
     def count_usable_spares(self) -> int:
-        """Return the number of hot spares that are not excluded. This scans all slots."""
-        return sum(not reserve.suspect for reserve in self.reserves)
+        """Return the number of `reserves`."""
+        return len(self.reserves)
 
     @property
     def keeps_saves(self) -> bool:
@@ -494,9 +510,11 @@ class JobState(msgspec.Struct):
         return [r for agent in agents for r in agent.slots.values() if r is record or by_node]
 
     def has_spare_for(self, record: SlotRecord) -> bool:
-        """Whether a hot spare could replace `record` if it were excluded."""
+        """Whether hot spares could replace `record`, and the ranks that are excluded with it."""
         taken_out = self.excluded_with(record)
-        return any(not reserve.suspect and reserve not in taken_out for reserve in self.reserves)
+        rank_count = sum(slot in self.round.rank_of for slot in taken_out)
+        spare_count = sum(reserve not in taken_out for reserve in self.reserves)
+        return spare_count >= max(rank_count, 1)
 
     def leave_out(self, suspects: Iterable[SlotRecord], why: str) -> None:
         """Exclude the slots from all later rounds, and log why."""

@@ -86,6 +86,7 @@ LEAVING = frozenset({SlotStatus.DYING, SlotStatus.UNFIT})
 """The process is about to exit, and its signal or exit code is not known yet."""
 COMING = frozenset({SlotStatus.STARTING, SlotStatus.AWAITED})
 """A process is starting or about to be started."""
+_PRESENT = ALIVE | COMING
 _INTACT = ALIVE - {SlotStatus.STARTING}
 """With `granularity=node`, a node is usable if all its slots have one of these standings."""
 
@@ -436,6 +437,18 @@ class Roster:
             return fit
         broken = self._nodes_broken_by([record for record in self.slots() if record not in arriving])
         return [record for record in fit if record.node not in broken]
+
+    def remaining(self, granularity: str) -> list[SlotRecord]:
+        """Return the slots that have or await a process, and that no exclusion keeps from later rounds.
+
+        With `granularity=node`, a slot that stays empty excludes the rest of its node, although those processes live.
+        """
+        slots = [record for record in self.slots() if record.standing in _PRESENT and not record.suspect]
+        if granularity != "node" or len(slots) == self.size:
+            return slots
+        empty = [*self.census.of[SlotStatus.DEAD], *self.census.of[SlotStatus.LOST], *self.defective]
+        broken = self._nodes_broken_by(empty)
+        return [record for record in slots if record.node not in broken]
 
     def broken_nodes(self) -> set[str]:
         """Return the nodes that have lost a rank or were never complete. A dead hot spare does not break its node."""

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from .....protocol.log_events.job import AllocationEvent
 from .....protocol.reports.node_health import UNKNOWN_DOMAIN
 from ...state.job_state import JobState
-from ...state.roster import ALIVE, COMING, SlotRecord
+from ...state.roster import SlotRecord
 from .placement import place
 
 
@@ -54,7 +54,7 @@ def keeps_segments(job: JobState, excluded: Sequence[SlotRecord]) -> bool:
     """Whether all segments of the current round can be filled without the `excluded` slots."""
     if job.settings.segment_size is None:
         return True
-    usable = {record for record in job.roster.slots() if record.standing in ALIVE | COMING and not record.suspect}
+    usable = set(job.roster.remaining(job.settings.granularity))
     return count_usable(usable.difference(excluded), job.settings.segment_size) >= job.round.size
 
 

@@ -67,7 +67,7 @@ def _handle_mismatch(job: JobState, round: RoundState, step: int, dispute: Repli
     # One case per step, so that a repetition is recognised on another rank or in another world size.
     key = CaseKey(job.completed, step, CHECK, rank=0, world_size=0)
     device = dispute.device or record.slot
-    has_reserve = any(not reserve.suspect for reserve in job.reserves) and keeps_segments(job, [record])
+    has_reserve = bool(job.reserves) and keeps_segments(job, [record])
     diagnosis = _diagnose(job, job.diagnoses.cases.get(key), device, dispute, has_reserve=has_reserve)
     job.diagnoses.cases[key] = Case(diagnosis, record.slot, device, "", "")
     if diagnosis is Diagnosis.PERSISTENT and has_reserve:

@@ -28,7 +28,7 @@ from ...saves.trust import quarantine
 from ...state import wording
 from ...state.diagnoses import Case, CaseKey
 from ...state.job_state import JobState
-from ...state.roster import LeftOut, SlotRecord, is_on_its_way
+from ...state.roster import LeftOut, SlotRecord
 from ...state.round import RoundState
 from ...state.saves import CheckpointRecord
 from ..placement.segments import keeps_segments
@@ -149,11 +149,8 @@ def _replace_with_spares(job: JobState, suspects: list[SlotRecord], step: int, *
 
     coming: also count hot spares that are still starting.
     """
-    reserves = set(job.reserves)
-    if coming:
-        unassigned = (record for record in job.roster.slots() if record.rank is None)
-        reserves |= {record for record in unassigned if is_on_its_way(record, job.completed, job.settings.respawn)}
-    if sum(not reserve.suspect for reserve in reserves) < len(suspects) or not keeps_segments(job, suspects):
+    reserves = job.expected_reserves if coming else job.reserves
+    if len(reserves) < len(suspects) or not keeps_segments(job, suspects):
         return False
     for record in suspects:
         record.left_out |= {LeftOut.DOUBTED}

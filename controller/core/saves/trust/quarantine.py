@@ -216,7 +216,7 @@ def _exclude_failed_readers(job: JobState, round: RoundState, plan: ResumePlan) 
 
 def _can_do_without(job: JobState, round: RoundState, nodes: set[str]) -> bool:
     """Whether a hot spare exists outside `nodes`, and enough ranks remain, at least as many as are lost."""
-    reserves = sum(not reserve.suspect and reserve.node not in nodes for reserve in job.reserves)
+    reserves = sum(reserve.node not in nodes for reserve in job.reserves)
     lost = sum(round.ranks_on[node] for node in nodes)
     least = max(lost, job.settings.min_world_size, job.settings.world_size_multiple_of)
     return reserves > 0 and round.size - lost + reserves >= least
