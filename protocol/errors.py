@@ -5,6 +5,7 @@ from typing import TypeVar
 E = TypeVar("E", bound=BaseException)
 
 _PERMANENT = "_perdure_is_permanent"
+_OTHER_CHECKPOINT = "_perdure_can_read_other_checkpoint"
 
 
 class PerdureError(Exception):
@@ -34,3 +35,12 @@ def permanent(error: E) -> E:
 
 def is_permanent(error: BaseException) -> bool:
     return _PERMANENT in vars(error)
+
+
+def note_other_checkpoint(error: BaseException, *, is_readable: bool | None) -> None:
+    """Record in the error of a restore what `Fault.can_read_other_checkpoint` reports."""
+    vars(error)[_OTHER_CHECKPOINT] = is_readable
+
+
+def can_read_other_checkpoint(error: BaseException) -> bool | None:
+    return vars(error).get(_OTHER_CHECKPOINT)

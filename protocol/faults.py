@@ -164,6 +164,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     is_wait_timeout: The peer error is the timeout of a library's own collective, and is diagnosed like a hang.
     is_gpu_occupied: The rank lacks GPU memory that other processes hold. By default, it is derived from `message`.
     is_permanent: No outage has caused this RestoreError, so the job does without the checkpoint at once.
+    can_read_other_checkpoint: After this RestoreError, whether the rank could read from another one; None if unknown.
     timeout: The timeout that `message` reports, if raising it may prevent the fault.
     """
 
@@ -191,6 +192,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     is_gpu_occupied: bool = False
     is_permanent: bool = False
     timeout: ExpiredTimeout | None = None
+    can_read_other_checkpoint: bool | None = None
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "message", without_hints(self.message))

@@ -1,14 +1,19 @@
 """Lets a restore wait for the durable tier or another node while that fails with an error that may pass.
 
-Otherwise the round would fail, and repeated failures after a restore count against the checkpoint.
+Otherwise the round would fail. If it does, the controller must know whether the storage is away or only this checkpoint
+cannot be read, because an outage must not make the job go back to an older one. So the rank then tests another one.
 """
 
 import threading
 from collections.abc import Callable
+from contextlib import closing
 from time import monotonic
 from typing import TypeVar
 
-from ...protocol.host.files import TRANSIENT
+from ...protocol.host.files import OUTAGE, TRANSIENT
+from ..directory.catalog import files_of
+from ..format.names import committed_name, committed_steps, data_name
+from ..storage.location import Location, storage
 from .read_watch import RESUME_WATCH
 
 PAUSE_S = 1.0
@@ -33,3 +38,17 @@ def patiently(read: Callable[[], _T], limit_s: float, ended: threading.Event | N
             RESUME_WATCH.on_progress()
             if ended.wait(PAUSE_S):
                 raise
+
+
+def is_other_checkpoint_readable(root: Location, step: int) -> bool | None:
+    """Read a byte of the newest checkpoint in `root` that is not of `step`. None if that says nothing of an outage."""
+    try:
+        others = [other for other in committed_steps(storage(root).names()) if other != step]
+        if not others:
+            return None
+        directory = files_of(root / committed_name(max(others)))
+        with closing(storage(directory / data_name(0, 0)).open()) as file:
+            file.read_at(1, 0)
+    except OSError as error:
+        return False if error.errno in OUTAGE else None
+    return True

@@ -27,6 +27,7 @@ from typing import Any, TypeVar
 import torch
 
 from ...protocol.checkpoints import Resume, SaveId, Tier
+from ...protocol.errors import note_other_checkpoint
 from ...protocol.host.text import first_few
 from ...protocol.reports.restore import RestoreSource
 from ..format.directory_key import SIGNING_KEY
@@ -40,6 +41,7 @@ from ..state.kinds import ResizingState, late_entries
 from ..state.sharded import ShardedState, Wrappers
 from ..state.values import NotData, NoValue, as_data, as_object, packed_in
 from .locate import BadShard, FoundShard, RestoreError, ShardLocations, Shards
+from .outages import is_other_checkpoint_readable
 from .plan import MismatchReasons, Plan, StateMismatch
 from .read_watch import RESUME_WATCH
 from .saved_state import of_missing_ranks, saved_state
@@ -191,6 +193,10 @@ def fill(
         return _from_committed_tier(Shards(resume, where), attempt)
     except MismatchReasons as misfit:
         raise StateMismatch(resume.save, misfit.reasons) from misfit.__cause__
+    except RestoreError as error:
+        if type(error) is RestoreError and resume.durable and where.save is not None:
+            note_other_checkpoint(error, is_readable=is_other_checkpoint_readable(where.save, resume.step))
+        raise
 
 
 def _prepare_late_entries(state: Mapping[str, Any], shards: Shards, own: Sidecar, *, trust: bool) -> list[Sidecar]:

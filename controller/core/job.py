@@ -48,7 +48,7 @@ from .phases import (
 )
 from .policies.diagnosis import debuggers, hangs, learned_limits, output_timeout, stalls
 from .policies.nodes import early_findings, early_loss, move_conditions, node_health, node_replacement, stragglers
-from .policies.processes import deaths, edited_code, preview, process_replacement
+from .policies.processes import deaths, edited_code, failed_imports, preview, process_replacement
 from .policies.requests import chaos, directory_move, script_requests
 from .policies.results import replica_mismatch, resume_checks, skips, stored_cases
 from .policies.retries import first_vote, optional_parts, overwrite_guard, teardown_hangs
@@ -211,6 +211,7 @@ _REPLACE_SPENT = Rule(process_replacement.replace_spent, when=lambda job: job.ro
 _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
     JobPhase.FORMING: (
         Rule(links.log_newcomers, on_timer=Timer.NEWCOMERS),
+        Rule(failed_imports.decide, when=lambda job: job.failed_import),
         Rule(preview.announce),
         Rule(preview.adopt_unmodified_script),
         Rule(forming.on_forming_timeout),

@@ -1,4 +1,4 @@
-"""Events about the rank or node that is held responsible for a failure."""
+"""Events about the rank, node or component that is held responsible for a failure."""
 
 from .base import LogEvent
 
@@ -15,6 +15,28 @@ class BadNodeEvent(LogEvent, tag="bad_node", frozen=True, kw_only=True):
 
     node: str
     """The node's name."""
+
+
+class SitOutEvent(LogEvent, tag="sit_out", frozen=True, kw_only=True):
+    """A hot spare takes the ranks of a node that may cause a recurring failure of the infrastructure.
+
+    Action: If the training continues, have the node and its network path checked. The node stays a hot spare.
+    """
+
+    node: str
+    """The node's name."""
+
+
+class OutageEvent(LogEvent, tag="outage", frozen=True, kw_only=True):
+    """Failures keep pointing to the infrastructure, so the remaining restarts are spread over a possible outage.
+
+    Action: Check the component that the message names. The job continues by itself once that works again.
+    """
+
+    delay_s: float
+    """The seconds until the next restart."""
+    left_s: float
+    """The seconds until the last restart, after which the job asks for a requeue."""
 
 
 class NodeClearedEvent(LogEvent, tag="node_cleared", frozen=True, kw_only=True):

@@ -244,6 +244,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     framework: The value of `--framework`; empty without that option.
     has_nvml: The ranks can use NVIDIA GPUs.
     cpus, gpus: How many of each the agent's ranks may use together.
+    addresses: Those of the host's network interfaces, by which NCCL's errors may name this node.
     """
 
     version: int
@@ -270,6 +271,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     has_nvml: bool = False
     cpus: int = 0
     gpus: int = 0
+    addresses: tuple[str, ...] = ()
 
 
 class Report(msgspec.Struct, frozen=True, tag="report"):

@@ -18,6 +18,7 @@ The machine's methods are synchronous, so its steps never interleave.
 import os
 import signal
 import time
+from itertools import islice
 from math import inf
 
 import trio
@@ -28,7 +29,7 @@ from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.control.signal_task import receive_signals
 from ...protocol.exit_codes import ExitCode
 from ...protocol.frameworks import framework_of
-from ...protocol.host.interfaces import interface_problem
+from ...protocol.host.interfaces import interface_addresses, interface_problem
 from ...protocol.host.process_id import this_process
 from ...protocol.host.signals import WARNINGS, ending_signals
 from ...protocol.host.slurm import is_batch_job
@@ -83,6 +84,8 @@ from .supervisor import RankSupervisor
 
 DELIVERY_S = 2.0
 """How long an exiting agent waits for its ranks' children, and again for the delivery of its last reports."""
+ADDRESSES_LIMIT = 32
+"""How many of the host's addresses the controller gets. A node with a NIC for each GPU has about ten."""
 
 
 def run_agent(options: AgentOptions) -> int:
@@ -345,6 +348,7 @@ class Agent:
             has_nvml=options.has_nvml,
             cpus=len(os.sched_getaffinity(0)),
             gpus=options.gpus,
+            addresses=tuple(islice(interface_addresses(), ADDRESSES_LIMIT)),
             origin=self._given.origin if self._given is not None else 0.0,
         )
 

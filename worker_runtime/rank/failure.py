@@ -7,7 +7,7 @@ from functools import partial
 from types import CodeType, FrameType
 
 from ...protocol.error_texts import without_hints
-from ...protocol.errors import PerdureError, is_permanent
+from ...protocol.errors import PerdureError, can_read_other_checkpoint, is_permanent
 from ...protocol.faults import (
     DETAIL_LIMIT,
     NO_RESTORE,
@@ -221,6 +221,7 @@ class FaultFactory:
             device_error=device_error,
             is_gpu_occupied=device_error is DeviceError.OUT_OF_MEMORY and finds_gpu_occupied(text),
             is_permanent=is_permanent(underlying),
+            can_read_other_checkpoint=can_read_other_checkpoint(underlying),
             is_wait_timeout=any(WAIT_TIMEOUT_TEXT.search(_message(chained)) for chained in chain(error)),
             in_collective=any(_COLLECTIVE in frame.f_code.co_filename for frame, _ in frames),
         )

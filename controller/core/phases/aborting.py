@@ -6,12 +6,12 @@ from ....protocol.log_events.blame import TracebackEvent
 from ....protocol.log_events.faults import RestartModeEvent
 from ..agents import intake
 from ..policies import round_summary
-from ..policies.diagnosis import debuggers, learned_limits
+from ..policies.diagnosis import debuggers, hangs, learned_limits
 from ..policies.nodes import bad_ports, node_health
 from ..policies.placement import resizing
-from ..policies.processes import process_replacement
+from ..policies.processes import failed_imports, process_replacement
 from ..policies.results import rerun_elsewhere, resume_checks
-from ..policies.retries import escalation, optional_parts, teardown_hangs
+from ..policies.retries import escalation, giving_up, optional_parts, teardown_hangs
 from ..policies.stops import stopping
 from ..saves import ledger
 from ..saves.after_fault import carried_writes, standbys, write_policy
@@ -22,7 +22,7 @@ from ..saves.trust import certification, quarantine
 from ..state import node_checks, wording
 from ..state.blame import RootCause, is_bare_death
 from ..state.job_state import JobState
-from ..state.phase import JobPhase, Timer
+from ..state.phase import ENDING, JobPhase, Timer
 from ..state.roster import LEAVING, SlotStatus
 from ..state.round import RoundState
 from ..state.script_errors import cannot_restore, is_bug, is_deterministic_error
@@ -70,6 +70,7 @@ def close_when_all_left(job: JobState) -> bool:
     node_health.confirm_suspects(job)
     bad_ports.conclude(job)
     optional_parts.confirm_deadlock(job)
+    hangs.confirm_common_wait(job)
     write_policy.check_rescue(job)
     standbys.check(job)
     if job.stop.request is not None:
@@ -114,7 +115,8 @@ def _needs_exit_status(job: JobState, round: RoundState) -> bool:
     if not any(record in round.rank_of for standing in LEAVING for record in census.of[standing]):
         return False
     is_repeated = job.budget.restarts > 0 and not job.budget.has_progressed
-    has_suspect = round.resumes_from is not None or job.budget.node_streak.node is not None
+    has_suspect_node = job.budget.node_streak.node is not None or job.budget.infrastructure.count > 0
+    has_suspect = round.resumes_from is not None or has_suspect_node
     if is_repeated and has_suspect and is_bare_death(round.faults.attribute().cause.fault):
         return True
     # With `respawn`, the next round waits for the dead process's successor. Without it, the world may shrink at once.
@@ -159,6 +161,7 @@ def _charge_failure(job: JobState, round: RoundState) -> bool:
     if quarantine.follows_restore(round, cause):
         restored_step = round.resumed_step
     quarantine.note_progress(job)
+    job.retries.benched = job.benched_nodes  # `spend` measures progress anew
     worked_s = job.budget.spend(round, job.settings, restored=restored_step)
     _log_victims_traceback(job, blame)
     job.retries.failed(cause.step, worked_s)
@@ -187,6 +190,8 @@ def _end_or_choose_remedy(job: JobState, blame: RootCause, too_many_faults: str)
     if cannot_restore(cause):
         why = f"{wording.root_cause(blame)}; not retried, and no checkpoint was changed:\n{cause.detail}"
         return job.end(ExitCode.FAILED if cause.error == REFUSAL else ExitCode.STATE_MISMATCH, why)
+    if not too_many_faults and failed_imports.leave_node_after_round(job, blame):
+        return job.phase in ENDING
     # Once the job has worked, the type of an error no longer shows that a retry is useless.
     if not job.budget.sound and is_deterministic_error(cause):
         code = cause.code if cause.kind is FaultKind.EXIT else ExitCode.FAILED
@@ -199,7 +204,7 @@ def _end_or_choose_remedy(job: JobState, blame: RootCause, too_many_faults: str)
     if job.round.validation.unaccepted:
         if rerun_elsewhere.choose_remedy(job, job.round, cause):
             return True
-        return escalation.end_if_out_of_restarts(job, blame)
+        return giving_up.end_if_out_of_restarts(job, blame)
     if job.settings.num_in_job_restarts == 0:
         job.root_cause = wording.root_cause(blame)
         why = f"{job.root_cause}; no restart is allowed (num_in_job_restarts=0)"

@@ -285,10 +285,11 @@ def _charge_late_failures(job: JobState) -> str:
 
 def await_ranks(job: JobState) -> None:
     """Set the deadline for processes to become ready, and the backoff after rounds without progress."""
-    job.arm(Timer.RESPAWN, job.settings.barrier_timeout)
+    outage_delay_s = max(job.budget.infrastructure.restarts_at_s - job.age_s, 0.0)
+    job.arm(Timer.RESPAWN, outage_delay_s + job.settings.barrier_timeout)
     if job.closed is None:
         return
-    backoff_s = job.budget.backoff_s(job.settings, job.closed.times.ran_s)
+    backoff_s = max(job.budget.backoff_s(job.settings, job.closed.times.ran_s), outage_delay_s)
     if backoff_s > 0.0:
         # Not `arm`: the backoff may run while agents reconnect.
         job.timers[Timer.BACKOFF] = job.now + backoff_s

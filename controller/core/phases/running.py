@@ -13,6 +13,7 @@ from ..policies import round_summary
 from ..policies.diagnosis import hangs, output_timeout
 from ..policies.nodes import stragglers
 from ..policies.placement import segments
+from ..policies.processes import failed_imports
 from ..policies.retries import code_errors, overwrite_guard
 from ..policies.stops import stop_rescue, stopping
 from ..saves.after_fault import standbys
@@ -41,7 +42,7 @@ def abort_on_fault(job: JobState) -> bool:
         if hangs.await_positions(job):
             return False
         hangs.log_diagnosis(job)
-    if code_errors.awaits_other_ranks(job):
+    if code_errors.awaits_other_ranks(job) or failed_imports.awaits_other_nodes(job):
         return False
     return _abort(job)
 

@@ -36,9 +36,11 @@ from ....protocol.faults import (
     Fault,
     FaultKind,
 )
-from .script_errors import cannot_restore
+from .script_errors import cannot_restore, is_import_error
 
 HANGS = frozenset({FaultKind.SOFT_HANG, FaultKind.HARD_HANG, FaultKind.BARRIER_LATE})
+
+IMPORT_SYMPTOM = "import"
 
 
 def is_bare_death(fault: Fault) -> bool:
@@ -136,6 +138,8 @@ def symptom_of(fault: Fault) -> str:
         return "signal"
     if fault.peer_error:
         return "peer"
+    if is_import_error(fault):
+        return IMPORT_SYMPTOM
     return fault.signature
 
 

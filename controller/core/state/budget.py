@@ -26,6 +26,7 @@ from ....protocol.host.text import counted
 from ....protocol.settings import Settings
 from . import wording
 from .blame import FaultReport, is_bare_death
+from .infrastructure import InfrastructureStreak
 from .recovery import RecoveryHistory
 from .round import RoundState
 from .script_errors import is_bug, is_likely_bug
@@ -123,6 +124,7 @@ class Budget:
         """The number of complete checkpoints that had a higher step than all before them."""
         self.streak = Streak()
         self.node_streak = NodeStreak()
+        self.infrastructure = InfrastructureStreak()
         self.restarts = 0
         """Restarts after a fault since the last progress, including the upcoming one."""
         self.rounds_without_progress = 0
@@ -175,6 +177,7 @@ class Budget:
         self._saves_at_last_failure = self.saves
         self.streak = Streak()
         self.node_streak = NodeStreak()
+        self.infrastructure = InfrastructureStreak()
         self._failed_steps.clear()
 
     def _is_new(self, step: int) -> bool:
@@ -250,6 +253,7 @@ class Budget:
             self._failed_steps.append(step)
         if has_new_step or time_counts:
             self._progressed()
+            self.infrastructure = InfrastructureStreak()
 
         if not self._excuse_first_loss(round, report):
             # After a fallback, a job that saves and fails ever later is not looping, although no step is new.
@@ -257,6 +261,7 @@ class Budget:
             has_advanced = (has_new_step or is_long or is_catching_up) and not self.repeats_bug(cause)
             if has_advanced:
                 self.node_streak = NodeStreak()
+                self.infrastructure = InfrastructureStreak()
             if has_advanced or not self.streak.is_continued_by(cause):
                 self.streak = Streak(round.index)
             self.streak.add(cause, step, restored, round.times.ran_s)
@@ -339,14 +344,14 @@ class Budget:
             self._timeouts[message] = report.fault.timeout
         self._causes.setdefault(message, []).append(None if report.fault.of_job else report.rank)
 
-    def out_of_restarts(self, settings: Settings) -> str:
+    def out_of_restarts(self, settings: Settings, highest_step: int) -> str:
         """Return an error message if `num_in_job_restarts` is exceeded, or an empty string."""
         limit = settings.num_in_job_restarts
         if limit is None or self.restarts <= limit:
             return ""
         beyond = "a step"
-        if self.furthest_step >= 0:
-            beyond += f" beyond {self.furthest_step}"
+        if highest_step >= 0:
+            beyond += f" beyond {highest_step}"
         seen = self._causes_by_frequency()
         parts = [f"{len(ranks)}x {text}{_in_ranks(ranks)}" for text, ranks in seen[:_CAUSES_LOGGED]]
         if len(seen) > _CAUSES_LOGGED:

@@ -45,6 +45,7 @@ from .round import RoundState, before_the_first
 from .saves import Saves
 from .script import ScriptState
 from .storage import SaveOutcomes, TentativeRestart
+from .suspect_nodes import FailedImport
 from .training import TrainingState
 from .transfers import Speeds, TierObstacle
 
@@ -229,6 +230,7 @@ class JobState(msgspec.Struct):
     deaths: list[Death] = []
     exit_cause: ExitCause | None = None
     """The death that determines the job's exit code."""
+    failed_import: FailedImport | None = None
     saves: Saves = field(default_factory=Saves)
     final_copy: FinalCopy = field(default_factory=FinalCopy)
     outcomes: dict[int, SaveOutcomes] = {}
@@ -362,6 +364,11 @@ class JobState(msgspec.Struct):
         return self.settings.save is not None or self.has_local_tier
 
     @property
+    def age_s(self) -> float:
+        """The time since the attempt began. Unlike `now`, it continues across a failover."""
+        return self.now - self.began
+
+    @property
     def round_run_s(self) -> float:
         """How long this controller has seen the current round run, up to its fault if it has had one."""
         times = self.round.times
@@ -407,6 +414,18 @@ class JobState(msgspec.Struct):
             return self.completed - 1, self.retries.last_return.step
         return self.completed, self.budget.reached
 
+    @property
+    def is_retry(self) -> bool:
+        """Whether a failure has led to this attempt, and the training has made no progress since."""
+        return self.retries.row(self._reached) > 0
+
+    @property
+    def benched_nodes(self) -> list[str]:
+        """`Retries.benched`, without the nodes on which the training has since made progress."""
+        if not self.budget.has_progressed:
+            return self.retries.benched
+        return [node for node in self.retries.benched if node not in self.round.ranks_on]
+
     def function_progress(self) -> FunctionProgress:
         """Return the progress of the current resilient function."""
         budget = self.budget
@@ -425,7 +444,7 @@ class JobState(msgspec.Struct):
             stopped_after_s = progress.worked_s
         retries = self.retries.for_next_attempt(self._reached, progress.restarts, stopped_after_s=stopped_after_s)
         cases = self.diagnoses.for_next_attempt()
-        retries = replace(retries, skips=self.training.skips)
+        retries = replace(retries, skips=self.training.skips, benched=tuple(self.benched_nodes))
         return replace(retries, simulated=self.chaos.has_simulated, cases=cases, stop_s=self.speeds.next_stop_s)
 
     @property

@@ -64,7 +64,7 @@ class Timer(str, Enum):
     LOCATE = "locate"
     """Deadline for the ranks of a hung round to report where they are blocked."""
     OTHER_RANKS = "other_ranks"
-    """Deadline for the other ranks to raise the exception that one rank has raised again."""
+    """Deadline for the other ranks to raise an exception that one rank has raised, such as that of an import."""
     STALL = "stall"
     """Deadline for the agents of a stalled unmodified script to report where their ranks are."""
     OVERWRITE = "overwrite"

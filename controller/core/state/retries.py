@@ -46,6 +46,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     skips: the steps that the training skips, for a job without a training's record.
     stopped_step: set if a stop may have been counted as the completion of the function before `function`, as up to
         perdure 0.9.0. The highest step that is known of that function. A higher one proves that it was not complete.
+    benched: the nodes that get ranks last, because the training has continued when they sat out (`sit_outs.py`).
     """
 
     retries: int = 0
@@ -65,6 +66,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     unstored_stops: int = 0
     skips: tuple[Skip, ...] = ()
     stopped_step: int | None = None
+    benched: tuple[str, ...] = ()
 
     @property
     def certain_progress(self) -> tuple[int, int]:
@@ -121,6 +123,13 @@ class Retries:
         """See `AttemptCarryover.exclusions`."""
         self.avoided_nodes: set[str] = set()
         """The nodes for which this attempt ends, and which the next one should avoid."""
+        self.benched: list[str] = []
+        """See `AttemptCarryover.benched`. The latest is first."""
+
+    @property
+    def earlier_progress(self) -> tuple[int, int]:
+        """The function and step that earlier attempts have reached."""
+        return self._past.certain_progress
 
     def follow(self, past: AttemptCarryover) -> None:
         """Start the attempt with the history of earlier ones."""
@@ -128,6 +137,7 @@ class Retries:
         self._failed_at = past.failed_at
         self._first_errors = dict(past.first_errors)
         self.exclusions = list(past.exclusions)
+        self.benched = list(past.benched)
         self._unstored_stops = past.unstored_stops
 
     def note_error(self, signature: str, restored: int | None) -> None:
@@ -171,7 +181,7 @@ class Retries:
 
         reached: the function and step, as in `AttemptCarryover`.
         """
-        row = self._row(reached)
+        row = self.row(reached)
         if limit is not None and row >= limit:
             if not row:  # retries are off, so there is nothing to explain
                 return False, ""
@@ -217,7 +227,7 @@ class Retries:
         stopped_after_s: the seconds of training that a stop has ended, if they count as progress.
         """
         best = self._past.advanced_to(reached)
-        row = 0 if stopped_after_s >= LONG_ROUND_S else self._row(reached)
+        row = 0 if stopped_after_s >= LONG_ROUND_S else self.row(reached)
         retries = row + self._is_asked_for
         rollback = self._past.rolled_back_to
         # A requeue after a failure counts as a retry, and gives the next attempt all its restarts.
@@ -235,7 +245,7 @@ class Retries:
             stopped_step=best.stopped_step,
         )
 
-    def _row(self, reached: tuple[int, int]) -> int:
+    def row(self, reached: tuple[int, int]) -> int:
         """Return the number of consecutive retries without progress, including this attempt."""
         if self._past.is_exceeded_by(reached) or self._worked_long:
             return 0

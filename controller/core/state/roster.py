@@ -138,6 +138,7 @@ class AgentRecord:
         self.framework = hello.framework
         self.has_nvml = hello.has_nvml
         self.address = hello.address
+        self.addresses = hello.addresses
         self.port = hello.port
         """See `Hello.port`."""
         self.order = (hello.order, hello.agent)
@@ -395,6 +396,9 @@ class Roster:
 
     def on_node(self, node: str) -> list[AgentRecord]:
         return self._by_node.get(node, [])
+
+    def slots_on(self, node: str) -> list[SlotRecord]:
+        return [record for agent in self.on_node(node) for record in agent.slots.values()]
 
     def agents_not_lost(self) -> int:
         return len(self.attached) + len(self.away)

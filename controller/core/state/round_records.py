@@ -175,6 +175,10 @@ class RoundHang(msgspec.Struct):
     """The optional part whose collective is in a deadlock with others."""
     diagnosis: str = ""
     """Why the round hung, as logged."""
+    is_collective_stuck: bool = False
+    """Whether all ranks of a collective have entered it, and it does not complete."""
+    is_common_wait: bool = False
+    """Whether the ranks of several nodes only wait, and none stands out. This is known when the round is closed."""
     timeout: ExpiredTimeout | None = None
     """The timeout that the diagnosis reports."""
     was_stopped: bool = False

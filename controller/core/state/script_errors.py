@@ -1,6 +1,8 @@
-"""Recognises the faults that are errors in the user's script, which no restart or requeue can fix."""
+"""Tells the errors of the user's script, which no restart or requeue can fix, from those of the infrastructure."""
 
-from ....protocol.faults import MEMORY_TEXT, NO_RESTORE, ErrorOrigin, Fault, FaultKind
+import re
+
+from ....protocol.faults import MEMORY_TEXT, NO_RESTORE, DeviceError, ErrorOrigin, Fault, FaultKind
 
 _IMPORT_ERRORS = frozenset({"ImportError", "ModuleNotFoundError"})
 """These also occur on a node that lacks a mount or a library."""
@@ -23,6 +25,23 @@ _GENERAL_ERRORS = frozenset({"RuntimeError", "ValueError", "AssertionError"})
 _NODE_ERRORS = ("NCCL", "NVIDIA driver", "[Errno", "OSError", "DistNetwork", "DistBackend")
 """Parts of the messages of errors from drivers, files and networks."""
 
+_DRIVER_SETUP = re.compile(
+    "cudaGetDeviceCount|system not yet initialized|driver initialization failed|Found no NVIDIA driver"
+    "|No CUDA GPUs are available|no CUDA-capable device|busy or unavailable|unsupported display driver|IMEX|MNNVL"
+)
+"""CUDA cannot start on a node, as without the fabric manager, or its GPUs cannot join their NVLink domain."""
+
+_NCCL_FAILURE = re.compile("unhandled (cuda|system) error|nccl(UnhandledCuda|System)Error", re.IGNORECASE)
+"""A call of NCCL to the driver or the operating system has failed. Its errors for a wrong use have other names."""
+
+_FILE_SERVER = re.compile(
+    "Input/output error|Stale (NFS )?file handle|Transport endpoint is not connected|transport endpoint shutdown"
+    r"|Remote I/O error|Host is down|Communication error on send|\[Errno 110\]"
+)
+"""The texts of the errors with which NFS, Lustre and FUSE report that their server is away or has evicted them."""
+
+_WORKER_KILLED = "is killed by signal: Killed"
+
 
 def cannot_restore(cause: Fault) -> bool:
     """Whether the fault shows that this trainer cannot restore any of the existing checkpoints."""
@@ -34,6 +53,31 @@ def is_deterministic_error(cause: Fault) -> bool:
     if cause.kind is FaultKind.EXCEPTION:
         return cause.error in _CODE_ERRORS | _IMPORT_ERRORS
     return cause.kind is FaultKind.EXIT and not cause.entered and cause.code != 0
+
+
+def is_import_error(cause: Fault) -> bool:
+    """Whether an import has raised the fault's exception, or has ended a process before it reached the training."""
+    if cause.kind is FaultKind.EXIT and not cause.entered:
+        return _last_error_in(cause.detail) in _IMPORT_ERRORS
+    return _is_one_of(cause, _IMPORT_ERRORS)
+
+
+def is_gpu_setup_error(cause: Fault) -> bool:
+    """Whether the driver or NCCL has failed to set up a GPU or a connection, other than for a lack of GPU memory."""
+    if _DRIVER_SETUP.search(cause.message):
+        return True
+    if cause.has_failed_device or cause.device_error is DeviceError.OUT_OF_MEMORY:
+        return False
+    return _NCCL_FAILURE.search(cause.message) is not None
+
+
+def is_file_server_error(cause: Fault) -> bool:
+    return cause.kind is FaultKind.EXCEPTION and _FILE_SERVER.search(cause.message) is not None
+
+
+def is_oom_kill(cause: Fault) -> bool:
+    """Whether the kernel has killed the rank or a worker of its loader."""
+    return cause.kind is FaultKind.OOM or _WORKER_KILLED in cause.message
 
 
 def is_likely_bug(cause: Fault) -> bool:
@@ -66,10 +110,9 @@ def lacks_memory(cause: Fault) -> bool:
         return False
     if "ibv_" in cause.message:
         return False  # InfiniBand reports the node's limit on locked memory in the same words
-    if cause.kind is FaultKind.OOM or cause.origin is ErrorOrigin.MEMORY or cause.error.endswith("MemoryError"):
+    if is_oom_kill(cause) or cause.origin is ErrorOrigin.MEMORY or cause.error.endswith("MemoryError"):
         return True
-    is_worker_killed = "is killed by signal: Killed" in cause.message
-    return is_worker_killed or MEMORY_TEXT.search(cause.message) is not None
+    return MEMORY_TEXT.search(cause.message) is not None
 
 
 def lacks_host_memory(cause: Fault) -> bool:
@@ -87,8 +130,14 @@ def is_own_error(cause: Fault) -> bool:
 
 def is_bug_at_start(stderr: str, *, everywhere: bool) -> bool:
     """Whether the stderr of a process that could not start ends with a bug. everywhere: no process could start."""
-    error = stderr.strip().rpartition("\n")[2].partition(":")[0]
+    error = _last_error_in(stderr)
     return error in _CODE_ERRORS | _LOGIC_ERRORS or (everywhere and error in _IMPORT_ERRORS)
+
+
+def _last_error_in(stderr: str) -> str:
+    """Return the name of the exception with which Python's traceback ends."""
+    last_line = stderr.strip().rpartition("\n")[2]
+    return last_line.partition(":")[0]
 
 
 def _is_one_of(cause: Fault, errors: frozenset[str]) -> bool:

@@ -4,6 +4,8 @@ from dataclasses import dataclass
 
 import msgspec
 
+from ....protocol.faults import Fault
+
 
 @dataclass(slots=True)
 class NodeStreak:
@@ -13,6 +15,15 @@ class NodeStreak:
     """The node to which all of them point; None if there is no such node."""
     symptom: str = ""
     count: int = 0
+
+
+@dataclass(slots=True)
+class FailedImport:
+    """The first process that an import has ended before the first round; see `processes/failed_imports.py`."""
+
+    node: str
+    fault: Fault
+    is_decided: bool = False
 
 
 class Exclusion(msgspec.Struct, frozen=True):

@@ -103,6 +103,13 @@ def hopeless(fault: Fault, rank: int | None = None) -> str:
     return text
 
 
+def last_error(fault: Fault) -> str:
+    """Describe a fault in one line, and for a process that has exited, also its error."""
+    if fault.kind is FaultKind.EXIT:
+        return what(fault) + _last_stderr_line(fault)
+    return what(fault)
+
+
 def _last_stderr_line(fault: Fault) -> str:
     """Return the last line of an exited process's stderr, where Python prints the error: `: KeyError: 'lr'`."""
     *_, last = fault.detail.strip().split("\n")

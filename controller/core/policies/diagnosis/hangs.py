@@ -11,7 +11,7 @@ from .....protocol.messages.controller_agent import SlotPhase
 from .....protocol.optional.parts import PARTS, OptionalPart
 from .....protocol.reports.position import STOPPED, Position
 from ...state import wording
-from ...state.blame import FaultReport
+from ...state.blame import FaultReport, Strength
 from ...state.explanation import Explanation, deadlocked_part
 from ...state.job_state import JobState
 from ...state.node_checks import is_unchecked
@@ -77,6 +77,7 @@ def log_diagnosis(job: JobState) -> None:
     if found is not None and found.suspects:
         _log_undecided(job, found, timed_out, timeout)
         return
+    round.hang.is_collective_stuck = found is not None and not found.culprits
     if found is not None and found.culprits:
         text = f"{found.text}, and {wording.ranks(found.waiting)} waited{timeout}"
         if timed_out.fault.of_job:  # its slot only filed the fault
@@ -115,6 +116,29 @@ def log_diagnosis(job: JobState) -> None:
             waiting=wording.ranks(found.waiting) if found.waiting else "",
         )
     )
+
+
+def confirm_common_wait(job: JobState) -> None:
+    """Name no rank as the root cause of a hang in which all only wait. Call this when the round is closed.
+
+    Until then, a rank may still stand out, because its GPU is broken or it does not answer the interrupt.
+    """
+    round = job.round
+    if not round.hang.diagnosis or len(round.ranks_on) == 1:
+        return
+    blame = round.faults.attribute()
+    cause = blame.cause
+    is_stuck = round.hang.is_collective_stuck and cause.strength is Strength.HANG
+    if cause.strength is not Strength.WAITING and not is_stuck:
+        return
+    if any(report.common_cause for report in round.faults.reports.values()):
+        return
+    nodes = {round.assignments[rank].node for rank in blame.ranks_like_cause()}
+    has_left_its_wait = cause.answered and cause.strength is Strength.WAITING
+    if len(nodes) > 1 or has_left_its_wait or cause.fault.of_job:
+        round.hang.is_common_wait = True
+        round.faults.reports[cause.fault.slot, cause.fault.generation].is_undecided = True
+        round.faults.blame = None
 
 
 def _explain_deadlock(positions: dict[int, Position], part: OptionalPart) -> Explanation:

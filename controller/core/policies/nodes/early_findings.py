@@ -95,6 +95,8 @@ def prefer_healthy(job: JobState, ready: list[SlotRecord], size: int) -> list[Sl
     if job.roster.doubted:
         ready = avoid(job, ready, size, job.roster.doubted)
     ready = _without_groups(job, ready, size, bad_ports.flapped_groups(job))
+    benched = [job.roster.slots_on(node) for node in job.benched_nodes]
+    ready = _without_groups(job, ready, size, benched)
     return _without_worse_spares(job, ready, size)
 
 

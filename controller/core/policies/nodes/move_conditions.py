@@ -68,7 +68,7 @@ def why_inexact(job: JobState) -> str | None:
 
 def why_too_soon(job: JobState) -> str | None:
     state = job.preventive
-    age_s = job.now - job.began
+    age_s = job.age_s
     if state.called_off and age_s < state.planned_at[-1] + FIRST_RETRY_S * 2 ** (state.called_off - 1):
         return "the last move was called off, and is tried again later"
     if len(state.planned_at) >= MOVES_LIMIT and age_s < state.planned_at[-MOVES_LIMIT] + MOVES_PERIOD_S:

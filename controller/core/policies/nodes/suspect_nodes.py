@@ -54,10 +54,21 @@ def note_failure(job: JobState, blame: RootCause) -> None:
     if not any(exclusion.symptom == symptom and _refutes(job, blame, exclusion) for exclusion in exclusions):
         return
     job.budget.node_streak.node = None
-    for index, exclusion in enumerate(exclusions):
-        if exclusion.symptom == symptom and not exclusion.is_refuted:
-            exclusions[index] = replace(exclusion, is_refuted=True)
-            _clear(job, blame, exclusion)
+    cleared = clear_excluded(job, symptom)
+    # An error in the code needs no further retries on the hot spare.
+    if _repeats_last_failure(job) and is_bug(blame.cause.fault, repeated=True):
+        job.budget.streak.count += sum(exclusion.failures for exclusion in cleared)
+
+
+def has_open_exclusion(job: JobState, symptom: str) -> bool:
+    """Whether a node has been excluded for `symptom`, and the training has made no progress since."""
+    return any(each.symptom == symptom and not _is_confirmed(job, each) for each in job.retries.exclusions)
+
+
+def is_refuted(job: JobState, cause: Fault) -> bool:
+    """Whether a failure like `cause` has recurred without the node that was excluded for it."""
+    symptom = symptom_of(cause)
+    return any(exclusion.is_refuted and exclusion.symptom == symptom for exclusion in job.retries.exclusions)
 
 
 def suspect_node(job: JobState) -> str | None:
@@ -75,10 +86,10 @@ def _node_of(job: JobState, blame: RootCause) -> str | None:
 
 
 def _points_nowhere(cause: Fault) -> bool:
-    return cause.of_job or lacks_memory(cause) or _has_waited(cause)
+    return cause.of_job or lacks_memory(cause) or has_waited(cause)
 
 
-def _has_waited(cause: Fault) -> bool:
+def has_waited(cause: Fault) -> bool:
     """Whether the rank has only given up waiting for another one."""
     if not cause.peer_error or _CONNECTION_TIMEOUT.search(cause.message):
         return False
@@ -88,9 +99,7 @@ def _has_waited(cause: Fault) -> bool:
 def _may_suspect_slot(job: JobState, cause: Fault) -> bool:
     if has_one_node(job):
         return True
-    symptom = symptom_of(cause)
-    is_refuted = any(exclusion.is_refuted and exclusion.symptom == symptom for exclusion in job.retries.exclusions)
-    return not is_refuted and not _points_nowhere(cause)
+    return not is_refuted(job, cause) and not _points_nowhere(cause)
 
 
 def _extend_streak(job: JobState, node: str | None, symptom: str) -> None:
@@ -126,13 +135,22 @@ def _refutes(job: JobState, blame: RootCause, exclusion: Exclusion) -> bool:
     return blame.cause.rank in exclusion.ranks or not may_come_from_node(blame.cause.fault)
 
 
-def _clear(job: JobState, blame: RootCause, exclusion: Exclusion) -> None:
-    for record in _slots_on(job, exclusion.node):
+def clear_excluded(job: JobState, symptom: str) -> list[Exclusion]:
+    """Readmit the nodes that were excluded for `symptom`, because it has recurred. Return their exclusions."""
+    exclusions = job.retries.exclusions
+    cleared: list[Exclusion] = []
+    for index, exclusion in enumerate(exclusions):
+        if exclusion.symptom == symptom and not exclusion.is_refuted:
+            exclusions[index] = replace(exclusion, is_refuted=True)
+            _readmit(job, exclusion)
+            cleared.append(exclusion)
+    return cleared
+
+
+def _readmit(job: JobState, exclusion: Exclusion) -> None:
+    for record in job.roster.slots_on(exclusion.node):
         if record.slot in exclusion.slots:
             record.left_out -= {LeftOut.FAILS}
-    # An error in the code needs no further retries on the hot spare.
-    if _repeats_last_failure(job) and is_bug(blame.cause.fault, repeated=True):
-        job.budget.streak.count += exclusion.failures
     text = f"node {exclusion.node} is no longer suspect: the same failure has occurred on another node"
     job.log(NodeClearedEvent(text, level="warning", node=exclusion.node))
 
@@ -150,7 +168,7 @@ def replaceable_slots(job: JobState, blame: RootCause) -> list[SlotRecord]:
         slots = job.excluded_with(record)
         has_spares = job.has_spare_for(record)
     elif node is not None:
-        slots = _slots_on(job, node)
+        slots = job.roster.slots_on(node)
         spares = [spare for spare in job.reserves if spare.node != node and spare not in job.round.rank_of]
         has_spares = sum(not spare.suspect for spare in spares) >= job.round.ranks_on[node]
     else:
@@ -166,11 +184,12 @@ def replace_suspects(job: JobState, blame: RootCause) -> None:
     if _is_one_slot(job, blame):
         why = f"{counted(budget.streak.count, 'identical failure')} in {blame.cause.fault.slot} without progress"
     if not has_one_node(job):
-        _note_exclusion(job, slots)
+        note_exclusion(job, slots, blame.cause.fault)
     job.leave_out(slots, why + _note_on_memory(blame))
     # The hot spare has not failed yet, so it gets its own retries.
     budget.streak.count = 0
     budget.node_streak = NodeStreak()
+    budget.infrastructure.start_again()
     budget.skip_backoff()
 
 
@@ -180,12 +199,12 @@ def node_to_avoid(job: JobState, blame: RootCause) -> str | None:
     is_lost_connection = cause.peer_error and not cause.has_failed_device
     if is_lost_connection or len(job.round.ranks_on) == 1:
         return None
-    if _MODEL_ERROR.search(cause.message) or _is_work_of_rank_0(job, blame):
+    if _MODEL_ERROR.search(cause.message) or is_work_of_rank_0(job, blame):
         return None
     return suspect_node(job)
 
 
-def _is_work_of_rank_0(job: JobState, blame: RootCause) -> bool:
+def is_work_of_rank_0(job: JobState, blame: RootCause) -> bool:
     """Whether only rank 0 raises, and not for its GPU. It alone writes files and logs in to trackers."""
     cause = blame.cause.fault
     is_alone = blame.cause.rank == 0 and job.budget.streak.same_slot and not blame.companions
@@ -196,7 +215,7 @@ def avoid_suspect(job: JobState, blame: RootCause) -> None:
     """Record the `node_to_avoid` of a job that is about to end, if there is one."""
     node = node_to_avoid(job, blame)
     if node is not None:
-        _note_exclusion(job, _slots_on(job, node))
+        note_exclusion(job, job.roster.slots_on(node), blame.cause.fault)
         avoid_node(job, node, _describe_streak(job) + _note_on_memory(blame))
 
 
@@ -216,15 +235,15 @@ def _is_one_slot(job: JobState, blame: RootCause) -> bool:
     return alike <= {record.slot for record in job.excluded_with(job.round.assignments[blame.cause.rank])}
 
 
-def _note_exclusion(job: JobState, slots: list[SlotRecord]) -> None:
-    streak = job.budget.node_streak
+def note_exclusion(job: JobState, slots: list[SlotRecord], cause: Fault) -> None:
+    """Record that the job leaves `slots` for `cause`, so that a recurrence can clear them."""
     exclusion = Exclusion(
         node=slots[0].node,
         # A slot that is already excluded stays so if the node is cleared.
         slots=tuple(record.slot for record in slots if LeftOut.FAILS not in record.left_out),
         ranks=tuple(job.round.rank_of[record] for record in slots if record in job.round.rank_of),
-        symptom=streak.symptom,
-        failures=streak.count,
+        symptom=symptom_of(cause),
+        failures=job.budget.node_streak.count,
         # One more step, because a rank may or may not report the next step before the failure interrupts it.
         reached=(job.completed, job.budget.reached + 1),
     )
@@ -239,7 +258,3 @@ def _describe_streak(job: JobState) -> str:
 
 def _note_on_memory(blame: RootCause) -> str:
     return " (other processes hold the GPU's memory)" if blame.cause.fault.is_gpu_occupied else ""
-
-
-def _slots_on(job: JobState, node: str) -> list[SlotRecord]:
-    return [record for agent in job.roster.on_node(node) for record in agent.slots.values()]

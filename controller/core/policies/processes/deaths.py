@@ -13,7 +13,7 @@ from ...state import wording
 from ...state.job_state import Death, ExitCause, JobState
 from ...state.phase import ENDING, JobPhase
 from ...state.script_errors import is_deterministic_error
-from . import fixed_ranks
+from . import failed_imports, fixed_ranks
 
 START_FAILURES_LIMIT = 2
 """How many consecutive failed starts a slot may have. After one more it stays empty."""
@@ -64,9 +64,12 @@ def _exit_cause_of(job: JobState, death: Death) -> ExitCause | None:
     if record in job.roster.doubted:  # the program may start elsewhere
         return None
     # Once a round exists, other processes have started successfully, so the program is not the cause.
-    if not job.round.assignments and fault.generation == 1 and is_deterministic_error(fault):
-        return ExitCause(_AFTER_POLICY, record.slot, fault.code or ExitCode.FAILED, wording.hopeless(fault))
-    return None
+    is_first_start = fault.generation in (1, record.renewed_by)
+    if job.round.assignments or not is_first_start or not is_deterministic_error(fault):
+        return None
+    if failed_imports.hold_death(job, death):
+        return None
+    return ExitCause(_AFTER_POLICY, record.slot, fault.code or ExitCode.FAILED, wording.hopeless(fault))
 
 
 def _replace(job: JobState, death: Death) -> None:
@@ -81,6 +84,8 @@ def _replace(job: JobState, death: Death) -> None:
         if not has_started:
             fixed_ranks.note_failed_start(job, record)
     if job.phase is JobPhase.RELEASED or job.phase in ENDING or record.dismissed or record.defect:
+        return
+    if failed_imports.is_given_up(job, record.node):
         return
     # A process that only could not recover in process is ended by its agent, which `respawn` does not concern.
     if not job.settings.respawn and not record.has_failed_recovery:

@@ -45,7 +45,7 @@ def choose_ahead(job: JobState) -> bool:
         forget_plan(job)
         return True
     misfits = {rank: record for rank, record in assignments.items() if _has_other_rank(job, record, rank)}
-    _begin_plan(job, assignments, misfits)
+    begin_plan(job, assignments, misfits)
     process_replacement.await_new_processes(job)
     if misfits:
         job.log(ProgramEvent(_describe(misfits), brief=""))
@@ -99,14 +99,14 @@ def restart_misfits(job: JobState, assignments: Mapping[int, SlotRecord]) -> boo
     misfits = {rank: record for rank, record in assignments.items() if record.state.fixed_rank not in (None, rank)}
     if not misfits:
         return False
-    _begin_plan(job, assignments, misfits)
+    begin_plan(job, assignments, misfits)
     job.arm(Timer.RESPAWN, job.settings.startup_timeout)
     job.arm(Timer.RENEWAL, job.settings.startup_timeout)
     job.log(ProgramEvent(_describe(misfits)))
     return True
 
 
-def _begin_plan(job: JobState, assignments: Mapping[int, SlotRecord], misfits: Mapping[int, SlotRecord]) -> None:
+def begin_plan(job: JobState, assignments: Mapping[int, SlotRecord], misfits: Mapping[int, SlotRecord]) -> None:
     """Let later processes start with their ranks in `assignments`, and replace those of `misfits`."""
     forget_plan(job)
     job.script.intended = dict(assignments)

@@ -29,12 +29,13 @@ from ...saves import orders
 from ...state import wording
 from ...state.job_state import JobState
 from ...state.phase import Timer
-from ...state.roster import SlotRecord, SlotStatus
+from ...state.roster import ALIVE, SlotRecord, SlotStatus
 from ...state.round import RoundState
 from ...state.round_records import Times
 from ..nodes.early_findings import prefer_healthy
 from ..placement.placement import CannotPlace, place, world_size
 from ..placement.segments import avoid, count_usable, place_in_segments
+from . import fixed_ranks, process_replacement
 
 
 def announce(job: JobState) -> bool:
@@ -95,7 +96,7 @@ def _awaits_first_check(record: SlotRecord, settings: Settings) -> bool:
 def _announce(job: JobState) -> bool:
     settings = job.settings
     slots = [record for record in job.roster.slots() if not record.agent.lost]
-    slots = avoid(job, slots, 1, {record for record in slots if record.defect})
+    slots = avoid(job, slots, 1, {record for record in slots if record.suspect})
     usable = count_usable(slots, settings.segment_size)
     try:
         size = world_size(usable, sizing.largest(job), settings.min_world_size, *job.script.size_rules(settings))
@@ -104,7 +105,7 @@ def _announce(job: JobState) -> bool:
     else:
         slots = prefer_healthy(job, slots, size)
         assignments = place_in_segments(slots, {}, size, settings.segment_size)
-    generations = {rank: record.state.generation for rank, record in assignments.items()}
+    generations = {rank: record.wanted for rank, record in assignments.items()}
     job.preview = RoundState(NO_ROUND, assignments, generations, Times(job.now), master_port=assignments[0].agent.port)
     job.script.first_world = job.preview.size, len(job.preview.groups)
     job.expected = min(job.expected, job.roster.agents_not_lost())  # do not wait for the others a second time
@@ -112,6 +113,17 @@ def _announce(job: JobState) -> bool:
     job.arm(Timer.FORMING, settings.forming_timeout)
     job.touch_all()
     return True
+
+
+def announce_again(job: JobState) -> None:
+    """Start all processes again if a rank's slot is excluded, because they may wait for it in their own rendezvous."""
+    if job.preview is None or not any(record.suspect for record in job.preview.rank_of):
+        return
+    for record in job.roster.slots():
+        if record.standing in ALIVE and not record.suspect:
+            process_replacement.replace_process(job, record)
+    _announce(job)
+    fixed_ranks.begin_plan(job, job.preview.assignments, {})
 
 
 def adopt_unmodified_script(job: JobState) -> bool:

@@ -1,37 +1,43 @@
-"""Decides what to try when the same failure repeats without progress, and ends the job when nothing is left.
+"""Decides what to try when failures repeat without progress.
 
-The remedies, from the least harmful on:
+The first two retries only restart. From the third failure on, the evidence selects the remedies. They are tried in the
+order of their row, and the job ends (`giving_up.py`) when none is left.
 
-1. *Retry*, with the backoff of `budget.py`. An exception or an exit may come from the outage of a service, and short
-   rounds can fail many times within a second. So the later remedies also wait until the failure has lasted some time.
-2. *New processes*, because an in-process restart may have left something behind. One process that fails alone is
-   replaced earlier, and alone (`process_replacement.py`).
-3. *A hot spare*, if the failure always comes from one node or slot (`suspect_nodes.py`).
-4. *The checkpoint's other tier, then one older checkpoint*, if the failure followed a restore
-   (`saves/trust/quarantine.py`).
+| Evidence | Remedies | Requeue |
+|---|---|---|
+| *The infrastructure*, in a training that has finished steps (`infrastructure.py`): | | |
+| One node has an error of its own | New processes; a hot spare (`suspect_nodes.py`) | Without the node |
+| A few nodes report it | New processes; each sits out one round (`sit_outs.py`) | Without at most two |
+| All report it, or all only wait | New processes; restarts that are spread over 15 minutes | Yes |
+| *Perhaps the program*, for all other failures: | | |
+| An error in the code (`code_errors.py`) | One retry, in new processes | No |
+| A checkpoint cannot be read | New processes; another checkpoint (`saves/trust/quarantine.py`) | No |
+| One node or slot always fails | New processes; a hot spare; then as in the next row | If the node may be the cause |
+| The failure follows a restore | New processes; the checkpoint's other tier; one older checkpoint | No |
+| Anything else | New processes | No |
 
-If the older checkpoint fails in the same way, the program is the cause. No remedy resets `num_in_job_restarts`. Instead
-the retries are cut short when the remaining restarts are needed for the other remedies.
+*New processes* apply only to restarts in process, which may leave something behind. One process that fails alone is
+replaced earlier, and alone (`process_replacement.py`).
 
-An error in the code (`code_errors.py`) gets only one retry, in new processes.
+An exception or an exit may come from the brief outage of a service, and short rounds can fail many times within a
+second. So a remedy that blames something also waits until the failure has lasted some time. No remedy resets
+`num_in_job_restarts`. Instead the retries are cut short when the remaining restarts are needed for the remedies.
 """
 
 from collections.abc import Callable
 from typing import NamedTuple
 
-from .....protocol.exit_codes import ExitCode
-from .....protocol.faults import ExpiredTimeout, Fault, FaultKind
+from .....protocol.faults import Fault, FaultKind
 from .....protocol.host.text import counted
 from .....protocol.log_events.faults import RestartModeEvent
-from ...saves.resume import resumable
 from ...saves.trust import quarantine
-from ...state import script_errors, wording
 from ...state.blame import RootCause
 from ...state.budget import SAME_FAILURE_LIMIT
+from ...state.infrastructure import Component
 from ...state.job_state import JobState
-from ..nodes import suspect_nodes
+from ..nodes import sit_outs, suspect_nodes
 from ..processes.process_replacement import may_replace_processes
-from ..results import skips
+from . import giving_up, infrastructure
 from .code_errors import is_code_error
 
 RETRY_S = 5.0
@@ -51,52 +57,142 @@ class _Remedy(NamedTuple):
     apply: Callable[[JobState, RootCause], None]
 
 
+class _Repetition(NamedTuple):
+    """How often the round's failure has occurred in a row, for how long, and whether plain retries are used up."""
+
+    times: int
+    lasted_s: float
+    is_persistent: bool
+
+
 def escalate(job: JobState, blame: RootCause) -> bool:
     """Choose the remedy for the round that has just failed, or end the job. Return whether the job ends."""
-    budget = job.budget
-    streak = budget.streak
     cause = blame.cause.fault
-    if not streak.is_continued_by(cause):  # the first loss of an agent is not part of the earlier failures
-        return end_if_out_of_restarts(job, blame)
+    if not job.budget.streak.is_continued_by(cause):  # the first loss of an agent is not part of the earlier failures
+        return giving_up.end_if_out_of_restarts(job, blame)
     quarantine.note_error(job, cause)
     suspect_nodes.note_failure(job, blame)
+    component = infrastructure.failed_component(job, blame)
+    if component is None:
+        return _escalate_for_program(job, blame)
+    infrastructure.note_failure(job, blame, component)
+    return _escalate_for_infrastructure(job, blame)
+
+
+def _apply_when_due(job: JobState, blame: RootCause, remedies: list[_Remedy], repetition: _Repetition) -> None:
+    """Apply the first of `remedies`, unless a plain retry still comes first."""
+    # Each remedy needs a restart of its own, so further retries would leave one untried.
+    is_urgent = repetition.times > 1 and job.budget.restarts_left(job.settings) <= len(remedies)
+    has_outlasted = _has_outlasted(job, blame.cause.fault, repetition, remedies[0].after_s)
+    if is_urgent or (repetition.is_persistent and has_outlasted):
+        remedies[0].apply(job, blame)
+
+
+def _has_outlasted(job: JobState, cause: Fault, repetition: _Repetition, outage_s: float) -> bool:
+    """Whether the failure does not look like an outage, or has lasted for longer than one of `outage_s`.
+
+    A job without a checkpoint that always fails at its furthest step has nothing to lose, so it reports its error soon.
+    """
+    furthest = job.budget.furthest_step
+    has_passed_before = cause.step < 0 <= furthest or cause.step + 1 < furthest  # another rank may be one step ahead
+    has_worked = job.round.resumes_from is not None or job.completed > 0 or has_passed_before
+    may_be_outage = has_worked and cause.kind in (FaultKind.EXCEPTION, FaultKind.EXIT)
+    return not may_be_outage or repetition.lasted_s >= outage_s
+
+
+def _is_past_brief_outages(job: JobState, cause: Fault, repetition: _Repetition) -> bool:
+    """Whether the failure has lasted long enough for the job to end."""
+    is_setup = cause.step < 0 and not quarantine.follows_restore(job.round, cause)
+    return _has_outlasted(job, cause, repetition, SETUP_OUTAGE_S if is_setup else OUTAGE_S)
+
+
+# ---- failures of the infrastructure ---------------------------------------------------------------------------
+
+
+def _escalate_for_infrastructure(job: JobState, blame: RootCause) -> bool:
+    cause = blame.cause.fault
+    streak = job.budget.infrastructure
+    if job.is_last_round:
+        return False  # planning ends the job for `max_iterations`
+    if job.budget.restarts_left(job.settings) > 0:
+        repetition = _Repetition(streak.count, infrastructure.lasted_s(job), streak.count >= SAME_FAILURE_LIMIT)
+        if remedies := _remedies_for_infrastructure(job, blame):
+            _apply_when_due(job, blame, remedies, repetition)
+            return False
+        if repetition.is_persistent and infrastructure.should_wait(job, blame):
+            infrastructure.delay_restart(job)
+            return False
+        if not repetition.is_persistent or not _is_past_brief_outages(job, cause, repetition):
+            return False
+    if infrastructure.may_try_older_checkpoint(job, cause):
+        streak.has_tried_older_checkpoint = True
+        _skip_unreadable(job, blame)
+        return False
+    return giving_up.end_for_infrastructure(job, blame)
+
+
+def _remedies_for_infrastructure(job: JobState, blame: RootCause) -> list[_Remedy]:
+    """Return the remedies that are left for the round's failure, in order. Waiting comes after all of them."""
+    streak = job.budget.infrastructure
+    assert streak.first_round is not None, "the streak includes this round"
+    remedies: list[_Remedy] = []
+    is_renewed = job.budget.recovery.renewed_after >= streak.first_round  # also for an earlier error of this streak
+    if job.budget.streak.count > 1 and _may_need_new_processes(job) and not is_renewed:
+        remedies.append(_Remedy(RETRY_S, _renew_processes))
+    is_one_nodes_own = streak.component is not Component.NETWORK and len(streak.suspects) == 1
+    if is_one_nodes_own and suspect_nodes.replaceable_slots(job, blame):
+        return [*remedies, _Remedy(OUTAGE_S, suspect_nodes.replace_suspects)]
+    return remedies + [_Remedy(0.0, sit_outs.sit_out)] * len(sit_outs.candidates(job, blame))
+
+
+# ---- failures that may be the program's -----------------------------------------------------------------------
+
+
+def _escalate_for_program(job: JobState, blame: RootCause) -> bool:
+    cause = blame.cause.fault
     if (step := quarantine.refuted_at(job, cause)) is not None:
         quarantine.lift_refuted(job)
-        is_reproduced = step == streak.step and not script_errors.may_come_from_node(cause)
-        text = "the same failure with an older checkpoint, so the checkpoint is not the cause"
-        text += f": {wording.root_cause(blame)}"
-        return _end(job, text, cause.timeout, retry=not is_reproduced and _may_be_one_node(job, blame))
+        return giving_up.end_after_older_checkpoint(job, blame, first_step=step)
     if is_code_error(job, blame) and not _may_progress_unseen(job):
-        if streak.count > 1 and not cause.reused:
-            return _end_loop(job, blame)
-        # The usual remedies find out whether an earlier round has left something behind (`state/recovery.py`).
-        may_come_from_reuse = streak.all_reused and (streak.count == 1 or cause.step < 0)
-        if not may_come_from_reuse and may_replace_processes(job):
+        if job.budget.streak.count > 1 and not cause.reused:
+            return giving_up.end_loop(job, blame)
+        if may_replace_processes(job) and not _may_come_from_reuse(job, cause):
             return _retry_in_new_processes(job, blame)
-    left = budget.restarts_left(job.settings)
-    if quarantine.is_unreadable(job, cause) and (left <= 0 or quarantine.is_damaged(job) or cause.is_permanent):
+    if _must_skip_checkpoint(job, cause):
         _skip_unreadable(job, blame)
-    elif left > 0 and _has_varying_failures(job) and suspect_nodes.replaceable_slots(job, blame):
+    elif _has_varying_failures(job) and suspect_nodes.replaceable_slots(job, blame):
         suspect_nodes.replace_suspects(job, blame)
-    elif streak.count > 1 and left > 0 and (remedies := _remedies(job, blame)):
-        is_repeated = _is_loop(job, cause) or (streak.count >= SAME_FAILURE_LIMIT and quarantine.is_suspect(job, cause))
-        # Each remedy needs a restart of its own, so further retries would leave one untried.
-        is_urgent = left <= len(remedies)
-        if is_urgent or (is_repeated and _has_outlasted(job, cause, remedies[0].after_s)):
-            remedies[0].apply(job, blame)
-    elif _is_loop(job, cause) and not _may_progress_unseen(job):
-        is_setup = cause.step < 0 and not quarantine.follows_restore(job.round, cause)
-        if left <= 0 or _has_outlasted(job, cause, SETUP_OUTAGE_S if is_setup else OUTAGE_S):
-            return _end_loop(job, blame)
-    return end_if_out_of_restarts(job, blame)
+    elif remedies := _remedies_for_program(job, blame):
+        _apply_when_due(job, blame, remedies, _repetition_of_program(job, cause))
+    elif _is_hopeless(job, cause):
+        return giving_up.end_loop(job, blame)
+    return giving_up.end_if_out_of_restarts(job, blame)
 
 
-def end_if_out_of_restarts(job: JobState, blame: RootCause) -> bool:
-    """End the job if `num_in_job_restarts` is exceeded. Return whether it ends."""
-    text = job.budget.out_of_restarts(job.settings)
-    if not text:
+def _may_come_from_reuse(job: JobState, cause: Fault) -> bool:
+    """Whether an earlier round may have left something behind, which the usual remedies find out (`recovery.py`)."""
+    streak = job.budget.streak
+    return streak.all_reused and (streak.count == 1 or cause.step < 0)
+
+
+def _must_skip_checkpoint(job: JobState, cause: Fault) -> bool:
+    """Whether the round could not read its checkpoint, and a retry is useless or not allowed."""
+    if not quarantine.is_unreadable(job, cause):
         return False
-    return _end(job, text, job.budget.most_frequent_timeout(), retry=not _is_script_error(job, blame))
+    return job.budget.restarts_left(job.settings) <= 0 or quarantine.is_damaged(job) or cause.is_permanent
+
+
+def _has_varying_failures(job: JobState) -> bool:
+    """Whether a symptom has recurred too often, although the failures differ in their details. Needs a restart."""
+    count = job.budget.node_streak.count
+    has_restart = job.budget.restarts_left(job.settings) > 0
+    return has_restart and count >= SAME_FAILURE_LIMIT and count > job.budget.streak.count
+
+
+def _repetition_of_program(job: JobState, cause: Fault) -> _Repetition:
+    streak = job.budget.streak
+    blames_checkpoint = streak.count >= SAME_FAILURE_LIMIT and quarantine.is_suspect(job, cause)
+    return _Repetition(streak.count, streak.lasted_s, _is_loop(job, cause) or blames_checkpoint)
 
 
 def _is_loop(job: JobState, cause: Fault) -> bool:
@@ -106,30 +202,26 @@ def _is_loop(job: JobState, cause: Fault) -> bool:
     return job.budget.streak.count >= SAME_FAILURE_LIMIT and quarantine.predates_restore(job, cause)
 
 
-def _has_varying_failures(job: JobState) -> bool:
-    """Whether a symptom has recurred too often, although the failures differ in their details."""
-    count = job.budget.node_streak.count
-    return count >= SAME_FAILURE_LIMIT and count > job.budget.streak.count
+def _is_hopeless(job: JobState, cause: Fault) -> bool:
+    """Whether a failure without further remedies has had enough retries."""
+    if not _is_loop(job, cause) or _may_progress_unseen(job):
+        return False
+    if job.budget.restarts_left(job.settings) <= 0:
+        return True
+    return _is_past_brief_outages(job, cause, _repetition_of_program(job, cause))
 
 
-def _has_outlasted(job: JobState, cause: Fault, outage_s: float) -> bool:
-    """Whether the failure does not look like an outage, or has lasted for longer than one of `outage_s`.
-
-    A job without a checkpoint that always fails at its furthest step has nothing to lose, so it reports its error soon.
-    """
-    furthest = job.budget.furthest_step
-    has_passed_before = cause.step < 0 <= furthest or cause.step + 1 < furthest  # another rank may be one step ahead
-    has_worked = job.round.resumes_from is not None or job.completed > 0 or has_passed_before
-    may_be_outage = has_worked and cause.kind in (FaultKind.EXCEPTION, FaultKind.EXIT)
-    return not may_be_outage or job.budget.streak.lasted_s >= outage_s
+def _may_progress_unseen(job: JobState) -> bool:
+    """Whether an unmodified script gets all the restarts that the user has set, as under torchrun."""
+    is_limit_set = "num_in_job_restarts" in job.sources and job.settings.num_in_job_restarts is not None
+    return job.round.is_unmodified_script and job.budget.furthest_step < 0 and is_limit_set
 
 
-# ---- the remedies ---------------------------------------------------------------------------------------------
-
-
-def _remedies(job: JobState, blame: RootCause) -> list[_Remedy]:
-    """Return the remedies that are left for the round's failure, in order."""
+def _remedies_for_program(job: JobState, blame: RootCause) -> list[_Remedy]:
+    """Return the remedies that are left for a failure that has recurred, in order. Each needs a restart."""
     cause = blame.cause.fault
+    if job.budget.streak.count < 2 or job.budget.restarts_left(job.settings) <= 0:
+        return []
     remedies = [_Remedy(RETRY_S, _renew_processes)] if _may_need_new_processes(job) else []
     if quarantine.is_unreadable(job, cause):
         return [*remedies, _Remedy(OUTAGE_S, _skip_unreadable)]
@@ -151,6 +243,9 @@ def _may_need_new_processes(job: JobState) -> bool:
     return not repeats_first_round and job.budget.recovery.renewed_after < streak.first_round
 
 
+# ---- the remedies ---------------------------------------------------------------------------------------------
+
+
 def _renew_processes(job: JobState, _: RootCause) -> None:
     job.budget.recovery.renew_after(job.round.index)
     times = counted(job.budget.streak.count, "time")
@@ -159,7 +254,7 @@ def _renew_processes(job: JobState, _: RootCause) -> None:
 
 def _retry_in_new_processes(job: JobState, blame: RootCause) -> bool:
     """Give an error in the code its one retry, if a restart is left. Return whether the job ends."""
-    if end_if_out_of_restarts(job, blame):
+    if giving_up.end_if_out_of_restarts(job, blame):
         return True
     job.budget.recovery.renew_after(job.round.index)
     text = f"{blame.cause.fault.error} points to an error in the code: retrying once, in new processes"
@@ -176,59 +271,3 @@ def _fall_back(job: JobState, blame: RootCause) -> None:
 def _skip_unreadable(job: JobState, blame: RootCause) -> None:
     quarantine.skip_unreadable(job, blame.cause.fault)
     job.budget.refund()
-
-
-# ---- the end --------------------------------------------------------------------------------------------------
-
-
-def _may_progress_unseen(job: JobState) -> bool:
-    """Whether an unmodified script gets all the restarts that the user has set, as under torchrun."""
-    is_limit_set = "num_in_job_restarts" in job.sources and job.settings.num_in_job_restarts is not None
-    return job.round.is_unmodified_script and job.budget.furthest_step < 0 and is_limit_set
-
-
-def _end_loop(job: JobState, blame: RootCause) -> bool:
-    step = job.budget.furthest_step
-    progress = "" if job.round.is_unmodified_script else " without any reported step"
-    if step >= 0:
-        progress = f" without progress beyond step {step}"
-    text = (
-        f"the same failure {counted(job.budget.streak.count, 'time')} in a row{progress}: {wording.root_cause(blame)}"
-    )
-    return _end(job, text, blame.cause.fault.timeout, retry=_may_be_one_node(job, blame))
-
-
-def _end(job: JobState, reason: str, timeout: ExpiredTimeout | None, *, retry: bool) -> bool:
-    """End a job that makes no progress. timeout, retry: as in `JobState.end`."""
-    blame = job.round.faults.attribute()
-    if retry:
-        suspect_nodes.avoid_suspect(job, blame)
-    is_error = blame.cause.fault.kind in (FaultKind.EXCEPTION, FaultKind.EXIT)
-    has_checkpoint = job.round.resumes_from is not None or resumable.last_step(job) >= 0
-    if is_error and has_checkpoint:
-        reason += "; after a fix, the same command continues from the latest checkpoint"
-    reason += skips.advice_for_fault(job, blame.cause.fault)
-    return job.end(ExitCode.NO_PROGRESS, reason, retry=retry, timeout=timeout)
-
-
-def _may_be_one_node(job: JobState, blame: RootCause) -> bool:
-    """Whether a faulty node may explain a repeated failure. If several nodes fail, the program is the cause."""
-    if _is_script_error(job, blame):
-        return False
-    is_one_slot = job.budget.streak.same_slot and not blame.companions
-    return is_one_slot or suspect_nodes.node_to_avoid(job, blame) is not None
-
-
-def _is_script_error(job: JobState, blame: RootCause) -> bool:
-    """Whether the failure would recur on other nodes, by its type or because it recurs at one step or on many ranks."""
-    streak = job.budget.streak
-    cause = blame.cause.fault
-    if script_errors.is_bug(cause, repeated=job.budget.has_recurred(cause)):
-        return True
-    if cause.kind is FaultKind.EXIT and quarantine.predates_restore(job, cause):
-        return True
-    if streak.count < 2 or cause.kind is not FaultKind.EXCEPTION or cause.peer_error:
-        return False
-    is_widespread = bool(blame.companions) and suspect_nodes.node_to_avoid(job, blame) is None
-    is_reproduced = is_widespread or (streak.same_step and streak.after_restore > 0)
-    return is_reproduced and not script_errors.may_come_from_node(cause)

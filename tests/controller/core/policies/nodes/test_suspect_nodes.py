@@ -48,12 +48,15 @@ def test_without_a_spare_the_next_attempt_avoids_the_node(retries, code):
     assert (core.ending[0], excluded(core)) == (code, {"n1"})
 
 
-@pytest.mark.parametrize(("fault", "last_round"), [(FABRIC, 5), (DATA, 5), ({"error": "KeyError"}, 3)])
+@pytest.mark.parametrize(
+    ("fault", "code", "last_round"),
+    [(FABRIC, ExitCode.REQUEUE, 5), (DATA, ExitCode.NO_PROGRESS, 5), ({"error": "KeyError"}, ExitCode.NO_PROGRESS, 3)],
+)
 @pytest.mark.parametrize("ranks", [[2], [2, 3]])
-def test_a_failure_that_follows_the_ranks_clears_the_node(fault, last_round, ranks):
+def test_a_failure_that_follows_the_ranks_clears_the_node(fault, code, last_round, ranks):
     core = started(spares=2)
     fail_to_the_end(core, ranks, **fault)
-    assert (core.ending[0], core.index, excluded(core)) == (ExitCode.NO_PROGRESS, last_round, set())
+    assert (core.ending[0], core.index, excluded(core)) == (code, last_round, set())
     assert len(core.logged("node_cleared")) == 1
 
 
@@ -65,7 +68,7 @@ def test_a_failure_that_follows_the_ranks_across_a_requeue_excludes_no_further_n
     core.nodes["n1"] = "substitute"
     core.form().report("n0/0", step=5)
     fail_on(core, "n1", **FABRIC)
-    assert (core.ending[0], excluded(core)) == (ExitCode.NO_PROGRESS, set())
+    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, set())
 
 
 def test_progress_confirms_an_exclusion():
@@ -88,22 +91,19 @@ def test_a_node_that_is_only_the_first_of_all_is_not_suspect():
     core = started()
     while core.phase is JobPhase.RUNNING:
         fail(core, [2, 3, 0], **FABRIC)
-    assert (core.ending[0], core.logged("suspect"), excluded(core)) == (ExitCode.NO_PROGRESS, [], set())
+    assert (core.ending[0], core.logged("suspect"), excluded(core)) == (ExitCode.REQUEUE, [], set())
 
 
 @pytest.mark.parametrize("spares", [0, 1])
 @pytest.mark.parametrize(
     "fault",
     [
-        {"kind": FaultKind.OOM, "code": 9},
         {"error": "MemoryError"},
         {"message": "CUDA out of memory"},
-        {"message": "DataLoader worker (pid 7) is killed by signal: Killed."},
-        {"message": "Timed out waiting 1800000ms for recv", "peer_error": True},
         {"error": "NameError"},
     ],
 )
-def test_a_lack_of_memory_a_timeout_and_a_bug_exclude_no_node(spares, fault):
+def test_a_lack_of_memory_and_a_bug_exclude_no_node(spares, fault):
     core = started(spares)
     fail_to_the_end(core, [2], **fault)
     assert (core.logged("suspect"), excluded(core)) == ([], set())
@@ -114,8 +114,6 @@ def test_a_lack_of_memory_a_timeout_and_a_bug_exclude_no_node(spares, fault):
     ("first", "other"),
     [
         ({"kind": FaultKind.SIGNAL, "code": 11}, {"kind": FaultKind.SIGNAL, "code": 6}),
-        ({"message": "ibv_modify_qp timed out", "peer_error": True}, {"message": "closed", "peer_error": True}),
-        ({"message": "The client socket has timed out", "peer_error": True}, {"message": "closed", "peer_error": True}),
         ({"message": "CUDA error: NVLink", "place": "a.py:1"}, {"message": "unhandled cuda error", "place": "a.py:2"}),
     ],
 )

@@ -1,0 +1,139 @@
+"""An import that fails on only one node costs that node, and one that fails again ends the job."""
+
+import msgspec
+import pytest
+
+from perdure.controller.core.policies.processes.failed_imports import OTHER_NODES_S
+from perdure.controller.core.state.events import Attached
+from perdure.controller.core.state.phase import JobPhase
+from perdure.controller.core.state.retries import AttemptCarryover
+from perdure.protocol.exit_codes import ExitCode
+from perdure.protocol.messages.controller_agent import SlotPhase, SlotState
+
+from ...harness import CoreHarness
+from ..failing_nodes import SETTINGS, excluded
+
+ERROR = "ModuleNotFoundError: No module named 'our_model'"
+WORKED = AttemptCarryover(step=500)
+
+
+def job(spares, past=None, **settings):
+    return CoreHarness((2,) * (2 + spares), msgspec.structs.replace(SETTINGS, **settings), past=past)
+
+
+def slots_of(*agents):
+    return [f"{agent}/{index}" for agent in agents for index in range(2)]
+
+
+def fail_at_start(core, *agents):
+    """End the agents' processes before the first round. Then let the others finish their imports."""
+    if not core.state.roster.agents:
+        core.attach()
+    for slot in slots_of(*agents):
+        core.gone(slot, 1, stderr=f"Traceback (most recent call last):\n{ERROR}\n")
+    core.gate(*(slot for slot, state in core.states.items() if state.phase is SlotPhase.STARTING))
+    if core.phase is JobPhase.RUNNING:
+        core.enter(*core.seats)
+
+
+def fail_in_round(core, *agents):
+    """Raise the error in the agents' ranks, while the others wait for them."""
+    if not core.state.roster.agents:
+        core.form()
+    for slot in slots_of(*agents):
+        core.fault(slot, error="ModuleNotFoundError", message=ERROR)
+    if core.phase is JobPhase.RUNNING:
+        core.wait()
+    core.settle()
+
+
+both = pytest.mark.parametrize("fail", [fail_at_start, fail_in_round])
+
+
+@both
+@pytest.mark.parametrize("agent", ["n0", "n1"])
+def test_a_spare_takes_the_place_of_the_node(fail, agent):
+    core = job(spares=1)
+    fail(core, agent)
+    assert (core.phase, excluded(core)) == (JobPhase.RUNNING, {agent})
+    assert set(slots_of("n2")) < set(core.seats)
+    assert "our_model" in core.logged("suspect")[0]
+
+
+def test_a_spare_that_cannot_import_does_not_end_the_job():
+    core = job(spares=1)
+    fail_at_start(core, "n2")
+    assert (core.seats, excluded(core)) == (slots_of("n0", "n1"), {"n2"})
+
+
+@both
+@pytest.mark.parametrize("past", [None, WORKED])
+def test_an_import_that_fails_on_two_nodes_ends_the_job_at_once(fail, past):
+    core = job(spares=1, past=past)
+    fail(core, "n0", "n1")
+    assert (core.ending[0], excluded(core)) == (ExitCode.FAILED, set())
+    assert core.now < 1
+
+
+def test_an_import_that_fails_on_the_spare_too_ends_the_job_and_clears_the_node():
+    core = job(spares=2)
+    fail_in_round(core, "n1")
+    fail_in_round(core, "n2")
+    assert (core.ending[0], core.index, excluded(core)) == (ExitCode.FAILED, 1, set())
+
+
+@both
+@pytest.mark.parametrize("settings", [{"spares": 0}, {"spares": 1, "num_in_job_restarts": 0}])
+def test_without_a_spare_only_a_training_that_has_worked_is_requeued(fail, settings):
+    new = job(**settings)
+    fail(new, "n1")
+    assert (new.ending[0], excluded(new), new.now < 1) == (ExitCode.FAILED, set(), True)
+    core = job(past=WORKED, **settings)
+    fail(core, "n1")
+    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, {"n1"})
+    assert ERROR in core.ending[1]
+
+
+@both
+def test_the_requeue_stays_within_the_users_limit(fail):
+    core = job(spares=0, past=WORKED, num_job_retries_on_failure=0)
+    fail(core, "n1")
+    assert core.ending[0] == ExitCode.FAILED
+
+
+@both
+def test_an_import_that_fails_again_after_the_requeue_ends_the_job(fail):
+    first = job(spares=0, past=WORKED)
+    fail(first, "n1")
+    core = job(spares=0, past=first.state.past)
+    fail(core, "n0")
+    assert (core.ending[0], excluded(core)) == (ExitCode.FAILED, set())
+
+
+@both
+def test_after_progress_another_node_may_fail_its_import(fail):
+    first = job(spares=1, past=WORKED)
+    fail(first, "n1")
+    first.report("n0/0", step=600)
+    first.stop_at_once(ExitCode.REQUEUE, "the time limit")
+    core = job(spares=1, past=first.state.past)
+    fail(core, "n0")
+    assert core.phase is JobPhase.RUNNING
+
+
+def test_processes_that_wait_for_the_node_in_their_own_rendezvous_start_again_with_new_ranks():
+    core = job(spares=1)
+    for agent in core.nodes:
+        core.do(Attached(core.hello(agent, port=9000)))
+    for slot in slots_of("n0"):
+        core.gone(slot, 1, stderr=ERROR)
+    core.wait()
+    assert core.now == pytest.approx(OTHER_NODES_S, abs=1)
+    assert core.order("n2").start_ranks == {"n2/0": 2, "n2/1": 3}
+    assert [kill.slot for kill in core.order("n1").kill] == slots_of("n1")
+
+    # The script was the cause after all.
+    core.gone("n1/0", killed_by="replaced")
+    core.states["n1/0"] = SlotState("n1/0", 0, 2, SlotPhase.STARTING)
+    core.gone("n1/0", 1, stderr=ERROR)
+    assert (core.ending[0], excluded(core)) == (ExitCode.FAILED, set())
