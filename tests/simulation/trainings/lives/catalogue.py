@@ -383,7 +383,8 @@ class ImexOutage(Outage):
         ranks = round.ranks_on(*self._nodes)
         if not ranks or round.stage not in (Stage.CONNECT, Stage.STEP):
             return None
-        return Failure(raised=dict.fromkeys(ranks, self._error))
+        error = self._error if round.stage is Stage.CONNECT else errors.NO_IMEX_HANDLE
+        return Failure(raised=dict.fromkeys(ranks, error))
 
 
 class FileServerOutage(Outage):
