@@ -13,6 +13,7 @@ The catalogue has no file system that stalls, and no outage of the Ethernet that
 
 from __future__ import annotations
 
+import math
 import signal
 from collections.abc import Callable
 from enum import Enum
@@ -20,6 +21,7 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
+from perdure.protocol.checkpoints import SaveId
 from perdure.protocol.messages.controller_agent import ExitRecord
 from perdure.protocol.reports.node_health import Damage, HealthFinding, Problem
 
@@ -56,6 +58,7 @@ class Incident:
     tests_to_find: int | None = None
     """For a hidden path, how many more of the site's tests it takes to find it."""
     slowdown = 1.0
+    ends_at = math.inf
 
     def __init__(self, chance: Random) -> None:
         self.chance = chance
@@ -316,14 +319,13 @@ class Outage(Incident):
     def __init__(self, chance: Random) -> None:
         super().__init__(chance)
         self.lasts_s = chance.uniform(*OUTAGE_S)
-        self.ends_at = 0.0
 
     def __repr__(self) -> str:
         return f"{self.kind} for {self.lasts_s:.0f} s"
 
     def begin(self, life: Life, node: Node) -> None:
         self.ends_at = life.clock.now + self.lasts_s
-        life.outages.append(self)
+        life.site_incidents.append(self)
 
 
 class FabricOutage(Outage):
@@ -412,10 +414,32 @@ class FileServerOutage(Outage):
             return Failure(raised=dict.fromkeys(range(self._ranks_that_open), errors.dataset_error(self._reason)))
         patience_s = round.attempt.settings.save_timeout
         if round.stage is Stage.RESTORE and round.life.storage_wait_s(round) > patience_s:
-            return Failure(patience_s, dict.fromkeys(ranks, errors.restore_error(round.first_step, self._reason)))
+            error = errors.restore_error(round.first_step, self._reason, can_read_other=False)
+            return Failure(patience_s, dict.fromkeys(ranks, error))
         if round.stage in (Stage.FIRST_STEP, Stage.STEP):
             return Failure(raised=dict.fromkeys(ranks, errors.loader_error(self._reason)))
         return None
+
+
+class UnreadableCheckpoint(Incident):
+    """No outage, although its error is the same: a shard of the next checkpoint that is read is on a failed disk."""
+
+    def __init__(self, chance: Random) -> None:
+        super().__init__(chance)
+        self._rank = chance.randrange(WORLD_SIZE)
+        self._save: SaveId | None = None
+
+    def begin(self, life: Life, node: Node) -> None:
+        life.site_incidents.append(self)
+
+    def failure(self, round: Round) -> Failure | None:
+        if round.stage is not Stage.RESTORE or round.resume is None or round.resume.local:
+            return None
+        self._save = self._save or round.resume.save
+        if round.resume.save != self._save:
+            return None
+        error = errors.restore_error(round.first_step, errors.SERVER_ERRORS[0], can_read_other=True)
+        return Failure(round.attempt.settings.save_timeout, {self._rank: error})
 
 
 # ---- the program --------------------------------------------------------------------------------------------------
@@ -476,6 +500,7 @@ INCIDENTS: dict[str, Callable[[Random], Incident]] = {
     "outage of IMEX on many nodes": ImexOutage,
     "outage of the data's file server": partial(FileServerOutage, has_checkpoints=False),
     "outage of the file server, with checkpoints": partial(FileServerOutage, has_checkpoints=True),
+    "one checkpoint is unreadable": UnreadableCheckpoint,
     "Xid 79": partial(BrokenGpu, xid=79, damage=Damage.FATAL, error=errors.LAUNCH_FAILURE),
     "uncorrectable ECC error": partial(BrokenGpu, xid=48, damage=Damage.MEMORY, error=errors.ECC_ERROR),
     "another process fills a GPU": partial(FailingRank, error=errors.FILLED_GPU),

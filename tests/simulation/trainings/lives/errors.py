@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import cache
 from unittest import mock
 
+from perdure.protocol.errors import note_other_checkpoint
 from perdure.protocol.faults import Fault
 from perdure.protocol.names import Slot
 from perdure.worker_runtime.collectives.sticky_errors import DeviceAnswer
@@ -47,12 +48,14 @@ class Error:
 
     frames: the files and lines of its traceback, outermost first.
     gpu: the GPU's answer to the query for a sticky error; None if the process has no context.
+    can_read_other_checkpoint: the result of the rank's test after a failed restore.
     """
 
     name: str
     text: str
     frames: tuple[tuple[str, int], ...] = ()
     gpu: DeviceAnswer | None = WORKING_GPU
+    can_read_other_checkpoint: bool | None = None
 
 
 @cache
@@ -60,6 +63,7 @@ def fault_of(error: Error) -> Fault:
     """Return the fault that the runtime reports for `error`. Its process, round and step are placeholders."""
     kind = getattr(builtins, error.name, None) or type(error.name, (RuntimeError,), {})
     exception = kind(error.text)
+    note_other_checkpoint(exception, is_readable=error.can_read_other_checkpoint)
     if error.frames:
         exception = _raised(exception, error.frames)
     with mock.patch.object(failure, "ask_devices", return_value=error.gpu):
@@ -176,9 +180,9 @@ def loader_error(reason: str) -> Error:
     return Error("OSError", text, IN_LOADER)
 
 
-def restore_error(step: int, reason: str) -> Error:
+def restore_error(step: int, reason: str, *, can_read_other: bool) -> Error:
     text = f"step {step} (round 0) cannot be restored: shard 0: durable tier: /save/iter_{step:07}: {reason}"
-    return Error("RestoreError", text, IN_RESTORE)
+    return Error("RestoreError", text, IN_RESTORE, can_read_other_checkpoint=can_read_other)
 
 
 # ---- the program --------------------------------------------------------------------------------------------------

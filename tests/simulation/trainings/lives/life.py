@@ -22,7 +22,7 @@ from perdure.protocol.settings import Settings
 from ...clockwork import Clockwork
 from ..rules import require
 from .attempt import EPOCH, Attempt
-from .catalogue import BUGS, INCIDENTS, Bug, Incident, Outage, draw
+from .catalogue import BUGS, INCIDENTS, Bug, Incident, draw
 from .cluster import ALLOCATION_SIZE, WORLD_SIZE, Scheduler
 from .daemon import SAVE, Storage
 from .oracle import Oracle, Rule
@@ -74,7 +74,8 @@ class Life:
         self.scheduler = Scheduler(Random(f"scheduler {seed}"), churn)
         self.storage = Storage()
         self.oracle = Oracle(self)
-        self.outages: list[Outage] = []
+        self.site_incidents: list[Incident] = []
+        """Those that belong to no node. Each lasts until its `ends_at`."""
         self.incidents: list[Incident] = []
         """Those that have begun."""
         self.histories: list[AttemptHistory] = []
@@ -224,8 +225,8 @@ class Life:
             round.change_pace()
 
     def present_incidents(self, round: Round) -> list[Incident]:
-        outages = [outage for outage in self.outages if self.clock.now < outage.ends_at]
-        return [*outages, *(defect for node in round.nodes for defect in node.defects)]
+        of_site = [incident for incident in self.site_incidents if self.clock.now < incident.ends_at]
+        return [*of_site, *(defect for node in round.nodes for defect in node.defects)]
 
     def storage_wait_s(self, round: Round) -> float:
         """Return how long the round's restore would have to wait for `save`."""
