@@ -1,5 +1,7 @@
 """Jobs whose network stays broken after a restart. The trainer does nothing to cause or to see the faults."""
 
+import sys
+
 import pytest
 
 pytestmark = [pytest.mark.fault, pytest.mark.stub]
@@ -26,6 +28,15 @@ def train(round):
 
 train()
 """
+SHORT_OUTAGES = """
+import runpy, sys
+from perdure.controller.core.policies.retries import infrastructure
+
+infrastructure.OUTAGE_WINDOW_S = 100.0
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+"""Starts a controller that delays each restart by seconds instead of minutes."""
 
 
 def address_of(node):
@@ -75,3 +86,23 @@ def test_ranks_avoid_a_slow_port_and_leave_a_dead_and_a_flapping_one(start, gpus
     assert await_training(job, after=1) == (2, ["n1", "n3"]), "a slow port is better than a dead one"
     stop(job)
     assert job.log("slot_empty") == job.log("suspect") == []
+
+
+def test_a_job_leaves_a_bad_path_and_waits_for_the_fabric(start, gpus):
+    """Only the healthy n0 reports the bad path, so the job depends on the peer in NCCL's text."""
+    job = start(3, prefixes={"controller": [sys.executable, "-P", "-c", SHORT_OUTAGES]})
+    assert await_training(job) == (0, ["n0", "n1", "n2"])
+
+    gpus.bad_path("n1", reports="sender")
+    index, nodes = await_training(job, after=0)
+    assert sorted(nodes) == ["n0", "n2", "n3"]
+    cause = job.wait_log("recovered")["text"]
+    assert f"peer {address_of('n1')}<" in cause
+    assert "hca mlx5_0" in cause
+
+    gpus.fabric_down()
+    job.wait_log("outage")
+    gpus.fabric_down(on=False)
+    assert await_training(job, after=index)[1] == nodes
+    stop(job)
+    assert job.log("suspect") == job.log("struck") == []

@@ -14,7 +14,7 @@ from ...suites import in_release
 from ..harness import SlurmJob, node_daemon
 from ..readme import submitted_in_container, submitted_plainly, user_environment
 from .schedule import Fault, Kind, draw
-from .trial import WITHIN_S, assert_same_bits, put_script, run_trial
+from .trial import WITHIN_S, assert_same_bits, bridge_job_in, put_script, run_trial
 
 pytestmark = [pytest.mark.timed, pytest.mark.timeout(7200)]
 
@@ -63,13 +63,6 @@ def test_a_preempted_job_whose_save_outlasts_the_grace_time_loses_no_step(tmp_pa
 )
 def test_a_small_model(tmp_path, variant, seed, count):
     train_small_model(tmp_path, variant, draw(seed, count))
-
-
-def bridge_job_in(folder):
-    job = slurm_jobs.job_in(folder, "train_on_slurm.py")
-    (folder / "train.py").rename(folder / "train_on_slurm.py")
-    put_script(folder, "bridge_trainer.py")
-    return job
 
 
 @pytest.mark.stub

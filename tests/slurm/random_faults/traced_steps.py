@@ -16,6 +16,7 @@ def finish_step(step, parameters):
         "bits": hashlib.sha256(values).hexdigest(),
         "attempt": int(os.environ.get("SLURM_RESTART_COUNT", 0)),
         "pid": os.getpid(),
+        "node": os.environ.get("SLURMD_NODENAME"),
     }
     with open("trace.jsonl", "a") as file:
         file.write(json.dumps(line) + "\n")

@@ -10,6 +10,7 @@ import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from ...integrations.megatron import slurm_jobs
 from ..harness import (
     OVER,
     boot_node,
@@ -49,6 +50,13 @@ def put_script(folder, name, settings=""):
     shutil.copy(HERE / name, folder / "train.py")
     shutil.copy(HERE / "traced_steps.py", folder)
     (folder / "perdure.toml").write_text(CLOCKS + settings)
+
+
+def bridge_job_in(folder):
+    job = slurm_jobs.job_in(folder, "train_on_slurm.py")
+    (folder / "train.py").rename(folder / "train_on_slurm.py")
+    put_script(folder, "bridge_trainer.py")
+    return job
 
 
 def assert_same_bits(folder, plain_folder, steps):
