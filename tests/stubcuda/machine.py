@@ -189,8 +189,8 @@ class StubMachine:
         """All traffic to the node is lost although its ports are active, as behind a bad switch port or route."""
         self._cut(f"path@{node}", on, node, reports)
 
-    def fabric_down(self, on=True, *, reports="both"):
-        """All traffic between nodes is lost, although their ports are active."""
+    def fabric_down(self, on=True, *, reports="sender"):
+        """All traffic between nodes is lost, although their ports are active. Every node is then a sender."""
         self._cut("fabric", on, "*", reports)
 
     def _port(self, node, gpu):

@@ -181,7 +181,7 @@ class RankRuntime:
         # What the runtime thread calls.
         self._probe = WaitProbe(self.page)
         self.sampling = SamplingWatch(self.page.words)
-        self._network = NetworkErrorWatch(self.faults, self.link.send)
+        self.network = NetworkErrorWatch(self.faults, self.link.send)
         self.first_uses = FirstUsesReporter()
         self._latest_run: RoundRun | None = None
 
@@ -250,7 +250,7 @@ class RankRuntime:
         self.stop_signal.watch()
         self._probe.probe()
         self._gpu_reporter.poll()
-        self._network.poll(self.link.interrupter.call, self.pinged_step())
+        self.network.poll(self.link.interrupter.call, self.pinged_step())
         if self._latest_run is not None:
             self._latest_run.stop_orders.signal_trainer()
             self._latest_run.rescuing.readiness.report()
@@ -521,6 +521,7 @@ class RoundRun:
         elif not isinstance(error, RoundInterrupted) and not self.call.where:
             self.call.where = place_of_error(error)
         self._abort_communicators()
+        runtime.network.end_round(self.call, runtime.pinged_step())
         if self._has_own_fault and not explains_itself(error):
             runtime.tracebacks.print_if_new(error, self.enter)
         runtime.leaks.end_round(self.enter.round)

@@ -337,7 +337,7 @@ class Budget:
 
     def _count_without_progress(self, report: FaultReport) -> None:
         self.rounds_without_progress += 1
-        message = wording.without_boilerplate(report.fault.message)
+        message = wording.without_varying_details(report.fault.message)
         if message not in self._causes and len(self._causes) >= _CAUSES_LIMIT:
             message = "others"
         elif report.fault.timeout is not None:

@@ -90,6 +90,15 @@ def without_boilerplate(message: str) -> str:
     return _ADVICE.sub("", _SOURCE.sub("", one_line(message)))
 
 
+_VARYING = re.compile(r"(?<=\w)<\d+>| (?:opcode|len)=\S+")
+"""The port of a socket in NCCL's errors, and the fields of a failed InfiniBand completion that are undefined."""
+
+
+def without_varying_details(message: str) -> str:
+    """Return a message as `without_boilerplate` does, and in a form that is the same for equal network errors."""
+    return _VARYING.sub("", without_boilerplate(message))
+
+
 def hopeless(fault: Fault, rank: int | None = None) -> str:
     """Explain why a program is not retried. The first line has the reason, and the rest its traceback or stderr."""
     left = fault.kind is FaultKind.EXIT

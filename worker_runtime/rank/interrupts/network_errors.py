@@ -7,6 +7,9 @@ forever. A recorded *timeout* is left to the hang detection, which finds the ran
 and is reported as the CUDA error.
 
 torch's record has no text, so the report quotes NCCL's last warning, which names the local adapter and the peer.
+
+The first report interrupts all ranks, usually before the others have polled. They report their lost packets when they
+leave the round, because the number of reporting nodes distinguishes an outage from a bad path.
 """
 
 import re
@@ -24,6 +27,7 @@ from .interrupt import FunctionCall
 
 _NETWORK_WARNING = re.compile(r"^NET/|socket|\bibv_", re.IGNORECASE)
 """NCCL never clears its last warning. An old one about CUDA or memory would pass for a fault of the rank's own GPU."""
+_LOST_PACKETS = "Got completion from peer"
 
 
 class NetworkErrorWatch:
@@ -33,6 +37,8 @@ class NetworkErrorWatch:
         self._faults = faults
         self._send = send
         self._reported_round = NO_ROUND
+        self._old_warning = ""
+        """NCCL's last warning at the end of the previous failed round."""
 
     def poll(self, call: FunctionCall | None, step: int) -> None:
         """Report a recorded error as a lost connection, so that a peer's death still becomes the root cause."""
@@ -40,7 +46,8 @@ class NetworkErrorWatch:
             return
         if uses_cuda() and (groups := [name for name, error in recorded_errors() if error == "COMM_ERROR"]):
             self._reported_round = call.index
-            text = f"NCCL reports COMM_ERROR in process group {groups[0]!r}: {_reason()}"
+            reason = self._new_warning() or "a network link or a peer has failed"
+            text = f"NCCL reports COMM_ERROR in process group {groups[0]!r}: {reason}"
             error = sys.modules["torch.distributed"].DistBackendError(text)
             answer = ask_devices()
             if answer is not None and answer.sticky_error is not None:
@@ -48,9 +55,19 @@ class NetworkErrorWatch:
                 error = error_type(answer.sticky_error)
             self._send(Raised(self._faults.exception(error, call.index, step)))
 
+    def end_round(self, call: FunctionCall, step: int) -> None:
+        """Report lost packets that the interrupt has overtaken. Call this in the main thread, after the abort."""
+        if not uses_cuda():
+            return
+        warning = self._new_warning()
+        self._old_warning = warning or self._old_warning
+        if call.wanted is not None and call.index != self._reported_round and _LOST_PACKETS in warning:
+            error = sys.modules["torch.distributed"].DistBackendError(f"NCCL reports a network error: {warning}")
+            self._send(Raised(self._faults.exception(error, call.index, step)))
 
-def _reason() -> str:
-    warning = last_nccl_warning()
-    if _NETWORK_WARNING.search(warning):
+    def _new_warning(self) -> str:
+        """Return NCCL's last warning if it is about the network, and not from an earlier round."""
+        warning = last_nccl_warning()
+        if warning == self._old_warning or not _NETWORK_WARNING.search(warning):
+            return ""
         return warning
-    return "a network link or a peer has failed"

@@ -64,8 +64,14 @@ def on_report(job: JobState, report: NodeHealth) -> None:
             elif finding.problem in _DOUBTS:
                 roster.doubted.update(concerned)
                 continue
+            elif finding.problem is Problem.LINK_DOWN and _has_flap(health, finding):
+                continue  # the flap already names the link
             if job.phase is JobPhase.ABORTING and health.round == job.round.index:
                 _explain_fault(job, concerned, finding)
+
+
+def _has_flap(health: NodeHealth, finding: HealthFinding) -> bool:
+    return any(each.problem is Problem.LINK_FLAP and each.index == finding.index for each in health.findings)
 
 
 def exclude(job: JobState, records: list[SlotRecord], finding: HealthFinding) -> None:

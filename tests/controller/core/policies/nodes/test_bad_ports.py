@@ -57,7 +57,9 @@ def nodes(core):
 @pytest.mark.parametrize("findings", [[FLAP], [DOWN], [FLAP, DOWN]])
 def test_a_spare_takes_the_ranks_of_a_node_whose_port_has_failed(findings):
     core = start()
+    first_round = core.state.round
     assert fail(core, n1=findings) == ["host1"]
+    assert first_round.faults.attribute().cause.fault.message.count("mlx5_0") == (FLAP in findings)
     assert nodes(core) == "n0 n3 n2"
     (line,) = core.logged("node_health")
     assert "host1: the link of mlx5_0 port 1" in line
@@ -156,6 +158,20 @@ def test_with_rank_granularity_the_whole_node_is_left_or_else_the_gpu_at_the_por
     core = start(nodes=3, ranks=ranks, slots=2, granularity="rank")
     fail(core, n1=[FLAP])
     assert [slot for slot in core.seats if slot.startswith("n1")] == left_on_n1
+
+
+def test_network_errors_that_differ_only_in_their_details_count_as_one_failure():
+    core = start(nodes=1, ranks=1, num_in_job_restarts=3)
+    core.fault("n0/0")
+    core.checked("n0")
+    core.settle()
+    for number in range(3):
+        reason = f"Got completion from peer 10.0.0.5<4781{number}> with status=12 opcode={number} len={number} hca mlx5"
+        core.fault("n0/0", error="DistBackendError", message=reason, peer_error=True)
+        core.checked("n0")
+        core.settle()
+    assert core.state.budget.streak.count == 3
+    assert "3x Got completion from peer 10.0.0.5 with" in core.ending[1]
 
 
 # ---- the comparison at the start ------------------------------------------------------------------------------
