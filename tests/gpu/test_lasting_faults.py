@@ -1,6 +1,7 @@
 """Jobs whose network stays broken after a restart. The trainer does nothing to cause or to see the faults."""
 
 import sys
+from collections import Counter
 
 import pytest
 
@@ -102,6 +103,8 @@ def test_a_job_leaves_a_bad_path_and_waits_for_the_fabric(start, gpus):
 
     gpus.fabric_down()
     job.wait_log("outage")
+    reports = Counter(line["round"] for line in job.log("fault") if "Got completion" in line["text"])
+    assert max(reports.values()) == 3, "the first report must not keep the other nodes from theirs"
     gpus.fabric_down(on=False)
     assert await_training(job, after=index)[1] == nodes
     stop(job)
