@@ -161,17 +161,16 @@ def test_with_rank_granularity_the_whole_node_is_left_or_else_the_gpu_at_the_por
 
 
 def test_network_errors_that_differ_only_in_their_details_count_as_one_failure():
-    core = start(nodes=1, ranks=1, num_in_job_restarts=3)
-    core.fault("n0/0")
-    core.checked("n0")
-    core.settle()
+    core = start(nodes=1, ranks=1)
     for number in range(3):
-        reason = f"Got completion from peer 10.0.0.5<4781{number}> with status=12 opcode={number} len={number} hca mlx5"
+        reason = f"Got completion from peer 10.0.0.5<4781{number}> with status=12 opcode={number} len={number} hca"
         core.fault("n0/0", error="DistBackendError", message=reason, peer_error=True)
         core.checked("n0")
         core.settle()
-    assert core.state.budget.streak.count == 3
-    assert "3x Got completion from peer 10.0.0.5 with" in core.ending[1]
+    budget = core.state.budget
+    assert budget.streak.count == 3
+    # The first of these rounds has made progress, so the list of causes leaves it out.
+    assert "2x Got completion from peer 10.0.0.5 with" in budget.out_of_restarts(Settings(num_in_job_restarts=1), 10)
 
 
 # ---- the comparison at the start ------------------------------------------------------------------------------
