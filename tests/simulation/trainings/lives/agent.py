@@ -63,6 +63,8 @@ class Agent:
         self._left_round = NO_ROUND
         self._directive: Directive | None = None
         self._is_following = False
+        self._stuck: set[int] = set()
+        """The slots whose process cannot be killed."""
         self._changed: list[SlotState] = []
         self._states = [
             SlotState(slot_name(self.name, index), index, 1, SlotPhase.STARTING) for index in range(RANKS_PER_NODE)
@@ -131,7 +133,7 @@ class Agent:
         started = {}
         for index, state in enumerate(self._states):
             kills = [kill for kill in directive.kill if (kill.slot, kill.generation) == (state.slot, state.generation)]
-            if kills and state.phase is not SlotPhase.GONE:
+            if kills and state.phase is not SlotPhase.GONE and index not in self._stuck:
                 self._change(index, phase=SlotPhase.GONE, exit=ExitRecord(-15, killed_by=kills[0].why))
             generation = directive.generations.get(state.slot, 0)
             if generation > state.generation and self._states[index].phase is SlotPhase.GONE:
@@ -152,12 +154,14 @@ class Agent:
         if directive.assignments and (self.round is None or self.round.index < directive.round):
             self._enter(directive)
         round = self.round
-        for state in self._in_phase(SlotPhase.RUNNING):
+        if round is None or round.index != directive.round:
+            return
+        for state in self._running_in(round):
             if directive.hold and state.passed is None:
                 self._change(state.index, passed=round.pinged_step)
             if directive.locate and state.position is None:
                 self._locate(state)
-        if directive.stop_step > 0 and directive.assignments:
+        if directive.stop_step > 0:
             round.stop_after(directive.stop_step)
 
     def _enter(self, directive: Directive) -> None:
@@ -187,10 +191,14 @@ class Agent:
     def _leave(self) -> None:
         step = self.round.pinged_step
         for state in self._in_phase(SlotPhase.RUNNING, SlotPhase.RETURNED):
-            self._change(state.index, phase=SlotPhase.AT_BARRIER, port=PORT, reuse=Reuse.SPENT, step=step)
+            if state.index not in self._stuck:
+                self._change(state.index, phase=SlotPhase.AT_BARRIER, port=PORT, reuse=Reuse.SPENT, step=step)
         self._flush()
 
     def _release(self) -> None:
+        for index in self._stuck:
+            if self._states[index].phase is not SlotPhase.GONE:
+                self._change(index, phase=SlotPhase.GONE, exit=ExitRecord(-9, killed_by="it is left behind"))
         for state in self._in_phase(SlotPhase.RETURNED, SlotPhase.AT_BARRIER):
             self._change(state.index, phase=SlotPhase.OUTSIDE, functions=1)
             self._change(state.index, phase=SlotPhase.GONE, exit=ExitRecord(0))
@@ -241,6 +249,8 @@ class Agent:
         found = check_hang(progress, now, Limits(self.attempt.settings), with_ping=True)
         assert found.soft, "the simulation and the agent agree on the timeout"
         for state in self._running_in(round):
+            if round.failure.is_stuck and self.ranks[state.index] in round.failure.hung:
+                self._stuck.add(state.index)
             if state.fault is None:
                 fault = Fault(
                     state.slot, state.generation, round.index, FaultKind.SOFT_HANG, found.text,

@@ -36,8 +36,6 @@ if TYPE_CHECKING:
     from .life import Life
 
 TIME_LIMIT_S = 4 * 3600.0
-EPOCH = 1_800_000_000.0
-"""The Unix time at which a life begins."""
 
 
 class Attempt:
@@ -54,6 +52,8 @@ class Attempt:
         """Whether the attempt follows another, and no incident has begun or struck in it."""
         self.has_reached_limit = False
         self.end: Finished | None = None
+        self.epoch = life.epoch
+        """A controller reads the time of day only at its start."""
         self.job = Job()
         self.history: AttemptHistory | None = None
         self._recorder = HistoryRecorder(self.job)
@@ -61,7 +61,7 @@ class Attempt:
         self.agents = [Agent(self, node, order) for order, node in enumerate(nodes)]
         self._by_name = {agent.name: agent for agent in self.agents}
         opened = Opened(
-            "job", self.number, 1, ALLOCATION_SIZE, self.settings, EPOCH + clock.now, life.sources, past,
+            "job", self.number, 1, ALLOCATION_SIZE, self.settings, self.epoch + clock.now, life.sources, past,
             node=nodes[0].name, is_in_slurm=True,
         )  # fmt: skip
         self.decide(opened)
@@ -84,7 +84,7 @@ class Attempt:
             return
         now = self.clock.now
         commands = self.job.on(event, now)
-        for record in self._recorder.decided((event,), commands, EPOCH + now):
+        for record in self._recorder.decided((event,), commands, self.epoch + now):
             if self.history is None:
                 self.history = AttemptHistory(Path("run"), record)
             else:

@@ -165,6 +165,16 @@ class PassingFault(FailingRank):
         return failure
 
 
+class StuckRank(FailingRank):
+    """One rank of the node hangs in the GPU's driver, in the state D, and cannot be killed."""
+
+    def failure(self, round: Round) -> Failure | None:
+        failure = super().failure(round)
+        if failure is not None:
+            failure.is_stuck = True
+        return failure
+
+
 class LostNode(Incident):
     """The node loses its power. Its neighbour reports that before the controller misses its heartbeats."""
 
@@ -421,6 +431,16 @@ class FileServerOutage(Outage):
         return None
 
 
+# ---- other faults of the site -------------------------------------------------------------------------------------
+
+
+class ClockJump(Incident):
+    """The site's time of day jumps by up to a day, in either direction."""
+
+    def begin(self, life: Life, node: Node) -> None:
+        life.epoch += self.chance.uniform(-86_400.0, 86_400.0)
+
+
 class UnreadableCheckpoint(Incident):
     """No outage, although its error is the same: a shard of the next checkpoint that is read is on a failed disk."""
 
@@ -501,10 +521,12 @@ INCIDENTS: dict[str, Callable[[Random], Incident]] = {
     "outage of the data's file server": partial(FileServerOutage, has_checkpoints=False),
     "outage of the file server, with checkpoints": partial(FileServerOutage, has_checkpoints=True),
     "one checkpoint is unreadable": UnreadableCheckpoint,
+    "the clock jumps": ClockJump,
     "Xid 79": partial(BrokenGpu, xid=79, damage=Damage.FATAL, error=errors.LAUNCH_FAILURE),
     "uncorrectable ECC error": partial(BrokenGpu, xid=48, damage=Damage.MEMORY, error=errors.ECC_ERROR),
     "another process fills a GPU": partial(FailingRank, error=errors.FILLED_GPU),
     "a node's rank keeps hanging": FailingRank,
+    "a node's rank cannot be killed": StuckRank,
     "lost node": LostNode,
     "a rank is killed once": partial(PassingFault, exit=KILLED),
     "a rank hangs once": PassingFault,

@@ -97,13 +97,13 @@ def nccl_error(result: str, reason: str) -> Error:
 
 def retries_exceeded(peer: str | None) -> Error:
     """Return the error that the runtime thread reports when InfiniBand gives up on `peer`, with error 12."""
-    text = "NCCL reports COMM_ERROR in process group '4': a network link or a peer has failed"
+    reason = "a network link or a peer has failed"
     if peer is not None:
-        text += (
-            f": NET/IB: Got completion from peer {peer}<44206> with status=IBV_WC_RETRY_EXC_ERR(12) "
+        reason = (
+            f"NET/IB: Got completion from peer {peer}<44206> with status=IBV_WC_RETRY_EXC_ERR(12) "
             "opcode=IBV_WC_SEND(0) vendor_err=129 hca mlx5_0"
         )
-    return Error("DistBackendError", text)
+    return Error("DistBackendError", f"NCCL reports COMM_ERROR in process group '4': {reason}")
 
 
 def no_route(peer: str) -> Error:

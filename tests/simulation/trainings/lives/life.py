@@ -21,7 +21,7 @@ from perdure.protocol.settings import Settings
 
 from ...clockwork import Clockwork
 from ..rules import require
-from .attempt import EPOCH, Attempt
+from .attempt import Attempt
 from .catalogue import BUGS, INCIDENTS, Bug, Incident, draw
 from .cluster import ALLOCATION_SIZE, WORLD_SIZE, Scheduler
 from .daemon import SAVE, Storage
@@ -81,6 +81,8 @@ class Life:
         self.histories: list[AttemptHistory] = []
         self.trace: list[str] = []
         self.furthest_step = 0
+        self.epoch = 1_800_000_000.0
+        """The Unix time at which the life has begun, by the site's clock."""
         self.clock = Clockwork(seed)
         self.attempt: Attempt | None = None
         self._seed = seed
@@ -162,7 +164,7 @@ class Life:
         attempt = self.attempt
         incidents = []
         if any(round.failure for round in attempt.history.rounds):
-            model = build_model(self.histories, EPOCH + self.clock.now)
+            model = build_model(self.histories, attempt.epoch + self.clock.now)
             incidents = [incident for incident in model.incidents if incident.attempt == attempt.number]
         if excluded := self.scheduler.exclude(bad_nodes(attempt.job.state, incidents)):
             self.clock.say("SLURM", f"the job excludes {excluded}")
@@ -179,7 +181,7 @@ class Life:
         """Store the attempt's counts and its exit code, and read them as the next controller does."""
         archive = run_directory.last_attempt()
         end = self.attempt.end
-        verdict = JobEnd(end.code, end.reason, end.reason, EPOCH + self.clock.now, end.safe_step)
+        verdict = JobEnd(end.code, end.reason, end.reason, self.attempt.epoch + self.clock.now, end.safe_step)
         (archive / run_directory.verdict.name).write_bytes(encode_readable(verdict))
         (archive / run_directory.counts.name).write_bytes(encode_counts(self.attempt.job.state))
         return past_of(run_directory, logbook=None)  # only a file that cannot be read is logged

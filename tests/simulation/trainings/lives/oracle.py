@@ -19,12 +19,16 @@ if TYPE_CHECKING:
     from .life import Life
     from .rounds import Round
 
+IDLE_S = 3600.0
+"""More than the sum of all timeouts between a failure and the next round."""
+
 
 class Rule(Enum):
     COMPLETES = "a training without a bug completes without a human"
     EXCLUSIONS = "at most one healthy node is excluded for each bad path"
     CHECKPOINTS = "an outage quarantines no checkpoint"
     LIMITS = "the user's limits hold"
+    WAITS = "every wait has a deadline"
     BUG = "a bug ends the training, and the last line names its step"
 
 
@@ -39,6 +43,7 @@ class Oracle:
         """Those of the present attempt since the last progress."""
         self._failed_attempts = 0
         """Those since the last progress."""
+        self._idle_since: float | None = None
         self._cause: Incident | None = None
         """The incident that has struck last."""
         self._struck: list[Incident] = []
@@ -57,11 +62,19 @@ class Oracle:
 
     def note_failure(self, cause: Incident) -> None:
         self._cause = cause
+        self._idle_since = self._life.clock.now
         self._struck.append(cause)
         if not isinstance(cause, LostNode):  # `num_in_job_restarts` does not count the first loss of a node
             self._failed_rounds += 1
 
+    def _end_wait(self) -> None:
+        if self._idle_since is not None:
+            idle_s = self._life.clock.now - self._idle_since
+            require(idle_s < IDLE_S, Rule.WAITS, f"{self._cause}: the job runs no round for {idle_s / 60:.0f} minutes")
+        self._idle_since = None
+
     def check_round(self, round: Round) -> None:
+        self._end_wait()
         require(round.size == WORLD_SIZE, Rule.LIMITS, f"a round has {round.size} ranks")
         restarts = self._failed_rounds
         require(restarts <= self._settings.num_in_job_restarts, Rule.LIMITS, f"{restarts} restarts without progress")
@@ -89,6 +102,7 @@ class Oracle:
         """Check the end of an attempt."""
         end = attempt.end
         require(end is not None, Rule.LIMITS, "Slurm kills the job at its time limit")
+        self._end_wait()
         last_line = wording.ended(end)
         bug = self._life.bug
         if end.code == ExitCode.REQUEUE:
@@ -106,5 +120,6 @@ class Oracle:
             require(self._life.steps in self._life.storage.committed, Rule.COMPLETES, "the last step is not stored")
 
     def begin_attempt(self) -> None:
+        self._idle_since = self._life.clock.now
         self._struck.clear()
         self._failed_rounds = 0

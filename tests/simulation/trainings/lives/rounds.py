@@ -54,12 +54,14 @@ class Failure:
 
     raised, killed: the ranks that raise an error, and those that die.
     hung: the ranks that never reach that collective.
+    is_stuck: the hung ranks are blocked in the kernel, where no signal reaches them.
     """
 
     delay_s: float = 1.0
     raised: dict[int, Error] = field(default_factory=dict)
     killed: dict[int, ExitRecord] = field(default_factory=dict)
     hung: tuple[int, ...] = ()
+    is_stuck: bool = False
 
 
 class Round:
