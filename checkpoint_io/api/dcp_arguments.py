@@ -13,7 +13,7 @@ from torch.distributed import distributed_c10d
 from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner, DefaultSavePlanner
 from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter
 
-from ..storage.location import Location, absolute_location, location_of
+from ..storage.location import Location, location_of, shortened_location
 
 _store_of: Any = vars(distributed_c10d)["_get_process_group_store"]
 
@@ -91,7 +91,7 @@ def _directory(checkpoint_id: CheckpointId, storage: Any, else_: str) -> Locatio
         found = location_of(storage.path, f"the path of {type(storage).__name__}")
     else:
         found = location_of(checkpoint_id, "checkpoint_id")
-    return location_of(absolute_location(str(found.absolute())))
+    return location_of(shortened_location(str(found.absolute())))
 
 
 def check_save_planner(planner: Any) -> None:

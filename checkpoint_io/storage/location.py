@@ -3,6 +3,7 @@
 import os
 from pathlib import Path
 
+from ...protocol.host.paths import absolute_path
 from ...protocol.host.urls import is_store_url, local_path, store_url
 from .directory import DirectoryStorage
 from .interface import Storage
@@ -32,4 +33,9 @@ def storage(location: Location) -> Storage:
 
 def absolute_location(given: str) -> str:
     """Return a path or the URL of an object store in a form that does not depend on the working directory."""
+    return given if is_store_url(given) else absolute_path(given)
+
+
+def shortened_location(given: str) -> str:
+    """Like `absolute_location`, but a `..` also cancels a link. The drop-in functions have always saved there."""
     return given if is_store_url(given) else os.path.abspath(given)

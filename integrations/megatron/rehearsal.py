@@ -1,8 +1,8 @@
 """What `perdure rehearse` needs to know about Megatron Bridge and Megatron-LM."""
 
-import os
 from typing import Any
 
+from ...protocol.host.paths import is_same_directory
 from ...protocol.patching.patches import Call
 from ...protocol.rehearsal import CheckpointRedirect, FrameworkFunction, RehearsalAdapter, active_redirect
 
@@ -42,8 +42,7 @@ def redirect_in_rehearsal(checkpoint: Any) -> None:
     paths = active_redirect()
     if paths is None:
         return
-    loads_own_checkpoints = os.path.realpath(str(checkpoint.load)) == os.path.realpath(str(checkpoint.save))
-    if loads_own_checkpoints or not checkpoint.finetune:
+    if is_same_directory(checkpoint.load, checkpoint.save) or not checkpoint.finetune:
         checkpoint.load = None
         checkpoint.ckpt_step = None
     for name in ("non_persistent_global_ckpt_dir", "dataloader_save"):

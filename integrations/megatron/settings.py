@@ -13,7 +13,8 @@ from functools import cache
 from typing import Any
 
 from ...protocol.control.script_requests import MEGATRON_BLOCKS
-from ...protocol.patching.patches import fields_of
+from ...protocol.host.paths import absolute_path, is_same_directory
+from ...protocol.patching.patches import Patches, fields_of
 from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.job_requests import LEFT_AT_DEFAULT, refuse_script
@@ -112,7 +113,7 @@ def script_settings(blocks: Blocks) -> dict[str, Any]:
         if checkpoint.save:  # Megatron then falls back to its durable checkpoint, which the controller does not know
             settings["on_partial_checkpoint"] = "start_over"
     if checkpoint.save and not is_url(checkpoint.save):  # the launcher may add a local tier
-        settings["trainer_save_dir"] = os.path.abspath(checkpoint.save).replace("$", "$$")
+        settings["trainer_save_dir"] = absolute_path(checkpoint.save).replace("$", "$$")
     _add_implied(blocks, settings)
     return settings
 
@@ -191,6 +192,13 @@ def has_automatic_local_interval(round: Round) -> bool:
     return round.settings.non_persistent_save_interval == "auto"
 
 
+def set_options(patches: Patches, block: object, **values: object) -> None:
+    """Give options of Megatron other values until `patches` ends. `Patches.replace` cannot write through a view."""
+    for name, value in values.items():
+        patches.callback(setattr, block, name, getattr(block, name))
+        setattr(block, name, value)
+
+
 def warn_once(round: Round, text: str) -> None:
     """Log a warning about the configuration from rank 0, unless an earlier round has logged it."""
     if round.rank == 0:
@@ -243,7 +251,7 @@ def _overrule(round: Round, block: Any, name: str) -> bool:
     if not hasattr(block, name):
         raise ValueError(f"{name} = {value}: this version of Megatron has no such option; leave it out")
     own = getattr(block, name)
-    is_same = own == value or (isinstance(own, str) and os.path.abspath(own) == os.path.abspath(value))
+    is_same = own == value or (isinstance(own, str) and is_same_directory(own, value))
     if own not in (None, -1) and not is_same:
         theirs = f"{name} = {value} (from the launcher or `perdure set`)"  # a rank does not know which
         warn_once(round, f"the script has {name} = {own}, and the job has {theirs}: the job's value wins")

@@ -12,14 +12,13 @@ Another `save` is no other training, because many scripts put the time into it. 
 """
 
 import json
-import os
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
 from ...protocol.errors import PerdureError
 from ...worker_runtime import Round
-from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.runtime_notes import report_warning
+from .checkpoints.origin import absolute_location
 from .checkpoints.writer_choice import as_training_fields, is_scripts_save, jobs_training_fields
 
 EVALUATION = ("eval_interval", "eval_iters", "eval_global_batch_size", "eval_micro_batch_size")
@@ -53,8 +52,8 @@ _jobs_directories: dict[str, str] = {}
 def jobs_path(path: Any) -> Any:
     """Return the path in the job's `save` that stands for one in this process's own. Return others unchanged."""
     for own, jobs in _jobs_directories.items():
-        if path and f"{_absolute(path)}/".startswith(f"{own}/"):
-            return jobs + _absolute(path).removeprefix(own)
+        if path and f"{absolute_location(path)}/".startswith(f"{own}/"):
+            return jobs + absolute_location(path).removeprefix(own)
     return path
 
 
@@ -64,12 +63,6 @@ def use_jobs_paths(checkpoint: Any) -> None:
         path = getattr(checkpoint, name, None)
         if jobs_path(path) != path:
             setattr(checkpoint, name, jobs_path(path))
-
-
-def _absolute(path: object) -> str:
-    if is_url(path):
-        return str(path)
-    return os.path.abspath(str(path))
 
 
 class ConfigurationMismatch(PerdureError, RuntimeError):
@@ -99,7 +92,7 @@ class TrainingFields:
                 if value is not None:
                     self._values[f"{block}.{name}"] = _text(value)
         if save:
-            self._values[SAVE] = _absolute(save)
+            self._values[SAVE] = absolute_location(save)
 
     def settings(self) -> dict[str, str]:
         """Return the addition to the argument of `perdure.configure`."""

@@ -284,7 +284,7 @@ class Bridge(Framework):
 
     def _is_trainings(self, checkpoints: RoundCheckpoints, state: Any) -> bool:
         """Whether a save of this `GlobalState` is one to resume from, rather than a callback's export."""
-        return state is self._state and state.cfg.checkpoint.save == checkpoints.saves.root
+        return state is self._state and checkpoints.saves.is_own_directory(state.cfg.checkpoint.save)
 
     def _load(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         load = checkpoints.load

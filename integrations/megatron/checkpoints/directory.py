@@ -11,6 +11,7 @@ import shutil
 import zipfile
 from collections import defaultdict
 from contextlib import suppress
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +39,7 @@ from ....protocol.host.files import sync_directory, write_atomic
 from ....protocol.host.limited_reads import FileTooLarge, read_limited
 from ....protocol.patching.patches import imported_value
 from ....worker_runtime.training.boundary.files import remove
+from ....worker_runtime.training.job_requests import report_warning
 from .origin import ORIGIN_FILE, Origin, decode_origin
 
 RUN_CONFIG = "run_config.yaml"
@@ -160,8 +162,12 @@ def has_unlisted_files(checkpoint: Path) -> bool:
     return any(checkpoint.glob("mp_rank_*")) or any(checkpoint.glob("*/.zarray"))
 
 
+def is_complete(checkpoint: Path) -> bool:
+    return any((checkpoint / name).exists() for name in LAST_FILES)
+
+
 def is_kept(checkpoint: Path) -> bool:
-    """Whether `perdure checkpoint --keep` has exempted the checkpoint from retention."""
+    """Whether retention spares the checkpoint: after `perdure checkpoint --keep`, or in place of a retained step."""
     return (checkpoint / KEEP).exists()
 
 
@@ -306,7 +312,7 @@ def beyond_most_recent(root: Path, newest: int, keep: int, every: int = 1) -> li
     paths = {step: path for step, path in paths.items() if not is_kept(path)}
     counted: list[int] = []
     for step, path in paths.items():
-        if step > newest or not any((path / name).exists() for name in LAST_FILES):
+        if step > newest or not is_complete(path):
             continue
         may_be_rescue = step != newest and step % every != 0 and is_perdures(path)
         if not may_be_rescue:
@@ -317,11 +323,14 @@ def beyond_most_recent(root: Path, newest: int, keep: int, every: int = 1) -> li
 
 
 def delete_checkpoints(checkpoints: list[Path]) -> None:
-    """Delete checkpoints. Like Megatron, leave those that are symbolic links."""
-    for checkpoint in checkpoints:
-        if not checkpoint.is_symlink():
+    """Delete checkpoints. Like Megatron, leave those that are symbolic links. One that must stay gets a warning."""
+    for checkpoint in filterfalse(os.path.islink, checkpoints):
+        try:
             for name in LAST_FILES:  # first, so that a partly deleted one is incomplete
                 (checkpoint / name).unlink(missing_ok=True)
+        except OSError as error:
+            report_warning(f"cannot delete the checkpoint {checkpoint}: {error.strerror}")
+        else:
             shutil.rmtree(checkpoint, ignore_errors=True)
 
 

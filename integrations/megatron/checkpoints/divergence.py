@@ -11,7 +11,7 @@ from ....worker_runtime.resume_check.divergence_file import DivergenceFile
 from ....worker_runtime.resume_check.postponed_deletions import choose_witness
 from ....worker_runtime.training.boundary.files import is_url
 from .collectives import distributed, gathered
-from .directory import LAST_FILES, delete_checkpoints, steps_in
+from .directory import delete_checkpoints, is_complete, steps_in
 
 
 class Protection(NamedTuple):
@@ -58,12 +58,8 @@ def without_last_good(old: list[Path], bad_step: int | None) -> list[Path]:
     if bad_step is None or not old:
         return old
     root = old[0].parent
-    complete = [step for step in steps_in(root) if _is_complete(root / committed_name(step))]
+    complete = [step for step in steps_in(root) if is_complete(root / committed_name(step))]
     step = last_good_step(complete, bad_step)
     if step is None:
         return old
     return [path for path in old if path.name != committed_name(step)]
-
-
-def _is_complete(checkpoint: Path) -> bool:
-    return any((checkpoint / name).exists() for name in LAST_FILES)

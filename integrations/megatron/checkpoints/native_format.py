@@ -14,6 +14,7 @@ from typing import Any
 from ....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ....checkpoint_io.format.names import DCP_METADATA, TRACKER, committed_name
 from ....protocol.host.files import sync_directory
+from ....protocol.host.paths import is_same_directory
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.checkpoint_choice import Candidate, NativeCheckpointFormat, Relation
 from ....worker_runtime.training.boundary.files import is_url, sync
@@ -30,7 +31,7 @@ from .directory import (
     tracked_step,
     visible_damage,
 )
-from .origin import ORIGIN_FILE, Origin, ResumeCandidate, is_same_directory
+from .origin import ORIGIN_FILE, Origin, ResumeCandidate
 from .resume.load_decision import as_candidate, is_own
 from .writer_choice import has_foreign_manager
 
@@ -128,12 +129,8 @@ class MegatronFormat(NativeCheckpointFormat[ResumeCandidate]):
 
     def commit(self, checkpoint: ResumeCandidate) -> None:
         """Store the origin, and rename the tracker files that Megatron has written with the suffix `UNCOMMITTED`."""
-        assert checkpoint.origin is not None
         root = Path(checkpoint.root)
-        (checkpoint.path / ORIGIN_FILE).write_text(checkpoint.origin.to_json())
-        for path in checkpoint.path.iterdir():
-            if path.suffix != ".distcp":  # the shards were synced by their writers
-                sync(path)  # and its directory
+        store_origin(checkpoint)
         # After an asynchronous save, Bridge 0.3 writes the current step instead.
         (root / (TRACKER + UNCOMMITTED)).write_text(str(checkpoint.step))
         for name in (TRAIN_STATE_TRACKER, TRACKER):
@@ -152,6 +149,15 @@ class MegatronFormat(NativeCheckpointFormat[ResumeCandidate]):
                 point_trackers(Path(checkpoint.root), checkpoint.step)
 
 
+def store_origin(checkpoint: ResumeCandidate) -> None:
+    """Add the origin to a checkpoint that Megatron has finished, and make its files durable."""
+    assert checkpoint.origin is not None
+    (checkpoint.path / ORIGIN_FILE).write_text(checkpoint.origin.to_json())
+    for path in checkpoint.path.iterdir():
+        if path.suffix != ".distcp":  # the shards were synced by their writers
+            sync(path)  # and its directory
+
+
 def _verify(round: Round, checkpoint: Path) -> str | None:
     """Read all shards, which may take minutes, and describe a damaged one. A collective call."""
     with round.pause(max=round.settings.save_timeout):
@@ -164,11 +170,13 @@ def _needs_verification(checkpoint: Path) -> bool:
     return (checkpoint / LOAD_FAILED).exists() and (checkpoint / DCP_METADATA).exists()
 
 
-def verify_integrity(round: Round, original: Callable[[str], None], checkpoint_dir: str) -> None:
+def verify_integrity(
+    round: Round, original: Callable[..., None], checkpoint_dir: str, *args: Any, **kwargs: Any
+) -> None:
     """Replace Megatron's check of this name, which finds no hashes in perdure's checkpoints. A collective call."""
     path = Path(checkpoint_dir)
     if not is_perdures(path):
-        original(checkpoint_dir)
+        original(checkpoint_dir, *args, **kwargs)
     elif why := _verify(round, path):
         raise ValueError(f"verify_integrity: {path} is damaged: {why}")
 

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from ....checkpoint_io.format.names import committed_name
 from ....checkpoint_io.random_state import launched_world_size
+from ....protocol.host.paths import absolute_path, is_same_directory
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.checkpointer import checkpointer_of
@@ -144,8 +145,11 @@ def omitted_state(checkpoint: Any) -> tuple[str, ...]:
     return tuple(part for part in ("optim", "rng") if not getattr(checkpoint, f"save_{part}"))
 
 
-def is_same_directory(one: object, other: object) -> bool:
-    return bool(one and other) and os.path.realpath(str(one)) == os.path.realpath(str(other))
+def absolute_location(location: object) -> str:
+    """Return one of Megatron's paths or URLs in a form that does not depend on the working directory."""
+    if is_url(location):
+        return str(location)
+    return absolute_path(location)
 
 
 def first_load_options(checkpoint: Any, repeat: int, rollback_id: object = None) -> dict[str, Any]:

@@ -6,12 +6,12 @@ optional `save`, so that it ends no job which Megatron's own writer could serve.
 `MegatronStandbys` get the directory in the same way.
 """
 
-import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from ....protocol.control.script_requests import CONTINUES_PREVIOUS, LOADS_PREVIOUS, STANDBY_ON_REQUEST, STANDBY_SAVE
+from ....protocol.host.paths import absolute_path, is_same_directory
 from ....protocol.patching.patches import imported_value
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
@@ -21,7 +21,7 @@ from ..settings import has_automatic_local_interval, warn_of_failing_resumes, wa
 from ..training_fields import jobs_path
 from .framework import Framework
 from .megatron_writer.guarded_saves import MegatronSaves
-from .origin import is_evaluation, is_same_directory, omitted_state
+from .origin import is_evaluation, omitted_state
 from .perdure_writer.writer import PerdureWriter, describe_delegation
 from .resume.check_notes import note_load
 from .resume.loading import CheckpointLoad
@@ -52,23 +52,20 @@ class RoundCheckpoints:
         self.load.finish()
         warn_of_unloadable_state(self._round, self._framework.config.model)  # Bridge has now applied `mixed_precision`
         risk_of(self._round).note_blocking_features(blocking_features(self._framework.config.model))
-        self.saves.files.follow_tracker()
         chosen = self.load.chosen
-        if not is_evaluation(self._framework.config):  # the training may be writing at this moment
-            self.saves.files.clear_interrupted(chosen)
+        self.saves.note_load(chosen)
         if self._round.rank == 0:
             report_training_phase(has_ended=True, step=self.load.finished_step(), may_be_training=True)
         note_load(self._round, self._framework.step, self.load.own_checkpoint, self._framework.config)
         if chosen is None:
             return
-        self.standbys.note_resume(chosen)
         if chosen.root:
-            is_in_save = chosen.root == str(self.saves.root)
+            is_in_save = self.saves.is_own_directory(chosen.root)
         else:
             resume = self._round.resume
             is_in_save = resume is not None and resume.durable and not resume.is_untracked
         if is_in_save or self.load.resumes_later_call:  # a save would displace the later call's checkpoints
-            self.saves.saved_step = chosen.step
+            self.saves.record.saved_step = chosen.step
 
     def begin_training(self, context: Any) -> None:
         """Call this just before the training loop. `context` is that of the callback `on_train_start`."""
@@ -130,7 +127,7 @@ class CallCheckpoints:
         else:
             self._objection = find_objection()
         if choice is WriterChoice.ASKED_FOR and self._save and not is_url(self._save) and not self._objection:
-            CallCheckpoints._job_save = os.path.abspath(self._save)
+            CallCheckpoints._job_save = absolute_path(self._save)
 
     def _find_use_of_previous(self) -> str | None:
         """Return the mark for how Megatron would use the previous call's local checkpoints, or None if not at all."""
@@ -168,7 +165,7 @@ class CallCheckpoints:
         if is_offered or needs_save_for_standbys:
             settings |= AS_DEFAULT
             if self._save and not is_url(self._save):
-                settings["save"] = os.path.abspath(self._save).replace("$", "$$")
+                settings["save"] = absolute_path(self._save).replace("$", "$$")
         if is_offered or (self._choice is WriterChoice.ASKED_FOR and is_same_directory(self._save, self._job_save)):
             if checkpoint.async_save or is_offered:  # the launcher may turn async_save on
                 settings["on_busy"] = "wait"  # Megatron never skips a checkpoint

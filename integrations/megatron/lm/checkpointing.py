@@ -319,7 +319,7 @@ class MegatronLM(Framework):
             patches.wrap(checkpointing.wandb_utils, "on_save_checkpoint_success", checkpoints.saves.report_after_commit)
         if self._callbacks is not None:
             self._callbacks.register("on_train_start", checkpoints.begin_training)
-            self._callbacks.register("on_train_end", partial(self._repeat_last_save, checkpoints))
+            self._callbacks.register("on_train_end", partial(self._save_resumed_last_step, checkpoints))
         if checkpoint.non_persistent_ckpt_type == "local":
             checkpoint.replication = False  # perdure replicates
             checkpoint.replication_jump = None
@@ -358,7 +358,7 @@ class MegatronLM(Framework):
                 patches.wrap(import_module(CHECKPOINTING), "read_train_state", read_true_counts)
             return checkpoints.load.run(partial(original, *args, **kwargs), model, scheduler)
 
-    def _repeat_last_save(self, checkpoints: RoundCheckpoints, context: Any) -> None:
+    def _save_resumed_last_step(self, checkpoints: RoundCheckpoints, context: Any) -> None:
         """Save the last step if the round has resumed from a non-persistent checkpoint of it.
 
         From version 0.21 on, Megatron-LM omits its final save if it has trained no step.
@@ -367,7 +367,7 @@ class MegatronLM(Framework):
         checkpoint = self.config.checkpoint
         if chosen is None or checkpoints.load.finished_step() < 0 or not hasattr(context, "train_state"):
             return
-        if not checkpoint.save or context.optimizer is None or chosen.step == checkpoints.saves.saved_step:
+        if not checkpoint.save or context.optimizer is None or chosen.step == checkpoints.saves.record.saved_step:
             return
         if chosen.origin is not None and set(chosen.origin.lacks) - set(omitted_state(checkpoint)):
             return  # the checkpoint would claim a state that was not loaded
@@ -386,7 +386,7 @@ class MegatronLM(Framework):
         writer = checkpoints.writer
         is_persistent = not given.get("non_persistent_ckpt")
         # Conversions, upcycling and a script's exports save elsewhere, or only a part of the state.
-        is_trainings = checkpoint.save == saves.root and given["optimizer"] is not None
+        is_trainings = saves.is_own_directory(checkpoint.save) and given["optimizer"] is not None
         is_trainings &= not any(given.get(name) for name in ("save", "ckpt_format", "release", "adapter_key_filter"))
         if is_trainings and writer is not None and writer.is_active and given["iteration"] == self.step:
             writer.save(is_persistent=is_persistent)

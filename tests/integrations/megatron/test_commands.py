@@ -5,12 +5,12 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from perdure.checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from perdure.checkpoint_io.format.marks import KEEP
 from perdure.checkpoint_io.format.names import MANIFEST, TRACKER, committed_name
 from perdure.integrations.megatron import commands
 from perdure.integrations.megatron.checkpoints.directory import RUN_CONFIG, SUPERSEDED, beyond_most_recent, steps_in
 from perdure.integrations.megatron.checkpoints.megatron_writer.save_files import DurableSave, SaveFiles
+from perdure.integrations.megatron.checkpoints.megatron_writer.save_record import SaveRecord
 from perdure.integrations.megatron.checkpoints.native_format import UNCOMMITTED, unloadable_steps
 from perdure.integrations.megatron.checkpoints.origin import ORIGIN_FILE, Origin
 from perdure.protocol.settings import Settings
@@ -106,9 +106,9 @@ def test_bridges_writer_spares_a_kept_checkpoint(tmp_path):
     files = SaveFiles(MagicMock(rank=0), options, Origin())
     for step in (8, 3):
         write(tmp_path, step, OWN, kept=True)
-    save = DurableSave(8, True, True, str(tmp_path), Origin(), 16, keeps_one=False, fire=print)
+    save = DurableSave(8, str(tmp_path), True, 16, is_trainings=False, origin=Origin(), fire=print)
     files.prepare(save)
-    (tmp_path / (TRAIN_STATE_TRACKER + UNCOMMITTED)).touch()
-    files.commit(save, tmp_path, bad_step=None, in_background=False)
+    (tmp_path / (TRACKER + UNCOMMITTED)).touch()
+    files.commit(save, tmp_path, SaveRecord(), bad_step=None)
     assert steps_in(tmp_path) == [8, 3]
     assert (tmp_path / SUPERSEDED / committed_name(8) / MANIFEST).exists()

@@ -1,5 +1,7 @@
 """Real jobs in which the storage refuses the checkpoints that Megatron writes itself, or blocks them."""
 
+import os
+
 import pytest
 
 from perdure.cli.main import main
@@ -95,6 +97,7 @@ def test_megatron_lm_does_the_same(pretrain, plain, save, how):
     job = run(pretrain, given, script=MEGATRON_LM)
     assert (resumed_from(job), failed_steps(job)) == ([0], [8, 10])
     assert [each["step"] for each in reports(job, "saved")] == [4, 12]
+    assert lines(job, "in its place") == [Mentions("step 8", "step 12")]
     assert weights(job) == weights(plain({"arguments": OVERLAPS}, script=MEGATRON_LM))
 
 
@@ -116,6 +119,21 @@ def test_a_failed_save_that_no_step_follows_is_repeated(pretrain, plain, save, t
     further = {"train_iters": train["train_iters"]}
     continued = plain(options("dp", train=further), home="home")
     assert weights(continued) == weights(plain(options("dp", train=further)))
+
+
+def test_a_dropped_error_of_a_writer_thread_costs_neither_a_commit_nor_a_retained_step(pretrain, tmp_path):
+    """`save` is relative, and has a `..` after a link. torch drops the error of a thread that writes step 4."""
+    for name in ("home/data", "home/elsewhere"):
+        (tmp_path / name).mkdir(parents=True)
+    (tmp_path / "home/elsewhere/link").symlink_to(tmp_path / "home/data")
+    path = "elsewhere/link/../checkpoints"
+    checkpoint = {"save": path, "load": path, "save_interval": 2, "save_retain_interval": 4, "most_recent_k": -1}
+    checkpoint |= own_writer(is_async=False, storage_writers_per_rank=4)
+    job = run(pretrain, options("dp", ["break_shard:0:4"], train={"train_iters": 7}, checkpoint=checkpoint), nproc=1)
+    assert logged(job, "save_failed") == [Mentions("step 4", FULL)]
+    assert lines(job, "in its place") == [Mentions("step 4", "step 5")]
+    assert (directories(job.home / "checkpoints"), tracked_step(job)) == ([5, 7], 7)
+    assert os.listdir(job.home / "elsewhere") == ["link"]
 
 
 @release

@@ -16,7 +16,7 @@ def test_training_cannot_change_a_cpu_tensor_that_is_being_saved():
     buckets = [("file", "key", ([("item", b"bytes")], [("item", weight)]))]
     scheduled = []
     request = SimpleNamespace(async_fn=print, preload_fn=partial(print, buckets, True))
-    schedule_async_save(scheduled.append, request)
+    schedule_async_save(lambda async_request, later: scheduled.append(async_request), request, "a new argument")
     weight += 1
     assert scheduled == [request]
     ((_, _, (values, [(_, saved)])),) = buckets

@@ -27,7 +27,7 @@ def checkpointer_after(step, *, saves=False, exits=False):
     round.must_save.return_value = False
     round.settings.non_persistent_save_interval = "auto"
     framework = MagicMock(step=step)
-    framework.config.train.train_iters = LAST_STEP
+    framework.last_step = LAST_STEP
     writer = PerdureWriter(round, framework, MagicMock(), MagicMock(), MagicMock(), is_default=True)
     writer._source = MagicMock()
     writer._is_checked = True

@@ -7,14 +7,13 @@ Megatron has three windows in which a fault destroys the only checkpoint that it
 2. It can delete older checkpoints before the new one is complete. Here deletions and callbacks follow the commit.
 3. At the end of training it can write the last step a second time, in place. Here that save is skipped.
 
-A save that the storage refuses (`write_errors.py`) is deleted and reported, and the training continues until a retry
-(`save_retries.py`). No retry follows the last step or a stop, so such a save is repeated once, at once.
+`MegatronSaves` reports what happens to each save to the `SaveRecord` (`save_record.py`), and does what that decides. A
+save fails if the storage refuses it (`write_errors.py`). It is then deleted and reported, and the training continues.
 
 `unfinished.py` deals with what an interrupted save leaves behind, `worker_watch.py` with a worker that dies, and
 `stall_watch.py` with a save that makes no progress.
 """
 
-import os
 import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
@@ -25,25 +24,27 @@ from typing import Any
 
 from .....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from .....checkpoint_io.format.names import TRACKER
-from .....protocol.patching.patches import Patches
+from .....protocol.host.paths import is_same_directory
+from .....protocol.patching.patches import Patches, argument
 from .....worker_runtime import Round
 from .....worker_runtime.resume_check.check import current_check
 from .....worker_runtime.resume_check.records import native_id
 from .....worker_runtime.training.boundary.files import is_url
 from .....worker_runtime.training.job_requests import report_checkpoint, report_failed_save
-from ...settings import warn_once
-from ..collectives import distributed
-from ..directory import beyond_most_recent, non_persistent_root, size_of
+from ...protocols import SaveQueue
+from ...settings import set_options, warn_once
+from ..collectives import distributed, from_rank_zero
+from ..directory import beyond_most_recent, non_persistent_root, size_of, tracked_step
 from ..divergence import store_divergence
 from ..framework import Framework
 from ..native_format import UNCOMMITTED, verify_integrity
-from ..origin import Origin, omitted_state
+from ..origin import Origin, ResumeCandidate, absolute_location, is_evaluation, omitted_state
 from .save_files import DurableSave, SaveFiles
 from .save_lines import SaveLines
-from .save_retries import SaveRetries
-from .save_workers import schedule_async_save, tracking_workers
-from .stall_watch import PendingSaves
-from .worker_watch import WorkerWatch
+from .save_record import SaveRecord
+from .save_workers import REQUEST, schedule_async_save, tracking_workers
+from .stall_watch import OldestSaveWatch
+from .worker_watch import Loss, WorkerWatch
 from .write_errors import WriteGuard
 
 
@@ -52,31 +53,28 @@ class MegatronSaves:
 
     Attributes:
         root: The round's `save`.
-        saved_step: The step of the newest checkpoint in `save` that this round has written or loaded.
-        failed_step: The step of the training's latest save if that has failed, and otherwise None.
+        record: What has become of each save.
         lines: Prints Megatron's lines about the checkpoints of both writers.
     """
 
     def __init__(self, round: Round, framework: Framework, origin: Origin) -> None:
         config = framework.config
+        self.root = config.checkpoint.save
+        self.record = SaveRecord()
+        self.lines = SaveLines(round, config)
         self._round = round
         self._framework = framework
         self._origin = origin
-        self._pending = PendingSaves(round)
-        self._workers = WorkerWatch(
-            round, framework, self._give_up_saves, self._pending.note_unfinished, self._repeat_last_save
-        )
-        self._repeated_step: int | None = None
-        self.root = config.checkpoint.save
-        self.saved_step: int | None = None
-        self.failed_step: int | None = None
-        self.lines = SaveLines(round, config)
-        self.files = SaveFiles(round, config.checkpoint, origin)
-        self.retries = SaveRetries(origin)
-        self._modules: list[Any] = []
+        self._files = SaveFiles(round, config.checkpoint, origin)
+        self._stalls = OldestSaveWatch(round)
+        self._workers = WorkerWatch(round, framework, self._stalls)
+        self._round_patches = Patches()
+        self._modules: list[object] = []
         """Megatron's modules that write the small files of a checkpoint."""
         self._current: tuple[DurableSave, WriteGuard] | None = None
         """Set while Megatron writes a checkpoint, or finalizes an asynchronous one."""
+        self._save_step: Callable[[], None] | None = None
+        """Saves the current step. None once the next step has begun."""
 
     def connect(self, checkpointing: Any, patches: Patches) -> None:
         """Replace the functions of Megatron's module `checkpointing` that a save calls, until `patches` ends."""
@@ -92,42 +90,111 @@ class MegatronSaves:
         if hasattr(checkpointing, "append_to_progress_log"):
             patches.wrap(checkpointing, "append_to_progress_log", self._log_progress, also_in=("megatron",))
         self._modules = [checkpointing, serialization]
-        self._workers.connect(patches)
-        patches.callback(self._pending.clear)
+        self._workers.connect(patches, self._finalize_requests)
+        patches.callback(self._stalls.follow, ())
+        patches.callback(setattr, self, "_save_step", None)  # it refers to the model
+        patches.enter_context(self._round_patches)
+
+    def is_own_directory(self, save: str | None) -> bool:
+        """Whether the option `save` still names the round's directory, and not that of an export."""
+        return save == self.root or is_same_directory(save, self.root)
+
+    def note_load(self, chosen: ResumeCandidate | None) -> None:
+        """Take up what earlier rounds have left. `chosen` is None after a first load. This is a collective call."""
+        config = self._framework.config
+        self._files.follow_tracker()
+        if not is_evaluation(config):  # the training may be writing at this moment
+            self._files.clear_interrupted(chosen)
+        if chosen is None:
+            self.record.first_step = self._framework.step
+            return
+        saved = chosen.origin
+        if saved is not None and saved.is_packed and (saved.uncommitted or saved.missing_since is not None):
+            tracked = from_rank_zero(partial(tracked_step, Path(str(self.root))))
+            self.record.resume(chosen.step, saved, tracked, config.checkpoint.save_interval)
+            self._publish_record()
+
+    def _publish_record(self) -> None:
+        """Pass the record on after each event: to the checkpoints that a next round may read, and to the watch."""
+        self._origin.uncommitted = self.record.pending_steps
+        self._origin.missing_since = self.record.missing_since
+        self._stalls.follow(self.record.pending)
+
+    # ---- saving again ---------------------------------------------------------------------------------------------
 
     def note_boundary(self, step: int, save_now: Callable[[], None]) -> None:
         """Remember how Megatron can save `step`, in case a worker dies before the next step begins."""
-        if step not in self._origin.uncommitted:  # otherwise that save is repeated
-            self._workers.save_again = save_now
+        if step not in self.record.pending_steps:  # otherwise that save is repeated
+            self._save_step = save_now
 
     def await_saves(self) -> None:
         """Wait until the pending saves are committed or have failed. All ranks call this."""
-        if self._origin.uncommitted and self._framework.save_queue is not None:
+        queue = self._framework.save_queue
+        if self.record.pending and queue is not None:
             with self._round.section("checkpointing"):
-                self._framework.save_queue.maybe_finalize_async_calls(blocking=True)
+                queue.maybe_finalize_async_calls(blocking=True)
 
-    def repeat_failed_save(self, step: int) -> None:
-        """Save the current step once more if its save has failed, and no later step will. All ranks call this."""
-        if self.failed_step == step and self._repeated_step != step:
-            self._repeated_step = step
-            self._workers.save_again_synchronously()
+    def repeat_if_failed(self, final_step: int | None) -> None:
+        """Save a step that no other follows once more, if the record asks for that. All ranks call this."""
+        if self.record.needs_repeat(final_step):
+            self._save_synchronously()
 
-    def _repeat_last_save(self) -> None:
-        """The code after `pretrain()` would otherwise take an older checkpoint for the result."""
-        step = self.failed_step
-        if step is not None and step == self._framework.last_step:
-            self.repeat_failed_save(step)
+    def _save_synchronously(self) -> None:
+        """Save the current step without a worker, unless the next step has begun. All ranks call this."""
+        if self._save_step is None:
+            return
+        with self._round.pause(max=self._round.settings.save_timeout), Patches() as patches:
+            set_options(patches, self._framework.config.checkpoint, async_save=False)
+            self._save_step()
+            distributed.barrier()  # all ranks have run the callbacks of that checkpoint
 
-    def _give_up_saves(self) -> tuple[int, ...]:
-        """Set aside the pending saves, whose workers are gone, and return their steps."""
-        lost = self._origin.uncommitted
-        if self.saved_step in lost:
-            self.saved_step = None
-        self._pending.clear()
-        self.files.set_aside(self._origin)
-        self._origin.uncommitted = ()
-        self.files.update_record()
-        return lost
+    def _finalize_requests(
+        self,
+        original: Callable[..., list[int]],
+        queue: SaveQueue,
+        blocking: bool = False,
+        no_dist: bool = False,
+        *args: Any,
+        **kwargs: Any,
+    ) -> list[int]:
+        """Replace `maybe_finalize_async_calls`. Megatron calls it before each step, and with `blocking` at the end."""
+        finalize_finished = partial(original, queue, False, no_dist, *args, **kwargs)  # noqa: FBT003
+        finalized, loss = self._workers.finalize(finalize_finished, queue, blocking=blocking, no_dist=no_dist)
+        if loss is not None:
+            self._give_up(loss, restarts=not blocking)
+        if not blocking:
+            self._save_step = None
+        elif finalized and not no_dist:
+            self.repeat_if_failed(self._framework.last_step)
+        return finalized
+
+    def _give_up(self, loss: Loss, *, restarts: bool) -> None:
+        """Give up the pending saves, whose workers are gone, and save the current step instead. All ranks call this.
+
+        restarts: False for a loop that has ended, as after a preemption.
+        """
+        round = self._round
+        checkpoint = self._framework.config.checkpoint
+        lost = self.record.pending_steps
+        with round.pause(max=round.settings.save_timeout):
+            self._files.set_aside(self._origin)
+            self.record.give_up(self._framework.step, checkpoint.save_interval)
+            self._publish_record()
+            self._files.update_record()
+            distributed.barrier()  # the next write may be that of a lost step
+        if loss.has_failed:  # it would fail at every save, for example if the container forbids CUDA IPC
+            set_options(self._round_patches, checkpoint, async_save=False)
+            advice = "see its traceback; async_save=False avoids this message"
+            warn_once(round, f"Megatron's save worker has failed, so checkpoints are now saved synchronously: {advice}")
+        # Only an export was pending, or a retry is the earliest save.
+        if not lost or self._save_step is None:
+            return
+        self._save_synchronously()
+        # The rank fails, so that a worker which keeps being killed counts against the job's budget.
+        if restarts and loss.death is not None and not loss.has_failed:
+            raise RuntimeError(f"{loss.death} during the save of step {lost[0]}")
+
+    # ---- the beginning of a save ----------------------------------------------------------------------------------
 
     def save_durably(
         self,
@@ -146,7 +213,7 @@ class MegatronSaves:
         is_trainings: the checkpoint is one to resume from, rather than a callback's export, which gets its own errors.
         after_commit: runs the user's callbacks.
         """
-        if is_trainings and is_persistent and step == self.saved_step:
+        if is_trainings and is_persistent and step == self.record.saved_step:
             return
         if is_persistent:
             directory = config.save
@@ -156,19 +223,18 @@ class MegatronSaves:
             retain_interval = None
         save = DurableSave(
             step=step,
-            is_trainings=is_trainings,
+            directory=absolute_location(directory),
             is_persistent=is_persistent,
-            directory=str(directory) if is_url(directory) else os.path.abspath(directory),
-            origin=self._origin.saved_now(lacks=omitted_state(config)),
             retain_interval=retain_interval,
-            keeps_one=directory == self.root and getattr(config, "most_recent_k", None) == 1,
+            is_trainings=is_trainings,
+            origin=self._origin.saved_now(lacks=omitted_state(config)),
             fire=after_commit,
         )
         if is_trainings:
             current_check().note_checkpoint(native_id(step), "durable")
-            self._origin.uncommitted += (step,)
-            self._pending.add(save)
-            self._workers.save_again = partial(
+            self.record.begin(save)
+            self._publish_record()
+            self._save_step = partial(
                 self.save_durably,
                 write,
                 config,
@@ -177,21 +243,19 @@ class MegatronSaves:
                 is_trainings=True,
                 after_commit=after_commit,
             )
-        if is_trainings and is_persistent:
-            self.saved_step = step
         self.lines.hold(step)
         self._workers.replace_idle_workers(starts_now=True)
         guard = WriteGuard(save.checkpoint, self._modules, is_on=is_trainings)
         with self._round.section("checkpointing"):
-            failure = guard.attempt(partial(self.files.prepare, save))
+            failure = guard.attempt(partial(self._files.prepare, save))
             if failure is not None:
                 self._fail(save, failure)
         if failure is None and config.async_save:  # a failing worker turns the option off
             self._start(save, guard, write)
         elif failure is None:
             self._write(save, guard, write)
-        if is_trainings:
-            self._repeat_last_save()
+        if is_trainings:  # the code after `pretrain()` would take an older checkpoint for the result
+            self.repeat_if_failed(self._framework.last_step)
 
     def save_locally(self, save: Callable[[], None], config: Any, optimizer: object) -> None:
         """A local checkpoint serves only to resume, so it has the whole state whatever the durable ones leave out."""
@@ -200,9 +264,7 @@ class MegatronSaves:
             warn_once(self._round, f"no local checkpoints are saved, because {why}; upgrade megatron-core")
             return
         with Patches() as patches:
-            for name in ("save_optim", "save_rng"):
-                patches.callback(setattr, config, name, getattr(config, name))
-                setattr(config, name, True)
+            set_options(patches, config, save_optim=True, save_rng=True)
             tracking_workers(save)
 
     # ---- writing --------------------------------------------------------------------------------------------------
@@ -211,6 +273,9 @@ class MegatronSaves:
         """Save synchronously."""
         with self._during(save, guard):
             failure = guard.write(partial(tracking_workers, write))
+        self._finish_at_once(save, guard, failure)
+
+    def _finish_at_once(self, save: DurableSave, guard: WriteGuard, failure: str | None) -> None:
         if failure is not None:
             self._framework.leave_save()
         with self._round.section("checkpointing"):
@@ -220,26 +285,21 @@ class MegatronSaves:
         """Begin an asynchronous save. Once a worker has it, errors wait for `_finalize`."""
         with self._during(save, guard), guard.recording():
             tracking_workers(write)
-        self._pending.note_unfinished()
-        if save.is_scheduled:
-            return
-        failure = guard.agree()
-        if failure is not None:
-            self._framework.leave_save()
-            with self._round.section("checkpointing"):
-                self._fail(save, failure)
+        self._stalls.note_unfinished()
+        if not save.is_scheduled:
+            self._finish_at_once(save, guard, guard.agree())
 
-    def _schedule(self, original: Callable[..., Any], *args: Any) -> None:
-        """Replace `schedule_async_save`, whose last argument is the request.
+    def _schedule(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Replace `schedule_async_save`.
 
         A teacher's logits are written by a second request, to which Megatron-LM moves the first one's functions.
         """
-        request = args[-1]
+        request = argument(original, REQUEST, args, kwargs)
         if self._current is not None and request.finalize_fns:
             save, guard = self._current
             save.is_scheduled = True
             request.finalize_fns[:] = [partial(self._finalize, save, guard, list(request.finalize_fns))]
-        schedule_async_save(original, *args)
+        schedule_async_save(original, *args, **kwargs)
 
     def _finalize(self, save: DurableSave, guard: WriteGuard, functions: list[Callable[[], None]]) -> None:
         """Run the finalize functions of an asynchronous save, which write the tracker files, and then commit it."""
@@ -278,7 +338,7 @@ class MegatronSaves:
     def _log_progress(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Replace `append_to_progress_log`, which writes after its barrier. Its parameters differ by version."""
         claims_save = any(str(each).startswith("Saved checkpoint") for each in (*args, *kwargs.values()))
-        if claims_save and self.failed_step == self._framework.step:
+        if claims_save and self.record.has_failed(self._framework.step):
             return
         try:
             original(*args, **kwargs)
@@ -309,7 +369,7 @@ class MegatronSaves:
 
     def keep_most_recent(self, root: str, count: int) -> None:
         """Delete all but `count` checkpoints in the directory `root` after each of its commits."""
-        self.files.keep[Path(os.path.abspath(root))] = count
+        self._files.keep[absolute_location(root)] = count
 
     # ---- the end of a save ----------------------------------------------------------------------------------------
 
@@ -318,19 +378,18 @@ class MegatronSaves:
         if failure is not None:
             self._fail(save, failure)
             return
-        protection = store_divergence(self.root, save.step, keeps_one=save.keeps_one)
+        most_recent_k = getattr(self._framework.config.checkpoint, "most_recent_k", None)
+        keeps_one = save.is_persistent and save.is_trainings and most_recent_k == 1
+        protection = store_divergence(self.root, save.step, keeps_one=keeps_one)
         failure = guard.attempt(partial(self._commit, save, protection.bad_step))
         if failure is not None:
             self._fail(save, failure)
             return
         if save.is_trainings:
-            self.failed_step = None
-            self._origin.uncommitted = tuple(step for step in self._origin.uncommitted if step > save.step)
-            self._pending.keep_only(self._origin.uncommitted)
-            self.files.follow_tracker()
-            self.files.update_record()
-        if save.is_trainings and save.is_persistent:
-            self.retries.note_commit()
+            self.record.commit(save)
+            self._publish_record()
+            self._files.follow_tracker()
+            self._files.update_record()
         self.lines.release(save.step)
         if save.root is not None:
             protection.delete_later(save.step, partial(beyond_most_recent, save.root, save.step, 1))
@@ -343,23 +402,18 @@ class MegatronSaves:
             return
         nbytes = 0
         if save.root is not None and save.checkpoint is not None:
-            self.files.commit(save, save.root, bad_step, in_background=save.is_scheduled)
             nbytes = size_of(save.checkpoint)
-        if save.is_trainings:
+            self._files.commit(save, save.root, self.record, bad_step)
+        if save.is_trainings and not self.record.is_overtaken(save):
             report_checkpoint(save.step, seconds=monotonic() - save.began, nbytes=nbytes)
 
     def _fail(self, save: DurableSave, why: str) -> None:
-        """Give up one of the training's saves. All ranks call this."""
-        self.failed_step = save.step
-        if self.saved_step == save.step:
-            self.saved_step = None
-        self._origin.uncommitted = tuple(step for step in self._origin.uncommitted if step != save.step)
+        """Delete and report one of the training's saves that the storage has refused. All ranks call this."""
+        self.record.fail(save, self._framework.step, self._framework.config.checkpoint.save_interval)
         self.lines.drop(save.step)
-        if save.is_persistent:
-            self.retries.note_failure(save.step, self._framework.step, self._framework.config.checkpoint.save_interval)
         if self._round.rank == 0:
             report_failed_save(save.step, save.directory, why)
-        self._pending.keep_only(self._origin.uncommitted)
-        self.files.discard(save)
-        self.files.update_record()
+        self._publish_record()
+        self._files.discard(save)
+        self._files.update_record()
         distributed.barrier()  # the next write needs the space

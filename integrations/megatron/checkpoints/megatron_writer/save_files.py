@@ -1,8 +1,9 @@
 """The work in Megatron's directories before and after one of its saves. Only rank 0 does any of it.
 
-`guarded_saves.py` decides when. A method raises `OSError` unless it says otherwise.
+`guarded_saves.py` decides when, and `save_record.py` what to keep. A method raises `OSError` unless it says otherwise.
 """
 
+import errno
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -13,7 +14,9 @@ from time import monotonic
 from typing import Any
 
 from .....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
+from .....checkpoint_io.format.marks import KEEP
 from .....checkpoint_io.format.names import TRACKER, committed_name
+from .....checkpoint_io.storage.commits.tracker import read_tracker
 from .....worker_runtime import Round
 from .....worker_runtime.training.boundary.files import is_url
 from .....worker_runtime.training.job_requests import report_unfinished_checkpoint
@@ -21,40 +24,36 @@ from ..directory import (
     LAST_FILES,
     beyond_most_recent,
     delete_checkpoints,
+    is_complete,
     is_kept,
     is_perdures,
+    point_trackers,
     save_roots,
     set_aside,
+    steps_in,
     tracked_step,
     tracker_digest,
 )
 from ..divergence import without_last_good
-from ..native_format import UNCOMMITTED, MegatronFormat
+from ..native_format import UNCOMMITTED, MegatronFormat, store_origin
 from ..origin import Origin, ResumeCandidate
+from .save_record import Retention, Save, SaveRecord
 from .unfinished import read_uncommitted, record_uncommitted, set_aside_unfinished, unfinished_in
 
 
-@dataclass(slots=True)
-class DurableSave:
-    """One durable save of Megatron.
+@dataclass(eq=False)
+class DurableSave(Save):
+    """A save, with what its commit needs.
 
     is_trainings: see `MegatronSaves.save_durably`.
-    directory: the directory or URL that gets the checkpoint.
-    retain_interval: `save_retain_interval`, if it applies.
-    keeps_one: it replaces all other checkpoints in the round's `save`, because `most_recent_k` is 1.
     fire: runs the user's callbacks.
     reports: Megatron's reports to its loggers that wait for the commit.
     is_prepared: on rank 0, the checkpoint's own directory holds no earlier checkpoint any more.
     is_scheduled: Megatron has passed it to a worker.
     """
 
-    step: int
     is_trainings: bool
-    is_persistent: bool
-    directory: str
     origin: Origin
-    retain_interval: int | None
-    keeps_one: bool
     fire: Callable[[], None]
     began: float = field(default_factory=monotonic)
     reports: list[Callable[[], None]] = field(default_factory=list[Callable[[], None]])
@@ -79,38 +78,36 @@ class SaveFiles:
     """The directories of one round. `config` has Megatron's checkpoint options.
 
     Attributes:
-        keep: How many checkpoints to keep, by directory.
+        keep: How many checkpoints to keep, by the absolute path of their directory.
     """
 
     def __init__(self, round: Round, config: Any, origin: Origin) -> None:
-        self.keep: dict[Path, int] = {}
+        self.keep: dict[str, int] = {}
         self._round = round
         self._config = config
         self._origin = origin
-        self._save = config.save
         self._format = MegatronFormat(round, config, origin)
-
-    @property
-    def _records(self) -> bool:
-        """Whether this rank keeps the records in `save`."""
-        return self._round.rank == 0 and bool(self._save) and not is_url(self._save)
+        self._save: Path | None = None
+        """The directory in which this rank keeps the records, if it keeps any."""
+        if round.rank == 0 and config.save and not is_url(config.save):
+            self._save = Path(config.save)
 
     def follow_tracker(self) -> None:
         """Record the tracker files in the origin, for the checkpoints outside of them."""
-        if self._records:
-            self._origin.tracker = tracker_digest(Path(self._save))
+        if self._save is not None:
+            self._origin.tracker = tracker_digest(self._save)
 
     def update_record(self) -> None:
         """Record that saves have ended. An error is harmless, because only an unfinished step is ever set aside."""
-        if self._records:
+        if self._save is not None:
             with suppress(OSError):
-                record_uncommitted(Path(self._save), self._origin)
+                record_uncommitted(self._save, self._origin)
 
     def clear_interrupted(self, chosen: ResumeCandidate | None) -> None:
         """Set aside the saves that an earlier round or job has not finished. `chosen` is the round's checkpoint."""
-        if not self._records:
+        if self._save is None:
             return
-        if (recorded := read_uncommitted(Path(self._save))) is not None:
+        if (recorded := read_uncommitted(self._save)) is not None:
             self.set_aside(recorded)
             self.update_record()
         elif chosen is not None and chosen.origin is not None:  # an earlier release has kept no record
@@ -118,7 +115,7 @@ class SaveFiles:
 
     def set_aside(self, origin: Origin) -> None:
         """Move the checkpoints of `origin.uncommitted` that are still unfinished. Raises no `OSError`."""
-        if not self._records:
+        if self._save is None:
             return
         for root in filterfalse(is_url, save_roots(self._config)):
             try:
@@ -138,14 +135,16 @@ class SaveFiles:
             return
         for root in filterfalse(is_url, save_roots(self._config)):
             delete_checkpoints(unfinished_in(Path(root)))  # under a quota, this save needs their space
-        if self._records:
-            record_uncommitted(Path(self._save), self._origin)
+        if self._save is not None:
+            record_uncommitted(self._save, self._origin)
         root = save.root
         if root is None:
             return
         # Megatron writes in place, and would later read stale files of an earlier checkpoint of the same step.
-        _remove_uncommitted_trackers(root)
+        _remove_trackers(root, UNCOMMITTED)
         checkpoint = root / committed_name(save.step)
+        if checkpoint.exists() and tracked_step(root) == save.step:
+            self._untrack(root, save.step)
         if is_kept(checkpoint):
             self._round.log(f"moved the kept checkpoint of step {save.step} to {set_aside(root, save.step)}")
         elif is_perdures(checkpoint):
@@ -155,16 +154,47 @@ class SaveFiles:
         save.is_prepared = True
         checkpoint.mkdir(parents=True, exist_ok=True)  # if this failed in Megatron, the other ranks would not learn it
 
-    def commit(self, save: DurableSave, root: Path, bad_step: int | None, *, in_background: bool) -> None:
-        """Make a complete checkpoint the one that Megatron loads, and then delete older ones."""
-        previous = tracked_step(root)
-        self._format.commit(ResumeCandidate(save.step, save.origin, str(root)))
-        old = beyond_most_recent(root, save.step, self.keep.get(root, 0))
-        is_passing = save.retain_interval and 0 < previous < save.step and previous % save.retain_interval
-        if is_passing and not is_kept(root / committed_name(previous)):
-            old.append(root / committed_name(previous))
-        old = without_last_good(old, bad_step)
-        if old and in_background:
+    def _untrack(self, root: Path, step: int) -> None:
+        """Point the tracker files away from a checkpoint that is about to be overwritten, as after a rollback."""
+        options = self._origin.options
+        if "finetune" in options and "load" not in options:  # a restart would silently start from other weights
+            return
+        earlier = [each for each in steps_in(root) if each < step and is_complete(root / committed_name(each))]
+        if earlier:
+            point_trackers(root, earlier[0])
+        else:
+            _remove_trackers(root)
+        self.follow_tracker()
+
+    def commit(self, save: DurableSave, root: Path, record: SaveRecord, bad_step: int | None) -> None:
+        """Make a checkpoint the one that Megatron loads, as far as `record` allows, and then delete older ones."""
+        # Megatron writes this file last. A script's own `save_checkpoint` may write it under its usual name.
+        if not (root / (TRACKER + UNCOMMITTED)).exists() and read_tracker(root) != save.step:
+            raise OSError(errno.ENOENT, f"Megatron's save has ended without writing {TRACKER} there")
+        checkpoint = ResumeCandidate(save.step, save.origin, str(root))
+        if save.is_trainings and record.is_overtaken(save):
+            store_origin(checkpoint)
+            _remove_trackers(root, UNCOMMITTED)
+            return
+        retention = record.retention(save, tracked_step(root))
+        replaces_retained = save.is_trainings and retention.missing_step is not None
+        if replaces_retained:
+            (checkpoint.path / KEEP).touch()  # later rounds and jobs must spare it too
+        self._format.commit(checkpoint)
+        if replaces_retained:
+            retained = f"step {retention.missing_step}, which save_retain_interval = {save.retain_interval} would keep"
+            self._round.log(f"there is no checkpoint of {retained}; step {save.step} is kept in its place", "warning")
+        try:
+            self._delete_old(save, root, retention, bad_step)
+        except OSError as error:  # the new checkpoint is committed all the same
+            self._round.log(f"cannot delete the old checkpoints in {root}: {error.strerror}", "warning")
+
+    def _delete_old(self, save: DurableSave, root: Path, retention: Retention, bad_step: int | None) -> None:
+        old = beyond_most_recent(root, save.step, self.keep.get(save.directory, 0))
+        if retention.deleted_step is not None:
+            old.append(root / committed_name(retention.deleted_step))
+        old = without_last_good(list(filterfalse(is_kept, old)), bad_step)
+        if old and save.is_scheduled:
             threading.Thread(target=delete_checkpoints, args=(old,)).start()
         else:
             delete_checkpoints(old)
@@ -175,11 +205,11 @@ class SaveFiles:
         if root is None or not save.is_prepared:
             return
         with suppress(OSError):
-            _remove_uncommitted_trackers(root)
+            _remove_trackers(root, UNCOMMITTED)
             if tracked_step(root) != save.step:  # the error may have come after the tracker was moved
                 delete_checkpoints([root / committed_name(save.step)])
 
 
-def _remove_uncommitted_trackers(root: Path) -> None:
+def _remove_trackers(root: Path, suffix: str = "") -> None:
     for name in (TRACKER, TRAIN_STATE_TRACKER):
-        (root / (name + UNCOMMITTED)).unlink(missing_ok=True)
+        (root / (name + suffix)).unlink(missing_ok=True)

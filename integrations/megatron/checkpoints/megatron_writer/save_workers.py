@@ -7,6 +7,7 @@
 - A worker that has died stays recorded, so that `worker_watch.py` finds it. So does a request that could not be sent.
 """
 
+import inspect
 import multiprocessing
 import os
 import signal
@@ -39,6 +40,8 @@ RESULT_QUEUES = (
 """The modules whose global `_results_queue` lives in one of the workers."""
 CORE_QUEUES = "megatron.core.dist_checkpointing.strategies.async_utils"
 KILL_LIMIT_S = 5.0
+REQUEST = "async_request"
+"""The parameter of `schedule_async_save` in both frameworks."""
 
 _workers: set[BaseProcess] = set()
 _send_errors: list[str] = []
@@ -101,9 +104,10 @@ def tracking_workers(function: Callable[..., Any], *args: Any, **kwargs: Any) ->
         _workers.update(set(multiprocessing.active_children()) - before)
 
 
-def schedule_async_save(original: Callable[..., Any], *args: Any) -> None:
+def schedule_async_save(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
     """Finalize a local checkpoint of perdure at once. It needs no worker, and Megatron's would ignore the request."""
-    request = args[-1]
+    call = inspect.signature(original).bind(*args, **kwargs)
+    request = call.arguments[REQUEST]
     if getattr(request.async_fn, "__module__", "").startswith("perdure."):
         for finalize in request.finalize_fns:
             finalize()
@@ -111,7 +115,8 @@ def schedule_async_save(original: Callable[..., Any], *args: Any) -> None:
         _copy_cpu_tensors(getattr(getattr(request, "preload_fn", None), "args", ()))
         record_shared_tensors()
         print_scheduling()
-        original(*args[:-1], _awaiting_own_gpu(request))
+        call.arguments[REQUEST] = _awaiting_own_gpu(request)
+        original(*call.args, **call.kwargs)
 
 
 def _awaiting_own_gpu(request: Any) -> Any:

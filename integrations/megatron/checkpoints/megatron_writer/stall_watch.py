@@ -4,65 +4,55 @@ Megatron reports no progress, so rank 0 watches the size of the files, which all
 """
 
 import threading
-from collections.abc import Callable, Container
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
 from time import monotonic
 
+from .....checkpoint_io.format.names import committed_name
 from .....worker_runtime import Round
+from .....worker_runtime.training.boundary.files import is_url
 from .....worker_runtime.training.job_requests import report_pending_save
 from ..directory import size_of
-from .save_files import DurableSave
+from .save_record import Save
 
 LOOKS_PER_LIMIT = 8
 
 
-class PendingSaves:
-    """The training's unfinished saves. Rank 0 reports and watches the oldest one, because the others wait for it."""
+class OldestSaveWatch:
+    """Reports and watches the oldest pending save on rank 0, because the other saves wait for it."""
 
     def __init__(self, round: Round) -> None:
         self._round = round
-        self._saves: list[DurableSave] = []
+        self._save: Save | None = None
         self._watch: StallWatch | None = None
 
-    def add(self, save: DurableSave) -> None:
-        if self._round.rank != 0:
+    def follow(self, pending: Sequence[Save]) -> None:
+        """Call this whenever the pending saves have changed."""
+        save = next(iter(pending), None)
+        if save is self._save or self._round.rank != 0:
             return
-        self._saves.append(save)
-        if len(self._saves) == 1:
-            self._follow(save)
+        has_waited = self._save is not None
+        self._save = save
+        if self._watch is not None:
+            self._watch.end()
+        if save is None:
+            return
+        report = partial(report_pending_save, save.step, save.directory)
+        report()
+        if not is_url(save.directory):
+            checkpoint = Path(save.directory, committed_name(save.step))
+            self._watch = StallWatch(checkpoint, self._round.settings.save_timeout, partial(report, is_stalled=True))
+            self._watch.start()
+        if has_waited:
+            self.note_unfinished()
 
     def note_unfinished(self) -> None:
         """See `StallWatch.note_unfinished`."""
         if self._watch is not None:
             self._watch.note_unfinished()
-
-    def keep_only(self, steps: Container[int]) -> None:
-        """Forget the saves that have ended. `steps` are those of the others."""
-        left = [save for save in self._saves if save.step in steps]
-        if left and left[0] is self._saves[0]:
-            self._saves = left
-            return
-        self.clear()
-        self._saves = left
-        if left:
-            self._follow(left[0])
-            self.note_unfinished()
-
-    def clear(self) -> None:
-        if self._watch is not None:
-            self._watch.end()
-        self._watch = None
-        self._saves = []
-
-    def _follow(self, save: DurableSave) -> None:
-        report_pending_save(save.step, save.directory)
-        if save.checkpoint is not None:
-            report = partial(report_pending_save, save.step, save.directory, is_stalled=True)
-            self._watch = StallWatch(save.checkpoint, self._round.settings.save_timeout, report)
-            self._watch.start()
 
 
 class StallWatch:

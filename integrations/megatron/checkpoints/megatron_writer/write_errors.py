@@ -24,6 +24,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystem
 
 from .....protocol.host.notes import described
+from .....protocol.host.paths import is_same_directory
 from .....protocol.patching.patches import Patches
 from ..collectives import distributed, first_of_any_rank
 
@@ -147,13 +148,15 @@ class WriteGuard:
             original(obj, f, *args, **kwargs)
 
     @contextmanager
-    def _create_stream(self, original: Callable[..., Any], system: object, path: Any, mode: str) -> Generator[Any]:
+    def _create_stream(
+        self, original: Callable[..., Any], system: object, path: str, *args: Any, **kwargs: Any
+    ) -> Generator[object]:
         """With several threads per rank, torch drops their errors, and completes a checkpoint that lacks a shard."""
         try:
-            with original(system, path, mode) as stream:
+            with original(system, path, *args, **kwargs) as stream:
                 yield stream
         except Exception as error:
-            if Path(path).parent == self._checkpoint and _may_be_storage(error):
+            if is_same_directory(Path(path).parent, self._checkpoint) and _may_be_storage(error):
                 self.note(error)
             raise
 

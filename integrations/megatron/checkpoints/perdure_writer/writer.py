@@ -237,8 +237,8 @@ class PerdureWriter:
         """Save an automatic local checkpoint or stage a standby checkpoint, if one is due."""
         checkpointer = checkpointer_of(self._round)
         step = self._framework.step
-        is_last = step == self._framework.config.train.train_iters  # Megatron saves it after its loop
-        is_saved = is_last or step in (self._saves.saved_step, self._precaution_step)
+        is_last = step == self._framework.last_step  # Megatron saves it after its loop
+        is_saved = is_last or step in (self._saves.record.saved_step, self._precaution_step)
         if has_automatic_local_interval(self._round) and not self._round.must_save(step):
             is_due = checkpointer.is_scheduled(step)  # this call also times the steps
             if is_due and not is_saved:
@@ -296,7 +296,7 @@ class PerdureWriter:
     def _save(self, source: MegatronState, *, is_persistent: bool) -> None:
         round = self._round
         step = self._framework.step
-        if step == self._saves.saved_step:
+        if step == self._saves.record.saved_step:
             return
         if is_persistent:
             self._saves.lines.on_begin(step)
@@ -311,7 +311,7 @@ class PerdureWriter:
             if not is_persistent:
                 self._framework.notify_callbacks(self._context, step)
                 return
-            self._saves.saved_step = step
+            self._saves.record.saved_step = step
             self._awaited.append(_AwaitedCommit(step, saving))
             if not self._is_async:
                 self.finalize(blocking=True)
@@ -340,10 +340,10 @@ class PerdureWriter:
                 self._delete_megatrons(commit.step)
                 self._framework.notify_loggers(self._round, commit.step)
                 self._framework.notify_callbacks(self._context, commit.step)
-            elif commit.step == self._framework.config.train.train_iters and not commit.is_repeated:
-                self._repeat_last_save(commit.step)
+            elif commit.step == self._framework.last_step and not commit.is_repeated:
+                self._repeat_failed_save(commit.step)
 
-    def _repeat_last_save(self, step: int) -> None:
+    def _repeat_failed_save(self, step: int) -> None:
         """Try once more, because the code after `pretrain()` would take an older checkpoint for the result."""
         assert self._source is not None
         saving = self._round.checkpointer.save(step, self._assemble(self._source), last=True)

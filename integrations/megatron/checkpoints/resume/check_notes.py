@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from .....protocol.checkpoints import SaveId
+from .....protocol.host.paths import is_same_directory
 from .....protocol.patching.patches import Patches
 from .....protocol.reports.resume_check import Comparison
 from .....worker_runtime import Round
@@ -17,7 +18,7 @@ from .....worker_runtime.training.checkpointer import checkpointer_of
 from .....worker_runtime.training.runtime_notes import cycle_of, report_inexact_resumes
 from ..directory import save_roots
 from ..divergence import inherit_divergence
-from ..origin import ResumeCandidate, is_same_directory
+from ..origin import ResumeCandidate
 
 
 def follow_passes(patches: Patches, schedules: object) -> None:

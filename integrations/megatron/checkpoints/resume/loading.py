@@ -101,7 +101,7 @@ class CheckpointLoad:
 
     def finished_step(self) -> int:
         """Return the step of the resumed checkpoint if it leaves nothing to train, and otherwise -1."""
-        last_step = self._config.train.train_iters
+        last_step = self._framework.last_step
         if self.chosen is None or last_step is None or self.chosen.step < last_step:
             return -1
         return self.chosen.step
@@ -111,7 +111,7 @@ class CheckpointLoad:
         checkpoint = self._config.checkpoint
         steered = (*STEERED, *self._framework.full_load)
         self._users = {name: getattr(checkpoint, name) for name in steered if hasattr(checkpoint, name)}
-        self._origin.last_step = self._config.train.train_iters  # Bridge has derived it from train_samples
+        self._origin.last_step = self._framework.last_step  # Bridge has derived it from train_samples
         search = ResumeSearch(round, self._framework, self._origin)
         found = search.run()
         if found is not None and self._accepts(found):
@@ -176,7 +176,7 @@ class CheckpointLoad:
     def _judge(self, found: ResumeCandidate) -> LoadDecision:
         if is_evaluation(self._config):  # it always loads what its options name
             return LoadDecision.FIRST_LOAD if self._origin.options else LoadDecision.RESUME
-        last_step = self._config.train.train_iters
+        last_step = self._framework.last_step
         decide = partial(judge, found, self._origin, is_restart=self._is_restart, last_step=last_step)
         if decide() is LoadDecision.REFUSE_SIBLING:  # Slurm is asked only if its answer matters
             return decide(is_chain=bool(runs_in_turn(os.environ)))
@@ -320,7 +320,7 @@ class CheckpointLoad:
         self.check_step()
         for name, value in self._users.items():
             setattr(self._config.checkpoint, name, value)
-        self._origin.last_step = self._config.train.train_iters  # Megatron has derived it from epochs or samples
+        self._origin.last_step = self._framework.last_step  # Megatron has derived it from epochs or samples
         if self.chosen is None:
             self._check_first_load()
 

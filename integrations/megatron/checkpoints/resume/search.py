@@ -12,6 +12,7 @@ from .....checkpoint_io.directory.catalog import inspect_committed
 from .....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from .....checkpoint_io.format.names import TRACKER, committed_name
 from .....protocol.checkpoints import Resume
+from .....protocol.host.paths import is_same_directory
 from .....worker_runtime import Round
 from .....worker_runtime.training.boundary.checkpoint_choice import find_checkpoint
 from .....worker_runtime.training.boundary.files import is_url
@@ -26,11 +27,12 @@ from ..directory import (
 )
 from ..framework import Framework
 from ..native_format import MegatronFormat
-from ..origin import Origin, ResumeCandidate, is_evaluation, is_same_directory, read_resumed_origin
+from ..origin import Origin, ResumeCandidate, is_evaluation, read_resumed_origin
 from ..standbys.eligibility import packed_layout, why_outdated
 from ..state_layout import layout_of
 from ..writer_choice import has_foreign_manager
 from .load_decision import as_candidate, is_of_other_call, is_own
+from .misplaced_commits import complete_misplaced_commit
 
 
 class _Tracked(Enum):
@@ -69,7 +71,7 @@ class ResumeSearch:
     def run(self) -> ResumeCandidate | None:
         """Return the checkpoint to resume from, or None for a first load. Raises ScriptRefused if all are damaged."""
         round = self._round
-        from_rank_zero(self._remove_stale_files)
+        from_rank_zero(self._repair_directory)
         restorable = self._controllers_choice()
         if restorable is not None and is_of_other_call(restorable, self._current):
             self.shared = restorable
@@ -91,10 +93,12 @@ class ResumeSearch:
 
     # ---- perdure's checkpoints ------------------------------------------------------------------------------------
 
-    def _remove_stale_files(self) -> None:
+    def _repair_directory(self) -> None:
         save = self._config.checkpoint.save
         if not save or is_url(save):
             return
+        if step := complete_misplaced_commit(save):
+            self._round.log(f"committed the checkpoint of step {step} in {save}, as perdure 0.9.0 had failed to")
         for checkpoint in remove_stale_files(Path(save)):
             name = self._framework.name
             self._round.log(

@@ -7,9 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from .....checkpoint_io.format.names import TRACKER, committed_name
+from .....protocol.host.paths import is_same_directory
 from .....worker_runtime.training.boundary.files import is_url
 from ..directory import read_origin, tracked_step, tracker_digest
-from ..origin import PACKED, Origin, is_evaluation, is_same_directory
+from ..origin import PACKED, Origin, is_evaluation
 from ..state_layout import layout_of
 from ..writer_choice import REQUIRED, TESTED, has_foreign_manager, other_value
 

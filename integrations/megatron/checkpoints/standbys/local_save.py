@@ -14,6 +14,7 @@ from torch import Tensor
 from .....checkpoint_io.saving.device_sums import hash_on_devices
 from .....checkpoint_io.state.kinds import UnsavableState
 from .....protocol.patching.patches import Patches
+from ...settings import set_options
 from ..fp8_state import delayed_scalings, note_fp8_state
 from ..framework import Framework
 from ..state_layout import COUNTERS, unchained
@@ -48,11 +49,8 @@ def run_local_save(framework: Framework, loop: LoopArguments) -> LocalSave:
         raise _StateIsBuilt
 
     note_fp8_state(loop.get("iteration", framework.step), loop["model"], framework.config.model)
-    checkpoint = framework.config.checkpoint
     with Patches() as patches:
-        for name, value in OPTIONS.items():
-            patches.callback(setattr, checkpoint, name, getattr(checkpoint, name))
-            setattr(checkpoint, name, value)
+        set_options(patches, framework.config.checkpoint, **OPTIONS)
         patches.replace(core_module("tensor_aware_state_dict").MCoreTensorAwareStateDict, "from_state_dict", take)
         try:
             framework.save_silently(loop, patches)

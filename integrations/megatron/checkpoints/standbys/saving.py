@@ -11,7 +11,6 @@ import gc
 import inspect
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from .....checkpoint_io.saving.standby import lacks_room
@@ -26,11 +25,10 @@ from .....worker_runtime.training.job_requests import report_detail
 from .....worker_runtime.training.runtime_notes import cycle_of, is_given, risk_of
 from ...commands import SAVE_NOW
 from ...settings import has_automatic_local_interval, warn_once
-from ..collectives import first_of_any_rank, from_rank_zero, on_any_rank
-from ..directory import tracked_step
+from ..collectives import first_of_any_rank, on_any_rank
 from ..framework import Framework
 from ..megatron_writer.guarded_saves import MegatronSaves
-from ..origin import ORIGIN, Origin, ResumeCandidate
+from ..origin import ORIGIN, Origin
 from ..writer_choice import other_value
 from .eligibility import StandbySupport, awaits_commit, packed_layout, standby_support, starts_elsewhere
 from .local_save import LoopArguments, find_unsaved, gather_weights, has_updated, run_local_save, try_local_save
@@ -79,15 +77,6 @@ class MegatronStandbys:
         """Follow the step boundaries in Megatron's module `loop`, until `patches` ends."""
         patches.wrap(loop, "checkpoint_and_decide_exit", partial(self._decide_exit, loop))
         patches.enter_context(self._patches)
-
-    def note_resume(self, chosen: ResumeCandidate) -> None:
-        """Find out whether the round resumes beyond a save that is missing. This is a collective call."""
-        saved = chosen.origin
-        if saved is not None and saved.is_packed and (saved.uncommitted or saved.missing_since is not None):
-            tracked = from_rank_zero(partial(tracked_step, Path(self._saves.root)))
-            self._saves.retries.note_resume(
-                chosen.step, saved, tracked, self._framework.config.checkpoint.save_interval
-            )
 
     # ---- whether the round has any --------------------------------------------------------------------------------
 
@@ -173,17 +162,17 @@ class MegatronStandbys:
             return exits
         loop = inspect.signature(original).bind(*args, **kwargs).arguments
         step = loop.get("iteration", self._framework.step)
-        is_last = step == self._framework.config.train.train_iters  # Megatron saves it after its loop
+        is_last = step == self._framework.last_step  # Megatron saves it after its loop
         if exits:
             self._saves.await_saves()
             has_local_tier = self._round.settings.non_persistent_local_ckpt_dir is not None
             if self._packer is not None and has_local_tier and not is_last:
                 self._save_if_failed(step, self._packer, loop)
             else:
-                self._saves.repeat_failed_save(step)
+                self._saves.repeat_if_failed(step)
             return True
         save_now = partial(_save_now, module, loop)
-        if self._saves.retries.take(step):
+        if self._saves.record.take_retry(step):
             save_now()
         if not is_last:
             self._saves.note_boundary(step, save_now)
@@ -195,7 +184,7 @@ class MegatronStandbys:
     @STANDBYS.shared()
     def _save_if_failed(self, step: int, packer: Packer, loop: LoopArguments) -> None:
         """Keep the step of a stop in perdure's tiers if Megatron could not store it."""
-        if self._saves.failed_step == step:
+        if self._saves.record.has_failed(step):
             self._save_locally(step, partial(self._build_state, packer, loop))
 
     @STANDBYS.shared()
@@ -221,7 +210,7 @@ class MegatronStandbys:
             return
         if has_automatic_local_interval(round) and not round.must_save(step):
             is_due = checkpointer.is_scheduled(step)  # this call also times the steps
-            if is_due and step != self._saves.saved_step:
+            if is_due and step != self._saves.record.saved_step:
                 self._save_locally(step, build_state)
         checkpointer.stand_by(step, build_state)
 
