@@ -1,14 +1,12 @@
 """Lets Megatron obey `perdure checkpoint` and `perdure set`, and declares the commands that it cannot obey.
 
 Megatron decides after each step whether to save, from its live configuration. So changed settings are written there
-before that decision, and a requested checkpoint is saved with Megatron's own function after it.
+before that decision, and a requested checkpoint is saved with Megatron's function after it (`after_step.py`).
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from inspect import signature
+from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
 from ...worker_runtime.training.job_requests import limit_commands
 
@@ -27,34 +25,8 @@ class LoopCommands:
         self._checkpoint = checkpoint
         self._adopted = round.settings
 
-    def decide_exit(
-        self,
-        original: Callable[..., bool],
-        args: Sequence[Any],
-        kwargs: Mapping[str, Any],
-        step: int,
-        save: Callable[..., None] | None,
-    ) -> bool:
-        """Call Megatron's `checkpoint_and_decide_exit`, and return whether the loop ends.
-
-        save: Megatron's `SAVE_NOW` if `step` has to be saved, and otherwise None.
-        """
-        checkpoint = self._checkpoint
-        self._adopt_changes()
-        if save is None or not checkpoint.save or (checkpoint.save_interval and step % checkpoint.save_interval == 0):
-            return original(*args, **kwargs)
-        with Patches() as patches:  # perdure would store a local checkpoint of this step in `save` too
-            patches.callback(
-                setattr, checkpoint, "non_persistent_save_interval", checkpoint.non_persistent_save_interval
-            )
-            checkpoint.non_persistent_save_interval = None
-            exits = original(*args, **kwargs)
-        if not exits:  # Megatron has saved before an exit
-            given = signature(original).bind(*args, **kwargs).arguments
-            save(**{name: value for name, value in given.items() if name in signature(save).parameters})
-        return exits
-
-    def _adopt_changes(self) -> None:
+    def adopt_changes(self) -> None:
+        """Write the settings that have changed since the last call into Megatron's options."""
         before = self._adopted
         self._adopted = self._round.settings
         for name in LIVE_SETTINGS if before is not self._adopted else ():

@@ -167,7 +167,7 @@ class LoopProgress:
         """See `DeclaredLoop`. Megatron keeps its own schedule, even with perdure's writer."""
 
     def delegate_save(self, step: int, source: None, *, is_required: bool) -> None:
-        """See `DeclaredLoop`. Megatron saves in `checkpoint_and_decide_exit`, which follows `finish_step`."""
+        """See `DeclaredLoop`. Megatron saves in `checkpoint_and_decide_exit`, which follows (`after_step.py`)."""
         self.must_save = is_required
 
     def connect(self, patches: Patches, fault_tolerance: Any, hooks: Iterable[str], handler: Any) -> None:

@@ -269,7 +269,7 @@ class StepCycle:
     def end_step(self, step: int, loop: DeclaredLoop[Source], source: Source, *, is_last: bool = False) -> bool:
         """Do all that follows a step, at its boundary. Return whether all ranks stop here.
 
-        Megatron keeps its own schedule, so perdure's writer saves around this call (`perdure_writer/writer.py`). Before
+        Megatron keeps its own schedule, so perdure's writer saves around this call (`megatron/after_step.py`). Before
         it, the writer calls `end_update` and saves for a stop, a request or a precaution. Other checkpoints follow.
 
         Args:

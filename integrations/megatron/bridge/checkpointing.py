@@ -141,6 +141,7 @@ class Bridge(Framework):
 
     name = "Bridge"
     full_load = FULL_LOAD | {"load_main_params_from_ckpt": False}
+    saves_after_training = False
 
     def __init__(self, state: Any, callbacks: Any) -> None:
         self.config = state.cfg
@@ -164,6 +165,9 @@ class Bridge(Framework):
         if value is None:
             return f"checkpoint.{name}"
         return f"checkpoint.{name}={value}"
+
+    def signal_exit(self, patches: Patches) -> None:
+        self.config.train.exit_signal_handler = True
 
     def origin(self, round: Round, *, repeat: int, call: int) -> Origin:
         return origin_of(self.config, repeat, f"{round.attempt_id:x}/{call}", round.settings.rollback_id)
@@ -241,16 +245,16 @@ class Bridge(Framework):
         """Route Bridge's functions to `checkpoints` until `patches` ends. Raises UnsupportedVersion."""
         CHECKPOINT_INTERNALS.require()
 
-        def init_checkpointing_context(original: object, checkpoint_config: object) -> dict[str, Any]:
+        def init_checkpointing_context(*args: object, **kwargs: object) -> dict[str, Any]:
             return checkpoints.load.begin()
 
         def on_train_start(context: Any) -> None:
             checkpoints.finish_load()
             checkpoints.begin_training(context)
 
-        def checkpoint_exists(original: Callable[[str], bool], path: str) -> bool:
+        def checkpoint_exists(original: Callable[..., bool], path: str, *args: Any, **kwargs: Any) -> bool:
             load = checkpoints.load
-            return (load.is_pending and path == load.source) or original(path)
+            return (load.is_pending and path == load.source) or original(path, *args, **kwargs)
 
         if self.config.peft is not None:  # Bridge then ignores local checkpoints, unless `load` has a checkpoint too
             setup = import_module(SETUP)
@@ -262,14 +266,13 @@ class Bridge(Framework):
         patches.wrap(bridge, "save_checkpoint", partial(self._save, checkpoints), also_in=IMPORTERS)
         cleanup = checkpoints.saves.cleanup_old_non_persistent_checkpoint
         patches.wrap(bridge, "cleanup_old_non_persistent_checkpoint", cleanup, also_in=IMPORTERS)
-        checkpoints.saves.connect(bridge, patches)
+        checkpoints.connect(bridge, patches)
         for name in LOGGERS:
             if hasattr(bridge, name):
                 patches.wrap(getattr(bridge, name), "on_save_checkpoint_success", checkpoints.saves.after_commit)
         self._callbacks.register("on_train_start", on_train_start)
         if checkpoints.writer is not None:
             self._connect_writer(checkpoints.writer, checkpoints, patches)
-        checkpoints.standbys.connect(import_module(TRAIN), patches)
         check_before_first_step(import_module(TRAIN), patches, self.config)
 
     def _connect_writer(self, writer: PerdureWriter, checkpoints: RoundCheckpoints, patches: Patches) -> None:
@@ -280,7 +283,6 @@ class Bridge(Framework):
 
         # Setting `custom_manager_class` instead would falsify the configuration, which Bridge logs and saves first.
         patches.wrap(import_module(SETUP), "create_checkpoint_manager", create_checkpoint_manager)
-        writer.connect(import_module(TRAIN), patches)
 
     def _is_trainings(self, checkpoints: RoundCheckpoints, state: Any) -> bool:
         """Whether a save of this `GlobalState` is one to resume from, rather than a callback's export."""
@@ -301,7 +303,8 @@ class Bridge(Framework):
         return result
 
     def _save(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        given = inspect.signature(original).bind(*args, **kwargs).arguments
+        call = inspect.signature(original).bind(*args, **kwargs)
+        given = call.arguments
         state = given["state"]
         config = state.cfg.checkpoint
         is_persistent = not given.get("non_persistent_ckpt")
@@ -309,11 +312,11 @@ class Bridge(Framework):
             state.initialize_async_checkpoint_worker()
         note_fp8_state(state.train_state.step, given["model"], self.config.model)
         if not is_persistent and config.non_persistent_ckpt_type == "local":
-            checkpoints.saves.save_locally(partial(original, **given), config, given["optimizer"])
+            checkpoints.saves.save_locally(partial(original, *args, **kwargs), config, given["optimizer"])
             return
         callbacks = given.pop("callback_manager", None)
         checkpoints.saves.save_durably(
-            partial(original, **given),
+            partial(original, *call.args, **call.kwargs),
             config,
             state.train_state.step,
             is_persistent=is_persistent,
@@ -339,19 +342,15 @@ class _WriterManager:
         self._writer = writer
         self._is_trainings = is_trainings
 
-    @property
-    def checkpointing_context(self) -> dict[str, Any]:
-        return self._default.checkpointing_context
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._default, name)
 
-    def load(self, ctx: Any) -> tuple[int, int]:
-        return self._default.load(ctx)
-
-    def save(self, ctx: Any, callback_manager: Any) -> None:
+    def save(self, ctx: Any, *args: Any, **kwargs: Any) -> None:
         if self._writer.is_active and self._is_trainings(ctx.state):
             self._writer.save(is_persistent=not ctx.non_persistent_ckpt)
         else:
-            self._default.save(ctx, callback_manager)
+            self._default.save(ctx, *args, **kwargs)
 
-    def finalize_async_saves(self, state: Any, blocking: bool = False, terminate: bool = False) -> None:
-        self._default.finalize_async_saves(state, blocking, terminate)
+    def finalize_async_saves(self, state: object, blocking: bool = False, *args: Any, **kwargs: Any) -> None:
+        self._default.finalize_async_saves(state, blocking, *args, **kwargs)
         self._writer.finalize(blocking=blocking)

@@ -14,7 +14,7 @@ import logging
 import os
 from collections.abc import Callable
 from importlib import import_module
-from inspect import signature
+from inspect import BoundArguments, signature
 from typing import Any
 
 from ....protocol.patching.internals import Internals, members
@@ -23,6 +23,7 @@ from ....worker_runtime import Round
 from ....worker_runtime.training.job_requests import configure
 from ....worker_runtime.training.last_graphs import watch_graphs
 from ....worker_runtime.training.runtime_notes import take_speed_reports
+from ..after_step import AfterStep
 from ..autograd_graphs import RoundGraphs
 from ..baselines import ConfigBaseline
 from ..checkpoints.megatron_writer.save_workers import kill_workers, tracking_workers
@@ -85,7 +86,7 @@ def install() -> None:
     PERMANENT.wrap(pretrain, "runtime_config_update", _defer_update)
 
 
-def _defer_update(original: object, config: Any) -> None:
+def _defer_update(original: object, config: Any, *args: object, **kwargs: object) -> None:
     """Leave the update to the rounds, because it derives sizes from WORLD_SIZE.
 
     Also keep the rest of `pretrain()` from installing its own signal handler and restart wrapper.
@@ -124,7 +125,8 @@ def _run_resiliently(
 ) -> None:
     _hidden.close()
     refuse_nesting()
-    given = signature(original).bind(*args, **kwargs).arguments
+    call = signature(original).bind(*args, **kwargs)
+    given = call.arguments
     state = latest = given["state"]
     config = state.cfg
     use_jobs_paths(config.checkpoint)
@@ -155,23 +157,26 @@ def _run_resiliently(
         progress = LoopProgress(round, lambda: latest.train_state.step, uses_sections=is_enabled(blocks, "ft"))
         with progress, Patches() as patches:
             progress.relax_setup(config.dist)
-            _follow_loop(patches, progress, commands, latest, callbacks)
+            _follow_loop(patches, progress, callbacks)
             for event in ("on_train_step_start", "on_train_end"):
                 callbacks.register(event, functools.partial(log_speed_reports, round, blocks["nvrx_straggler"]))
-            callbacks.register("on_train_start", functools.partial(_skip_steps, round, patches))
             _serve_features(patches, config, latest)
             _leave_faults_to_perdure(patches)
-            if not is_evaluation(config):
-                loaded = functools.partial(_loaded, latest)
-                check_data_order(patches, import_module(LOADERS), round, config, first_size, loaded)
             latest.cfg = config
             latest.start_time = first_start_time(round, config.train, state.start_time)
             bridge = Bridge(latest, callbacks)
+            callbacks.register("on_train_start", functools.partial(_skip_steps, round, patches, bridge))
+            if not is_evaluation(config):
+                loaded = functools.partial(_loaded, bridge)
+                check_data_order(patches, import_module(LOADERS), round, config, first_size, loaded)
             if checkpoints := call_checkpoints.begin_round(round, bridge):
                 bridge.connect(checkpoints, patches)
+            AfterStep(_module("train"), bridge, progress, commands, checkpoints).connect(patches)
             log_features(blocks, round, checkpoints)
             finalize_config(config)
-            original(**given | {"state": latest, "callback_manager": callbacks})
+            own = BoundArguments(call.signature, given.copy())
+            own.arguments.update(state=latest, callback_manager=callbacks)
+            original(*own.args, **own.kwargs)
 
     try:
         in_rounds(pretrain, blocks, [forget_round, RoundGraphs().release])
@@ -179,15 +184,13 @@ def _run_resiliently(
         kill_workers(getattr(latest, "async_calls_queue", None))
 
 
-def _skip_steps(round: Round, patches: Patches, context: Any) -> None:
-    config = context.state.cfg
-    skip_steps(round, patches, config, context.state.train_state.step, config.train.train_iters, is_bridge=True)
+def _skip_steps(round: Round, patches: Patches, bridge: Bridge, context: object) -> None:
+    skip_steps(round, patches, bridge.config, bridge.step, bridge.last_step or 0, is_bridge=True)
 
 
-def _loaded(state: Any) -> Loaded:
-    config = state.cfg
-    split = current_split(config.model, config.train)
-    return Loaded(state.train_state.step, config.train.train_iters, config.checkpoint.load, split)
+def _loaded(bridge: Bridge) -> Loaded:
+    config = bridge.config
+    return Loaded(bridge.step, bridge.last_step, config.checkpoint.load, current_split(config.model, config.train))
 
 
 def _callbacks_before(scripts: Any) -> Any:
@@ -227,17 +230,11 @@ def log_speed_reports(round: Round, block: Any, context: object) -> None:
                 logger.info(summary)
 
 
-def _follow_loop(patches: Patches, progress: LoopProgress, commands: LoopCommands, state: Any, callbacks: Any) -> None:
-    """Report Bridge's steps, evaluations and saves to `progress`, and let the job stop the loop or save."""
+def _follow_loop(patches: Patches, progress: LoopProgress, callbacks: Any) -> None:
+    """Report Bridge's steps, evaluations and saves to `progress`."""
 
     def on(event: str, action: Callable[[], None]) -> None:
         callbacks.register(event, lambda context: action())  # pyright: ignore[reportUnknownLambdaType]
-
-    def decide_exit(original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
-        if progress.finish_step(step := state.train_state.step):
-            state.cfg.train.exit_signal_handler = True
-        save = getattr(_module("train"), SAVE_NOW) if progress.must_save else None
-        return commands.decide_exit(original, args, kwargs, step, save)
 
     on("on_train_step_start", progress.on_training_step_start)
     on("on_train_step_end", progress.on_training_step_end)
@@ -251,7 +248,6 @@ def _follow_loop(patches: Patches, progress: LoopProgress, commands: LoopCommand
             on(f"on_{kind}_step_start", progress.on_eval_step_start)
             on(f"on_{kind}_step_end", progress.on_eval_step_end)
     progress.connect(patches, fault_tolerance, hooks, _module("utils.sig_utils").DistributedSignalHandler)
-    patches.wrap(_module("train"), "checkpoint_and_decide_exit", decide_exit)
 
 
 def _serve_features(patches: Patches, config: Any, state: Any) -> None:

@@ -28,6 +28,8 @@ class Framework(ABC):
     """The framework's name in messages."""
     full_load: ClassVar[Mapping[str, object]]
     """The checkpoint options with which the framework loads all of a checkpoint."""
+    saves_after_training: ClassVar[bool]
+    """Whether the last save follows the function `train`, whose end some versions then report to no callback."""
     config: Any
 
     @property
@@ -48,6 +50,10 @@ class Framework(ABC):
     @abstractmethod
     def option(self, name: str, value: object = None) -> str:
         """Return a checkpoint option as the user writes it, with its value unless that is None."""
+
+    @abstractmethod
+    def signal_exit(self, patches: Patches) -> None:
+        """Make `checkpoint_and_decide_exit` ask its signal handler, which `LoopProgress` has replaced."""
 
     # ---- loading --------------------------------------------------------------------------------------------------
 

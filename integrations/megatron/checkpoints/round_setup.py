@@ -12,10 +12,10 @@ from typing import Any, ClassVar
 
 from ....protocol.control.script_requests import CONTINUES_PREVIOUS, LOADS_PREVIOUS, STANDBY_ON_REQUEST, STANDBY_SAVE
 from ....protocol.host.paths import absolute_path, is_same_directory
-from ....protocol.patching.patches import imported_value
+from ....protocol.patching.patches import Patches, imported_value
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
-from ....worker_runtime.training.runtime_notes import report_training_phase, risk_of
+from ....worker_runtime.training.runtime_notes import cycle_of, report_training_phase, risk_of
 from ..commands import OWN_ROLLBACK, declare_limits
 from ..settings import has_automatic_local_interval, warn_of_failing_resumes, warn_once
 from ..training_fields import jobs_path
@@ -46,6 +46,13 @@ class RoundCheckpoints:
     saves: MegatronSaves
     writer: PerdureWriter | None
     standbys: MegatronStandbys
+
+    def connect(self, checkpointing: object, patches: Patches) -> None:
+        """Guard the saves of Megatron's module `checkpointing`. When `patches` ends, so does the round's work."""
+        self.saves.connect(checkpointing, patches)
+        patches.enter_context(self.standbys.patches)
+        if self.writer is not None:
+            patches.callback(cycle_of(self._round).abandon_update)
 
     def finish_load(self) -> None:
         """Call this once Megatron has set up the model and the optimizer."""
@@ -198,7 +205,7 @@ class CallCheckpoints:
         continues = self._use_of_previous == CONTINUES_PREVIOUS
         load = CheckpointLoad(round, framework, origin, is_restart=is_restart, continues=continues)
         saves = MegatronSaves(round, framework, origin)
-        standbys = MegatronStandbys(round, framework, origin, saves, self._support)
+        standbys = MegatronStandbys(round, framework, origin, saves.record, self._support)
         writer = None
         cause = self._why_no_writer(round, framework)
         if cause is None:

@@ -165,6 +165,7 @@ class MegatronLM(Framework):
 
     name = "Megatron-LM"
     full_load = FULL_LOAD | MORE_FULL_LOAD
+    saves_after_training = True
 
     def __init__(self, round: Round, config: Any, callbacks: Any) -> None:
         self.config = config
@@ -195,6 +196,11 @@ class MegatronLM(Framework):
         if value is None:
             return f"--{flag}"
         return f"--{flag} {value}"
+
+    def signal_exit(self, patches: Patches) -> None:
+        self.config.train.exit_signal_handler = True
+        handler = import_module(f"{TRAINING}.dist_signal_handler").DistributedSignalHandler()
+        patches.replace(import_module(f"{TRAINING}.global_vars"), "_GLOBAL_SIGNAL_HANDLER", handler)
 
     def origin(self, round: Round, *, repeat: int, call: int) -> Origin:
         checkpoint = self.config.checkpoint
@@ -314,7 +320,7 @@ class MegatronLM(Framework):
             patches.wrap(loop, "load_checkpoint", partial(self._load, checkpoints))
         patches.wrap(loop, "save_checkpoint", partial(self._save, checkpoints), also_in=IMPORTERS)
         patches.wrap(checkpointing, "cleanup_old_non_persistent_checkpoint", cleanup)
-        checkpoints.saves.connect(checkpointing, patches)
+        checkpoints.connect(checkpointing, patches)
         if hasattr(checkpointing, "wandb_utils"):  # up to version 0.20
             patches.wrap(checkpointing.wandb_utils, "on_save_checkpoint_success", checkpoints.saves.report_after_commit)
         if self._callbacks is not None:
@@ -326,8 +332,6 @@ class MegatronLM(Framework):
             patches.replace(import_module(LOCAL_MANAGERS), "LocalCheckpointManager", ignored)
         if checkpoints.writer is not None:
             patches.wrap(import_module(ASYNC_SAVES), "maybe_finalize_async_save", finalize, also_in=IMPORTERS)
-            checkpoints.writer.connect(loop, patches)
-        checkpoints.standbys.connect(loop, patches)
         check_before_first_step(loop, patches, self.config)
 
     def _set_up(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -23,11 +23,12 @@ from types import SimpleNamespace
 from typing import Any
 
 from ....protocol.patching.internals import Internals
-from ....protocol.patching.patches import PERMANENT, Call, Patches, argument, fields_of, ignored
+from ....protocol.patching.patches import PERMANENT, Call, Patches, fields_of, ignored
 from ....worker_runtime import Round
 from ....worker_runtime.training.job_requests import configure, report_detail
 from ....worker_runtime.training.last_graphs import watch_graphs
 from ....worker_runtime.training.runtime_notes import current_run, request_relaunch
+from ..after_step import AfterStep
 from ..autograd_graphs import RoundGraphs
 from ..baselines import ConfigBaseline, GlobalsBaseline
 from ..checkpoints.collectives import from_rank_zero
@@ -56,6 +57,7 @@ MEGATRON_LM = Internals(
         f"{TRAINING}.training": (
             "pretrain",
             "train",
+            "train_step",
             "checkpoint_and_decide_exit(iteration)",
             SAVE_NOW,
             BUILD_LOADERS,
@@ -203,7 +205,8 @@ class _Pretraining:
         was_async = config.checkpoint.async_save
         adopt_job_settings(blocks, round)
         progress.relax_setup(config.dist)
-        _follow_loop(patches, progress, commands, config)
+        handler = _module("dist_signal_handler").DistributedSignalHandler
+        progress.connect(patches, _module("ft_integration"), (*HOOKS, "shutdown"), handler)
         if getattr(config.train, "step_batch_size_schedule", None):
             patches.enter_context(_relaunching(patches, round))
         if getattr(args, "fault_injector_fault_delay", None) is not None:
@@ -213,14 +216,15 @@ class _Pretraining:
         patches.before(_module("training"), "train", functools.partial(_skip_steps, round, patches, config))
         if config.checkpoint.async_save and not was_async:  # the launcher has turned it on
             config.checkpoint.use_persistent_ckpt_worker = True  # newer versions require that
+        megatron = MegatronLM(round, config, callbacks)
         checkpoints = None
         if self._call_checkpoints is None:
             _leave_saves_alone(patches, round, config)
         else:
-            megatron = MegatronLM(round, config, callbacks)
             checkpoints = self._call_checkpoints.begin_round(round, megatron)
             if checkpoints is not None:
                 megatron.connect(checkpoints, patches)
+        AfterStep(_module("training"), megatron, progress, commands, checkpoints).connect(patches)
         log_features(blocks, round, checkpoints)
         loaded = _follow_load(patches, config, checkpoints)
         check_data_order(patches, _module("training"), round, config, self._first_size, loaded)
@@ -269,29 +273,6 @@ def _callbacks_before(scripts: Any) -> Any:
     return RoundCallbacks()
 
 
-def _follow_loop(patches: Patches, progress: LoopProgress, commands: LoopCommands, config: Any) -> None:
-    """Report Megatron-LM's steps, evaluations and saves to `progress`, and let the job stop the loop or save."""
-    training = _module("training")
-    handler = _module("dist_signal_handler").DistributedSignalHandler
-
-    def decide_exit(original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
-        step = argument(original, "iteration", args, kwargs)
-        is_last = step == last_step(config.train)
-        if progress.finish_step(step):
-            config.train.exit_signal_handler = True
-            patches.replace(_module("global_vars"), "_GLOBAL_SIGNAL_HANDLER", handler())
-        save = None
-        if progress.must_save and not is_last:  # Megatron saves the last step anyway
-            save = getattr(training, SAVE_NOW)
-        exits = commands.decide_exit(original, args, kwargs, step, save)
-        if exits or is_last:  # older versions have no callback for that
-            progress.on_train_end()
-        return exits
-
-    progress.connect(patches, _module("ft_integration"), (*HOOKS, "shutdown"), handler)
-    patches.wrap(training, "checkpoint_and_decide_exit", decide_exit)
-
-
 @contextmanager
 def _relaunching(patches: Patches, round: Round) -> Generator[None]:
     """Since version 0.20, Megatron-LM saves and exits with 0 when its batch size changes, to be launched again.
@@ -306,7 +287,7 @@ def _relaunching(patches: Patches, round: Round) -> Generator[None]:
         nonlocal trained_size
         trained_size = batch_size()
 
-    patches.before(_module("training"), "checkpoint_and_decide_exit", note_size)
+    patches.before(_module("training"), "train_step", note_size)
     try:
         yield
     except SystemExit as error:

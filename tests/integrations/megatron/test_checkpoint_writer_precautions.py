@@ -15,7 +15,7 @@ def test_megatrons_callbacks_follow_the_commit_of_that_precaution():
     writer._source = MagicMock()
     writer._is_checked = True
 
-    writer._at_step_boundary()
+    writer.end_update()
     writer.save(is_persistent=True)
     (commit,) = writer._awaited
     assert commit.saving is round.checkpointer.save_precaution.return_value

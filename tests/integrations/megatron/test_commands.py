@@ -8,6 +8,7 @@ import pytest
 from perdure.checkpoint_io.format.marks import KEEP
 from perdure.checkpoint_io.format.names import MANIFEST, TRACKER, committed_name
 from perdure.integrations.megatron import commands
+from perdure.integrations.megatron.after_step import AfterStep
 from perdure.integrations.megatron.checkpoints.directory import RUN_CONFIG, SUPERSEDED, beyond_most_recent, steps_in
 from perdure.integrations.megatron.checkpoints.megatron_writer.save_files import DurableSave, SaveFiles
 from perdure.integrations.megatron.checkpoints.megatron_writer.save_record import SaveRecord
@@ -36,8 +37,10 @@ def test_a_requested_step_is_saved_once(step, exits, expected):
             saves.append("local")
         return exits
 
-    loop = commands.LoopCommands(SimpleNamespace(settings=Settings()), checkpoint)
-    assert loop.decide_exit(decide, ("requested", 0), {}, step, lambda model: saves.append(model)) is exits
+    module = SimpleNamespace(save_checkpoint_and_time=lambda model: saves.append(model))
+    framework = MagicMock(step=step, config=SimpleNamespace(checkpoint=checkpoint))
+    after_step = AfterStep(module, framework, MagicMock(must_save=True), MagicMock(), checkpoints=None)
+    assert after_step.run(MagicMock(), decide, "requested", 0) is exits
     assert (saves, checkpoint) == (expected, block())
 
 
@@ -45,7 +48,7 @@ def test_only_changed_settings_replace_megatrons():
     round, checkpoint = SimpleNamespace(settings=Settings(save_interval=8)), block()
     loop = commands.LoopCommands(round, checkpoint)
     round.settings = Settings(save_interval=8, most_recent_k=2)
-    loop.decide_exit(lambda: False, (), {}, 1, None)
+    loop.adopt_changes()
     assert checkpoint == block(most_recent_k=2)
 
 

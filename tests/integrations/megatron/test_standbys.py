@@ -1,10 +1,10 @@
 """The checkpoints whose steps perdure chooses: standby checkpoints, and local ones with an automatic interval."""
 
-from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
 
+from perdure.integrations.megatron.after_step import AfterStep
 from perdure.integrations.megatron.checkpoints.perdure_writer.writer import PerdureWriter
 from perdure.protocol.patching.patches import Patches
 
@@ -37,10 +37,9 @@ def checkpointer_after(step, *, saves=False, exits=False):
             writer.save(is_persistent=True)
         return exits
 
-    loop = SimpleNamespace(checkpoint_and_decide_exit=decide)
-    with Patches() as patches:
-        writer.connect(loop, patches)
-        assert loop.checkpoint_and_decide_exit() is exits
+    progress = MagicMock(must_save=False)
+    after_step = AfterStep(None, framework, progress, MagicMock(), MagicMock(writer=writer))
+    assert after_step.run(Patches(), decide) is exits
     framework.notify_callbacks.assert_not_called()
     return round.checkpointer
 

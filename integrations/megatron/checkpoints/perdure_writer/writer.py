@@ -11,7 +11,7 @@ step or the staging buffer of one that it saves.
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
@@ -26,7 +26,6 @@ from .....checkpoint_io.saving.handle import Saving
 from .....checkpoint_io.storage.commits.tracker import read_tracker
 from .....protocol.checkpoints import Tier
 from .....protocol.optional.switches import PRECAUTIONS
-from .....protocol.patching.patches import Patches
 from .....worker_runtime import Round
 from .....worker_runtime.training.boundary.updates import LongWork, has_group_of_all_ranks
 from .....worker_runtime.training.checkpointer import checkpointer_of
@@ -124,11 +123,6 @@ class PerdureWriter:
         """Whether this writer saves the training's checkpoints. Otherwise Megatron does."""
         return self._source is not None
 
-    def connect(self, loop: Any, patches: Patches) -> None:
-        """Follow the step boundaries in Megatron's module `loop`, until `patches` ends."""
-        patches.wrap(loop, "checkpoint_and_decide_exit", self._decide_exit)
-        patches.callback(self._cycle.abandon_update)
-
     def after_initialization(self) -> None:
         self._config.async_save = self._is_async
 
@@ -201,11 +195,11 @@ class PerdureWriter:
     def _mark_updates(self, optimizer: Any, source: MegatronState) -> None:
         update = optimizer.step_with_ready_grads
 
-        def marked_update() -> bool:
+        def marked_update(*args: object, **kwargs: object) -> bool:
             if self._source is not None:
                 step = self._framework.step + 1
                 self._begin_update(step, source, self._work_after(step))
-            return update()
+            return update(*args, **kwargs)
 
         optimizer.step_with_ready_grads = marked_update
 
@@ -224,20 +218,14 @@ class PerdureWriter:
             return LongWork.NONE
         return LongWork.EVALUATION
 
-    def _decide_exit(self, original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
-        """Replace Megatron's `checkpoint_and_decide_exit`, which saves the step if it is due or the loop exits."""
-        self._at_step_boundary()
-        exits = original(*args, **kwargs)
-        # Until the check, the optimizer has no state, and the checkpoints may yet be left to Megatron.
-        if self._source is not None and self._is_checked and not exits:
-            self._protect_step(self._source)
-        return exits
-
-    def _protect_step(self, source: MegatronState) -> None:
+    def protect_step(self, *, is_last: bool) -> None:
         """Save an automatic local checkpoint or stage a standby checkpoint, if one is due."""
+        source = self._source
+        # Until the check, the optimizer has no state, and the checkpoints may yet be left to Megatron.
+        if source is None or not self._is_checked:
+            return
         checkpointer = checkpointer_of(self._round)
         step = self._framework.step
-        is_last = step == self._framework.last_step  # Megatron saves it after its loop
         is_saved = is_last or step in (self._saves.record.saved_step, self._precaution_step)
         if has_automatic_local_interval(self._round) and not self._round.must_save(step):
             is_due = checkpointer.is_scheduled(step)  # this call also times the steps
@@ -245,7 +233,7 @@ class PerdureWriter:
                 checkpointer.save(step, self._assemble(source))
         checkpointer.stand_by(step, lambda: source.assemble(source.parts()), is_saved=is_last)
 
-    def _at_step_boundary(self) -> None:
+    def end_update(self) -> None:
         """End the update, and save what cannot wait for Megatron's decision. `StepCycle.end_step` follows.
 
         A stop's checkpoint cannot wait, because a planned restart is called off if it fails. The check of the state

@@ -48,7 +48,7 @@ def run_local_save(framework: Framework, loop: LoopArguments) -> LocalSave:
         built.append(LocalSave.of(state, parallelization_group))
         raise _StateIsBuilt
 
-    note_fp8_state(loop.get("iteration", framework.step), loop["model"], framework.config.model)
+    note_fp8_state(framework.step, loop["model"], framework.config.model)
     with Patches() as patches:
         set_options(patches, framework.config.checkpoint, **OPTIONS)
         patches.replace(core_module("tensor_aware_state_dict").MCoreTensorAwareStateDict, "from_state_dict", take)

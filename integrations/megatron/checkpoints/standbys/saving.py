@@ -8,7 +8,6 @@ A lack of memory may pass, so it only postpones the trial, or skips one checkpoi
 """
 
 import gc
-import inspect
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -23,11 +22,10 @@ from .....worker_runtime import Round
 from .....worker_runtime.training.checkpointer import checkpointer_of
 from .....worker_runtime.training.job_requests import report_detail
 from .....worker_runtime.training.runtime_notes import cycle_of, is_given, risk_of
-from ...commands import SAVE_NOW
 from ...settings import has_automatic_local_interval, warn_once
 from ..collectives import first_of_any_rank, on_any_rank
 from ..framework import Framework
-from ..megatron_writer.guarded_saves import MegatronSaves
+from ..megatron_writer.save_record import SaveRecord
 from ..origin import ORIGIN, Origin
 from ..writer_choice import other_value
 from .eligibility import StandbySupport, awaits_commit, packed_layout, standby_support, starts_elsewhere
@@ -52,10 +50,11 @@ class MegatronStandbys:
 
     Attributes:
         is_on: Whether the round keeps them, or is about to try. This is the same on all ranks.
+        patches: Those that must end with the round.
     """
 
     def __init__(
-        self, round: Round, framework: Framework, origin: Origin, saves: MegatronSaves, support: StandbySupport
+        self, round: Round, framework: Framework, origin: Origin, saves: SaveRecord, support: StandbySupport
     ) -> None:
         self.is_on = False
         self._round = round
@@ -64,19 +63,13 @@ class MegatronStandbys:
         self._saves = saves
         self._support = support
         self._cause = ""
-        """Empty as long as perdure's writer saves."""
         self._packer: Packer | None = None
         """None until the trial has passed."""
         self._trial_step = 0
         """The first step at which the trial may run."""
         self._trial_distance = 1
-        self._patches = Patches()
+        self.patches = Patches()
         self._has_garbage = False
-
-    def connect(self, loop: Any, patches: Patches) -> None:
-        """Follow the step boundaries in Megatron's module `loop`, until `patches` ends."""
-        patches.wrap(loop, "checkpoint_and_decide_exit", partial(self._decide_exit, loop))
-        patches.enter_context(self._patches)
 
     # ---- whether the round has any --------------------------------------------------------------------------------
 
@@ -155,37 +148,21 @@ class MegatronStandbys:
 
     # ---- at a step boundary ---------------------------------------------------------------------------------------
 
-    def _decide_exit(self, module: Any, original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
-        """Replace Megatron's `checkpoint_and_decide_exit`. Megatron's own save comes first."""
-        exits = original(*args, **kwargs)
-        if not self._cause:
-            return exits
-        loop = inspect.signature(original).bind(*args, **kwargs).arguments
-        step = loop.get("iteration", self._framework.step)
-        is_last = step == self._framework.last_step  # Megatron saves it after its loop
-        if exits:
-            self._saves.await_saves()
-            has_local_tier = self._round.settings.non_persistent_local_ckpt_dir is not None
-            if self._packer is not None and has_local_tier and not is_last:
-                self._save_if_failed(step, self._packer, loop)
-            else:
-                self._saves.repeat_if_failed(step)
-            return True
-        save_now = partial(_save_now, module, loop)
-        if self._saves.record.take_retry(step):
-            save_now()
-        if not is_last:
-            self._saves.note_boundary(step, save_now)
+    @property
+    def can_keep_step(self) -> bool:
+        return self._packer is not None and self._round.settings.non_persistent_local_ckpt_dir is not None
+
+    @STANDBYS.shared()
+    def keep_step(self, step: int, loop: LoopArguments) -> None:
+        """Keep the step of a stop in perdure's tiers, because Megatron could not store it."""
+        assert self._packer is not None
+        self._save_locally(step, partial(self._build_state, self._packer, loop))
+
+    def protect_step(self, step: int, loop: LoopArguments, *, is_last: bool) -> None:
+        """Save an automatic local checkpoint or stage a standby checkpoint, if one is due."""
         if self.is_on and not is_last:
             self._protect_step(step, loop)
         risk_of(self._round).note_boundary(step)
-        return False
-
-    @STANDBYS.shared()
-    def _save_if_failed(self, step: int, packer: Packer, loop: LoopArguments) -> None:
-        """Keep the step of a stop in perdure's tiers if Megatron could not store it."""
-        if self._saves.record.has_failed(step):
-            self._save_locally(step, partial(self._build_state, packer, loop))
 
     @STANDBYS.shared()
     def _protect_step(self, step: int, loop: LoopArguments) -> None:
@@ -204,13 +181,13 @@ class MegatronStandbys:
         round = self._round
         checkpointer = checkpointer_of(round)
         retain_interval = getattr(self._framework.config.checkpoint, "save_retain_interval", None)
-        is_held_back = awaits_commit(step, self._origin.uncommitted, retain_interval, is_requested=self._is_requested)
+        is_held_back = awaits_commit(step, self._saves.pending_steps, retain_interval, is_requested=self._is_requested)
         risk_of(round).are_standbys_paused = is_held_back
         if is_held_back:  # a local checkpoint that falls due meanwhile follows at the next step that is allowed
             return
         if has_automatic_local_interval(round) and not round.must_save(step):
             is_due = checkpointer.is_scheduled(step)  # this call also times the steps
-            if is_due and step != self._saves.record.saved_step:
+            if is_due and step != self._saves.saved_step:
                 self._save_locally(step, build_state)
         checkpointer.stand_by(step, build_state)
 
@@ -261,7 +238,7 @@ class MegatronStandbys:
         self._packer = packer
         cycle_of(self._round).end_votes(step)  # perdure's writer may have marked the first updates
         if not other_value(config, OVERLAPPING):
-            self._patches.before(loop["optimizer"], "step", checkpointer.before_update)
+            self.patches.before(loop["optimizer"], "step", checkpointer.before_update)
 
     def _postpone_trial(self, step: int, why: str) -> None:
         if not self._trial_step:
@@ -269,13 +246,6 @@ class MegatronStandbys:
         risk_of(self._round).are_standbys_paused = True
         self._trial_step = step + self._trial_distance
         self._trial_distance *= 2
-
-
-def _save_now(module: Any, loop: LoopArguments) -> None:
-    """Let Megatron's `module` save a durable checkpoint of the current step."""
-    save = getattr(module, SAVE_NOW)
-    parameters = inspect.signature(save).parameters
-    save(**{name: value for name, value in loop.items() if name in parameters})
 
 
 def _on_all_ranks(function: Callable[[], Any]) -> Any:
