@@ -5,10 +5,10 @@ before that decision, and a requested checkpoint is saved with Megatron's functi
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 from ...worker_runtime import Round
 from ...worker_runtime.training.job_requests import limit_commands
+from .protocols import CheckpointOptions
 
 LIVE_SETTINGS = ("save_interval", "non_persistent_save_interval", "most_recent_k")
 SAVE_NOW = "save_checkpoint_and_time"
@@ -20,7 +20,7 @@ OWN_ROLLBACK = (
 class LoopCommands:
     """The commands of one round. Create this before Megatron's block `checkpoint` adopts the job's settings."""
 
-    def __init__(self, round: Round, checkpoint: Any) -> None:
+    def __init__(self, round: Round, checkpoint: CheckpointOptions) -> None:
         self._round = round
         self._checkpoint = checkpoint
         self._adopted = round.settings
@@ -36,7 +36,7 @@ class LoopCommands:
 
 def declare_limits(
     round: Round,
-    checkpoint: Any,
+    checkpoint: CheckpointOptions,
     refusals: Mapping[str, str],
     *,
     saves_itself: bool,

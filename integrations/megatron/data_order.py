@@ -24,6 +24,7 @@ from ...worker_runtime.training.data.resizing import WorldSizeMismatch, refuse_u
 from .checkpoints.data_options import changes_of_data, data_options
 from .checkpoints.directory import read_origin
 from .checkpoints.origin import BatchSplit, Origin, ResumeCandidate, read_resumed_origin
+from .protocols import Config
 from .settings import warn_once
 
 BUILD_LOADERS = "build_train_valid_test_data_loaders"
@@ -53,7 +54,7 @@ def first_world_size() -> int:
 
 
 def check_data_order(
-    patches: Patches, module: object, round: Round, config: Any, first_size: int, loaded: Callable[[], Loaded]
+    patches: Patches, module: object, round: Round, config: Config, first_size: int, loaded: Callable[[], Loaded]
 ) -> None:
     """Check the training loader that `module` builds in this round.
 

@@ -1,7 +1,7 @@
 """The parts of Megatron's configuration and state that the adapter reads or writes, for the type checker.
 
-The names are Bridge's, and `lm/options.py` gives Megatron-LM's options the same ones. A field that only some versions
-have is not listed, and is read with `getattr`. An object that the adapter only passes on is `Any`.
+The names are Bridge's, and `lm/options.py` gives Megatron-LM's options the same ones. A field that a supported version
+lacks is read with `getattr`, or after a check. An object that the adapter only passes on is `Any`.
 """
 
 from collections.abc import Callable
@@ -24,7 +24,12 @@ class CheckpointOptions(Protocol):
     save_interval: int | None
     most_recent_k: int | None
     async_save: bool
+    use_persistent_ckpt_worker: bool
     verify_integrity: bool
+    save_tokenizer_assets: bool
+    replication: bool
+    replication_jump: int | None
+    custom_manager_class: str | None
     dist_ckpt_optim_fully_reshardable: bool
     non_persistent_ckpt_type: str | None
     non_persistent_save_interval: int | None
@@ -37,7 +42,8 @@ class TrainOptions(Protocol):
 
     train_iters: int | None
     """None until Megatron has derived it from samples or epochs, and in some versions for good. See `last_step`."""
-    global_batch_size: int | None
+    train_samples: int | None
+    global_batch_size: int
     iterations_to_skip: list[int]
     exit_signal_handler: bool
     exit_duration_in_mins: int | None
@@ -51,6 +57,9 @@ class Config(Protocol):
     model: Any
     optimizer: Any
     ddp: Any
+    dist: Any
+    rng: Any
+    ft: Any
     validation: Any
     logger: Any
     rerun_state_machine: Any
@@ -80,6 +89,9 @@ class BridgeGlobals(Protocol):
     train_state: Counters
     async_calls_queue: SaveQueue | None
     initialize_async_checkpoint_worker: Callable[[], None]
+    wandb_logger: object
+    mlflow_logger: object
+    comet_logger: object
 
 
 class TrainContext(Protocol):

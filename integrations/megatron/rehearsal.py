@@ -5,6 +5,7 @@ from typing import Any
 from ...protocol.host.paths import is_same_directory
 from ...protocol.patching.patches import Call
 from ...protocol.rehearsal import CheckpointRedirect, FrameworkFunction, RehearsalAdapter, active_redirect
+from .protocols import CheckpointOptions
 
 
 class BridgeRehearsal(RehearsalAdapter):
@@ -33,7 +34,7 @@ class MegatronLMRehearsal(BridgeRehearsal):
     scheduler_parameter = "opt_param_scheduler"
 
 
-def redirect_in_rehearsal(checkpoint: Any) -> None:
+def redirect_in_rehearsal(checkpoint: CheckpointOptions) -> None:
     """In a rehearsal, keep the checkpoint configuration from loading or writing the user's checkpoints.
 
     Call this before the job's `save`, which a rehearsal has redirected, replaces the script's. `load` remains only if

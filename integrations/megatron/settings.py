@@ -29,6 +29,7 @@ from ...worker_runtime.training.runtime_notes import (
 )
 from ...worker_runtime.training.script_group import ScriptGroup
 from .checkpoints.writer_choice import is_scripts_save
+from .protocols import CheckpointOptions, TrainOptions
 from .rehearsal import redirect_in_rehearsal
 from .training_fields import use_jobs_paths
 
@@ -164,7 +165,7 @@ def adopt_job_settings(blocks: Blocks, round: Round) -> None:
         os.makedirs(settings.ft_state_dir, exist_ok=True)
 
 
-def _adopt_local_tier(checkpoint: Any, round: Round) -> None:
+def _adopt_local_tier(checkpoint: CheckpointOptions, round: Round) -> None:
     settings = round.settings
     if settings.non_persistent_local_ckpt_dir is not None:
         checkpoint.non_persistent_ckpt_type = "local"
@@ -178,7 +179,7 @@ def _adopt_local_tier(checkpoint: Any, round: Round) -> None:
         checkpoint.non_persistent_ckpt_type = checkpoint.non_persistent_save_interval = None
 
 
-def missing_for_local_checkpoints(checkpoint: Any) -> str:
+def missing_for_local_checkpoints(checkpoint: CheckpointOptions) -> str:
     """Name the fields without which Megatron silently writes no local checkpoint, if the script asks for them."""
     kind = checkpoint.non_persistent_ckpt_type
     if kind != "local" and (kind or not checkpoint.non_persistent_local_ckpt_dir):
@@ -212,7 +213,7 @@ def warn_of_failing_resumes(round: Round, text: str) -> None:
         report_inexact_resumes("Megatron's configuration allows none, as an earlier warning explains")
 
 
-def first_start_time(round: Round, train: Any, own: float) -> float:
+def first_start_time(round: Round, train: TrainOptions, own: float) -> float:
     """Return the time from which Megatron counts `exit_duration_in_mins`. `own` is the one that this process has noted.
 
     A restart must not extend the job, which the scheduler would then kill without a last checkpoint. Megatron stops as

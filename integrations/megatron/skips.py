@@ -1,12 +1,12 @@
 """Makes Megatron skip the steps that the controller has chosen, through its own `iterations_to_skip`."""
 
 from importlib import import_module
-from typing import Any
 
 from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
 from ...worker_runtime.training.job_requests import report_skip_options
 from ...worker_runtime.training.runtime_notes import OWN_STEPS_LIMIT, SkipOptions, skips_of
+from .protocols import Config
 from .rejected_tracker import record_skips
 from .settings import warn_once
 
@@ -14,7 +14,7 @@ OLDEST_CORE = (0, 19)
 """Earlier versions count `iterations_to_skip` from 0, or are not known to count it from 1."""
 
 
-def skip_steps(round: Round, patches: Patches, config: Any, step: int, last_step: int, *, is_bridge: bool) -> None:
+def skip_steps(round: Round, patches: Patches, config: Config, step: int, last_step: int, *, is_bridge: bool) -> None:
     """Add the training's skips to the script's, until `patches` ends. Call this on all ranks, just before the loop.
 
     By then, every rank has read Megatron-LM's tracker file, so rank 0 can write to it. `step` is the last finished one.
@@ -48,7 +48,7 @@ def skip_steps(round: Round, patches: Patches, config: Any, step: int, last_step
             warn_once(round, f"the skipped steps are missing in {tracker}: {error.strerror}")
 
 
-def _find_obstacle(config: Any) -> str | None:
+def _find_obstacle(config: Config) -> str | None:
     core = import_module("megatron.core.package_info")
     if (core.MAJOR, core.MINOR) < OLDEST_CORE:
         return f"it needs megatron-core {'.'.join(map(str, OLDEST_CORE))} or newer"

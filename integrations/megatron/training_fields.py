@@ -20,6 +20,7 @@ from ...worker_runtime import Round
 from ...worker_runtime.training.runtime_notes import report_warning
 from .checkpoints.origin import absolute_location
 from .checkpoints.writer_choice import as_training_fields, is_scripts_save, jobs_training_fields
+from .protocols import CheckpointOptions
 
 EVALUATION = ("eval_interval", "eval_iters", "eval_global_batch_size", "eval_micro_batch_size")
 FIELDS = {
@@ -57,7 +58,7 @@ def jobs_path(path: Any) -> Any:
     return path
 
 
-def use_jobs_paths(checkpoint: Any) -> None:
+def use_jobs_paths(checkpoint: CheckpointOptions) -> None:
     """Apply `jobs_path` to the block `checkpoint`. A later call of `pretrain()` may load what the first has saved."""
     for name in ("save", "load", "pretrained_checkpoint", "non_persistent_global_ckpt_dir", "dataloader_save"):
         path = getattr(checkpoint, name, None)

@@ -43,6 +43,7 @@ from ..checkpoints.resume.loading import WITHOUT_FILES
 from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
 from ..checkpoints.standbys.eligibility import StandbySupport, standby_support
 from ..checkpoints.writer_choice import BRIDGES_MANAGER, MANAGER, REQUIRED, TESTED, WriterChoice, objection_to_default
+from ..protocols import BridgeGlobals, Config, SaveQueue, TrainContext
 from ..tested_versions import BRIDGES, BRIDGES_WITH_WRITER, RELEASES
 from .state import STATE_SEAMS, BridgeState
 
@@ -79,7 +80,7 @@ WRITER_INTERNALS = Internals(
 )
 
 
-def checkpoints_of(config: Any, callbacks: Any) -> CallCheckpoints:
+def checkpoints_of(config: Config, callbacks: Any) -> CallCheckpoints:
     """Return the checkpoints of a call of `pretrain()` with this configuration and `CallbackManager`."""
     manager = getattr(config.checkpoint, "custom_manager_class", None)
     if manager == MANAGER:
@@ -100,7 +101,7 @@ def checkpoints_of(config: Any, callbacks: Any) -> CallCheckpoints:
     return CallCheckpoints(config.checkpoint, choice, find_objection, support, has_peft=config.peft is not None)
 
 
-def _standby_support(config: Any, callbacks: Any) -> StandbySupport:
+def _standby_support(config: Config, callbacks: Any) -> StandbySupport:
     has_opted_out = getattr(config.checkpoint, "custom_manager_class", None) == BRIDGES_MANAGER
     is_tested = bridge_version() in STANDBY_VERSIONS and not has_opted_out and config.peft is None
     return standby_support(_with_precision(config), callback=_save_callback(callbacks), is_tested=is_tested)
@@ -112,7 +113,7 @@ def _save_callback(callbacks: Any) -> str | None:
     return None
 
 
-def _objection_to_default(config: Any, callbacks: Any) -> str | None:
+def _objection_to_default(config: Config, callbacks: Any) -> str | None:
     new_option = None
     if not is_tested_version():
         new_option = unknown_option(bridge_release(), config.checkpoint)
@@ -143,7 +144,7 @@ class Bridge(Framework):
     full_load = FULL_LOAD | {"load_main_params_from_ckpt": False}
     saves_after_training = False
 
-    def __init__(self, state: Any, callbacks: Any) -> None:
+    def __init__(self, state: BridgeGlobals, callbacks: Any) -> None:
         self.config = state.cfg
         self._state = state
         self._callbacks = callbacks
@@ -187,7 +188,7 @@ class Bridge(Framework):
         common = {"checkpoint_version": origin.checkpoint_version}
         return WrittenState(round, model, common, self._bridge.TrainState().state_dict())
 
-    def state(self, context: Any, origin: Origin, rank: int) -> BridgeState:
+    def state(self, context: TrainContext, origin: Origin, rank: int) -> BridgeState:
         return BridgeState(context, origin, rank)
 
     def save_silently(self, loop: Mapping[str, Any], patches: Patches) -> None:
@@ -206,20 +207,20 @@ class Bridge(Framework):
         self._bridge.fault_tolerance.on_checkpointing_end(global_state=self._state, is_async_finalization=False)
 
     @property
-    def save_queue(self) -> Any:
+    def save_queue(self) -> SaveQueue | None:
         return getattr(self._state, "async_calls_queue", None)
 
     def drop_save_queue(self) -> None:
-        self._state._async_calls_queue = None
+        vars(self._state)["_async_calls_queue"] = None
 
     def start_workers(self) -> None:
         if self.config.checkpoint.async_save and self._state.async_calls_queue is None:
             self._state.initialize_async_checkpoint_worker()
 
-    def notify_callbacks(self, context: Any, step: int) -> None:
+    def notify_callbacks(self, context: TrainContext, step: int) -> None:
         self._fire_saved(self._callbacks, self._state, context.model, context.optimizer)
 
-    def _fire_saved(self, callbacks: Any, state: Any, model: Any, optimizer: Any) -> None:
+    def _fire_saved(self, callbacks: Any, state: BridgeGlobals, model: Any, optimizer: Any) -> None:
         if callbacks is not None:
             fields = {"state": state, "model": self._bridge.unwrap_model(model), "optimizer": optimizer}
             callbacks.fire(
@@ -229,7 +230,7 @@ class Bridge(Framework):
     def notify_loggers(self, round: Round, step: int) -> None:
         bridge = self._bridge
         state = self._state
-        root = self.config.checkpoint.save
+        root = str(self.config.checkpoint.save)
         if round.rank == 0 and self.config.logger.log_progress and self.config.checkpoint.async_save:
             bridge.append_to_progress_log(root, f"Saved async checkpoint\tIteration: {step}", barrier=False)
         path = Path(root, committed_name(step))
@@ -248,7 +249,7 @@ class Bridge(Framework):
         def init_checkpointing_context(*args: object, **kwargs: object) -> dict[str, Any]:
             return checkpoints.load.begin()
 
-        def on_train_start(context: Any) -> None:
+        def on_train_start(context: TrainContext) -> None:
             checkpoints.finish_load()
             checkpoints.begin_training(context)
 
@@ -284,7 +285,7 @@ class Bridge(Framework):
         # Setting `custom_manager_class` instead would falsify the configuration, which Bridge logs and saves first.
         patches.wrap(import_module(SETUP), "create_checkpoint_manager", create_checkpoint_manager)
 
-    def _is_trainings(self, checkpoints: RoundCheckpoints, state: Any) -> bool:
+    def _is_trainings(self, checkpoints: RoundCheckpoints, state: BridgeGlobals) -> bool:
         """Whether a save of this `GlobalState` is one to resume from, rather than a callback's export."""
         return state is self._state and checkpoints.saves.is_own_directory(state.cfg.checkpoint.save)
 
@@ -298,7 +299,8 @@ class Bridge(Framework):
             result = load.run(partial(original, *args, **kwargs), model, scheduler)
         context: dict[str, Any] = argument(original, "checkpointing_context", args, kwargs) or {}
         if loader_states := context.get("dataloader_state_dir"):  # those of all kinds of checkpoints are in `save`
-            context["dataloader_state_dir"] = os.path.join(self.config.checkpoint.save, os.path.basename(loader_states))
+            save = str(self.config.checkpoint.save)
+            context["dataloader_state_dir"] = os.path.join(save, os.path.basename(loader_states))
         load.check_step()
         return result
 
@@ -327,7 +329,7 @@ class Bridge(Framework):
 
 def _origin_from(run_config: Mapping[str, Any], current: Origin) -> Origin:
     """Derive the origin of a checkpoint at a URL, where perdure stores none, from its run_config.yaml."""
-    saved = SimpleNamespace(**run_config["checkpoint"])
+    saved: Any = SimpleNamespace(**run_config["checkpoint"])
     options = first_load_options(saved, current.options.get("stage", 0), current.options.get("rollback_id"))
     if "layout" in current.options:
         options["layout"] = current.options["layout"]

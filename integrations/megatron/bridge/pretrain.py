@@ -33,6 +33,7 @@ from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_si
 from ..features import log_features
 from ..overrides import complete_overrides
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting
+from ..protocols import BridgeGlobals, Config
 from ..reruns import install_reruns
 from ..settings import adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings, warn_once
 from ..skips import skip_steps
@@ -86,7 +87,7 @@ def install() -> None:
     PERMANENT.wrap(pretrain, "runtime_config_update", _defer_update)
 
 
-def _defer_update(original: object, config: Any, *args: object, **kwargs: object) -> None:
+def _defer_update(original: object, config: Config, *args: object, **kwargs: object) -> None:
     """Leave the update to the rounds, because it derives sizes from WORLD_SIZE.
 
     Also keep the rest of `pretrain()` from installing its own signal handler and restart wrapper.
@@ -100,17 +101,17 @@ def _defer_update(original: object, config: Any, *args: object, **kwargs: object
             os.environ.setdefault(name, value)
 
 
-def _switch_off(patches: Patches, config: Any, *blocks: str) -> None:
+def _switch_off(patches: Patches, config: Config, *blocks: str) -> None:
     for name in blocks:
         if getattr(config, name, None) is not None:
             patches.replace(config, name, None)
 
 
-def _variables(config: Any) -> dict[str, str]:
+def _variables(config: Config) -> dict[str, str]:
     return {name: str(value) for name, value in getattr(config, "env_vars", {}).items()}
 
 
-def _warn_of_overruled_variables(config: Any, round: Round) -> None:
+def _warn_of_overruled_variables(config: Config, round: Round) -> None:
     """Bridge lets the environment win over `env_vars`, and that includes the NCCL variables which perdure has set."""
     for name, value in _variables(config).items():
         if (name == NVLS or name.startswith("TORCH_NCCL_")) and (used := os.environ.get(name, value)) != value:
@@ -250,7 +251,7 @@ def _follow_loop(patches: Patches, progress: LoopProgress, callbacks: Any) -> No
     progress.connect(patches, fault_tolerance, hooks, _module("utils.sig_utils").DistributedSignalHandler)
 
 
-def _serve_features(patches: Patches, config: Any, state: Any) -> None:
+def _serve_features(patches: Patches, config: Config, state: BridgeGlobals) -> None:
     """Put perdure behind the features that the configuration turns on. Raises UnsupportedVersion."""
     _switch_off(patches, config, "ft", "nvrx_straggler")
     install_reruns(patches, config.rerun_state_machine.rerun_mode)

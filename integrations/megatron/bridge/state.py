@@ -35,6 +35,10 @@ STATE_ARGUMENTS = {"ckpt_cfg", "pg_collection"}
 class BridgeState(MegatronState):
     """The state of one round of Bridge."""
 
+    _config: Any
+    _context: Any
+    """This class needs more of both than their protocols describe."""
+
     def __init__(self, context: Any, origin: Origin, rank: int) -> None:
         self._bridge: Any = import_module(CHECKPOINTING)
         super().__init__(context, context.state.cfg, context.state.train_state, origin, rank)

@@ -10,11 +10,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, cast
 
+from ..protocols import Config
+
 _DIGESTS = {"blend": "the blend has other datasets", "weights": "the blend has other weights"}
 _VALUES = {"split": "the split", "seed": "the seed", "seq_length": "the sequence length"}
 
 
-def data_options(config: Any) -> dict[str, str]:
+def data_options(config: Config) -> dict[str, str]:
     """Return `Origin.data`. config: see `Framework.config`"""
     dataset = getattr(config, "dataset", None)
     paths, weights = _paths_and_weights(_training_blend(dataset))

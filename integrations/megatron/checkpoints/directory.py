@@ -40,6 +40,7 @@ from ....protocol.host.limited_reads import FileTooLarge, read_limited
 from ....protocol.patching.patches import imported_value
 from ....worker_runtime.training.boundary.files import remove
 from ....worker_runtime.training.job_requests import report_warning
+from ..protocols import CheckpointOptions
 from .origin import ORIGIN_FILE, Origin, decode_origin
 
 RUN_CONFIG = "run_config.yaml"
@@ -53,12 +54,12 @@ RELEASE = "release"
 """The name of a checkpoint that has only weights."""
 
 
-def non_persistent_root(config: Any) -> str:
+def non_persistent_root(config: CheckpointOptions) -> str:
     """Return the directory of the global non-persistent checkpoints, given Megatron's checkpoint options."""
-    return config.non_persistent_global_ckpt_dir or os.path.join(config.save, "non_persistent")
+    return config.non_persistent_global_ckpt_dir or os.path.join(str(config.save), "non_persistent")
 
 
-def save_roots(config: Any) -> list[str]:
+def save_roots(config: CheckpointOptions) -> list[str]:
     """Return the directories or URLs to which Megatron saves with these checkpoint options."""
     if not config.save:
         return []

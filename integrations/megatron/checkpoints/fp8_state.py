@@ -24,6 +24,7 @@ from xxhash import xxh3_64
 from ....protocol.optional.switches import RESUME_CHECK
 from ....protocol.patching.patches import Call, Patches
 from ....worker_runtime.resume_check.check import current_check
+from ..protocols import Config
 from .collectives import distributed
 
 FORWARD = "scaling_fwd"
@@ -89,7 +90,7 @@ def note_fp8_state(step: int, model: list[Any], options: Any) -> None:
         current_check().note_state(step, hash_fp8_state(model, options))
 
 
-def check_before_first_step(loop: Any, patches: Patches, config: Any) -> None:
+def check_before_first_step(loop: Any, patches: Patches, config: Config) -> None:
     """Compare the state with the saved one when Megatron's module `loop` begins its first step."""
     is_first = True
 

@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 
 from ....protocol.patching.patches import Patches
 from ....worker_runtime import Round
+from ..protocols import Config, SaveQueue, TrainContext
 from .origin import Origin, ResumeCandidate
 from .perdure_writer.saved_state import MegatronState, WrittenState
 
@@ -30,7 +31,7 @@ class Framework(ABC):
     """The checkpoint options with which the framework loads all of a checkpoint."""
     saves_after_training: ClassVar[bool]
     """Whether the last save follows the function `train`, whose end some versions then report to no callback."""
-    config: Any
+    config: Config
 
     @property
     @abstractmethod
@@ -76,7 +77,7 @@ class Framework(ABC):
     # ---- saving ---------------------------------------------------------------------------------------------------
 
     @abstractmethod
-    def state(self, context: Any, origin: Origin, rank: int) -> MegatronState:
+    def state(self, context: TrainContext, origin: Origin, rank: int) -> MegatronState:
         """Return the state that perdure's writer saves."""
 
     @abstractmethod
@@ -92,7 +93,7 @@ class Framework(ABC):
 
     @property
     @abstractmethod
-    def save_queue(self) -> Any:
+    def save_queue(self) -> SaveQueue | None:
         """The `AsyncCallsQueue` of the framework's own asynchronous saves, or None."""
 
     @abstractmethod
@@ -104,7 +105,7 @@ class Framework(ABC):
         """Start the processes of the framework's own asynchronous saves, if it uses any and they do not run yet."""
 
     @abstractmethod
-    def notify_callbacks(self, context: Any, step: int) -> None:
+    def notify_callbacks(self, context: TrainContext, step: int) -> None:
         """Run the script's callbacks for a checkpoint that perdure's writer has saved."""
 
     @abstractmethod

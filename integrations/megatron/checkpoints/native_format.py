@@ -18,6 +18,7 @@ from ....protocol.host.paths import is_same_directory
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.checkpoint_choice import Candidate, NativeCheckpointFormat, Relation
 from ....worker_runtime.training.boundary.files import is_url, sync
+from ..protocols import CheckpointOptions
 from .collectives import first_of_any_rank, from_rank_zero
 from .directory import (
     LOAD_FAILED,
@@ -52,7 +53,7 @@ class MegatronFormat(NativeCheckpointFormat[ResumeCandidate]):
         damage: On rank 0, what is wrong with each damaged checkpoint, in the order of discovery.
     """
 
-    def __init__(self, round: Round, config: Any, current: Origin, *, restores: bool = False) -> None:
+    def __init__(self, round: Round, config: CheckpointOptions, current: Origin, *, restores: bool = False) -> None:
         self.intact: list[ResumeCandidate] = []
         self.damage: dict[Path, str] = {}
         self._round = round

@@ -19,6 +19,7 @@ from ....protocol.host.paths import absolute_path, is_same_directory
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.checkpointer import checkpointer_of
+from ..protocols import CheckpointOptions, Config
 from .data_options import data_options
 
 ORIGIN = "perdure_origin"
@@ -140,7 +141,7 @@ def read_resumed_origin(round: Round) -> Origin | None:
     return decode_origin(entries[ORIGIN])
 
 
-def omitted_state(checkpoint: Any) -> tuple[str, ...]:
+def omitted_state(checkpoint: CheckpointOptions) -> tuple[str, ...]:
     """Return `Origin.lacks` for the durable checkpoints of this `CheckpointConfig`."""
     return tuple(part for part in ("optim", "rng") if not getattr(checkpoint, f"save_{part}"))
 
@@ -152,7 +153,7 @@ def absolute_location(location: object) -> str:
     return absolute_path(location)
 
 
-def first_load_options(checkpoint: Any, repeat: int, rollback_id: object = None) -> dict[str, Any]:
+def first_load_options(checkpoint: CheckpointOptions, repeat: int, rollback_id: object = None) -> dict[str, Any]:
     """Return the options that keep Bridge from resuming in full from `save`. Empty if there are none.
 
     repeat: the number of earlier calls of `pretrain()` in the script with this `save`.
@@ -176,7 +177,7 @@ def _path_text(path: object) -> str | None:
     return os.path.normpath(str(path))
 
 
-def origin_of(config: Any, repeat: int, attempt: str, rollback_id: object) -> Origin:
+def origin_of(config: Config, repeat: int, attempt: str, rollback_id: object) -> Origin:
     """Return the origin of a round's checkpoints, given Bridge's configuration before it is finalized."""
     options = first_load_options(config.checkpoint, repeat, rollback_id)
     model = config.model
@@ -194,11 +195,11 @@ def origin_of(config: Any, repeat: int, attempt: str, rollback_id: object) -> Or
     )
 
 
-def current_split(model: Any, train: Any) -> BatchSplit:
+def current_split(model: object, train: object) -> BatchSplit:
     return split_of(model, train, launched_world_size())
 
 
-def split_of(model: Any, train: Any, world_size: int) -> BatchSplit:
+def split_of(model: object, train: object, world_size: int) -> BatchSplit:
     """Return the split of a world. model, train: objects with the fields of Bridge's blocks of these names"""
     sizes = (getattr(model, f"{kind}_parallel_size", None) for kind in ("tensor_model", "pipeline_model", "context"))
     replicas = max(world_size // prod(size or 1 for size in sizes), 1)
@@ -211,7 +212,7 @@ def current_element() -> tuple[str, ...]:
     return element if all(element) else ()
 
 
-def recipe_digest(config: Any) -> str:
+def recipe_digest(config: Config) -> str:
     """Hash the numbers, strings and paths that define an experiment: the model, the optimizer, the data and so on."""
     fields: list[object] = []
     for name in ("model", "optimizer", "scheduler", "dataset", "rng", "peft"):
@@ -241,5 +242,5 @@ def _stable_text(value: Any) -> object:
     return None
 
 
-def is_evaluation(config: Any) -> bool:
+def is_evaluation(config: Config) -> bool:
     return any(getattr(getattr(config, name, None), "skip_train", False) for name in ("train", "validation"))

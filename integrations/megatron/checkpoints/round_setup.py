@@ -17,6 +17,7 @@ from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.runtime_notes import cycle_of, report_training_phase, risk_of
 from ..commands import OWN_ROLLBACK, declare_limits
+from ..protocols import CheckpointOptions, TrainContext
 from ..settings import has_automatic_local_interval, warn_of_failing_resumes, warn_once
 from ..training_fields import jobs_path
 from .framework import Framework
@@ -74,7 +75,7 @@ class RoundCheckpoints:
         if is_in_save or self.load.resumes_later_call:  # a save would displace the later call's checkpoints
             self.saves.record.saved_step = chosen.step
 
-    def begin_training(self, context: Any) -> None:
+    def begin_training(self, context: TrainContext) -> None:
         """Call this just before the training loop. `context` is that of the callback `on_train_start`."""
         self._round.resumed_after(self._framework.step)
         if self.writer is None:
@@ -105,7 +106,7 @@ class CallCheckpoints:
 
     def __init__(
         self,
-        checkpoint: Any,
+        checkpoint: CheckpointOptions,
         choice: WriterChoice,
         find_objection: Callable[[], str | None],
         support: StandbySupport,

@@ -2,13 +2,14 @@
 
 from typing import Any
 
+from ..protocols import Config
 from .perdure_writer.earlier_bridge import layout_suffix
 
 COUNTERS = "train_state_metadata"
 """The entry in which Megatron looks for the `TrainState` of a local checkpoint."""
 
 
-def layout_of(config: Any) -> str:
+def layout_of(config: Config) -> str:
     """Describe what must stay the same for perdure to restore a checkpoint. Megatron's reader handles other changes."""
     kinds = ("tensor_model", "pipeline_model", "virtual_pipeline_model", "expert_model", "expert_tensor")
     sizes = "x".join(str(getattr(config.model, f"{kind}_parallel_size", None) or 1) for kind in kinds)

@@ -11,6 +11,7 @@ from typing import Any
 
 from ....protocol.control.script_requests import MEGATRON_UNTESTED, OPTIONAL_SAVE, SCRIPT_SAVE, TRAINING_FIELDS
 from ....protocol.patching.patches import PERMANENT
+from ..protocols import CheckpointOptions, Config
 from .perdure_writer.version_checks import CHECKPOINTING
 
 MANAGER = "perdure.megatron.CheckpointManager"
@@ -123,12 +124,12 @@ def jobs_training_fields() -> str:
     return os.environ.get(TRAINING_FIELDS, "")
 
 
-def has_foreign_manager(checkpoint: Any) -> bool:
+def has_foreign_manager(checkpoint: CheckpointOptions) -> bool:
     return getattr(checkpoint, "custom_manager_class", None) not in (None, MANAGER, BRIDGES_MANAGER)
 
 
 def objection_to_default(
-    config: Any, checkpoint: Any, *, new_option: str | None, callback: str | None, consent: str = ""
+    config: Config, checkpoint: CheckpointOptions, *, new_option: str | None, callback: str | None, consent: str = ""
 ) -> str | None:
     """Return why perdure's writer needs the user's consent or cannot be used, before `config` is finalized.
 
@@ -151,7 +152,7 @@ def objection_to_default(
     return None
 
 
-def uncovered_field(config: Any) -> str | None:
+def uncovered_field(config: Config) -> str | None:
     """Return why an option of `config` rules out perdure's writer, or None."""
     if field := other_value(config, REQUIRED):
         return f"perdure's writer does not support {field}"
@@ -175,7 +176,7 @@ def blocking_features(model: Any) -> tuple[str, ...]:
     return tuple(features)
 
 
-def other_value(config: Any, expected: Mapping[str, tuple[object, ...]]) -> str | None:
+def other_value(config: Config, expected: Mapping[str, tuple[object, ...]]) -> str | None:
     """Return the first field of `config` that has none of its expected values, as `block.name = value`."""
     for path, values in expected.items():
         block, name = path.split(".")

@@ -38,6 +38,7 @@ from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
 from ..checkpoints.standbys.eligibility import StandbySupport, standby_support
 from ..checkpoints.writer_choice import WriterChoice, objection_to_default
 from ..commands import SAVE_NOW
+from ..protocols import Config, SaveQueue, TrainContext
 from ..settings import warn_of_failing_resumes, warn_once
 from ..tested_versions import MEGATRON_LMS, NEWEST
 from .options import NEGATED, TRAINING, global_variable
@@ -101,7 +102,7 @@ UNCOVERED_ARGUMENTS = ("pg_collection", "next_train_iterator", "run_train_loop_w
 """The arguments of `pretrain()` for a loop with state or groups of its own, as in reinforcement learning."""
 
 
-def checkpoints_of(config: Any, container: Any, given: Mapping[str, Any], callbacks: Any) -> CallCheckpoints:
+def checkpoints_of(config: Config, container: Any, given: Mapping[str, Any], callbacks: Any) -> CallCheckpoints:
     """Return the checkpoints of a call of `pretrain()`.
 
     config: see `Framework.config`.
@@ -155,7 +156,7 @@ def _wrapped_save() -> str:
     return ""
 
 
-def is_frozen(config: Any) -> bool:
+def is_frozen(config: Config) -> bool:
     """Whether Megatron-LM saves no weights, but only a record of its progress, from which it resumes by itself."""
     return getattr(config.train, "freeze_all_layers", False)
 
@@ -167,7 +168,7 @@ class MegatronLM(Framework):
     full_load = FULL_LOAD | MORE_FULL_LOAD
     saves_after_training = True
 
-    def __init__(self, round: Round, config: Any, callbacks: Any) -> None:
+    def __init__(self, round: Round, config: Config, callbacks: Any) -> None:
         self.config = config
         self._round = round
         self._callbacks = callbacks
@@ -242,7 +243,7 @@ class MegatronLM(Framework):
         common["checkpoint_version"] = origin.checkpoint_version
         return WrittenState(round, model, common, import_module(f"{TRAINING}.state").TrainState().state_dict())
 
-    def state(self, context: Any, origin: Origin, rank: int) -> MegatronLMState:
+    def state(self, context: TrainContext, origin: Origin, rank: int) -> MegatronLMState:
         return MegatronLMState(context, self.config, origin, rank)
 
     def save_silently(self, loop: Mapping[str, Any], patches: Patches) -> None:
@@ -268,7 +269,7 @@ class MegatronLM(Framework):
         import_module(CHECKPOINTING).ft_integration.on_checkpointing_end(is_async_finalization=False)
 
     @property
-    def save_queue(self) -> Any:
+    def save_queue(self) -> SaveQueue | None:
         return imported_value(ASYNC_SAVES, "_async_calls_queue")
 
     def drop_save_queue(self) -> None:
@@ -276,7 +277,8 @@ class MegatronLM(Framework):
         if hasattr(saves, "_get_async_calls_queue"):
             saves._async_calls_queue = None
         else:  # an older version cannot do without a queue, whose first save starts the worker
-            saves._async_calls_queue = type(self.save_queue)(persistent=self.save_queue.persistent)
+            queue = saves._async_calls_queue
+            saves._async_calls_queue = queue.__class__(persistent=queue.persistent)
 
     def start_workers(self) -> None:
         saves: Any = import_module(ASYNC_SAVES)
@@ -405,8 +407,9 @@ class MegatronLM(Framework):
             saves.save_locally(partial(original, *args, **kwargs), checkpoint, given["optimizer"])
         else:
             after_commit = kwargs.pop("on_saved", None) or ignored
-            if is_persistent and (getattr(checkpoint, "most_recent_k", None) or 0) > 0:  # Megatron-LM ignores it
-                saves.keep_most_recent(checkpoint.save, checkpoint.most_recent_k)
+            count = getattr(checkpoint, "most_recent_k", None) or 0
+            if is_persistent and count > 0:  # Megatron-LM ignores it
+                saves.keep_most_recent(str(checkpoint.save), count)
             saves.save_durably(
                 partial(original, *args, **kwargs),
                 checkpoint,

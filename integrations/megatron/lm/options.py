@@ -6,7 +6,9 @@ version reads some options from one and some from the other.
 
 from importlib import import_module
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
+
+from ..protocols import Config
 
 TRAINING = "megatron.training"
 NEGATED = ("load_optim", "load_rng", "save_optim", "save_rng")
@@ -44,13 +46,14 @@ class MegatronOptions:
             setattr(self._args, RENAMED.get(name, name), value)
 
 
-def as_bridge_config(args: object, container: Any) -> SimpleNamespace:
+def as_bridge_config(args: object, container: object) -> Config:
     """Return views with the blocks of Bridge's `ConfigContainer`. `container` is None in versions without one."""
     blocks = {name: getattr(container, name, None) for name in SAME_BLOCKS}
     blocks["model"] = getattr(getattr(container, "model", None), "transformer", None)
     blocks["dataset"] = getattr(getattr(container, "data", None), "dataloader", None)
     blocks["ft"] = getattr(container, "fault_tolerance", None)
-    return SimpleNamespace(peft=None, **{name: MegatronOptions(args, block) for name, block in blocks.items()})
+    views = {name: MegatronOptions(args, block) for name, block in blocks.items()}
+    return cast(Config, SimpleNamespace(peft=None, **views))
 
 
 def global_variable(name: str) -> Any:

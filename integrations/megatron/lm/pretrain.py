@@ -39,6 +39,7 @@ from ..commands import LIVE_SETTINGS, SAVE_NOW, LoopCommands, declare_limits
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
 from ..features import log_features
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting
+from ..protocols import Config
 from ..reruns import install_reruns
 from ..settings import Blocks, adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings
 from ..skips import skip_steps
@@ -230,7 +231,7 @@ class _Pretraining:
         check_data_order(patches, _module("training"), round, config, self._first_size, loaded)
 
 
-def _blocks(args: Any, config: Any) -> Blocks:
+def _blocks(args: Any, config: Config) -> Blocks:
     """Return the blocks of Bridge's configuration that the job's settings concern."""
     prefix = "inprocess_"
     restart = {name.removeprefix(prefix): value for name, value in fields_of(args).items() if name.startswith(prefix)}
@@ -312,7 +313,7 @@ def _inject_once(patches: Patches, round: Round) -> None:
     patches.wrap(import_module("megatron.core.fault_injector"), "setup_fault_injection", set_up)
 
 
-def _keep_start_time(patches: Patches, round: Round, config: Any) -> None:
+def _keep_start_time(patches: Patches, round: Round, config: Config) -> None:
     """Megatron-LM's initialization sets its start time, so replace that afterwards, when the loaders are built."""
     training = _module("training")
 
@@ -335,18 +336,18 @@ def _serve_features(patches: Patches, blocks: Blocks) -> None:
         patches.wrap(_module("async_utils"), "init_persistent_async_worker", tracking_workers, also_in=EVERYWHERE)
 
 
-def _skip_steps(round: Round, patches: Patches, config: Any) -> None:
+def _skip_steps(round: Round, patches: Patches, config: Config) -> None:
     skip_steps(round, patches, config, finished_steps(), last_step(config.train) or 0, is_bridge=False)
 
 
-def _leave_saves_alone(patches: Patches, round: Round, config: Any) -> None:
+def _leave_saves_alone(patches: Patches, round: Round, config: Config) -> None:
     """Look after only the workers of a job whose saves write no weights."""
     why = "Megatron-LM saves no weights with --freeze-all-layers: use `perdure stop`"
     declare_limits(round, config.checkpoint, dict.fromkeys(("checkpoint", *LIVE_SETTINGS), why), saves_itself=True)
     patches.wrap(_module("async_utils"), "schedule_async_save", schedule_async_save, also_in=EVERYWHERE)
 
 
-def _follow_load(patches: Patches, config: Any, checkpoints: RoundCheckpoints | None) -> Callable[[], Loaded]:
+def _follow_load(patches: Patches, config: Config, checkpoints: RoundCheckpoints | None) -> Callable[[], Loaded]:
     """Return a function that describes what Megatron-LM has loaded in this round."""
     recorded: BatchSplit | None = None
 

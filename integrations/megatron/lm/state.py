@@ -17,6 +17,7 @@ from ..checkpoints.directory import RUN_CONFIG
 from ..checkpoints.origin import Origin
 from ..checkpoints.perdure_writer.saved_state import GROUP, MegatronState
 from ..checkpoints.perdure_writer.version_checks import TrialSave
+from ..protocols import Config
 from ..tested_versions import NEWEST
 from .options import TRAINING
 
@@ -61,7 +62,7 @@ def read_true_counts(original: Callable[..., Any], *args: Any, **kwargs: Any) ->
 class MegatronLMState(MegatronState):
     """The state of one round of Megatron-LM."""
 
-    def __init__(self, context: Any, config: Any, origin: Origin, rank: int) -> None:
+    def __init__(self, context: Any, config: Config, origin: Origin, rank: int) -> None:
         self._megatron: Any = import_module(CHECKPOINTING)
         self._has_rank_seeds = config.rng.data_parallel_random_init
         super().__init__(context, config, context.train_state, origin, rank)

@@ -9,8 +9,7 @@
 No version number is compared, because most users run a checkout whose number says little.
 """
 
-from typing import Any
-
+from ..protocols import TrainOptions
 from .options import global_variable
 
 SAMPLE_COUNTS = ("consumed_train_samples", "skipped_train_samples", "consumed_valid_samples")
@@ -26,7 +25,7 @@ def finished_steps() -> int:
     return max(counts)
 
 
-def last_step(train: Any) -> int | None:
+def last_step(train: TrainOptions) -> int | None:
     """Return the step after which the training ends. With a batch size schedule, it may be None until the model exists.
 
     With --train-samples, versions before 0.21 derive that step late, and only in their arguments.

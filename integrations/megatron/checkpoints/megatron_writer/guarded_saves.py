@@ -31,7 +31,7 @@ from .....worker_runtime.resume_check.check import current_check
 from .....worker_runtime.resume_check.records import native_id
 from .....worker_runtime.training.boundary.files import is_url
 from .....worker_runtime.training.job_requests import report_checkpoint, report_failed_save
-from ...protocols import SaveQueue
+from ...protocols import CheckpointOptions, SaveQueue
 from ...settings import set_options, warn_once
 from ..collectives import distributed, from_rank_zero
 from ..directory import beyond_most_recent, non_persistent_root, size_of, tracked_step
@@ -199,7 +199,7 @@ class MegatronSaves:
     def save_durably(
         self,
         write: Callable[[], None],
-        config: Any,
+        config: CheckpointOptions,
         step: int,
         *,
         is_persistent: bool,
@@ -257,7 +257,7 @@ class MegatronSaves:
         if is_trainings:  # the code after `pretrain()` would take an older checkpoint for the result
             self.repeat_if_failed(self._framework.last_step)
 
-    def save_locally(self, save: Callable[[], None], config: Any, optimizer: object) -> None:
+    def save_locally(self, save: Callable[[], None], config: CheckpointOptions, optimizer: object) -> None:
         """A local checkpoint serves only to resume, so it has the whole state whatever the durable ones leave out."""
         if hasattr(optimizer, "save_state_dict_to_file"):
             why = f"this version of {type(optimizer).__name__} writes its state outside of them"

@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from itertools import filterfalse
 from pathlib import Path
 from time import monotonic
-from typing import Any
 
 from .....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from .....checkpoint_io.format.marks import KEEP
@@ -20,6 +19,7 @@ from .....checkpoint_io.storage.commits.tracker import read_tracker
 from .....worker_runtime import Round
 from .....worker_runtime.training.boundary.files import is_url
 from .....worker_runtime.training.job_requests import report_unfinished_checkpoint
+from ...protocols import CheckpointOptions
 from ..directory import (
     LAST_FILES,
     beyond_most_recent,
@@ -81,7 +81,7 @@ class SaveFiles:
         keep: How many checkpoints to keep, by the absolute path of their directory.
     """
 
-    def __init__(self, round: Round, config: Any, origin: Origin) -> None:
+    def __init__(self, round: Round, config: CheckpointOptions, origin: Origin) -> None:
         self.keep: dict[str, int] = {}
         self._round = round
         self._config = config

@@ -10,6 +10,7 @@ from typing import Any
 
 from .....worker_runtime import Round
 from .....worker_runtime.rank.process_hooks import current_round
+from ...protocols import Config
 
 _reported_steps: set[int] = set()
 """The steps whose commit this process has reported."""
@@ -33,7 +34,7 @@ def print_scheduling() -> None:
 class SaveLines:
     """The lines of one round. `config` has the blocks `checkpoint` and `model`."""
 
-    def __init__(self, round: Round, config: Any) -> None:
+    def __init__(self, round: Round, config: Config) -> None:
         self._round = round
         self._config = config
         self._held: dict[int, list[str]] = {}

@@ -28,6 +28,7 @@ from unittest import mock
 from .....protocol.host.notes import described
 from .....protocol.host.text import signal_name
 from .....protocol.patching.patches import fields_of, imported_value
+from ...protocols import SaveQueue
 from .save_lines import print_scheduling
 from .shared_tensors import record_shared_tensors, release_shared_tensors
 
@@ -84,7 +85,7 @@ def note_send_error(error: Exception, request: object) -> None:
     _send_errors.append(described(error))
 
 
-def track_persistent_worker(queue: Any) -> None:
+def track_persistent_worker(queue: SaveQueue) -> None:
     """Record the worker of Megatron's `AsyncCallsQueue`, if it has one."""
     caller = getattr(queue, "persistent_caller", None)
     if (worker := getattr(caller, "process", None)) is not None:
@@ -160,7 +161,7 @@ def _copy_cpu_tensors(node: Any) -> None:
                 _copy_cpu_tensors(entry)
 
 
-def kill_workers(queue: Any) -> None:
+def kill_workers(queue: SaveQueue | None) -> None:
     """Kill the recorded processes and their children. `queue` is Megatron's `AsyncCallsQueue`, or None."""
     for name in RESULT_QUEUES:
         if (results := getattr(sys.modules.get(name), "_results_queue", None)) is not None:
@@ -176,7 +177,7 @@ def kill_workers(queue: Any) -> None:
         _abandon(queue)
 
 
-def _abandon(queue: Any) -> None:
+def _abandon(queue: SaveQueue) -> None:
     """Close Megatron's queue without a process group, and keep its leftovers from waiting for the dead workers."""
     caller = getattr(queue, "persistent_caller", None)
     worker = getattr(caller, "process", None)

@@ -28,6 +28,7 @@ from .....worker_runtime import Round
 from .....worker_runtime.training.boundary.updates import RecordedState, SourceState, StateParts
 from .....worker_runtime.training.checkpointer import checkpointer_of
 from ...autograd_graphs import RoundGraphs
+from ...protocols import Config, TrainContext
 from ..collectives import first_of_any_rank, gathered
 from ..origin import ORIGIN, ORIGIN_FILE, Origin
 from ..state_layout import COUNTERS, layout_of, unchained
@@ -51,7 +52,7 @@ class MegatronState(ABC):
         counters: The framework's live `TrainState`.
     """
 
-    def __init__(self, context: Any, config: Any, counters: Any, origin: Origin, rank: int) -> None:
+    def __init__(self, context: TrainContext, config: Config, counters: Any, origin: Origin, rank: int) -> None:
         self._context = context
         self._config = config
         self._counters = counters

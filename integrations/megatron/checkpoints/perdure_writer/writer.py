@@ -31,6 +31,7 @@ from .....worker_runtime.training.boundary.updates import LongWork, has_group_of
 from .....worker_runtime.training.checkpointer import checkpointer_of
 from .....worker_runtime.training.runtime_notes import cycle_of, risk_of
 from ...commands import declare_limits
+from ...protocols import TrainContext
 from ...settings import has_automatic_local_interval, warn_once
 from ..collectives import distributed, first_of_any_rank, from_rank_zero, on_any_rank
 from ..directory import (
@@ -105,6 +106,7 @@ class PerdureWriter:
         self._saves = saves
         self._standbys = standbys
         self._config = framework.config.checkpoint
+        self._root = Path(str(saves.root))
         self._is_async = self._config.async_save
         self._config.async_save = False  # Megatron would start its workers
         self._context: Any = None
@@ -126,7 +128,7 @@ class PerdureWriter:
     def after_initialization(self) -> None:
         self._config.async_save = self._is_async
 
-    def on_train_start(self, context: Any, chosen: ResumeCandidate | None) -> None:
+    def on_train_start(self, context: TrainContext, chosen: ResumeCandidate | None) -> None:
         source = self._state_or_obstacle(context)
         if isinstance(source, str):
             self._delegate(source)
@@ -141,7 +143,7 @@ class PerdureWriter:
         if self._round.rank == 0:
             resume = self._round.resume
             local = {} if resume is None else {resume.step: chosen.origin if chosen and not chosen.root else None}
-            steps = unloadable_steps(Path(self._config.save), self._origin, layout_of(self._framework.config), local)
+            steps = unloadable_steps(self._root, self._origin, layout_of(self._framework.config), local)
             declare_limits(self._round, self._config, {}, saves_itself=False, unloadable=steps)
 
     def _delegate(self, why: str) -> None:
@@ -151,7 +153,7 @@ class PerdureWriter:
         declare_limits(self._round, self._config, {}, saves_itself=True)
         self._framework.start_workers()
 
-    def _state_or_obstacle(self, context: Any) -> MegatronState | str:
+    def _state_or_obstacle(self, context: TrainContext) -> MegatronState | str:
         """Return the state to save, or why Megatron has to save it. This is a collective call."""
         if uncovered := uncovered_field(self._framework.config):
             return uncovered
@@ -181,7 +183,7 @@ class PerdureWriter:
 
     def _make_room(self) -> str | None:
         """Move Megatron's unused checkpoints of later steps aside, or return why they must stay."""
-        root = Path(self._config.save)
+        root = self._root
         step = self._framework.step
         name = self._framework.name
         later = megatrons_steps_after(root, step)
@@ -342,14 +344,13 @@ class PerdureWriter:
         config = self._config
         if not self._is_default:
             return
-        save = config.save
         kept = config.most_recent_k or 0
 
         def find_old() -> list[Path]:
-            old = beyond_most_recent(Path(save), step, kept, config.save_interval or step)
+            old = beyond_most_recent(self._root, step, kept, config.save_interval or step)
             return [path for path in old if not is_perdures(path)]
 
-        protection = store_divergence(save, step, keeps_one=kept == 1)
+        protection = store_divergence(config.save, step, keeps_one=kept == 1)
         protection.delete_later(step, find_old)
         if self._round.rank != 0 or kept <= 0:
             return
@@ -363,7 +364,7 @@ class PerdureWriter:
 
     def _own_view(self, commit: _AwaitedCommit) -> _CommitState:
         saving = commit.saving
-        root = Path(self._config.save)
+        root = self._root
         if saving is None:
             return _CommitState.FAILED
         if not saving.done:  # the writer gives up after `save_timeout`

@@ -16,6 +16,7 @@ from .....worker_runtime.resume_check.check import current_check
 from .....worker_runtime.resume_check.records import native_id
 from .....worker_runtime.training.checkpointer import checkpointer_of
 from .....worker_runtime.training.runtime_notes import cycle_of, report_inexact_resumes
+from ...protocols import CheckpointOptions, Config
 from ..directory import save_roots
 from ..divergence import inherit_divergence
 from ..origin import ResumeCandidate
@@ -40,7 +41,7 @@ def _forward_and_note(original: Callable[..., Any], *args: Any, **kwargs: Any) -
     return result
 
 
-def note_load(round: Round, step: int, chosen: ResumeCandidate | None, config: Any) -> None:
+def note_load(round: Round, step: int, chosen: ResumeCandidate | None, config: Config) -> None:
     """End the restore, and begin to record after `step`. `config` has the blocks of Bridge's configuration."""
     if round.resume is not None:
         checkpointer_of(round).restorer.report_restore()
@@ -57,7 +58,7 @@ def note_load(round: Round, step: int, chosen: ResumeCandidate | None, config: A
             current_check().note_inexact(why, Comparison.OTHER_RANDOM)
 
 
-def _recorded_as(round: Round, chosen: ResumeCandidate | None, config: Any) -> SaveId | None:
+def _recorded_as(round: Round, chosen: ResumeCandidate | None, config: CheckpointOptions) -> SaveId | None:
     """Return the ID under which an earlier round has kept the steps after `chosen`, if one may have."""
     if chosen is None:
         return None

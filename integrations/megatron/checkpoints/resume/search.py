@@ -188,7 +188,7 @@ class ResumeSearch:
     def _untracked_weights(self, *, is_rejected: bool) -> str | None:
         """On rank 0, return the `initial_weights` in `save` whose tracker files perdure has replaced or removed."""
         load = self._config.checkpoint.load
-        if not is_same_directory(load, self._round.settings.save):
+        if not load or not is_same_directory(load, self._round.settings.save):
             return None
         if has_trackers(Path(load)) and not is_rejected:
             return None
@@ -198,7 +198,7 @@ class ResumeSearch:
         """On rank 0, return what has become of the checkpoint that the tracker files name, and its step."""
         round = self._round
         load = self._config.checkpoint.load
-        if round.resume is not None or self._durable or not is_same_directory(load, round.settings.save):
+        if not load or round.resume is not None or self._durable or not is_same_directory(load, round.settings.save):
             return _Tracked.LEFT_TO_MEGATRON, -1
         step = tracked_step(Path(load))
         if step <= 0:

@@ -4,11 +4,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
-from typing import Any
 
 from .....checkpoint_io.format.names import TRACKER, committed_name
 from .....protocol.host.paths import is_same_directory
 from .....worker_runtime.training.boundary.files import is_url
+from ...protocols import CheckpointOptions, Config
 from ..directory import read_origin, tracked_step, tracker_digest
 from ..origin import PACKED, Origin, is_evaluation
 from ..state_layout import layout_of
@@ -50,7 +50,7 @@ class StandbySupport:
     needs_request: bool = False
 
 
-def standby_support(config: Any, *, callback: str | None = None, is_tested: bool = True) -> StandbySupport:
+def standby_support(config: Config, *, callback: str | None = None, is_tested: bool = True) -> StandbySupport:
     """Judge a configuration.
 
     callback: the name of the script's own code for saves, if it has any.
@@ -73,7 +73,7 @@ def standby_support(config: Any, *, callback: str | None = None, is_tested: bool
     return StandbySupport(needs_request=not is_default)
 
 
-def starts_elsewhere(checkpoint: Any) -> bool:
+def starts_elsewhere(checkpoint: CheckpointOptions) -> bool:
     """Whether the job loads its weights only from another directory than `save`.
 
     A batch script may choose that by whether `save` exists, so perdure must not create it unasked.
@@ -94,7 +94,7 @@ def awaits_commit(step: int, uncommitted: Sequence[int], retain_interval: int | 
     return step in uncommitted
 
 
-def packed_layout(config: Any) -> str:
+def packed_layout(config: Config) -> str:
     """Return `Origin.layout` for a packed state. Earlier releases take it for a layout that they cannot restore."""
     version = import_module("megatron.core.package_info")
     context = getattr(config.model, "context_parallel_size", None) or 1
