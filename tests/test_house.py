@@ -125,29 +125,43 @@ def test_packages_import_only_allowed_layers() -> None:
     assert wrong == []
 
 
+def imports_for_adapters() -> set[tuple[str, str]]:
+    """Return each directory and package or module in the table of ARCHITECTURE.md."""
+    section = (ROOT / "ARCHITECTURE.md").read_text().partition("### What an adapter may import")[2].partition("###")[0]
+    return {
+        (directory, f"perdure.{allowed.replace('/', '.')}.")
+        for directory, cell in re.findall(r"^\| `(\S+)` \|(.*?)\|", section, re.MULTILINE)
+        for allowed in re.findall(r"`(\S+)`", cell)
+    }
+
+
 @shares_parsed_files
-def test_integrations_use_only_the_public_api_and_the_training_layer() -> None:
+def test_adapters_import_exactly_what_the_architecture_lists() -> None:
     public = {f"perdure.{module}.{name}" for name, module in perdure._MODULES.items()}
     public |= {f"perdure.checkpoint_io.{name}" for name in checkpoint_io.__all__}
-    wrong = [
-        f"{name_of(path)} imports {module}"
-        for path in files_of("integrations")
-        for module in imports_of(path)
-        if module.startswith("perdure.") and module not in public
-        # These modules share a directory, its tracker files and its format with perdure's own commit.
-        if not re.search(r"megatron/(checkpoints/|bridge/checkpointing|lm/state)", name_of(path))
-        if not module.startswith("perdure.checkpoint_io.restore.optimizer_casts")  # Lightning loads optimizers itself
-        if not module.startswith("perdure.protocol.frameworks")  # the names that `--framework` accepts
-        if not module.startswith("perdure.protocol.user_code")  # the modules that a new round imports again
-        if not module.startswith("perdure.protocol.host.source")  # the script is analyzed before the runtime is loaded
-        if not module.startswith("perdure.protocol.formats")  # the version check of a stored record
-        if module != "perdure.protocol.control.script_requests.MEGATRON_BLOCKS"  # a key for `perdure.configure`
-        if module != "perdure.protocol.control.script_requests.PLUGIN_OVERRIDES"  # a variable from the launchers
-        if not module.startswith("perdure.protocol.rehearsal")  # the interface of a rehearsal's adapters
-        if not module.startswith(("perdure.integrations.", "perdure.protocol.patching."))
-        if not module.startswith(("perdure.worker_runtime.training.", "perdure.worker_runtime.resume_check."))
-    ]
-    assert wrong == []
+    rules = imports_for_adapters()
+    unused = set(rules)
+    wrong: list[str] = []
+    for path in files_of("integrations"):
+        for module in imports_of(path):
+            if not module.startswith("perdure.") or module.startswith("perdure.integrations.") or module in public:
+                continue
+            matching = {rule for rule in rules if name_of(path).startswith(rule[0]) and module.startswith(rule[1])}
+            unused -= matching
+            if not matching:
+                wrong.append(f"{name_of(path)} imports {module}")
+    assert (wrong, unused) == ([], set())
+
+
+@pytest.mark.parametrize(
+    ("pattern", "files"),
+    [
+        (r"\(.*, \"checkpoint_and_decide_exit\",", {"after_step.py"}),
+        (r"abspath|realpath|\.resolve\(", {"misplaced_commits.py"}),  # `protocol/host/paths.py` compares the others
+    ],
+)
+def test_the_megatron_adapter_does_this_in_one_place(pattern: str, files: set[str]) -> None:
+    assert {path.name for path in files_of("integrations/megatron") if re.search(pattern, path.read_text())} == files
 
 
 @shares_parsed_files
