@@ -15,7 +15,7 @@ from ...protocol.patching.patches import Patches
 from .checkpoints.framework import Framework
 from .checkpoints.round_setup import RoundCheckpoints
 from .checkpoints.standbys.local_save import LoopArguments
-from .commands import SAVE_NOW, LoopCommands
+from .commands import SAVE_NOW, adopt_changes
 from .progress import LoopProgress
 from .settings import set_options
 
@@ -32,8 +32,11 @@ class AfterStep:
     module: object
     framework: Framework
     progress: LoopProgress
-    commands: LoopCommands
     checkpoints: RoundCheckpoints | None
+
+    def __post_init__(self) -> None:
+        self._adopted = self.progress.round.settings
+        """The job's settings as Megatron's options have them."""
 
     def connect(self, patches: Patches) -> None:
         patches.wrap(self.module, "checkpoint_and_decide_exit", partial(self.run, patches))
@@ -58,7 +61,9 @@ class AfterStep:
             framework.signal_exit(patches)
 
         # 3. Megatron's options get the values that an operator has changed with `perdure set`.
-        self.commands.adopt_changes()
+        settings = self.progress.round.settings
+        adopt_changes(self._adopted, settings, framework.config.checkpoint)
+        self._adopted = settings
 
         # 4. Megatron saves if one of its intervals is due or if it exits. Its `save_checkpoint` leads to
         #    `PerdureWriter.save`, or else to `MegatronSaves.save_durably`.

@@ -17,21 +17,11 @@ OWN_ROLLBACK = (
 )
 
 
-class LoopCommands:
-    """The commands of one round. Create this before Megatron's block `checkpoint` adopts the job's settings."""
-
-    def __init__(self, round: Round, checkpoint: CheckpointOptions) -> None:
-        self._round = round
-        self._checkpoint = checkpoint
-        self._adopted = round.settings
-
-    def adopt_changes(self) -> None:
-        """Write the settings that have changed since the last call into Megatron's options."""
-        before = self._adopted
-        self._adopted = self._round.settings
-        for name in LIVE_SETTINGS if before is not self._adopted else ():
-            if (value := getattr(self._adopted, name)) != getattr(before, name):
-                setattr(self._checkpoint, name, value)
+def adopt_changes(before: object, now: object, checkpoint: CheckpointOptions) -> None:
+    """Write the settings that differ between two versions of the job's `Settings` into Megatron's options."""
+    for name in LIVE_SETTINGS:
+        if getattr(now, name) != getattr(before, name):
+            setattr(checkpoint, name, getattr(now, name))
 
 
 def declare_limits(

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any
 
-from ...protocol.control.script_requests import MEGATRON_BLOCKS
+from ...protocol.control.script_requests import MEGATRON_BLOCKS, SCRIPT_SAVE
 from ...protocol.host.paths import absolute_path, is_same_directory
 from ...protocol.patching.patches import Patches, fields_of
 from ...worker_runtime import Round
@@ -28,7 +28,6 @@ from ...worker_runtime.training.runtime_notes import (
     run_in_rounds,
 )
 from ...worker_runtime.training.script_group import ScriptGroup
-from .checkpoints.writer_choice import is_scripts_save
 from .protocols import CheckpointOptions, TrainOptions
 from .rehearsal import redirect_in_rehearsal
 from .training_fields import use_jobs_paths
@@ -233,7 +232,7 @@ def _adopt_launchers_settings(blocks: Blocks, round: Round) -> None:
         raise ValueError(f"save_interval = {settings.save_interval}: Megatron needs a number of steps")
     if is_url(settings.save):
         raise ValueError(f"save = {settings.save}: Megatron's checkpoints need a directory, not an object store")
-    if settings.save is not None and not is_scripts_save():
+    if settings.save is not None and SCRIPT_SAVE not in os.environ:  # it is the launcher's
         if checkpoint.load in (None, checkpoint.save):
             checkpoint.load = settings.save
         _overrule(round, checkpoint, "save")

@@ -6,6 +6,7 @@ from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
 from ...worker_runtime.training.job_requests import report_skip_options
 from ...worker_runtime.training.runtime_notes import OWN_STEPS_LIMIT, SkipOptions, skips_of
+from .checkpoints.framework import Framework
 from .protocols import Config
 from .rejected_tracker import record_skips
 from .settings import warn_once
@@ -14,11 +15,12 @@ OLDEST_CORE = (0, 19)
 """Earlier versions count `iterations_to_skip` from 0, or are not known to count it from 1."""
 
 
-def skip_steps(round: Round, patches: Patches, config: Config, step: int, last_step: int, *, is_bridge: bool) -> None:
+def skip_steps(round: Round, patches: Patches, framework: Framework, *, is_bridge: bool) -> None:
     """Add the training's skips to the script's, until `patches` ends. Call this on all ranks, just before the loop.
 
-    By then, every rank has read Megatron-LM's tracker file, so rank 0 can write to it. `step` is the last finished one.
+    By then, every rank has read Megatron-LM's tracker file, so rank 0 can write to it.
     """
+    config = framework.config
     train = config.train
     if obstacle := _find_obstacle(config):
         if round.settings.skip_bad_batches:
@@ -40,7 +42,9 @@ def skip_steps(round: Round, patches: Patches, config: Config, step: int, last_s
     if round.rank != 0:
         return
     listed = tuple(sorted(own)[-OWN_STEPS_LIMIT:])
-    report_skip_options(SkipOptions(step, last_step, listed, is_bridge, has_tracker=tracker is not None))
+    report_skip_options(
+        SkipOptions(framework.step, framework.last_step or 0, listed, is_bridge, has_tracker=tracker is not None)
+    )
     if tracker is not None:
         try:
             record_skips(tracker, skips)

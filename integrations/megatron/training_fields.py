@@ -12,14 +12,15 @@ Another `save` is no other training, because many scripts put the time into it. 
 """
 
 import json
+import os
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
+from ...protocol.control.script_requests import SCRIPT_SAVE, TRAINING_FIELDS
 from ...protocol.errors import PerdureError
 from ...worker_runtime import Round
 from ...worker_runtime.training.runtime_notes import report_warning
 from .checkpoints.origin import absolute_location
-from .checkpoints.writer_choice import as_training_fields, is_scripts_save, jobs_training_fields
 from .protocols import CheckpointOptions
 
 EVALUATION = ("eval_interval", "eval_iters", "eval_global_batch_size", "eval_micro_batch_size")
@@ -97,12 +98,12 @@ class TrainingFields:
 
     def settings(self) -> dict[str, str]:
         """Return the addition to the argument of `perdure.configure`."""
-        return as_training_fields(json.dumps(self._values))
+        return {TRAINING_FIELDS: json.dumps(self._values)}
 
     def check(self, round: Round) -> None:
         """Compare this process's fields with the job's. Raises ConfigurationMismatch."""
-        text = jobs_training_fields()
-        if not text:
+        text = os.environ.get(TRAINING_FIELDS)
+        if not text:  # the round has begun before the script's settings have arrived
             return
         own = self._values
         jobs: dict[str, str] = json.loads(text)
@@ -110,7 +111,7 @@ class TrainingFields:
         if not self._is_first_call:
             # A script may reuse a configuration. Megatron has then filled its unset fields, but not in a hot spare.
             names = own.keys() & jobs.keys()
-        if round.settings.save is not None and not is_scripts_save():
+        if round.settings.save is not None and SCRIPT_SAVE not in os.environ:  # it is the launcher's
             names.discard(SAVE)
         elif self._has_first_save and SAVE in own and jobs.get(SAVE, own[SAVE]) != own[SAVE]:
             # A call with a second directory may load from the first, whose true name is unknown here.

@@ -265,12 +265,12 @@ class Bridge(Framework):
         patches.wrap(bridge, "init_checkpointing_context", init_checkpointing_context, also_in=IMPORTERS)
         patches.wrap(bridge, "load_checkpoint", partial(self._load, checkpoints), also_in=IMPORTERS)
         patches.wrap(bridge, "save_checkpoint", partial(self._save, checkpoints), also_in=IMPORTERS)
-        cleanup = checkpoints.saves.cleanup_old_non_persistent_checkpoint
+        cleanup = checkpoints.saves.hooks.cleanup_old_non_persistent_checkpoint
         patches.wrap(bridge, "cleanup_old_non_persistent_checkpoint", cleanup, also_in=IMPORTERS)
         checkpoints.connect(bridge, patches)
         for name in LOGGERS:
             if hasattr(bridge, name):
-                patches.wrap(getattr(bridge, name), "on_save_checkpoint_success", checkpoints.saves.after_commit)
+                patches.wrap(getattr(bridge, name), "on_save_checkpoint_success", checkpoints.saves.hooks.after_commit)
         self._callbacks.register("on_train_start", on_train_start)
         if checkpoints.writer is not None:
             self._connect_writer(checkpoints.writer, checkpoints, patches)

@@ -28,7 +28,7 @@ from ..autograd_graphs import RoundGraphs
 from ..baselines import ConfigBaseline
 from ..checkpoints.megatron_writer.save_workers import kill_workers, tracking_workers
 from ..checkpoints.origin import current_split, is_evaluation
-from ..commands import SAVE_NOW, LoopCommands
+from ..commands import SAVE_NOW
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
 from ..features import log_features
 from ..overrides import complete_overrides
@@ -150,7 +150,6 @@ def _run_resiliently(
     def pretrain(round: Round) -> None:
         nonlocal latest
         fields.check(round)
-        commands = LoopCommands(round, config.checkpoint)
         adopt_job_settings(blocks, round)
         _warn_of_overruled_variables(config, round)
         latest = type(state)()
@@ -172,7 +171,7 @@ def _run_resiliently(
                 check_data_order(patches, import_module(LOADERS), round, config, first_size, loaded)
             if checkpoints := call_checkpoints.begin_round(round, bridge):
                 bridge.connect(checkpoints, patches)
-            AfterStep(_module("train"), bridge, progress, commands, checkpoints).connect(patches)
+            AfterStep(_module("train"), bridge, progress, checkpoints).connect(patches)
             log_features(blocks, round, checkpoints)
             finalize_config(config)
             own = BoundArguments(call.signature, given.copy())
@@ -186,7 +185,7 @@ def _run_resiliently(
 
 
 def _skip_steps(round: Round, patches: Patches, bridge: Bridge, context: object) -> None:
-    skip_steps(round, patches, bridge.config, bridge.step, bridge.last_step or 0, is_bridge=True)
+    skip_steps(round, patches, bridge, is_bridge=True)
 
 
 def _loaded(bridge: Bridge) -> Loaded:

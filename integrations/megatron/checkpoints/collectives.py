@@ -41,7 +41,7 @@ def gathered(value: _T, group: object = None) -> list[_T]:
 def first_of_any_rank(reason: str | None) -> str | None:
     """Return the lowest rank's `reason`, or None if no rank has one. This is a collective call."""
     world_size = distributed.get_world_size()
-    first = _lowest(distributed.get_rank() if reason else world_size)
+    first = lowest(distributed.get_rank() if reason else world_size)
     if first == world_size:
         return None
     result = [reason]
@@ -51,10 +51,10 @@ def first_of_any_rank(reason: str | None) -> str | None:
 
 def on_any_rank(condition: bool) -> bool:
     """Return whether `condition` is true on some rank. This is a collective call."""
-    return _lowest(int(not condition)) == 0
+    return lowest(int(not condition)) == 0
 
 
-def _lowest(number: int) -> int:
+def lowest(number: int) -> int:
     """Return the minimum of all ranks' numbers."""
     is_on_gpu = torch.cuda.is_available() and distributed.get_backend() != "gloo"
     tensor = torch.tensor(number, device="cuda" if is_on_gpu else "cpu")

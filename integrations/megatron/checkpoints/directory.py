@@ -38,7 +38,7 @@ from ....checkpoint_io.storage.commits.tracker import copy_train_state, read_tra
 from ....protocol.host.files import sync_directory, write_atomic
 from ....protocol.host.limited_reads import FileTooLarge, read_limited
 from ....protocol.patching.patches import imported_value
-from ....worker_runtime.training.boundary.files import remove
+from ....worker_runtime.training.boundary.files import is_url, remove
 from ....worker_runtime.training.job_requests import report_warning
 from ..protocols import CheckpointOptions
 from .origin import ORIGIN_FILE, Origin, decode_origin
@@ -67,6 +67,13 @@ def save_roots(config: CheckpointOptions) -> list[str]:
     if config.non_persistent_ckpt_type == "global":
         roots.append(str(non_persistent_root(config)))
     return roots
+
+
+def checkpoint_in(directory: str, step: int) -> Path | None:
+    """Return the checkpoint's own directory, or None for a URL."""
+    if is_url(directory):
+        return None
+    return Path(directory, committed_name(step))
 
 
 def steps_in(root: Path) -> list[int]:

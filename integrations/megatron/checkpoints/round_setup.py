@@ -10,7 +10,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from ....protocol.control.script_requests import CONTINUES_PREVIOUS, LOADS_PREVIOUS, STANDBY_ON_REQUEST, STANDBY_SAVE
+from ....protocol.control.script_requests import (
+    CONTINUES_PREVIOUS,
+    LOADS_PREVIOUS,
+    OPTIONAL_SAVE,
+    STANDBY_ON_REQUEST,
+    STANDBY_SAVE,
+)
 from ....protocol.host.paths import absolute_path, is_same_directory
 from ....protocol.patching.patches import Patches, imported_value
 from ....worker_runtime import Round
@@ -28,7 +34,7 @@ from .resume.check_notes import note_load
 from .resume.loading import CheckpointLoad
 from .standbys.eligibility import StandbySupport, starts_elsewhere
 from .standbys.saving import MegatronStandbys
-from .writer_choice import AS_DEFAULT, WriterChoice, blocking_features, has_foreign_manager
+from .writer_choice import WriterChoice, blocking_features, has_foreign_manager
 
 OPTIONAL_INTERNALS = ("_extra_state",)
 
@@ -80,7 +86,7 @@ class RoundCheckpoints:
         self._round.resumed_after(self._framework.step)
         if self.writer is None:
             return
-        self.saves.lines.on_resume()
+        self.writer.lines.on_resume()
         self.writer.on_train_start(context, self.load.chosen)
         if self.load.chosen is not None:
             self.writer.repeat_lost_save()
@@ -171,7 +177,7 @@ class CallCheckpoints:
             needs_request = self._support.needs_request or starts_elsewhere(checkpoint)
             settings |= {STANDBY_SAVE: True, STANDBY_ON_REQUEST: needs_request}
         if is_offered or needs_save_for_standbys:
-            settings |= AS_DEFAULT
+            settings[OPTIONAL_SAVE] = True
             if self._save and not is_url(self._save):
                 settings["save"] = absolute_path(self._save).replace("$", "$$")
         if is_offered or (self._choice is WriterChoice.ASKED_FOR and is_same_directory(self._save, self._job_save)):
@@ -211,7 +217,7 @@ class CallCheckpoints:
         cause = self._why_no_writer(round, framework)
         if cause is None:
             is_default = self._choice is WriterChoice.DEFAULT
-            writer = PerdureWriter(round, framework, origin, saves, standbys, is_default=is_default)
+            writer = PerdureWriter(round, framework, origin, saves.record, standbys, is_default=is_default)
         elif not is_evaluation(framework.config):
             standbys.take_over(cause)
         _declare_limits(round, framework, has_writer=writer is not None, is_restart=is_restart)

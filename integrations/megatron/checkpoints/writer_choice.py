@@ -9,7 +9,7 @@ from enum import Enum, auto
 from importlib import import_module
 from typing import Any
 
-from ....protocol.control.script_requests import MEGATRON_UNTESTED, OPTIONAL_SAVE, SCRIPT_SAVE, TRAINING_FIELDS
+from ....protocol.control.script_requests import MEGATRON_UNTESTED
 from ....protocol.patching.patches import PERMANENT
 from ..protocols import CheckpointOptions, Config
 from .perdure_writer.version_checks import CHECKPOINTING
@@ -17,8 +17,6 @@ from .perdure_writer.version_checks import CHECKPOINTING
 MANAGER = "perdure.megatron.CheckpointManager"
 BRIDGES_MANAGER = f"{CHECKPOINTING}.DefaultCheckpointManager"
 """The value of `custom_manager_class` that opts out of perdure's writer."""
-AS_DEFAULT = {OPTIONAL_SAVE: True}
-"""The addition to `perdure.configure` that lets the job run without `save`."""
 _ALLOWLIST = "megatron.bridge.utils.instantiate_utils"
 
 _OFF = (None, False)
@@ -107,21 +105,6 @@ def allow_manager() -> None:
             allow("perdure.megatron.")
 
     PERMANENT.when_imported(_ALLOWLIST, register)
-
-
-def is_scripts_save() -> bool:
-    """Whether the current round's `save` comes from the script, and not from the launcher."""
-    return SCRIPT_SAVE in os.environ
-
-
-def as_training_fields(text: str) -> dict[str, str]:
-    """Return the addition to `perdure.configure` that offers `text` as the job's training fields."""
-    return {TRAINING_FIELDS: text}
-
-
-def jobs_training_fields() -> str:
-    """Return the job's training fields; empty if the round has begun before the script's settings have arrived."""
-    return os.environ.get(TRAINING_FIELDS, "")
 
 
 def has_foreign_manager(checkpoint: CheckpointOptions) -> bool:

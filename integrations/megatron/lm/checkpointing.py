@@ -309,7 +309,9 @@ class MegatronLM(Framework):
             """Megatron-LM counts the checkpoints to keep before it writes another one."""
             if not is_url(save_dir):
                 leave_ckpt_num += 1
-            checkpoints.saves.cleanup_old_non_persistent_checkpoint(original, save_dir, leave_ckpt_num, *args, **kwargs)
+            checkpoints.saves.hooks.cleanup_old_non_persistent_checkpoint(
+                original, save_dir, leave_ckpt_num, *args, **kwargs
+            )
 
         def finalize(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
             original(*args, **kwargs)
@@ -324,7 +326,9 @@ class MegatronLM(Framework):
         patches.wrap(checkpointing, "cleanup_old_non_persistent_checkpoint", cleanup)
         checkpoints.connect(checkpointing, patches)
         if hasattr(checkpointing, "wandb_utils"):  # up to version 0.20
-            patches.wrap(checkpointing.wandb_utils, "on_save_checkpoint_success", checkpoints.saves.report_after_commit)
+            patches.wrap(
+                checkpointing.wandb_utils, "on_save_checkpoint_success", checkpoints.saves.hooks.report_after_commit
+            )
         if self._callbacks is not None:
             self._callbacks.register("on_train_start", checkpoints.begin_training)
             self._callbacks.register("on_train_end", partial(self._save_resumed_last_step, checkpoints))
@@ -409,7 +413,7 @@ class MegatronLM(Framework):
             after_commit = kwargs.pop("on_saved", None) or ignored
             count = getattr(checkpoint, "most_recent_k", None) or 0
             if is_persistent and count > 0:  # Megatron-LM ignores it
-                saves.keep_most_recent(str(checkpoint.save), count)
+                saves.hooks.keep_most_recent(str(checkpoint.save), count)
             saves.save_durably(
                 partial(original, *args, **kwargs),
                 checkpoint,

@@ -35,7 +35,7 @@ from ..checkpoints.collectives import from_rank_zero
 from ..checkpoints.megatron_writer.save_workers import kill_workers, schedule_async_save, tracking_workers
 from ..checkpoints.origin import BatchSplit, current_split, split_of
 from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
-from ..commands import LIVE_SETTINGS, SAVE_NOW, LoopCommands, declare_limits
+from ..commands import LIVE_SETTINGS, SAVE_NOW, declare_limits
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
 from ..features import log_features
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting
@@ -202,7 +202,6 @@ class _Pretraining:
         """Write the job's settings into Megatron's options, and patch what the features in use need."""
         config = as_bridge_config(args, self._container)
         blocks = _blocks(args, config)
-        commands = LoopCommands(round, config.checkpoint)
         was_async = config.checkpoint.async_save
         adopt_job_settings(blocks, round)
         progress.relax_setup(config.dist)
@@ -214,10 +213,11 @@ class _Pretraining:
             _inject_once(patches, round)
         _keep_start_time(patches, round, config)
         _serve_features(patches, blocks)
-        patches.before(_module("training"), "train", functools.partial(_skip_steps, round, patches, config))
         if config.checkpoint.async_save and not was_async:  # the launcher has turned it on
             config.checkpoint.use_persistent_ckpt_worker = True  # newer versions require that
         megatron = MegatronLM(round, config, callbacks)
+        skip = functools.partial(skip_steps, round, patches, megatron, is_bridge=False)
+        patches.before(_module("training"), "train", skip)
         checkpoints = None
         if self._call_checkpoints is None:
             _leave_saves_alone(patches, round, config)
@@ -225,7 +225,7 @@ class _Pretraining:
             checkpoints = self._call_checkpoints.begin_round(round, megatron)
             if checkpoints is not None:
                 megatron.connect(checkpoints, patches)
-        AfterStep(_module("training"), megatron, progress, commands, checkpoints).connect(patches)
+        AfterStep(_module("training"), megatron, progress, checkpoints).connect(patches)
         log_features(blocks, round, checkpoints)
         loaded = _follow_load(patches, config, checkpoints)
         check_data_order(patches, _module("training"), round, config, self._first_size, loaded)
@@ -334,10 +334,6 @@ def _serve_features(patches: Patches, blocks: Blocks) -> None:
             patches.replace(fault_tolerance, name, ignored)
     if checkpoint.async_save:
         patches.wrap(_module("async_utils"), "init_persistent_async_worker", tracking_workers, also_in=EVERYWHERE)
-
-
-def _skip_steps(round: Round, patches: Patches, config: Config) -> None:
-    skip_steps(round, patches, config, finished_steps(), last_step(config.train) or 0, is_bridge=False)
 
 
 def _leave_saves_alone(patches: Patches, round: Round, config: Config) -> None:

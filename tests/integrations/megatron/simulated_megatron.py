@@ -106,7 +106,9 @@ class Megatron:
         self.round = mock.MagicMock(rank=0)
         self.origin = origin or Origin()
         self.saves = guarded_saves.MegatronSaves(self.round, self, self.origin)
+        self.printed = []
         self.module = SimpleNamespace(
+            print_rank_0=self.printed.append,
             get_checkpoint_tracker_filename=lambda root: os.path.join(root, TRACKER),
             schedule_async_save=lambda async_request: self.save_queue.schedule_async_request(async_request),
         )

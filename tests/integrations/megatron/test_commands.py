@@ -39,16 +39,14 @@ def test_a_requested_step_is_saved_once(step, exits, expected):
 
     module = SimpleNamespace(save_checkpoint_and_time=lambda model: saves.append(model))
     framework = MagicMock(step=step, config=SimpleNamespace(checkpoint=checkpoint))
-    after_step = AfterStep(module, framework, MagicMock(must_save=True), MagicMock(), checkpoints=None)
+    after_step = AfterStep(module, framework, MagicMock(must_save=True), checkpoints=None)
     assert after_step.run(MagicMock(), decide, "requested", 0) is exits
     assert (saves, checkpoint) == (expected, block())
 
 
 def test_only_changed_settings_replace_megatrons():
-    round, checkpoint = SimpleNamespace(settings=Settings(save_interval=8)), block()
-    loop = commands.LoopCommands(round, checkpoint)
-    round.settings = Settings(save_interval=8, most_recent_k=2)
-    loop.adopt_changes()
+    checkpoint = block()
+    commands.adopt_changes(Settings(save_interval=8), Settings(save_interval=8, most_recent_k=2), checkpoint)
     assert checkpoint == block(most_recent_k=2)
 
 
@@ -109,9 +107,9 @@ def test_bridges_writer_spares_a_kept_checkpoint(tmp_path):
     files = SaveFiles(MagicMock(rank=0), options, Origin())
     for step in (8, 3):
         write(tmp_path, step, OWN, kept=True)
-    save = DurableSave(8, str(tmp_path), True, 16, is_trainings=False, origin=Origin(), fire=print)
+    save = DurableSave(8, str(tmp_path), True, 16, is_trainings=False, origin=Origin(), guard=None, fire=print)
     files.prepare(save)
     (tmp_path / (TRACKER + UNCOMMITTED)).touch()
-    files.commit(save, tmp_path, SaveRecord(), bad_step=None)
+    files.commit(save, tmp_path, SaveRecord(), keep=0, bad_step=None)
     assert steps_in(tmp_path) == [8, 3]
     assert (tmp_path / SUPERSEDED / committed_name(8) / MANIFEST).exists()

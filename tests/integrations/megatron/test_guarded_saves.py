@@ -71,7 +71,7 @@ def test_a_failed_deletion_is_no_failure_of_the_new_checkpoint(tmp_path, monkeyp
         raise OSError(errno.EACCES, os.strerror(errno.EACCES))
 
     with Megatron(tmp_path, last_step=8).connected() as megatron:
-        megatron.saves.keep_most_recent(str(tmp_path), 1)
+        megatron.saves.hooks.keep_most_recent(str(tmp_path), 1)
         megatron.train_to(4)
         if broken == "listing":
             monkeypatch.setattr(save_files, "beyond_most_recent", refuse)
@@ -87,11 +87,26 @@ def test_a_failed_deletion_is_no_failure_of_the_new_checkpoint(tmp_path, monkeyp
 @both_kinds
 def test_a_save_that_has_written_no_tracker_file_there_is_not_committed(tmp_path, async_save):
     with Megatron(tmp_path, async_save=async_save).connected() as megatron:
-        megatron.saves.keep_most_recent(str(tmp_path), 1)
+        megatron.saves.hooks.keep_most_recent(str(tmp_path), 1)
         megatron.train_to(7)
         megatron.save(write=list)
     assert megatron.failures == [(7, Mentions(TRACKER))]
     assert (megatron.tracked, steps_in(tmp_path)) == (4, [4])
+
+
+@pytest.mark.parametrize(("refusal", "count"), [(None, 1), ("tail", 0)])
+def test_megatrons_line_about_success_waits_for_the_commit(tmp_path, refusal, count):
+    saved = "  successfully saved checkpoint from iteration       4 to /save [ t 1/2, p 1/1 ]"
+
+    def write():
+        megatron.module.print_rank_0(saved)
+        megatron.module.print_rank_0("another line")
+        megatron._write()
+
+    with Megatron(tmp_path, step=4).connected() as megatron:
+        megatron.refuse = [refusal]
+        megatron.save(write)
+    assert megatron.printed == ["another line"] + [saved] * count
 
 
 @pytest.fixture(params=["lustre/run", "home/code/../run", "home/run_link", "{cwd}/home/code/../run/"])
@@ -107,7 +122,7 @@ def save(request, tmp_path, monkeypatch):
 
 def test_the_commit_and_the_retention_find_the_directory_that_megatron_writes(save, tmp_path):
     with Megatron(save, last_step=8).connected() as megatron:
-        megatron.saves.keep_most_recent(save, 1)
+        megatron.saves.hooks.keep_most_recent(save, 1)
         megatron.finish()
     assert (steps_in(tmp_path / "lustre/run"), (tmp_path / "lustre/run" / TRACKER).read_text()) == ([8], "8")
     assert sorted(os.listdir("home")) == ["code", "run_link"]

@@ -38,7 +38,7 @@ def test_wandb_gets_the_committed_tracker_file(megatron):
         uploads.append((Path(tracker).name, Path(tracker).read_text()))
 
     def report():
-        megatron.saves.report_after_commit(upload, "", write_tracker(megatron))
+        megatron.saves.hooks.report_after_commit(upload, "", write_tracker(megatron))
 
     megatron.save(lambda: schedule(megatron, 1, report))
     megatron.poll()

@@ -23,18 +23,6 @@ def round(monkeypatch):
     return round
 
 
-def test_megatrons_line_about_success_waits_for_the_commit(round, capsys):
-    lines = save_lines.SaveLines(round, CONFIG)
-    lines.hold(4)
-    lines.hold(8)
-    lines.print_rank_0(print, SAVED)
-    lines.print_rank_0(print, "another line")
-    lines.release(8)
-    assert capsys.readouterr().out == "another line\n"
-    lines.release(4)
-    assert capsys.readouterr().out == f"{SAVED}\n"
-
-
 @pytest.mark.parametrize(
     ("attempt_id", "is_durable", "expected"), [(ATTEMPT, True, [SAVED]), (ATTEMPT, False, []), (ATTEMPT - 1, True, [])]
 )

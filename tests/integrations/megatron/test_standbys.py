@@ -38,7 +38,7 @@ def checkpointer_after(step, *, saves=False, exits=False):
         return exits
 
     progress = MagicMock(must_save=False)
-    after_step = AfterStep(None, framework, progress, MagicMock(), MagicMock(writer=writer))
+    after_step = AfterStep(None, framework, progress, MagicMock(writer=writer))
     assert after_step.run(Patches(), decide) is exits
     framework.notify_callbacks.assert_not_called()
     return round.checkpointer

@@ -10,37 +10,32 @@ Megatron has three windows in which a fault destroys the only checkpoint that it
 `MegatronSaves` reports what happens to each save to the `SaveRecord` (`save_record.py`), and does what that decides. A
 save fails if the storage refuses it (`write_errors.py`). It is then deleted and reported, and the training continues.
 
-`unfinished.py` deals with what an interrupted save leaves behind, `worker_watch.py` with a worker that dies, and
-`stall_watch.py` with a save that makes no progress.
+`save_hooks.py` holds Megatron's own effects back until the commit. `unfinished.py` deals with what an interrupted save
+leaves behind, `worker_watch.py` with a worker that dies, and `stall_watch.py` with a save that makes no progress.
 """
 
-import sys
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from time import monotonic
 from typing import Any
 
-from .....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
-from .....checkpoint_io.format.names import TRACKER
+from .....checkpoint_io.format.names import committed_name
 from .....protocol.host.paths import is_same_directory
 from .....protocol.patching.patches import Patches, argument
 from .....worker_runtime import Round
 from .....worker_runtime.resume_check.check import current_check
 from .....worker_runtime.resume_check.records import native_id
-from .....worker_runtime.training.boundary.files import is_url
 from .....worker_runtime.training.job_requests import report_checkpoint, report_failed_save
 from ...protocols import CheckpointOptions, SaveQueue
 from ...settings import set_options, warn_once
 from ..collectives import distributed, from_rank_zero
-from ..directory import beyond_most_recent, non_persistent_root, size_of, tracked_step
+from ..directory import beyond_most_recent, checkpoint_in, non_persistent_root, size_of, tracked_step
 from ..divergence import store_divergence
 from ..framework import Framework
-from ..native_format import UNCOMMITTED, verify_integrity
 from ..origin import Origin, ResumeCandidate, absolute_location, is_evaluation, omitted_state
 from .save_files import DurableSave, SaveFiles
-from .save_lines import SaveLines
+from .save_hooks import SaveHooks
 from .save_record import SaveRecord
 from .save_workers import REQUEST, schedule_async_save, tracking_workers
 from .stall_watch import OldestSaveWatch
@@ -54,42 +49,27 @@ class MegatronSaves:
     Attributes:
         root: The round's `save`.
         record: What has become of each save.
-        lines: Prints Megatron's lines about the checkpoints of both writers.
+        hooks: The replacements of the functions that Megatron calls inside a save.
     """
 
     def __init__(self, round: Round, framework: Framework, origin: Origin) -> None:
-        config = framework.config
-        self.root = config.checkpoint.save
+        self.root = framework.config.checkpoint.save
         self.record = SaveRecord()
-        self.lines = SaveLines(round, config)
+        self.hooks = SaveHooks(round, framework, self.record)
         self._round = round
         self._framework = framework
         self._origin = origin
-        self._files = SaveFiles(round, config.checkpoint, origin)
+        self._files = SaveFiles(round, framework.config.checkpoint, origin)
         self._stalls = OldestSaveWatch(round)
         self._workers = WorkerWatch(round, framework, self._stalls)
         self._round_patches = Patches()
-        self._modules: list[object] = []
-        """Megatron's modules that write the small files of a checkpoint."""
-        self._current: tuple[DurableSave, WriteGuard] | None = None
-        """Set while Megatron writes a checkpoint, or finalizes an asynchronous one."""
         self._save_step: Callable[[], None] | None = None
         """Saves the current step. None once the next step has begun."""
 
-    def connect(self, checkpointing: Any, patches: Patches) -> None:
+    def connect(self, checkpointing: object, patches: Patches) -> None:
         """Replace the functions of Megatron's module `checkpointing` that a save calls, until `patches` ends."""
         patches.wrap(checkpointing, "schedule_async_save", self._schedule, also_in=("megatron", "__main__"))
-        patches.wrap(checkpointing, "get_checkpoint_tracker_filename", self._tracker_filename)
-        if hasattr(checkpointing, "get_checkpoint_train_state_filename"):
-            patches.wrap(checkpointing, "get_checkpoint_train_state_filename", self._tracker_filename)
-        serialization = sys.modules.get("megatron.core.dist_checkpointing.serialization")  # `checkpointing` imports it
-        if hasattr(serialization, "verify_integrity_manifest"):
-            patches.wrap(serialization, "verify_integrity_manifest", partial(verify_integrity, self._round))
-        if hasattr(checkpointing, "print_rank_0"):
-            patches.wrap(checkpointing, "print_rank_0", self.lines.print_rank_0)
-        if hasattr(checkpointing, "append_to_progress_log"):
-            patches.wrap(checkpointing, "append_to_progress_log", self._log_progress, also_in=("megatron",))
-        self._modules = [checkpointing, serialization]
+        self.hooks.connect(checkpointing, patches)
         self._workers.connect(patches, self._finalize_requests)
         patches.callback(self._stalls.follow, ())
         patches.callback(setattr, self, "_save_step", None)  # it refers to the model
@@ -221,13 +201,15 @@ class MegatronSaves:
         else:
             directory = non_persistent_root(config)
             retain_interval = None
+        directory = absolute_location(directory)
         save = DurableSave(
             step=step,
-            directory=absolute_location(directory),
+            directory=directory,
             is_persistent=is_persistent,
             retain_interval=retain_interval,
             is_trainings=is_trainings,
             origin=self._origin.saved_now(lacks=omitted_state(config)),
+            guard=WriteGuard(checkpoint_in(directory, step), self.hooks.modules, is_on=is_trainings),
             fire=after_commit,
         )
         if is_trainings:
@@ -243,17 +225,15 @@ class MegatronSaves:
                 is_trainings=True,
                 after_commit=after_commit,
             )
-        self.lines.hold(step)
         self._workers.replace_idle_workers(starts_now=True)
-        guard = WriteGuard(save.checkpoint, self._modules, is_on=is_trainings)
         with self._round.section("checkpointing"):
-            failure = guard.attempt(partial(self._files.prepare, save))
+            failure = save.guard.attempt(partial(self._files.prepare, save))
             if failure is not None:
                 self._fail(save, failure)
         if failure is None and config.async_save:  # a failing worker turns the option off
-            self._start(save, guard, write)
+            self._start(save, write)
         elif failure is None:
-            self._write(save, guard, write)
+            self._write(save, write)
         if is_trainings:  # the code after `pretrain()` would take an older checkpoint for the result
             self.repeat_if_failed(self._framework.last_step)
 
@@ -269,25 +249,25 @@ class MegatronSaves:
 
     # ---- writing --------------------------------------------------------------------------------------------------
 
-    def _write(self, save: DurableSave, guard: WriteGuard, write: Callable[[], None]) -> None:
+    def _write(self, save: DurableSave, write: Callable[[], None]) -> None:
         """Save synchronously."""
-        with self._during(save, guard):
-            failure = guard.write(partial(tracking_workers, write))
-        self._finish_at_once(save, guard, failure)
+        with self.hooks.during(save):
+            failure = save.guard.write(partial(tracking_workers, write))
+        self._finish_at_once(save, failure)
 
-    def _finish_at_once(self, save: DurableSave, guard: WriteGuard, failure: str | None) -> None:
+    def _finish_at_once(self, save: DurableSave, failure: str | None) -> None:
         if failure is not None:
             self._framework.leave_save()
         with self._round.section("checkpointing"):
-            self._finish(save, guard, failure)
+            self._finish(save, failure)
 
-    def _start(self, save: DurableSave, guard: WriteGuard, write: Callable[[], None]) -> None:
+    def _start(self, save: DurableSave, write: Callable[[], None]) -> None:
         """Begin an asynchronous save. Once a worker has it, errors wait for `_finalize`."""
-        with self._during(save, guard), guard.recording():
+        with self.hooks.during(save), save.guard.recording():
             tracking_workers(write)
         self._stalls.note_unfinished()
         if not save.is_scheduled:
-            self._finish_at_once(save, guard, guard.agree())
+            self._finish_at_once(save, save.guard.agree())
 
     def _schedule(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Replace `schedule_async_save`.
@@ -295,85 +275,27 @@ class MegatronSaves:
         A teacher's logits are written by a second request, to which Megatron-LM moves the first one's functions.
         """
         request = argument(original, REQUEST, args, kwargs)
-        if self._current is not None and request.finalize_fns:
-            save, guard = self._current
+        save = self.hooks.current
+        if save is not None and request.finalize_fns:
             save.is_scheduled = True
-            request.finalize_fns[:] = [partial(self._finalize, save, guard, list(request.finalize_fns))]
+            request.finalize_fns[:] = [partial(self._finalize, save, list(request.finalize_fns))]
         schedule_async_save(original, *args, **kwargs)
 
-    def _finalize(self, save: DurableSave, guard: WriteGuard, functions: list[Callable[[], None]]) -> None:
+    def _finalize(self, save: DurableSave, functions: list[Callable[[], None]]) -> None:
         """Run the finalize functions of an asynchronous save, which write the tracker files, and then commit it."""
 
         def run_all() -> None:
             for function in functions:
                 function()
-                guard.only_barriers_follow = True  # the first function completes the shards
+                save.guard.only_barriers_follow = True  # the first function completes the shards
 
-        with self._during(save, guard):
-            failure = guard.write(run_all)
-        self._finish(save, guard, failure)
-
-    @contextmanager
-    def _during(self, save: DurableSave, guard: WriteGuard) -> Generator[None]:
-        outer = self._current
-        self._current = (save, guard)
-        try:
-            yield
-        finally:
-            self._current = outer
-
-    # ---- Megatron's functions -------------------------------------------------------------------------------------
-
-    def _tracker_filename(self, original: Callable[..., str], *args: Any, **kwargs: Any) -> str:
-        path = original(*args, **kwargs)
-        is_tracker = path.endswith((TRACKER, TRAIN_STATE_TRACKER))  # and not the train state inside a checkpoint
-        if not is_tracker or self._current is None:
-            return path
-        save, guard = self._current
-        guard.only_barriers_follow = True  # Megatron asks for this name once the shards are written or scheduled
-        if save.root is None:
-            return path
-        return path + UNCOMMITTED
-
-    def _log_progress(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Replace `append_to_progress_log`, which writes after its barrier. Its parameters differ by version."""
-        claims_save = any(str(each).startswith("Saved checkpoint") for each in (*args, *kwargs.values()))
-        if claims_save and self.record.has_failed(self._framework.step):
-            return
-        try:
-            original(*args, **kwargs)
-        except OSError as error:
-            warn_once(self._round, f"lines are missing in progress.txt in {self.root}: {error.strerror}")
-
-    def after_commit(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Replace a function that reports a new checkpoint to a logger."""
-        if self._current is None:
-            original(*args, **kwargs)
-        else:
-            self._current[0].reports.append(partial(original, *args, **kwargs))
-
-    def report_after_commit(
-        self, original: Callable[..., None], checkpoint_path: str, tracker: str, *args: Any, **kwargs: Any
-    ) -> None:
-        """Replace a function that uploads the tracker file of a new checkpoint. Only the commit creates that file."""
-        self.after_commit(original, checkpoint_path, tracker.removesuffix(UNCOMMITTED), *args, **kwargs)
-
-    def cleanup_old_non_persistent_checkpoint(
-        self, original: Callable[..., None], save_dir: str, leave_ckpt_num: int = 1, *args: Any, **kwargs: Any
-    ) -> None:
-        """Replace Megatron's function of this name."""
-        if is_url(save_dir):
-            original(save_dir, leave_ckpt_num, *args, **kwargs)
-        else:
-            self.keep_most_recent(save_dir, leave_ckpt_num)
-
-    def keep_most_recent(self, root: str, count: int) -> None:
-        """Delete all but `count` checkpoints in the directory `root` after each of its commits."""
-        self._files.keep[absolute_location(root)] = count
+        with self.hooks.during(save):
+            failure = save.guard.write(run_all)
+        self._finish(save, failure)
 
     # ---- the end of a save ----------------------------------------------------------------------------------------
 
-    def _finish(self, save: DurableSave, guard: WriteGuard, failure: str | None) -> None:
+    def _finish(self, save: DurableSave, failure: str | None) -> None:
         """Commit a save that Megatron has written, unless there is a `failure`. All ranks call this."""
         if failure is not None:
             self._fail(save, failure)
@@ -381,7 +303,7 @@ class MegatronSaves:
         most_recent_k = getattr(self._framework.config.checkpoint, "most_recent_k", None)
         keeps_one = save.is_persistent and save.is_trainings and most_recent_k == 1
         protection = store_divergence(self.root, save.step, keeps_one=keeps_one)
-        failure = guard.attempt(partial(self._commit, save, protection.bad_step))
+        failure = save.guard.attempt(partial(self._commit, save, protection.bad_step))
         if failure is not None:
             self._fail(save, failure)
             return
@@ -390,7 +312,6 @@ class MegatronSaves:
             self._publish_record()
             self._files.follow_tracker()
             self._files.update_record()
-        self.lines.release(save.step)
         if save.root is not None:
             protection.delete_later(save.step, partial(beyond_most_recent, save.root, save.step, 1))
         for report in save.reports:
@@ -401,16 +322,15 @@ class MegatronSaves:
         if self._round.rank != 0:
             return
         nbytes = 0
-        if save.root is not None and save.checkpoint is not None:
-            nbytes = size_of(save.checkpoint)
-            self._files.commit(save, save.root, self.record, bad_step)
+        if save.root is not None:
+            nbytes = size_of(save.root / committed_name(save.step))
+            self._files.commit(save, save.root, self.record, self.hooks.keep_counts.get(save.directory, 0), bad_step)
         if save.is_trainings and not self.record.is_overtaken(save):
             report_checkpoint(save.step, seconds=monotonic() - save.began, nbytes=nbytes)
 
     def _fail(self, save: DurableSave, why: str) -> None:
         """Delete and report one of the training's saves that the storage has refused. All ranks call this."""
         self.record.fail(save, self._framework.step, self._framework.config.checkpoint.save_interval)
-        self.lines.drop(save.step)
         if self._round.rank == 0:
             report_failed_save(save.step, save.directory, why)
         self._publish_record()

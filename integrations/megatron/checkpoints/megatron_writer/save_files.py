@@ -37,8 +37,9 @@ from ..directory import (
 from ..divergence import without_last_good
 from ..native_format import UNCOMMITTED, MegatronFormat, store_origin
 from ..origin import Origin, ResumeCandidate
-from .save_record import Retention, Save, SaveRecord
+from .save_record import Save, SaveRecord
 from .unfinished import read_uncommitted, record_uncommitted, set_aside_unfinished, unfinished_in
+from .write_errors import WriteGuard
 
 
 @dataclass(eq=False)
@@ -54,6 +55,7 @@ class DurableSave(Save):
 
     is_trainings: bool
     origin: Origin
+    guard: WriteGuard
     fire: Callable[[], None]
     began: float = field(default_factory=monotonic)
     reports: list[Callable[[], None]] = field(default_factory=list[Callable[[], None]])
@@ -67,22 +69,11 @@ class DurableSave(Save):
             return None
         return Path(self.directory)
 
-    @property
-    def checkpoint(self) -> Path | None:
-        if self.root is None:
-            return None
-        return self.root / committed_name(self.step)
-
 
 class SaveFiles:
-    """The directories of one round. `config` has Megatron's checkpoint options.
-
-    Attributes:
-        keep: How many checkpoints to keep, by the absolute path of their directory.
-    """
+    """The directories of one round."""
 
     def __init__(self, round: Round, config: CheckpointOptions, origin: Origin) -> None:
-        self.keep: dict[str, int] = {}
         self._round = round
         self._config = config
         self._origin = origin
@@ -166,8 +157,11 @@ class SaveFiles:
             _remove_trackers(root)
         self.follow_tracker()
 
-    def commit(self, save: DurableSave, root: Path, record: SaveRecord, bad_step: int | None) -> None:
-        """Make a checkpoint the one that Megatron loads, as far as `record` allows, and then delete older ones."""
+    def commit(self, save: DurableSave, root: Path, record: SaveRecord, keep: int, bad_step: int | None) -> None:
+        """Make a checkpoint the one that Megatron loads, as far as `record` allows, and then delete older ones.
+
+        keep: how many checkpoints to leave, or 0 for all.
+        """
         # Megatron writes this file last. A script's own `save_checkpoint` may write it under its usual name.
         if not (root / (TRACKER + UNCOMMITTED)).exists() and read_tracker(root) != save.step:
             raise OSError(errno.ENOENT, f"Megatron's save has ended without writing {TRACKER} there")
@@ -185,15 +179,13 @@ class SaveFiles:
             retained = f"step {retention.missing_step}, which save_retain_interval = {save.retain_interval} would keep"
             self._round.log(f"there is no checkpoint of {retained}; step {save.step} is kept in its place", "warning")
         try:
-            self._delete_old(save, root, retention, bad_step)
+            old = beyond_most_recent(root, save.step, keep)
+            if retention.deleted_step is not None:
+                old.append(root / committed_name(retention.deleted_step))
+            old = without_last_good(list(filterfalse(is_kept, old)), bad_step)
         except OSError as error:  # the new checkpoint is committed all the same
             self._round.log(f"cannot delete the old checkpoints in {root}: {error.strerror}", "warning")
-
-    def _delete_old(self, save: DurableSave, root: Path, retention: Retention, bad_step: int | None) -> None:
-        old = beyond_most_recent(root, save.step, self.keep.get(save.directory, 0))
-        if retention.deleted_step is not None:
-            old.append(root / committed_name(retention.deleted_step))
-        old = without_last_good(list(filterfalse(is_kept, old)), bad_step)
+            return
         if old and save.is_scheduled:
             threading.Thread(target=delete_checkpoints, args=(old,)).start()
         else:

@@ -1,12 +1,9 @@
 """Prints Megatron's lines about durable checkpoints, which users and their tools search for.
 
 The lines have Megatron's form and appear where Megatron's do, on the stdout of rank 0. A line reports success only
-after the commit, so one that Megatron prints before perdure has committed its checkpoint is held back. The job's log
-has Megatron's lines about faults and stragglers (`controller/log/megatron_lines.py`).
+after the commit, so `save_hooks.py` holds Megatron's own back until then. The job's log has Megatron's lines about
+faults and stragglers (`controller/log/megatron_lines.py`).
 """
-
-from collections.abc import Callable
-from typing import Any
 
 from .....worker_runtime import Round
 from .....worker_runtime.rank.process_hooks import current_round
@@ -22,7 +19,7 @@ def _print(line: str) -> None:
         print(line, flush=True)
 
 
-def _success(step: int) -> str:
+def success_line(step: int) -> str:
     return f"successfully saved checkpoint from iteration {step:7d}"
 
 
@@ -32,15 +29,11 @@ def print_scheduling() -> None:
 
 
 class SaveLines:
-    """The lines of one round. `config` has the blocks `checkpoint` and `model`."""
+    """The lines of perdure's writer in one round."""
 
     def __init__(self, round: Round, config: Config) -> None:
         self._round = round
         self._config = config
-        self._held: dict[int, list[str]] = {}
-        """Megatron's lines about the success of each step that is not committed yet."""
-
-    # ---- perdure's writer -----------------------------------------------------------------------------------------
 
     def on_begin(self, step: int) -> None:
         checkpoint = self._config.checkpoint
@@ -55,7 +48,7 @@ class SaveLines:
         model = self._config.model
         place = f"t 1/{model.tensor_model_parallel_size}, p 1/{model.pipeline_model_parallel_size}"
         _reported_steps.add(step)
-        _print(f"  {_success(step)} to {self._config.checkpoint.save} [ {place} ]")
+        _print(f"  {success_line(step)} to {self._config.checkpoint.save} [ {place} ]")
 
     def on_resume(self) -> None:
         """Report the checkpoint that the round resumes from, if it was committed after the previous round had ended."""
@@ -64,24 +57,3 @@ class SaveLines:
             return
         if resume.save.attempt_id >= self._round.attempt_id:  # a lower attempt ID is that of an earlier job
             self.on_commit(resume.step)
-
-    # ---- Megatron's writer ----------------------------------------------------------------------------------------
-
-    def hold(self, step: int) -> None:
-        """Hold Megatron's line about the success of `step` back until `release`."""
-        self._held.setdefault(step, [])
-
-    def release(self, step: int) -> None:
-        for line in self._held.pop(step, ()):
-            _print(line)
-
-    def drop(self, step: int) -> None:
-        self._held.pop(step, None)
-
-    def print_rank_0(self, original: Callable[..., None], message: object, *args: Any, **kwargs: Any) -> None:
-        """Replace Megatron's function of this name."""
-        for step, lines in self._held.items():
-            if _success(step) in str(message):
-                lines.append(str(message))
-                return
-        original(message, *args, **kwargs)

@@ -11,11 +11,9 @@ from math import inf
 from pathlib import Path
 from time import monotonic
 
-from .....checkpoint_io.format.names import committed_name
 from .....worker_runtime import Round
-from .....worker_runtime.training.boundary.files import is_url
 from .....worker_runtime.training.job_requests import report_pending_save
-from ..directory import size_of
+from ..directory import checkpoint_in, size_of
 from .save_record import Save
 
 LOOKS_PER_LIMIT = 8
@@ -42,8 +40,7 @@ class OldestSaveWatch:
             return
         report = partial(report_pending_save, save.step, save.directory)
         report()
-        if not is_url(save.directory):
-            checkpoint = Path(save.directory, committed_name(save.step))
+        if checkpoint := checkpoint_in(save.directory, save.step):
             self._watch = StallWatch(checkpoint, self._round.settings.save_timeout, partial(report, is_stalled=True))
             self._watch.start()
         if has_waited:

@@ -19,8 +19,6 @@ from math import inf
 from pathlib import Path
 from typing import Any, cast
 
-import torch
-
 from .....checkpoint_io.format.names import saving_name
 from .....checkpoint_io.saving.handle import Saving
 from .....checkpoint_io.storage.commits.tracker import read_tracker
@@ -33,7 +31,7 @@ from .....worker_runtime.training.runtime_notes import cycle_of, risk_of
 from ...commands import declare_limits
 from ...protocols import TrainContext
 from ...settings import has_automatic_local_interval, warn_once
-from ..collectives import distributed, first_of_any_rank, from_rank_zero, on_any_rank
+from ..collectives import first_of_any_rank, from_rank_zero, lowest, on_any_rank
 from ..directory import (
     beyond_most_recent,
     delete_checkpoints,
@@ -44,7 +42,8 @@ from ..directory import (
 )
 from ..divergence import store_divergence, without_last_good
 from ..framework import Framework
-from ..megatron_writer.guarded_saves import MegatronSaves
+from ..megatron_writer.save_lines import SaveLines
+from ..megatron_writer.save_record import SaveRecord
 from ..native_format import unloadable_steps
 from ..origin import Origin, ResumeCandidate
 from ..standbys.saving import MegatronStandbys
@@ -94,11 +93,12 @@ class PerdureWriter:
         round: Round,
         framework: Framework,
         origin: Origin,
-        saves: MegatronSaves,
+        saves: SaveRecord,
         standbys: MegatronStandbys,
         *,
         is_default: bool,
     ) -> None:
+        self.lines = SaveLines(round, framework.config)
         self._is_default = is_default
         self._round = round
         self._framework = framework
@@ -106,7 +106,7 @@ class PerdureWriter:
         self._saves = saves
         self._standbys = standbys
         self._config = framework.config.checkpoint
-        self._root = Path(str(saves.root))
+        self._root = Path(str(self._config.save))
         self._is_async = self._config.async_save
         self._config.async_save = False  # Megatron would start its workers
         self._context: Any = None
@@ -228,7 +228,7 @@ class PerdureWriter:
             return
         checkpointer = checkpointer_of(self._round)
         step = self._framework.step
-        is_saved = is_last or step in (self._saves.record.saved_step, self._precaution_step)
+        is_saved = is_last or step in (self._saves.saved_step, self._precaution_step)
         if has_automatic_local_interval(self._round) and not self._round.must_save(step):
             is_due = checkpointer.is_scheduled(step)  # this call also times the steps
             if is_due and not is_saved:
@@ -286,10 +286,10 @@ class PerdureWriter:
     def _save(self, source: MegatronState, *, is_persistent: bool) -> None:
         round = self._round
         step = self._framework.step
-        if step == self._saves.record.saved_step:
+        if step == self._saves.saved_step:
             return
         if is_persistent:
-            self._saves.lines.on_begin(step)
+            self.lines.on_begin(step)
         every = round.settings.save_interval
         is_due = isinstance(every, int) and step % every == 0
         saving = None
@@ -301,12 +301,12 @@ class PerdureWriter:
             if not is_persistent:
                 self._framework.notify_callbacks(self._context, step)
                 return
-            self._saves.record.saved_step = step
+            self._saves.saved_step = step
             self._awaited.append(_AwaitedCommit(step, saving))
             if not self._is_async:
                 self.finalize(blocking=True)
             elif saving is not None:
-                self._saves.lines.on_scheduled(step)
+                self.lines.on_scheduled(step)
 
     # ---- after the commit -----------------------------------------------------------------------------------------
 
@@ -326,7 +326,7 @@ class PerdureWriter:
                     outcome = self._agree(commit)
             self._awaited.popleft()
             if outcome is _CommitState.DONE:
-                self._saves.lines.on_commit(commit.step)
+                self.lines.on_commit(commit.step)
                 self._delete_megatrons(commit.step)
                 self._framework.notify_loggers(self._round, commit.step)
                 self._framework.notify_callbacks(self._context, commit.step)
@@ -358,9 +358,7 @@ class PerdureWriter:
             threading.Thread(target=delete_checkpoints, args=(old,)).start()
 
     def _agree(self, commit: _AwaitedCommit) -> _CommitState:
-        lowest = torch.tensor(int(self._own_view(commit)), device=next(self._context.model[0].parameters()).device)
-        distributed.all_reduce(lowest, op=distributed.ReduceOp.MIN)
-        return _CommitState(int(lowest))
+        return _CommitState(lowest(int(self._own_view(commit))))
 
     def _own_view(self, commit: _AwaitedCommit) -> _CommitState:
         saving = commit.saving
