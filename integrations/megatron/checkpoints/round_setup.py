@@ -1,9 +1,14 @@
 """Connects the checkpoints of Bridge or Megatron-LM to the job. See docs/megatron.md#checkpoints.
 
-Each round has a `CheckpointLoad` that decides what Megatron loads, a `MegatronSaves` that commits what Megatron writes,
-and usually a `PerdureWriter` that saves in Megatron's place. By default the writer gets Megatron's directory as an
-optional `save`, so that it ends no job which Megatron's own writer could serve. Without that writer, the round's
-`MegatronStandbys` get the directory in the same way.
+Each round has one object from each directory here:
+
+    resume/             `CheckpointLoad` decides what Megatron loads
+    perdure_writer/     `PerdureWriter` usually saves in Megatron's place
+    megatron_writer/    `MegatronSaves` commits what Megatron writes itself
+    standbys/           `MegatronStandbys` then keeps standby checkpoints
+
+By default perdure's writer gets Megatron's directory as an optional `save`, so that it ends no job which Megatron's own
+writer could serve. Without that writer, the standby checkpoints get the directory in the same way.
 """
 
 from collections.abc import Callable

@@ -232,7 +232,7 @@ def test_a_rollback_or_a_new_experiment_lowers_the_tracker_file(tmp_path, seed, 
     step = chance.randrange(0, first.last_step, 4)
     has_ended = False
     while not has_ended:
-        second = Megatron(tmp_path, step, step + 6, async_save=async_save)
+        second = Megatron(tmp_path, step, step + 6, Origin({"load": "elsewhere"}), async_save=async_save)
         second.saves.note_load(None)
         has_ended = train_round(second, chance, set(), has_faults=True)
     assert second.tracked == step + 6

@@ -147,10 +147,10 @@ class SaveFiles:
 
     def _untrack(self, root: Path, step: int) -> None:
         """Point the tracker files away from a checkpoint that is about to be overwritten, as after a rollback."""
-        options = self._origin.options
-        if "finetune" in options and "load" not in options:  # a restart would silently start from other weights
-            return
         earlier = [each for each in steps_in(root) if each < step and is_complete(root / committed_name(each))]
+        options = self._origin.options
+        if "load" not in options and ("finetune" in options or not earlier):
+            return  # the training loads from here, so after a fault it would silently start from other weights
         if earlier:
             point_trackers(root, earlier[0])
         else:
