@@ -22,7 +22,7 @@ ASSUMPTIONS = (
     # ---- saving ---------------------------------------------------------------------------------------------------
     Assumption(
         "Once a save has asked for the name of a tracker file, its only collectives are barriers of all ranks.",
-        ("checkpoints/megatron_writer/write_errors.py", "checkpoints/megatron_writer/guarded_saves.py"),
+        ("checkpoints/megatron_writer/write_errors.py", "checkpoints/megatron_writer/save_hooks.py"),
         SAVES,
     ),
     Assumption(
@@ -36,7 +36,7 @@ ASSUMPTIONS = (
     ),
     Assumption(
         "A save gets its tracker files' names from the wrapped functions, and deletes only by the known rules.",
-        ("checkpoints/megatron_writer/guarded_saves.py", "checkpoints/megatron_writer/save_files.py"),
+        ("checkpoints/megatron_writer/save_hooks.py", "checkpoints/megatron_writer/save_record.py"),
         (
             *SAVES,
             f"{BRIDGE}.checkpointing:cleanup_old_non_persistent_checkpoint",
@@ -120,12 +120,12 @@ ASSUMPTIONS = (
     # ---- the loop -------------------------------------------------------------------------------------------------
     Assumption(
         "The hooks of fault tolerance surround each step, and checkpoint_and_decide_exit follows its evaluation.",
-        ("progress.py",),
+        ("progress.py", "after_step.py"),
         LOOPS,
     ),
     Assumption(
         "After a step, Megatron saves at its intervals and before each exit, from its live options.",
-        ("commands.py",),
+        ("after_step.py",),
         (
             f"{BRIDGE}.train:checkpoint_and_decide_exit",
             f"{BRIDGE}.train:save_checkpoint_and_time",
