@@ -19,7 +19,6 @@ class Intended(NamedTuple):
 WITHOUT_DDP = ("local_sgd", "reducing_optimizer")
 KILLS = ("", "-killed")
 UNDISTURBED = ["5 10 12 >12"]
-IN_TURN = {"exit_code": [0], "bits": ["b59b0dbc 931d55b1"], "checkpoints": UNDISTURBED}
 
 
 def each(names, **values):
@@ -36,14 +35,6 @@ def slow_rows(places, kills):
 
 
 INTENDED = (
-    Intended(
-        ("0.8.0",),
-        "Ranks that update in turn get past the first vote, with the bits that they had in 0.7.0.",
-        {
-            "ranks_in_turn": IN_TURN | {"resumes": ["- - -"]},
-            "ranks_in_turn-killed": IN_TURN | {"resumes": ["- - - 6"]},
-        },
-    ),
     Intended(
         ("0.6.0", "0.7.0"),
         "A job copies its newest local checkpoint to `save`, which 0.6.0 did not. If the script alone chooses its "
