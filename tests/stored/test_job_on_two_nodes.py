@@ -1,11 +1,7 @@
 """The two jobs that 0.8.0 has left on two nodes show the same history, and continue to the weights of a plain run."""
 
-import os
 import shutil
-import subprocess
 import sys
-import tarfile
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -13,11 +9,10 @@ from safetensors.numpy import load_file
 
 from perdure.checkpoint_io.directory.training_file import IN_HOME, read_training
 from perdure.cli.main import main
-from perdure.protocol.host.private_tier import host_user, private_directory
+from perdure.protocol.host.private_tier import private_directory
 
-from ..faults.harness import PERDURE
-from ..warm import DEADLINE_S, WarmPopen
-from .test_stopped_job import SIGNING_KEY, assert_prints, each_command
+from .test_stopped_job import assert_prints, each_command
+from .two_nodes import implied_tier, restore_tier, run_nodes, unpack
 
 SAMPLE = Path(__file__).with_name("job-ce72d90c")
 BEST_MODEL = [[-656.0, -661.5, -662.0, -638.5]]
@@ -32,40 +27,20 @@ killed = pytest.mark.parametrize("job", ["killed.tar.xz"], indirect=True)
 @pytest.fixture
 def job(request, tmp_path, monkeypatch):
     """Unpack an archive into the working directory."""
-    with tarfile.open(SAMPLE / request.param) as archive:
-        archive.extractall(tmp_path, filter="data")
-    for name in ("train.py", "perdure.toml"):
-        shutil.copy(SAMPLE / name, tmp_path)
-    (tmp_path / "run").chmod(0o700)
+    unpack(SAMPLE / request.param, tmp_path, "train.py", "perdure.toml")
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
 
 @pytest.fixture
 def local_tier(job):
-    """The directory in /dev/shm that `replication` implies for the job's `save`."""
-    directory = Path(private_directory(host_user(), str(job / "checkpoints")))
-    yield directory
-    shutil.rmtree(directory, ignore_errors=True)
+    with implied_tier(job) as directory:
+        yield directory
 
 
 def continue_job(job):
     """Run both nodes to the end, check the result, and return their output."""
-    env = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM"))}
-    env |= {"PERDURE_SIGNING_KEY": SIGNING_KEY, "GLOO_SOCKET_IFNAME": "lo"}
-    flags = ["--job=sample", "--run-dir=run", "--nnodes=2", "--nproc=1", "--master-addr=127.0.0.1"]
-    with ExitStack() as stack:
-        file = stack.enter_context(open(job / "output", "ab"))
-        streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
-        agents = []
-        for index in range(2):
-            command = [PERDURE, "run", *flags, f"--node-rank={index}", "--", sys.executable, "train.py"]
-            agent = WarmPopen(command, cwd=job, env=env | {"PERDURE_NODE": f"node{index}"}, **streams)
-            agents.append(stack.enter_context(agent))
-            stack.callback(agent.kill)
-        codes = [agent.wait(DEADLINE_S) for agent in agents]
-    output = (job / "output").read_text()
-    assert codes == [0, 0], output
+    output = run_nodes(job, "--", sys.executable, "train.py")
     assert all(line in output for line in UNDISTURBED), output
     return output
 
@@ -105,8 +80,7 @@ def test_the_killed_job_continues_from_its_implied_local_tier_and_removes_it(job
     shutil.rmtree(job / "checkpoints/iter_0000039")
     (stored,) = (job / "shm").iterdir()
     assert stored.name == Path(private_directory(0, "/tmp/sample-0.8.0/checkpoints")).name
-    shutil.copytree(stored, local_tier)
-    local_tier.chmod(0o700)
+    restore_tier(job, local_tier)
     output = continue_job(job)
     assert "resumes from step 39 (local tier)" in output
     assert "step 40 has no earlier loss to compare with" in output, "no step had followed it"

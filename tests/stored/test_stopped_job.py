@@ -28,7 +28,7 @@ NEWEST_STEP = dict.fromkeys(UNDISTURBED, 13) | {"job-b7e95cd0": 22, "job-3eb456e
 ARGUMENTS = {"job-c926813d": ("--fold", "0")}
 SIGNING_KEY = "00112233445566778899aabbccddeeff" * 2
 """The made-up key with which the samples after job-3a87bab have signed objects of their scripts' own classes."""
-VARYING = (".time", ".since_progress_s", ".age_s", ".action", ".folders.0")
+VARYING = (".time", ".since_progress_s", ".age_s", ".action", ".folders.0", ".folders.1")
 
 
 @pytest.fixture(params=UNDISTURBED)
@@ -71,13 +71,14 @@ each_command = pytest.mark.parametrize(
 )
 
 
-def assert_prints(command, printed_file, status_file, capsys, monkeypatch):
+def assert_prints(command, printed_file, status_file, capsys, monkeypatch, *, code=0, varying=VARYING):
     status = json.loads(status_file.read_text())
-    varying = VARYING
     if status["health"] == "unresponsive":  # only its age shows that the controller on another machine is dead
         monkeypatch.setattr("time.time", lambda: status["time"] + 3600)
         varying += (".reasons.0",)
-    assert main([*command, "--json"]) == (status["severity"] if "status" in command else 0)
+    elif status["phase"] != "ended":  # the release printed this before the controller's silence was noticeable
+        monkeypatch.setattr("time.time", lambda: status["time"])
+    assert main([*command, "--json"]) == (status["severity"] if "status" in command else code)
     changed = differences(documents(printed_file.read_text()), documents(capsys.readouterr().out))
     assert [path for path, old, new in changed if not path.endswith(varying) and new != pytest.approx(old)] == []
 

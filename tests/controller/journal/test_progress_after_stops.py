@@ -2,6 +2,7 @@
 
 import io
 import json
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -230,6 +231,11 @@ def test_known_steps_after_a_stop_of_0_9_are_no_progress(attempts, past, rest):
 def test_a_stop_of_0_9_is_recognized_after_an_attempt_without_steps(attempts):
     attempts.inherit_from_0_9({"function": 1}, safe_step=100)
     assert attempts.fail(-1, -1, 101) == [REQUEUE] * 3
+
+
+def test_the_stored_sample_keeps_the_step_of_the_stop(attempts):
+    attempts.requeue((Path(__file__).parents[2] / "stored" / "retries-1.json").read_bytes())
+    assert attempts.past == AttemptCarryover(retries=1, function=1, stopped_step=100)
 
 
 @pytest.mark.parametrize("step", [-1, 5])
