@@ -11,9 +11,10 @@ from ...protocol.exit_codes import ExitCode
 from ...protocol.faults import Fault, FaultKind
 from ...protocol.host.text import shell_word
 from ...protocol.reports.checked_step import REJECTED
+from ..core.saves.trust.quarantine import RESTORE_ERROR
 from ..core.state import wording
 from ..core.state.blame import symptom_of
-from ..core.state.script_errors import lacks_memory, may_come_from_node
+from ..core.state.script_errors import is_gpu_setup_error, lacks_memory, may_come_from_node
 from ..history.attempt import AttemptHistory
 from ..history.records import RankFailure
 from .timeline import IncidentCost, started_again_at
@@ -99,6 +100,8 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
         is_io_error = kind is FaultKind.EXCEPTION and _IO_ERROR.search(cause.message) is not None
         if is_io_error and (is_bug or cause.node not in repeated or cause in excused):
             return Remedy.INVESTIGATE, "check the file and its storage, or the service that the error names"
+        if is_bug and is_gpu_setup_error(as_fault(cause)):
+            return Remedy.INVESTIGATE, "check the GPU driver and its services on the nodes that have the error"
         if is_bug:
             return Remedy.FIX_OTHER_CAUSE, f"fix the program, which failed {times} times at this place"
         if cause.node in repeated and not cause.of_job and cause not in excused:
@@ -145,14 +148,19 @@ def _script_errors(causes: Sequence[RankFailure]) -> set[RankFailure]:
 
 
 def _failures_of_any_node(setbacks: Sequence[IncidentCost]) -> set[RankFailure]:
-    """Return the root causes that are a lack of memory, or that other nodes have had at once or in the node's place."""
+    """Return the root causes that any node could have: a lack of memory, an outage, or what others have had too."""
     failures: set[RankFailure] = set()
     causes = [(cause, setback) for setback in setbacks if (cause := _cause(setback))]
     clearing = [cause for cause, setback in causes if setback.round.logged("node_cleared")]
     refuted = {(symptom_of(as_fault(cause)), cause.step) for cause in clearing}
+    # The controller has tested these with time or with other nodes, and has named a bad node itself if there is one.
+    tested = {as_fault(cause).signature for cause, setback in causes if _has_doubted_infrastructure(setback)}
     for cause, setback in causes:
         fault = as_fault(cause)
         if fault.kind in _NODE_KINDS:
+            continue
+        if fault.signature in tested or fault.error == RESTORE_ERROR:
+            failures.add(cause)
             continue
         symptom = symptom_of(fault)
         # Ranks that fail for one reason may be a step apart.
@@ -165,6 +173,10 @@ def _failures_of_any_node(setbacks: Sequence[IncidentCost]) -> set[RankFailure]:
         if is_refuted or is_shared or lacks_memory(fault) or (exit is not None and exit.oom):
             failures.add(cause)
     return failures
+
+
+def _has_doubted_infrastructure(setback: IncidentCost) -> bool:
+    return bool(setback.round.logged("outage") or setback.round.logged("sit_out"))
 
 
 def _cause(setback: IncidentCost) -> RankFailure | None:

@@ -20,7 +20,7 @@ class BadNodeEvent(LogEvent, tag="bad_node", frozen=True, kw_only=True):
 class SitOutEvent(LogEvent, tag="sit_out", frozen=True, kw_only=True):
     """A hot spare takes the ranks of a node that may cause a recurring failure of the infrastructure.
 
-    Action: If the training continues, have the node and its network path checked. The node stays a hot spare.
+    Action: If the training continues, have the node and its network path checked.
     """
 
     node: str

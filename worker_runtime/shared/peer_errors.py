@@ -42,7 +42,7 @@ _OWN_WORDS = (
 
 _OWN_RESOURCE = re.compile(
     "no space left|cannot allocate memory|too many open files|creating shared memory|failed to extend /dev/shm"
-    r"|no socket interface found|ibv_\w+ failed(?!.*(timed out|unreachable))"
+    r"|no socket interface found|mnnvl|imex|ibv_\w+ failed(?!.*(timed out|unreachable))"
 )
 """The reasons for which NCCL's system error is the rank's own. Otherwise that error usually means a lost connection."""
 

@@ -7,7 +7,7 @@ from ....protocol.log_events.faults import RestartModeEvent
 from ..agents import intake
 from ..policies import round_summary
 from ..policies.diagnosis import debuggers, hangs, learned_limits
-from ..policies.nodes import bad_ports, node_health
+from ..policies.nodes import bad_ports, node_health, sit_outs
 from ..policies.placement import resizing
 from ..policies.processes import failed_imports, process_replacement
 from ..policies.results import rerun_elsewhere, resume_checks
@@ -161,7 +161,7 @@ def _charge_failure(job: JobState, round: RoundState) -> bool:
     if quarantine.follows_restore(round, cause):
         restored_step = round.resumed_step
     quarantine.note_progress(job)
-    job.retries.benched = job.benched_nodes  # `spend` measures progress anew
+    sit_outs.note_round(job, blame)
     worked_s = job.budget.spend(round, job.settings, restored=restored_step)
     _log_victims_traceback(job, blame)
     job.retries.failed(cause.step, worked_s)

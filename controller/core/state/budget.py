@@ -125,6 +125,8 @@ class Budget:
         self.streak = Streak()
         self.node_streak = NodeStreak()
         self.infrastructure = InfrastructureStreak()
+        self.failed_nodes: dict[str, int] = {}
+        """The nodes that have caused a failure and have not trained since, each with the first such round."""
         self.restarts = 0
         """Restarts after a fault since the last progress, including the upcoming one."""
         self.rounds_without_progress = 0

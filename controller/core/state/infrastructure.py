@@ -3,6 +3,8 @@
 from dataclasses import dataclass, field
 from enum import Enum
 
+from ....protocol.faults import Fault
+
 
 class Component(Enum):
     """The part of the infrastructure that a failure points to. The values are for the log."""
@@ -26,6 +28,32 @@ class Suspect:
 
 
 @dataclass(slots=True)
+class Evidence:
+    """Which nodes the failures of one component have involved; see `policies/nodes/sit_outs.py`."""
+
+    reports: int = 0
+    """The number of reports, with one for each node and round."""
+    suspects: dict[str, Suspect] = field(default_factory=dict[str, Suspect])
+    rounds_without_new_suspect: int = 0
+    stand_ins: set[str] = field(default_factory=set[str])
+    """The hot spares that have had the failure with a suspect's ranks. They are no suspects themselves."""
+    is_widespread: bool = False
+    """Whether more than a few nodes have reported the failure, or all of them."""
+    has_followed_ranks: bool = False
+    """Whether the failure has recurred on a node that has taken a suspect's ranks, also after a requeue."""
+    last_fault: Fault | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SitOut:
+    """A round without a suspect. ranks: those that the node has given up."""
+
+    node: str
+    ranks: tuple[int, ...]
+    component: Component
+
+
+@dataclass(slots=True)
 class InfrastructureStreak:
     """The failures of the infrastructure since the last progress. Unlike those of a `Streak`, they may differ.
 
@@ -43,19 +71,18 @@ class InfrastructureStreak:
     """When the latest restart could begin, or when the next one can."""
     cycle_s: float = 0.0
     """How long the latest restart has taken to fail."""
-    reports: int = 0
-    """The number of reports, with one for each node and round."""
-    suspects: dict[str, Suspect] = field(default_factory=dict[str, Suspect])
-    sitting_out: str | None = None
-    """The suspect that the current round runs without."""
-    moved_ranks: tuple[int, ...] = ()
-    """The ranks that `sitting_out` has given up."""
-    stand_ins: set[str] = field(default_factory=set[str])
-    """The hot spares that have had the failure with a suspect's ranks. They are no suspects themselves."""
+    evidence: dict[Component, Evidence] = field(default_factory=lambda: {each: Evidence() for each in Component})
+    """Kept apart, because a hot spare may have a defect of its own, which says nothing about the suspects."""
+    sit_out: SitOut | None = None
+    """Set while the current round runs without a suspect."""
     has_tried_older_checkpoint: bool = False
 
+    @property
+    def latest(self) -> Evidence:
+        """The evidence about the component of the latest failure."""
+        return self.evidence[self.component]
+
     def start_again(self) -> None:
-        """Forget the evidence, because a node is excluded. A possible outage still counts from the first failure."""
+        """Forget the latest evidence, because its node is excluded. A possible outage keeps its beginning."""
         self.count = 0
-        self.reports = 0
-        self.suspects.clear()
+        self.evidence[self.component] = Evidence()

@@ -426,6 +426,13 @@ class JobState(msgspec.Struct):
             return self.retries.benched
         return [node for node in self.retries.benched if node not in self.round.ranks_on]
 
+    def was_in_doubt(self, node: str) -> bool:
+        """Whether the node had sat out or failed before the current failures of the infrastructure began."""
+        first_round = self.budget.infrastructure.first_round
+        if first_round is None:
+            return False
+        return node in self.retries.benched or self.budget.failed_nodes.get(node, first_round) < first_round
+
     def function_progress(self) -> FunctionProgress:
         """Return the progress of the current resilient function."""
         budget = self.budget

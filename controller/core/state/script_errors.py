@@ -63,7 +63,7 @@ def is_import_error(cause: Fault) -> bool:
 
 
 def is_gpu_setup_error(cause: Fault) -> bool:
-    """Whether the driver or NCCL has failed to set up a GPU or a connection, other than for a lack of GPU memory."""
+    """Whether the driver cannot start, or NCCL cannot get a resource of its node other than GPU memory."""
     if _DRIVER_SETUP.search(cause.message):
         return True
     if cause.has_failed_device or cause.device_error is DeviceError.OUT_OF_MEMORY:

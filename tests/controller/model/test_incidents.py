@@ -15,6 +15,7 @@ from ..synthetic_history import Past
 SCRIPTS = {"error": "RuntimeError", "message": "RuntimeError: on purpose"}
 ANOTHER = {"error": "KeyError", "message": "KeyError: 'loss'", "place": "/x/train.py:40"}
 DEVICES = {"error": "RuntimeError", "message": "RuntimeError: CUDA error: uncorrectable ECC error"}
+UNREADABLE = {"error": "RestoreError", "message": "RestoreError: shard 1: [Errno 5] Input/output error"}
 KILL = None
 
 
@@ -44,6 +45,7 @@ def model_of(path, faults):
         ((SCRIPTS, ANOTHER), [False, False], {}),
         ((SCRIPTS, DEVICES, KILL), [False, True, True], {"n0": 2}),
         ((SCRIPTS, SCRIPTS), [True, True], {"n0": 2}),
+        ((UNREADABLE, UNREADABLE), [False, False], {}),
     ],
 )
 def test_the_scripts_error_counts_against_its_node_only_if_it_recurs_there(tmp_path, faults, drains, repeated):
@@ -53,7 +55,12 @@ def test_the_scripts_error_counts_against_its_node_only_if_it_recurs_there(tmp_p
 
 
 @pytest.mark.parametrize(
-    ("message", "action"), [("OSError: [Errno 5] Input/output error", "its storage"), ("KeyError: 'a'", "the program")]
+    ("message", "action"),
+    [
+        ("OSError: [Errno 5] Input/output error", "its storage"),
+        ("RuntimeError: Error 802: system not yet initialized", "GPU driver"),
+        ("KeyError: 'a'", "the program"),
+    ],
 )
 def test_the_advice_does_not_blame_the_program_for_a_failing_disk(tmp_path, message, action):
     past = Past(tmp_path)

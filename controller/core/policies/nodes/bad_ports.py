@@ -20,6 +20,7 @@ from .....protocol.host.text import counted, first_few
 from .....protocol.log_events.faults import NodeHealthEvent
 from .....protocol.names import NO_ROUND
 from .....protocol.reports.node_health import ActivePort, HealthFinding, NodeHealth, Problem
+from ...saves.resume import reached
 from ...state import wording
 from ...state.bad_ports import PortFailure
 from ...state.budget import LONG_ROUND_S
@@ -105,7 +106,7 @@ def _failure_now(job: JobState, findings: tuple[HealthFinding, ...]) -> PortFail
 def _is_recent(job: JobState, failure: PortFailure) -> bool:
     """Whether the training has made no progress since the failure."""
     budget = job.budget
-    if budget.reached < 0 and failure.round < job.round.index and job.round.times.ran_s >= LONG_ROUND_S:
+    if reached.highest_step(job) < 0 and failure.round < job.round.index and job.round.times.ran_s >= LONG_ROUND_S:
         return False  # the trainer reports no steps
     return (budget.counts_from, budget.reached) <= failure.reached
 

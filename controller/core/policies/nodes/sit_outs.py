@@ -6,8 +6,9 @@ The error of a bad path appears at either of its ends, so the node that reports 
 2. If more than a few nodes report, or all do, no node is the cause, unless every report involves the same one.
 3. Each suspect sits out one round while a hot spare has its ranks, the most often mentioned first.
 4. A node whose round succeeds stays *benched*: it gets ranks only if no other node is left, also in later attempts.
-   It is not excluded, because an outage may have ended in that very round.
-5. If the spare has the failure too, that has followed the ranks. A requeue then avoids no suspect.
+   An outage may have ended in that very round, so the next requeue avoids the node only if the suspects had settled.
+5. If the spare has the failure too, that has followed the ranks. A requeue then avoids no suspect. A spare that
+   was in doubt before proves nothing (`JobState.was_in_doubt`).
 6. Otherwise a requeue avoids at most AVOIDED_LIMIT suspects that have recurred, which covers both ends of one path.
 
 A node whose own port has failed (`bad_ports.py`) takes the place of all suspects.
@@ -19,10 +20,11 @@ import re
 from collections import Counter
 from itertools import chain
 
+from .....protocol.faults import Fault
 from .....protocol.host.text import counted
 from .....protocol.log_events.blame import SitOutEvent
-from ...state.blame import FaultReport, RootCause
-from ...state.infrastructure import Component, Suspect
+from ...state.blame import FaultReport, RootCause, Strength, symptom_of
+from ...state.infrastructure import Component, Evidence, SitOut, Suspect
 from ...state.job_state import JobState
 from ..placement.segments import count_usable
 from . import bad_ports, suspect_nodes
@@ -34,6 +36,9 @@ PATH_REPORTERS_LIMIT = 4
 AVOIDED_LIMIT = 2
 """The most nodes that a requeue avoids. If more have an error of their own at once, they share its cause."""
 
+SETTLED_ROUNDS = 2
+"""The rounds without a new suspect after which the suspects have *settled*. In an outage, ever new nodes are first."""
+
 BENCHED_LIMIT = 8
 """How many benched nodes are remembered."""
 
@@ -44,26 +49,30 @@ _ECHO = re.compile("closed by|connection closed|reset by peer|broken pipe|was ab
 # ---- the evidence ---------------------------------------------------------------------------------------------
 
 
+def note_round(job: JobState, blame: RootCause) -> None:
+    """Update the nodes that are in doubt after any failed round. Call this before the budget is charged."""
+    failed = job.budget.failed_nodes
+    if job.budget.has_progressed:
+        job.retries.benched = job.benched_nodes
+        for node in failed.keys() & job.round.ranks_on.keys():
+            del failed[node]
+    if blame.cause.strength is Strength.CULPRIT and not blame.cause.fault.of_job:
+        failed.setdefault(job.round.assignments[blame.cause.rank].node, job.round.index)
+
+
 def note_reports(job: JobState, blame: RootCause) -> None:
     """Count the reports of the round that has just failed against their nodes, and end the current sit-out."""
     streak = job.budget.infrastructure
+    evidence = streak.latest
     reports = _reports_by_node(job, blame)
     _end_sit_out(job, reports)
-    names = PeerNames(job.roster)
-    mentions = Counter(reports.keys())
-    for node, report in reports.items():
-        peer = names.peer_in(report.fault.message, node)
-        if peer is not None and peer in job.round.ranks_on:
-            mentions[peer] += 1
-    streak.reports += len(reports)
-    for node, count in mentions.items():
-        if node in streak.stand_ins:
-            continue
-        suspect = streak.suspects.setdefault(node, Suspect())
-        suspect.mentions += count
-        suspect.rounds += 1
-        if node in reports:
-            suspect.has_reported = True
+    _count_mentions(job, evidence, reports)
+    reporters = {node for node, suspect in evidence.suspects.items() if suspect.has_reported}
+    limit = PATH_REPORTERS_LIMIT if streak.component is Component.NETWORK else AVOIDED_LIMIT
+    are_all_reporting = (reporters | evidence.stand_ins).issuperset(job.round.ranks_on)
+    evidence.is_widespread = len(reporters) > limit or are_all_reporting
+    evidence.has_followed_ranks = bool(evidence.stand_ins) or _has_outlived_exclusion(job, blame.cause.fault)
+    evidence.last_fault = blame.cause.fault
 
 
 def _reports_by_node(job: JobState, blame: RootCause) -> dict[str, FaultReport]:
@@ -82,87 +91,126 @@ def _reports_by_node(job: JobState, blame: RootCause) -> dict[str, FaultReport]:
 def _end_sit_out(job: JobState, reports: dict[str, FaultReport]) -> None:
     """Let the suspect have ranks again, because the round has failed without it."""
     streak = job.budget.infrastructure
-    if streak.sitting_out is None:
+    sit_out = streak.sit_out
+    if sit_out is None:
         return
-    if streak.sitting_out in job.retries.benched:
-        job.retries.benched.remove(streak.sitting_out)
-    streak.sitting_out = None
+    streak.sit_out = None
+    job.retries.benched = [node for node in job.retries.benched if node != sit_out.node]
+    job.retries.avoided_nodes.discard(sit_out.node)
+    if sit_out.component is not streak.component:
+        return
     assignments = job.round.assignments
-    holders = {assignments[rank].node for rank in streak.moved_ranks if rank in assignments}
-    # An earlier suspect that has taken these ranks may have brought the failure along.
-    streak.stand_ins.update(node for node in holders if node in reports and node not in streak.suspects)
+    holders = {assignments[rank].node for rank in sit_out.ranks if rank in assignments}
+    for node in holders.intersection(reports):
+        # A node that was in doubt before it took these ranks may have brought the failure along.
+        if node not in streak.latest.suspects and not job.was_in_doubt(node):
+            streak.latest.stand_ins.add(node)
 
 
-def is_widespread(job: JobState) -> bool:
-    """Whether more than a few nodes have reported the failure, or all of them."""
+def _count_mentions(job: JobState, evidence: Evidence, reports: dict[str, FaultReport]) -> None:
+    names = PeerNames(job.roster)
+    mentions = Counter(reports.keys())
+    for node, report in reports.items():
+        peer = names.peer_in(report.fault.message, node)
+        if peer is not None and peer in job.round.ranks_on:
+            mentions[peer] += 1
+    evidence.reports += len(reports)
+    evidence.rounds_without_new_suspect += 1
+    for node, count in mentions.items():
+        if node in evidence.stand_ins:
+            continue
+        if node not in evidence.suspects:
+            evidence.suspects[node] = Suspect()
+            evidence.rounds_without_new_suspect = 0
+        suspect = evidence.suspects[node]
+        suspect.mentions += count
+        suspect.rounds += 1
+        if node in reports:
+            suspect.has_reported = True
+
+
+def _has_outlived_exclusion(job: JobState, cause: Fault) -> bool:
+    """Whether a node has been excluded or avoided for this failure in vain."""
     streak = job.budget.infrastructure
-    reporters = {node for node, suspect in streak.suspects.items() if suspect.has_reported}
-    limit = PATH_REPORTERS_LIMIT if streak.component is Component.NETWORK else AVOIDED_LIMIT
-    return len(reporters) > limit or (reporters | streak.stand_ins).issuperset(job.round.ranks_on)
+    if streak.component is not Component.NETWORK:
+        return suspect_nodes.is_refuted(job, cause)
+    # A requeue shifts the ranks. A path that shows only one end has then moved on to another healthy sender.
+    return len(streak.latest.suspects) == 1 and suspect_nodes.has_open_exclusion(job, symptom_of(cause))
 
 
-def has_followed_ranks(job: JobState, blame: RootCause) -> bool:
-    """Whether the failure has recurred on a node that has taken a suspect's ranks, in this attempt or after it."""
-    return bool(job.budget.infrastructure.stand_ins) or suspect_nodes.is_refuted(job, blame.cause.fault)
-
-
-def suspects(job: JobState) -> list[str]:
+def _suspects(job: JobState, evidence: Evidence) -> list[str]:
     """Return the nodes that may cause the failure, the most likely first."""
-    streak = job.budget.infrastructure
-    known = streak.suspects
-    nodes = sorted(known, key=lambda node: (node not in job.retries.benched, -known[node].mentions))
-    if not is_widespread(job):
+    known = evidence.suspects
+    nodes = sorted(known, key=lambda node: (not job.was_in_doubt(node), -known[node].mentions))
+    if not evidence.is_widespread:
         return nodes
     if len(known) <= 2:
         return []  # both nodes of a job are in every report
-    return [node for node in nodes if known[node].mentions >= streak.reports]
+    return [node for node in nodes if known[node].mentions >= evidence.reports]
 
 
 def are_suspects_settled(job: JobState) -> bool:
-    """Whether there are suspects, and each has recurred. In an outage, ever new nodes are the first to report."""
-    known = job.budget.infrastructure.suspects
-    nodes = suspects(job)
-    return bool(nodes) and all(known[node].rounds > 1 for node in nodes)
+    """Whether the latest failure keeps involving the same few nodes."""
+    evidence = job.budget.infrastructure.latest
+    return evidence.rounds_without_new_suspect >= SETTLED_ROUNDS and bool(_suspects(job, evidence))
+
+
+def is_seen_only_by_rank_0(job: JobState, blame: RootCause) -> bool:
+    """Whether a file's error says nothing about its node, because often only rank 0 uses a file."""
+    is_of_file = job.budget.infrastructure.component is Component.FILE_SERVER
+    return is_of_file and suspect_nodes.is_work_of_rank_0(job, blame)
+
+
+def is_own_error_of_one_node(job: JobState, blame: RootCause) -> bool:
+    """Whether only one node keeps having the error, and needs no peer for it. That suffices for an exclusion."""
+    streak = job.budget.infrastructure
+    if streak.component is Component.NETWORK or is_seen_only_by_rank_0(job, blame):
+        return False
+    return len(streak.latest.suspects) == 1 and streak.latest.reports > 1
 
 
 # ---- the remedies ---------------------------------------------------------------------------------------------
 
 
-def candidates(job: JobState, blame: RootCause) -> list[str]:
+def candidates(job: JobState) -> list[str]:
     """Return the suspects that have yet to sit out, and that healthy hot spares can replace."""
     streak = job.budget.infrastructure
+    evidence = streak.latest
+    is_of_network = streak.component is Component.NETWORK
     if bad_ports.failed_nodes(job):
         return []
-    if streak.component is not Component.NETWORK and has_followed_ranks(job, blame):
+    if evidence.has_followed_ranks and not is_of_network:
         return []  # only a path has another end to try
-    nodes = suspects(job)
-    if streak.component is Component.NETWORK and len(job.round.ranks_on) == 2:
-        nodes = list(streak.suspects)  # all nodes of this job are also the ends of one path
-    untried = [node for node in nodes if node in job.round.ranks_on and not streak.suspects[node].has_sat_out]
+    nodes = _suspects(job, evidence)
+    if is_of_network and len(job.round.ranks_on) == 2:
+        nodes = list(evidence.suspects)  # all nodes of this job are also the ends of one path
+    untried = [node for node in nodes if node in job.round.ranks_on and not evidence.suspects[node].has_sat_out]
     return [node for node in untried if _can_do_without(job, node)]
 
 
 def _can_do_without(job: JobState, node: str) -> bool:
-    """Whether the ranks fit on other nodes. A spare that is in doubt itself would prove nothing."""
+    """Whether the ranks fit on other nodes. A spare that is known to be bad would prove nothing."""
     settings = job.settings
     with_bad_ports = chain(*bad_ports.dead_groups(job), *bad_ports.flapped_groups(job))
-    doubted = {record.node for record in (*job.roster.doubted, *with_bad_ports)}
-    absent = {node, *doubted.union(job.retries.benched).difference(job.round.ranks_on)}
+    bad_nodes = {record.node for record in (*job.roster.doubted, *with_bad_ports)} | job.retries.avoided_nodes
+    absent = {node, *bad_nodes.difference(job.round.ranks_on)}
     expected = job.roster.expected(job.completed, settings.granularity, respawn=settings.respawn)
     slots = [record for record in expected if record.node not in absent]
     return count_usable(slots, settings.segment_size) >= job.round.size
 
 
-def sit_out(job: JobState, blame: RootCause) -> None:
+def begin(job: JobState, blame: RootCause) -> None:
     """Run the next round without the first of the `candidates`."""
     streak = job.budget.infrastructure
-    node = candidates(job, blame)[0]
-    suspect = streak.suspects[node]
+    node = candidates(job)[0]
+    suspect = streak.latest.suspects[node]
     suspect.has_sat_out = True
-    streak.sitting_out = node
-    streak.moved_ranks = tuple(rank for rank, record in job.round.assignments.items() if record.node == node)
+    ranks = tuple(rank for rank, record in job.round.assignments.items() if record.node == node)
+    streak.sit_out = SitOut(node, ranks, streak.component)
     others = [other for other in job.retries.benched if other != node]
     job.retries.benched = [node, *others][:BENCHED_LIMIT]
+    if are_suspects_settled(job) and suspect.rounds > 1 and not is_seen_only_by_rank_0(job, blame):
+        job.retries.avoided_nodes.add(node)  # `_end_sit_out` takes this back if the round fails
     job.budget.skip_backoff()
     role = "has reported the error" if suspect.has_reported else "is the peer in NCCL's error"
     evidence = f"{counted(streak.count, 'failure')} in a row point to {streak.component.value}, and node {node} {role}"
@@ -170,15 +218,23 @@ def sit_out(job: JobState, blame: RootCause) -> None:
     job.log(SitOutEvent(text, level="warning", node=node))
 
 
-def avoid_suspects(job: JobState, blame: RootCause) -> None:
+def avoid_suspects(job: JobState) -> None:
     """Record the suspects that the next attempt should avoid, because this one is about to end."""
-    streak = job.budget.infrastructure
-    if has_followed_ranks(job, blame):
-        return
-    nodes = [node for node in suspects(job) if streak.suspects[node].rounds > 1]
-    # The training has continued once without a benched node, so its neighbours need not be avoided.
-    nodes = [node for node in nodes if node in job.retries.benched] or nodes
-    for node in nodes[:AVOIDED_LIMIT]:
-        failures = counted(streak.suspects[node].rounds, "failure")
-        suspect_nodes.note_exclusion(job, job.roster.slots_on(node), blame.cause.fault)
-        suspect_nodes.avoid_node(job, node, f"{failures} of {streak.component.value} involve node {node}")
+    avoided: dict[str, Component] = {}
+    for component, evidence in job.budget.infrastructure.evidence.items():
+        for node in _to_avoid(job, evidence):
+            avoided.setdefault(node, component)
+    for node, component in list(avoided.items())[:AVOIDED_LIMIT]:
+        evidence = job.budget.infrastructure.evidence[component]
+        assert evidence.last_fault is not None, "a suspect comes from a failure"
+        suspect_nodes.note_exclusion(job, job.roster.slots_on(node), evidence.last_fault)
+        suspect_nodes.avoid_node(job, node, f"the failures of {component.value} involve node {node}")
+
+
+def _to_avoid(job: JobState, evidence: Evidence) -> list[str]:
+    if evidence.has_followed_ranks:
+        return []
+    nodes = _suspects(job, evidence)
+    # The training has continued once without such a node, so its neighbours need not be avoided.
+    in_doubt = [node for node in nodes if job.was_in_doubt(node)]
+    return in_doubt or [node for node in nodes if evidence.suspects[node].rounds > 1]

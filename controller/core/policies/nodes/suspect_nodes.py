@@ -14,9 +14,10 @@ import re
 
 from msgspec.structs import replace
 
-from .....protocol.faults import Fault, FaultKind
+from .....protocol.faults import DEVICE_FAULT, Fault, FaultKind
 from .....protocol.host.text import counted
 from .....protocol.log_events.blame import BadNodeEvent, NodeClearedEvent
+from ...saves.resume import reached
 from ...state.blame import RootCause, symptom_of
 from ...state.budget import LONG_ROUND_S
 from ...state.job_state import JobState
@@ -119,7 +120,7 @@ def _repeats_last_failure(job: JobState) -> bool:
 
 
 def _is_confirmed(job: JobState, exclusion: Exclusion) -> bool:
-    if job.budget.reached < 0 and job.round.times.ran_s >= LONG_ROUND_S:
+    if reached.highest_step(job) < 0 and job.round.times.ran_s >= LONG_ROUND_S:
         return True  # the trainer reports no steps
     return (job.completed, job.budget.reached) > exclusion.reached
 
@@ -127,8 +128,12 @@ def _is_confirmed(job: JobState, exclusion: Exclusion) -> bool:
 def _refutes(job: JobState, blame: RootCause, exclusion: Exclusion) -> bool:
     """Whether a further failure with the symptom of `exclusion` shows that its node was not the cause."""
     node = job.budget.node_streak.node
+    if blame.cause.fault.error == DEVICE_FAULT:
+        return False  # a health check has found another cause
     if exclusion.is_refuted or node is None:
         return True
+    if job.was_in_doubt(node):
+        return False  # the hot spare may have had this defect before it got the ranks
     if node == exclusion.node:
         return False  # the hot spare is on the same node, or the scheduler had no other
     # A second bad node may explain an error of a device, a file or the network in other ranks.

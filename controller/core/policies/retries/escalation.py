@@ -33,7 +33,6 @@ from .....protocol.log_events.faults import RestartModeEvent
 from ...saves.trust import quarantine
 from ...state.blame import RootCause
 from ...state.budget import SAME_FAILURE_LIMIT
-from ...state.infrastructure import Component
 from ...state.job_state import JobState
 from ..nodes import sit_outs, suspect_nodes
 from ..processes.process_replacement import may_replace_processes
@@ -139,10 +138,9 @@ def _remedies_for_infrastructure(job: JobState, blame: RootCause) -> list[_Remed
     is_renewed = job.budget.recovery.renewed_after >= streak.first_round  # also for an earlier error of this streak
     if job.budget.streak.count > 1 and _may_need_new_processes(job) and not is_renewed:
         remedies.append(_Remedy(RETRY_S, _renew_processes))
-    is_one_nodes_own = streak.component is not Component.NETWORK and len(streak.suspects) == 1
-    if is_one_nodes_own and suspect_nodes.replaceable_slots(job, blame):
+    if sit_outs.is_own_error_of_one_node(job, blame) and suspect_nodes.replaceable_slots(job, blame):
         return [*remedies, _Remedy(OUTAGE_S, suspect_nodes.replace_suspects)]
-    return remedies + [_Remedy(0.0, sit_outs.sit_out)] * len(sit_outs.candidates(job, blame))
+    return remedies + [_Remedy(0.0, sit_outs.begin)] * len(sit_outs.candidates(job))
 
 
 # ---- failures that may be the program's -----------------------------------------------------------------------

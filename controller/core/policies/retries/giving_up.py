@@ -18,7 +18,7 @@ def end_for_infrastructure(job: JobState, blame: RootCause) -> bool:
     streak = job.budget.infrastructure
     cause = blame.cause.fault
     if not _avoid_bad_ports(job):
-        sit_outs.avoid_suspects(job, blame)
+        sit_outs.avoid_suspects(job)
     failures = f"{counted(streak.count, 'failure')} in a row within {lasting(infrastructure.lasted_s(job))}"
     reason = f"{failures} point to {streak.component.value}{_describe_progress(job)}"
     if job.budget.restarts_left(job.settings) <= 0:

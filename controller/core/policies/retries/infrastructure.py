@@ -83,9 +83,10 @@ def _is_of_one_nodes_memory(job: JobState, blame: RootCause) -> bool:
     streak = job.budget.infrastructure
     killed = [report for report in (blame.cause, *blame.companions) if script_errors.is_oom_kill(report.fault)]
     nodes = {job.round.assignments[report.rank].node for report in killed}
-    if streak.sitting_out is None:
-        nodes.update(streak.suspects)
-    return len(nodes - streak.stand_ins) <= 1
+    evidence = streak.evidence[Component.HOST_MEMORY]
+    if streak.sit_out is None:
+        nodes.update(evidence.suspects)
+    return sum(not job.was_in_doubt(node) for node in nodes - evidence.stand_ins) <= 1
 
 
 def note_failure(job: JobState, blame: RootCause, component: Component) -> None:
@@ -111,8 +112,8 @@ def lasted_s(job: JobState) -> float:
 
 def should_wait(job: JobState, blame: RootCause) -> bool:
     """Whether time is a better remedy than a requeue, because the failure may be an outage."""
-    component = job.budget.infrastructure.component
-    if component is Component.HOST_MEMORY or lasted_s(job) >= OUTAGE_WINDOW_S:
+    streak = job.budget.infrastructure
+    if streak.component is Component.HOST_MEMORY or lasted_s(job) >= OUTAGE_WINDOW_S:
         return False
     if job.is_retry:
         return True  # a requeue has not helped, and only a few are allowed
@@ -120,10 +121,9 @@ def should_wait(job: JobState, blame: RootCause) -> bool:
         return False
     if not sit_outs.are_suspects_settled(job):
         return True
-    if component is not Component.FILE_SERVER:
-        return False
-    # Often only one rank uses a file, so only that one notices the outage.
-    return sit_outs.has_followed_ranks(job, blame) or suspect_nodes.is_work_of_rank_0(job, blame)
+    if streak.component is Component.FILE_SERVER and streak.latest.has_followed_ranks:
+        return True  # unlike a path, a file server has no other end to leave
+    return sit_outs.is_seen_only_by_rank_0(job, blame)
 
 
 def delay_restart(job: JobState) -> None:

@@ -6,7 +6,8 @@
    node or a hang cannot come from a checkpoint. Reads by another loader than perdure's are not seen.
    An error in the code, of a file or of a loader, a lack of memory and an error after the training count only if they
    first occurred after that checkpoint was restored. Otherwise, repeated steps would only lead to the same error.
-   A failed write of the script never counts, because a disk can fill up at any time.
+   A failed write of the script never counts, because a disk can fill up at any time. Nor does a failure of the
+   infrastructure (`policies/retries/infrastructure.py`).
 2. A quarantine is an experiment, so it needs another tier or checkpoint to try. It is confirmed when the job gets
    further than before. Until then the checkpoint is not deleted, and the quarantine is lifted if the failure recurs
    without the checkpoint or the job fails for good. A quarantine is not stored, so a later attempt judges for itself.

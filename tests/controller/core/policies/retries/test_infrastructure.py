@@ -103,7 +103,8 @@ def at_rank(core, rank, fault):
 def test_the_ends_of_a_bad_path_sit_out_until_the_training_continues(ends, nodes):
     core = Cluster(nodes=nodes)
     core.fail_while(bad_path(core, "n1", ends))
-    assert (core.phase, excluded(core)) == (JobPhase.RUNNING, set())
+    assert (core.phase, core.logged("suspect")) == (JobPhase.RUNNING, [])
+    assert excluded(core) <= {"n1"}
     assert 3 <= core.index <= 4, "two plain retries, and at most one round without the healthy end"
     assert core.logged("outage") == []
 
@@ -113,7 +114,7 @@ def test_a_peer_that_nccl_names_is_one_more_suspect(peer):
     core = Cluster()
     core.state.roster.agents["n3"].addresses = ("fd00::4",)
     core.fail_while(bad_path(core, "n3", ["sender"], peer))
-    assert (core.phase, core.index, excluded(core)) == (JobPhase.RUNNING, 4, set())
+    assert (core.phase, core.index, excluded(core)) == (JobPhase.RUNNING, 4, {"n3"})
     assert ["host2" in core.logged("sit_out")[0], "host3" in core.logged("sit_out")[1]] == [True, True]
 
 
@@ -139,13 +140,24 @@ def test_ranks_that_only_lose_their_peers_connection_are_no_suspects():
 
 
 @pytest.mark.parametrize("fault", [NETWORK, OOM, WORKER_OOM])
-def test_a_node_that_has_sat_out_stays_the_spare_in_later_attempts(fault):
+def test_the_next_attempt_avoids_a_node_without_which_the_training_has_continued_or_keeps_it_as_the_spare(fault):
     core = Cluster()
     core.fail_while(on_node(core, "n3", fault))
     core.report("n0/0", step=2 * STEP)
     core.stop_at_once(ExitCode.REQUEUE, "the time limit")
-    assert (core.index, excluded(core)) == (3, set())
+    assert (core.index, excluded(core)) == (3, {"n3"})
     assert "n3" not in core.requeued().world
+
+
+@pytest.mark.parametrize("fault", [NETWORK, STALE])
+def test_an_outage_that_ends_while_a_node_sits_out_does_not_cost_that_node(fault):
+    core = Cluster()
+    for agent in ("n0", "n0", "n0" if fault is STALE else "n1"):
+        core.fail_round({agent: fault})
+    core.report("n0/1", step=2 * STEP)
+    assert ("n0" in core.world, excluded(core)) == (False, set())
+    core.fail_while(bad_path(core, "n5", ["sender itself"]))
+    assert (core.phase, "n0" in core.world) == (JobPhase.RUNNING, True)
 
 
 def test_a_benched_node_is_the_last_resort_and_is_then_avoided_alone():
@@ -191,13 +203,35 @@ def test_the_requeue_avoids_no_node_for_a_failure_that_has_followed_its_ranks(fa
     assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, set())
 
 
-def test_a_failure_that_outlives_a_requeue_avoids_no_further_nodes_and_is_waited_for():
+@pytest.mark.parametrize(("reporters", "avoided"), [(["n1"], set()), (["n4", "n5"], {"n4", "n5"})])
+def test_a_failure_that_outlives_a_requeue_is_waited_for_and_costs_no_second_sender(reporters, avoided):
     first = Cluster(spares=0)
-    first.fail_while(lambda: {"n2": NETWORK, "n3": NETWORK})
+    first.fail_while(lambda: {"n2": NETWORK})
     core = first.requeued(spares=0)
-    core.fail_while(lambda: {"n4": NETWORK, "n5": NETWORK})
-    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, set())
+    core.fail_while(lambda: dict.fromkeys(reporters, NETWORK))
+    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, avoided)
     assert core.now > OUTAGE_WINDOW_S
+
+
+@pytest.mark.parametrize("own_fault", [OOM, FABRIC_MANAGER, STALE])
+def test_a_spare_with_a_defect_of_another_kind_does_not_clear_the_suspects(own_fault):
+    core = Cluster()
+    core.fail_while(lambda: on_node(core, "n8", own_fault)() or bad_path(core, "n3", ["sender itself"])())
+    assert core.ending[0] == ExitCode.REQUEUE
+    assert {"n3"} <= excluded(core) <= {"n2", "n3", "n8"}
+
+
+@pytest.mark.parametrize("fault", [NETWORK, FABRIC_MANAGER, OOM])
+def test_a_spare_that_has_failed_before_does_not_clear_a_suspect(fault):
+    core = Cluster()
+    core.gone("n5/0")
+    core.respawn("n5/0")
+    core.settle()
+    assert "n5" not in core.world
+    core.report("n0/0", step=2 * STEP)
+    core.fail_while(lambda: {agent: fault for agent in ("n2", "n5") if agent in core.world})
+    assert core.ending[0] == ExitCode.REQUEUE
+    assert {"n5"} <= excluded(core) <= {"n2", "n5"}
 
 
 def test_a_spare_with_a_dead_port_stands_in_for_no_suspect():
