@@ -36,7 +36,11 @@ ASSUMPTIONS = (
     ),
     Assumption(
         "A save gets its tracker files' names from the wrapped functions, and deletes only by the known rules.",
-        ("checkpoints/megatron_writer/save_hooks.py", "checkpoints/megatron_writer/save_record.py"),
+        (
+            "checkpoints/megatron_writer/save_hooks.py",
+            "checkpoints/megatron_writer/save_record.py",
+            "checkpoints/megatron_writer/save_files.py",
+        ),
         (
             *SAVES,
             f"{BRIDGE}.checkpointing:cleanup_old_non_persistent_checkpoint",
