@@ -11,6 +11,7 @@ from .....protocol.log_events.faults import NodeHealthEvent
 from .....protocol.reports.node_health import LASTING, HealthFinding, Problem
 from ...state import wording
 from ...state.events import NodesDrained
+from ...state.infrastructure import Component
 from ...state.job_state import JobState
 from ...state.preventive_moves import severity
 from ...state.roster import AgentRecord, SlotRecord
@@ -97,7 +98,20 @@ def prefer_healthy(job: JobState, ready: list[SlotRecord], size: int) -> list[Sl
     ready = _without_groups(job, ready, size, bad_ports.flapped_groups(job))
     benched = [job.roster.slots_on(node) for node in job.benched_nodes]
     ready = _without_groups(job, ready, size, benched)
+    ready = _without_groups(job, ready, size, _failed_stand_ins(job))
     return _without_worse_spares(job, ready, size)
+
+
+def _failed_stand_ins(job: JobState) -> list[list[SlotRecord]]:
+    """Return the nodes that should give a suspect's ranks back, because the network has failed with them too.
+
+    An outage is best waited for on the nodes that have trained before it. A hot spare may have a bad path of its own,
+    and would then make the outage seem to last.
+    """
+    streak = job.budget.infrastructure
+    if streak.component is not Component.NETWORK or job.budget.has_progressed:
+        return []
+    return [job.roster.slots_on(node) for node in sorted(streak.stand_ins)]
 
 
 def _without_broken(job: JobState, ready: list[SlotRecord], size: int) -> list[SlotRecord]:

@@ -118,6 +118,15 @@ def test_a_peer_that_nccl_names_is_one_more_suspect(peer):
     assert ["host2" in core.logged("sit_out")[0], "host3" in core.logged("sit_out")[1]] == [True, True]
 
 
+def test_a_spare_with_a_bad_path_does_not_keep_the_ranks_that_it_has_taken_in_an_outage():
+    core = Cluster(nodes=2)
+    fabric = outage(core, NETWORK, 6 * ROUND_S)
+    path = bad_path(core, "n2", ["sender itself"])
+    core.fail_while(lambda: fabric() or path())
+    assert core.logged("sit_out")
+    assert (core.phase, sorted(core.world)) == (JobPhase.RUNNING, ["n0", "n1"])
+
+
 def test_an_address_that_several_nodes_have_names_none():
     core = Cluster()
     for agent in core.state.roster.agents.values():
