@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from .life import Life
 
 TIME_LIMIT_S = 4 * 3600.0
+KILL_WAIT_S = 30.0
+"""Slurm's default for the time from the limit to SIGKILL, in which the README's script can still requeue the job."""
 
 
 class Attempt:
@@ -69,7 +71,7 @@ class Attempt:
 
     def run(self) -> None:
         """Run until the job has ended, or Slurm kills it."""
-        while self.end is None and self.clock.step(self.ends_at):
+        while self.end is None and self.clock.step(self.ends_at + KILL_WAIT_S):
             pass
 
     def round_of(self, directive: Directive) -> Round:

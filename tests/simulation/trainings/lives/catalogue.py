@@ -3,10 +3,14 @@
 A defect lasts until the job has left its node and the site has repaired it (`cluster.py`). An outage lasts from a
 minute to half an hour. A new kind needs a subclass of `Incident`, or just a row in `INCIDENTS` or `BUGS`.
 
-Which rank reports a fault, and when, is an assumption. So is one action of the site. A bad path is *hidden* if its
-ports are clean, and neither the failing ranks nor their errors lead to its node. No job can leave such a path while the
-scheduler hands it the same nodes. So the site tests the network of a job's nodes after a failed attempt, and drains the
-node of a hidden path at the first or second test. It drains no other node, except one that is lost.
+Which rank reports a fault, and when, is an assumption. So is one action of the site: it tests a job's nodes after each
+failed attempt, and drains those with a *hidden* defect. It drains no other node, except one that is lost. Two kinds of
+defect are hidden, because a job cannot leave them while the scheduler hands it the same nodes:
+
+1. A bad path with clean ports, if neither the failing ranks nor their errors lead to its node. The site finds it at
+   the first or second test.
+2. A defect that first shows when a spare takes the ranks of a node with a defect of the same `component`. The failure
+   then seems to follow the ranks, as a bug would. The site finds the spare's defect at the first test.
 
 The catalogue has no file system that stalls, and no outage of the Ethernet that connects the agents.
 """
@@ -40,6 +44,10 @@ FLAP_INTERVAL_S = (60.0, 1200.0)
 DEGRADED_SLOWDOWN = 1.25
 """The step time of a job with a port at a quarter of its rate, relative to the usual one."""
 
+NETWORK = "the network"
+GPU_SETUP = "the set-up of the GPUs or of NCCL"
+MOUNT = "a mount"
+
 KILLED = ExitRecord(-signal.SIGKILL)
 OUT_OF_MEMORY = ExitRecord(-signal.SIGKILL, oom=True)
 CRASHED = ExitRecord(-signal.SIGSEGV, stderr="Fatal Python error: Segmentation fault")
@@ -54,9 +62,11 @@ class Incident:
     """The node that has it, if it belongs to one."""
     misleads = False
     """Whether the job may exclude one healthy node for it, because it looks like a defect of that node."""
+    component = ""
+    """What is broken, if other kinds of incident can break it too."""
     is_outage = False
     tests_to_find: int | None = None
-    """For a hidden path, how many more of the site's tests it takes to find it."""
+    """For a hidden defect, how many more of the site's tests it takes to find it."""
     slowdown = 1.0
     ends_at = math.inf
 
@@ -81,6 +91,9 @@ class Incident:
         """Return what the incident does at the round's stage. A defect is asked only if its node has ranks."""
         return None
 
+    def looks_like(self, other: Incident) -> bool:
+        return (self.component or self.kind) == (other.component or other.kind)
+
     def own_rank(self, round: Round) -> int:
         return round.ranks_on(self.node)[self.index]
 
@@ -94,11 +107,12 @@ class SetupDefect(Incident):
     That is the time limit, or in half of the cases the kill of a rank on the same node.
     """
 
-    def __init__(self, chance: Random, stage: Stage, error: Error, delay_s: float = 1.0) -> None:
+    def __init__(self, chance: Random, stage: Stage, error: Error, component: str) -> None:
         super().__init__(chance)
+        self.component = component
         self._stage = stage
         self._error = error
-        self._delay_s = delay_s
+        self._delay_s = NCCL_ERROR_S if component == NETWORK else 1.0
         self._kills = chance.random() < 0.5
 
     def failure(self, round: Round) -> Failure | None:
@@ -112,6 +126,8 @@ class SetupDefect(Incident):
 
 class StaleMount(Incident):
     """The node's mount of the data is stale, for the running loaders and for new processes."""
+
+    component = MOUNT
 
     def failure(self, round: Round) -> Failure | None:
         ranks = round.ranks_on(self.node)
@@ -225,6 +241,8 @@ class BadLink(Incident):
 
     error_of: returns the error of a new process, given its peer's address.
     """
+
+    component = NETWORK
 
     def __init__(self, chance: Random, reporter: Reporter, error_of: Callable[[str], Error]) -> None:
         super().__init__(chance)
@@ -501,16 +519,22 @@ INCIDENTS: dict[str, Callable[[Random], Incident]] = {
     ),
     "the peer has no route to a node": partial(BadPath, reporter=Reporter.SENDER, error_of=errors.no_route),
     "a node has no route": partial(
-        SetupDefect, stage=Stage.CONNECT, error=errors.no_route("10.1.0.1"), delay_s=NCCL_ERROR_S
+        SetupDefect, stage=Stage.CONNECT, error=errors.no_route("10.1.0.1"), component=NETWORK
     ),
     "a node's connection times out": partial(
-        SetupDefect, stage=Stage.CONNECT, error=errors.STORE_TIMEOUT, delay_s=NCCL_ERROR_S
+        SetupDefect, stage=Stage.CONNECT, error=errors.STORE_TIMEOUT, component=NETWORK
     ),
-    "a node has no socket interface": partial(SetupDefect, stage=Stage.CONNECT, error=errors.NO_SOCKET_INTERFACE),
-    "a node has no IMEX": partial(SetupDefect, stage=Stage.CONNECT, error=errors.NO_IMEX),
-    "a node has error 802": partial(SetupDefect, stage=Stage.DEVICE, error=errors.ERROR_802),
-    "a node lacks the mount of the code": partial(SetupDefect, stage=Stage.IMPORT, error=errors.NO_MODULE),
-    "a node lacks the mount of the data": partial(SetupDefect, stage=Stage.DATASET, error=errors.NO_DATA),
+    "a node has no socket interface": partial(
+        SetupDefect, stage=Stage.CONNECT, error=errors.NO_SOCKET_INTERFACE, component=GPU_SETUP
+    ),
+    "a node has no IMEX": partial(SetupDefect, stage=Stage.CONNECT, error=errors.NO_IMEX, component=GPU_SETUP),
+    "a node has error 802": partial(SetupDefect, stage=Stage.DEVICE, error=errors.ERROR_802, component=GPU_SETUP),
+    "a node lacks the mount of the code": partial(
+        SetupDefect, stage=Stage.IMPORT, error=errors.NO_MODULE, component=MOUNT
+    ),
+    "a node lacks the mount of the data": partial(
+        SetupDefect, stage=Stage.DATASET, error=errors.NO_DATA, component=MOUNT
+    ),
     "a node has a stale file handle": StaleMount,
     "a node runs out of host memory": partial(FailingRank, exit=OUT_OF_MEMORY),
     "outage of the fabric": FabricOutage,

@@ -23,7 +23,7 @@ from ...clockwork import Clockwork
 from ..rules import require
 from .attempt import Attempt
 from .catalogue import BUGS, INCIDENTS, Bug, Incident, draw
-from .cluster import ALLOCATION_SIZE, WORLD_SIZE, Scheduler
+from .cluster import ALLOCATION_SIZE, WORLD_SIZE, Node, Scheduler
 from .daemon import SAVE, Storage
 from .oracle import Oracle, Rule
 from .rounds import SAVE_INTERVAL, STEP_S, Round
@@ -90,6 +90,8 @@ class Life:
         self._plan = deque(plan)
         self._setback: tuple[Incident, float] | None = None
         """While the training is behind its furthest step: the last incident that has struck, and when."""
+        self._failed_nodes: list[Node] = []
+        """The nodes of the last round that has failed."""
         self._slowed_since = 0.0
         self._slowing: Incident | None = None
 
@@ -265,9 +267,19 @@ class Life:
         self.clock.say("ROUND", f"{round.index} meets {round.cause} at {round.stage.name}, after step {round.step}")
         self.attempt.is_quiet = False
         self._slowing = None
+        if self._is_hidden_on_spare(round.cause):
+            round.cause.tests_to_find = 1
+        self._failed_nodes = round.nodes
         self._charge_setback(self.clock.now)
         self._setback = (round.cause, self.clock.now)
         self.oracle.note_failure(round.cause)
+
+    def _is_hidden_on_spare(self, cause: Incident) -> bool:
+        """Whether a defect shows for the first time, on the spare that has just replaced a node with a similar one."""
+        if self._setback is None or cause.node is None or cause.node in self._failed_nodes or cause.cost_s:
+            return False
+        earlier, _ = self._setback
+        return earlier is not cause and cause.looks_like(earlier)
 
     def _charge_setback(self, until: float) -> None:
         if self._setback is not None:

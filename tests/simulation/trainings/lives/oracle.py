@@ -122,4 +122,5 @@ class Oracle:
     def begin_attempt(self) -> None:
         self._idle_since = self._life.clock.now
         self._struck.clear()
+        self._excused.discard(self._life.bug)  # each attempt may try to do without the node of the failing rank
         self._failed_rounds = 0
