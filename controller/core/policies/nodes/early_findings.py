@@ -111,7 +111,7 @@ def _failed_stand_ins(job: JobState) -> list[list[SlotRecord]]:
     streak = job.budget.infrastructure
     if streak.component is not Component.NETWORK or job.budget.has_progressed:
         return []
-    return [job.roster.slots_on(node) for node in sorted(streak.stand_ins)]
+    return [job.roster.slots_on(node) for node in sorted(streak.latest.stand_ins)]
 
 
 def _without_broken(job: JobState, ready: list[SlotRecord], size: int) -> list[SlotRecord]:
