@@ -48,7 +48,7 @@ from .phases import (
 )
 from .policies.diagnosis import debuggers, hangs, learned_limits, output_timeout, stalls
 from .policies.nodes import early_findings, early_loss, move_conditions, node_health, node_replacement, stragglers
-from .policies.processes import deaths, edited_code, failed_imports, preview, process_replacement
+from .policies.processes import deaths, edited_code, failed_imports, preview, process_replacement, unkillable
 from .policies.requests import chaos, directory_move, script_requests
 from .policies.results import replica_mismatch, resume_checks, skips, stored_cases
 from .policies.retries import first_vote, optional_parts, overwrite_guard, teardown_hangs
@@ -91,7 +91,7 @@ from .state.events import (
     Tick,
 )
 from .state.job_state import JobState
-from .state.phase import JobPhase, Timer
+from .state.phase import ENDING, JobPhase, Timer
 from .state.round import RoundState
 
 HANDLERS: dict[type[Event], Callable[..., None]] = {
@@ -179,6 +179,7 @@ _IN_EVERY_PHASE = (
     Rule(losses.log_overdue, when=lambda job: job.unlogged_losses),
     Rule(debuggers.end_if_quit_outside_round, when=lambda job: job.deaths),
     Rule(deaths.decide, when=lambda job: job.deaths),
+    Rule(unkillable.give_up, when=lambda job: job.roster.ending and job.phase not in ENDING),
     Rule(node_health.empty_defective_slots, when=lambda job: job.roster.defective),
     Rule(evictions.decide, when=lambda job: job.evictions),
     Rule(links.shorten_grace, when=lambda job: job.links),

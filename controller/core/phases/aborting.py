@@ -9,7 +9,7 @@ from ..policies import round_summary
 from ..policies.diagnosis import debuggers, hangs, learned_limits
 from ..policies.nodes import bad_ports, node_health, sit_outs
 from ..policies.placement import resizing
-from ..policies.processes import failed_imports, process_replacement
+from ..policies.processes import failed_imports, process_replacement, unkillable
 from ..policies.results import rerun_elsewhere, resume_checks
 from ..policies.retries import escalation, giving_up, optional_parts, teardown_hangs
 from ..policies.stops import stopping
@@ -86,6 +86,7 @@ def close_when_all_left(job: JobState) -> bool:
     ledger.review_queued(job)
     if has_ended:
         return True
+    unkillable.watch(job)
     _choose_processes(job, round)
     # The backoff counts towards the time for which `policies/retries/escalation.py` waits out a possible outage.
     job.budget.streak.lasted_s += job.budget.backoff_s(job.settings, round.times.ran_s)

@@ -83,6 +83,8 @@ class Timer(str, Enum):
     """The shorter deadline for that progress while no rank trains."""
     RESPAWN = "respawn"
     """Deadline for new processes to become ready for the next round."""
+    EXIT = "exit"
+    """Deadline for the killed processes of a failed round to be gone."""
     RENEWAL = "renewal"
     """Until when healthy slots keep their ranks while they get ready for the next round, although a spare is ready."""
     REPLACEMENT = "replacement"

@@ -340,6 +340,8 @@ def is_on_its_way(record: SlotRecord, function: int, respawn: bool) -> bool:
     """Whether a process is on its way to the restart barrier of `function`, or will be after a respawn."""
     if record.standing is _READY:  # the common case
         return record.state.functions < function
+    if record.defect is not None and record.standing not in ALIVE:
+        return False  # the slot gets no further process
     # A process that ends only because it cannot recover in process is replaced even without `respawn`.
     if record.standing in LEAVING and (respawn or record.has_failed_recovery):
         return True
@@ -372,6 +374,8 @@ class Roster:
         """Slots with a spent process that `replace_spent` has yet to look at."""
         self.defective: list[SlotRecord] = []
         """Slots with a `defect` that may still have a process."""
+        self.ending: dict[SlotRecord, int] = {}
+        """The generations of the processes that a failed round has left behind, until they are gone."""
         self.doubted: set[SlotRecord] = set()
         """Slots about which the latest health check has raised a doubt."""
         self._scanned_durable: set[AgentRecord] = set()

@@ -28,8 +28,9 @@ _NODE_ERRORS = ("NCCL", "NVIDIA driver", "[Errno", "OSError", "DistNetwork", "Di
 _DRIVER_SETUP = re.compile(
     "cudaGetDeviceCount|system not yet initialized|driver initialization failed|Found no NVIDIA driver"
     "|No CUDA GPUs are available|no CUDA-capable device|busy or unavailable|unsupported display driver|IMEX|MNNVL"
+    "|no socket interface found"
 )
-"""CUDA cannot start on a node, as without the fabric manager, or its GPUs cannot join their NVLink domain."""
+"""CUDA cannot start on a node, as without the fabric manager, or NCCL finds no NVLink domain or no interface."""
 
 _NCCL_FAILURE = re.compile("unhandled (cuda|system) error|nccl(UnhandledCuda|System)Error", re.IGNORECASE)
 """A call of NCCL to the driver or the operating system has failed. Its errors for a wrong use have other names."""

@@ -6,7 +6,8 @@ The error of a bad path appears at either of its ends, so the node that reports 
 2. If more than a few nodes report, or all do, no node is the cause, unless every report involves the same one.
 3. Each suspect sits out one round while a hot spare has its ranks, the most often mentioned first.
 4. A node whose round succeeds stays *benched*: it gets ranks only if no other node is left, also in later attempts.
-   An outage may have ended in that very round, so the next requeue avoids the node only if the suspects had settled.
+   An outage may have ended in that very round, so the next requeue avoids the node only if the same few nodes
+   had kept reporting.
 5. If the spare has the failure too, that has followed the ranks. A requeue then avoids no suspect. A spare that
    was in doubt before proves nothing (`JobState.was_in_doubt`).
 6. Otherwise a requeue avoids at most AVOIDED_LIMIT suspects that have recurred, which covers both ends of one path.
@@ -24,6 +25,7 @@ from .....protocol.faults import Fault
 from .....protocol.host.text import counted
 from .....protocol.log_events.blame import SitOutEvent
 from ...state.blame import FaultReport, RootCause, Strength, symptom_of
+from ...state.budget import SAME_FAILURE_LIMIT
 from ...state.infrastructure import Component, Evidence, SitOut, Suspect
 from ...state.job_state import JobState
 from ..placement.segments import count_usable
@@ -209,7 +211,9 @@ def begin(job: JobState, blame: RootCause) -> None:
     streak.sit_out = SitOut(node, ranks, streak.component)
     others = [other for other in job.retries.benched if other != node]
     job.retries.benched = [node, *others][:BENCHED_LIMIT]
-    if are_suspects_settled(job) and suspect.rounds > 1 and not is_seen_only_by_rank_0(job, blame):
+    is_one_path = len(streak.latest.suspects) <= AVOIDED_LIMIT and streak.latest.reports >= SAME_FAILURE_LIMIT
+    is_consistent = is_one_path or (are_suspects_settled(job) and suspect.rounds > 1)
+    if is_consistent and not is_seen_only_by_rank_0(job, blame):
         job.retries.avoided_nodes.add(node)  # `_end_sit_out` takes this back if the round fails
     job.budget.skip_backoff()
     role = "has reported the error" if suspect.has_reported else "is the peer in NCCL's error"

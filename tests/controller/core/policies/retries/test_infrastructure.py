@@ -104,7 +104,7 @@ def test_the_ends_of_a_bad_path_sit_out_until_the_training_continues(ends, nodes
     core = Cluster(nodes=nodes)
     core.fail_while(bad_path(core, "n1", ends))
     assert (core.phase, core.logged("suspect")) == (JobPhase.RUNNING, [])
-    assert excluded(core) <= {"n1"}
+    assert excluded(core) == {"n1"}
     assert 3 <= core.index <= 4, "two plain retries, and at most one round without the healthy end"
     assert core.logged("outage") == []
 
@@ -161,9 +161,9 @@ def test_the_next_attempt_avoids_a_node_without_which_the_training_has_continued
 @pytest.mark.parametrize("fault", [NETWORK, STALE])
 def test_an_outage_that_ends_while_a_node_sits_out_does_not_cost_that_node(fault):
     core = Cluster()
-    for agent in ("n0", "n0", "n0" if fault is STALE else "n1"):
+    for agent in ("n0", "n0", "n0") if fault is STALE else ("n0", "n1", "n2"):
         core.fail_round({agent: fault})
-    core.report("n0/1", step=2 * STEP)
+    core.report(core.seats[0], step=2 * STEP)
     assert ("n0" in core.world, excluded(core)) == (False, set())
     core.fail_while(bad_path(core, "n5", ["sender itself"]))
     assert (core.phase, "n0" in core.world) == (JobPhase.RUNNING, True)

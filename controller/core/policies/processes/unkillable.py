@@ -1,0 +1,46 @@
+"""Gives up the slot of a process that does not end, as one that is blocked in a driver.
+
+An agent starts a slot's next process only when the last one is gone, because that may still hold the GPU. So
+`startup_timeout` never begins for the new process, and a job without a spare would wait for it until its time limit.
+"""
+
+from .....protocol.reports.node_health import HealthFinding, Problem
+from ...state.job_state import JobState
+from ...state.phase import Timer
+from ...state.roster import SlotStatus, has_process
+from ..nodes import node_health
+
+_ENDING = (SlotStatus.CONDEMNED, SlotStatus.AWAITED, SlotStatus.DYING)
+
+
+def watch(job: JobState) -> None:
+    """Set the deadline for the processes that are being ended. Call this when a failed round is closed."""
+    roster = job.roster
+    for standing in _ENDING:
+        for record in filter(has_process, roster.census.of[standing]):
+            roster.ending[record] = record.state.generation
+    if roster.ending:
+        job.arm(Timer.EXIT, job.settings.startup_timeout)
+
+
+def give_up(job: JobState) -> bool:
+    """Keep the slots empty whose processes have outlived the deadline. Return whether there are any."""
+    roster = job.roster
+    # This runs after each report, so it looks only as far as the first process that is still there.
+    while roster.ending:
+        record, generation = next(reversed(roster.ending.items()))
+        if has_process(record) and record.state.generation == generation:
+            break
+        del roster.ending[record]
+    if not roster.ending:
+        job.disarm(Timer.EXIT)
+        return False
+    limit_s = job.settings.startup_timeout
+    if not job.has_waited(Timer.EXIT, limit_s):
+        return False
+    for record, generation in sorted(roster.ending.items(), key=lambda item: item[0].slot):
+        if has_process(record) and record.state.generation == generation:
+            text = f"pid {record.state.pid} has not ended within {limit_s:g} s (startup_timeout) of its round"
+            node_health.exclude(job, [record], HealthFinding(Problem.BAD_NODE, text, record.index))
+    roster.ending.clear()
+    return True

@@ -1,0 +1,38 @@
+"""A process that survives its kill costs its slot, and never the rest of the allocation."""
+
+import pytest
+
+from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.exit_codes import ExitCode
+from perdure.protocol.faults import FaultKind
+
+from ..failing_nodes import excluded, started
+
+
+def with_stuck_rank(spares):
+    """Return a job whose rank 2 has hung, and has been given up at `barrier_timeout`."""
+    core = started(spares, min_world_size=4)
+    core.fault("n1/0", FaultKind.HARD_HANG)
+    core.gate("n0/0", "n0/1", "n1/1")
+    core.wait()
+    return core
+
+
+def test_without_a_spare_the_job_asks_for_a_requeue_without_the_node():
+    core = with_stuck_rank(spares=0)
+    while core.phase is JobPhase.PLANNING:
+        core.wait()
+        assert core.now < 2 * core.settings.startup_timeout
+    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, {"n1"})
+    assert "has not ended" in core.ending[1]
+
+
+@pytest.mark.parametrize(("ends_late", "avoided"), [(False, {"n1"}), (True, set())])
+def test_with_a_spare_the_slot_is_given_up_unless_its_process_ends_in_time(ends_late, avoided):
+    core = with_stuck_rank(spares=1)
+    core.enter(*core.seats)
+    if ends_late:
+        core.gone("n1/0", killed_by="it hangs")
+    core.now += core.settings.startup_timeout
+    core.report("n0/0", step=50)
+    assert (core.phase, excluded(core)) == (JobPhase.RUNNING, avoided)
