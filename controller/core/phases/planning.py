@@ -15,7 +15,7 @@ from ....protocol.reports.reuse import Reuse
 from ..agents import sizing
 from ..agents.intake import exit_status
 from ..policies.diagnosis import learned_limits
-from ..policies.nodes import move_outcome, node_replacement
+from ..policies.nodes import early_findings, move_outcome, node_replacement
 from ..policies.placement import resizing
 from ..policies.placement.placement import CannotPlace
 from ..policies.placement.segments import by_domain, count_usable
@@ -66,6 +66,8 @@ def start_next_round(job: JobState) -> bool:
         return False
     ready = job.roster.candidates(job.completed, job.settings.granularity)
     if count_usable(ready, job.settings.segment_size) < wanted and _expects_processes(job):
+        return False
+    if _expects_processes(job) and early_findings.expects_better_slots(job, ready, wanted):
         return False
     # This is recorded during the backoff too, so that the log can distinguish the two delays.
     if job.closed is not None and job.closed.times.staffed is None:

@@ -4,6 +4,7 @@ The findings come from the agents' checks and from Slurm. `phases/preventive_mov
 """
 
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 
 from .....protocol.host.grouping import grouped
 from .....protocol.host.text import first_few
@@ -96,10 +97,31 @@ def prefer_healthy(job: JobState, ready: list[SlotRecord], size: int) -> list[Sl
     if job.roster.doubted:
         ready = avoid(job, ready, size, job.roster.doubted)
     ready = _without_groups(job, ready, size, bad_ports.flapped_groups(job))
-    benched = [job.roster.slots_on(node) for node in job.benched_nodes]
-    ready = _without_groups(job, ready, size, benched)
+    ready = _without_groups(job, ready, size, _benched(job))
     ready = _without_groups(job, ready, size, _failed_stand_ins(job))
     return _without_worse_spares(job, ready, size)
+
+
+def expects_better_slots(job: JobState, ready: list[SlotRecord], size: int) -> bool:
+    """Whether `size` ranks would need a node whose network is in doubt, only because other processes still start.
+
+    The process of a hot spare is ready at once, so such a node would otherwise win every race for a rank.
+    """
+    groups = chain(bad_ports.dead_groups(job), bad_ports.flapped_groups(job), _benched(job), _failed_stand_ins(job))
+    avoided = set(chain.from_iterable(groups))
+    avoided.update(slot for slot in bad_ports.worse_slots(job) if _is_spare(job, slot))
+    if not avoided:
+        return False
+    settings = job.settings
+    usable_now = count_usable([slot for slot in ready if slot not in avoided], settings.segment_size)
+    if usable_now >= size:
+        return False
+    expected = job.roster.expected(job.completed, settings.granularity, respawn=settings.respawn)
+    return count_usable([slot for slot in expected if slot not in avoided], settings.segment_size) > usable_now
+
+
+def _benched(job: JobState) -> list[list[SlotRecord]]:
+    return [job.roster.slots_on(node) for node in job.benched_nodes]
 
 
 def _failed_stand_ins(job: JobState) -> list[list[SlotRecord]]:

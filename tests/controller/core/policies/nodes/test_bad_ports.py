@@ -81,6 +81,23 @@ def test_the_node_that_was_left_is_only_the_last_resort():
         assert nodes(core) == expected
 
 
+@pytest.mark.parametrize("starts", [True, False])
+def test_a_process_that_starts_slowly_loses_its_rank_to_a_dead_port_only_at_its_deadline(starts):
+    core = start()
+    fail(core, n1=[FLAP, DOWN])
+    train(core)
+    core.gone("n2/0")
+    for agent in core.nodes:
+        core.checked(agent, *([DOWN] if agent == "n1" else []))
+    core.settle()
+    assert core.phase is JobPhase.PLANNING
+    if starts:
+        core.respawn("n2/0")
+    while core.phase is JobPhase.PLANNING:
+        core.wait()
+    assert nodes(core) == ("n0 n3 n2" if starts else "n0 n3 n1")
+
+
 @pytest.mark.parametrize(("later", "after_progress"), [([], []), ([DOWN], ["host1"])])
 def test_without_a_spare_the_ranks_stay_and_a_flap_counts_until_the_next_progress(later, after_progress):
     core = start(nodes=3)
