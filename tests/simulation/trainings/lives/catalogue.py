@@ -9,8 +9,9 @@ defect are hidden, because a job cannot leave them while the scheduler hands it 
 
 1. A bad path with clean ports, if neither the failing ranks nor their errors lead to its node. The site finds it at
    the first or second test.
-2. A defect that first shows when a spare takes the ranks of a node with a defect of the same `component`. The failure
-   then seems to follow the ranks, as a bug would. The site finds the spare's defect at the first test.
+2. A defect of a spare or of its path, if it has ended at most one round before the spare takes the ranks of a node
+   with a defect of the same `component`. The failure then seems to follow the ranks, as a bug would. The site finds
+   the spare's defect at the first test.
 
 The catalogue has no file system that stalls, and no outage of the Ethernet that connects the agents.
 """
@@ -76,6 +77,8 @@ class Incident:
         """The node's position among those of the job. The last one is usually the spare."""
         self.index = chance.randrange(RANKS_PER_NODE)
         """The GPU or the rank of the node, if the incident concerns only one."""
+        self.strikes = 0
+        """The number of rounds that it has ended."""
         self.cost_s = 0.0
         """The time that the training has lost to it."""
 
@@ -90,6 +93,9 @@ class Incident:
     def failure(self, round: Round) -> Failure | None:
         """Return what the incident does at the round's stage. A defect is asked only if its node has ranks."""
         return None
+
+    def is_defect_of(self, node: Node) -> bool:
+        return node is self.node
 
     def looks_like(self, other: Incident) -> bool:
         return (self.component or self.kind) == (other.component or other.kind)
@@ -404,15 +410,22 @@ class ImexOutage(Outage):
         super().__init__(chance)
         self._error = chance.choice((errors.NO_IMEX, errors.NO_IMEX_HANDLE))
         self._nodes: list[Node] = []
+        self._failing: list[Node] = []
+        """Those of them that had ranks in the last round that has failed."""
 
     def begin(self, life: Life, node: Node) -> None:
         super().begin(life, node)
         self._nodes = life.scheduler.allocation[: self.chance.choice((4, 8, 17))]
 
+    def is_defect_of(self, node: Node) -> bool:
+        """After a requeue, the job may have only one or two of the nodes. Their own daemons fail, as in a defect."""
+        return node in self._failing and len(self._failing) <= 2
+
     def failure(self, round: Round) -> Failure | None:
         ranks = round.ranks_on(*self._nodes)
         if not ranks or round.stage not in (Stage.CONNECT, Stage.STEP):
             return None
+        self._failing = [node for node in round.nodes if node in self._nodes]
         error = self._error if round.stage is Stage.CONNECT else errors.NO_IMEX_HANDLE
         return Failure(raised=dict.fromkeys(ranks, error))
 

@@ -91,7 +91,7 @@ class Life:
         self._setback: tuple[Incident, float] | None = None
         """While the training is behind its furthest step: the last incident that has struck, and when."""
         self._failed_nodes: list[Node] = []
-        """The nodes of the last round that has failed."""
+        """The nodes of the round whose failure has begun the setback."""
         self._slowed_since = 0.0
         self._slowing: Incident | None = None
 
@@ -267,19 +267,23 @@ class Life:
         self.clock.say("ROUND", f"{round.index} meets {round.cause} at {round.stage.name}, after step {round.step}")
         self.attempt.is_quiet = False
         self._slowing = None
-        if self._is_hidden_on_spare(round.cause):
+        if self._is_hidden_on_spare(round):
             round.cause.tests_to_find = 1
-        self._failed_nodes = round.nodes
+        round.cause.strikes += 1
+        if self._setback is None:
+            self._failed_nodes = round.nodes
         self._charge_setback(self.clock.now)
         self._setback = (round.cause, self.clock.now)
         self.oracle.note_failure(round.cause)
 
-    def _is_hidden_on_spare(self, cause: Incident) -> bool:
-        """Whether a defect shows for the first time, on the spare that has just replaced a node with a similar one."""
-        if self._setback is None or cause.node is None or cause.node in self._failed_nodes or cause.cost_s:
+    def _is_hidden_on_spare(self, round: Round) -> bool:
+        """Whether a spare that has replaced a bad node has met a similar defect, which has never recurred before."""
+        cause = round.cause
+        if self._setback is None or cause.node is None or cause.strikes > 1:
             return False
         earlier, _ = self._setback
-        return earlier is not cause and cause.looks_like(earlier)
+        involved = {cause.node, *(round.agents[rank].node for rank in round.failure.raised)}
+        return earlier is not cause and cause.looks_like(earlier) and not involved.issubset(self._failed_nodes)
 
     def _charge_setback(self, until: float) -> None:
         if self._setback is not None:

@@ -91,7 +91,7 @@ class Oracle:
     def check_exclusions(self, nodes: list[Node]) -> None:
         """Check the nodes that a requeue has excluded. One is healthy if it has no defect, and none has just struck."""
         for node in nodes:
-            if node.defects or any(incident.node is node for incident in self._struck):
+            if node.defects or any(incident.is_defect_of(node) for incident in self._struck):
                 continue
             excuses = [incident for incident in self._struck if incident.misleads and incident not in self._excused]
             causes = list(dict.fromkeys(self._struck))
