@@ -206,6 +206,7 @@ def test_random_trainings_follow_megatrons_rules(tmp_path, seed, async_save):
     while not has_ended:
         megatron = Megatron(tmp_path, step, last_step, **options)
         megatron.saves.note_load(ResumeCandidate(step, None, str(tmp_path)) if step else None)
+        megatron.saves.record.saved_step = step  # as `RoundCheckpoints.finish_load` does
         has_ended = train_round(megatron, chance, overtaken, has_faults=has_faults)
         commits += megatron.commits
         lines += megatron.lines("in its place")
