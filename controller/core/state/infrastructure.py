@@ -35,6 +35,8 @@ class Evidence:
     """The number of reports, with one for each node and round."""
     suspects: dict[str, Suspect] = field(default_factory=dict[str, Suspect])
     rounds_without_new_suspect: int = 0
+    recent: list[list[str]] = field(default_factory=list[list[str]])
+    """The nodes that the reports of each of the latest rounds have come from or named."""
     stand_ins: set[str] = field(default_factory=set[str])
     """The hot spares that have had the failure with a suspect's ranks. They are no suspects themselves."""
     is_widespread: bool = False

@@ -177,6 +177,8 @@ class RoundHang(msgspec.Struct):
     """Why the round hung, as logged."""
     is_collective_stuck: bool = False
     """Whether all ranks of a collective have entered it, and it does not complete."""
+    has_busy_rank: bool = False
+    """Whether one of several suspects is known to wait for no other rank."""
     is_common_wait: bool = False
     """Whether the ranks of several nodes only wait, and none stands out. This is known when the round is closed."""
     timeout: ExpiredTimeout | None = None

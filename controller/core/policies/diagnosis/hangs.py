@@ -75,6 +75,8 @@ def log_diagnosis(job: JobState) -> None:
         return
     round.hang.timeout = timed_out.fault.timeout
     if found is not None and found.suspects:
+        not_waiting = positions.keys() & set(found.suspects).difference(found.waiting)
+        round.hang.has_busy_rank = any(not positions[rank].may_wait_for_gpu for rank in not_waiting)
         _log_undecided(job, found, timed_out, timeout)
         return
     round.hang.is_collective_stuck = found is not None and not found.culprits
@@ -124,7 +126,7 @@ def confirm_common_wait(job: JobState) -> None:
     Until then, a rank may still stand out, because its GPU is broken or it does not answer the interrupt.
     """
     round = job.round
-    if not round.hang.diagnosis or len(round.ranks_on) == 1:
+    if not round.hang.diagnosis or round.hang.has_busy_rank or len(round.ranks_on) == 1:
         return
     blame = round.faults.attribute()
     cause = blame.cause

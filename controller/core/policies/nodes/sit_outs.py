@@ -41,6 +41,9 @@ AVOIDED_LIMIT = 2
 SETTLED_ROUNDS = 2
 """The rounds without a new suspect after which the suspects have *settled*. In an outage, ever new nodes are first."""
 
+RECENT_ROUNDS = 4
+"""If this many rounds in a row involve only the ends of one path, earlier reports of other nodes are a second fault."""
+
 BENCHED_LIMIT = 8
 """How many benched nodes are remembered."""
 
@@ -116,6 +119,7 @@ def _count_mentions(job: JobState, evidence: Evidence, reports: dict[str, FaultR
         peer = names.peer_in(report.fault.message, node)
         if peer is not None and peer in job.round.ranks_on:
             mentions[peer] += 1
+    evidence.recent = [*evidence.recent, sorted(mentions)][-RECENT_ROUNDS:]
     evidence.reports += len(reports)
     evidence.rounds_without_new_suspect += 1
     for node, count in mentions.items():
@@ -238,7 +242,15 @@ def avoid_suspects(job: JobState) -> None:
 def _to_avoid(job: JobState, evidence: Evidence) -> list[str]:
     if evidence.has_followed_ranks:
         return []
-    nodes = _suspects(job, evidence)
+    nodes = _suspects(job, evidence) or _recent_suspects(job, evidence)
     # The training has continued once without such a node, so its neighbours need not be avoided.
     in_doubt = [node for node in nodes if job.was_in_doubt(node)]
     return in_doubt or [node for node in nodes if evidence.suspects[node].rounds > 1]
+
+
+def _recent_suspects(job: JobState, evidence: Evidence) -> list[str]:
+    """Return the ends of the one path that the latest rounds involve. Sit-outs make two bad paths look widespread."""
+    nodes = sorted({node for mentioned in evidence.recent for node in mentioned if node in evidence.suspects})
+    if len(evidence.recent) < RECENT_ROUNDS or len(job.round.ranks_on) <= AVOIDED_LIMIT:
+        return []
+    return nodes if len(nodes) == AVOIDED_LIMIT else []  # a lone reporter may be a healthy sender

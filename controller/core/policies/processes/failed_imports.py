@@ -5,6 +5,7 @@ Rules:
    fails in the same way, until the import is known to have succeeded elsewhere, or for OTHER_NODES_S.
 2. If hot spares can take the node's ranks, it is excluded. Otherwise a training that has worked asks for a requeue
    without it. Any other job ends as for a mistake in the script.
+   An attempt that has trained keeps its usual retries, because its nodes have all imported the script before.
 3. If an import fails again before the training has made progress, also after a requeue, the script is the cause.
 
 An import at the top of a script may fail before the first round, which ends the process (`hold_death`), or in a round
@@ -85,11 +86,13 @@ def decide(job: JobState) -> bool:
     failed = job.failed_import
     if failed is None or failed.is_decided or job.awaits_reconnection:
         return False
+    has_succeeded_elsewhere = job.roster.census.ready > 0
+    if not has_succeeded_elsewhere and job.now < job.timers.get(Timer.OTHER_RANKS, job.now):
+        return False  # this runs after each report, so the scans below wait for news
     size = job.full_size if job.preview is None else job.preview.size
     has_spares = _has_spares_for(job, failed.node, size)
     knows_checkpoints = job.roster.durable_scanned or not job.keeps_saves
     may_have_worked = not knows_checkpoints or reached.has_worked(job)
-    has_succeeded_elsewhere = job.roster.census.ready > 0
     must_wait = not has_succeeded_elsewhere and (has_spares or may_have_worked)
     if must_wait and not job.has_waited(Timer.OTHER_RANKS, OTHER_NODES_S):
         return False
@@ -110,13 +113,23 @@ def decide(job: JobState) -> bool:
 
 
 def _only_failing_node(job: JobState, cause: Fault) -> str | None:
-    """Return the node of a failed import in the round's set-up, if no other node has had one."""
+    """Return the node of a failed import in a round before the attempt's first step, if no other node has had one."""
     round = job.round
-    if not is_import_error(cause) or cause.step >= 0 or len(round.ranks_on) == 1 or not _may_try_other_nodes(job):
+    if not is_import_error(cause) or job.budget.reached > 0 or len(round.ranks_on) == 1:
         return None
     reports = round.faults.reports.values()
     nodes = {round.assignments[report.rank].node for report in reports if is_import_error(report.fault)}
     return nodes.pop() if len(nodes) == 1 else None
+
+
+def _can_leave(job: JobState, node: str) -> bool:
+    """Whether the job goes on without the node of a round, with hot spares or after a requeue."""
+    if not _may_try_other_nodes(job):
+        return False
+    if _has_spares_for(job, node, job.round.size):
+        return True
+    # A job that has run for a while gets retries anyway, and a requeue after them.
+    return reached.has_worked(job) and not job.budget.sound
 
 
 def awaits_other_nodes(job: JobState) -> bool:
@@ -127,7 +140,8 @@ def awaits_other_nodes(job: JobState) -> bool:
     node = _only_failing_node(job, next(iter(reports.values())).fault)
     if node is None:
         return False
-    if not _has_spares_for(job, node, job.round.size) and not reached.has_worked(job):
+    # This runs after each report, so the slots are scanned only before the wait begins.
+    if Timer.OTHER_RANKS not in job.timers and not _can_leave(job, node):
         return False
     return not job.has_waited(Timer.OTHER_RANKS, OTHER_NODES_S)
 
@@ -136,11 +150,11 @@ def leave_node_after_round(job: JobState, blame: RootCause) -> bool:
     """Exclude the node of a failed import, or ask for a requeue. Return False if the usual rules apply instead."""
     cause = blame.cause.fault
     node = _only_failing_node(job, cause)
-    if node is None:
+    if node is None or not _can_leave(job, node):
         if is_import_error(cause) and not job.budget.sound:
             suspect_nodes.clear_excluded(job, IMPORT_SYMPTOM)
         return False
     if _has_spares_for(job, node, job.round.size):
         _exclude(job, node, cause)
         return True
-    return reached.has_worked(job) and _requeue(job, node, cause, ExitCode.FAILED)
+    return _requeue(job, node, cause, ExitCode.FAILED)

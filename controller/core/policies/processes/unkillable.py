@@ -10,7 +10,14 @@ from ...state.phase import Timer
 from ...state.roster import SlotStatus, has_process
 from ..nodes import node_health
 
+LEAST_WAIT_S = 600.0
+"""A core dump or pinned memory can delay an exit for minutes. A longer `startup_timeout` extends the wait."""
+
 _ENDING = (SlotStatus.CONDEMNED, SlotStatus.AWAITED, SlotStatus.DYING)
+
+
+def _limit_s(job: JobState) -> float:
+    return max(job.settings.startup_timeout, LEAST_WAIT_S)
 
 
 def watch(job: JobState) -> None:
@@ -20,7 +27,7 @@ def watch(job: JobState) -> None:
         for record in filter(has_process, roster.census.of[standing]):
             roster.ending[record] = record.state.generation
     if roster.ending:
-        job.arm(Timer.EXIT, job.settings.startup_timeout)
+        job.arm(Timer.EXIT, _limit_s(job))
 
 
 def give_up(job: JobState) -> bool:
@@ -35,12 +42,12 @@ def give_up(job: JobState) -> bool:
     if not roster.ending:
         job.disarm(Timer.EXIT)
         return False
-    limit_s = job.settings.startup_timeout
+    limit_s = _limit_s(job)
     if not job.has_waited(Timer.EXIT, limit_s):
         return False
     for record, generation in sorted(roster.ending.items(), key=lambda item: item[0].slot):
         if has_process(record) and record.state.generation == generation:
-            text = f"pid {record.state.pid} has not ended within {limit_s:g} s (startup_timeout) of its round"
+            text = f"pid {record.state.pid} has not ended within {limit_s:g} s of its round"
             node_health.exclude(job, [record], HealthFinding(Problem.BAD_NODE, text, record.index))
     roster.ending.clear()
     return True

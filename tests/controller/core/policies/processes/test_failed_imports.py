@@ -121,6 +121,14 @@ def test_after_progress_another_node_may_fail_its_import(fail):
     assert core.phase is JobPhase.RUNNING
 
 
+@pytest.mark.parametrize("spares", [0, 1])
+def test_an_import_that_fails_once_after_the_attempt_has_trained_costs_only_a_restart(spares):
+    core = job(spares, num_job_retries_on_failure=0).form()
+    core.report("n0/0", step=500)
+    fail_in_round(core, "n1")
+    assert (core.seats, excluded(core), core.now < 1) == (slots_of("n0", "n1"), set(), True)
+
+
 def test_processes_that_wait_for_the_node_in_their_own_rendezvous_start_again_with_new_ranks():
     core = job(spares=1)
     for agent in core.nodes:

@@ -9,9 +9,9 @@ from perdure.protocol.faults import FaultKind
 from ..failing_nodes import excluded, started
 
 
-def with_stuck_rank(spares):
+def with_stuck_rank(spares, **settings):
     """Return a job whose rank 2 has hung, and has been given up at `barrier_timeout`."""
-    core = started(spares, min_world_size=4)
+    core = started(spares, min_world_size=4, **settings)
     core.fault("n1/0", FaultKind.HARD_HANG)
     core.gate("n0/0", "n0/1", "n1/1")
     core.wait()
@@ -36,3 +36,12 @@ def test_with_a_spare_the_slot_is_given_up_unless_its_process_ends_in_time(ends_
     core.now += core.settings.startup_timeout
     core.report("n0/0", step=50)
     assert (core.phase, excluded(core)) == (JobPhase.RUNNING, avoided)
+
+
+def test_a_short_timeout_for_starts_does_not_limit_a_slow_exit():
+    core = with_stuck_rank(spares=0, startup_timeout=30)
+    while core.now < 400:
+        core.wait()
+    core.gone("n1/0", killed_by="it hangs")
+    core.respawn("n1/0")
+    assert (core.phase, excluded(core)) == (JobPhase.RUNNING, set())

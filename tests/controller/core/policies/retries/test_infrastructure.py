@@ -198,6 +198,14 @@ def test_the_requeue_avoids_at_most_two_suspects():
     assert (core.ending[0], len(excluded(core))) == (ExitCode.REQUEUE, 2)
 
 
+def test_a_path_that_stays_bad_after_an_outage_is_avoided():
+    core = Cluster()
+    for _ in range(3):
+        core.fail_round(dict.fromkeys(core.world, NETWORK))
+    core.fail_while(bad_path(core, "n3", ["sender itself"]))
+    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, {"n2", "n3"})
+
+
 def test_two_nodes_with_errors_of_their_own_are_both_avoided():
     core = Cluster()
     core.fail_while(lambda: {agent: STALE for agent in ("n2", "n5") if agent in core.world})
@@ -350,6 +358,17 @@ def test_a_waiting_rank_that_alone_does_not_answer_is_still_blamed():
     core = Cluster()
     wait_in_one_collective(core, reporters=["n3", "n4"], in_collective=True, is_stuck="n4")
     assert "rank 8" in core.logged("recovered")[0]
+
+
+@pytest.mark.parametrize(("place", "code"), [("moe.py:7", ExitCode.REQUEUE), ("loader.py:88", ExitCode.NO_PROGRESS)])
+def test_a_timeout_in_deepep_points_to_the_network_only_if_all_ranks_wait(place, code):
+    core = Cluster()
+    while core.phase is JobPhase.RUNNING:
+        for agent in core.world[core.index % 2 :: 4]:
+            core.fault(f"{agent}/0", message="DeepEP error: CPU recv timeout", peer_error=True, place="moe.py:7")
+        core.locate(dict.fromkeys(range(len(core.seats)), Position(place)))
+        core.settle()
+    assert core.ending[0] == code
 
 
 def test_the_wait_continues_across_a_failover():
