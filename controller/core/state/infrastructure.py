@@ -31,6 +31,7 @@ class Suspect:
 class Evidence:
     """Which nodes the failures of one component have involved; see `policies/nodes/sit_outs.py`."""
 
+    rounds: int = 0
     reports: int = 0
     """The number of reports, with one for each node and round."""
     suspects: dict[str, Suspect] = field(default_factory=dict[str, Suspect])

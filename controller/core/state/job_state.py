@@ -420,6 +420,12 @@ class JobState(msgspec.Struct):
         return self.retries.row(self._reached) > 0
 
     @property
+    def may_requeue(self) -> bool:
+        """Whether `num_job_retries_on_failure` allows another attempt after a failure."""
+        limit = self.settings.num_job_retries_on_failure
+        return limit is None or self.retries.row(self._reached) < limit
+
+    @property
     def benched_nodes(self) -> list[str]:
         """`Retries.benched`, without the nodes on which the training has since made progress."""
         if not self.budget.has_progressed:

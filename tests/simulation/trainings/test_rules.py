@@ -8,7 +8,7 @@ import pytest
 
 from perdure.controller.core.job import RULES
 from perdure.controller.core.phases import operator_rollback, planning, tentative_restart
-from perdure.controller.core.policies.retries import escalation
+from perdure.controller.core.policies.retries import escalation, giving_up
 from perdure.controller.core.saves.after_fault import rescue, write_policy, writes
 from perdure.controller.core.saves.resume import rollback
 from perdure.controller.core.saves.tiers import final_choice, spills
@@ -214,7 +214,7 @@ FAULTS = {
     ),
     "a bug is requeued": (
         Rule.PLANNED, "a bug is requeued", 11,
-        [(escalation, "_is_script_error", returns(value=False))],
+        [(giving_up, "_is_script_error", returns(value=False))],
     ),
     "a syntax error is requeued": (
         Rule.PLANNED, "a syntax error is requeued", 51,

@@ -120,6 +120,7 @@ def _count_mentions(job: JobState, evidence: Evidence, reports: dict[str, FaultR
         if peer is not None and peer in job.round.ranks_on:
             mentions[peer] += 1
     evidence.recent = [*evidence.recent, sorted(mentions)][-RECENT_ROUNDS:]
+    evidence.rounds += 1
     evidence.reports += len(reports)
     evidence.rounds_without_new_suspect += 1
     for node, count in mentions.items():

@@ -64,7 +64,8 @@ def _exit_cause_of(job: JobState, death: Death) -> ExitCause | None:
     if record in job.roster.doubted:  # the program may start elsewhere
         return None
     # Once a round exists, other processes have started successfully, so the program is not the cause.
-    is_first_start = fault.generation in (1, record.renewed_by)
+    is_started_again = job.failed_import is not None and fault.generation == record.renewed_by
+    is_first_start = fault.generation == 1 or is_started_again
     if job.round.assignments or not is_first_start or not is_deterministic_error(fault):
         return None
     if failed_imports.hold_death(job, death):

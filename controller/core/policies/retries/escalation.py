@@ -121,13 +121,22 @@ def _escalate_for_infrastructure(job: JobState, blame: RootCause) -> bool:
         if repetition.is_persistent and infrastructure.should_wait(job, blame):
             infrastructure.delay_restart(job)
             return False
-        if not repetition.is_persistent or not _is_past_brief_outages(job, cause, repetition):
+        if not _is_time_to_end(job, cause, repetition):
             return False
     if infrastructure.may_try_older_checkpoint(job, cause):
         streak.has_tried_older_checkpoint = True
         _skip_unreadable(job, blame)
         return False
     return giving_up.end_for_infrastructure(job, blame)
+
+
+def _is_time_to_end(job: JobState, cause: Fault, repetition: _Repetition) -> bool:
+    """Whether to leave the remaining restarts unused, although neither another node nor waiting is left to try."""
+    if job.budget.infrastructure.latest.rounds < SAME_FAILURE_LIMIT:
+        return False  # the earlier failures were those of another component
+    if not job.may_requeue and not _is_loop(job, cause):
+        return False  # the end would be final, and failures that vary may yet pass
+    return _is_past_brief_outages(job, cause, repetition)
 
 
 def _remedies_for_infrastructure(job: JobState, blame: RootCause) -> list[_Remedy]:

@@ -61,7 +61,11 @@ def _is_of_network(job: JobState, blame: RootCause) -> bool:
     # A GPU that has lost its peer's memory is a victim within its own node.
     if len(round.ranks_on) == 1 or cause.fault.has_failed_device:
         return False
-    if cause.fault.error == LINK_FLAP or round.hang.is_common_wait:
+    if cause.fault.error == LINK_FLAP:
+        return True
+    if len(round.to_return) < round.size:
+        return False  # a rank has left before its peers, as with uneven data
+    if round.hang.is_common_wait:
         return True
     if round.hang.diagnosis:
         return False  # the round has ended with a hang, which has another explanation

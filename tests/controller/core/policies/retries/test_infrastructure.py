@@ -442,6 +442,27 @@ def test_the_users_limits_stay_limits(limit, last_round, code):
     assert (core.ending[0], core.index, core.logged("outage")) == (code, last_round, [])
 
 
+def test_without_a_requeue_failures_that_vary_get_all_restarts():
+    core = Cluster(spares=0, num_job_retries_on_failure=0)
+    core.fail_while(lambda: {"n3": {**NETWORK, "place": f"train.py:{core.index}"}})
+    assert (core.ending[0], core.index) == (ExitCode.NO_PROGRESS, core.settings.num_in_job_restarts)
+
+
+def test_one_failure_of_another_component_after_an_outage_ends_nothing():
+    core = Cluster(spares=0)
+    core.fail_while(outage(core, NETWORK, 2 * ROUND_S))
+    core.fail_round({"n3": WORKER_OOM})
+    assert core.phase is JobPhase.RUNNING
+
+
+def test_the_victims_of_a_rank_that_returns_early_do_not_blame_the_network():
+    core = Cluster()
+    while core.phase is JobPhase.RUNNING:
+        core.returns(core.seats[-1])
+        core.fail_round(dict.fromkeys(core.world, CLOSED))
+    assert (core.logged("outage"), core.logged("sit_out"), core.logged("bad_node")) == ([], [], [])
+
+
 def test_a_low_limit_still_leaves_a_round_without_the_suspect():
     core = Cluster(num_in_job_restarts=2)
     core.fail_while(on_node(core, "n3", NETWORK))
