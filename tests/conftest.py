@@ -15,6 +15,7 @@ from hypothesis import HealthCheck, settings
 from .costs import Costs
 from .cpu_sharing import ALONE, CpuSharing, runs_alone
 from .faults.conftest import launch, pytest_runtest_makereport  # noqa: F401
+from .faults.shared_mount import shared_mount  # noqa: F401
 from .gpu.fixtures import each_allocator, gpus, launch_on_gpus, older_torch, run_on_gpus  # noqa: F401
 from .gpu.machines import uses_newest
 from .gpu.report import GpuReport
