@@ -63,6 +63,7 @@ class Origin(msgspec.Struct):
     missing_since: the step of the first save that has failed or was interrupted since Megatron's last commit, if any.
     nested_model: the result of `nested_model_digest`. Empty before release 0.9.
     data: the result of `data_options`. Empty before release 0.9.
+    first_step: the step of the training's first load, such as one from another directory. 0 before release 0.10.
     """
 
     options: dict[str, Any] = {}
@@ -81,6 +82,7 @@ class Origin(msgspec.Struct):
     missing_since: int | None = None
     nested_model: str = ""
     data: dict[str, str] = {}
+    first_step: int = 0
 
     @property
     def is_packed(self) -> bool:

@@ -65,6 +65,26 @@ def test_the_tracker_file_does_not_name_a_step_while_a_rollback_overwrites_it(tm
     assert second.tracked == max(second.stored) == tracked
 
 
+@pytest.mark.parametrize("refusal", [None, "tail"])
+def test_retention_spares_the_checkpoint_that_a_rollback_has_started_from(tmp_path, refusal):
+    with Megatron(tmp_path, last_step=8).connected() as first:
+        first.finish()
+    with Megatron(tmp_path, 4, 12, Origin({"ckpt_step": 4}), save_retain_interval=100).connected() as second:
+        second.refuse = [refusal]
+        second.finish()
+    assert second.stored == [4, 12]
+
+
+def test_a_restart_misses_no_retained_step_from_before_the_first_load(tmp_path):
+    first = Megatron(tmp_path, 100, 112, Origin({"load": "elsewhere"}), save_retain_interval=50)
+    first.saves.note_load(None)
+    standby = ResumeCandidate(102, first.saves._origin.saved_now(), str(tmp_path))
+    with Megatron(tmp_path, 102, 112, Origin({"load": "elsewhere"}), save_retain_interval=50).connected() as second:
+        second.saves.note_load(standby)
+        second.finish()
+    assert (second.stored, second.lines("in its place")) == ([112], [])
+
+
 @pytest.mark.parametrize("broken", ["unlink", "listing"])
 def test_a_failed_deletion_is_no_failure_of_the_new_checkpoint(tmp_path, monkeypatch, broken):
     def refuse(*args):

@@ -86,7 +86,11 @@ class MegatronSaves:
         if not is_evaluation(config):  # the training may be writing at this moment
             self._files.clear_interrupted(chosen)
         if chosen is None:
-            self.record.first_step = self._framework.step
+            self._origin.first_step = self._framework.step
+        elif chosen.origin is not None:
+            self._origin.first_step = chosen.origin.first_step
+        self.record.first_step = self._origin.first_step
+        if chosen is None:
             return
         saved = chosen.origin
         if saved is not None and saved.is_packed and (saved.uncommitted or saved.missing_since is not None):

@@ -80,6 +80,8 @@ class SaveFiles:
         self._format = MegatronFormat(round, config, origin)
         self._save: Path | None = None
         """The directory in which this rank keeps the records, if it keeps any."""
+        self._lowered: dict[Path, int] = {}
+        """The step to which `_untrack` has pointed a directory's tracker files, until the next commit there."""
         if round.rank == 0 and config.save and not is_url(config.save):
             self._save = Path(config.save)
 
@@ -153,6 +155,7 @@ class SaveFiles:
             return  # the training loads from here, so after a fault it would silently start from other weights
         if earlier:
             point_trackers(root, earlier[0])
+            self._lowered[root] = earlier[0]
         else:
             _remove_trackers(root)
         self.follow_tracker()
@@ -170,7 +173,10 @@ class SaveFiles:
             store_origin(checkpoint)
             _remove_trackers(root, UNCOMMITTED)
             return
-        retention = record.retention(save, tracked_step(root))
+        tracked = tracked_step(root)
+        if tracked == self._lowered.pop(root, None):
+            tracked = save.step  # Megatron would not have taken that earlier checkpoint for its previous one
+        retention = record.retention(save, tracked)
         replaces_retained = save.is_trainings and retention.missing_step is not None
         if replaces_retained:
             (checkpoint.path / KEEP).touch()  # later rounds and jobs must spare it too

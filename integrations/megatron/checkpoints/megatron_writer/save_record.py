@@ -53,7 +53,7 @@ class SaveRecord:
         pending: The saves that have begun and not ended, oldest first.
         saved_step: The newest step in `save` that this round has loaded, or that either writer has stored or begun.
         missing_since: The step of the first save that has failed or was interrupted since the last commit, if any.
-        first_step: The step of the round's first load, such as one from another directory. 0 after a resume.
+        first_step: The step of the training's first load, such as one from another directory.
     """
 
     def __init__(self) -> None:
