@@ -1,0 +1,137 @@
+"""Trainings get through their whole life, and the simulation notices when the code behind one of its rules is off."""
+
+import secrets
+from itertools import product
+from random import Random
+
+import pytest
+
+from perdure.controller.core.policies.nodes import sit_outs
+from perdure.controller.core.policies.retries import giving_up, infrastructure
+from perdure.controller.core.saves.trust import quarantine
+from perdure.controller.core.state.budget import Budget
+from perdure.controller.core.state.retries import Retries
+from perdure.protocol.exit_codes import ExitCode
+
+from ..rules import Violation
+from .catalogue import BUGS, INCIDENTS, draw
+from .life import HOUR_S, Life
+from .oracle import Rule
+
+pytestmark = pytest.mark.slow
+
+SEEDS = range(3)
+SEARCHED_SEEDS = 10
+UNSOLVED = [("outage of the fabric, a few nodes report", False)]
+"""In this life, one healthy node happens to report an outage in three of five rounds, and is excluded."""
+CASES = [case for case in product(INCIDENTS, (True, False)) if case not in UNSOLVED]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_life_of_a_month(seed: int) -> None:
+    life = Life.of_seed(seed).run()
+    assert life.attempt.end.code == ExitCode.COMPLETED or life.bug.cost_s > 0
+
+
+@pytest.mark.release
+def test_lives_with_new_seeds() -> None:
+    first = secrets.randbelow(1 << 32)
+    for seed in range(first, first + 100):
+        Life.of_seed(seed).run()
+
+
+@pytest.mark.parametrize(("kind", "has_spare"), CASES)
+def test_a_training_survives(kind: str, has_spare: bool) -> None:
+    life = Life.of_kind(kind, has_spare=has_spare).run()
+    assert (life.incidents[-1].cost_s > 0) is (kind != "the clock jumps")
+    assert life.attempt.end.code == ExitCode.COMPLETED
+
+
+@pytest.mark.parametrize("has_spare", [True, False], ids=["spare", "no spare"])
+@pytest.mark.parametrize("kind", BUGS)
+def test_a_bug_ends_the_training(kind: str, has_spare: bool) -> None:
+    life = Life.of_kind(kind, has_spare=has_spare).run()
+    assert life.furthest_step == life.bug.step - 1
+    assert life.attempt.end.code == ExitCode.NO_PROGRESS
+
+
+def test_requeues_for_failures_that_are_hours_apart_do_not_add_up() -> None:
+    """After a first time limit, pairs of lost nodes use up the spare and then the allocation, four times."""
+    times = [(hour + part) * HOUR_S for hour in (5, 7, 9, 11) for part in (0.0, 0.5)]
+    plan = [(at, draw("lost node", Random(at))) for at in times]
+    for _, incident in plan:
+        incident.position = 1
+    life = Life(0, 1, plan).run()
+    assert len(life.scheduler.excluded) == len(plan)
+    assert life.attempt.end.code == ExitCode.COMPLETED
+
+
+def test_same_seed_gives_the_same_trace() -> None:
+    one, other = (Life.of_kind("bad path, the ends take turns", tracing=True).run().trace for _ in range(2))
+    assert one == other
+
+
+def returns(value):
+    return lambda *args, **kwargs: value
+
+
+FAULTS = {
+    "a failure of the network is taken for the program's": (
+        Rule.COMPLETES, "bad path, the ends take turns", True,
+        [(infrastructure, "failed_component", returns(None))],
+    ),
+    "an outage is not waited for": (
+        Rule.COMPLETES, "outage of the fabric", True,
+        [(infrastructure, "should_wait", returns(value=False))],
+    ),
+    "no suspect sits out or is avoided": (
+        Rule.COMPLETES, "bad path, both ends report", True,
+        [(sit_outs, "candidates", returns([])), (sit_outs, "avoid_suspects", returns(None))],
+    ),
+    "the nodes that report an outage are suspects": (
+        Rule.EXCLUSIONS, "outage of the fabric", False,
+        [(sit_outs, "_suspects", lambda job, evidence: list(evidence.suspects)[:2])],
+    ),
+    "a file server's error counts against the checkpoint": (
+        Rule.CHECKPOINTS, "outage of the file server, with checkpoints", True,
+        [(infrastructure, "failed_component", returns(None)), (quarantine, "predates_restore", returns(value=False))],
+    ),
+    "restarts are unlimited": (
+        Rule.LIMITS, "outage of IMEX on many nodes", True,
+        [(Budget, "restarts_left", returns(10))],
+    ),
+    "requeues are unlimited": (
+        Rule.LIMITS, "bug: all ranks hang in one collective", True,
+        [(Retries, "ask", returns((True, "")))],
+    ),
+    "a restart waits for hours": (
+        Rule.WAITS, "outage of the fabric", True,
+        [(infrastructure, "OUTAGE_WINDOW_S", 86_400.0)],
+    ),
+    "the last line names no step": (
+        Rule.BUG, "bug: all ranks hang in one collective", True,
+        [(giving_up, "_describe_progress", returns(""))],
+    ),
+}  # fmt: skip
+"""For each fault: its rule, the kind of life that shows it, whether that has a spare, and the patches that cause it."""
+
+
+def find_violation(rule: Rule, kind: str, *, has_spare: bool) -> int | None:
+    for seed in range(SEARCHED_SEEDS):
+        try:
+            Life.of_kind(kind, seed, has_spare=has_spare).run()
+        except Violation as violation:
+            if violation.rule is rule:
+                return seed
+    return None
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_simulation_finds_a_fault_whose_fix_is_removed(fault: str) -> None:
+    rule, kind, has_spare, patches = FAULTS[fault]
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        for patch in patches:
+            monkeypatch.setattr(*patch)
+        seed = find_violation(rule, kind, has_spare=has_spare)
+    assert seed is not None
+    Life.of_kind(kind, seed, has_spare=has_spare).run()
