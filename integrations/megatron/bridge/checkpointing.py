@@ -280,12 +280,12 @@ class Bridge(Framework):
         def create_checkpoint_manager(original: Callable[..., Any], *args: Any, **kwargs: Any) -> _WriterManager:
             default = original(*args, **kwargs)
             writer.after_initialization()
-            return _WriterManager(default, writer, partial(self._is_trainings, checkpoints))
+            return _WriterManager(default, writer, partial(self._is_for_resume, checkpoints))
 
         # Setting `custom_manager_class` instead would falsify the configuration, which Bridge logs and saves first.
         patches.wrap(import_module(SETUP), "create_checkpoint_manager", create_checkpoint_manager)
 
-    def _is_trainings(self, checkpoints: RoundCheckpoints, state: BridgeGlobals) -> bool:
+    def _is_for_resume(self, checkpoints: RoundCheckpoints, state: BridgeGlobals) -> bool:
         """Whether a save of this `GlobalState` is one to resume from, rather than a callback's export."""
         return state is self._state and checkpoints.saves.is_own_directory(state.cfg.checkpoint.save)
 
@@ -322,7 +322,7 @@ class Bridge(Framework):
             config,
             state.train_state.step,
             is_persistent=is_persistent,
-            is_trainings=self._is_trainings(checkpoints, state),
+            is_for_resume=self._is_for_resume(checkpoints, state),
             after_commit=partial(self._fire_saved, callbacks, state, given["model"], given["optimizer"]),
         )
 
@@ -339,16 +339,16 @@ def _origin_from(run_config: Mapping[str, Any], current: Origin) -> Origin:
 class _WriterManager:
     """Implements Bridge's `CheckpointManager` with perdure's writer. Bridge's default manager does all the rest."""
 
-    def __init__(self, default: Any, writer: PerdureWriter, is_trainings: Callable[[Any], bool]) -> None:
+    def __init__(self, default: Any, writer: PerdureWriter, is_for_resume: Callable[[Any], bool]) -> None:
         self._default = default
         self._writer = writer
-        self._is_trainings = is_trainings
+        self._is_for_resume = is_for_resume
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._default, name)
 
     def save(self, ctx: Any, *args: Any, **kwargs: Any) -> None:
-        if self._writer.is_active and self._is_trainings(ctx.state):
+        if self._writer.is_active and self._is_for_resume(ctx.state):
             self._writer.save(is_persistent=not ctx.non_persistent_ckpt)
         else:
             self._default.save(ctx, *args, **kwargs)

@@ -396,16 +396,16 @@ class MegatronLM(Framework):
         writer = checkpoints.writer
         is_persistent = not given.get("non_persistent_ckpt")
         # Conversions, upcycling and a script's exports save elsewhere, or only a part of the state.
-        is_trainings = saves.is_own_directory(checkpoint.save) and given["optimizer"] is not None
-        is_trainings &= not any(given.get(name) for name in ("save", "ckpt_format", "release", "adapter_key_filter"))
-        if is_trainings and writer is not None and writer.is_active and given["iteration"] == self.step:
+        is_for_resume = saves.is_own_directory(checkpoint.save) and given["optimizer"] is not None
+        is_for_resume &= not any(given.get(name) for name in ("save", "ckpt_format", "release", "adapter_key_filter"))
+        if is_for_resume and writer is not None and writer.is_active and given["iteration"] == self.step:
             writer.save(is_persistent=is_persistent)
             return
         self.start_workers()
-        if is_trainings:
+        if is_for_resume:
             correct_train_state(given["iteration"])
             note_fp8_state(given["iteration"], given["model"], self.config.model)
-        if not is_trainings:
+        if not is_for_resume:
             tracking_workers(original, *args, **kwargs)
         elif not is_persistent and checkpoint.non_persistent_ckpt_type == "local":
             saves.save_locally(partial(original, *args, **kwargs), checkpoint, given["optimizer"])
@@ -419,6 +419,6 @@ class MegatronLM(Framework):
                 checkpoint,
                 given["iteration"],
                 is_persistent=is_persistent,
-                is_trainings=True,
+                is_for_resume=True,
                 after_commit=after_commit,
             )

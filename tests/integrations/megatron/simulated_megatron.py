@@ -150,7 +150,7 @@ class Megatron:
 
     def save(self, write=None, after_commit=list):
         """Save the current step, as `save_checkpoint` does."""
-        arguments = {"is_persistent": True, "is_trainings": True, "after_commit": after_commit}
+        arguments = {"is_persistent": True, "is_for_resume": True, "after_commit": after_commit}
         real_prepare = save_files.SaveFiles.prepare
 
         def prepare(files, save):

@@ -107,7 +107,7 @@ def test_bridges_writer_spares_a_kept_checkpoint(tmp_path):
     files = SaveFiles(MagicMock(rank=0), options, Origin())
     for step in (8, 3):
         write(tmp_path, step, OWN, kept=True)
-    save = DurableSave(8, str(tmp_path), True, 16, is_trainings=False, origin=Origin(), guard=None, fire=print)
+    save = DurableSave(8, str(tmp_path), True, 16, is_for_resume=False, origin=Origin(), guard=None, fire=print)
     files.prepare(save)
     (tmp_path / (TRACKER + UNCOMMITTED)).touch()
     files.commit(save, tmp_path, SaveRecord(), keep=0, bad_step=None)

@@ -187,17 +187,17 @@ class MegatronSaves:
         step: int,
         *,
         is_persistent: bool,
-        is_trainings: bool,
+        is_for_resume: bool,
         after_commit: Callable[[], None],
     ) -> None:
         """Let Megatron write a durable checkpoint, and commit it once it is complete.
 
         write: calls Megatron's `save_checkpoint`.
         config: the checkpoint options of that call.
-        is_trainings: the checkpoint is one to resume from, rather than a callback's export, which gets its own errors.
+        is_for_resume: the checkpoint is one to resume from, rather than a callback's export, which gets its own errors.
         after_commit: runs the user's callbacks.
         """
-        if is_trainings and is_persistent and step == self.record.saved_step:
+        if is_for_resume and is_persistent and step == self.record.saved_step:
             return
         if is_persistent:
             directory = config.save
@@ -211,12 +211,12 @@ class MegatronSaves:
             directory=directory,
             is_persistent=is_persistent,
             retain_interval=retain_interval,
-            is_trainings=is_trainings,
+            is_for_resume=is_for_resume,
             origin=self._origin.saved_now(lacks=omitted_state(config)),
-            guard=WriteGuard(checkpoint_in(directory, step), self.hooks.modules, is_on=is_trainings),
+            guard=WriteGuard(checkpoint_in(directory, step), self.hooks.modules, is_on=is_for_resume),
             fire=after_commit,
         )
-        if is_trainings:
+        if is_for_resume:
             current_check().note_checkpoint(native_id(step), "durable")
             self.record.begin(save)
             self._publish_record()
@@ -226,7 +226,7 @@ class MegatronSaves:
                 config,
                 step,
                 is_persistent=is_persistent,
-                is_trainings=True,
+                is_for_resume=True,
                 after_commit=after_commit,
             )
         self._workers.replace_idle_workers(starts_now=True)
@@ -238,7 +238,7 @@ class MegatronSaves:
             self._start(save, write)
         elif failure is None:
             self._write(save, write)
-        if is_trainings:  # the code after `pretrain()` would take an older checkpoint for the result
+        if is_for_resume:  # the code after `pretrain()` would take an older checkpoint for the result
             self.repeat_if_failed(self._framework.last_step)
 
     def save_locally(self, save: Callable[[], None], config: CheckpointOptions, optimizer: object) -> None:
@@ -305,13 +305,13 @@ class MegatronSaves:
             self._fail(save, failure)
             return
         most_recent_k = getattr(self._framework.config.checkpoint, "most_recent_k", None)
-        keeps_one = save.is_persistent and save.is_trainings and most_recent_k == 1
+        keeps_one = save.is_persistent and save.is_for_resume and most_recent_k == 1
         protection = store_divergence(self.root, save.step, keeps_one=keeps_one)
         failure = save.guard.attempt(partial(self._commit, save, protection.bad_step))
         if failure is not None:
             self._fail(save, failure)
             return
-        if save.is_trainings:
+        if save.is_for_resume:
             self.record.commit(save)
             self._publish_record()
             self._files.follow_tracker()
@@ -329,7 +329,7 @@ class MegatronSaves:
         if save.root is not None:
             nbytes = size_of(save.root / committed_name(save.step))
             self._files.commit(save, save.root, self.record, self.hooks.keep_counts.get(save.directory, 0), bad_step)
-        if save.is_trainings and not self.record.is_overtaken(save):
+        if save.is_for_resume and not self.record.is_overtaken(save):
             report_checkpoint(save.step, seconds=monotonic() - save.began, nbytes=nbytes)
 
     def _fail(self, save: DurableSave, why: str) -> None:

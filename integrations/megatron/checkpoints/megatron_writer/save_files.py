@@ -46,14 +46,14 @@ from .write_errors import WriteGuard
 class DurableSave(Save):
     """A save, with what its commit needs.
 
-    is_trainings: see `MegatronSaves.save_durably`.
+    is_for_resume: see `MegatronSaves.save_durably`.
     fire: runs the user's callbacks.
     reports: Megatron's reports to its loggers that wait for the commit.
     is_prepared: on rank 0, the checkpoint's own directory holds no earlier checkpoint any more.
     is_scheduled: Megatron has passed it to a worker.
     """
 
-    is_trainings: bool
+    is_for_resume: bool
     origin: Origin
     guard: WriteGuard
     fire: Callable[[], None]
@@ -169,7 +169,7 @@ class SaveFiles:
         if not (root / (TRACKER + UNCOMMITTED)).exists() and read_tracker(root) != save.step:
             raise OSError(errno.ENOENT, f"Megatron's save has ended without writing {TRACKER} there")
         checkpoint = ResumeCandidate(save.step, save.origin, str(root))
-        if save.is_trainings and record.is_overtaken(save):
+        if save.is_for_resume and record.is_overtaken(save):
             store_origin(checkpoint)
             _remove_trackers(root, UNCOMMITTED)
             return
@@ -177,7 +177,7 @@ class SaveFiles:
         if tracked == self._lowered.pop(root, None):
             tracked = save.step  # Megatron would not have taken that earlier checkpoint for its previous one
         retention = record.retention(save, tracked)
-        replaces_retained = save.is_trainings and retention.missing_step is not None
+        replaces_retained = save.is_for_resume and retention.missing_step is not None
         if replaces_retained:
             (checkpoint.path / KEEP).touch()  # later rounds and jobs must spare it too
         self._format.commit(checkpoint)

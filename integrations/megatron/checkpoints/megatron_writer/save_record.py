@@ -1,4 +1,4 @@
-"""The record of the durable saves that Megatron writes in one round. It makes all decisions about a failed save. No IO.
+"""The record of the durable saves that Megatron writes in one round: when to save again, and what to keep. No IO.
 
 The events are `begin`, `commit`, `fail` and `give_up`. All ranks report the same ones, so they get the same answers.
 

@@ -29,7 +29,7 @@ def test_a_node_with_its_own_disk_publishes_its_files(tmp_path):
         assert read(tmp_path / "final") == {"random": text}
 
 
-def test_only_this_trainings_checkpoint_is_resumed_unasked(tmp_path, monkeypatch):
+def test_only_this_for_resume_checkpoint_is_resumed_unasked(tmp_path, monkeypatch):
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "one")
     record, (deleted, kept, weights) = files.FrameworkSaves(tmp_path, 0), (str(tmp_path / name) for name in "abc")
     assert record.latest() is None
