@@ -34,6 +34,7 @@ def main(rank):
     for name, fault in FAULTS.items():
         if rank == 0:
             fault()
+        barrier.wait(60)
         comm = ctypes.c_void_p()
         assert nccl.ncclCommInitRank(ctypes.byref(comm), 3, UniqueId(name.encode()), rank) == 0
         assert nccl.ncclAllReduce(address, address, ctypes.c_size_t(1), FLOAT32, SUM, comm, None) == 0
