@@ -67,6 +67,9 @@ def _before_a_round(job: JobState) -> str:
     for standings, verb in ((COMING, "start"), (LEAVING, "exit")):
         if slots := [record.slot for standing in standings for record in roster.census.of[standing]]:
             return f"{_names(slots)} to {verb}"
+    streak = job.budget.infrastructure
+    if Timer.BACKOFF in job.timers and streak.restarts_at_s > job.age_s:
+        return f"the next restart, in case {streak.component.value} has an outage"
     if Timer.BACKOFF in job.timers:
         return "the end of the delay between restarts without progress"
     if job.keeps_saves and roster.without_inventory:

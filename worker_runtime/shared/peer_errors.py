@@ -46,6 +46,9 @@ _OWN_RESOURCE = re.compile(
 )
 """The reasons for which NCCL's system error is the rank's own. Otherwise that error usually means a lost connection."""
 
+_MISMATCH = "op.preamble.length"
+"""gloo's transport has received more bytes than it expected, because the ranks have called different collectives."""
+
 _NCCL_REASON = re.compile(r"\n(?:.*\n){0,4}?.*Last error: *\n?(?!Exception raised from)(?P<reason>\S.*)", re.IGNORECASE)
 """torch quotes NCCL's last warning, which may be empty, a few lines below the first line of its message."""
 
@@ -74,6 +77,8 @@ def blames_a_peer(types: Collection[str], message: str) -> bool:
     if names_peer_gpu(message) or WAIT_TIMEOUT_TEXT.search(message):
         return True
     text = message.lower()
+    if _MISMATCH in text:
+        return False
     if "unhandled system error" in text and _OWN_RESOURCE.search(text):
         return False
     names_a_peer = any(words in text for words in _PEER_WORDS)

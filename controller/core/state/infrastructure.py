@@ -38,6 +38,8 @@ class Evidence:
     rounds_without_new_suspect: int = 0
     recent: list[list[str]] = field(default_factory=list[list[str]])
     """The nodes that the reports of each of the latest rounds have come from or named."""
+    suspect_ranks: set[int] = field(default_factory=set[int])
+    """The ranks that the suspects had when they were mentioned."""
     stand_ins: set[str] = field(default_factory=set[str])
     """The hot spares that have had the failure with a suspect's ranks. They are no suspects themselves."""
     is_widespread: bool = False
@@ -45,15 +47,6 @@ class Evidence:
     has_followed_ranks: bool = False
     """Whether the failure has recurred on a node that has taken a suspect's ranks, also after a requeue."""
     last_fault: Fault | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class SitOut:
-    """A round without a suspect. ranks: those that the node has given up."""
-
-    node: str
-    ranks: tuple[int, ...]
-    component: Component
 
 
 @dataclass(slots=True)
@@ -76,8 +69,8 @@ class InfrastructureStreak:
     """How long the latest restart has taken to fail."""
     evidence: dict[Component, Evidence] = field(default_factory=lambda: {each: Evidence() for each in Component})
     """Kept apart, because a hot spare may have a defect of its own, which says nothing about the suspects."""
-    sit_out: SitOut | None = None
-    """Set while the current round runs without a suspect."""
+    sitting_out: str | None = None
+    """The suspect that the current round runs without."""
     has_tried_older_checkpoint: bool = False
 
     @property

@@ -32,3 +32,8 @@ def test_an_internal_error_from_a_closed_connection_is_a_peers():
     assert is_peer_error(
         DistBackendError("ncclInternalError: Internal check failed.\nConnection closed by remote peer")
     )
+
+
+def test_a_mismatch_of_collectives_in_gloos_transport_is_the_scripts_own_error():
+    text = "[enforce fail at /pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:456] op.preamble.length <= op.nbytes"
+    assert not is_peer_error(RuntimeError(text))

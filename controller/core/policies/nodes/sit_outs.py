@@ -26,7 +26,7 @@ from .....protocol.host.text import counted
 from .....protocol.log_events.blame import SitOutEvent
 from ...state.blame import FaultReport, RootCause, Strength, symptom_of
 from ...state.budget import SAME_FAILURE_LIMIT
-from ...state.infrastructure import Component, Evidence, SitOut, Suspect
+from ...state.infrastructure import Component, Evidence, Suspect
 from ...state.job_state import JobState
 from ..placement.segments import count_usable
 from . import bad_ports, suspect_nodes
@@ -70,7 +70,8 @@ def note_reports(job: JobState, blame: RootCause) -> None:
     streak = job.budget.infrastructure
     evidence = streak.latest
     reports = _reports_by_node(job, blame)
-    _end_sit_out(job, reports)
+    _end_sit_out(job)
+    _note_stand_ins(job, evidence, reports)
     _count_mentions(job, evidence, reports)
     reporters = {node for node, suspect in evidence.suspects.items() if suspect.has_reported}
     limit = PATH_REPORTERS_LIMIT if streak.component is Component.NETWORK else AVOIDED_LIMIT
@@ -93,23 +94,22 @@ def _reports_by_node(job: JobState, blame: RootCause) -> dict[str, FaultReport]:
     return by_node
 
 
-def _end_sit_out(job: JobState, reports: dict[str, FaultReport]) -> None:
+def _end_sit_out(job: JobState) -> None:
     """Let the suspect have ranks again, because the round has failed without it."""
     streak = job.budget.infrastructure
-    sit_out = streak.sit_out
-    if sit_out is None:
+    if streak.sitting_out is None:
         return
-    streak.sit_out = None
-    job.retries.benched = [node for node in job.retries.benched if node != sit_out.node]
-    job.retries.avoided_nodes.discard(sit_out.node)
-    if sit_out.component is not streak.component:
-        return
-    assignments = job.round.assignments
-    holders = {assignments[rank].node for rank in sit_out.ranks if rank in assignments}
-    for node in holders.intersection(reports):
+    job.retries.benched = [node for node in job.retries.benched if node != streak.sitting_out]
+    job.retries.avoided_nodes.discard(streak.sitting_out)
+    streak.sitting_out = None
+
+
+def _note_stand_ins(job: JobState, evidence: Evidence, reports: dict[str, FaultReport]) -> None:
+    """Record the nodes that have got the failure with a suspect's ranks, after a sit-out or the death of a process."""
+    for node, report in reports.items():
         # A node that was in doubt before it took these ranks may have brought the failure along.
-        if node not in streak.latest.suspects and not job.was_in_doubt(node):
-            streak.latest.stand_ins.add(node)
+        if report.rank in evidence.suspect_ranks and node not in evidence.suspects and not job.was_in_doubt(node):
+            evidence.stand_ins.add(node)
 
 
 def _count_mentions(job: JobState, evidence: Evidence, reports: dict[str, FaultReport]) -> None:
@@ -134,6 +134,7 @@ def _count_mentions(job: JobState, evidence: Evidence, reports: dict[str, FaultR
         suspect.rounds += 1
         if node in reports:
             suspect.has_reported = True
+    evidence.suspect_ranks.update(rank for rank, record in job.round.assignments.items() if record.node in mentions)
 
 
 def _has_outlived_exclusion(job: JobState, cause: Fault) -> bool:
@@ -212,8 +213,7 @@ def begin(job: JobState, blame: RootCause) -> None:
     node = candidates(job)[0]
     suspect = streak.latest.suspects[node]
     suspect.has_sat_out = True
-    ranks = tuple(rank for rank, record in job.round.assignments.items() if record.node == node)
-    streak.sit_out = SitOut(node, ranks, streak.component)
+    streak.sitting_out = node
     others = [other for other in job.retries.benched if other != node]
     job.retries.benched = [node, *others][:BENCHED_LIMIT]
     is_one_path = len(streak.latest.suspects) <= AVOIDED_LIMIT and streak.latest.reports >= SAME_FAILURE_LIMIT

@@ -88,7 +88,7 @@ def _is_of_one_nodes_memory(job: JobState, blame: RootCause) -> bool:
     killed = [report for report in (blame.cause, *blame.companions) if script_errors.is_oom_kill(report.fault)]
     nodes = {job.round.assignments[report.rank].node for report in killed}
     evidence = streak.evidence[Component.HOST_MEMORY]
-    if streak.sit_out is None:
+    if streak.sitting_out is None:
         nodes.update(evidence.suspects)
     return sum(not job.was_in_doubt(node) for node in nodes - evidence.stand_ins) <= 1
 

@@ -9,12 +9,14 @@ from perdure.controller.core.policies.retries.infrastructure import OUTAGE_WINDO
 from perdure.controller.core.state.events import Attached, Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.retries import AttemptCarryover
+from perdure.controller.history.waits import waiting_for
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.reports.node_health import HealthFinding, Problem
 from perdure.protocol.reports.position import Operation, Position
 from perdure.protocol.settings import Settings
 
+from .....mentions import Mentions
 from ...harness import CoreHarness
 from ..failing_nodes import excluded
 from ..repeated_failures import fail, trained
@@ -220,6 +222,17 @@ def test_the_requeue_avoids_no_node_for_a_failure_that_has_followed_its_ranks(fa
     assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, set())
 
 
+def test_a_failure_also_follows_its_ranks_if_their_deaths_move_them():
+    core = Cluster()
+    while core.phase is JobPhase.RUNNING:
+        slot = core.seats[0]
+        core.now += ROUND_S
+        core.gone(slot, -6, error=NETWORK["message"], peer_error=True)
+        core.respawn(slot)
+        core.settle()
+    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, set())
+
+
 @pytest.mark.parametrize(("reporters", "avoided"), [(["n1"], set()), (["n4", "n5"], {"n4", "n5"})])
 def test_a_failure_that_outlives_a_requeue_is_waited_for_and_costs_no_second_sender(reporters, avoided):
     first = Cluster(spares=0)
@@ -397,7 +410,8 @@ def test_a_stop_does_not_wait_for_the_next_restart():
     for agent in core.world:
         core.fault(f"{agent}/0", **NETWORK)
     core.gate(*core.seats)
-    assert len(core.logged("outage")) == 1
+    core.renew()
+    assert waiting_for(core.state, awaits_first_step=False) == Mentions("the network", "outage")
     core.stop(ExitCode.REQUEUE, "the time limit")
     assert core.ending[0] == ExitCode.REQUEUE
 
