@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from ...controller.core.policies.nodes import bad_ports
 from ...controller.core.policies.processes.deaths import START_FAILURES_LIMIT
 from ...controller.core.state.job_state import JobState
 from ...controller.history.reader import HistoryReader
@@ -35,7 +36,7 @@ def bad_nodes(state: JobState, incidents: Iterable[Incident]) -> list[str]:
         # The whole step was killed, so the node that was missed first is no more to blame than the others.
         blaming = [each for each in blaming if each.kind not in LOSSES or each.restart_s is not None]
     suspect |= {each.node for each in blaming}
-    suspect.update(state.retries.avoided_nodes)
+    suspect.update(state.retries.avoided_nodes, bad_ports.dead_nodes(state))
     # What fails on every node is the program, the network or the whole step.
     is_general = suspect >= {each.node for each in slots}
     return sorted(broken) + ([] if is_general else sorted(suspect - broken - {""}))

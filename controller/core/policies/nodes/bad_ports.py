@@ -45,6 +45,11 @@ def failed_nodes(job: JobState) -> list[str]:
     return [node for node in with_ranks if node in down or _is_recent(job, job.ports.blamed[node])]
 
 
+def dead_nodes(job: JobState) -> set[str]:
+    """Return the blamed nodes whose port is still down. After a requeue, such a node would be a useless spare."""
+    return job.ports.blamed.keys() & _down_by_node(job).keys()
+
+
 # ---- the evidence ---------------------------------------------------------------------------------------------
 
 

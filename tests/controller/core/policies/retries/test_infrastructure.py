@@ -5,6 +5,7 @@ from itertools import pairwise
 import msgspec
 import pytest
 
+from perdure.cli.launch.bad_nodes import bad_nodes
 from perdure.controller.core.policies.retries.infrastructure import OUTAGE_WINDOW_S
 from perdure.controller.core.state.events import Attached, Opened
 from perdure.controller.core.state.phase import JobPhase
@@ -281,6 +282,18 @@ def test_without_a_spare_the_requeue_avoids_only_the_node_of_a_dead_port(fault):
         core.checked("n3", HealthFinding(Problem.LINK_DOWN, "the link of mlx5_0 port 1 is down", 0))
         core.settle()
     assert (core.ending[0], core.index, excluded(core)) == (ExitCode.REQUEUE, 2, {"n3"})
+
+
+@pytest.mark.parametrize(("is_repaired", "avoided"), [(False, ["host3"]), (True, [])])
+def test_a_later_requeue_avoids_the_spare_whose_port_is_still_down(is_repaired, avoided):
+    core = Cluster()
+    core.checked("n3", HealthFinding(Problem.LINK_DOWN, "the link of mlx5_0 port 1 is down", 0))
+    core.fail_round({"n2": NETWORK})
+    assert "n3" not in core.world
+    if is_repaired:
+        core.checked("n3")
+    core.stop_at_once(ExitCode.REQUEUE, "the time limit")
+    assert bad_nodes(core.state, ()) == avoided
 
 
 @pytest.mark.parametrize("nodes_at_once", [1, NODES])
