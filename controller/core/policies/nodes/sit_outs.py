@@ -160,7 +160,13 @@ def _suspects(job: JobState, evidence: Evidence) -> list[str]:
 def are_suspects_settled(job: JobState) -> bool:
     """Whether the latest failure keeps involving the same few nodes."""
     evidence = job.budget.infrastructure.latest
-    return evidence.rounds_without_new_suspect >= SETTLED_ROUNDS and bool(_suspects(job, evidence))
+    if evidence.rounds_without_new_suspect < SETTLED_ROUNDS or not _suspects(job, evidence):
+        return False
+    # In an outage, the same nodes may be first again by chance, but hardly one of them in every round.
+    rounds_of = Counter(chain.from_iterable(evidence.recent))
+    ends = rounds_of.keys() - evidence.stand_ins
+    do_ends_take_turns = len(ends) <= AVOIDED_LIMIT and all(rounds_of[node] > 1 for node in ends)
+    return do_ends_take_turns or len(evidence.recent) in rounds_of.values()
 
 
 def is_seen_only_by_rank_0(job: JobState, blame: RootCause) -> bool:

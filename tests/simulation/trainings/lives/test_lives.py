@@ -22,9 +22,7 @@ pytestmark = pytest.mark.slow
 
 SEEDS = range(3)
 SEARCHED_SEEDS = 10
-UNSOLVED = [("outage of the fabric, a few nodes report", False)]
-"""In this life, one healthy node happens to report an outage in three of five rounds, and is excluded."""
-CASES = [case for case in product(INCIDENTS, (True, False)) if case not in UNSOLVED]
+CASES = list(product(INCIDENTS, (True, False)))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
