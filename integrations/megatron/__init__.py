@@ -12,6 +12,7 @@ from ...worker_runtime import NotSupervised, require
 from ...worker_runtime.training.rank_reads import watch_rank_reads
 from ...worker_runtime.training.script_group import watch_script_group
 from .checkpoints.writer_choice import CheckpointManager, allow_manager
+from .log_files import guard_event_files
 from .overrides import watch_overrides
 
 __all__ = ["CheckpointManager", "UnsupportedVersion", "enable"]
@@ -55,6 +56,7 @@ def install_when_imported() -> None:
     watch_script_group()
     watch_rank_reads()
     watch_overrides()
+    guard_event_files()
     PERMANENT.when_imported("megatron.bridge.training.pretrain", _install_bridge)
     PERMANENT.when_imported("megatron.training", _install_megatron_lm)
 

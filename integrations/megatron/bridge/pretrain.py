@@ -31,6 +31,7 @@ from ..checkpoints.origin import current_split, is_evaluation
 from ..commands import SAVE_NOW
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
 from ..features import log_features
+from ..log_files import guard_progress_log
 from ..overrides import complete_overrides
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting
 from ..protocols import BridgeGlobals, Config
@@ -162,6 +163,7 @@ def _run_resiliently(
                 callbacks.register(event, functools.partial(log_speed_reports, round, blocks["nvrx_straggler"]))
             _serve_features(patches, config, latest)
             _leave_faults_to_perdure(patches)
+            guard_progress_log(patches, round, _module("train"), config)
             latest.cfg = config
             latest.start_time = first_start_time(round, config.train, state.start_time)
             bridge = Bridge(latest, callbacks)

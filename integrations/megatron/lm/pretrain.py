@@ -38,6 +38,7 @@ from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
 from ..commands import LIVE_SETTINGS, SAVE_NOW, declare_limits
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
 from ..features import log_features
+from ..log_files import guard_progress_log
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting
 from ..protocols import Config
 from ..reruns import install_reruns
@@ -213,6 +214,7 @@ class _Pretraining:
             _inject_once(patches, round)
         _keep_start_time(patches, round, config)
         _serve_features(patches, blocks)
+        guard_progress_log(patches, round, _module("training"), config)
         if config.checkpoint.async_save and not was_async:  # the launcher has turned it on
             config.checkpoint.use_persistent_ckpt_worker = True  # newer versions require that
         megatron = MegatronLM(round, config, callbacks)

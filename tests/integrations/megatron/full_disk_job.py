@@ -13,6 +13,7 @@ import json
 import os
 import runpy
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import perdure.megatron  # noqa: F401  (the launcher looks for this import)
@@ -22,13 +23,13 @@ from perdure.tests.integrations.megatron import tiny_bridge
 # isort: split
 import torch
 
-OTHER = Path("checkpoints/other")
 
-
-def fill(room):
-    OTHER.unlink(missing_ok=True)
-    disk = os.statvfs("checkpoints")
-    OTHER.write_bytes(bytes(disk.f_bavail * disk.f_frsize - room))
+def fill(other, room):
+    other.parent.mkdir(parents=True, exist_ok=True)
+    other.unlink(missing_ok=True)
+    disk = os.statvfs(other.parent)
+    with suppress(OSError):  # the job's logs may take a page meanwhile
+        other.write_bytes(bytes(disk.f_bavail * disk.f_frsize - room))
 
 
 def finish_saves():
@@ -41,16 +42,17 @@ def finish_saves():
 def with_neighbour(on_train_step_start):
     def before_step(self, context):
         step = context.state.train_state.step + 1
+        other = Path(context.state.cfg.checkpoint.save, "other")
         if any(fault.startswith(("fill", "free")) and fault.endswith(f":{step}") for fault in self.faults):
             finish_saves()
         if self.is_due("await_key", step):
             tiny_bridge.wait_for(lambda: any(Path("checkpoints").glob(".perdure-key-*")))
         if self.is_due("fill", step):
-            fill(0)
+            fill(other, 0)
         if self.is_due("fill_but_little", step):
-            fill(40_000)
+            fill(other, 40_000)
         if self.is_due("free", step):
-            OTHER.unlink()
+            other.unlink()
         if self.is_due("block_write", step):
             checkpoint = Path(f"checkpoints/iter_{step:07d}")
             checkpoint.mkdir(parents=True, exist_ok=True)

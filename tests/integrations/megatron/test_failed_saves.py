@@ -3,6 +3,7 @@
 import os
 
 import pytest
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from perdure.cli.main import main
 
@@ -28,6 +29,18 @@ def save(tmp_path):
         yield tmp_path / "home/checkpoints"
 
 
+@pytest.fixture
+def experiment(tmp_path):
+    """Put a recipe's default directory on a small file system, and the first job's output into it."""
+    for name in ("home", "job0"):
+        (tmp_path / name).mkdir()
+    with mounted(tmp_path / "home/nemo_experiments", "tmpfs", "size=48m"):
+        directory = tmp_path / "home/nemo_experiments/default"
+        directory.mkdir()
+        (tmp_path / "job0/n0.output").symlink_to(directory / "slurm.out")
+        yield directory
+
+
 def start(pretrain, given, script="checkpoint_job.py", **settings):
     return pretrain(given | {"script": script}, script="full_disk_job.py", **settings)
 
@@ -48,6 +61,27 @@ def failed_steps(job):
 
 def directories(save):
     return sorted(int(each.name[5:]) for each in save.glob("iter_*"))
+
+
+def steps_in_tensorboard(directory):
+    return {each.step for each in EventAccumulator(str(directory)).Reload().Scalars("lm loss")}
+
+
+@pytest.mark.parametrize("writer", ["megatron", pytest.param("perdure", marks=release)])
+def test_a_job_trains_and_restarts_while_its_whole_experiment_is_full(experiment, pretrain, undisturbed, writer):
+    """One quota covers the checkpoints, TensorBoard's files, the progress log, the run directory and the output."""
+    save = experiment / "checkpoints"
+    checkpoint = {"save": str(save), "load": str(save), "fully_parallel_save": writer == "perdure"}
+    faults = ["fill:0:6", "kill:1:7", "free:0:10"]
+    train = {"train_iters": 11}
+    given = options("dp", faults, train=train, checkpoint=checkpoint, logger={"log_progress": True})
+    job = run(pretrain, given, run_dir=experiment / "run")
+    assert len(resumed_from(job)) == 2
+    assert weights(job) == undisturbed(train=train)
+    assert (save / "latest_checkpointed_iteration.txt").read_text().strip() == "11"
+    assert {1, 11} <= steps_in_tensorboard(experiment / "tb_logs")
+    assert 8 not in steps_in_tensorboard(experiment / "tb_logs")
+    assert "Iteration: 11" in (save / "progress.txt").read_text()
 
 
 def test_an_fp8_job_trains_through_three_saves_on_a_full_disk(pretrain, plain_states, save):

@@ -14,7 +14,6 @@ from .....checkpoint_io.format.names import TRACKER
 from .....protocol.patching.patches import Patches
 from .....worker_runtime import Round
 from .....worker_runtime.training.boundary.files import is_url
-from ...settings import warn_once
 from ..framework import Framework
 from ..native_format import UNCOMMITTED, verify_integrity
 from ..origin import absolute_location
@@ -81,15 +80,11 @@ class SaveHooks:
             original(message, *args, **kwargs)
 
     def _log_progress(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Replace `append_to_progress_log`, which writes after its barrier. Its parameters differ by version."""
+        """Replace `append_to_progress_log`, so that it claims no failed save. Its parameters differ by version."""
         claims_save = any(str(each).startswith("Saved checkpoint") for each in (*args, *kwargs.values()))
         if claims_save and self._record.has_failed(self._framework.step):
             return
-        try:
-            original(*args, **kwargs)
-        except OSError as error:
-            save = self._framework.config.checkpoint.save
-            warn_once(self._round, f"lines are missing in progress.txt in {save}: {error.strerror}")
+        original(*args, **kwargs)
 
     def after_commit(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Replace a function that reports a new checkpoint to a logger."""
