@@ -3,6 +3,8 @@
 Only the controller asks, and rarely, because `scontrol` fetches the records of all nodes of the cluster. A failed or
 late answer changes nothing, and doubles the interval. One warning reports that `scontrol` is missing, as in most
 containers, or that it keeps failing.
+
+While the job waits for silent nodes, the controller also asks whether they are DOWN; see `core/agents/silent_nodes.py`.
 """
 
 import os
@@ -18,7 +20,7 @@ from ..protocol.host.host_lists import compress, is_plain_name
 from ..protocol.host.notes import Warn
 from ..protocol.host.slurm import query_environment
 from ..protocol.host.text import excerpt
-from .core.state.events import NodesDrained
+from .core.state.events import NodesDown, NodesDrained
 from .core.state.job_state import JobState
 
 FIRST_QUERY_S = 10.0
@@ -28,6 +30,9 @@ INTERVAL_WITHOUT_SPARES_S = 300.0
 LONGEST_INTERVAL_S = 3600.0
 TIMEOUT_S = 30.0
 FAILURES_TO_WARN = 3
+SILENT_POLL_S = 1.0
+SILENT_INTERVAL_S = 20.0
+"""How often the controller looks for a wait for silent nodes, and how often it asks Slurm during one."""
 
 _CONSEQUENCE = "so the job does not notice when Slurm drains a node; `perdure drain NODE` moves its ranks to a spare"
 _STATE = re.compile(r"\sState=(\S+)")
@@ -62,9 +67,32 @@ async def watch_drained_nodes(job: JobState, report: Callable[[NodesDrained], No
         interval_s = INTERVAL_S if has_spares else INTERVAL_WITHOUT_SPARES_S
 
 
+async def watch_silent_nodes(job: JobState, report: Callable[[NodesDown], None]) -> None:
+    """Call `report` if Slurm has set a node DOWN for which the job waits."""
+    while True:
+        await trio.sleep(SILENT_POLL_S)
+        wait = job.silence.wait
+        if wait is None:
+            continue
+        nodes = {agent.node for agent in wait.missing if is_plain_name(agent.node)}
+        if nodes and (down := parse_down(await _show_nodes(nodes))):
+            report(NodesDown(down))
+        await trio.sleep(SILENT_INTERVAL_S)
+
+
+def parse_down(output: str) -> tuple[str, ...]:
+    """Return the nodes that have the state DOWN in the output of `scontrol show node`."""
+    states = {record.split(maxsplit=1)[0]: _STATE.search(record) for record in _records(output)}
+    return tuple(node for node, state in states.items() if state and state[1].startswith("DOWN"))
+
+
+def _records(output: str) -> list[str]:
+    return re.split(r"^NodeName=(?=\S)", output, flags=re.MULTILINE)[1:]
+
+
 def parse_drained(output: str) -> dict[str, str] | None:
     """Describe each drained or failing node in the output of `scontrol show node`. Return None if it has no node."""
-    _, *records = re.split(r"^NodeName=(?=\S)", output, flags=re.MULTILINE)
+    records = _records(output)
     if not records:
         return None
     drained: dict[str, str] = {}

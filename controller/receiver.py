@@ -294,13 +294,20 @@ class MessageReceiver:
         silent = self._peers.drop_timed_out(now, settings.heartbeat_interval, settings.heartbeat_timeout)
         oldest = min((peer.last_received_at for peer in self._peers.all()), default=now)
         self.next_silence_check = max(oldest + settings.heartbeat_timeout, now + settings.heartbeat_timeout / 100)
+        if not silent:
+            return []
         step = self._monitor.step
-        if silent and not len(self._peers):
+        if not len(self._peers):
             # All agents are silent, so this controller may be the one that is cut off. The core must learn that all
             # connections are lost before it handles a silent agent.
-            last = silent[-1]
-            return [*(LinkLost(peer.agent) for peer in silent), Silent(last.agent, now - last.last_received_at, step)]
-        return [Silent(peer.agent, now - peer.last_received_at, step) for peer in silent]
+            *others, last = silent
+            event = Silent(last.agent, now - last.last_received_at, step, tuple(peer.agent for peer in others))
+            return [*(LinkLost(peer.agent) for peer in silent), event]
+        first, *others = silent
+        overdue = [peer.agent for peer in others]
+        overdue += self._peers.overdue_agents(now, settings.heartbeat_interval, settings.heartbeat_timeout)
+        event = Silent(first.agent, now - first.last_received_at, step, tuple(overdue))
+        return [event, *(Silent(peer.agent, now - peer.last_received_at, step) for peer in others)]
 
     @property
     def next_abort_check(self) -> float | None:

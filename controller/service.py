@@ -10,6 +10,7 @@ Other tasks fill the inbox:
          ├─ enforce_time_limits       the time at which the job must save and exit -> inbox
          ├─ ask_slurm                 why Slurm has sent a signal -> inbox
          ├─ watch_drained_nodes       the nodes that Slurm has drained -> inbox
+         ├─ watch_silent_nodes        the silent nodes that Slurm has set DOWN -> inbox
          ├─ check_spares, note_begun  follow the start of a job under Slurm
          ├─ _read_cases               the rejected results of earlier jobs -> inbox
          ├─ _maintain                 checks the leadership and repairs the run directory, once per second
@@ -89,6 +90,7 @@ from .core.state.events import (
     CasesRead,
     CasesSought,
     Event,
+    NodesDown,
     NodesDrained,
     Opened,
     Orphaned,
@@ -98,7 +100,7 @@ from .core.state.events import (
     Tick,
 )
 from .core.state.phase import JobPhase
-from .drained_nodes import watch_drained_nodes
+from .drained_nodes import watch_drained_nodes, watch_silent_nodes
 from .exporter.keeper import ExporterKeeper
 from .garbage import collect_garbage
 from .journal.cases_file import CasesFile
@@ -142,6 +144,7 @@ Item = (
     | StopAsked
     | SlurmAnswered
     | NodesDrained
+    | NodesDown
     | AllocationEnds
     | Orphaned
     | InjectionFailed
@@ -426,6 +429,7 @@ class Controller:
         nursery.start_soon(enforce_time_limits, state.settings, began, put, self._warn_of_time_limit, timing)
         if state.is_in_slurm:
             nursery.start_soon(watch_drained_nodes, state, put, self._warn_of_allocation)
+            nursery.start_soon(watch_silent_nodes, state, put)
             nursery.start_soon(note_begun, state, self._directory)
             if not state.round.assignments:
                 nursery.start_soon(check_spares, state, self._options.check_allocation, self._warn_of_allocation)

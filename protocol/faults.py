@@ -14,6 +14,8 @@ from .names import Slot
 
 DETAIL_LIMIT = 16_384
 """Maximum characters of a traceback or stderr tail. The middle of a longer text is replaced by a marker."""
+SILENT_NODES_WAIT_S = 300.0
+"""The longest outage that a job waits out if several nodes go silent together. A switch reboots in that time."""
 WORLD_SIZE_MISMATCH = "WorldSizeMismatch"
 """The exception of a loader that could continue only in a world of the checkpoint's size."""
 REFUSAL = "ScriptRefused"

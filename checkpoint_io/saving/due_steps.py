@@ -21,6 +21,8 @@ from threading import Event, Thread
 from time import monotonic
 from typing import Any
 
+from torch.distributed import DistNetworkError  # pyright: ignore[reportPrivateImportUsage]
+
 from ...protocol.checkpoints import SaveId
 from ..state.round_context import RoundContext
 from ..state.signed_store import ForgedValue
@@ -31,6 +33,8 @@ _PREFIX = "perdure/due"
 HANG_UP_S = 0.1
 """How long the end of a round waits for the thread. Short, because its requests are obsolete and a restart waits."""
 DEBUGGER_POLL_S = 0.25
+REPLY_S = 3.0
+"""How long the store may take to answer a rank that has waited for rank 0 in vain, before it counts as unreachable."""
 _FAILED = 1 << 32
 """A failed shard adds this to its checkpoint's counter, besides 1."""
 LOSS_STEPS = 2
@@ -97,7 +101,12 @@ class DueSteps:
         """The steps whose announcements are in the store."""
 
     def due(self, step: int) -> bool:
-        """Return whether to save `step`. Raises RuntimeError if rank 0 does not reach the last due step in time."""
+        """Return whether to save `step`.
+
+        Raises:
+            DistNetworkError: If the round's store is unreachable. This rank is then a victim.
+            RuntimeError: If rank 0 does not reach the last due step in time.
+        """
         if not self._has_begun:
             self._has_begun = True
             self._cadence.begin(step)
@@ -210,6 +219,11 @@ class DueSteps:
         if not answer.known.is_set():
             with self._context.pause(limit_s):
                 self._wait_for_rank_zero(answer.known)
+        if answer.due is None and not self._is_store_reachable():
+            raise DistNetworkError(
+                f"at step {step}, this rank has lost the connection to the round's store on rank 0's node: "
+                f"no answer within {limit_s + REPLY_S:g} s"
+            )
         if answer.due is None:
             raise RuntimeError(
                 f"at step {step}, rank 0 did not announce within {limit_s:g} s which step to save after step "
@@ -227,6 +241,12 @@ class DueSteps:
         while left_s > 0 and not known.wait(min(left_s, DEBUGGER_POLL_S)):
             if not self._context.control.is_debugged():
                 left_s -= DEBUGGER_POLL_S
+
+    def _is_store_reachable(self) -> bool:
+        replied = Event()
+        self._submit(partial(self._ping, replied))
+        with self._context.pause(REPLY_S):
+            return replied.wait(REPLY_S)
 
     # ---- in the thread ----------------------------------------------------------------------------------------
 
@@ -263,6 +283,11 @@ class DueSteps:
             return False  # rank 0's announcement will overwrite it
         answer.due = DueStep(int(step), saved == b"1")
         answer.known.set()
+        return True
+
+    def _ping(self, replied: Event, store: Any) -> bool:
+        store.check([_PREFIX])
+        replied.set()
         return True
 
     def _count(self, save: SaveId, written: bool, store: Any) -> bool:

@@ -25,7 +25,7 @@ from ...protocol.reports.node_health import HealthUpdate, NodeHealth
 from ...protocol.reports.observation import ResumeEvidence, StallPositions, StallReport, TrainingSpan
 from ...protocol.reports.restore import RestoreReport
 from ...protocol.reports.standby import StandbyCost
-from .agents import directives, intake, links, losses
+from .agents import directives, intake, links, losses, silent_nodes
 from .phases import (
     aborting,
     ending,
@@ -72,6 +72,7 @@ from .state.events import (
     Event,
     InventoryReceived,
     LinkLost,
+    NodesDown,
     NodesDrained,
     Opened,
     OperatorAsked,
@@ -145,6 +146,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     HealthUpdate: preventive_moves.on_update,
     move_conditions.InexactResumes: move_conditions.on_inexact_resumes,
     NodesDrained: early_findings.on_drained,
+    NodesDown: silent_nodes.on_down,
     Tick: links.tick,
 }
 """The function that records each type of event in the state."""
@@ -176,6 +178,7 @@ def _reporting(act: Callable[[JobState], bool], when: Callable[[JobState], objec
 
 _IN_EVERY_PHASE = (
     # 1. Lost processes and nodes. They may end the job, and no later rule may count on them.
+    Rule(silent_nodes.review, when=lambda job: job.silence.wait),
     Rule(losses.log_overdue, when=lambda job: job.unlogged_losses),
     Rule(debuggers.end_if_quit_outside_round, when=lambda job: job.deaths),
     Rule(deaths.decide, when=lambda job: job.deaths),

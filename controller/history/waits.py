@@ -16,6 +16,8 @@ NAMED = 8
 def waiting_for(job: JobState, *, awaits_first_step: bool) -> str:
     """Return what the job waits for, worded to follow "waiting for"; empty if it trains or runs the user's script."""
     round = job.round
+    if job.silence.wait is not None:
+        return f"{counted(len(job.silence.wait.missing), 'agent')} on silent nodes to reconnect"
     if job.awaits_reconnection:
         return f"{counted(len(job.roster.away), 'agent')} to reconnect"
     match job.phase:

@@ -181,6 +181,13 @@ class NodeBackEvent(LogEvent, tag="node_back", frozen=True, kw_only=True):
     """The node's name."""
 
 
+class SilentNodesEvent(LogEvent, tag="silent_nodes", frozen=True):
+    """Several nodes have gone silent together and the job waits for them, or they are back.
+
+    Action: Check the network of those nodes. The job continues by itself if they return in time.
+    """
+
+
 class AgentLostEvent(LogEvent, tag="agent_lost", frozen=True):
     """An agent is lost with its ranks. For a whole node, the console shows `NODE_LOST`.
 

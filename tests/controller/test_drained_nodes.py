@@ -7,9 +7,10 @@ import trio
 import trio.testing
 
 from perdure.controller import drained_nodes
-from perdure.controller.drained_nodes import parse_drained, watch_drained_nodes
+from perdure.controller.drained_nodes import parse_drained, watch_drained_nodes, watch_silent_nodes
 
 from ..mentions import Mentions
+from .core.agents.outages import cut, running_job
 from .core.phases.planned_restarts import running
 
 
@@ -87,3 +88,30 @@ def test_a_missing_or_hanging_scontrol_gives_no_answer(monkeypatch, tmp_path, sc
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(drained_nodes, "TIMEOUT_S", 0.1)
     assert trio.run(drained_nodes._show_nodes, ["n0"]) == ""
+
+
+def test_slurm_is_asked_about_silent_nodes_only_while_the_job_waits_for_them(monkeypatch):
+    core = running_job()
+    answers = [
+        shown("host1", "ALLOCATED+NOT_RESPONDING"),
+        shown("host1", "DOWN+NOT_RESPONDING") + shown("host2", "MIXED"),
+    ]
+    asked = []
+
+    async def show(nodes):
+        asked.append(nodes)
+        return answers.pop(0)
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch_silent_nodes, core.state, core.do)
+            await trio.sleep(100)
+            assert asked == []
+            cut(core, "n1", "n2")
+            await trio.sleep(200)
+            nursery.cancel_scope.cancel()
+
+    monkeypatch.setattr(drained_nodes, "_show_nodes", show)
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert asked == [{"host1", "host2"}] * 2
+    assert "Slurm has set its node DOWN" in core.logged("node_lost")[0]

@@ -2,6 +2,7 @@
 
 An agent whose connection closes has a short time to reconnect. If no agent is reachable at all, the controller itself
 may be cut off. Then no agent is declared lost yet, and all get `heartbeat_timeout` to reconnect.
+Several nodes that go silent together may get longer; see `silent_nodes.py`.
 """
 
 from ....protocol.exit_codes import ExitCode
@@ -17,7 +18,7 @@ from ..state.events import Attached, LinkLost, Orphaned, Silent, Tick
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase, Timer
 from ..state.roster import AgentRecord
-from . import configuration, intake, losses, sizing
+from . import configuration, intake, losses, silent_nodes, sizing
 
 RETURN_S = 3.0
 """How long agents on the failed controller's node may take to find the new controller."""
@@ -89,7 +90,8 @@ def log_newcomers(job: JobState) -> bool:
 
 def _end_wait_if_all_reconnected(job: JobState) -> None:
     """End the wait for reconnecting agents as soon as none is missing."""
-    if job.awaits_reconnection and not job.roster.away:
+    if job.awaits_reconnection and not job.roster.away and job.silence.wait is None:
+        job.silence.former_node = None
         job.resume_timers()
         # If no fault occurred while the controller was away, later recoveries can be timed.
         if not job.round.faults.reports and job.round.times.entered is not None:
@@ -140,7 +142,7 @@ def lost(job: JobState, event: LinkLost) -> None:
 def silent(job: JobState, event: Silent) -> None:
     job.round.reported_step = max(job.round.reported_step, event.step)
     agent = job.roster.agents.get(event.agent)
-    if agent is not None and not agent.lost:
+    if agent is not None and not agent.lost and not silent_nodes.holds(job, agent, event):
         limit = job.settings.heartbeat_timeout
         why = f"no heartbeat for {event.age_s:.1f} s (heartbeat_timeout={limit:g})"
         _give_up(job, agent, why, ExpiredTimeout("heartbeat_timeout"))
@@ -162,7 +164,9 @@ def tick(job: JobState, event: Tick) -> None:
         del job.links[name]
         _give_up(job, job.roster.agents[name], "its connection closed and it did not reconnect")
         _end_wait_if_all_reconnected(job)
-    if job.is_due(Timer.ATTACH):
+    if job.silence.wait is not None:
+        return  # `silent_nodes.review` owns the deadline
+    if job.is_due(Timer.ATTACH) and not silent_nodes.holds_after_failover(job):
         limit = "before the job had to end" if job.stop.request else f"within {job.settings.heartbeat_timeout:g} s"
         why = f"did not reconnect to the controller {limit}"
         for agent in job.roster.agents.values():
@@ -208,7 +212,7 @@ def limit_wait(job: JobState, grace_s: float) -> None:
 def _give_up(job: JobState, agent: AgentRecord, why: str, timeout: ExpiredTimeout | None = None) -> None:
     """Declare an unreachable agent lost, unless no agent is reachable and this controller may be the one cut off."""
     alone = job.roster.attached <= {agent}
-    if not alone or job.phase in ENDING:
+    if not alone or job.phase in ENDING or job.silence.wait is not None:
         _lose(job, agent, why, timeout)
         return
     job.roster.detach(agent)

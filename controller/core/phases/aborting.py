@@ -4,7 +4,7 @@ from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.faults import REFUSAL, ExpiredTimeout, FaultKind
 from ....protocol.log_events.blame import TracebackEvent
 from ....protocol.log_events.faults import RestartModeEvent
-from ..agents import intake
+from ..agents import intake, silent_nodes
 from ..policies import round_summary
 from ..policies.diagnosis import debuggers, hangs, learned_limits
 from ..policies.nodes import bad_ports, node_health, sit_outs
@@ -154,6 +154,7 @@ def _charge_failure(job: JobState, round: RoundState) -> bool:
     cause = blame.cause.fault
     is_retry = cause.kind is FaultKind.RESUME_DIFFERS or optional_parts.grant_free_restart(job, cause)
     is_excused = is_retry or carried_writes.excuses(job, cause) or resizing.return_to_saved_size(job, cause)
+    is_excused = is_excused or silent_nodes.excuses(job, blame)
     if is_excused or job.budget.excuses(cause) or operator_rollback.undo_if_to_blame(job, blame):
         # Mark all ranks as charged, so that `planning.py` does not charge this round's late reports either.
         round.faults.charged = round.size

@@ -4,7 +4,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import counted
 from ....protocol.log_events.processes import ControllerBackEvent
 from ....protocol.names import NO_ROUND
-from ..agents import configuration, links
+from ..agents import configuration, links, silent_nodes
 from ..policies.diagnosis import hangs, stalls
 from ..policies.nodes import early_loss
 from ..policies.processes import process_replacement
@@ -58,6 +58,7 @@ def on_opened(job: JobState, event: Opened) -> None:
         script_requests.add_implied(job)
         return
     links.log_newcomers(job)
+    silent_nodes.on_failover(job, former)
     if job.phase is JobPhase.ENDED:
         ending.finish(job)  # the previous controller may have died before it wrote the exit status
     for agent in job.roster.agents.values():

@@ -86,11 +86,15 @@ class LinkLost(msgspec.Struct, frozen=True, tag="link_lost"):
 
 
 class Silent(msgspec.Struct, frozen=True, tag="silent"):
-    """An agent has sent nothing for `heartbeat_timeout`. step: see `LinkLost`"""
+    """An agent has sent nothing for `heartbeat_timeout`. step: see `LinkLost`
+
+    overdue: the other agents that have missed their latest heartbeats. Of simultaneous events, only the first has them.
+    """
 
     agent: AgentName
     age_s: float
     step: int = -1
+    overdue: tuple[AgentName, ...] = ()
 
 
 class AbortIgnored(msgspec.Struct, frozen=True, tag="abort_ignored"):
@@ -140,6 +144,12 @@ class NodesDrained(msgspec.Struct, frozen=True, tag="nodes_drained"):
     """All nodes of the job that Slurm has in the state DRAIN or FAIL, each with a description."""
 
     nodes: dict[str, str]
+
+
+class NodesDown(msgspec.Struct, frozen=True, tag="nodes_down"):
+    """Slurm has set these silent nodes DOWN."""
+
+    nodes: tuple[str, ...]
 
 
 class AllocationEnds(msgspec.Struct, frozen=True, tag="allocation_ends"):
@@ -283,6 +293,7 @@ Event = (
     | StopAsked
     | SlurmAnswered
     | NodesDrained
+    | NodesDown
     | AllocationEnds
     | SavesReported
     | InventoryReceived

@@ -44,6 +44,7 @@ from .roster import AgentRecord, LeftOut, Roster, SlotRecord
 from .round import RoundState, before_the_first
 from .saves import Saves
 from .script import ScriptState
+from .silent_nodes import SilentNodes
 from .storage import SaveOutcomes, TentativeRestart
 from .suspect_nodes import FailedImport
 from .training import TrainingState
@@ -214,6 +215,7 @@ class JobState(msgspec.Struct):
     """The lost agents that have not been logged yet, by node."""
     early_losses: dict[AgentName, EarlyLoss] = {}
     """The agents that were given up early, and have not connected since."""
+    silence: SilentNodes = field(default_factory=SilentNodes)
     _daemons: CheckpointDaemons | None = None
     round: RoundState = field(default_factory=before_the_first)
     """The current round, or the last one while no round runs."""
@@ -307,7 +309,7 @@ class JobState(msgspec.Struct):
 
     @property
     def awaits_reconnection(self) -> bool:
-        """Whether the controller waits for its agents to reconnect, after a failover or after it lost all of them."""
+        """Whether the controller waits for its agents to reconnect, after a failover or an outage of the network."""
         return Timer.ATTACH in self.timers
 
     @property
@@ -616,9 +618,21 @@ class JobState(msgspec.Struct):
             self.arm(timer, seconds)
         return self.is_due(timer)
 
+    def suspend_timers(self, until: float, *, least_s: float) -> None:
+        """Wait for agents to reconnect `until` that time. Each timer keeps its time left, at least `least_s`."""
+        for timer, at in self.timers.items():
+            if timer in (Timer.ATTACH, Timer.COPIES, Timer.LOSSES):
+                continue
+            postponed_to, seconds = self.postponed.get(timer, (None, 0.0))
+            if postponed_to != at:
+                seconds = max(at - self.now, least_s)
+            self.timers[timer] = until + seconds
+            self.postponed[timer] = (until + seconds, seconds)
+        self.timers[Timer.ATTACH] = until
+
     def resume_timers(self) -> None:
         """End the wait for reconnecting agents. Each postponed timer then runs for at most its own duration."""
-        del self.timers[Timer.ATTACH]
+        self.disarm(Timer.ATTACH)
         for timer, (at, seconds) in self.postponed.items():
             # Leave a timer alone that has been removed or set otherwise since it was postponed.
             if self.timers.get(timer) == at:

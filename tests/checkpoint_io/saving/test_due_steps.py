@@ -8,8 +8,9 @@ from threading import enumerate as enumerate_threads
 from time import monotonic
 
 import pytest
-from torch.distributed import HashStore, Store, TCPStore
+from torch.distributed import DistNetworkError, HashStore, Store, TCPStore
 
+from perdure.checkpoint_io.saving import due_steps
 from perdure.checkpoint_io.saving.cadence import Cadence, LocalCadence
 from perdure.checkpoint_io.saving.due_steps import DueSteps
 from perdure.checkpoint_io.saving.interval import FIRST_STEPS
@@ -17,6 +18,7 @@ from perdure.checkpoint_io.saving.measurements import CopyKind, Measurements
 from perdure.checkpoint_io.state.round_context import NoControl, RoundContext
 from perdure.protocol.checkpoints import SaveId
 from perdure.protocol.reports.standby import FaultRate, StandbyCost, StandbyHistory
+from perdure.worker_runtime.shared.peer_errors import blames_a_peer
 
 DEADLINE_S = 60.0
 Make = Callable[..., tuple[DueSteps, Cadence]]
@@ -82,6 +84,25 @@ def test_the_timeout_names_rank_0(make: Make) -> None:
         RuntimeError, match=r"at step 11, rank 0 did not announce within .* which step to save after step 10"
     ):
         steps.due(FIRST_STEPS + 1)
+
+
+@pytest.mark.parametrize("does", ["block", "raise"])
+def test_a_rank_that_cannot_reach_the_store_is_a_victim(make: Make, monkeypatch, does) -> None:
+    repaired = Semaphore(0)
+
+    class UnreachableStore:
+        def check(self, keys):
+            if does == "block":
+                repaired.acquire(timeout=DEADLINE_S)
+            raise DistNetworkError("Connection timed out")
+
+    monkeypatch.setattr(due_steps, "REPLY_S", 0.05)
+    steps, _ = make(1, 2, UnreachableStore, 0.05)
+    assert [step for step in range(1, FIRST_STEPS + 1) if steps.due(step)] == [FIRST_STEPS]
+    with pytest.raises(DistNetworkError, match=r"at step 11, this rank has lost the connection") as caught:
+        steps.due(FIRST_STEPS + 1)
+    repaired.release()
+    assert blames_a_peer([caught.type.__name__], str(caught.value))
 
 
 def test_the_wait_for_rank_0_lasts_while_a_rank_is_in_a_debugger(make: Make, monkeypatch) -> None:

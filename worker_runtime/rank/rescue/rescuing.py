@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from ....protocol.checkpoints import Tier
+from ....protocol.faults import SILENT_NODES_WAIT_S
 from ....protocol.host.notes import Note, Warn, described
 from ....protocol.host.text import USER_TEXT_LIMIT, clean, shortened
 from ....protocol.messages.agent_rank import Enter
@@ -286,8 +287,11 @@ class Rescuing:
 
     @property
     def _patience_s(self) -> float:
-        """The controller decides after `barrier_timeout` at the latest, or a failover controller does after its own."""
-        return 2 * self._enter.settings.barrier_timeout
+        """The controller decides after `barrier_timeout` at the latest, or a failover controller does after its own.
+
+        A wait for silent nodes postpones that deadline.
+        """
+        return 2 * self._enter.settings.barrier_timeout + SILENT_NODES_WAIT_S
 
     def _ask(self, *, has_raised: bool = False) -> RescueOrder:
         """Send the offer, and return the controller's order. Without one, return an order to save nothing."""

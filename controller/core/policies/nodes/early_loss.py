@@ -22,7 +22,7 @@ from .....protocol.faults import ExpiredTimeout, FaultKind, TimeoutSituation
 from .....protocol.log_events.faults import NodeBackEvent
 from .....protocol.names import AgentName
 from .....protocol.reports.rescue import RescueOffer
-from ...agents import intake
+from ...agents import intake, silent_nodes
 from ...saves import orders
 from ...saves.trust import trust
 from ...state.blame import FaultReport
@@ -63,6 +63,7 @@ def on_abort_ignored(job: JobState, event: AbortIgnored) -> None:
     why = f"no answer to the abort for {event.age_s:.1f} s, a part of the default timeout (heartbeat_timeout)"
     timeout = ExpiredTimeout("heartbeat_timeout", situation=TimeoutSituation.UNANSWERED_ABORT)
     for agent in silent:
+        silent_nodes.note_silence(job, agent, event.age_s)
         intake.lose_agent(job, agent, why, timeout)
         orders.agent_lost(job, agent)
         job.early_losses[agent.name] = EarlyLoss(agent, job.round.index, len(_reports_of_loss(job, agent)))

@@ -26,9 +26,13 @@ def wait(job: JobState, shortage: str) -> bool:
     gone = [agent.name for agent in job.roster.agents.values() if agent.lost or agent.evicted]
     if not gone and "replacement_timeout" not in job.sources:
         return False  # only processes have failed, so the cluster has no reason to start a node
-    job.arm(Timer.REPLACEMENT, timeout_s(job))
+    # A replacement could also have joined during the wait for silent nodes.
+    left_s = timeout_s(job) - job.silence.waited_s
+    if left_s <= 0:
+        return False
+    job.arm(Timer.REPLACEMENT, left_s)
     what = f"{counted(len(gone), 'node')} to replace {wording.listing(gone)}" if gone else "another node"
-    text = f"waiting up to {timeout_s(job):g} s (replacement_timeout) for {what}: {shortage}"
+    text = f"waiting up to {left_s:g} s (replacement_timeout) for {what}: {shortage}"
     job.log(ReplacementEvent(f"{text}; the remaining ranks keep their processes", level="warning"))
     return True
 
@@ -48,3 +52,4 @@ def end_wait(job: JobState) -> None:
     """Reset the wait, because a round begins."""
     job.disarm(Timer.REPLACEMENT)
     job.replacement_is_late = False
+    job.silence.waited_s = 0.0

@@ -1,0 +1,40 @@
+"""The state of the wait for nodes that have gone silent together; see `agents/silent_nodes.py`."""
+
+from dataclasses import dataclass, field
+
+from .roster import AgentRecord
+
+
+@dataclass(slots=True)
+class SilenceWait:
+    """One wait for silent nodes. Times are on the current controller's clock."""
+
+    since: float
+    """When the last message of the first silent agent arrived."""
+    began: float
+    nodes: set[str] = field(default_factory=set[str])
+    """All nodes that have reached `heartbeat_timeout`, also those that are back, unless Slurm has set them DOWN."""
+    missing: dict[AgentRecord, None] = field(default_factory=dict[AgentRecord, None])
+    """The agents that the job still waits for, in the order in which they went silent."""
+    is_replaceable: bool = False
+    """Whether the job could go on without `missing`, so that the wait is about to end."""
+    roster_version: int = -1
+    """The `Roster.version` at the last review."""
+
+
+@dataclass(slots=True)
+class SilentNodes:
+    wait: SilenceWait | None = None
+    heard_at: dict[AgentRecord, float] = field(default_factory=dict[AgentRecord, float])
+    """For each agent that has recently gone silent, when its last message arrived. It may be back or lost."""
+    dispensable: set[AgentRecord] = field(default_factory=set[AgentRecord])
+    """Agents that are about to be found silent, and for which the job has already decided not to wait."""
+    former_node: str | None = None
+    """The previous controller's node, while the agents have yet to reconnect after a failover."""
+    waited_s: float = 0.0
+    """How long the job has waited in vain since the last round began."""
+    ended_at_age_s: float | None = None
+    """The job's age when all silent nodes were back, unless a round has been excused for that."""
+    excused_step: int = -1
+    excused_count: int = 0
+    """How many failed rounds were excused while `excused_step` was the highest step."""
