@@ -44,7 +44,7 @@ class LingeringRanks:
 
     def requests(self, job: JobState, now: float) -> list[tuple[AgentName, RequestStacks]]:
         """Return the requests to send to agents at `now`."""
-        if not is_after_training(job) or job.debuggers.suspends_timeouts:
+        if not is_after_training(job) or job.debuggers.suspends_timeouts or job.file_systems.suspends_timeouts:
             self._start_over(now)
             return []
         if self._collection is None:

@@ -23,6 +23,7 @@ from ...protocol.reports.first_vote import FirstVote
 from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.node_health import HealthUpdate, NodeHealth
 from ...protocol.reports.observation import ResumeEvidence, StallPositions, StallReport, TrainingSpan
+from ...protocol.reports.probes import ProbeReport, ProbeRequest
 from ...protocol.reports.restore import RestoreReport
 from ...protocol.reports.standby import StandbyCost
 from .agents import directives, intake, links, losses, silent_nodes
@@ -46,8 +47,16 @@ from .phases import (
     tentative_restart,
     unreliable_devices,
 )
-from .policies.diagnosis import debuggers, hangs, learned_limits, output_timeout, stalls
-from .policies.nodes import early_findings, early_loss, move_conditions, node_health, node_replacement, stragglers
+from .policies.diagnosis import debuggers, file_systems, hangs, learned_limits, output_timeout, stalls
+from .policies.nodes import (
+    early_findings,
+    early_loss,
+    move_conditions,
+    node_health,
+    node_replacement,
+    stalled_nodes,
+    stragglers,
+)
 from .policies.processes import deaths, edited_code, failed_imports, preview, process_replacement, unkillable
 from .policies.requests import chaos, directory_move, script_requests
 from .policies.results import replica_mismatch, resume_checks, skips, stored_cases
@@ -139,6 +148,8 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     teardown_hangs.TeardownBegun: teardown_hangs.on_teardown,
     StallReport: stalls.on_report,
     StallPositions: stalls.on_positions,
+    ProbeRequest: file_systems.on_request,
+    ProbeReport: file_systems.on_report,
     TrainingSpan: overwrite_guard.on_span,
     RestoreReport: restores.on_report,
     ResumeEvidence: overwrite_guard.on_evidence,
@@ -168,6 +179,7 @@ class Rule:
 _SAVES = Timer.SAVES
 _GROW = Timer.GROW
 _STALL = Timer.STALL
+_STALLED_NODE = Timer.STALLED_NODE
 _OVERWRITE = Timer.OVERWRITE
 
 
@@ -182,6 +194,8 @@ _IN_EVERY_PHASE = (
     Rule(losses.log_overdue, when=lambda job: job.unlogged_losses),
     Rule(debuggers.end_if_quit_outside_round, when=lambda job: job.deaths),
     Rule(deaths.decide, when=lambda job: job.deaths),
+    Rule(file_systems.review, when=lambda job: job.file_systems.needs_review),
+    Rule(stalled_nodes.exclude_if_not_restarted, when=lambda job: _STALLED_NODE in job.timers, on_timer=_STALLED_NODE),
     Rule(unkillable.give_up, when=lambda job: job.roster.ending and job.phase not in ENDING),
     Rule(node_health.empty_defective_slots, when=lambda job: job.roster.defective),
     Rule(evictions.decide, when=lambda job: job.evictions),
@@ -237,6 +251,7 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         Rule(implied_tier.require_second_node, when=lambda job: job.settings.replication),
         Rule(implied_tier.make_room, when=lambda job: job.speeds.tight_round is not None),
         _reporting(risk.review, when=risk.needs_review),
+        Rule(stalls.time_out, when=lambda job: job.round.stall.is_timed_out),
         Rule(hangs.on_locate_timeout, on_timer=Timer.LOCATE),
         Rule(running.abort_on_fault),
         _REPLACE_SPENT,  # a process that has left its round too late to get a rank in this one
@@ -315,6 +330,8 @@ class Job:
         round = job.round
         if job.debuggers.suspends_timeouts:
             debuggers.postpone_timers(job)
+        if job.timers:
+            file_systems.hold_timers(job)
         HANDLERS[type(event)](job, event)
         has_changed = True
         while has_changed:

@@ -20,6 +20,8 @@ def waiting_for(job: JobState, *, awaits_first_step: bool) -> str:
         return f"{counted(len(job.silence.wait.missing), 'agent')} on silent nodes to reconnect"
     if job.awaits_reconnection:
         return f"{counted(len(job.roster.away), 'agent')} to reconnect"
+    if job.file_systems.suspends_timeouts:
+        return job.file_systems.description
     match job.phase:
         case JobPhase.FORMING | JobPhase.PLANNING:
             return _before_a_round(job)

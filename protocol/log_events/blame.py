@@ -39,6 +39,13 @@ class OutageEvent(LogEvent, tag="outage", frozen=True, kw_only=True):
     """The seconds until the last restart, after which the job asks for a requeue."""
 
 
+class FileSystemEvent(LogEvent, tag="file_system", frozen=True):
+    """A directory of the job does not answer on most nodes or on one, or answers again.
+
+    Action: Check the file server, or the mount on the node that the message names. The job continues by itself.
+    """
+
+
 class NodeClearedEvent(LogEvent, tag="node_cleared", frozen=True, kw_only=True):
     """A failure has recurred without the node that was excluded for it.
 

@@ -57,6 +57,7 @@ from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHa
 from ..reports.node_health import HealthUpdate, NodeHealth
 from ..reports.observation import Observation, TrainingSpan
 from ..reports.position import Position
+from ..reports.probes import ProbeReport, ProbeRequest
 from ..reports.rescue import RescueOffer, RescueOrder
 from ..reports.restart_times import RanksStarted
 from ..reports.restore import RestoreReport
@@ -245,6 +246,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     has_nvml: The ranks can use NVIDIA GPUs.
     cpus, gpus: How many of each the agent's ranks may use together.
     addresses: Those of the host's network interfaces, by which NCCL's errors may name this node.
+    can_probe: The agent answers `Directive.probe`.
     """
 
     version: int
@@ -272,6 +274,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     cpus: int = 0
     gpus: int = 0
     addresses: tuple[str, ...] = ()
+    can_probe: bool = False
 
 
 class Report(msgspec.Struct, frozen=True, tag="report"):
@@ -550,6 +553,12 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The RANK with which to start the processes of these slots, which get it in the next round."""
     skips: tuple[Skip, ...] = ()
     """The steps that Megatron skips in `round`."""
+    probe: int = 0
+    """The number of the latest inquiry, for which each agent probes the job's directories; 0 for none."""
+    probed: int = 0
+    """The number of the latest inquiry that is concluded."""
+    is_stalled: bool = False
+    """The job waits for a file system that stalls on most nodes, so no timeout runs."""
 
 
 class InjectFault(msgspec.Struct, frozen=True, tag="harm"):
@@ -628,6 +637,8 @@ Notice = (
     | NodeHealth
     | HealthUpdate
     | Observation
+    | ProbeRequest
+    | ProbeReport
 )
 """The messages that are events of the controller's core as they are, because it need not know their sender."""
 

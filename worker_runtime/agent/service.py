@@ -48,6 +48,7 @@ from ...protocol.messages.controller_agent import (
 from ...protocol.messages.log_line import LogLine
 from ...protocol.names import Slot
 from ...protocol.reports.model_hash import RequestParameterHashes
+from ...protocol.reports.probes import ProbeReport, ProbeRequest
 from ...protocol.run_files.keys import keys_from_environment
 from ...protocol.settings import Settings
 from .chaos import inject
@@ -55,6 +56,7 @@ from .context import AgentContext
 from .controller_host import ControllerHost
 from .controller_link import ControllerLink, Handlers
 from .daemon_link import DaemonLink, daemon_begin_message
+from .directory_probes import job_directories, start_probe
 from .given_address import GivenAddress
 from .health.checks import NodeChecks
 from .heartbeats import HeartbeatReader
@@ -68,6 +70,7 @@ from .machine.actions import (
     LocateRank,
     LogLingering,
     OrderDaemon,
+    ProbeDirectory,
     SendToRank,
     Spawn,
     StartFailover,
@@ -114,6 +117,7 @@ def _new_machine(options: AgentOptions) -> AgentMachine:
         order=options.order if options.deputy else None,
         evictable=options.evictable,
         in_batch_job=is_batch_job(options.environ),
+        directories=job_directories(options),
     )
 
 
@@ -282,8 +286,10 @@ class Agent:
                 case Report():
                     self._progress.slots_changed(action)  # first, so that the log has the steps before their fault
                     self._link.deliver(action)
-                case SaveReports() | StopRequest():
+                case SaveReports() | StopRequest() | ProbeRequest() | ProbeReport():
                     self._link.deliver(action)
+                case ProbeDirectory():
+                    start_probe(context, action.directory)
                 case OrderDaemon():
                     self._daemon.order(action.orders)
                 case LogLine():
@@ -349,6 +355,7 @@ class Agent:
             cpus=len(os.sched_getaffinity(0)),
             gpus=options.gpus,
             addresses=tuple(islice(interface_addresses(), ADDRESSES_LIMIT)),
+            can_probe=True,
             origin=self._given.origin if self._given is not None else 0.0,
         )
 
@@ -404,7 +411,7 @@ class Agent:
             self._awaits_copy.set()
         self._script.follow(self._machine.directive)
         for process in self._ranks.processes.values():
-            process.beats.note_debugged(self._machine.directive.is_debugged)
+            process.beats.note_debugged(self._machine.directive.is_debugged or self._machine.directive.is_stalled)
         if directive.phase is Phase.ABORT:
             for process in list(self._ranks.processes.values()):
                 self._ranks.report_if_dying(process)

@@ -99,6 +99,9 @@ def _shared(job: JobState) -> Directive:
         from_script=job.script.changed,
         has_own_group=job.script.has_own_group,
         is_debugged=job.debuggers.suspends_timeouts,
+        probe=job.file_systems.inquiry,
+        probed=job.file_systems.concluded,
+        is_stalled=job.file_systems.suspends_timeouts,
         awaits_copy=job.final_copy.is_active,
     )
     round = job.round

@@ -6,8 +6,8 @@ from ....protocol.log_events.blame import TracebackEvent
 from ....protocol.log_events.faults import RestartModeEvent
 from ..agents import intake, silent_nodes
 from ..policies import round_summary
-from ..policies.diagnosis import debuggers, hangs, learned_limits
-from ..policies.nodes import bad_ports, node_health, sit_outs
+from ..policies.diagnosis import debuggers, file_systems, hangs, learned_limits
+from ..policies.nodes import bad_ports, node_health, sit_outs, stalled_nodes
 from ..policies.placement import resizing
 from ..policies.processes import failed_imports, process_replacement, unkillable
 from ..policies.results import rerun_elsewhere, resume_checks
@@ -61,6 +61,8 @@ def close_when_all_left(job: JobState) -> bool:
     # The checks come first, because a write is worth more if a node is excluded.
     if may_wait and node_checks.awaits_checks(job):
         return False
+    if may_wait and stalled_nodes.awaits_probes(job):
+        return False
     if write_policy.holds_failed_round(job):
         return False
     if may_wait and _needs_exit_status(job, round):
@@ -71,6 +73,8 @@ def close_when_all_left(job: JobState) -> bool:
     bad_ports.conclude(job)
     optional_parts.confirm_deadlock(job)
     hangs.confirm_common_wait(job)
+    file_systems.blame_stall(job)
+    stalled_nodes.conclude(job)
     write_policy.check_rescue(job)
     standbys.check(job)
     if job.stop.request is not None:
@@ -87,6 +91,7 @@ def close_when_all_left(job: JobState) -> bool:
     if has_ended:
         return True
     unkillable.watch(job)
+    file_systems.await_for_restart(job)
     _choose_processes(job, round)
     # The backoff counts towards the time for which `policies/retries/escalation.py` waits out a possible outage.
     job.budget.streak.lasted_s += job.budget.backoff_s(job.settings, round.times.ran_s)
@@ -211,4 +216,6 @@ def _end_or_choose_remedy(job: JobState, blame: RootCause, too_many_faults: str)
         job.root_cause = wording.root_cause(blame)
         why = f"{job.root_cause}; no restart is allowed (num_in_job_restarts=0)"
         return job.end(ExitCode.BUDGET_SPENT, why, retry=not is_bug(cause, repeated=False), timeout=cause.timeout)
+    if file_systems.explains(job, blame):
+        return file_systems.end_if_repeated(job, blame) or giving_up.end_if_out_of_restarts(job, blame)
     return escalation.escalate(job, blame)

@@ -31,6 +31,7 @@ from .daemons import CheckpointDaemons
 from .debuggers import Debuggers
 from .diagnoses import Diagnoses
 from .events import StopAsked
+from .file_systems import FileSystems
 from .final_copy import FinalCopy
 from .learning import Learning
 from .operator import OperatorState, PendingRequest
@@ -268,6 +269,7 @@ class JobState(msgspec.Struct):
     parts: PartsState = field(default_factory=PartsState)
     risk: RiskState = field(default_factory=RiskState)
     debuggers: Debuggers = field(default_factory=Debuggers)
+    file_systems: FileSystems = field(default_factory=FileSystems)
     script: ScriptState = field(default_factory=ScriptState)
     code: int = 0
     """The job's exit code, once it is ending."""

@@ -137,6 +137,7 @@ class AgentRecord:
         self.arguments = hello.arguments
         self.framework = hello.framework
         self.has_nvml = hello.has_nvml
+        self.can_probe = hello.can_probe
         self.address = hello.address
         self.addresses = hello.addresses
         self.port = hello.port

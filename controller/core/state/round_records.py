@@ -207,6 +207,8 @@ class RoundStall(msgspec.Struct):
     """The suspected rank and its position, as logged; empty while ranks make progress."""
     shown: tuple[Slot, ...] = ()
     """Slots whose stack traces are logged."""
+    is_timed_out: bool = False
+    """All ranks have exceeded `soft_timeout`, which counts once the file system is known to answer."""
 
 
 @dataclass(slots=True)

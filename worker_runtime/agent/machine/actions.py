@@ -1,6 +1,7 @@
 """The actions that the agent machine returns and the service executes.
 
-`Report`, `SaveReports` and `StopRequest` are delivered to the controller. A `LogLine` is written to the log.
+`Report`, `SaveReports`, `StopRequest`, `ProbeRequest` and `ProbeReport` are delivered to the controller. A `LogLine` is
+written to the log.
 """
 
 from collections.abc import Mapping
@@ -12,6 +13,7 @@ from ....protocol.messages.agent_rank import ToRank
 from ....protocol.messages.controller_agent import Report, StopRequest
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import Slot
+from ....protocol.reports.probes import ProbeReport, ProbeRequest
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +105,13 @@ class LogLingering(SlotAction):
 
 
 @dataclass(frozen=True, slots=True)
+class ProbeDirectory:
+    """Ask the file system of `directory` for an answer. Its arrival goes to `AgentMachine.probe_returned`."""
+
+    directory: str
+
+
+@dataclass(frozen=True, slots=True)
 class Leave:
     """Exit the agent with this exit code."""
 
@@ -125,5 +134,8 @@ Action = (
     | LogLine
     | LogLingering
     | StartFailover
+    | ProbeDirectory
+    | ProbeRequest
+    | ProbeReport
     | Leave
 )

@@ -21,7 +21,7 @@ class DesiredState:
         self.terms = terms
         self.limits = Limits(terms.settings)
         self.debugged_at = 0.0
-        """When a process of the job was last known to be in a debugger."""
+        """When a process of the job was last known to be in a debugger, or its file system to stall."""
         self.is_leaving = False
         """Whether the agent has decided by itself to exit."""
         self._configured = terms.settings

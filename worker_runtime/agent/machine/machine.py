@@ -9,7 +9,7 @@
 5. An unkillable process delays neither the end of the job nor the agent's exit: it is logged and left behind.
 
 `AgentMachine` routes each event to the parts that own the state: `DesiredState`, `SlotTable`, `SlotWatchdog`,
-`ControllerWatch` and `Shutdown`. The parts collect their actions in a shared `Outbox`.
+`DirectoryProbes`, `ControllerWatch` and `Shutdown`. The parts collect their actions in a shared `Outbox`.
 """
 
 import signal
@@ -38,6 +38,7 @@ from .failover import ControllerWatch
 from .gathering import Outbox, may_wait
 from .hang import ProgressBySlot
 from .pending_exits import record_lingering
+from .probes import DirectoryProbes
 from .rank_messages import LiveMessage, apply_message
 from .reconcile import JobTerms
 from .recovery import end_recovery_steps, record_step
@@ -67,6 +68,7 @@ class AgentMachine:
         order: int | None = None,
         evictable: bool = False,
         in_batch_job: bool = False,
+        directories: tuple[str, ...] = (),
     ) -> None:
         """
         Args:
@@ -77,6 +79,7 @@ class AgentMachine:
             order: See `ControllerWatch`.
             evictable: SIGTERM drains this node if `on_sigterm` is `auto`.
             in_batch_job: See `GraceEnd`.
+            directories: See `DirectoryProbes`.
         """
         self._grace_end = GraceEnd(in_batch_job=in_batch_job)
         self._is_evictable = evictable
@@ -86,8 +89,9 @@ class AgentMachine:
         self.job = DesiredState(terms)
         self.table = SlotTable(self.job, self._outbox, is_unmodified=is_unmodified)
         self.slots = self.table.slots
-        self._watchdog = SlotWatchdog(self.job, self.table, self._outbox)
         self._controller = ControllerWatch(order)
+        self._probes = DirectoryProbes(agent, directories, self.job, self._controller, self._outbox)
+        self._watchdog = SlotWatchdog(self.job, self.table, self._probes, self._outbox)
         self._shutdown = Shutdown(self.job, self.table, self._controller, self._outbox)
 
     @property
@@ -145,7 +149,10 @@ class AgentMachine:
             return []
         if isinstance(message, Recovering):
             record_step(local, message, now)
-            return self._watchdog.check_recovery(local, now)
+            actions = self._watchdog.check_recovery(local, now)
+            if self._probes.holds_timeouts:
+                return [*self._outbox.flush(), *actions]
+            return actions
         if isinstance(message, Debugging):
             self._outbox.add(*local.report_change(debugger=message.state, step=step))
             self._watchdog.follow_debuggers(now)
@@ -257,6 +264,12 @@ class AgentMachine:
             self._shutdown.leave_if_over()
         return self._outbox.flush()
 
+    def probe_returned(self, directory: str, now: float) -> list[Action]:
+        """Handle the end of a `ProbeDirectory` action."""
+        self._probes.note_return(directory)
+        self._watchdog.follow_probes(now)
+        return self._outbox.flush()
+
     # ---- the controller ---------------------------------------------------------------------------------------
 
     def welcomed(self, incarnation: int, settings: Settings, objection: str = "") -> list[Action]:
@@ -268,6 +281,7 @@ class AgentMachine:
         """
         self._outbox.add(*self.job.accept_controller(incarnation, settings))
         self._controller.stop_waiting()
+        self._probes.repeat_report()
         self._shutdown.controller_connected(objection)
         return self._outbox.flush()
 
@@ -290,6 +304,7 @@ class AgentMachine:
             return self._outbox.flush()  # this agent has stopped its ranks by itself, which cannot be undone
         self._outbox.add(*job.replace(directive))
         self._watchdog.follow_debuggers(now)
+        self._watchdog.follow_probes(now)
         self.table.early.follow(directive)
         self.table.follow_program_kind(now)
         if directive.phase is Phase.RUN:
@@ -403,6 +418,8 @@ class AgentMachine:
     def sampled(self, pages: ProgressBySlot, now: float) -> list[Action]:
         """Handle the periodic sample of all heartbeat pages, which shows long work and ranks that cannot abort."""
         self._watchdog.follow_debuggers(now)
+        self._probes.note_pages(pages, now)
+        self._watchdog.follow_probes(now)
         self._watchdog.check_sample(pages, now)
         job = self.job
         connected = self._controller.is_connected

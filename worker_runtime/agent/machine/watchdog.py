@@ -14,7 +14,8 @@ from .actions import Action
 from .desired_state import DesiredState
 from .gathering import Outbox
 from .hang import NEARLY, ProgressBySlot, RankProgress, check_hang
-from .pending_exits import check_lingering, deadline
+from .pending_exits import EXITING_S, check_lingering, deadline
+from .probes import DirectoryProbes
 from .recovery import check_step, step_deadline, step_limit_s
 from .slot import LocalSlot
 from .slot_table import SlotTable
@@ -26,12 +27,13 @@ SAMPLE_GAP_S = 3.0
 class SlotWatchdog:
     """Enforces the hang, startup, recovery and exit timeouts of the slots in `table`. Adds its actions to `outbox`."""
 
-    def __init__(self, job: DesiredState, table: SlotTable, outbox: Outbox) -> None:
+    def __init__(self, job: DesiredState, table: SlotTable, probes: DirectoryProbes, outbox: Outbox) -> None:
         self._job = job
         self._table = table
+        self._probes = probes
         self._outbox = outbox
         self._resumed_at = 0.0
-        """When this agent last resumed after it was suspended."""
+        """When this agent last resumed after it was suspended, or the file system last stalled."""
         self._sampled_at = 0.0
         self._samples_since = 0.0
         """Since when the pages have been sampled without a gap."""
@@ -39,6 +41,14 @@ class SlotWatchdog:
 
     def deadlines(self) -> Iterator[float | None]:
         """Yield the times at which `check` has to be called; None for a timeout that is not running."""
+        yield self._probes.deadline()
+        if self._probes.holds_timeouts:
+            return
+        for due in self._slot_deadlines():
+            # A timeout that has waited for a probe is not late, which would look like a suspension of the agent.
+            yield None if due is None else max(due, self._probes.released_at)
+
+    def _slot_deadlines(self) -> Iterator[float | None]:
         settings = self._job.settings
         step_s = step_limit_s(settings, self._job.directive)
         for local in self._table.slots.values():
@@ -48,17 +58,29 @@ class SlotWatchdog:
             yield step_deadline(local, step_s)
 
     def check(self, pages: ProgressBySlot, now: float) -> None:
-        settings = self._job.settings
         self.follow_debuggers(now)
+        self.follow_probes(now)
         self._check_hangs(pages, now)
         for local in self._table.slots.values():
             self._outbox.add(*self._check_start(local, now))
             self._outbox.add(*self.check_recovery(local, now))
-            self._outbox.add(*check_lingering(local, now, settings.exit_timeout, observe_only=settings.observe_only))
+            self._outbox.add(*self._check_exit(local, now))
+
+    def _check_exit(self, local: LocalSlot, now: float) -> list[Action]:
+        """Log a process that is past its resilient function, or kill it if its exit is overdue."""
+        settings = self._job.settings
+        after = local.after_function
+        is_exiting = local.alive and not local.killing
+        is_overdue = after is not None and after.exits and now - after.since >= settings.exit_timeout
+        if is_exiting and is_overdue and not self._probes.may_expire(now):
+            return []
+        return check_lingering(local, now, settings.exit_timeout, observe_only=settings.observe_only)
 
     def _check_start(self, local: LocalSlot, now: float) -> list[Action]:
         """Kill a process whose start is overdue."""
         if (due := self._startup_deadline(local)) is None or now < due:
+            return []
+        if not self._probes.may_expire(now):
             return []
         limit = f"within {self._job.settings.startup_timeout:g} s (startup_timeout)"
         return local.kill(f"did not reach the training code {limit}", timeout=ExpiredTimeout("startup_timeout"))
@@ -67,12 +89,16 @@ class SlotWatchdog:
         """Return the actions for a recovery step that has failed or is overdue."""
         settings = self._job.settings
         limit_s = step_limit_s(settings, self._job.directive)
+        due = step_deadline(local, limit_s)
+        has_failed = local.recovering is not None and local.recovering.failed
+        if due is not None and now >= due and not has_failed and not self._probes.may_expire(now):
+            return []
         return check_step(local, now, limit_s, observe_only=settings.observe_only)
 
     def check_sample(self, pages: ProgressBySlot, now: float) -> None:
         """Look in a periodic sample of the pages for interrupted processes that cannot abort; see `held_gil.py`."""
         # Ranks that were suspended with the agent look silent, so their silence counts only from here.
-        if now - self._sampled_at > SAMPLE_GAP_S:
+        if now - self._sampled_at > SAMPLE_GAP_S or self._probes.is_stalled:
             self._samples_since = now
         self._sampled_at = now
         job = self._job
@@ -106,6 +132,25 @@ class SlotWatchdog:
         self._is_debugged = job.directive.is_debugged or self._has_own_debugger()
         if self._is_debugged:
             job.debugged_at = now
+
+    def follow_probes(self, now: float) -> None:
+        """Review the probes. During a stall and at its end, all timeouts begin anew."""
+        was_stalled = self._probes.is_stalled
+        self._probes.review(now)
+        if not was_stalled and not self._probes.is_stalled:
+            return
+        self._resumed_at = now
+        self._job.debugged_at = now
+        for local in self._table.slots.values():
+            if local.phase is SlotPhase.STARTING:
+                local.spawned = now
+            if local.after_function is not None and local.after_function.exits:
+                local.after_function.since = now
+            if local.after_function is not None:
+                local.after_function.remind_at = max(local.after_function.remind_at, now + EXITING_S)
+            if local.check_at is not None:
+                local.check_at = now + self._job.limits.shortest_s
+            local.recovering_since = now
 
     def _has_own_debugger(self) -> bool:
         """Whether a running rank of this agent is at a debugger's prompt, which the controller may not know yet."""
@@ -159,6 +204,9 @@ class SlotWatchdog:
         soonest = now + limits.shortest_s
         local.check_at = None if local.killing else min(result.again_at, soonest)
         if not result.soft and not result.hard:
+            return False
+        if not self._probes.may_expire(now):
+            local.check_at = None if local.killing else now
             return False
         if self._job.settings.observe_only:
             self._outbox.add(local.observed(result.text, result.timeout))

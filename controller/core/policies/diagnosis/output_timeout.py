@@ -17,6 +17,7 @@ from ...state.events import ProgressReported
 from ...state.explanation import Explanation
 from ...state.job_state import JobState
 from ...state.phase import IN_THE_FUNCTION
+from . import file_systems
 
 
 def wants_beats(job: JobState) -> bool:
@@ -69,7 +70,7 @@ def check_output(job: JobState) -> bool:
         return False
     # Measure only up to the oldest heartbeat, because later output may not have been reported yet.
     silent_s = next(iter(round.hang.heartbeat_at.values())) - round.hang.printed_at
-    if silent_s < limit:
+    if silent_s < limit or not file_systems.may_expire(job):
         return False
     text = f"no rank has printed anything for {silent_s:.0f} s (output_timeout={limit:g})"
     timeout = ExpiredTimeout("output_timeout")

@@ -18,6 +18,7 @@ from ...state.explanation import Explanation
 from ...state.job_state import JobState
 from ...state.phase import IN_THE_FUNCTION, JobPhase, Timer
 from ...state.silent_ranks import diagnose
+from . import file_systems
 from .hangs import format_diagnosis
 
 ANSWER_S = 10.0
@@ -41,7 +42,7 @@ def on_report(job: JobState, report: StallReport) -> None:
     stall.step = max(latest.step for latest in reports)
     # After the first rank has exited, the others are finishing their work.
     if may_restart and job.phase is JobPhase.RUNNING and all(latest.is_timed_out for latest in reports):
-        _time_out(job)
+        stall.is_timed_out = True
     elif (level := min(latest.level for latest in reports)) > stall.level:
         stall.level = level
         stall.inquiry = stall.inquiry + 1
@@ -68,6 +69,7 @@ def _end_stall(job: JobState) -> None:
     if stall.diagnosis:
         job.log(StallEvent("the ranks make progress again"))
     stall.level = 0
+    stall.is_timed_out = False
     stall.diagnosis = ""
     stall.awaited = set()
     job.disarm(Timer.STALL)
@@ -89,13 +91,20 @@ def _blame_stopped(job: JobState, report: StallReport) -> bool:
     return True
 
 
-def _time_out(job: JobState) -> None:
+def time_out(job: JobState) -> bool:
+    """Record the hang of all ranks, unless a stalled file system explains it. Return whether there is a new fault."""
     round = job.round
+    if job.file_systems.suspends_timeouts or round.faults.reports or job.stop.holds:
+        round.stall.is_timed_out = False
+        return False
+    if not file_systems.may_expire(job):
+        return False
+    round.stall.is_timed_out = False
     idle_s = round.stall.idle_s
     text = f"no optimizer step, batch or collective for {idle_s:.0f} s (soft_timeout={job.settings.soft_timeout:g})"
     timeout = ExpiredTimeout("soft_timeout", situation=TimeoutSituation.NO_OPTIMIZER_STEP)
     fault = round.new_fault(0, FaultKind.SOFT_HANG, text, stale_s=idle_s, of_job=True, timeout=timeout)
-    round.faults.add(fault, 0, job.now)
+    return round.faults.add(fault, 0, job.now)
 
 
 def on_positions(job: JobState, answer: StallPositions) -> None:

@@ -1,0 +1,70 @@
+"""What the agents' probes have shown about the job's file systems; see `policies/diagnosis/file_systems.py`."""
+
+from enum import Enum
+
+import msgspec
+
+from ....protocol.names import AgentName
+from ....protocol.reports.probes import ProbeReport
+from .phase import Timer
+
+
+class Stall(Enum):
+    """Whether the probes of most nodes are blocked."""
+
+    NONE = "none"
+    AWAITED = "awaited"
+    """They are, and the job's timeouts are suspended."""
+    OVERDUE = "overdue"
+    """They are, but the job has waited for as long as it may."""
+
+
+class FileSystems(msgspec.Struct):
+    """The inquiries and their results. Points in time are ages of the attempt, which survive a failover."""
+
+    inquiry: int = 0
+    """The number of the latest request to all agents to probe the job's directories."""
+    concluded: int = 0
+    """The number of the latest inquiry that has shown whether most nodes are stalled."""
+    concluded_s: float | None = None
+    node_count: int = 0
+    """How many nodes the latest inquiry has asked."""
+    awaited: set[AgentName] = set()
+    """The agents that have yet to answer it."""
+    answering_nodes: set[str] = set()
+    """The nodes whose probes have returned in it."""
+    blocked: dict[AgentName, ProbeReport] = {}
+    """The latest report of each agent that has a blocked probe."""
+    held_timers: dict[Timer, float] = {}
+    """The expired timers that wait for the inquiry, each with the time to which it was moved."""
+
+    stall: Stall = Stall.NONE
+    description: str = ""
+    """The directories and the nodes of the latest stall."""
+    began_s: float = 0.0
+    """When the current wait began."""
+    is_second_wait: bool = False
+    """The stall has outlasted one wait, and this one is for the restart."""
+    position: tuple[int, int] | None = None
+    """The round and the step of the latest stall."""
+    spent_s: float = 0.0
+    """How much of the allowed wait the earlier stalls at `position` have used."""
+    failed_round: int | None = None
+    """The latest round that has failed during a stall."""
+    restarted_at: tuple[int, int] | None = None
+    """The function and the highest step at the latest restart after an overdue stall."""
+
+    suspects: dict[str, tuple[int, int]] = {}
+    """The nodes whose own stall has ended a round, each with the function and the highest step at that time."""
+
+    @property
+    def suspends_timeouts(self) -> bool:
+        return self.stall is Stall.AWAITED
+
+    @property
+    def is_inquiring(self) -> bool:
+        return self.concluded < self.inquiry
+
+    @property
+    def needs_review(self) -> bool:
+        return bool(self.awaited or self.blocked) or self.is_inquiring or self.stall is not Stall.NONE

@@ -1,0 +1,36 @@
+"""The messages by which a job finds out whether its file system stalls.
+
+The agent's part is in `worker_runtime/agent/machine/probes.py`, and the controller's in
+`controller/core/policies/diagnosis/file_systems.py`.
+"""
+
+import msgspec
+
+from ..names import AgentName
+
+BLOCKED_S = 2.0
+"""A probe that has not returned after this time is blocked."""
+ANSWER_S = 5.0
+"""How long the controller waits for the agents' answers to an inquiry."""
+STALL_LIMIT_S = 900.0
+"""How long a stall suspends the timeouts. A file server fails over in that time."""
+
+
+class ProbeRequest(msgspec.Struct, frozen=True, tag="probe_request"):
+    """A timeout of an agent has expired, and counts once an inquiry with a number above `after` is concluded."""
+
+    after: int
+
+
+class ProbeReport(msgspec.Struct, frozen=True, tag="probe_report"):
+    """The state of an agent's probes. It is sent in answer to an inquiry, and whenever `blocked` changes.
+
+    inquiry: The latest `Directive.probe` that the agent has answered.
+    blocked: The directories whose probes are blocked.
+    step: The highest step of the agent's ranks, or -1.
+    """
+
+    agent: AgentName
+    inquiry: int
+    blocked: tuple[str, ...] = ()
+    step: int = -1
