@@ -18,6 +18,7 @@ from .....protocol.faults import DEVICE_FAULT, LINK_FLAP, DeviceError, Fault, Fa
 from .....protocol.log_events.faults import NodeHealthEvent, SlotEmptyEvent
 from .....protocol.reports.node_health import HealthFinding, NodeHealth, Problem
 from ...state import wording
+from ...state.file_systems import Stall
 from ...state.job_state import JobState
 from ...state.node_checks import is_unchecked
 from ...state.phase import JobPhase
@@ -37,6 +38,8 @@ def on_report(job: JobState, report: NodeHealth) -> None:
     agent = roster.agents.get(report.agent)
     if agent is None or agent.lost:
         return
+    if job.file_systems.stall is not Stall.NONE:
+        report = _without_exclusions_by_command(report)
     known = agent.health.findings if agent.health is not None else ()
     agent.health = report
     early_findings.record(job, agent, report.findings)
@@ -68,6 +71,15 @@ def on_report(job: JobState, report: NodeHealth) -> None:
                 continue  # the flap already names the link
             if job.phase is JobPhase.ABORTING and health.round == job.round.index:
                 _explain_fault(job, concerned, finding)
+
+
+def _without_exclusions_by_command(report: NodeHealth) -> NodeHealth:
+    """Turn a failure of `node_health_command` into a doubt, because it fails on every node during a shared stall."""
+    findings = list(report.findings)
+    for index, finding in enumerate(findings):
+        if finding.problem is Problem.BAD_NODE:
+            findings[index] = replace(finding, problem=Problem.DOUBT)
+    return replace(report, findings=tuple(findings))
 
 
 def _has_flap(health: NodeHealth, finding: HealthFinding) -> bool:

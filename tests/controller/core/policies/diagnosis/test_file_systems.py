@@ -8,11 +8,14 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.history.waits import waiting_for
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.messages.controller_agent import RankBeat, SlotPhase
+from perdure.protocol.reports.node_health import HealthFinding, Problem
 from perdure.protocol.reports.observation import StallReport
 
 from .....mentions import Mentions
 from ...harness import RANK
 from .probing import ProbingCore
+
+FIXED_SIZE = replace(RANK, min_world_size=2, respawn=True, num_job_retries_on_failure=2)
 
 
 def blames_no_node(core):
@@ -95,7 +98,7 @@ def during_an_exit(core):
     "reach", [before_the_start, before_the_entry, after_the_first_return, after_a_fault, during_an_exit]
 )
 def test_the_controllers_own_timeouts_wait_for_a_stall_and_leave_time_after_it(reach):
-    core = ProbingCore((1, 1))
+    core = ProbingCore((1, 1), FIXED_SIZE)
     reach(core)
     core.stalled = ("n0", "n1")
     core.pass_time(890)
@@ -129,6 +132,14 @@ def test_the_timeouts_of_an_unmodified_script_need_an_inquiry(timeout, stalls):
     core.answer()
     core.recover()
     assert bool(core.state.round.faults.reports) is not stalls
+
+
+def test_a_health_command_that_fails_during_a_stall_excludes_no_node():
+    core = ProbingCore((1, 1)).form()
+    core.stall()
+    core.fault("n0/0")
+    core.checked("n1", HealthFinding(Problem.BAD_NODE, "node_health_command exited with code 1"))
+    assert blames_no_node(core)
 
 
 def test_a_stop_keeps_its_deadline():
@@ -172,7 +183,7 @@ def test_a_longer_stall_costs_one_restart_and_no_node():
 
 
 def test_a_stall_that_outlasts_the_restart_too_leads_to_a_requeue():
-    core = ProbingCore((1, 1), replace(RANK, num_job_retries_on_failure=2)).form()
+    core = ProbingCore((1, 1), FIXED_SIZE).form()
     core.stall()
     outlast_the_wait(core)
     outlast_the_wait(core)
@@ -181,7 +192,7 @@ def test_a_stall_that_outlasts_the_restart_too_leads_to_a_requeue():
 
 
 def test_processes_that_a_lasting_stall_keeps_from_ending_cost_no_slot():
-    core = ProbingCore((1, 1), replace(RANK, num_job_retries_on_failure=2))
+    core = ProbingCore((1, 1), FIXED_SIZE)
     during_an_exit(core)
     core.stall()
     core.pass_time(1790)
