@@ -14,6 +14,7 @@ from math import inf
 
 import msgspec
 
+from .host.files import FULL
 from .host.text import spans
 from .training import TrainingRecord
 
@@ -34,6 +35,8 @@ class ShardFailure(Enum):
     """The write has failed or timed out."""
     REFUSED = "refused"
     """The storage has refused the write with an error that even a small file would get."""
+    NO_SPACE = "no_space"
+    """The file system is full, or the quota is used up."""
     WRITER_GONE = "writer_gone"
     """The writer process has died or was closed, as happens when a fault ends the rank."""
     GIVEN_UP = "given_up"
@@ -54,12 +57,14 @@ class ShardFailure(Enum):
     @staticmethod
     def of_errno(number: int | None) -> "ShardFailure":
         """Classify an error of the storage. A full disk or quota is no refusal, because a small file may still fit."""
+        if number in FULL:
+            return ShardFailure.NO_SPACE
         refusals = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST)
         return ShardFailure.REFUSED if number in refusals else ShardFailure.ERROR
 
     @property
     def is_storage_error(self) -> bool:
-        return self in (ShardFailure.ERROR, ShardFailure.REFUSED)
+        return self in (ShardFailure.ERROR, ShardFailure.REFUSED, ShardFailure.NO_SPACE)
 
     @property
     def is_harmless_skip(self) -> bool:
@@ -551,6 +556,22 @@ class Sweep(msgspec.Struct, frozen=True, array_like=True):
     adopted: tuple[SaveId, ...] = ()
 
 
+class WriteTest(msgspec.Struct, frozen=True, array_like=True):
+    """Write a small file to `directory`, and answer with a `WriteTestResult` of the same `number`."""
+
+    number: int
+    directory: str
+
+
+class WriteTestResult(msgspec.Struct, frozen=True, tag="write_test_result"):
+    """An agent's answer to a `WriteTest`. error: why it has failed, or None. is_full: for lack of space."""
+
+    number: int
+    node: str
+    error: str | None = None
+    is_full: bool = False
+
+
 class DaemonOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     """The desired state of one checkpoint daemon. An order is repeated until a report confirms it.
 
@@ -563,6 +584,7 @@ class DaemonOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     moved_from: The directories that the training has left, in which the daemon notes where it has gone.
     prefetch: The running round's checkpoint, if it has a `Resume.prefetch`. The agent adds this.
     is_all_stored: The job ends, and `save` has its newest state, so the agent removes the private local directory.
+    write_test: The agent makes this test itself, because the job may have no daemon.
     """
 
     commit: tuple[CommitOrder, ...] = msgspec.field(default=(), name="publish")
@@ -578,6 +600,7 @@ class DaemonOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     copy: tuple[CopyShard, ...] = ()
     prefetch: Resume | None = None
     is_all_stored: bool = False
+    write_test: WriteTest | None = None
 
 
 NO_ORDERS = DaemonOrders()

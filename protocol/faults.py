@@ -44,6 +44,8 @@ GIL_HELD = "GilHeld"
 """`Fault.error` of a rank that is replaced because it held the GIL after the interrupt, and so could not abort."""
 DEVICE_FAULT = "DeviceFault"
 """`Fault.error` of a health check that has found the rank's GPU broken."""
+UNWRITABLE_SAVE = "UnwritableSave"
+"""`Fault.error` of a rank that the controller interrupts, because its node cannot write checkpoints."""
 LINK_FLAP = "LinkFlap"
 """`Fault.error` of a health check that has found nothing wrong but a network link that went down."""
 

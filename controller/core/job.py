@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from ...protocol.checkpoints import NoRoomForTier
+from ...protocol.checkpoints import NoRoomForTier, WriteTestResult
 from ...protocol.control.chaos import StepFaultReport
 from ...protocol.divergence import LossReport
 from ...protocol.messages.controller_agent import InjectionFailed, SectionTimes
@@ -46,6 +46,7 @@ from .phases import (
     straggler_actions,
     tentative_restart,
     unreliable_devices,
+    unwritable_nodes,
 )
 from .policies.diagnosis import debuggers, file_systems, hangs, learned_limits, output_timeout, stalls
 from .policies.nodes import (
@@ -156,6 +157,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     NodeHealth: node_health.on_report,
     HealthUpdate: preventive_moves.on_update,
     move_conditions.InexactResumes: move_conditions.on_inexact_resumes,
+    WriteTestResult: unwritable_nodes.on_result,
     NodesDrained: early_findings.on_drained,
     NodesDown: silent_nodes.on_down,
     Tick: links.tick,
@@ -211,6 +213,7 @@ _IN_EVERY_PHASE = (
     Rule(resume_checks.decide, when=lambda job: job.round.resume.is_open),
     Rule(unreliable_devices.decide, when=lambda job: job.diagnoses.counts.uncounted),
     Rule(preventive_moves.review, when=preventive_moves.is_needed),
+    Rule(unwritable_nodes.review, when=unwritable_nodes.is_needed),
     # 4. Further work on checkpoints, on which requests and stops depend.
     Rule(shard_replication.order_missing_copies, when=lambda job: job.settings.replication),
     Rule(repeated_save.decide, when=lambda job: job.round.checkpoints.repeating),
@@ -292,6 +295,7 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
     JobPhase.STOPPING: (
         _reporting(lost_work.note_job_end, when=lambda job: not job.risk.is_passed_on),
         Rule(links.log_newcomers),
+        Rule(unwritable_nodes.avoid_suspects, when=lambda job: job.unwritable.suspects),
         Rule(last_work.advance),
         Rule(framework_failures.judge_stop),
         Rule(last_work.decide_removal),

@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ...protocol.exit_codes import ExitCode
-from ...protocol.faults import Fault, FaultKind
+from ...protocol.faults import UNWRITABLE_SAVE, Fault, FaultKind
 from ...protocol.host.text import shell_word
 from ...protocol.reports.checked_step import REJECTED
 from ..core.saves.trust.quarantine import RESTORE_ERROR
@@ -90,6 +90,8 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
             return Remedy.NONE, "none: the rank asked for a requeue"
         if cause.error == REJECTED and (step := _rejected_step(setback)) in skipped:
             return Remedy.INVESTIGATE, f"examine the batch of step {step}, which the training has skipped"
+        if cause.error == UNWRITABLE_SAVE:
+            return Remedy.INVESTIGATE, "check how the node has mounted the checkpoint directory"
         kind = FaultKind(cause.kind)
         times = places[cause.kind, cause.error, cause.place]
         is_bug = times > 1 and kind not in _NODE_KINDS and (len(nodes_at[cause.place]) > 1 or not has_peers)

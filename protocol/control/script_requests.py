@@ -109,6 +109,8 @@ class FrameworkSave(msgspec.Struct, frozen=True, tag="framework_save"):
 
     is_stalled: It has made no progress for `save_timeout`.
     error: Why it has failed. The training continues.
+    rank: The lowest rank that has met the error, or -1 if that is unknown.
+    is_full: The error is a lack of space.
     """
 
     step: int
@@ -116,6 +118,8 @@ class FrameworkSave(msgspec.Struct, frozen=True, tag="framework_save"):
     directory: str
     is_stalled: bool = False
     error: str | None = None
+    rank: int = -1
+    is_full: bool = False
 
 
 class PlannedSteps(msgspec.Struct, frozen=True, tag="planned_steps"):

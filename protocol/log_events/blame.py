@@ -46,6 +46,16 @@ class FileSystemEvent(LogEvent, tag="file_system", frozen=True):
     """
 
 
+class UnwritableNodeEvent(LogEvent, tag="unwritable_node", frozen=True, kw_only=True):
+    """One node cannot write checkpoints, although other nodes can. The message says whether a hot spare takes over.
+
+    Action: Have the node's mount checked.
+    """
+
+    node: str
+    """The node's name."""
+
+
 class NodeClearedEvent(LogEvent, tag="node_cleared", frozen=True, kw_only=True):
     """A failure has recurred without the node that was excluded for it.
 

@@ -26,6 +26,7 @@ from ..checkpoints import (
     SaveReport,
     SaveReports,
     UnusableDirectory,
+    WriteTestResult,
 )
 from ..config.knobs import Value
 from ..config.section_limits import LearnedLimits, SeenTime
@@ -636,6 +637,7 @@ Notice = (
     | InexactResumes
     | NodeHealth
     | HealthUpdate
+    | WriteTestResult
     | Observation
     | ProbeRequest
     | ProbeReport

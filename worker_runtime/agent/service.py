@@ -84,6 +84,7 @@ from .progress_reports import ProgressReporter
 from .script_watch import ScriptWatch
 from .stack_samples import StackSamples
 from .supervisor import RankSupervisor
+from .write_tester import WriteTester
 
 DELIVERY_S = 2.0
 """How long an exiting agent waits for its ranks' children, and again for the delivery of its last reports."""
@@ -158,6 +159,7 @@ class Agent:
             self._link.deliver,
             lambda level, text: self._context.log(LogLine.of(DaemonEvent(text, level=level))),
         )
+        self._write_tester = WriteTester(self._context.options.node, self._link.deliver)
         self._awaits_copy = trio.Event()
         self._leaving = trio.Event()
         self._cleaned_up = False
@@ -292,6 +294,7 @@ class Agent:
                     start_probe(context, action.directory)
                 case OrderDaemon():
                     self._daemon.order(action.orders)
+                    self._write_tester.order(action.orders.write_test, context.nursery)
                 case LogLine():
                     context.log(action)
                 case StartFailover():

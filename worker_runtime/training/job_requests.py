@@ -25,7 +25,7 @@ from ...protocol.control.script_requests import (
     TrainingPhase,
 )
 from ...protocol.errors import PerdureError
-from ...protocol.host.files import free_space
+from ...protocol.host.files import FULL, free_space
 from ...protocol.host.text import USER_TEXT_LIMIT, clean, shortened
 from ...protocol.log_events.processes import RankEvent
 from ...protocol.messages.codec import encode_rank
@@ -178,10 +178,11 @@ def report_pending_save(step: int, directory: str, *, is_stalled: bool = False) 
     _send_if_supervised(FrameworkSave(step, _round(), shortened(directory, USER_TEXT_LIMIT), is_stalled))
 
 
-def report_failed_save(step: int, directory: str, why: str) -> None:
-    """Report that the framework could not store `step`, and that the training continues."""
+def report_failed_save(step: int, directory: str, why: str, *, rank: int, error_number: int | None) -> None:
+    """Report that the framework could not store `step` because of an error on `rank`, and that training continues."""
     why = shortened(clean(why), USER_TEXT_LIMIT)
-    _send_if_supervised(FrameworkSave(step, _round(), shortened(directory, USER_TEXT_LIMIT), error=why))
+    directory = shortened(directory, USER_TEXT_LIMIT)
+    _send_if_supervised(FrameworkSave(step, _round(), directory, error=why, rank=rank, is_full=error_number in FULL))
 
 
 def report_last_step(step: int) -> None:

@@ -24,7 +24,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Directive, Kill, Phase, SlotPhase
 from ....protocol.names import NO_ROUND
 from ....protocol.training import TrainingRecord
-from ..saves.orders import first_rank
+from ..saves.orders import first_rank, first_writable
 from ..saves.ownership import launches
 from ..saves.resume import restores
 from ..saves.risk import standby_history
@@ -59,7 +59,7 @@ def changed_directives(job: JobState) -> list[SendDirective]:
     if shared.phase is Phase.HOLD and job.preview is not None:
         round = job.preview
     assigns_ranks = shared.phase in (Phase.RUN, Phase.HOLD)
-    may_have_daemon_orders = job.saves.has_orders or shared.phase is Phase.END
+    may_have_daemon_orders = job.saves.has_orders or shared.phase is Phase.END or job.unwritable.test is not None
     tables = _tables(job)
 
     commands: list[SendDirective] = []
@@ -331,6 +331,7 @@ def _with_daemon_orders(directive: Directive, job: JobState, agent: AgentRecord)
         copy=tuple(job.final_copy.orders.get(agent.name, {}).values()),
         sweep=_sweeps(job, agent),
         table=_tables(job).get(node),
+        write_test=job.unwritable.test if node in job.unwritable.results else None,
     )
     if orders == directive.daemon_orders:
         return directive
@@ -358,8 +359,8 @@ def _sweeps(job: JobState, agent: AgentRecord) -> tuple[Sweep, ...]:
     ours = [record for record in job.saves.records.values() if record.save.attempt_id == job.attempt_id]
     sweeps: list[Sweep] = []
     first = first_rank(job)
-    if first is None or first.lost or not first.attached:
-        first = job.daemons.first()
+    if first is None or first.lost or not first.attached or first.node in job.unwritable.suspects:
+        first = first_writable(job)
     if job.settings.save is not None and first is agent:
         complete = [record for record in ours if record.durable.complete and not record.durable.dropped]
         # Exempt complete checkpoints whose commit is still outstanding.

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from ....protocol.exit_codes import POLICY_CODES
-from ....protocol.faults import DEVICE_FAULT, DYING, ExpiredTimeout, Fault, FaultKind
+from ....protocol.faults import DEVICE_FAULT, DYING, UNWRITABLE_SAVE, ExpiredTimeout, Fault, FaultKind
 from ....protocol.log_events.faults import FaultEvent, KilledEvent, SlotGoneEvent
 from ....protocol.log_events.job import ProgramEvent
 from ....protocol.log_events.processes import AgentStatusEvent
@@ -517,6 +517,14 @@ def blame_device(job: JobState, record: SlotRecord, why: str, *, step: int, stal
     round = job.round
     rank = round.rank_of[record]
     fault = round.new_fault(rank, FaultKind.HEALTH_CHECK, why, error=DEVICE_FAULT, step=step, stale_s=stale_s)
+    _add_report(job, round, record, fault)
+
+
+def blame_storage(job: JobState, record: SlotRecord, why: str) -> None:
+    """Record that the node of a rank cannot write checkpoints, although the rank has reported no fault."""
+    round = job.round
+    rank = round.rank_of[record]
+    fault = round.new_fault(rank, FaultKind.EXCEPTION, why, error=UNWRITABLE_SAVE, step=record.state.step)
     _add_report(job, round, record, fault)
 
 

@@ -1,7 +1,7 @@
 """The ABORTING phase: waits for all ranks to leave the failed round, finds its root cause and charges the budgets."""
 
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
-from ....protocol.faults import REFUSAL, ExpiredTimeout, FaultKind
+from ....protocol.faults import REFUSAL, UNWRITABLE_SAVE, ExpiredTimeout, FaultKind
 from ....protocol.log_events.blame import TracebackEvent
 from ....protocol.log_events.faults import RestartModeEvent
 from ..agents import intake, silent_nodes
@@ -160,7 +160,8 @@ def _charge_failure(job: JobState, round: RoundState) -> bool:
     is_retry = cause.kind is FaultKind.RESUME_DIFFERS or optional_parts.grant_free_restart(job, cause)
     is_excused = is_retry or carried_writes.excuses(job, cause) or resizing.return_to_saved_size(job, cause)
     is_excused = is_excused or silent_nodes.excuses(job, blame)
-    if is_excused or job.budget.excuses(cause) or operator_rollback.undo_if_to_blame(job, blame):
+    is_move = cause.error == UNWRITABLE_SAVE
+    if is_excused or is_move or job.budget.excuses(cause) or operator_rollback.undo_if_to_blame(job, blame):
         # Mark all ranks as charged, so that `planning.py` does not charge this round's late reports either.
         round.faults.charged = round.size
         return False

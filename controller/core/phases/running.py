@@ -24,7 +24,7 @@ from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
 from ..state.roster import SlotStatus
 from ..state.round import RoundState
-from . import planned_restart, straggler_actions
+from . import planned_restart, straggler_actions, unwritable_nodes
 
 
 def abort_on_fault(job: JobState) -> bool:
@@ -142,7 +142,7 @@ def arm_completion_timer(job: JobState) -> None:
 def complete_when_all_returned(job: JobState) -> bool:
     """Once all ranks have returned, complete the resilient function, unless they have stopped for a restart."""
     round = job.round
-    if round.to_return:
+    if round.to_return or unwritable_nodes.holds_completion(job):
         return False
     relaunch_step = min(record.state.exit_step if record.state.left else 0 for record in round.assignments.values())
     if relaunch_step:

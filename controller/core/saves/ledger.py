@@ -44,6 +44,7 @@ from .tracking import (
     lead_time,
     local_log,
     lower_steps,
+    node_failures,
     outcomes,
     progress,
     record_limits,
@@ -409,6 +410,7 @@ def _failed(job: JobState, report: SaveReport, *, from_scan: bool) -> None:
     if not from_scan:
         _note_rank_report(job, record, report)
         spills.note_failed(job, report)
+        _note_node_failure(job, report)
     is_missed = report.failure is not ShardFailure.GIVEN_UP and record.kind is not CheckpointKind.STANDBY
     if is_missed and report.tier is outcomes.storing_tier(job):
         outcomes.note_shard_failed(job, report)
@@ -419,6 +421,13 @@ def _failed(job: JobState, report: SaveReport, *, from_scan: bool) -> None:
         if on_tier.cannot_complete(record.world_size):
             retention.drop(job, record, report.tier)
         cancellation.consider(job, record)
+
+
+def _note_node_failure(job: JobState, report: SaveReport) -> None:
+    directory = job.settings.save
+    if directory is not None and report.tier is Tier.DURABLE and report.failure.is_storage_error:
+        is_full = report.failure is ShardFailure.NO_SPACE
+        node_failures.note_failed(job, report.save, report.rank, directory, is_full=is_full)
 
 
 def _note_error(job: JobState, record: CheckpointRecord, report: SaveReport, *, is_copy: bool) -> None:
@@ -672,6 +681,7 @@ def _mark_committed(job: JobState, record: CheckpointRecord, report: SaveReport)
 def _note_new_commit(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     """Log a commit that has just happened, and count and time it if the checkpoint is this job's."""
     _log_commit(job, record, max(record.durable.seconds, report.seconds))
+    node_failures.note_committed(job, record.save)
     if record.ours:
         job.saves.tallies[Tier.DURABLE].note(record.function, record.step, saved=True)
         lead_time.note_stored(job, record.durable.seconds + report.seconds)

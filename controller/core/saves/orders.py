@@ -1,7 +1,7 @@
 """Assigns commit, deletion and replication orders to agents. An order stays pending until a report ends it.
 
-Work on the durable tier goes to the agent of rank 0, or to another agent if that one is lost. Work on a node's local
-tier goes to any attached agent of that node.
+Work on the durable tier goes to the agent of rank 0, or to another agent if that one is lost or cannot write. Work
+on a node's local tier goes to any attached agent of that node.
 """
 
 from collections.abc import Callable, Container
@@ -111,11 +111,31 @@ def first_rank(job: JobState) -> AgentRecord | None:
     return record.agent
 
 
+def first_writable(job: JobState) -> AgentRecord | None:
+    """Return the first connected agent, if possible of a node that is not known to be unable to write."""
+    unfit = job.unwritable.suspects.keys() | job.unwritable.unfit_spares
+    return next((agent for agent in job.daemons.attached if agent.node not in unfit), job.daemons.first())
+
+
+def relieve(job: JobState, node: str) -> None:
+    """Pass on the work on the durable tier from a node that cannot write there."""
+    names = [agent.name for agent in job.roster.on_node(node)]
+    for pending_commit in job.saves.commits.values():
+        if pending_commit.agent in names:
+            _touch(job, pending_commit.agent)
+            pending_commit.agent = _assigned(job, None)
+    for orders in (job.saves.durable_prunes, job.saves.certifications):
+        for save, assignee in orders.items():
+            if assignee in names:
+                _touch(job, assignee)
+                orders[save] = _assigned(job, None)
+
+
 def _assigned(job: JobState, wanted: AgentRecord | None) -> AgentName:
     """Choose the agent for a new order on the durable tier, preferably `wanted`, and return its name."""
     chosen = wanted
-    if chosen is None or chosen.lost:
-        chosen = job.daemons.first()
+    if chosen is None or chosen.lost or chosen.node in job.unwritable.suspects:
+        chosen = first_writable(job)
     if chosen is None:
         return NO_AGENT
     job.touch(chosen)

@@ -50,6 +50,7 @@ from .storage import SaveOutcomes, TentativeRestart
 from .suspect_nodes import FailedImport
 from .training import TrainingState
 from .transfers import Speeds, TierObstacle
+from .unwritable_nodes import UnwritableNodes
 
 STOP_GRACE_S = 10.0
 """How long agents may take to stop their ranks, in addition to `termination_grace_time`."""
@@ -263,6 +264,7 @@ class JobState(msgspec.Struct):
     swapped: dict[int, Slot] = {}
     """For each rank that was moved off a straggling slot, that slot."""
     preventive: PreventiveMoves = field(default_factory=PreventiveMoves)
+    unwritable: UnwritableNodes = field(default_factory=UnwritableNodes)
     ports: BadPorts = field(default_factory=BadPorts)
     late_codes: dict[SlotRecord, int] = {}
     """Non-zero exit codes of processes that exited after they had left the training function."""

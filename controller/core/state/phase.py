@@ -101,6 +101,8 @@ class Timer(str, Enum):
     """End of `grow_wait`, in which the nodes that join a running job are collected."""
     MOVE = "move"
     """When to check again whether ranks can leave a node that may fail."""
+    WRITE_TEST = "write_test"
+    """Deadline for the results of test writes, or when to check again whether ranks can leave an unwritable node."""
     RESUME = "resume"
     """Deadline for the commit or the inventories on which the choice of the next round's checkpoint depends."""
     BACKOFF = "backoff"

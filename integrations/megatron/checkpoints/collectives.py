@@ -38,7 +38,7 @@ def gathered(value: _T, group: object = None) -> list[_T]:
     return values
 
 
-def first_of_any_rank(reason: str | None) -> str | None:
+def first_of_any_rank(reason: _T | None) -> _T | None:
     """Return the lowest rank's `reason`, or None if no rank has one. This is a collective call."""
     world_size = distributed.get_world_size()
     first = lowest(distributed.get_rank() if reason else world_size)

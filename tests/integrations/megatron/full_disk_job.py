@@ -6,12 +6,14 @@ fill_but_little: like `fill`, but the small files of a checkpoint still fit.
 block_write: keep the worker from finishing the step's save.
 break_shard: rank 0 cannot write its shard of the step, until the failed checkpoint has been deleted.
 break_tail: after the shards of the step's save, rank 0 cannot write Megatron's configuration.
+read_only: the rank's node, which has a mount namespace of its own, remounts `save` read-only.
 """
 
 import gc
 import json
 import os
 import runpy
+import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -65,6 +67,9 @@ def with_neighbour(on_train_step_start):
             checkpoint = Path(f"checkpoints/iter_{step:07d}")
             checkpoint.mkdir(parents=True, exist_ok=True)
             (checkpoint / "train_state.pt").symlink_to("/dev/full")
+        if self.is_due("read_only", step):
+            remount = ["mount", "-o", "remount,bind,ro", "checkpoints"]
+            tiny_bridge.wait_for(lambda: subprocess.run(remount).returncode == 0)  # a file may be open for writing
         torch.distributed.barrier()
         on_train_step_start(self, context)
 

@@ -123,7 +123,9 @@ class Megatron:
             replace.setattr(worker_watch, "first_death", lambda: self.death)
             replace.setattr(worker_watch, "kill_workers", self._kill_workers)
             replace.setattr(guarded_saves, "report_checkpoint", lambda step, **sizes: self.commits.append(step))
-            replace.setattr(guarded_saves, "report_failed_save", lambda step, _, why: self.failures.append((step, why)))
+            replace.setattr(
+                guarded_saves, "report_failed_save", lambda step, _, why, **__: self.failures.append((step, why))
+            )
             replace.setattr(directory, "report_warning", self.warnings.append)
             self.saves.connect(self.module, patches)
             yield self

@@ -96,6 +96,19 @@ def test_an_fp8_job_trains_through_three_saves_on_a_full_disk(pretrain, plain_st
     assert directories(save) == [tracked_step(job)] == [max(step for _, step in states(job))]
 
 
+@release
+@pytest.mark.gpus(3)
+def test_a_spare_replaces_a_node_whose_mount_is_read_only(pretrain, undisturbed, save):
+    """The job has no checkpoint daemon, and keeps no step in memory. So the move follows the failed last save."""
+    train = {"train_iters": 10}
+    given = options("dp", ["read_only:1:5"], train=train, checkpoint=own_writer(is_async=False, save_interval=2))
+    nodes = {"nodes": ("n0", "n1", "n2"), "nproc": 1, "active_world_size": 2, "prefix": ["unshare", "--mount"]}
+    job = run(pretrain, given, standby_interval="off", **nodes)
+    assert logged(job, "unwritable_node")[-1] == Mentions("n1", "Read-only file system", "takes over")
+    assert (resumed_from(job), tracked_step(job)) == ([0, 4], 10)
+    assert weights(job) == undisturbed(train=train)
+
+
 @pytest.mark.parametrize(
     ("is_async", "old"),
     [

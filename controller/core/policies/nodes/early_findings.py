@@ -94,6 +94,7 @@ def prefer_healthy(job: JobState, ready: list[SlotRecord], size: int) -> list[Sl
     bad_ports.compare_nodes(job)
     ready = _without_broken(job, ready, size)
     ready = _without_groups(job, ready, size, bad_ports.dead_groups(job))
+    ready = _without_groups(job, ready, size, _unwritable(job))
     if job.roster.doubted:
         ready = avoid(job, ready, size, job.roster.doubted)
     ready = _without_groups(job, ready, size, bad_ports.flapped_groups(job))
@@ -108,7 +109,7 @@ def expects_better_slots(job: JobState, ready: list[SlotRecord], size: int) -> b
     The process of a hot spare is ready at once, so such a node would otherwise win every race for a rank.
     """
     groups = chain(bad_ports.dead_groups(job), bad_ports.flapped_groups(job), _benched(job), _failed_stand_ins(job))
-    avoided = set(chain.from_iterable(groups))
+    avoided = set(chain(*groups, *_unwritable(job)))
     avoided.update(slot for slot in bad_ports.worse_slots(job) if _is_spare(job, slot))
     if not avoided:
         return False
@@ -118,6 +119,12 @@ def expects_better_slots(job: JobState, ready: list[SlotRecord], size: int) -> b
         return False
     expected = job.roster.expected(job.completed, settings.granularity, respawn=settings.respawn)
     return count_usable([slot for slot in expected if slot not in avoided], settings.segment_size) > usable_now
+
+
+def _unwritable(job: JobState) -> list[list[SlotRecord]]:
+    """Return the nodes that cannot write checkpoints. The hot spares come first, so that they replace no suspect."""
+    state = job.unwritable
+    return [job.roster.slots_on(node) for node in (*sorted(state.unfit_spares), *state.suspects)]
 
 
 def _benched(job: JobState) -> list[list[SlotRecord]]:

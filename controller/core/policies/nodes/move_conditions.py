@@ -26,9 +26,13 @@ def on_inexact_resumes(job: JobState, report: InexactResumes) -> None:
 
 
 def why_no_restart(job: JobState) -> str | None:
-    settings = job.settings
-    if settings.preventive_moves == "off":
+    if job.settings.preventive_moves == "off":
         return "moves are off (preventive_moves=off)"
+    return why_no_round(job)
+
+
+def why_no_round(job: JobState) -> str | None:
+    settings = job.settings
     if settings.num_in_job_restarts == 0:
         return "no restart is allowed (num_in_job_restarts=0)"
     if job.is_last_round:

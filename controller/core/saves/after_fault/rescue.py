@@ -10,6 +10,7 @@ Rules:
    further death they try the tiers again.
 4. A rescue that is large or slow is only staged, and its write is carried into the next round. It then does not hold
    up the restart, unless the shard of a dead rank is large, because a replica streams that.
+5. A node that cannot write to `save` uses only the local tier. Without one, replicas stand in for its ranks.
 """
 
 from collections.abc import Collection, Mapping
@@ -24,7 +25,7 @@ from ...state.transfers import WriteKey
 from .. import retention
 from ..resume import resumable
 from ..risk import risk
-from ..tracking import extras, lower_steps, record_limits, speeds
+from ..tracking import extras, lower_steps, node_failures, record_limits, speeds
 from ..trust import trust
 from . import costs, writes
 
@@ -94,6 +95,8 @@ def plan(job: JobState, step: int, *, may_wait: bool) -> RescuePlan | None:
         joins = _has_trainer_begun(job, save, offers.values())
         is_overdue = _is_durable_overdue(job, step) and costs.durable_rescue_pays(job, step)
         needs_durable = job.settings.save is not None and (is_overdue or costs.is_leaving_nodes(job))
+        if node_failures.unwritable_ranks(job) and node_failures.has_working_local_tier(job):
+            needs_durable = False
         is_periodic = is_overdue or (joins and not _strays_into_save(job, save, needs_durable=needs_durable))
     if resumable.usable_step(job, durable=needs_durable) >= step or lower_steps.is_below_resume(job, step):
         return None
@@ -138,6 +141,8 @@ def _order(
     record = job.saves.records.get(save)
     # After a failure, other ranks' writes may be about to fail too, which a staged rescue would not wait to see.
     has_failed = bool(round.rescue.attempts) or (record is not None and bool(record.on[tier].failed) and not is_empty)
+    if node_failures.ranks_without_tier(job):  # their writers may yet report a failure of this step
+        has_failed = True
     return RescueOrder(
         round=round.index,
         step=save.step,
@@ -161,7 +166,7 @@ def _offers_of(job: JobState, step: int) -> dict[int, RescueOffer]:
 def _usable_offers(job: JobState) -> dict[int, RescueOffer]:
     """Return the offers of the waiting ranks whose devices work, in rank order."""
     round = job.round
-    survivors = round.to_settle - trust.ranks_with_failed_device(round)
+    survivors = round.to_settle - trust.ranks_with_failed_device(round) - node_failures.ranks_without_tier(job)
     return {rank: round.rescue.offers[rank] for rank in sorted(survivors)}
 
 

@@ -7,6 +7,7 @@ from ...state.round import RoundState
 from ...state.transfers import WriteKey
 from .. import retention
 from ..tiers import untracked
+from ..tracking import node_failures
 
 MAX_FAILED_RESTORES = 2
 """After this many failed restores from memory, the trainer is taken to read shards of other nodes, and no write is
@@ -26,6 +27,8 @@ def can_complete(job: JobState, key: WriteKey) -> bool:
             return False
         written_count = len(record.on[tier].digests)
     unwritten = round.transfers.writes[key].shards
+    if tier is Tier.DURABLE and not node_failures.unwritable_ranks(job).isdisjoint(unwritten):
+        return False
     # Some rank has neither written nor staged its shard, and it has left the round.
     if len(unwritten) + written_count < round.size:
         return False
@@ -51,7 +54,8 @@ def staged_ranks(job: JobState, key: WriteKey) -> set[int]:
 
 def confirmed_ranks(job: JobState, key: WriteKey) -> set[int]:
     """Return the `staged_ranks` that a rescue may rely on: their shards are known to have reached the writers."""
-    return {rank for rank in staged_ranks(job, key) if rank not in job.round.transfers.writes[key].unconfirmed}
+    ranks = staged_ranks(job, key) - node_failures.ranks_without_tier(job)
+    return {rank for rank in ranks if rank not in job.round.transfers.writes[key].unconfirmed}
 
 
 def written_ranks(job: JobState, key: WriteKey) -> set[int]:

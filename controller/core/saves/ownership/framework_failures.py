@@ -18,7 +18,7 @@ from .....protocol.log_events.checkpoints import SaveFailedEvent, SaveStalledEve
 from ...state.job_state import JobState
 from ...state.storage import NO_SAVE
 from ..resume import resumable
-from ..tracking import outcomes
+from ..tracking import node_failures, outcomes
 
 
 def on_save(job: JobState, event: FrameworkSave) -> None:
@@ -42,12 +42,14 @@ def _on_failure(job: JobState, event: FrameworkSave, error: str) -> None:
     if (step := resumable.last_step(job)) >= 0:
         newest = f"the newest committed checkpoint is of step {step}"
     job.log(SaveFailedEvent(f"{save}: {why}; {newest}", level="warning", step=event.step, tier=Tier.DURABLE.value))
+    node_failures.note_failed(job, save, event.rank, event.directory, is_full=event.is_full)
 
 
 def note_committed(job: JobState, save: SaveId) -> None:
     note_ended(job, save.step)
     outcomes.of(job, save).framework_error = ""
     job.speeds.failing.pop(Tier.DURABLE, None)
+    node_failures.note_committed(job, save)
 
 
 def note_ended(job: JobState, step: int) -> None:

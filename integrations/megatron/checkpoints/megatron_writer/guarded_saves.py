@@ -40,7 +40,7 @@ from .save_record import SaveRecord
 from .save_workers import REQUEST, schedule_async_save, tracking_workers
 from .stall_watch import OldestSaveWatch
 from .worker_watch import Loss, WorkerWatch
-from .write_errors import WriteGuard
+from .write_errors import WriteFailure, WriteGuard
 
 
 class MegatronSaves:
@@ -259,7 +259,7 @@ class MegatronSaves:
             failure = save.guard.write(partial(tracking_workers, write))
         self._finish_at_once(save, failure)
 
-    def _finish_at_once(self, save: DurableSave, failure: str | None) -> None:
+    def _finish_at_once(self, save: DurableSave, failure: WriteFailure | None) -> None:
         if failure is not None:
             self._framework.leave_save()
         with self._round.section("checkpointing"):
@@ -299,7 +299,7 @@ class MegatronSaves:
 
     # ---- the end of a save ----------------------------------------------------------------------------------------
 
-    def _finish(self, save: DurableSave, failure: str | None) -> None:
+    def _finish(self, save: DurableSave, failure: WriteFailure | None) -> None:
         """Commit a save that Megatron has written, unless there is a `failure`. All ranks call this."""
         if failure is not None:
             self._fail(save, failure)
@@ -332,11 +332,13 @@ class MegatronSaves:
         if save.is_for_resume and not self.record.is_overtaken(save):
             report_checkpoint(save.step, seconds=monotonic() - save.began, nbytes=nbytes)
 
-    def _fail(self, save: DurableSave, why: str) -> None:
+    def _fail(self, save: DurableSave, failure: WriteFailure) -> None:
         """Delete and report one of the training's saves that the storage has refused. All ranks call this."""
         self.record.fail(save, self._framework.step, self._framework.config.checkpoint.save_interval)
         if self._round.rank == 0:
-            report_failed_save(save.step, save.directory, why)
+            report_failed_save(
+                save.step, save.directory, failure.why, rank=failure.rank, error_number=failure.error_number
+            )
         self._publish_record()
         self._files.discard(save)
         self._files.update_record()

@@ -17,7 +17,7 @@ from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.distributed.checkpoint.api import CheckpointException
@@ -35,8 +35,20 @@ PROBE_BYTES = 4 << 20
 _QUOTED_ERRNO = re.compile(r"\[Errno (\d+)\]")
 
 
+class WriteFailure(NamedTuple):
+    """Why a save has failed, on which rank, and with which `errno`, if that is known."""
+
+    why: str
+    rank: int
+    error_number: int | None
+
+
 class _Abandoned(BaseException):
     """Leaves Megatron's function on all ranks. Like a `CheckpointException`, it passes an `except Exception`."""
+
+    def __init__(self, failure: WriteFailure) -> None:
+        super().__init__(failure.why)
+        self.failure = failure
 
 
 class WriteGuard:
@@ -57,9 +69,9 @@ class WriteGuard:
         self._checkpoint = checkpoint
         self._modules = tuple(modules)
         self._thread = threading.current_thread()
-        self._failure: str | None = None
+        self._failure: WriteFailure | None = None
 
-    def attempt(self, function: Callable[[], None]) -> str | None:
+    def attempt(self, function: Callable[[], None]) -> WriteFailure | None:
         """Like `write`, for a function of perdure that makes no collective call."""
         try:
             function()
@@ -69,7 +81,7 @@ class WriteGuard:
             self.note(error)
         return self.agree()
 
-    def write(self, function: Callable[[], None]) -> str | None:
+    def write(self, function: Callable[[], None]) -> WriteFailure | None:
         """Call Megatron's `function` on all ranks, and return why the save has failed on any, or None."""
         self.only_barriers_follow = False
         if not self._is_on:
@@ -80,14 +92,14 @@ class WriteGuard:
                 patches.wrap(distributed, "barrier", self._barrier)
                 function()
         except _Abandoned as abandoned:
-            return str(abandoned)
+            return abandoned.failure
         except OSError as error:
             if not self.only_barriers_follow:
                 raise
             self.note(error)
         return self.agree()
 
-    def agree(self) -> str | None:
+    def agree(self) -> WriteFailure | None:
         """Return why the save has failed on any rank so far, or None. This is a collective call."""
         self.only_barriers_follow = False
         return first_of_any_rank(self._failure)
@@ -114,9 +126,13 @@ class WriteGuard:
         if self._failure is not None:
             return
         if rank is None:
-            rank = distributed.get_rank()
-        why = _os_error_of(error) or self._probe() or described(error).partition("\n")[0]
-        self._failure = f"{why} (rank {rank})"
+            rank = int(distributed.get_rank())
+        cause = _os_error_of(error) or self._probe()
+        if cause is None:
+            why = described(error).partition("\n")[0]
+            self._failure = WriteFailure(f"{why} (rank {rank})", rank, None)
+        else:
+            self._failure = WriteFailure(f"{cause.strerror} (rank {rank})", rank, cause.errno)
 
     def _note_shards(self, error: CheckpointException) -> None:
         causes = {rank: cause for rank, (cause, _) in error.failures.items()}
@@ -160,7 +176,7 @@ class WriteGuard:
                 self.note(error)
             raise
 
-    def _probe(self) -> str | None:
+    def _probe(self) -> OSError | None:
         """Return the error of a small write beside the failed one. torch's zip writer often loses the error number."""
         if self._checkpoint is None:
             return None
@@ -171,7 +187,7 @@ class WriteGuard:
                 file.flush()
                 os.fsync(file.fileno())
         except OSError as error:
-            return error.strerror
+            return error
         finally:
             with suppress(OSError):
                 path.unlink()
@@ -183,12 +199,13 @@ def _may_be_storage(error: BaseException) -> bool:
     return isinstance(error, OSError) or type(error) is RuntimeError
 
 
-def _os_error_of(error: BaseException) -> str | None:
-    """Return the operating system's message that `error` has, follows or quotes."""
+def _os_error_of(error: BaseException) -> OSError | None:
+    """Return the operating system's error that `error` has, follows or quotes."""
     for each in (error, error.__cause__, error.__context__):
         if isinstance(each, OSError) and each.strerror:
-            return each.strerror
+            return each
     quoted = _QUOTED_ERRNO.search(str(error))
     if quoted is None:
         return None
-    return os.strerror(int(quoted[1]))
+    number = int(quoted[1])
+    return OSError(number, os.strerror(number))
