@@ -169,10 +169,9 @@ class Peers:
             self.drop(peer.routing_id)
         return sorted(overdue, key=lambda peer: peer.last_received_at)
 
-    def overdue_agents(self, now: float, interval_s: float, timeout_s: float) -> list[AgentName]:
-        """Return the agents that have missed two heartbeats, or have been silent for half of `timeout_s`."""
-        limit_s = min(2 * interval_s * BEAT_SLACK, max(timeout_s / 2, interval_s * BEAT_SLACK))
-        return [peer.agent for peer in self._by_agent.values() if now - peer.last_received_at >= limit_s]
+    def unheard_since(self, since: float) -> list[AgentName]:
+        """Return the agents whose last message has arrived before `since`."""
+        return [peer.agent for peer in self._by_agent.values() if peer.last_received_at < since]
 
     def ignored_abort(self, now: float, limit_s: float, step: int = -1) -> AbortIgnored | None:
         """Return the event for the agents that have ignored an order to abort for `limit_s`, if there are any.

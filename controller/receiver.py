@@ -1,6 +1,7 @@
 """Turns incoming frames, closed connections and silent agents into events for the core."""
 
 from functools import partial
+from math import inf
 
 from ..protocol.checkpoints import ControllerTerm, UnusableDirectory
 from ..protocol.control.chaos import ChaosPlan
@@ -53,13 +54,16 @@ from .journal.replay import ReplayedJob
 from .log.logbook import Logbook
 from .monitor import JobMonitor
 from .options import ControllerOptions
-from .peers import Peers
+from .peers import BEAT_SLACK, Peers
 from .refusals import Refusals
 from .sender import MessageSender
 from .stack_requests import StackRequests
 
 ABORT_CHECK_S = 1.0
 """The interval at which a failed round looks for agents that ignore its abort."""
+ROLL_CALL_S = 5.0
+"""This long before an agent reaches `heartbeat_timeout`, all agents are asked to answer. Heartbeats are too rare to
+show by then whether other nodes have gone silent with it."""
 ONCE_LINES_KEPT = 10_000
 """How many once-only lines are remembered. An older one is logged again if it recurs."""
 
@@ -101,7 +105,8 @@ class MessageReceiver:
         self._requesters: dict[str, tuple[bytes, int]] = {}
         """The routing id and session that await the answer to each request, by the request's name."""
         self._timeout_s = options.settings.heartbeat_timeout
-        self.next_silence_check = clock.now() + options.settings.heartbeat_timeout
+        self.next_silence_check = clock.now() + options.settings.heartbeat_interval
+        self._roll_called_at = -inf
         self._abort_checked_at = clock.now()
 
     def receive(self, item: Received | Disconnected) -> list[Event]:
@@ -292,8 +297,11 @@ class MessageReceiver:
         if now < self.next_silence_check:
             return []
         silent = self._peers.drop_timed_out(now, settings.heartbeat_interval, settings.heartbeat_timeout)
-        oldest = min((peer.last_received_at for peer in self._peers.all()), default=now)
-        self.next_silence_check = max(oldest + settings.heartbeat_timeout, now + settings.heartbeat_timeout / 100)
+        lead_s = min(ROLL_CALL_S, (settings.heartbeat_timeout - settings.heartbeat_interval) / 2)
+        answered_by = now - settings.heartbeat_interval * BEAT_SLACK
+        if now - self._roll_called_at >= lead_s / 2:
+            answered_by = max(answered_by, self._roll_called_at)
+        self._plan_silence_check(now, lead_s)
         if not silent:
             return []
         step = self._monitor.step
@@ -305,9 +313,21 @@ class MessageReceiver:
             return [*(LinkLost(peer.agent) for peer in silent), event]
         first, *others = silent
         overdue = [peer.agent for peer in others]
-        overdue += self._peers.overdue_agents(now, settings.heartbeat_interval, settings.heartbeat_timeout)
+        overdue += self._peers.unheard_since(answered_by)
         event = Silent(first.agent, now - first.last_received_at, step, tuple(overdue))
         return [event, *(Silent(peer.agent, now - peer.last_received_at, step) for peer in others)]
+
+    def _plan_silence_check(self, now: float, lead_s: float) -> None:
+        """Call the roll if an agent times out within `lead_s`, and set the time of the next check."""
+        timeout_s = self._memory.job.state.settings.heartbeat_timeout
+        oldest = min((peer.last_received_at for peer in self._peers.all()), default=now)
+        due = oldest + timeout_s
+        if now < due - lead_s:
+            due -= lead_s
+        elif now - self._roll_called_at > 2 * lead_s:
+            self._roll_called_at = now
+            self._sender.call_roll()
+        self.next_silence_check = max(due, now + timeout_s / 100)
 
     @property
     def next_abort_check(self) -> float | None:

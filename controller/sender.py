@@ -117,6 +117,14 @@ class MessageSender:
         except UnknownPeer:
             pass  # the peer starts a new session when it reconnects
 
+    def call_roll(self) -> None:
+        """Make all agents send a message now. An agent acknowledges a repeated sequence number at once."""
+        for peer in self._peers.all():
+            if peer.orders.order is None:
+                self._send(peer, peer.orders.seq, ACKNOWLEDGE)
+            else:
+                self._send_order(peer)
+
     def send_due(self) -> None:
         """Send overdue acknowledgements, and resend unacknowledged directives."""
         now = self._clock.now()

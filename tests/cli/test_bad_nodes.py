@@ -12,6 +12,7 @@ from perdure.controller.journal.run_directory import RunDirectory
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.names import AgentName
 
+from ..controller.core.agents.outages import cut, running_job
 from ..controller.core.harness_with_saves import SavingHarness
 from ..controller.core.phases import test_preventive_moves as moves
 from ..controller.core.phases.test_straggler_actions import find, running
@@ -48,6 +49,17 @@ def test_a_node_is_avoided_unless_another_has_had_the_same_crash(tmp_path, capsy
     core = started(spares)
     fail_to_the_end(core, ranks, kind=FaultKind.SIGNAL, code=11)
     assert_avoided(core, tmp_path, capsys, nodes)
+
+
+def test_a_requeue_does_not_avoid_nodes_that_have_stayed_silent_together(tmp_path):
+    core = running_job(max_rank_faults=None)
+    cut(core, "n1", "n2")
+    core.wait()
+    core.gate("n0/0")
+    assert core.ending
+    write_history(core, tmp_path)
+    assert write_bad_nodes(tmp_path, core.state, 1) == ""
+    assert not (tmp_path / FILE_NAME).exists()
 
 
 def test_a_requeue_avoids_a_failing_gpu_on_which_the_ranks_have_stayed():

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 from perdure.controller.clock import Clock
+from perdure.controller.core.state.events import Silent
 from perdure.controller.options import ControllerOptions
 from perdure.controller.peers import Peers
 from perdure.controller.receiver import ONCE_LINES_KEPT, MessageReceiver
@@ -37,3 +38,29 @@ def test_each_once_only_line_is_logged_once_however_many_came_before() -> None:
         for _ in range(2):
             receiver.receive(Received(b"n0", frame))
     assert [line.text for line in logged] == texts
+
+
+def test_a_roll_call_shows_which_nodes_have_gone_silent_together():
+    """The second node's heartbeat is not even due when the first one times out."""
+    state = SimpleNamespace(settings=Settings(heartbeat_interval=30.0, heartbeat_timeout=60.0))
+    peers = Peers()
+    for name in ("n0", "n1", "n2"):
+        peers.accept(peers.greeted(name.encode(), 1, name, 0.0))
+    receiver = MessageReceiver(
+        state,
+        SimpleNamespace(job=SimpleNamespace(state=state)),
+        SimpleNamespace(call_roll=lambda: peers.agent("n0").note_message(now + 0.01)),
+        peers,
+        SimpleNamespace(now=lambda: 0.0),
+        None,
+        None,
+        SimpleNamespace(stragglers=None, log=None, step=7),
+        authenticated=True,
+    )
+    for name in ("n0", "n2"):
+        peers.agent(name).note_message(35.0)
+    events = []
+    while not events:
+        now = receiver.next_silence_check
+        events = receiver.detect_silence(now)
+    assert events == [Silent("n1", 60.0, 7, ("n2",))]

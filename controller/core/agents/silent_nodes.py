@@ -7,8 +7,9 @@ Rules:
    whose fabric works train on, and a round that fails keeps the steps in the silent nodes' memory and local tier.
 3. Nodes reach `heartbeat_timeout` seconds apart. So the wait already begins for the first one if another node is
    overdue. It ends after a further `heartbeat_timeout` if that node was only late.
-4. Once the job could go on without the nodes that are still missing, they have only RECONNECT_S.
+4. Once enough nodes have returned or joined for the job to go on, the missing ones have only RECONNECT_S.
 5. If all nodes return, the round that has lost its connections is charged to no budget, and counts against no node.
+6. If several stay silent, the requeue excludes none of them. A scheduler hands out no node that does not respond.
 
 Declaring the nodes lost and then waiting for replacements was rejected: it always costs a restart, and it closes the
 round before the silent ranks can save their last step.
@@ -19,6 +20,7 @@ from collections.abc import Collection, Iterable
 from ....protocol.faults import SILENT_NODES_WAIT_S, ExpiredTimeout, FaultKind
 from ....protocol.host.text import counted
 from ....protocol.log_events.faults import SilentNodesEvent
+from ....protocol.log_events.processes import IsolatedEvent
 from ..policies.placement.placement import CannotPlace, world_size
 from ..policies.placement.segments import count_usable
 from ..saves import orders
@@ -74,6 +76,10 @@ def holds(job: JobState, agent: AgentRecord, event: Silent) -> bool:
     wait = _begin(job, group, since=job.now - event.age_s)
     wait.nodes.update(other.node for other in silence.heard_at)
     _add(job, wait, [other for other in absent if other is agent or not other.attached])
+    if not job.roster.attached:
+        job.log(
+            IsolatedEvent("no agent is reachable: either all are dead or this controller is cut off", level="error")
+        )
     return True
 
 
@@ -103,7 +109,7 @@ def _is_worth_waiting(job: JobState, group: Collection[AgentRecord], absent: Col
     """group: the agents that have gone silent together. absent: those of them that are not back."""
     if _is_stopping(job) or not job.round.assignments or "replacement_timeout" in job.sources:
         return False
-    if _limit_s(job) <= job.settings.heartbeat_timeout + RECONNECT_S:
+    if job.settings.heartbeat_timeout >= min(SILENT_NODES_WAIT_S, _limit_s(job) - RECONNECT_S):
         return False
     if len({agent.node for agent in group}) < 2:
         return False
@@ -128,6 +134,7 @@ def _add(job: JobState, wait: SilenceWait, agents: Iterable[AgentRecord]) -> Non
         wait.missing[agent] = None
         wait.nodes.add(agent.node)
     wait.is_replaceable = False
+    wait.attached_count = len(job.roster.attached)
     _set_deadline(job, wait)
 
 
@@ -141,7 +148,9 @@ def _set_deadline(job: JobState, wait: SilenceWait) -> None:
 def _limit_s(job: JobState) -> float:
     """Return the longest silence that the job waits out. Agents stop their ranks after `controller_timeout`."""
     settings = job.settings
-    return min(SILENT_NODES_WAIT_S + RECONNECT_S, settings.heartbeat_timeout + settings.controller_timeout)
+    # The last heartbeat may have arrived a whole interval before the outage.
+    limit_s = settings.heartbeat_interval + SILENT_NODES_WAIT_S + RECONNECT_S
+    return min(limit_s, settings.heartbeat_timeout + settings.controller_timeout)
 
 
 def _is_stopping(job: JobState) -> bool:
@@ -182,9 +191,13 @@ def review(job: JobState) -> bool:
         _give_up(job, wait, "the job stops")
         return True
     if job.now >= job.timers[Timer.ATTACH]:
+        nodes = {agent.node for agent in wait.missing}
+        if len(nodes) > 1:
+            job.silence.unreached_nodes |= nodes
         _give_up(job, wait, "it has not come back")
         return True
-    if has_changed and not wait.is_replaceable and _has_enough_slots(job, wait):
+    has_arrivals = has_changed and len(job.roster.attached) > wait.attached_count
+    if has_arrivals and not wait.is_replaceable and _has_enough_slots(job, wait):
         wait.is_replaceable = True
         job.suspend_timers(min(job.timers[Timer.ATTACH], job.now + RECONNECT_S), least_s=RECONNECT_S)
     return False

@@ -88,7 +88,7 @@ class LinkLost(msgspec.Struct, frozen=True, tag="link_lost"):
 class Silent(msgspec.Struct, frozen=True, tag="silent"):
     """An agent has sent nothing for `heartbeat_timeout`. step: see `LinkLost`
 
-    overdue: the other agents that have missed their latest heartbeats. Of simultaneous events, only the first has them.
+    overdue: the other agents that have missed a heartbeat or a roll call. Only the first event of a batch has them.
     """
 
     agent: AgentName

@@ -18,6 +18,8 @@ class SilenceWait:
     """The agents that the job still waits for, in the order in which they went silent."""
     is_replaceable: bool = False
     """Whether the job could go on without `missing`, so that the wait is about to end."""
+    attached_count: int = 0
+    """How many agents were connected when the latest one went silent. Some of those may be about to follow it."""
     roster_version: int = -1
     """The `Roster.version` at the last review."""
 
@@ -33,6 +35,8 @@ class SilentNodes:
     """The previous controller's node, while the agents have yet to reconnect after a failover."""
     waited_s: float = 0.0
     """How long the job has waited in vain since the last round began."""
+    unreached_nodes: set[str] = field(default_factory=set[str])
+    """The nodes that have stayed silent together for the whole wait. A requeue does not exclude them."""
     ended_at_age_s: float | None = None
     """The job's age when all silent nodes were back, unless a round has been excused for that."""
     excused_step: int = -1

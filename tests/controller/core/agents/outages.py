@@ -2,7 +2,7 @@
 
 import msgspec
 
-from perdure.controller.core.state.events import Silent
+from perdure.controller.core.state.events import Silent, Tick
 
 from ..harness_with_saves import BOTH, SavingHarness
 
@@ -19,4 +19,5 @@ def cut(core, *agents, apart_s=0.0):
     timeout_s = core.settings.heartbeat_timeout
     core.do(Silent(agents[0], timeout_s, overdue=agents[1:]), after_s=timeout_s)
     for agent in agents[1:]:
-        core.do(Silent(agent, timeout_s), after_s=apart_s)
+        core.do(Tick(), after_s=apart_s)
+        core.do(Silent(agent, timeout_s))

@@ -29,15 +29,15 @@ def lost(core):
 
 
 @pytest.mark.parametrize("agents", [("n1", "n2"), ("n2", "n3"), ("n1", "n2", "n3")])
-@pytest.mark.parametrize("apart_s", [0, 8])
+@pytest.mark.parametrize("apart_s", [0, 29])
 def test_ranks_that_need_no_network_train_through_the_outage(agents, apart_s):
     core = running_job()
     cut(core, *agents, apart_s=apart_s)
     (line,) = core.logged("silent_nodes")
     assert "went silent together" in line
-    assert "waiting up to 255 s" in line
+    assert "waiting up to 285 s" in line
     assert "on silent nodes" in waiting_for(core.state, awaits_first_step=False)
-    pass_time(core, 220)
+    pass_time(core, 295 - core.now)
     core.attach(*agents)
     assert "the silent nodes are back" in core.logged("silent_nodes")[-1]
     pass_time(core, 1000)
@@ -81,7 +81,7 @@ def test_an_error_of_the_script_during_an_outage_counts():
     assert core.state.budget.rank_faults == 1
 
 
-@pytest.mark.parametrize(("replacement_timeout", "ends_at"), [("auto", 315), (30.0, 315), (600.0, 660)])
+@pytest.mark.parametrize(("replacement_timeout", "ends_at"), [("auto", 345), (30.0, 345), (600.0, 660)])
 def test_the_wait_lasts_five_minutes_or_as_long_as_that_for_a_replacement(replacement_timeout, ends_at):
     core = running_job(max_rank_faults=None, replacement_timeout=replacement_timeout)
     core.state.sources = {}  # the launcher has chosen the value
@@ -164,6 +164,7 @@ def test_a_controller_that_is_alone_on_its_side_waits_too():
     for agent in agents:
         core.do(LinkLost(agent))
     core.do(Silent(agents[-1], 60.0, overdue=agents[:-1]))
+    assert core.logged("isolated")
     pass_time(core, 240)
     core.attach()
     assert (core.phase, core.index, lost(core)) == (JobPhase.RUNNING, 0, [])
