@@ -46,6 +46,8 @@ EXPIRY_S = 20.0
 """A claim from another host expires when it has not been refreshed for this long."""
 WATCH_S = 5.0
 """Minimum time to watch a claim that looks expired, because the clocks of hosts and file servers may differ."""
+LOOK_S = 1.0
+"""The most that one look at a claim adds to its watch. While the storage stalls, the holder cannot refresh it."""
 ANCIENT_S = 86_400.0
 """No clock error explains this age: such a claim is not watched."""
 NOTICE_KEPT_S = 7 * ANCIENT_S
@@ -121,7 +123,7 @@ class FoundClaim:
 
 
 class _Sighting(NamedTuple):
-    """The first observation of a claim: its modification time, and the monotonic time of the observation."""
+    """The first observation of a claim: its modification time, and the watch's time at the observation."""
 
     refreshed: float
     seen_at: float
@@ -132,14 +134,21 @@ class ClaimWatch:
 
     def __init__(self) -> None:
         self._first: dict[Location, _Sighting] = {}
+        self._updated_at = time.monotonic()
+        self._time_s = 0.0
+        """How long this watch has run, without the stalls of the storage."""
 
     def update(self, claims: list[FoundClaim]) -> None:
         """Start watching the new claims, and forget those that have vanished."""
         now = time.monotonic()
-        self._first = {claim.path: self._first.get(claim.path, _Sighting(claim.refreshed, now)) for claim in claims}
+        self._time_s += min(now - self._updated_at, LOOK_S)
+        self._updated_at = now
+        self._first = {
+            claim.path: self._first.get(claim.path, _Sighting(claim.refreshed, self._time_s)) for claim in claims
+        }
 
     def watched_s(self, claim: FoundClaim) -> float:
-        return time.monotonic() - self._first[claim.path].seen_at
+        return self._time_s - self._first[claim.path].seen_at
 
     def is_alive(self, claim: FoundClaim) -> bool:
         if claim.liveness is Liveness.UNKNOWN:

@@ -37,6 +37,8 @@ BEAT_S = 1.0
 """The interval of the leader's heartbeat, and of its checks of the run directory."""
 STALE_S = 3.0
 """A leader whose heartbeat has not changed for this long may be replaced."""
+POLL_S = 0.1
+"""The interval between reads of a heartbeat. A watch counts them, so that a pause of the file server is no evidence."""
 
 Term = tuple[int, int]
 """A controller's attempt and incarnation. Greater is newer."""
@@ -96,7 +98,7 @@ def live_leader(run_dir: Path, attempt: int, watch_s: float = STALE_S, now: floa
         now: The file system's current time, if known. A heartbeat that is much older needs no wait either.
     """
     directory = run_dir / NAME
-    deadline = time.monotonic() + watch_s
+    polls_left = watch_s / POLL_S
     first: tuple[str, TicketHolder | None] | None = None
     while tickets := {name: term for name, term in _list_tickets(directory).items() if term[0] >= attempt}:
         name = max(tickets, key=tickets.__getitem__)
@@ -110,9 +112,10 @@ def live_leader(run_dir: Path, attempt: int, watch_s: float = STALE_S, now: floa
         with contextlib.suppress(OSError):
             if now - (directory / name / "holder").stat().st_mtime > 2 * watch_s:  # allows for cached attributes
                 break
-        if time.monotonic() >= deadline:
+        if polls_left <= 0:
             break
-        time.sleep(BEAT_S / 10)
+        polls_left -= 1
+        time.sleep(POLL_S)
     return None
 
 

@@ -40,7 +40,7 @@ from ...protocol.host.files import remove_file
 from ...protocol.host.lookup import refresh_lookup
 from ...protocol.host.process_id import ProcessId, boot_id, state_of, this_process
 from ...protocol.run_files.versions import decode_versioned
-from .leadership import BEAT_S, STALE_S, read_heartbeats
+from .leadership import BEAT_S, POLL_S, STALE_S, read_heartbeats
 
 _HOLDER_LIMIT = 65_536
 
@@ -49,9 +49,6 @@ HOLDER_WAIT_S = 2.0
 
 ABANDONED_S = 10.0
 """Another machine's lock is disregarded once its holder has had no heartbeat for this long."""
-
-POLL_S = 0.1
-"""The interval between reads of a heartbeat. A watch counts them, so that a pause of the file server is no evidence."""
 
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)
 """The error numbers of a file system without locks, such as Lustre without the mount option `flock`."""

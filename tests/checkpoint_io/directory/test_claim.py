@@ -251,3 +251,20 @@ def test_a_claim_whose_search_for_rivals_fails_is_withdrawn(claim, tmp_path, mon
     claim(tmp_path, "second").hold()
     with pytest.raises(DirectoryInUse, match="/runs/second"):
         first.hold()
+
+
+def test_a_stall_of_the_storage_does_not_expire_a_claim(tmp_path, monkeypatch):
+    clock = Mock(wraps=time)
+    monkeypatch.setattr(claims, "time", clock)
+    record = msgspec.json.decode(STORED, type=ClaimRecord)
+    found = claims.FoundClaim(tmp_path, record, time.time() - 480, claims.Liveness.UNKNOWN)
+    clock.monotonic.return_value = 0.0
+    watch = claims.ClaimWatch()
+    watch.update([found])
+    clock.monotonic.return_value = 480.0
+    watch.update([found])
+    assert not watch.is_over(found), "the holder has had no chance to refresh its claim"
+    for _ in range(round(claims.WATCH_S / 0.25)):
+        clock.monotonic.return_value += 0.25
+        watch.update([found])
+    assert watch.is_over(found)
