@@ -10,12 +10,13 @@ While the job waits for silent nodes, the controller also asks whether they are 
 import os
 import re
 import shutil
-import signal
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 import trio
 
+from ..protocol.blocking import run_abandonable
+from ..protocol.commands import run_process
 from ..protocol.host.host_lists import compress, is_plain_name
 from ..protocol.host.notes import Warn
 from ..protocol.host.slurm import query_environment
@@ -52,7 +53,7 @@ async def watch_drained_nodes(job: JobState, report: Callable[[NodesDrained], No
             continue
         drained = parse_drained(await _show_nodes(nodes))
         if drained is None:
-            if not failures and not shutil.which("scontrol"):
+            if not failures and not await _has_scontrol():
                 warn(f"scontrol is not in PATH, {_CONSEQUENCE}")
                 return
             failures += 1
@@ -90,6 +91,10 @@ def _records(output: str) -> list[str]:
     return re.split(r"^NodeName=(?=\S)", output, flags=re.MULTILINE)[1:]
 
 
+async def _has_scontrol() -> bool:
+    return await run_abandonable(shutil.which, "scontrol") is not None
+
+
 def parse_drained(output: str) -> dict[str, str] | None:
     """Describe each drained or failing node in the output of `scontrol show node`. Return None if it has no node."""
     records = _records(output)
@@ -111,21 +116,7 @@ def parse_drained(output: str) -> dict[str, str] | None:
 async def _show_nodes(nodes: Iterable[str]) -> str:
     """Return what `scontrol` prints about the nodes, or an empty string if it is missing, killed or too slow."""
     with suppress(OSError), trio.move_on_after(TIMEOUT_S):
-        done = await trio.run_process(
-            ["scontrol", "show", "node", compress(nodes)],
-            capture_stdout=True,
-            capture_stderr=True,
-            check=False,
-            env=query_environment(os.environ),
-            start_new_session=True,
-            deliver_cancel=_kill_group,
-        )
+        done = await run_process(["scontrol", "show", "node", compress(nodes)], query_environment(os.environ))
         if done.returncode >= 0:  # it exits with 1 if Slurm knows only some of the nodes
             return done.stdout.decode(errors="replace")
     return ""
-
-
-async def _kill_group(process: trio.Process) -> None:
-    """End the command at once, so that it never delays the end of the job. A site may have wrapped it in a script."""
-    with suppress(OSError):
-        os.killpg(process.pid, signal.SIGKILL)

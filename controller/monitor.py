@@ -5,7 +5,6 @@ Monitoring must never end a job, so a bug here is logged once, recorded as a gap
 
 import contextlib
 import time
-import traceback
 from collections.abc import Callable, Generator, Iterable, Sequence
 from heapq import nlargest, nsmallest
 from pathlib import Path
@@ -16,6 +15,7 @@ import trio
 from ..protocol.blocking import run_abandonable
 from ..protocol.host.process_id import this_process
 from ..protocol.host.text import USER_TEXT_LIMIT, shortened
+from ..protocol.host.tracebacks import format_without_source
 from ..protocol.log_events.base import LogEvent
 from ..protocol.log_events.processes import HistoryEvent
 from ..protocol.names import NO_ROUND, AgentName
@@ -222,11 +222,12 @@ class JobMonitor:
     def _contained(self) -> Generator[None]:
         try:
             yield
-        except Exception:
+        except Exception as error:
             if not self._has_failed:
                 self._has_failed = True
                 why = "a bug in perdure made records go missing from here on"
-                self._log.line(HistoryEvent(f"{why}; the job continues\n{traceback.format_exc()}", level="error"))
+                text = f"{why}; the job continues\n{format_without_source(error)}"
+                self._log.line(HistoryEvent(text, level="error"))
                 self._writer.append([RecordsLost(self.now(), self.now(), why)])
 
     def _compare_ranks(self, at: float) -> None:

@@ -21,9 +21,9 @@ Other tasks fill the inbox:
          └─ _main_loop
 
 `receiver.py` turns frames into events, and `sender.py` delivers messages. All decisions about the job are in `core/`.
+Files and child processes are left to threads, so that a stalled file system never blocks the loop.
 """
 
-import functools
 import os
 import signal
 import time
@@ -106,7 +106,7 @@ from .garbage import collect_garbage
 from .journal.cases_file import CasesFile
 from .journal.leadership import BEAT_S, Superseded
 from .journal.limits_file import LimitsFile
-from .journal.replay import ReplayedJob
+from .journal.replay import SYNC_TIMEOUT_S, ReplayedJob
 from .journal.run_directory import RunDirectory
 from .log.logbook import READABLE_NAME, Logbook
 from .log.megatron_lines import megatron_lines
@@ -205,7 +205,8 @@ class Controller:
         self._finished: Finished | None = None
         self._learned: tuple[LearnedLimits, ...] = ()
         """Learned timeouts for the next job."""
-        self._read_limits = functools.lru_cache(1)(self._read_limits_file)
+        self._limits_read: dict[str | None, tuple[LearnedLimits, ...]] = {}
+        """The timeouts of earlier runs, for the `ft_state_dir` that was read last."""
         self._case_directories = set(memory.job.state.diagnoses.read_directories)
         """The checkpoint directories whose rejected results have been sought."""
         self._incarnation = memory.incarnation
@@ -476,7 +477,8 @@ class Controller:
 
     async def _decide(self, events: list[Event], now: float) -> None:
         """Journal the events, apply them to the job's state machine, sync the journal, and execute the commands."""
-        events = [self._with_learned_timeouts(event) for event in events]
+        if ScriptConfigured in map(type, events):
+            events = [await self._with_learned_timeouts(event) for event in events]
         decided_at = self._monitor.now()
         commands = self._memory.take(events, now)
         deadline = self._memory.job.deadline()
@@ -520,7 +522,7 @@ class Controller:
                 amended.append(command)
         return amended
 
-    def _with_learned_timeouts(self, event: Event) -> Event:
+    async def _with_learned_timeouts(self, event: Event) -> Event:
         """Add the timeouts of earlier runs to the script's settings, which may enable learning or move its file."""
         if type(event) is not ScriptConfigured:
             return event
@@ -528,7 +530,8 @@ class Controller:
         settings = merged(state, event.values)
         if event.values == state.script.asked or not settings.calc_ft_timeouts:
             return event
-        return ScriptConfigured(event.values, event.ignored, self._read_limits(settings.ft_state_dir), event.function)
+        limits = await self._read_limits(settings.ft_state_dir)
+        return ScriptConfigured(event.values, event.ignored, limits, event.function)
 
     def _with_case_searches(self, events: list[Event], nursery: trio.Nursery) -> list[Event]:
         """Seek the rejected results of earlier jobs in each directory that the script's settings name."""
@@ -553,8 +556,19 @@ class Controller:
     def _cases_file(self, directory: str) -> CasesFile:
         return CasesFile(directory, lambda text: self._log.line(JournalEvent(text, level="warning")))
 
-    def _read_limits_file(self, state_dir: str | None) -> tuple[LearnedLimits, ...]:
-        return self._limits_file(state_dir).read()
+    async def _read_limits(self, state_dir: str | None) -> tuple[LearnedLimits, ...]:
+        if state_dir in self._limits_read:
+            return self._limits_read[state_dir]
+        file = self._limits_file(state_dir)
+        limits = ()
+        with trio.move_on_after(SYNC_TIMEOUT_S) as reading:
+            limits = await run_abandonable(file.read)
+        if reading.cancelled_caught:
+            text = f"using the configured timeouts, because {file.path} has not responded for {SYNC_TIMEOUT_S:g} s"
+            self._log.line(LimitsEvent(text, level="warning"))
+            self._clock.exclude_suspension(self._woke_at)  # waiting for the disk is no suspension
+        self._limits_read = {state_dir: limits}
+        return limits
 
     def _limits_file(self, state_dir: str | None) -> LimitsFile:
         path = Path(state_dir or self._directory.path)

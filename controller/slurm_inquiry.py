@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import trio
 
+from ..protocol.commands import run_process
 from ..protocol.host.slurm import query_environment, slurm_job
 from ..protocol.reports.slurm_job import SQUEUE_FORMAT, SlurmJobState, parse_slurm_job
 from .core.state.events import SlurmAnswered
@@ -39,7 +40,7 @@ async def query_job() -> SlurmJobState | None:
     env = query_environment(os.environ)
     for _ in range(TRIES):
         try:
-            done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False, env=env)
+            done = await run_process(command, env)
         except OSError:
             return None  # squeue is not available on this host
         if done.returncode >= 0:

@@ -5,7 +5,6 @@ collection, and the command's next attempt starts another one at the new control
 """
 
 import math
-import traceback
 from collections.abc import Callable
 
 import msgspec
@@ -13,6 +12,7 @@ import trio
 
 from ..protocol.blocking import wait_for
 from ..protocol.control.operator_request import OperatorRequest
+from ..protocol.host.tracebacks import format_without_source
 from ..protocol.log_events.base import LogEvent
 from ..protocol.log_events.faults import StacksEvent
 from ..protocol.names import AgentName
@@ -102,8 +102,8 @@ class StackRequests:
             report = collection.report()
             self._log(StacksEvent(f"{why}: {summary(report)}"))
             answer = Answer(name, text=msgspec.json.encode(report).decode())
-        except Exception:  # looking at a job must never end it
-            self._log(StacksEvent(f"{why} failed; the job continues\n{traceback.format_exc()}", level="error"))
+        except Exception as error:  # looking at a job must never end it
+            self._log(StacksEvent(f"{why} failed; the job continues\n{format_without_source(error)}", level="error"))
             answer = Answer(name, "the controller could not collect the stacks, which is a bug in perdure; see its log")
         del self._collections[name], self._requests[name]
         self._answers[name] = answer

@@ -16,6 +16,7 @@ from datetime import datetime
 
 import trio
 
+from ..protocol.commands import run_process
 from ..protocol.exit_codes import ExitCode
 from ..protocol.host.notes import Warn
 from ..protocol.host.slurm import query_environment, slurm_job
@@ -109,7 +110,7 @@ async def _time_after_grace() -> float:
             return 0.0
         command = ["scontrol", "show", "config"]
         env = query_environment(os.environ)
-        done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False, env=env)
+        done = await run_process(command, env)
         if found := re.search(rb"^KillWait *= *(\d+)", done.stdout, re.MULTILINE):
             return float(found[1])
     return 0.0
@@ -122,7 +123,7 @@ async def end_of_allocation(environ: Mapping[str, str]) -> float | None:
     env = query_environment(os.environ)
     with trio.move_on_after(SQUEUE_TIMEOUT_S):
         try:
-            done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False, env=env)
+            done = await run_process(command, env)
             output = done.stdout.decode(errors="replace").strip()
         except OSError:
             pass  # squeue is not available on this host

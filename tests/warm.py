@@ -33,6 +33,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+from perdure.protocol.host.children import ignore_signals
 from perdure.worker_runtime.agent.processes import fork_child, reaper
 
 LIGHT = (
@@ -104,6 +105,8 @@ class WarmPopen(Popen):
         if os.path.basename(command[0]) == "perdure":
             command.insert(0, self.python)
         cwd = str(cwd or os.getcwd())
+        if getattr(before_exec, "func", None) is ignore_signals:
+            before_exec = None  # a fork keeps the template's signal handlers instead
         if before_exec or not _is_understood(command, self.python, cwd) or not self.suits(env):
             return super()._execute_child(command, *more)
         if COLD in os.environ:

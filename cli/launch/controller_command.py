@@ -36,6 +36,7 @@ from ...controller.service import Controller, ControllerOptions
 from ...launchers.slurm_site import check_no_kill
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
+from ...protocol.host.children import release_gil_during_starts
 from ...protocol.host.directory_trial import TRIAL_S, let_trials_finish, within
 from ...protocol.host.interfaces import NoSuchInterface, address_of_interface
 from ...protocol.host.limited_reads import FileTooLarge, read_limited
@@ -73,6 +74,9 @@ USER_ERRORS = (
 
 REPLACED_IN = "_PERDURE_REPLACED_IN"
 """The environment variable in which a controller that steps down passes its attempt to its next process image."""
+
+LAST_NOTE_S = 1.0
+"""How long a controller that gives up on its run directory waits for its last line to be written."""
 
 COLLECT_AFTER = 50_000
 """Allocations between garbage collections. A round of a large job creates tens of thousands of short-lived objects
@@ -455,6 +459,7 @@ def _run_controller(
             with suppress(FileNotFoundError, FileTooLarge):
                 memory.journal.keep(path.name, read_limited(path), mode, is_written=True)
         gc.set_threshold(COLLECT_AFTER)
+        release_gil_during_starts()
         try:
             code = trio.run(Controller(options, directory, keys, memory, logbook).run)
         finally:
@@ -466,7 +471,7 @@ def _run_controller(
         logbook.close()
     if not is_closed:
         text = f"the run directory {directory.path} does not respond, so it may lack the job's exit status"
-        print_note("controller", text)
+        within(LAST_NOTE_S, functools.partial(print_note, "controller", text), None)  # stderr may be a file there
         os._exit(code)  # releasing the lease would block on the frozen file system
     state = memory.job.state
     if "SLURM_JOB_ID" in os.environ:

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from math import inf
 
 from .procfs import read_stat
@@ -31,7 +32,7 @@ def start(
     pass_fds: Sequence[int] = (),
     own_session: bool = False,
     process_group: int | None = None,
-    ignoring: Iterable[int] = (),
+    ignoring: Sequence[int] = (),
     blocking: Iterable[int] = (),
 ) -> int:
     """Start `command` and return its pid. Raises OSError. Reap the child with `exit_code` or `collect`.
@@ -39,11 +40,9 @@ def start(
     Arguments that are not listed are passed to `subprocess.Popen`.
 
     Args:
-        ignoring: Signals that the child ignores until it installs handlers. Requires the main thread. This process also
-            ignores them for the few milliseconds of the call, so it may miss one.
+        ignoring: Signals that the child ignores until it installs handlers. This costs a fork instead of a vfork.
         blocking: Signals that are blocked in the child until it unblocks them, and in this thread during the call.
     """
-    handlers = {number: signal.signal(number, signal.SIG_IGN) for number in ignoring}
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     try:
         signal.pthread_sigmask(signal.SIG_BLOCK, blocking)  # inside `try`: a handler may raise after the mask is set
@@ -57,14 +56,24 @@ def start(
             pass_fds=pass_fds,
             start_new_session=own_session,
             process_group=process_group,
+            preexec_fn=partial(ignore_signals, ignoring) if ignoring else None,  # it takes no lock
         )
         # Without a return code, Popen's destructor would reap the child and the caller would lose its exit status.
         process.returncode = 0
     finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     return process.pid
+
+
+def ignore_signals(numbers: Iterable[int]) -> None:
+    for number in numbers:
+        signal.signal(number, signal.SIG_IGN)
+
+
+def release_gil_during_starts() -> None:
+    """Let this process's other threads run while `Popen` waits for a child that is blocked before its exec."""
+    if sys.version_info < (3, 11, 5):  # these versions hold the GIL during a vfork
+        subprocess._USE_VFORK = False  # pyright: ignore  # noqa: PGH003  # the documented switch
 
 
 def shared_stdin() -> int:

@@ -12,6 +12,7 @@ import msgspec
 from ..faults import DETAIL_LIMIT
 from ..host.notes import described
 from ..host.text import clean, clip, shortened
+from ..host.tracebacks import format_without_source
 
 ERROR_LIMIT = 300
 
@@ -109,7 +110,11 @@ class PartFailure(msgspec.Struct, frozen=True, tag="part_failure", omit_defaults
     detail: str = ""
 
     @staticmethod
-    def of(part: OptionalPart, where: str, error: BaseException) -> "PartFailure":
+    def of(part: OptionalPart, where: str, error: BaseException, *, reads_source: bool = True) -> "PartFailure":
+        """reads_source: show the lines of code in the traceback. An event loop must not wait for those files."""
         first_line = clean(described(error)).partition("\n")[0]
-        detail = clean("".join(traceback.format_exception(error)))
+        if reads_source:
+            detail = clean("".join(traceback.format_exception(error)))
+        else:
+            detail = clean(format_without_source(error))
         return PartFailure(part, where, shortened(first_line, ERROR_LIMIT), clip(detail, DETAIL_LIMIT))

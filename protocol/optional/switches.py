@@ -31,8 +31,9 @@ D = TypeVar("D")
 class Handler:
     """Takes the errors of a process that has no round to end. Ranks use `worker_runtime/rank/part_failures.py`."""
 
-    def __init__(self, where: str, send: Callable[[PartFailure], object]) -> None:
-        """where: see `PartFailure`."""
+    def __init__(self, where: str, send: Callable[[PartFailure], object], *, reads_source: bool = True) -> None:
+        """where, reads_source: see `PartFailure`."""
+        self._reads_source = reads_source
         self._where = where
         self._send = send
         self._reported: set[OptionalPart] = set()
@@ -46,7 +47,7 @@ class Handler:
 
     def report(self, part: OptionalPart, error: Exception) -> None:
         if part not in self._reported:
-            self._send(PartFailure.of(part, self._where, error))
+            self._send(PartFailure.of(part, self._where, error, reads_source=self._reads_source))
             self._reported.add(part)
 
 

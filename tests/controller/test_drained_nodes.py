@@ -1,6 +1,7 @@
 """How the controller asks Slurm for drained nodes. tests/slurm/test_moves.py has the real command."""
 
 import os
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -56,7 +57,7 @@ def test_only_changes_are_reported_and_a_failure_only_delays_the_next_query(monk
             await watch_drained_nodes(core.state, report, pytest.fail)
 
     monkeypatch.setattr(drained_nodes, "_show_nodes", show)
-    monkeypatch.setattr(drained_nodes.shutil, "which", lambda name: name)
+    monkeypatch.setattr(drained_nodes, "_has_scontrol", AsyncMock(return_value=True))
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert (times, reports) == ([10, 70, 130, 250, 490], [["host1"], []])
 
@@ -75,7 +76,7 @@ def test_one_warning_reports_that_drained_nodes_go_unnoticed(monkeypatch, path, 
             )
 
     monkeypatch.setattr(drained_nodes, "_show_nodes", show)
-    monkeypatch.setattr(drained_nodes.shutil, "which", lambda name: path)
+    monkeypatch.setattr(drained_nodes, "_has_scontrol", AsyncMock(return_value=path is not None))
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert warnings == [(time_s, Mentions("scontrol", "drains"))]
 

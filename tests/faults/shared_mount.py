@@ -64,6 +64,8 @@ class SharedMount:
     """Serves the directory `files` to a job's processes, under its own path."""
 
     def __init__(self, files: Path) -> None:
+        if os.geteuid() != 0 or not shutil.which("bindfs"):
+            pytest.skip("needs root and bindfs")
         self.files = files
         self._servers: dict[str, FileServer] = {}
 
@@ -82,6 +84,16 @@ class SharedMount:
         return ["unshare", "--mount", "sh", "-c", ENTER, "sh", str(view), str(self.files), output]
 
     @contextmanager
+    def in_place(self) -> Iterator[None]:
+        """Put the mount in the directory's place for all processes. This allows warm starts, but blocks the test."""
+        self._servers[COMMON] = FileServer(self.files)
+        subprocess.run(["mount", "--bind", self._servers[COMMON].view, self.files], check=True)
+        try:
+            yield
+        finally:
+            subprocess.run(["umount", "-l", self.files], check=True)
+
+    @contextmanager
     def stalled(self, *names: str) -> Iterator[None]:
         """Block every access by the nodes `names`, which have servers of their own, or by all nodes."""
         with ExitStack() as resuming:
@@ -97,8 +109,6 @@ class SharedMount:
 
 @pytest.fixture
 def shared_mount(tmp_path: Path) -> Iterator[SharedMount]:
-    if os.geteuid() != 0 or not shutil.which("bindfs"):
-        pytest.skip("needs root and bindfs")
     mount = SharedMount(tmp_path)
     yield mount
     mount.close()

@@ -23,6 +23,7 @@ from contextlib import suppress
 import trio
 
 from ...protocol.blocking import run_abandonable
+from ...protocol.commands import run_process
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.files import write_atomic
 from ...protocol.host.host_lists import compress
@@ -73,7 +74,7 @@ class Allocation:
         step = f"{self._job}.{self._options.environ['SLURM_STEP_ID']}"
         lost = compress(nodes)
         text = f"the job has ended, but srun may wait for the lost tasks on {lost}"
-        if shutil.which("scancel") is None:
+        if not await _has_scancel():
             self._log(f"{text}; this node has no scancel, so if srun does not exit, run: scancel {step}")
             return
         if await self.is_over(outage_s=OUTAGE_S) != "":
@@ -133,7 +134,7 @@ class Allocation:
         if others := await self._other_jobs():
             self._log(f"the batch script is gone, but the allocation remains for {', '.join(others)}")
             return
-        if shutil.which("scancel") is None:
+        if not await _has_scancel():
             await self._request_release(code)
             return
         again = code == ExitCode.REQUEUE or (code == ExitCode.TERMINATED and self._preempted)
@@ -166,6 +167,13 @@ class Allocation:
         return False
 
 
+async def _has_scancel() -> bool:
+    """Whether `scancel` is in PATH. It counts as missing if one of those directories does not respond."""
+    with trio.move_on_after(FILES_S):
+        return await run_abandonable(shutil.which, "scancel") is not None
+    return False
+
+
 async def _insist(*command: str, outage_s: float = OUTAGE_S) -> tuple[str, str]:
     """Like `_run`, but repeat the command for `outage_s` while slurmctld is away."""
     deadline = trio.current_time() + outage_s
@@ -184,7 +192,7 @@ async def _run(*command: str, timeout_s: float = COMMAND_TIMEOUT_S) -> tuple[str
     env = query_environment(os.environ)
     try:
         with trio.move_on_after(timeout_s):
-            done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False, env=env)
+            done = await run_process(command, env)
             return done.stdout.decode(errors="replace").strip(), done.stderr.decode(errors="replace").strip()
     except OSError as error:
         return "", f"{command[0]}: {error.strerror}"

@@ -31,7 +31,7 @@ class AgentContext:
         self.machine = machine
         self.link = link
         self.do = do
-        reset_switches(Handler(f"agent {options.agent}", link.deliver))
+        reset_switches(Handler(f"agent {options.agent}", link.deliver, reads_source=False))
         self.output = AgentOutput(options.run_dir, options.agent, self._log_from_thread)
         self.rank_logs = RankLogs(options.logs, options.job, options.role, options.run_dir, self._log_from_thread)
         self.trio_token: trio.lowlevel.TrioToken | None = None

@@ -10,6 +10,7 @@ import os
 import signal
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 
 import trio
 
@@ -19,7 +20,8 @@ from ...protocol.host.line_state import VARIABLE, state_path
 from ...protocol.host.notes import Warn
 from ...protocol.host.syscalls import pidfd_open, pidfd_send_signal
 from ...protocol.run_files.verdict import AFTER_JOINING, RESTARTED
-from .processes.reaper import reap, register_child
+from .processes.reaper import reap
+from .processes.starter import start_child
 
 RESTARTS = 5
 """The number of immediate restarts after a signal within RESTART_WINDOW_S, and of all restarts after a crash within
@@ -62,7 +64,7 @@ async def keep_controller(
     has_run = False
     while True:
         try:
-            pid = register_child(_start(command, AFTER_JOINING if has_joined() else "1" if has_run else ""))
+            pid = await start_child(partial(_start, command, AFTER_JOINING if has_joined() else "1" if has_run else ""))
         except OSError as error:  # for example out of memory; the ranks keep training
             why = f"the controller cannot be started ({error.strerror})"
             if why != logged:

@@ -62,7 +62,8 @@ from ...protocol.transport.wire import listen_address, split_address
 from ..shared.environment_rules import Environ
 from .container import find_container, is_in_container
 from .options import AgentOptions
-from .processes.reaper import reap, register_child
+from .processes.reaper import reap
+from .processes.starter import start_child
 
 RESTARTS = 5
 """The maximum number of restarts without backoff within RESTART_WINDOW_S."""
@@ -256,9 +257,11 @@ class DaemonLink:
         if begin.local is not None and is_in_private_directory(begin.local):
             self._private.add(begin.local)
         try:
-            self.pid, ours = self._launch()
+            self.pid, ours = await self._launch()
         except OSError as error:
             return f"could not be started: {error}"
+        if self._is_replaced:  # during the start
+            os.kill(self.pid, signal.SIGKILL)
         pidfd = pidfd_open(self.pid)
         ours.settimeout(0.0)  # non-blocking
         stream = trio.SocketStream(trio.socket.from_stdlib_socket(ours))
@@ -278,23 +281,25 @@ class DaemonLink:
             return f"was killed by signal {-code}"
         return f"exited with code {code}"
 
-    def _launch(self) -> tuple[int, socket.socket]:
+    async def _launch(self) -> tuple[int, socket.socket]:
         """Start a checkpoint daemon. Return its pid and the agent's end of its socket. Raises OSError."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            pid = start(
+            launch = partial(
+                start,
                 [sys.executable, "-P", "-m", "perdure.checkpoint_io.daemon.process", str(theirs.fileno())],
                 env=self._environ,
                 stdout=subprocess.DEVNULL,
                 pass_fds=(theirs.fileno(),),
                 own_session=True,
             )
-        except OSError:
+            pid = await start_child(launch)
+        except BaseException:
             ours.close()
             raise
         finally:
             theirs.close()
-        return register_child(pid), ours
+        return pid, ours
 
     async def _send_orders(self, stream: trio.SocketStream, begin: Begin) -> None:
         """Send the checkpoint daemon its orders whenever they change."""

@@ -17,6 +17,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from ...protocol.blocking import run_abandonable
 from ...protocol.host.process_id import identify, state_of
 from ...protocol.messages.codec import encode_rank
 from ...protocol.messages.controller_agent import SlotPhase
@@ -43,6 +44,8 @@ from .processes.rank_process import Processes, RankProcess
 SAMPLES_KEPT = 8
 SPY_ATTEMPTS = 3
 """py-spy does not pause the process, so it may fail if the stack changes meanwhile."""
+LOOKUP_S = 1.0
+"""How long the search for py-spy may take."""
 
 ENDED = "has exited"
 NO_GIL = "did not reply (native code holds the GIL, or the node is overloaded)"
@@ -113,10 +116,16 @@ class StackSamples:
         if not trouble and local.after_function is not None and local.after_function.where:
             users_line = local.after_function.where.partition(", in ")[0]
             trouble = f"last seen at {users_line}"
-        return (
-            None,
-            ENDED if process.is_exiting() else f"{trouble or NO_THREAD}; {SPY_FAILED if find_spy() else NO_SPY}",
-        )
+        if process.is_exiting():
+            return None, ENDED
+        return None, f"{trouble or NO_THREAD}; {await _why_no_spy()}"
+
+
+async def _why_no_spy() -> str:
+    with trio.move_on_after(LOOKUP_S):
+        if await run_abandonable(find_spy) is None:
+            return NO_SPY
+    return SPY_FAILED
 
 
 async def _ask(process: RankProcess) -> tuple[Thread, ...]:

@@ -77,7 +77,9 @@ class RankSupervisor:
         self._machine = context.machine
         self._job = context.machine.job
         self.environment = RankEnvironment(context.options, token)
-        self.forks = self._new_forks()
+        self.forks = Forks(
+            self.environment.base, context.options.command, context.warn, context.debug, context.warn_once
+        )
         self.processes: dict[Slot, RankProcess] = {}
         self.unfinished_count = 0
         """The number of processes, including replaced ones, that are alive or may have a living checkpoint writer."""
@@ -117,12 +119,7 @@ class RankSupervisor:
         """Apply the job's settings to the ranks' environment. Call this only before the first process starts."""
         for line in self.environment.settle(settings):
             self._context.log(line)
-        self.forks = self._new_forks()
-        self._receiver = RankReceiver(self._context, self.forks)
-
-    def _new_forks(self) -> Forks:
-        context = self._context
-        return Forks(self.environment.base, context.options.command, context.warn, context.debug, context.warn_once)
+        self.forks.environ = dict(self.environment.base)
 
     # ---- actions ----------------------------------------------------------------------------------------------
 
@@ -411,6 +408,7 @@ class RankSupervisor:
         process.kill_orphaned_trainer()
         await self._report_exit(process, code)
         try:
+            await process.log.remove_error_file()
             if process.staged.writer:
                 await self._keep_writer(process)
         finally:
@@ -487,12 +485,11 @@ class RankSupervisor:
 
 
 async def _exit_record(process: RankProcess, code: int) -> ExitRecord:
-    """Close the log of a process that has exited with `code`, and return what is known about the cause."""
+    """Return what is known about why a process has exited with `code`."""
     stderr = process.stderr.text()
     traceback = await process.log.recorded_traceback(code)
     if traceback and exception_of(stderr) is None:
         stderr = f"{stderr}\n{traceback[-KEEP_BYTES:]}".strip()  # the script has sent its stderr elsewhere
-    process.log.close()
     is_oom_kill = code == -signal.SIGKILL and process.oom.take_kill()
     record = ExitRecord(code, oom=is_oom_kill, stderr=stderr)
     fatal = fatal_error_of(code, process.stderr.last_output(time.monotonic()))

@@ -28,6 +28,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -44,6 +45,7 @@ from .fork_child import BOOT, LIMIT, MARK_NAME, MARK_ROOM, TITLE_ROOM, target_of
 from .gpu_queries import INITIALISES_CUDA
 from .preload import BASE, VISIBLE_GPUS, Preload, PreloadStep
 from .reaper import reap, register_child
+from .starter import start_child
 from .successors import Successor
 from .tree import read_entry, send
 
@@ -146,7 +148,10 @@ class ForkServer:
         self._wake.cancel()
 
     def can_fork(self, command: Sequence[str], env: Environ) -> bool:
-        """Whether this fork server can run `command` with the environment `env`, once preloading has finished."""
+        """Whether this fork server can run `command` with the environment `env`, once preloading has finished.
+
+        This blocks, because it looks up the script and the interpreter.
+        """
         names = {name for name in {*env, *self._env} if not is_late(name)}
         return target_of(command, self._cwd) is not None and all(env.get(n) == self._env.get(n) for n in names)
 
@@ -199,7 +204,7 @@ class ForkServer:
         while True:
             with self._connection() as theirs:
                 with theirs:
-                    pid = self._launch(theirs.fileno())
+                    pid = await start_child(partial(self._launch, theirs.fileno()))
                 await self._watch(pid)
 
     @contextmanager
@@ -291,16 +296,14 @@ class ForkServer:
             self._debug(f"fork server: {REJECTIONS} modules were rejected; later libraries are not preloaded")
 
     def _launch(self, descriptor: int) -> int:
-        return register_child(
-            start(
-                [sys.executable, "-c", BOOT, str(descriptor), " " * TITLE_ROOM],
-                env={**self._env, MARK_NAME: "_" * MARK_ROOM},
-                cwd=self._cwd,
-                stdin=shared_stdin(),
-                stderr=subprocess.DEVNULL,
-                pass_fds=(descriptor,),
-                own_session=True,
-            )
+        return start(
+            [sys.executable, "-c", BOOT, str(descriptor), " " * TITLE_ROOM],
+            env={**self._env, MARK_NAME: "_" * MARK_ROOM},
+            cwd=self._cwd,
+            stdin=shared_stdin(),
+            stderr=subprocess.DEVNULL,
+            pass_fds=(descriptor,),
+            own_session=True,
         )
 
     async def _ask(self, request: dict[str, Any], descriptors: Sequence[int], limit_s: float) -> Any:

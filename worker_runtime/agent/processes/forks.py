@@ -41,8 +41,12 @@ class Forks:
         debug: Warn | None = None,
         log_for_job: Warn | None = None,
     ) -> None:
-        """log_for_job: logs a warning only once, however many agents send it."""
-        self._environ = dict(environ)
+        """This blocks, because it looks up the script and the interpreter.
+
+        log_for_job: logs a warning only once, however many agents send it.
+        """
+        self.environ = dict(environ)
+        """The environment of the server. It may be replaced before `start`."""
         target = target_of(command, os.getcwd())
         self._forkable = target is not None
         self._argv = () if target is None else (target.name, *target.arguments)
@@ -140,7 +144,7 @@ class Forks:
         self._scope.cancel()
         self._scope = trio.CancelScope()
         self._server = ForkServer(
-            self._environ, self._log, best, argv=self._argv, debug=self._debug, on_unused=self._on_unused
+            self.environ, self._log, best, argv=self._argv, debug=self._debug, on_unused=self._on_unused
         )
         self._nursery.start_soon(_serve, self._server, self._scope)
 

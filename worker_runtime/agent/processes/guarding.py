@@ -5,6 +5,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 import trio
 
@@ -12,7 +13,8 @@ from ....protocol.host.children import RestartLimiter, has_ended, start
 from ....protocol.host.notes import Warn
 from ....protocol.host.syscalls import pidfd_open
 from .guard import BOOT, GOODBYE
-from .reaper import reap, register_child, release_child
+from .reaper import reap, release_child
+from .starter import start_child
 
 RESTART_PAUSE_S = 0.1
 """The minimum delay before a dead guard is replaced."""
@@ -39,7 +41,7 @@ async def keep_guard(
     restarts = RestartLimiter(RESTARTS, first_pause_s=FIRST_PAUSE_S, longest_pause_s=LONGEST_PAUSE_S)
     while True:
         try:
-            pid, write = _launch()
+            pid, write = await _launch()
         except OSError as error:
             log(f"cannot start the guard process ({error}): if this agent is killed, its ranks may keep running")
             task_status.started()
@@ -67,11 +69,12 @@ async def keep_guard(
         await trio.sleep(max(pause_s, RESTART_PAUSE_S))
 
 
-def _launch() -> tuple[int, int]:
+async def _launch() -> tuple[int, int]:
     """Start the guard, which kills the ranks if the agent dies. Return its pid and pipe's write end. Raises OSError."""
     read, write = os.pipe()
     try:
-        pid = start(
+        launch = partial(
+            start,
             [sys.executable, "-S", "-E", "-s", "-c", BOOT, os.path.dirname(os.path.abspath(__file__))],
             # Omit the token, so that the guard does not kill itself. Some Python builds need LD_LIBRARY_PATH.
             env={name: os.environ[name] for name in ("LD_LIBRARY_PATH",) if name in os.environ},
@@ -81,12 +84,13 @@ def _launch() -> tuple[int, int]:
             cwd="/",
             own_session=True,
         )
-    except OSError:
+        pid = await start_child(launch)
+    except BaseException:
         os.close(write)
         raise
     finally:
         os.close(read)
-    return register_child(pid), write
+    return pid, write
 
 
 def _send(write: int, data: bytes) -> None:

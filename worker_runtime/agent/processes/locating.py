@@ -10,7 +10,6 @@ Three methods are tried in order:
 import os
 import shutil
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -20,7 +19,8 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from ....protocol.blocking import wait_for
+from ....protocol.blocking import run_abandonable, wait_for
+from ....protocol.commands import run_process
 from ....protocol.host.process_id import is_stopped
 from ....protocol.host.procfs import read_table
 from ....protocol.host.text import clean, clip
@@ -165,7 +165,7 @@ async def _signal(process: RankProcess) -> str:
 
 
 def find_spy() -> str | None:
-    """Return the path of `py-spy`, next to this interpreter or on PATH, or None if it is not installed."""
+    """Return the path of `py-spy`, next to this interpreter or on PATH, or None if it is not installed. Blocks."""
     return shutil.which("py-spy", path=os.pathsep.join((str(Path(sys.executable).parent), os.environ.get("PATH", ""))))
 
 
@@ -187,12 +187,11 @@ class SpyThread(msgspec.Struct):
 
 async def spy_threads(pid: int) -> list[SpyThread]:
     """Read the threads of process `pid` without pausing it, main thread last. Empty if py-spy is missing or fails."""
-    found = find_spy()
-    if found is None:
-        return []
-    command = [found, "dump", "--nonblocking", "--json", "--full-filenames", "--pid", str(pid)]
     with trio.move_on_after(SPY_S):
-        done = await trio.run_process(command, capture_stdout=True, stderr=subprocess.DEVNULL, check=False)
+        found = await run_abandonable(find_spy)
+        if found is None:
+            return []
+        done = await run_process([found, "dump", "--nonblocking", "--json", "--full-filenames", "--pid", str(pid)])
         if done.returncode == 0:
             return parse_threads(done.stdout, pid)
     return []

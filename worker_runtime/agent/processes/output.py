@@ -25,6 +25,7 @@ from typing import Protocol
 
 import trio
 
+from ....protocol.host.background import start_thread
 from ....protocol.host.line_state import LineWriter, create_state, state_path
 from ....protocol.host.notes import Note
 from ...shared.stderr import PREFIX
@@ -43,6 +44,8 @@ CHUNK = 65_536
 PARTIAL_S = 0.2
 PARTIAL_BYTES = 65_536
 """An unfinished line is forwarded after this time or at this length."""
+LAST_LINES_S = 1.0
+"""How long an exiting agent waits for a line to be written. After one timeout, it drops all further lines."""
 _TERMINAL_CODES = re.compile(rb"\x1b\[[0-9;?]*[A-Za-z]")
 """Colours and cursor movements, which a fault report omits. Python 3.13 colours its tracebacks on a terminal."""
 _STORE_STACK = re.compile(rb"( TCPStore\.cpp:\d+\] .*\n)Exception raised from .*\n(?:(?:frame #|<omitting ).*\n)+\n?")
@@ -79,6 +82,10 @@ class AgentOutput:
         self._log = log
         self._screens: dict[int, ConsoleBuffer] = {}
         self._closed = False
+        self._is_stderr_stuck = False
+        # On a file, even `isatty` is a request to the file server.
+        self._terminal = _terminal(1)
+        self._stderr_terminal = _terminal(2)
         prefix = f"{agent}.{os.getpid()}"
         create_state()
         for descriptor, name in ((1, "stdout"), (2, "stderr")):
@@ -108,21 +115,22 @@ class AgentOutput:
         return Outlets(
             stdout=None if shown is None else (shown, *copies),
             stderr=tuple(filter(None, (self._screens.get(2), *copies))),
-            terminal=_terminal(1),
-            stderr_terminal=_terminal(2),
+            terminal=self._terminal,
+            stderr_terminal=self._stderr_terminal,
         )
 
     def print_line(self, line: str) -> None:
-        """Print one of the agent's messages to stderr. After `close`, drop what cannot be written without blocking."""
-        if 2 in self._screens:
-            data = line.encode("utf-8", "backslashreplace") + b"\n"
-            if not self._closed:
-                self._screens[2].put("perdure", data)
-                return
-            writer = LineWriter(2, b"a", state_path())
-            with suppress(OSError):
-                while data and select.select([], [2], [], 0)[1]:
-                    data = data[writer.write(data[: select.PIPE_BUF - 1]) :]
+        """Print one of the agent's messages to stderr. After `close`, wait at most LAST_LINES_S for that."""
+        if 2 not in self._screens:
+            return
+        data = line.encode("utf-8", "backslashreplace") + b"\n"
+        if not self._closed:
+            self._screens[2].put("perdure", data)
+        elif not self._is_stderr_stuck:
+            with suppress(RuntimeError):  # the thread limit is reached
+                writer = start_thread("perdure-last-line", _write_last_line, data)
+                writer.join(LAST_LINES_S)
+                self._is_stderr_stuck = writer.is_alive()
 
     def stall_warnings(self) -> list[str]:
         """Return a warning for each stream whose reader is far behind. Call this before `close`, which may wait."""
@@ -134,6 +142,14 @@ class AgentOutput:
         for directory in filter(None, (self._directory, *self._old_directories)):
             directory.close(1.0)
         return [warning for screen in self._screens.values() if (warning := screen.close())]
+
+
+def _write_last_line(data: bytes) -> None:
+    """Write to stderr, and drop what a pipe has no room for. A file always seems to have room, and may block."""
+    writer = LineWriter(2, b"a", state_path())
+    with suppress(OSError):
+        while data and select.select([], [2], [], 0)[1]:
+            data = data[writer.write(data[: select.PIPE_BUF - 1]) :]
 
 
 def _terminal(descriptor: int) -> int:

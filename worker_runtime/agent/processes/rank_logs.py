@@ -89,6 +89,8 @@ class RankLogs:
         elif options.has_streams:
             directory = str(run_dir / DEFAULT_DIRECTORY / name)
             self.files = OutputFiles(directory, log, queue_bytes=QUEUE_BYTES, file_bytes=DEFAULT_FILE_BYTES)
+        self.temporary_directory = tempfile.gettempdir()
+        """Found before the agent's loop starts, because that writes a file."""
         self._attempts: list[int] = []
         self._error: tuple[tuple[int, bool], dict[str, Any]] | None = None
         """The first recorded error of the latest attempt that had one."""
@@ -125,7 +127,7 @@ class RankLog:
         self._attempt = 0
         self.prefix = b""
         # A file without a directory of its own costs nothing until a rank fails.
-        self.error_file = os.path.join(tempfile.gettempdir(), f"perdure-error-{secrets.token_hex(8)}.json")
+        self.error_file = os.path.join(logs.temporary_directory, f"perdure-error-{secrets.token_hex(8)}.json")
 
     def assign(self, attempt: int, rank: int) -> None:
         """Use the files of round `attempt` from now on."""
@@ -210,10 +212,11 @@ class RankLog:
         error = {"message": {"message": fault.message, "extraInfo": extra, "errorCode": fault.code or 1}}
         self._logs.recorded(self._attempt, error)
 
-    def close(self) -> None:
+    async def remove_error_file(self) -> None:
+        """Remove the error file of a process that has exited, if it is a temporary one."""
         if self._logs.files is None:
-            with suppress(OSError):
-                os.unlink(self.error_file)
+            with trio.move_on_after(DISK_S, shield=True), suppress(OSError):
+                await run_abandonable(os.unlink, self.error_file)
 
 
 def _read(path: str) -> bytes:

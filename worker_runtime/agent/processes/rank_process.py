@@ -1,8 +1,7 @@
 """Starts a rank's process, waits for it to exit, and kills it together with its descendants.
 
-A rank leads its own session and inherits only its socket, its heartbeat page and the standard streams. It is started
-from the agent's main thread, because a child inherits per-thread attributes such as the signal mask. A dead rank stays
-a zombie until `finish`, so that its pid and session id, which identify its orphans, are not reused.
+A rank leads its own session and inherits only its socket, its heartbeat page and the standard streams. A dead rank
+stays a zombie until `finish`, so that its pid and session id, which identify its orphans, are not reused.
 
 The command may be a *wrapper* such as `uv run` or a shell, which stays the parent of the *trainer*, the process with
 perdure's runtime. The agent waits for the wrapper's exit, but signals and examines the trainer.
@@ -16,6 +15,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 import trio
 
@@ -43,8 +43,9 @@ from .oom import OomWatch
 from .output import Outlets, RankStream, StderrTail, open_channel
 from .preload import named_modules
 from .rank_logs import RankLog
-from .reaper import orphans, register_child, release_child
+from .reaper import orphans, release_child
 from .staged_shards import StagedShards
+from .starter import look_up, start_child
 from .tree import (
     ProcessEntry,
     ProcessKey,
@@ -328,42 +329,54 @@ async def _start(
 ) -> tuple[int, bool]:
     """Fork or exec the process and register it. Return its pid and whether it is a fork. named: see `named_modules`."""
     with FORK_SERVER, suppress(ForkRefused):  # the reason for a refusal was logged
-        if fork_server is not None and fork_server.can_fork(command, env):
+        if fork_server is not None and await look_up(partial(fork_server.can_fork, command, env)):
             return await fork_server.fork(command, env, descriptors, cpus), True
+    given, is_python = await look_up(partial(_with_startup_code, command, env, named))
+    ignoring = () if is_python else WARNINGS  # our `sitecustomize` ignores them in Python
+    return await start_child(partial(_execute, command, slot, given, descriptors, cpus, ignoring)), False
+
+
+def _with_startup_code(
+    command: Sequence[str], env: dict[str, str], named: Sequence[str]
+) -> tuple[dict[str, str], bool]:
+    """Return the environment that makes `command` run our `sitecustomize`, and whether it is Python itself. Blocks."""
+    if target_of(command, os.getcwd()) is not None:
+        given = with_sitecustomize(env)
+        if named:
+            given["PERDURE_NAMED_MODULES"] = ",".join(named)  # `sitecustomize` removes it again
+        return given, True
+    if OBSERVED in env and not needs_unset_pythonpath(command, env):
+        return with_sitecustomize(env, WRAPPED_STARTUP), False  # a shell or another wrapper may start Python
+    return env, False
+
+
+def _execute(
+    command: Sequence[str],
+    slot: Slot,
+    env: dict[str, str],
+    descriptors: tuple[int, ...],
+    cpus: Sequence[int],
+    ignoring: Sequence[int],
+) -> int:
+    """Start a rank by exec, and return its pid. Blocks."""
+    rank_socket, beat_page, error_write, *output = descriptors
     with ExitStack() as undo:
         if cpus:  # the process inherits them from this thread
             undo.callback(os.sched_setaffinity, 0, os.sched_getaffinity(0))
             os.sched_setaffinity(0, cpus)
-        return _execute(command, slot, env, descriptors, named), False
-
-
-def _execute(
-    command: Sequence[str], slot: Slot, env: dict[str, str], descriptors: tuple[int, ...], named: Sequence[str]
-) -> int:
-    rank_socket, beat_page, error_write, *output = descriptors
-    given = {**env, "PERDURE_RANK_FD": str(rank_socket), "PERDURE_BEAT_FD": str(beat_page)}
-    is_python = target_of(command, os.getcwd()) is not None
-    if is_python:
-        given = with_sitecustomize(given)
-        if named:
-            given["PERDURE_NAMED_MODULES"] = ",".join(named)  # `sitecustomize` removes it again
-    elif OBSERVED in given and not needs_unset_pythonpath(command, given):
-        given = with_sitecustomize(given, WRAPPED_STARTUP)  # a shell or another wrapper may start Python
-    try:
-        return register_child(
-            start(
+        try:
+            return start(
                 command,
-                env=given,
+                env={**env, "PERDURE_RANK_FD": str(rank_socket), "PERDURE_BEAT_FD": str(beat_page)},
                 stdin=shared_stdin(),  # for a debugger, as under torchrun
                 stdout=output[0] if output else None,
                 stderr=error_write,
                 pass_fds=(rank_socket, beat_page),
                 own_session=True,
-                ignoring=() if is_python else WARNINGS,  # our `sitecustomize` ignores them in Python
+                ignoring=ignoring,
             )
-        )
-    except OSError as error:
-        raise SpawnError(_explain(error, command, slot)) from None
+        except OSError as error:
+            raise SpawnError(_explain(error, command, slot)) from None
 
 
 def _explain(error: OSError, command: Sequence[str], slot: Slot) -> str:

@@ -1,13 +1,15 @@
 """Reaps the ranks' orphans, which become children of the agent because it is a subreaper (or PID 1).
 
-Code that waits for a child itself must call `register_child` right after starting it, with no await in between. The
-reaper skips registered children.
+The reaper skips registered children. Code that waits for a child itself must therefore start it with `start_child`
+(`starter.py`), or call `register_child` before the child can exit.
 """
 
 import ctypes
 import os
 import signal
-from contextlib import suppress
+import threading
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
 
 import trio
 
@@ -20,6 +22,10 @@ REAP_S = 2.0
 """How long `reap` waits for a process to die of SIGKILL."""
 
 _registered: set[int] = set()
+_starting = threading.Lock()
+"""Held while a child may exist whose pid is not known yet."""
+_is_overdue = threading.Event()
+"""Set if the reaper has been held back."""
 
 
 def register_child(pid: int) -> int:
@@ -30,6 +36,17 @@ def register_child(pid: int) -> int:
 
 def release_child(pid: int) -> None:
     _registered.discard(pid)
+
+
+@contextmanager
+def holding_back_reaper() -> Generator[None]:
+    """Reap no orphan during the block, in which another thread starts a child and registers it."""
+    try:
+        with _starting:
+            yield
+    finally:
+        if _is_overdue.is_set():
+            os.kill(os.getpid(), signal.SIGCHLD)
 
 
 async def reap(pid: int, pidfd: int) -> None:
@@ -53,12 +70,18 @@ def become_subreaper() -> None:
 
 def children() -> list[int]:
     """Return the pids of this process's children, including zombies."""
-    found: list[int] = []
-    for thread in os.listdir("/proc/self/task"):
-        # The kernel lists children per thread. When a thread exits, another thread inherits its children.
-        with suppress(FileNotFoundError, ProcessLookupError), open(f"/proc/self/task/{thread}/children") as file:
-            found.extend(int(pid) for pid in file.read().split())
-    return found
+    return [pid for thread_id in os.listdir("/proc/self/task") for pid in _children_of(int(thread_id))]
+
+
+def _children_of(thread_id: int) -> list[int]:
+    """The kernel lists children per thread. When a thread exits, another thread inherits its children."""
+    with suppress(FileNotFoundError, ProcessLookupError), open(f"/proc/self/task/{thread_id}/children") as file:
+        return [int(pid) for pid in file.read().split()]
+    return []
+
+
+def unregistered_children_of(thread_id: int) -> list[int]:
+    return [pid for pid in _children_of(thread_id) if pid not in _registered]
 
 
 def orphans() -> list[int]:
@@ -68,9 +91,16 @@ def orphans() -> list[int]:
 
 def reap_orphans() -> None:
     """Reap all exited children that were not passed to `register_child`."""
-    for pid in orphans():
-        with suppress(ChildProcessError):
-            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG)
+    _is_overdue.set()  # first, or the start could end without seeing it
+    if not _starting.acquire(blocking=False):
+        return
+    try:
+        _is_overdue.clear()
+        for pid in orphans():
+            with suppress(ChildProcessError):
+                os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG)
+    finally:
+        _starting.release()
 
 
 async def reaper(*, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

@@ -50,7 +50,7 @@ def guarded(part: OptionalPart, act: Callable[..., object]) -> Callable[..., Any
         try:
             return act(job, *event)
         except Exception as error:
-            switch_off(job, PartFailure.of(part, "the controller", error))
+            switch_off(job, PartFailure.of(part, "the controller", error, reads_source=False))
             return False
 
     return run

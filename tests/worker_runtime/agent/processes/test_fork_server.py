@@ -248,7 +248,7 @@ def test_a_rank_does_not_wait_for_a_blocked_fork_server(
 
 
 @pytest.mark.parametrize("sign", ["ticks", "runnable"])
-def test_a_rank_waits_for_a_fork_server_that_is_still_importing(run, env, tmp_path, monkeypatch, sign):
+def test_a_rank_waits_for_a_fork_server_that_is_still_importing(run, until, env, tmp_path, monkeypatch, sign):
     """The import ends only after the wait has checked five times for CPU time, or for a server that waits for a CPU."""
     checks = []
 
@@ -269,7 +269,7 @@ def test_a_rank_waits_for_a_fork_server_that_is_still_importing(run, env, tmp_pa
         server = ForkServer({**env, "PYTHONPATH": str(tmp_path)}, lines.append, preloading("heavy"), str(tmp_path))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(server.serve)
-            await trio.testing.wait_all_tasks_blocked()
+            await until(lambda: server.pid)
             assert await server.wait_ready()
             nursery.cancel_scope.cancel()
 
