@@ -6,6 +6,7 @@ before that decision, and a requested checkpoint is saved with Megatron's functi
 
 from collections.abc import Iterable, Mapping
 
+from ...protocol.control.script_requests import UNMOVABLE_SAVE_FIX
 from ...worker_runtime import Round
 from ...worker_runtime.training.job_requests import limit_commands
 from .protocols import CheckpointOptions
@@ -35,8 +36,7 @@ def declare_limits(
     """On rank 0, declare the commands that this configuration cannot obey, in addition to `refusals`."""
     if round.rank != 0:
         return
-    fix = "free some space, or stop the job, copy the directory, and start the job with the copy"
-    own = {"save": f"Megatron reads and writes that directory by itself: {fix}"}
+    own = {"save": f"Megatron reads and writes that directory by itself: {UNMOVABLE_SAVE_FIX}"}
     if saves_itself:
         own["rollback"] = f"Megatron writes and loads this job's checkpoints by itself: {OWN_ROLLBACK}"
     if interval := getattr(checkpoint, "save_retain_interval", None):

@@ -4,6 +4,12 @@ import msgspec
 
 from ..config.knobs import Value
 
+UNMOVABLE_SAVE_FIX = (
+    "free some space, and leave the job running, because its newest steps may be only in memory; "
+    "once a checkpoint of those is committed, a new job can use a copy of the directory"
+)
+"""The advice in every refusal of `perdure set save=`. A copy of `save` does not resume from the local checkpoints."""
+
 OPTIONAL_SAVE = "_optional_save"
 """An entry of `ScriptSettings.values` for integrations: drop `save` where it would end the job."""
 STANDBY_SAVE = "_standby_save"

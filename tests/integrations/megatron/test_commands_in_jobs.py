@@ -26,7 +26,9 @@ def test_bridge_obeys_all_commands_and_ends_with_the_bits_of_an_undisturbed_run(
 
     wait_before(job, 6)
     assert "on_train_step_start" in ask(job, "stacks")
-    assert "Megatron reads and writes that directory" in ask(job, "set", f"save={tmp_path}/new", code=1)
+    refusal = ask(job, "set", f"save={tmp_path}/new", code=1)
+    assert "Megatron reads and writes that directory" in refusal
+    assert "leave the job running" in refusal
     assert "needs a number" in ask(job, "set", "save_interval=auto", code=1)
     assert "from step 6 on" in ask(job, "set", "save_interval=10", "non_persistent_save_interval=7", "most_recent_k=1")
     release(job, 6)

@@ -19,6 +19,7 @@ from .....protocol.config.given_sections import SECTIONS, as_fields, as_given
 from .....protocol.config.knobs import MAX_SECTIONS, OFF, Value, show
 from .....protocol.config.rules import derived_timeouts, order_violations, violations
 from .....protocol.config.section_limits import configured_limits
+from .....protocol.control.script_requests import UNMOVABLE_SAVE_FIX
 from .....protocol.log_events.job import SettingsEvent
 from .....protocol.run_files.changed_settings import NAME, ChangedSetting
 from .....protocol.settings import KNOBS, SAVE, Settings
@@ -68,11 +69,10 @@ def _checkpoint_refusal(job: JobState, asked: Mapping[str, Value]) -> str:
     if SAVE in asked and None in (asked[SAVE], settings.save):
         return "a running job can move save, but cannot turn it on or off: stop the job, and start it with --save"
     if SAVE in asked and (settings.trainer_save_dir or job.script.own_saves_round >= job.budget.first_round):
-        fix = "free some space, or stop the job, copy the directory, and start the job with the copy"
-        return f"save cannot be moved, because the trainer's framework writes there by itself: {fix}"
+        return f"save cannot be moved, because the trainer's framework writes there by itself: {UNMOVABLE_SAVE_FIX}"
     if SAVE in asked and job.completed:
-        fix = "free some space, or stop the job, copy the directory, and start the job with the copy"
-        return f"save cannot be moved, because later attempts need the checkpoints of the completed functions: {fix}"
+        why = "later attempts need the checkpoints of the completed functions"
+        return f"save cannot be moved, because {why}: {UNMOVABLE_SAVE_FIX}"
     automatic = [name for name in names if name != SAVE and isinstance(asked[name], str)]
     if automatic and settings.trainer_save_dir:
         return f"{automatic[0]} = {asked[automatic[0]]}: the trainer's framework needs a number of steps"

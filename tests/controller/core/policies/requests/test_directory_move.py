@@ -85,6 +85,7 @@ def test_a_trainer_whose_framework_writes_there_is_refused():
     core = OperatedHarness(trainer_save_dir="/old").open()
     core.set(save="/new")
     assert core.outcome().startswith("ERROR save cannot be moved")
+    assert "leave the job running" in core.outcome()
 
 
 def test_a_later_function_cannot_leave_the_checkpoints_of_the_first_behind():
@@ -93,6 +94,7 @@ def test_a_later_function_cannot_leave_the_checkpoints_of_the_first_behind():
     core.next_function()
     core.set(save="/new")
     assert core.outcome().startswith("ERROR save cannot be moved, because later attempts need")
+    assert "leave the job running" in core.outcome()
 
 
 def test_a_move_is_undone_if_the_first_function_has_no_checkpoint_there():
