@@ -2,7 +2,7 @@
 
 Both are charged to the job's cgroup, and the kernel cannot reclaim them. Memory is granted in this order:
 
-1. Headroom for the trainer and its data loaders.
+1. Headroom for the trainer and its data loaders, and the copy of the state that a framework's own writer is to make.
 2. One staging buffer per rank. Without it, the state is streamed while training waits.
 3. A local tier on tmpfs, with other nodes' copies. Without room, it fails like a full disk.
 4. Two checkpoints on the optional tier that `replication` implies. Without room for both, the round does without.
@@ -92,12 +92,14 @@ class TierNeed:
 
     tier, buffers: the sizes of the full tier and of all ranks' staging buffers.
     used, allocated: their sizes now. Buffers that exceed `buffers` are going to be freed.
+    reserved: what the framework's own writer has yet to allocate.
     """
 
     tier: int
     buffers: int
     used: int = 0
     allocated: int = 0
+    reserved: int = 0
 
     def shortage(self) -> TierShortage | None:
         """Measure the node, and return why it cannot meet this need, or None if it can."""
@@ -132,7 +134,7 @@ class TierNeed:
         return found.nbytes + self.used + self.allocated < self._memory(found)
 
     def _memory(self, found: AvailableMemory) -> int:
-        return self.tier + self.buffers + max(LEAST_FREE, headroom(found, self.tier))
+        return self.tier + self.buffers + self.reserved + max(LEAST_FREE, headroom(found, self.tier))
 
 
 def _kept_for_loaders(space: os.statvfs_result) -> int:

@@ -20,9 +20,15 @@ from .sharing import PeerSkipped
 
 
 class OptionalTier:
-    """One rank's decision in one round. For the training thread."""
+    """One rank's decision in one round. For the training thread.
+
+    Attributes:
+        awaits_framework_copy: The framework's own writer is going to copy the state to host memory, and has not done so
+            yet. An adapter sets this, so that the tier does not take that memory first.
+    """
 
     def __init__(self, buffers: Buffers) -> None:
+        self.awaits_framework_copy = False
         self._buffers = buffers
         self._fits: bool | None = None
         self._is_tight = False
@@ -84,7 +90,8 @@ class OptionalTier:
         assert request.settings.local is not None
         used = _used_bytes(Path(request.settings.local), context.attempt_id)
         tier = tier_bytes(node_bytes, request.settings.replication, copies)
-        return TierNeed(tier, buffers * node_bytes, used, allocated)
+        reserved = node_bytes if self.awaits_framework_copy else 0
+        return TierNeed(tier, buffers * node_bytes, used, allocated, reserved)
 
 
 def _used_bytes(directory: Path, attempt_id: int) -> int:

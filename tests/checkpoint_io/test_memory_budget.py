@@ -2,6 +2,7 @@
 
 import argparse
 import re
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -53,7 +54,7 @@ def fits(monkeypatch, need, *, host_gb, shared_gb):
 
 
 def assert_least(monkeypatch, need, *, times, host_gb, shared_gb):
-    assert need.tier + need.buffers == times * NODE_GB * GB
+    assert need.tier + need.buffers + need.reserved == times * NODE_GB * GB
     assert fits(monkeypatch, need, host_gb=host_gb, shared_gb=shared_gb)
     assert not fits(monkeypatch, need, host_gb=host_gb - 1, shared_gb=shared_gb)
     assert not fits(monkeypatch, need, host_gb=host_gb, shared_gb=shared_gb - 1)
@@ -66,7 +67,15 @@ def test_the_readmes_figures_are_the_least_that_get_the_tier(monkeypatch):
     assert_least(monkeypatch, TIGHT, times=times, host_gb=host_gb, shared_gb=shared_gb)
 
 
-@pytest.mark.parametrize(("name", "need"), [("Tight", TIGHT), ("Ample", AMPLE)])
+@pytest.mark.parametrize(
+    ("name", "need"),
+    [
+        ("Tight", TIGHT),
+        ("Ample", AMPLE),
+        ("Tight, with Megatron's copy", replace(TIGHT, reserved=NODE_GB * GB)),
+        ("Ample, with Megatron's copy", replace(AMPLE, reserved=NODE_GB * GB)),
+    ],
+)
 def test_the_manuals_figures_are_the_least_that_get_each_tier(monkeypatch, name, need):
     (row,) = re.findall(rf"^\| {name} \|.*", PAGE.read_text(), re.M)
     times, host_gb, shared_gb, default_gb = map(int, re.findall(r"\d+", row))

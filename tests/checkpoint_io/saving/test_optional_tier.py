@@ -130,6 +130,18 @@ def test_the_third_checkpoint_yields_first_and_then_the_second_buffer(rank, monk
     assert rank.directory.exists() == (states > 5)
 
 
+@pytest.mark.parametrize(
+    ("states", "shortages", "buffers"),
+    [(9.2, [], 2), (8.9, [None], 2), (6.9, [None], 1), (6.2, [None], 1), (5.9, [Mentions("n")], 2)],
+)
+def test_the_tier_leaves_room_for_the_copy_of_a_frameworks_writer(rank, monkeypatch, states, shortages, buffers):
+    rank.saver.pipeline.optional_tier.awaits_framework_copy = True
+    save_with_memory(rank, monkeypatch, 50, states)
+    assert rank.control.shortages == shortages
+    assert allocated_buffers(rank) == buffers
+    assert rank.directory.exists() == (states > 6)
+
+
 def test_the_second_buffer_yields_when_the_training_has_grown_and_returns_without_the_tier(rank, monkeypatch):
     save_with_memory(rank, monkeypatch, 50, states=9)
     rank.condition = LocalTierCondition(0, (), room_after=50)

@@ -1,6 +1,7 @@
 """Which jobs with Megatron's writer keep standby checkpoints, who saves which tensor, and when one is outdated."""
 
 import os
+import sys
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
@@ -9,6 +10,7 @@ import torch
 from msgspec.structs import replace
 
 from perdure.checkpoint_io.format.names import TRACKER, committed_name
+from perdure.integrations.megatron.checkpoints.megatron_writer.save_record import Save, SaveRecord
 from perdure.integrations.megatron.checkpoints.origin import ORIGIN_FILE, Origin, ResumeCandidate
 from perdure.integrations.megatron.checkpoints.resume import loading as loads
 from perdure.integrations.megatron.checkpoints.standbys import saving as standbys
@@ -148,3 +150,26 @@ def test_a_checkpoint_that_never_reached_perdures_wrapper_is_not_blamed(monkeypa
 def test_a_resume_never_skips_a_milestone_and_by_default_no_save(step, uncommitted, by_default, on_request):
     assert awaits_commit(step, uncommitted, 1000, is_requested=False) is by_default
     assert awaits_commit(step, uncommitted, 1000, is_requested=True) is on_request
+
+
+@pytest.mark.parametrize(("is_async", "minor", "copies"), [(True, 21, True), (False, 19, True), (False, 20, False)])
+def test_the_tier_leaves_room_for_megatrons_copy_until_that_is_made(monkeypatch, is_async, minor, copies):
+    monkeypatch.setitem(sys.modules, "megatron.core.package_info", SimpleNamespace(MAJOR=0, MINOR=minor))
+    checkpointer = MagicMock()
+    monkeypatch.setattr(standbys, "checkpointer_of", lambda round: checkpointer)
+    monkeypatch.setattr(standbys, "risk_of", MagicMock())
+    framework = MagicMock()
+    framework.config.checkpoint.async_save = is_async
+    record = SaveRecord()
+    kept = standbys.MegatronStandbys(MagicMock(), framework, Origin(), record, MagicMock())
+    kept.is_on = True
+    awaited = []
+    tier = checkpointer.saver.pipeline.optional_tier
+    kept._protect_step = lambda step, loop: awaited.append(tier.awaits_framework_copy)
+    save = Save(2, "/save", is_persistent=True, retain_interval=None)
+    kept.protect_step(1, {}, is_last=False)
+    record.begin(save)
+    kept.protect_step(2, {}, is_last=False)
+    record.commit(save)
+    kept.protect_step(3, {}, is_last=False)
+    assert awaited == [copies, False, False]

@@ -53,6 +53,7 @@ class SaveRecord:
         pending: The saves that have begun and not ended, oldest first.
         saved_step: The newest step in `save` that this round has loaded, or that either writer has stored or begun.
         missing_since: The step of the first save that has failed or was interrupted since the last commit, if any.
+        has_committed: Whether Megatron's writer has stored a checkpoint in this round.
         first_step: The step of the training's first load, such as one from another directory.
     """
 
@@ -60,6 +61,7 @@ class SaveRecord:
         self.pending: list[Save] = []
         self.saved_step: int | None = None
         self.missing_since: int | None = None
+        self.has_committed = False
         self.first_step = 0
         self._newest: Save | None = None
         self._has_newest_failed = False
@@ -93,6 +95,7 @@ class SaveRecord:
         """The checkpoint is complete. Older saves to its directory are *overtaken*, so their end no longer matters."""
         if self.is_overtaken(save):
             return
+        self.has_committed = True
         position = self.pending.index(save)
         elsewhere = [older for older in self.pending[:position] if older.directory != save.directory]
         self.pending = elsewhere + self.pending[position + 1 :]

@@ -15,6 +15,8 @@ from ..state_layout import layout_of
 from ..writer_choice import REQUIRED, TESTED, has_foreign_manager, other_value
 
 PACKED_FORMAT = 1
+STREAMING_CORE = (0, 20)
+"""The first megatron-core whose synchronous save copies only a few tensors to host memory at a time."""
 NEEDED = {
     name: REQUIRED[name]
     for name in (
@@ -92,6 +94,14 @@ def awaits_commit(step: int, uncommitted: Sequence[int], retain_interval: int | 
     if retain_interval and any(saving % retain_interval == 0 for saving in uncommitted):
         return True
     return step in uncommitted
+
+
+def copies_whole_state(checkpoint: CheckpointOptions) -> bool:
+    """Whether Megatron's writer copies all of a rank's state to host memory before it writes."""
+    if checkpoint.async_save:
+        return True
+    version = import_module("megatron.core.package_info")
+    return (version.MAJOR, version.MINOR) < STREAMING_CORE
 
 
 def packed_layout(config: Config) -> str:

@@ -28,7 +28,14 @@ from ..framework import Framework
 from ..megatron_writer.save_record import SaveRecord
 from ..origin import ORIGIN, Origin
 from ..writer_choice import other_value
-from .eligibility import StandbySupport, awaits_commit, packed_layout, standby_support, starts_elsewhere
+from .eligibility import (
+    StandbySupport,
+    awaits_commit,
+    copies_whole_state,
+    packed_layout,
+    standby_support,
+    starts_elsewhere,
+)
 from .local_save import LoopArguments, find_unsaved, gather_weights, has_updated, run_local_save, try_local_save
 from .packing import PACKING_INTERNALS, Packer
 
@@ -161,8 +168,15 @@ class MegatronStandbys:
     def protect_step(self, step: int, loop: LoopArguments, *, is_last: bool) -> None:
         """Save an automatic local checkpoint or stage a standby checkpoint, if one is due."""
         if self.is_on and not is_last:
+            self._leave_room_for_megatron()
             self._protect_step(step, loop)
         risk_of(self._round).note_boundary(step)
+
+    def _leave_room_for_megatron(self) -> None:
+        """Megatron's first save allocates pinned memory, which torch then keeps. From then on, the tier measures it."""
+        has_copied = self._saves.has_committed or bool(self._saves.pending)
+        tier = checkpointer_of(self._round).saver.pipeline.optional_tier
+        tier.awaits_framework_copy = not has_copied and copies_whole_state(self._framework.config.checkpoint)
 
     @STANDBYS.shared()
     def _protect_step(self, step: int, loop: LoopArguments) -> None:
