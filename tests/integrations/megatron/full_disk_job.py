@@ -1,7 +1,11 @@
 """The `script` of the options, with a neighbour who fills the file system of `save` and frees it again.
 
+The option `save` names that directory, if it is not `checkpoints`. The faults are:
+
 fill, free: before the step, and after the pending saves have ended.
 await_key: wait until `save` has the key with which a later job trusts the local checkpoints.
+empty_progress: empty the progress log, so that its next line needs a new block.
+fill_inodes: use up the inodes too, until `free`, so that no file or directory can be created.
 fill_but_little: like `fill`, but the small files of a checkpoint still fit.
 block_write: keep the worker from finishing the step's save.
 break_shard: rank 0 cannot write its shard of the step, until the failed checkpoint has been deleted.
@@ -10,6 +14,7 @@ read_only: the rank's node, which has a mount namespace of its own, remounts `sa
 """
 
 import gc
+import itertools
 import json
 import os
 import runpy
@@ -34,6 +39,17 @@ def fill(other, room):
         other.write_bytes(bytes(disk.f_bavail * disk.f_frsize - room))
 
 
+def fill_inodes(other):
+    with suppress(OSError):
+        for number in itertools.count():
+            other.with_suffix(f".{number}").touch()
+
+
+def free(other):
+    for path in other.parent.glob(f"{other.name}*"):
+        path.unlink()
+
+
 def finish_saves():
     for name in QUEUE_MODULES:
         kind = getattr(sys.modules.get(name), "AsyncCallsQueue", None)
@@ -41,20 +57,25 @@ def finish_saves():
             queue.maybe_finalize_async_calls(blocking=True)
 
 
-def with_neighbour(on_train_step_start):
+def with_neighbour(on_train_step_start, save):
+    other = save / "other"
+
     def before_step(self, context):
         step = context.state.train_state.step + 1
-        other = Path(context.state.cfg.checkpoint.save, "other")
         if any(fault.startswith(("fill", "free")) and fault.endswith(f":{step}") for fault in self.faults):
             finish_saves()
         if self.is_due("await_key", step):
             tiny_bridge.wait_for(lambda: any(Path("checkpoints").glob(".perdure-key-*")))
+        if self.is_due("empty_progress", step):
+            (save / "progress.txt").write_text("")
         if self.is_due("fill", step):
             fill(other, 0)
+        if self.is_due("fill_inodes", step):
+            fill_inodes(other)
         if self.is_due("fill_but_little", step):
             fill(other, 40_000)
         if self.is_due("free", step):
-            other.unlink()
+            free(other)
         if self.is_due("block_write", step):
             checkpoint = Path(f"checkpoints/iter_{step:07d}")
             checkpoint.mkdir(parents=True, exist_ok=True)
@@ -77,8 +98,9 @@ def with_neighbour(on_train_step_start):
 
 
 if __name__ == "__main__":
-    tiny_bridge.Faults.on_train_step_start = with_neighbour(tiny_bridge.Faults.on_train_step_start)
     given = json.loads(sys.argv[1])
+    save = Path(given.pop("save", "checkpoints"))
+    tiny_bridge.Faults.on_train_step_start = with_neighbour(tiny_bridge.Faults.on_train_step_start, save)
     script = Path(__file__).with_name(given.pop("script"))
     sys.argv[1] = json.dumps(given)
     runpy.run_path(str(script), run_name="__main__")

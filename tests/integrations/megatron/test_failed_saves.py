@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 release = pytest.mark.release
 
 FULL = "No space left on device"
+FULL_QUOTA = ["empty_progress:0:6", "fill:0:6", "fill_inodes:0:6", "kill:1:7", "free:0:10"]
 
 
 @pytest.fixture
@@ -34,7 +35,7 @@ def experiment(tmp_path):
     """Put a recipe's default directory on a small file system, and the first job's output into it."""
     for name in ("home", "job0"):
         (tmp_path / name).mkdir()
-    with mounted(tmp_path / "home/nemo_experiments", "tmpfs", "size=48m"):
+    with mounted(tmp_path / "home/nemo_experiments", "tmpfs", "size=48m,nr_inodes=500"):
         directory = tmp_path / "home/nemo_experiments/default"
         directory.mkdir()
         (tmp_path / "job0/n0.output").symlink_to(directory / "slurm.out")
@@ -63,25 +64,41 @@ def directories(save):
     return sorted(int(each.name[5:]) for each in save.glob("iter_*"))
 
 
-def steps_in_tensorboard(directory):
-    return {each.step for each in EventAccumulator(str(directory)).Reload().Scalars("lm loss")}
+def assert_files_are_whole(experiment, last_step):
+    save = experiment / "checkpoints"
+    assert int((save / "latest_checkpointed_iteration.txt").read_text()) == last_step
+    plotted = {each.step for each in EventAccumulator(str(experiment / "tb_logs")).Reload().Scalars("lm loss")}
+    assert {1, last_step} <= plotted
+    assert 8 not in plotted
+    assert (save / "progress.txt").read_text() == Mentions(f"Iteration: {last_step}", "Cumulative throughput: nan")
 
 
 @pytest.mark.parametrize("writer", ["megatron", pytest.param("perdure", marks=release)])
 def test_a_job_trains_and_restarts_while_its_whole_experiment_is_full(experiment, pretrain, undisturbed, writer):
     """One quota covers the checkpoints, TensorBoard's files, the progress log, the run directory and the output."""
     save = experiment / "checkpoints"
-    checkpoint = {"save": str(save), "load": str(save), "fully_parallel_save": writer == "perdure"}
-    faults = ["fill:0:6", "kill:1:7", "free:0:10"]
+    checkpoint = {"save": str(save), "load": str(save)}
+    if writer == "megatron":
+        checkpoint |= own_writer(is_async=False)
+    else:
+        checkpoint["async_save"] = True  # a synchronous save would wait for space until save_timeout
     train = {"train_iters": 11}
-    given = options("dp", faults, train=train, checkpoint=checkpoint, logger={"log_progress": True})
-    job = run(pretrain, given, run_dir=experiment / "run")
+    given = options("dp", FULL_QUOTA, train=train, checkpoint=checkpoint, logger={"log_progress": True})
+    job = run(pretrain, given | {"save": str(save)}, run_dir=experiment / "run")
     assert len(resumed_from(job)) == 2
     assert weights(job) == undisturbed(train=train)
-    assert (save / "latest_checkpointed_iteration.txt").read_text().strip() == "11"
-    assert {1, 11} <= steps_in_tensorboard(experiment / "tb_logs")
-    assert 8 not in steps_in_tensorboard(experiment / "tb_logs")
-    assert "Iteration: 11" in (save / "progress.txt").read_text()
+    assert_files_are_whole(experiment, last_step=11)
+
+
+@release
+def test_megatron_lm_outlasts_a_full_experiment_too(experiment, pretrain):
+    save = experiment / "checkpoints"
+    saves = f"--save {save} --load {save} --save-interval 4 --no-ckpt-fully-parallel-save"
+    arguments = f"{saves} --log-progress --tensorboard-dir {experiment / 'tb_logs'}"
+    given = {"arguments": arguments, "faults": FULL_QUOTA, "save": str(save)}
+    job = run(pretrain, given, script=MEGATRON_LM, run_dir=experiment / "run")
+    assert len(resumed_from(job)) == 2
+    assert_files_are_whole(experiment, last_step=12)
 
 
 def test_an_fp8_job_trains_through_three_saves_on_a_full_disk(pretrain, plain_states, save):
