@@ -172,6 +172,25 @@ def test_a_rank_that_creates_a_subgroup_or_waits_in_one_keeps_its_process(launch
     assert len({each.pid for each in job.events("entered")}) == 2, job.output()
 
 
+OWN_GROUPS = """
+@perdure.resilient
+def train(round):
+    connect(device_id=torch.device("cuda", round.local_rank))
+    for _ in range(3):
+        alone = dist.new_group([round.rank])
+        dist.all_reduce(torch.ones(1, device="cuda"), group=alone)
+    dist.barrier()
+    assert dist.group.WORLD.get_group_store().add("perdure/arrivals", 0) == 3 * round.world_size
+train()
+"""
+
+
+def test_ranks_that_create_groups_of_their_own_wait_equally_often(launch_on_gpus):
+    job = launch_on_gpus(IMPORTS + OWN_GROUPS, env=NCCL2)
+    assert job.wait_end() == 0, job.output()
+    assert job.log("fault") == []
+
+
 @pytest.mark.stub
 @pytest.mark.cold
 def test_a_network_error_is_no_hang_and_loses_no_step(launch_on_gpus, tmp_path):

@@ -40,7 +40,7 @@ from .devices import devices_with_context
 from .gloo import GlooConnections
 from .method_hooks import after_method
 from .nccl_watchdog import NcclWatchdog
-from .store import await_ranks, store_of
+from .store import await_ranks, store_of, waits_before_subgroup
 from .teardown import note_group
 
 PIPELINE = re.compile(r"pipeline|(^|_)pp($|_)", re.IGNORECASE)
@@ -126,8 +126,8 @@ class TorchHooks:
         """Whether `init_process_group` has connected to the round's store, and has not created its group yet."""
         self._guards_splits = False
         """Whether the default group may use NCCL, and has the round's store, in which an abort ends a wait."""
-        self._subgroup_sizes: set[int] = set()
-        """The sizes of the NCCL groups that the ranks have begun to create since the default group."""
+        self._subgroups = 0
+        """How many NCCL groups this rank has begun to create since the default group, as a member or not."""
         self._patches = Patches()
         self._watchers = {
             COMPILER_RULES: exclude_from_compile,
@@ -193,26 +193,15 @@ class TorchHooks:
         may_use_nccl = may_create_nccl(helper)
         subgroup: Sequence[int] = helper.get(2, "global_ranks_in_group")
         if not subgroup:
-            self._subgroup_sizes.clear()
+            self._subgroups = 0
             self._guards_splits = self._has_connected and may_use_nccl
             self._has_connected = False
             if self._guards_splits:
                 await_ranks(helper.get(4, "store"), helper.get(0, "group_size"))
         elif may_use_nccl and not getattr(helper.get(6, "backend_options"), "lazy_init", False):
-            if self._begins_series(subgroup):
+            self._subgroups += 1
+            if waits_before_subgroup(self._subgroups, distributed.get_world_size()):
                 self._await_split(distributed.group.WORLD)
-            self._subgroup_sizes.add(len(subgroup))
-
-    def _begins_series(self, subgroup: Sequence[int]) -> bool:
-        """Whether a subgroup is the first of a loop that divides the world into groups of one size.
-
-        The ranks wait for each other only before that one. A wait protects against a rank that fails in the script's
-        work since the previous split, and such a loop has none between its groups. A wait before each would take the
-        store two requests per rank and group, which is 700 million for Megatron on 8,192 ranks.
-
-        All ranks must wait equally often, so the answer depends only on torch's arguments, and not on the time.
-        """
-        return 0 in subgroup or len(subgroup) not in self._subgroup_sizes
 
     def _around_split(self, original: Callable[..., Any]) -> Callable[..., Any]:
         # For a subclass in Python, pybind11 calls the Python method again unless the calling frame has its name.

@@ -18,6 +18,8 @@ BACKLOG = 4096
 
 ARRIVAL_LIMIT_S = 60.0
 """How long `await_ranks` waits."""
+MAX_EARLY_ARRIVALS = 65_536
+"""The ranks wait before every subgroup until the store has counted this many arrivals."""
 
 
 class Port:
@@ -110,6 +112,20 @@ def await_ranks(store: Any, world_size: int) -> None:
         store.set(complete, "")
     with contextlib.suppress(sys.modules["torch.distributed"].DistStoreError):
         store.wait([complete], timedelta(seconds=ARRIVAL_LIMIT_S))
+
+
+def waits_before_subgroup(number: int, world_size: int) -> bool:
+    """Whether the ranks call `await_ranks` before they split off their subgroup with this number, counted from 1.
+
+    A wait before each would take the store two requests per rank and group, which is 700 million for Megatron on 8,192
+    ranks. So a large job waits before its first groups, and then before the 16th, the 32nd, and so on.
+
+    All ranks must wait equally often, and they agree only on the number of splits, which NCCL requires. Their lists may
+    differ, even in size, as with `new_group([rank])`.
+    """
+    is_early = number * world_size <= MAX_EARLY_ARRIVALS
+    is_power_of_two = number.bit_count() == 1
+    return is_early or is_power_of_two
 
 
 def _close_if_open(fd: int, inode: int) -> None:

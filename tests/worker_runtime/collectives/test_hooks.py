@@ -19,7 +19,7 @@ from perdure.protocol.patching.patches import Call
 from perdure.worker_runtime.collectives import gloo
 from perdure.worker_runtime.collectives.gloo import GlooConnections
 from perdure.worker_runtime.collectives.hooks import HELPER, STORE, TorchHooks, may_create_gloo
-from perdure.worker_runtime.collectives.store import Port, host_store
+from perdure.worker_runtime.collectives.store import Port, await_ranks, host_store, waits_before_subgroup
 from perdure.worker_runtime.shared.stderr import print_line
 
 from ...checkpoint_io.ranks import run_ranks
@@ -235,24 +235,28 @@ def test_an_nccl_group_has_gloo_sockets_only_inside_torchs_debug_wrapper(monkeyp
     assert may_create_gloo(Call(print, [2, 0, [0, 1], backend], {})) is has_gloo
 
 
-def test_the_ranks_meet_once_before_each_series_of_splits(in_round, monkeypatch):
-    meetings = Mock()
-    monkeypatch.setattr(in_round, "_await_split", meetings)
+@pytest.mark.parametrize("ranks", [[0], [5], [5, 6, 7], list(range(64))])
+def test_the_waits_before_splits_do_not_depend_on_the_list_of_ranks(in_round, monkeypatch, ranks):
+    waits = Mock()
+    monkeypatch.setattr(in_round, "_await_split", waits)
     monkeypatch.setattr(f"{TorchHooks.__module__}.may_create_nccl", lambda call: True)
+    monkeypatch.setattr(f"{await_ranks.__module__}.MAX_EARLY_ARRIVALS", 3 * 64)
 
-    def meetings_before(groups):
-        meetings.reset_mock()
-        for ranks in groups:
+    def groups_with_a_wait():
+        numbers = []
+        for number in range(1, 11):
+            waits.reset_mock()
             torch.distributed.new_group(ranks)
-        return meetings.call_count
+            if waits.called:
+                numbers.append(number)
+        return numbers
 
-    nodes = [list(range(first, first + 8)) for first in range(0, 64, 8)]
-    assert meetings_before(nodes) == 1
-    assert meetings_before(nodes) == 1
-    # As in Megatron, each pipeline is followed by the group of its embeddings.
-    pipelines = [list(range(first, 64, 16)) for first in range(16)]
-    assert meetings_before(group for ranks in pipelines for group in (ranks, [ranks[0], ranks[-1]])) == 2
-    assert meetings_before([[61, 62, 63]]) == 1
+    assert groups_with_a_wait() == [1, 2, 3, 4, 8]
     torch.distributed.destroy_process_group()
     torch.distributed.init_process_group("fake", store=torch.distributed.HashStore(), rank=0, world_size=64)
-    assert meetings_before([[61, 62, 63]]) == 1, "a new process of the next round would wait"
+    assert groups_with_a_wait() == [1, 2, 3, 4, 8], "a new process of the next round counts from 1"
+
+
+@pytest.mark.parametrize(("world_size", "groups", "waits"), [(64, 350, 350), (8192, 44_000, 20)])
+def test_only_a_large_job_leaves_out_waits_before_splits(world_size, groups, waits):
+    assert sum(waits_before_subgroup(number, world_size) for number in range(1, groups + 1)) == waits
