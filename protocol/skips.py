@@ -29,6 +29,7 @@ class SkipOptions(msgspec.Struct, frozen=True, tag="skip_options"):
     own: The steps that the script skips by itself.
     is_bridge: The list is an override of Bridge, and not an argument of Megatron-LM.
     has_tracker: The script has a `result_rejected_tracker_filename`, and thereby asks to skip bad batches.
+    works_alone: Megatron skips correctly in this pipeline even without perdure.
     """
 
     resumed_step: int
@@ -36,6 +37,7 @@ class SkipOptions(msgspec.Struct, frozen=True, tag="skip_options"):
     own: tuple[int, ...]
     is_bridge: bool
     has_tracker: bool
+    works_alone: bool = True
 
     def override(self, steps: list[int]) -> str:
         """Return the option with which Megatron alone skips `steps` and its own ones."""

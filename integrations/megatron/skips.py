@@ -1,6 +1,8 @@
 """Makes Megatron skip the steps that the controller has chosen, through its own `iterations_to_skip`."""
 
+from collections.abc import Callable, Iterator
 from importlib import import_module
+from typing import Any
 
 from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
@@ -11,6 +13,10 @@ from .protocols import Config
 from .rejected_tracker import record_skips
 from .settings import warn_once
 
+BRIDGES_LOOP = "megatron.bridge.training.train"
+BRIDGES_SKIP = ("_dummy_train_step", "is_pp_first_stage")
+"""The names in that module which `_advance_all_stages` patches."""
+OPTIONAL_INTERNALS = BRIDGES_SKIP
 OLDEST_CORE = (0, 19)
 """Earlier versions count `iterations_to_skip` from 0, or are not known to count it from 1."""
 
@@ -22,7 +28,7 @@ def skip_steps(round: Round, patches: Patches, framework: Framework, *, is_bridg
     """
     config = framework.config
     train = config.train
-    if obstacle := _find_obstacle(config):
+    if obstacle := _find_obstacle(config, is_bridge=is_bridge):
         if round.settings.skip_bad_batches:
             warn_once(round, f"skip_bad_batches has no effect, because {obstacle}")
         return
@@ -39,12 +45,21 @@ def skip_steps(round: Round, patches: Patches, framework: Framework, *, is_bridg
     if skips:
         patches.callback(setattr, train, "iterations_to_skip", train.iterations_to_skip)
         train.iterations_to_skip = sorted(own | skipped)
+    is_mishandled = _mishandles_layout(config, is_bridge=is_bridge)
+    if is_mishandled and train.iterations_to_skip:
+        _advance_all_stages(patches, is_bridge=is_bridge)
     if round.rank != 0:
         return
     listed = tuple(sorted(own)[-OWN_STEPS_LIMIT:])
-    report_skip_options(
-        SkipOptions(framework.step, framework.last_step or 0, listed, is_bridge, has_tracker=tracker is not None)
+    options = SkipOptions(
+        resumed_step=framework.step,
+        last_step=framework.last_step or 0,
+        own=listed,
+        is_bridge=is_bridge,
+        has_tracker=tracker is not None,
+        works_alone=not is_mishandled,
     )
+    report_skip_options(options)
     if tracker is not None:
         try:
             record_skips(tracker, skips)
@@ -52,10 +67,56 @@ def skip_steps(round: Round, patches: Patches, framework: Framework, *, is_bridg
             warn_once(round, f"the skipped steps are missing in {tracker}: {error.strerror}")
 
 
-def _find_obstacle(config: Config) -> str | None:
+def _mishandles_layout(config: Config, *, is_bridge: bool) -> bool:
+    """Whether Megatron's own skip may leave a loader behind, or raise, in this pipeline.
+
+    Bridge advances only the first and the last stage, unless the step function says otherwise. Megatron-LM calls
+    `next()` on whatever it has, which is None in a middle stage, and a list with virtual stages.
+    """
+    # The configuration of a model with several parts, such as MIMO, has no size of its own.
+    if getattr(config.model, "pipeline_model_parallel_size", 1) > 2:
+        return True
+    return not is_bridge and config.model.virtual_pipeline_model_parallel_size is not None
+
+
+def _advance_all_stages(patches: Patches, *, is_bridge: bool) -> None:
+    """Make a skipped step advance every loader. That does no harm in a stage that never reads its loader."""
+    if is_bridge:
+        patches.wrap(import_module(BRIDGES_LOOP), "_dummy_train_step", _skip_as_first_stage)
+    else:
+        patches.replace(import_module("megatron.training.training"), "dummy_train_step", _advance_loaders)
+
+
+def _skip_as_first_stage(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+    def is_first_stage(group: object) -> bool:
+        return True
+
+    with Patches() as patches:
+        patches.replace(import_module(BRIDGES_LOOP), "is_pp_first_stage", is_first_stage)
+        original(*args, **kwargs)
+
+
+def _advance_loaders(given: Iterator[object] | list[Iterator[object] | None] | None) -> None:
+    """Read a step's microbatches from the loader of each virtual stage that has one."""
+    loaders = given if isinstance(given, list) else [given]
+    microbatches: int = import_module("megatron.core.num_microbatches_calculator").get_num_microbatches()
+    reruns = import_module("megatron.core.rerun_state_machine").get_rerun_state_machine()
+    while reruns.should_run_forward_backward(given):
+        for loader in loaders:
+            if loader is None:
+                continue
+            for _ in range(microbatches):
+                next(loader)
+
+
+def _find_obstacle(config: Config, *, is_bridge: bool) -> str | None:
     core = import_module("megatron.core.package_info")
     if (core.MAJOR, core.MINOR) < OLDEST_CORE:
         return f"it needs megatron-core {'.'.join(map(str, OLDEST_CORE))} or newer"
     if getattr(config.model, "sequence_packing_scheduler", None) is not None:
         return "Megatron cannot skip a step with a sequence_packing_scheduler"
+    if is_bridge and _mishandles_layout(config, is_bridge=True):
+        loop = import_module(BRIDGES_LOOP)
+        if not all(hasattr(loop, name) for name in BRIDGES_SKIP):
+            return "this version of Bridge may not advance the loaders of the middle pipeline stages"
     return None

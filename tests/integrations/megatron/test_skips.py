@@ -10,7 +10,7 @@ from perdure.integrations.megatron.rejected_tracker import record_skips, skipped
 from perdure.protocol.skips import Skip
 
 from ...mentions import Mentions
-from .jobs import DEADLINE_S, IN_PROCESS, SHORT, logged, options, resume_results, resumed_from, weights
+from .jobs import DEADLINE_S, IN_PROCESS, SHORT, logged, options, reports, resume_results, resumed_from, weights
 from .lm_jobs import OVERLAPS
 from .lm_jobs import SCRIPT as MEGATRON_LM
 from .lm_jobs import run as run_megatron_lm
@@ -98,6 +98,38 @@ def test_megatron_lm_alone_skips_the_step_that_perdure_has_written_to_its_tracke
     alone = plain({"arguments": f"{OVERLAPS} {tracker}"}, script=MEGATRON_LM)
     assert "Will skip these iterations from tracker file: [5]" in alone.output()
     assert weights(job) == weights(alone)
+
+
+def batches(job, without_step=None):
+    """Return what each rank has read in each step, as sorted tuples."""
+    read = ((each["step"], each["rank"], each["tokens"]) for each in reports(job, "batch"))
+    return sorted(each for each in read if each[0] != without_step)
+
+
+@release
+@pytest.mark.fault
+@pytest.mark.xdist_group("bridge")
+def test_a_skip_advances_the_loader_of_a_middle_stage(pretrain):
+    three_stages = {"num_layers": 3, "pipeline_model_parallel_size": 3}
+
+    def train(skipped):
+        given = options(model=three_stages, train={"train_iters": 4, "iterations_to_skip": skipped})
+        return run(pretrain, given | {"reports_batches": True}, nproc=3, home=f"skips{len(skipped)}")
+
+    assert batches(train([2])) == batches(train([]), without_step=2)
+
+
+@release
+@pytest.mark.fault
+@pytest.mark.xdist_group("bridge")
+def test_megatron_lm_skips_with_virtual_stages(pretrain):
+    layout = "--num-layers 4 --pipeline-model-parallel-size 2 --num-layers-per-virtual-pipeline-stage 1"
+
+    def train(home, skip=""):
+        given = {"arguments": f"{layout} --train-iters 4 {skip}", "reports_batches": True}
+        return run_megatron_lm(pretrain, given, home=home)
+
+    assert batches(train("skipping", "--iterations-to-skip 2")) == batches(train("whole"), without_step=2)
 
 
 def megatrons_line(job, rank, step, status):

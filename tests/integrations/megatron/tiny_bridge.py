@@ -5,6 +5,7 @@ home: the working directory
 faults: "kind:rank:step" strings. Each fault happens once per directory. With "barrier:step", all ranks reach that
     step before its faults, so that they have staged the standby checkpoint of the previous one.
 step_s, slow_rank: extra seconds in each step, and the rank that takes three times as long
+reports_batches: use a step function that reads and reports a batch on every stage
 lora: train LoRA adapters with `finetune()`. If `pretrained_checkpoint` is "qwen", that is a Hugging Face model.
 
 The configuration is the base of Bridge's recipes (bf16, the distributed optimizer, both overlaps) with an indexed data
@@ -143,6 +144,19 @@ def wait_for_local_save(step):
     wait_for(lambda: any("LOCAL_SAVE" in line and f"step {step} " in line for line in JOB_LOG.read_text().splitlines()))
 
 
+def report_batch(step, batch):
+    facts = {"word": "batch", "rank": torch.distributed.get_rank(), "step": step}
+    facts["tokens"] = batch["tokens"].sum().item()
+    with open("reports.jsonl", "a") as file:
+        file.write(json.dumps(facts) + "\n")
+
+
+def reporting_step(state, data_iterator, model):
+    batch = next(data_iterator)
+    report_batch(state.train_state.step + 1, batch)
+    return forward_step(state, iter([batch]), model)
+
+
 def last_layer(context):
     return next(each for name, each in context.model[0].named_modules() if name.endswith("final_layernorm"))
 
@@ -254,6 +268,7 @@ def main(options, callbacks=()):
         perdure.megatron.enable()
     os.chdir(options.pop("home", "."))
     blocks, is_decorated, has_lora = (options.pop(name, {}) for name in ("blocks", "decorated", "lora"))
+    step = reporting_step if options.pop("reports_batches", False) else forward_step
 
     def train():
         config = configuration(blocks)
@@ -262,7 +277,7 @@ def main(options, callbacks=()):
 
             config.peft = LoRA(dim=4)
         entry_point = finetune if has_lora and not bridge_imports.IS_OLD else pretrain  # the old one has no callbacks
-        entry_point(config, forward_step, callbacks=[Faults(**options), *callbacks])
+        entry_point(config, step, callbacks=[Faults(**options), *callbacks])
 
     perdure.resilient(lambda round: train())() if is_decorated else train()
 

@@ -55,6 +55,8 @@ def datasets(sizes, vp_stage=None):
 
 def forward_step(batches, model):
     batch = {name: each.cuda() for name, each in next(batches).items()}
+    if options.get("reports_batches"):
+        tiny_bridge.report_batch(global_vars.get_train_state().iteration + 1, batch)
     losses = model(batch["tokens"], batch["position_ids"], batch.get("attention_mask"), labels=batch["labels"])
     return losses, partial(build_loss_func(global_vars.get_run_config()), batch["loss_mask"])
 

@@ -60,7 +60,7 @@ def skip(job: JobState, key: CaseKey, case: Case) -> bool:
         return False
     job.training.set_skips((*job.training.skips, Skip(key.step, key.rank, job.completed)))
     _update_remark(job)
-    same = f"without perdure, {options.override(_skipped_steps(job))} gives the same training"
+    same = _without_perdure(options, _skipped_steps(job))
     text = f"skipping step {key.step}, because two devices have rejected its result; {same}"
     job.log(SkipEvent(text, level="warning", steps=[key.step]))
     job.budget.refund()
@@ -95,12 +95,18 @@ def _count(job: JobState) -> int:
     return sum(not skip.is_withdrawn for skip in job.training.skips)
 
 
+def _without_perdure(options: SkipOptions, steps: list[int]) -> str:
+    if options.works_alone:
+        return f"without perdure, {options.override(steps)} gives the same training"
+    return "without perdure, Megatron may not skip correctly with this pipeline"
+
+
 def _update_remark(job: JobState) -> None:
     options = job.script.skip_options
     steps = _skipped_steps(job)
     if options is not None and steps:
         which = f"{plural(len(steps), 'step')} {', '.join(map(str, steps))}"
-        same = f"without perdure, {options.override(steps)} gives the same training"
+        same = _without_perdure(options, steps)
         job.training.remarks[Topic.SKIPPED_STEPS] = f"the training skips the bad batch of {which} ({same})"
     elif not _count(job):
         job.training.remarks.pop(Topic.SKIPPED_STEPS, None)
@@ -115,12 +121,16 @@ def advice_for_step(job: JobState, step: int) -> str:
     limit = job.settings.skip_bad_batches
     if options is None:
         return ""
-    text = f"; if the batch of step {step} is bad, skip it with {options.override([*_skipped_steps(job), step])}"
+    remedies: list[str] = []
+    if options.works_alone:
+        remedies.append(f"skip it with {options.override([*_skipped_steps(job), step])}")
     if not limit and not options.has_tracker:
-        return f"{text}, or add --skip-bad-batches {_count(job) + 1}, which first repeats the step on another device"
-    if limit and _count(job) >= limit:
-        return f"{text}, or raise skip_bad_batches, because the training has skipped {counted(_count(job), 'step')}"
-    return text
+        remedies.append(f"add --skip-bad-batches {_count(job) + 1}, which first repeats the step on another device")
+    elif limit and _count(job) >= limit:
+        remedies.append(f"raise skip_bad_batches, because the training has skipped {counted(_count(job), 'step')}")
+    if not remedies:
+        return ""
+    return f"; if the batch of step {step} is bad, {', or '.join(remedies)}"
 
 
 def advice_for_fault(job: JobState, cause: Fault) -> str:

@@ -138,11 +138,13 @@ ASSUMPTIONS = (
         ),
     ),
     Assumption(
-        "iterations_to_skip counts from 1, and a skipped step consumes its batch without a step boundary.",
+        "iterations_to_skip counts from 1, and a skipped step consumes its batch without a step boundary. "
+        "Bridge advances a loader wherever is_pp_first_stage is true.",
         ("skips.py",),
         (
             f"{BRIDGE}.train:_should_skip_and_handle_iteration",
             f"{BRIDGE}.train:_dummy_train_step",
+            f"{BRIDGE}.train:_num_batches_read_on_skip",
             f"{LM}.training:train",
             f"{LM}.training:dummy_train_step",
         ),

@@ -42,6 +42,15 @@ def test_a_step_that_two_devices_reject_is_skipped_up_to_the_limit():
     assert core.ending == (17, Mentions("step 20", "train.iterations_to_skip=[2,5,20]", "raise skip_bad_batches"))
 
 
+def test_megatrons_own_option_is_not_advised_for_a_pipeline_that_it_mishandles():
+    core = megatron(options=replace(BRIDGE, works_alone=False))
+    reject_on_two_devices(core)
+    assert core.logged("skip") == [Mentions("step 5", "may not skip correctly with this pipeline")]
+    reject_on_two_devices(core, step=20)
+    assert core.ending == (17, Mentions("step 20", "raise skip_bad_batches"))
+    assert "iterations_to_skip" not in core.ending[1]
+
+
 def test_another_trainer_gets_a_warning():
     core = job(settings=replace(TWO, skip_bad_batches=1))
     assert core.logged("settings").count(Mentions("skip_bad_batches has no effect")) == 1
