@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from ..optional.parts import OptionalPart
 
-MAX_PENDING_OPERATIONS = 4
+MAX_PENDING_OPERATIONS = 8
 """Maximum number of pending operations that a rank reports, oldest first."""
 MAX_REPORTED_GROUPS = 16
 """Maximum number of process groups whose progress a rank reports; the most recently used ones are chosen."""

@@ -348,7 +348,7 @@ def test_the_first_pending_operation_of_an_unmodified_script_is_known(launch_on_
     assert job.wait_end() != 0
     assert [each.more["operations"] for each in job.events("pending")] == [
         [["default", "broadcast", 3]],
-        [["default", "recv", 0]],
+        [["default", "recv", 0], ["default", "send", 0]],
         [["part", "all_to_all", 2]],
     ], job.output()
     assert [each.more["nbytes"] for each in job.events("kept")] == [0, 0]

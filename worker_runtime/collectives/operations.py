@@ -52,6 +52,8 @@ class Entry(msgspec.Struct):
     Attributes:
         process_group: The group's name and description.
         retired: Whether the operation has finished. For NCCL, `state` shows that earlier.
+        p2p_seq_id: Counts the group's transfers. Those of one `batch_isend_irecv` have the same number.
+        op_id: Counts all of the group's operations.
     """
 
     process_group: tuple[str, str]
@@ -61,6 +63,8 @@ class Entry(msgspec.Struct):
     state: str = ""
     retired: bool = False
     is_p2p: bool = False
+    p2p_seq_id: int = 0
+    op_id: int = 0
 
 
 class Record(msgspec.Struct):
@@ -168,6 +172,7 @@ def _of_groups(c10d: Any, since_ns: int, ask_device: bool) -> Operations:
         return Operations()
     on_gpu = {each.key[0] for each in backends() if each.key[1] == "cuda"}
     entries = [each for each in _entries() if each.time_created_ns >= since_ns and each.process_group[0] in groups]
+    entries = _resolve_batches(entries)
     entries += [entry for group in groups.values() for entry in _recorded_entries(group)]
     called = _called(c10d, groups)
     if not entries:
@@ -185,12 +190,36 @@ def _of_groups(c10d: Any, since_ns: int, ask_device: bool) -> Operations:
         if not entry.is_p2p:
             last.setdefault(entry.process_group[0][:NAME_LIMIT], entry.collective_seq_id)
     # A group's operations finish in order, so report only the first. NCCL may have hundreds queued behind it.
-    first: dict[tuple[str, bool], Entry] = {}
+    # A batch waits for all its peers, so each direction and peer of a transfer counts separately.
+    first: dict[tuple[str, str], Entry] = {}
     for entry in entries:
         if not entry.retired and entry.state != "completed":
-            first.setdefault((entry.process_group[0], entry.is_p2p), entry)
+            transfer = entry.profiling_name if entry.is_p2p else ""
+            first.setdefault((entry.process_group[0], transfer), entry)
     begun = [_operation(entry, groups) for entry in first.values()] + [each for each in called if not each.number]
     return Operations(tuple(dict.fromkeys(begun)), tuple(last.items()))
+
+
+def _resolve_batches(entries: list[Entry]) -> list[Entry]:
+    """Give the sends and receives of each `batch_isend_irecv` the state of their batch, and drop the batch's entry.
+
+    torch follows them with an entry `coalesced`, which has the `op_id` of the last one. It only ever completes that
+    entry (pytorch/pytorch#137969).
+    """
+    transfers = {(entry.process_group, entry.op_id) for entry in entries if entry.is_p2p}
+    batches: dict[tuple[tuple[str, str], int], Entry] = {}
+    others: list[Entry] = []
+    for entry in entries:
+        if entry.profiling_name.endswith(":coalesced") and (entry.process_group, entry.op_id) in transfers:
+            batches[entry.process_group, entry.p2p_seq_id] = entry
+        else:
+            others.append(entry)
+    for entry in others:
+        batch = batches.get((entry.process_group, entry.p2p_seq_id))
+        if entry.is_p2p and batch is not None:
+            entry.state = batch.state
+            entry.retired = batch.retired
+    return others
 
 
 def _groups(c10d: Any) -> Iterator[KnownGroup]:
