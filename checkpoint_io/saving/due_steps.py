@@ -236,7 +236,7 @@ class DueSteps:
         return answer.due
 
     def _wait_for_rank_zero(self, known: Event) -> None:
-        """Wait until `known` is set or the patience is used up. Time at a debugger's prompt does not count."""
+        """Wait until `known` is set or the patience is used up. Time in a debugger or a stall does not count."""
         left_s = self._patience_s
         while left_s > 0 and not known.wait(min(left_s, DEBUGGER_POLL_S)):
             if not self._context.control.is_debugged():

@@ -34,7 +34,7 @@ class RoundControl(Protocol):
         return nullcontext()
 
     def is_debugged(self) -> bool:
-        """Return whether any rank is in a debugger, so that a wait for that rank must not expire."""
+        """Return whether any rank is in a debugger or the file system stalls, so that no wait may expire."""
         return False
 
     def note_save(self, step: int) -> None:

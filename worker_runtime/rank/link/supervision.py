@@ -113,7 +113,7 @@ def supervision() -> Supervision:
 
 
 def is_job_debugged() -> bool:
-    """Whether any process of this rank's job is in a debugger."""
+    """Whether any process of this rank's job is in a debugger, or the job waits for a stalled file system."""
     supervised = _ThisProcess.supervision
     return supervised is not None and bool(supervised.page.words[W_DEBUGGED])
 
