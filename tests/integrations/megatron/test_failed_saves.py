@@ -64,13 +64,16 @@ def directories(save):
     return sorted(int(each.name[5:]) for each in save.glob("iter_*"))
 
 
-def assert_files_are_whole(experiment, last_step):
+def assert_files_are_whole(experiment, last_step, *, stays_full=True):
     save = experiment / "checkpoints"
     assert int((save / "latest_checkpointed_iteration.txt").read_text()) == last_step
     plotted = {each.step for each in EventAccumulator(str(experiment / "tb_logs")).Reload().Scalars("lm loss")}
     assert {1, last_step} <= plotted
-    assert 8 not in plotted
-    assert (save / "progress.txt").read_text() == Mentions(f"Iteration: {last_step}", "Cumulative throughput: nan")
+    progress = (save / "progress.txt").read_text()
+    assert f"Iteration: {last_step}" in progress
+    if stays_full:
+        assert 8 not in plotted
+        assert "Cumulative throughput: nan" in progress
 
 
 @pytest.mark.parametrize("writer", ["megatron", pytest.param("perdure", marks=release)])
@@ -87,7 +90,8 @@ def test_a_job_trains_and_restarts_while_its_whole_experiment_is_full(experiment
     job = run(pretrain, given | {"save": str(save)}, run_dir=experiment / "run")
     assert len(resumed_from(job)) == 2
     assert weights(job) == undisturbed(train=train)
-    assert_files_are_whole(experiment, last_step=11)
+    # perdure's writer works in the background, and may release some space while the disk is meant to be full.
+    assert_files_are_whole(experiment, last_step=11, stays_full=writer == "megatron")
 
 
 @release
