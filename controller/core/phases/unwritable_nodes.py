@@ -12,6 +12,7 @@ The response:
 4. Hot spares that have passed the test take over at once if the steps in memory survive a move. Otherwise they do so
    after PATIENCE_S, because the mount may recover. Another test precedes each move.
 5. No save follows the last one. So at the end of the training one failure suffices, and the move does not wait.
+   A write that fails only after the function has completed is left to the final copy (`saves/tiers/final_copy.py`).
 6. The move ends the round like a fault, and uses no restart budget. A planned restart would need the very checkpoint
    that cannot be written, whereas a rescue or a standby checkpoint can use the local tier or a replica.
 7. A suspect gets ranks only if no other node is left, and the requeue avoids it. It is cleared if the error follows its
@@ -140,7 +141,9 @@ def _end_test(job: JobState) -> None:
 def _judge_results(job: JobState) -> None:
     state = job.unwritable
     passed = {node for node, result in state.results.items() if result is not None and result.error is None}
-    state.unfit_spares = state.results.keys() - passed - job.round.ranks_on.keys()
+    state.unfit_spares = set()
+    if passed:  # an outage of the whole storage says nothing about a hot spare
+        state.unfit_spares = state.results.keys() - passed - job.round.ranks_on.keys()
     for node in _failing_nodes(job):
         result = state.results.get(node)
         if result is None:

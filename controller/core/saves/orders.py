@@ -113,8 +113,8 @@ def first_rank(job: JobState) -> AgentRecord | None:
 
 def first_writable(job: JobState) -> AgentRecord | None:
     """Return the first connected agent, if possible of a node that is not known to be unable to write."""
-    unfit = job.unwritable.suspects.keys() | job.unwritable.unfit_spares
-    return next((agent for agent in job.daemons.attached if agent.node not in unfit), job.daemons.first())
+    writable = (agent for agent in job.daemons.attached if not job.unwritable.is_doubted(agent.node))
+    return next(writable, job.daemons.first())
 
 
 def relieve(job: JobState, node: str) -> None:
@@ -134,7 +134,7 @@ def relieve(job: JobState, node: str) -> None:
 def _assigned(job: JobState, wanted: AgentRecord | None) -> AgentName:
     """Choose the agent for a new order on the durable tier, preferably `wanted`, and return its name."""
     chosen = wanted
-    if chosen is None or chosen.lost or chosen.node in job.unwritable.suspects:
+    if chosen is None or chosen.lost or job.unwritable.is_doubted(chosen.node):
         chosen = first_writable(job)
     if chosen is None:
         return NO_AGENT

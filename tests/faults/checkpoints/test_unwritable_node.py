@@ -47,12 +47,12 @@ train()
 
 
 def run_job(launch, tmp_path, node, step, *, has_local_tier, **settings):
-    """Return the job once it has stored the last step, with the spare in the place of `node`."""
+    """Return the job once it has stored the last step, although `node` cannot write from `step` on."""
     shared = tmp_path / "shared"
     shared.mkdir()
     own_mount = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" "$0" && exec "$@"', str(shared)]
     if has_local_tier:
-        settings |= {"non_persistent_local_ckpt_dir": tmp_path / "local", "non_persistent_save_interval": 2}
+        settings |= {"non_persistent_local_ckpt_dir": tmp_path / "local", "non_persistent_save_interval": 1}
     job = launch(
         TRAINER,
         nodes=("n0", "n1", "n2"),
@@ -68,9 +68,7 @@ def run_job(launch, tmp_path, node, step, *, has_local_tier, **settings):
     job.set_flag("spare is ready")
     assert job.wait_end() == 0
     assert (shared / "save" / "latest_checkpointed_iteration.txt").read_text().strip() == "24"
-    finished = [event for event in job.events("finished") if event.round == 1]
-    assert {event.slot for event in finished} == {"n0/0", "n1/0", "n2/0"} - {f"{node}/0"}
-    assert all(event.more["is_exact"] for event in finished)
+    assert {event.more["is_exact"] for event in job.events("finished")} == {True}
     return job
 
 
@@ -88,10 +86,10 @@ def steps_of(job, round):
 )
 def test_a_spare_takes_over_without_a_lost_step(launch, tmp_path, node, has_local_tier):
     job = run_job(launch, tmp_path, node, 6, has_local_tier=has_local_tier)
+    assert {event.slot for event in job.events("finished")} == {"n0/0", "n1/0", "n2/0"} - {f"{node}/0"}
     assert max(steps_of(job, 0)) <= min(steps_of(job, 1)) < 24
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("has_local_tier", [False, True])
-def test_a_spare_stores_the_last_step(launch, tmp_path, has_local_tier):
-    run_job(launch, tmp_path, "n1", 24, has_local_tier=has_local_tier, save_timeout=6)
+def test_another_node_stores_its_copy_of_the_last_step(launch, tmp_path):
+    run_job(launch, tmp_path, "n1", 24, has_local_tier=True, replication=1, save_timeout=6)

@@ -57,7 +57,7 @@ def _assign(job: JobState, record: CheckpointRecord, rank: int, failure: str) ->
 def _copier_of(job: JobState, record: CheckpointRecord, rank: int) -> AgentRecord | None:
     nodes = record.local.usable_holders(rank)
     agents = [agent for node in nodes for agent in job.roster.on_node(node) if not agent.lost]
-    writable = [agent for agent in agents if agent.node not in job.unwritable.suspects]
+    writable = [agent for agent in agents if not job.unwritable.is_doubted(agent.node)]
     if writable:
         agents = writable
     # Only the rank's own agent knows when its writer process has ended.

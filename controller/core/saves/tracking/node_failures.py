@@ -3,6 +3,7 @@
 from .....protocol.checkpoints import SaveId, Tier
 from .....protocol.log_events.blame import NodeClearedEvent
 from ...state.job_state import JobState
+from ...state.phase import JobPhase
 from ...state.unwritable_nodes import FailedSaves
 
 FAILURES_FOR_TEST = 2
@@ -29,6 +30,8 @@ def note_failed(job: JobState, save: SaveId, rank: int, directory: str, *, is_fu
     if state.has_followed:
         return
 
+    if job.phase is JobPhase.RELEASED:
+        state.failed_at_end.add(node)
     before = state.failures.get(node)
     if before is None and len(state.failures) < NODES_LIMIT:
         state.failures[node] = FailedSaves(1, save, job.age_s)
@@ -50,6 +53,7 @@ def note_committed(job: JobState, save: SaveId) -> None:
         clear(job, node, f"step {save.step} is committed")
     state.failures.clear()
     state.moved.clear()
+    state.failed_at_end.clear()
     state.move_count = 0
     state.has_followed = False
 

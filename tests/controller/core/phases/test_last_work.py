@@ -14,7 +14,7 @@ from perdure.protocol.messages.controller_agent import Phase, SlotPhase
 
 from ....mentions import Mentions
 from ..harness import LATER_S
-from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
+from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness, leave
 
 
 def trained(**settings):
@@ -83,6 +83,19 @@ def test_a_replica_provides_the_shard_of_a_lost_node():
     copy_and_commit(job, "n0")
     end = finish(job)
     assert (end.code, end.safe_step, job.pruned("n0", DURABLE)) == (ExitCode.WORLD_TOO_SMALL, 18, [])
+
+
+def test_a_replica_provides_the_shard_of_a_node_whose_last_write_has_failed():
+    job = replicated()
+    job.returns(*job.seats)
+    job.written(18, DURABLE, ranks=[1])
+    job.report_saves("n0", job.save_report(job.save(18), SaveEvent.FAILED, DURABLE, 0, why="read-only"))
+    assert (job.pruned("n0", DURABLE), job.pruned("n1", DURABLE)) == ([], [18])
+    job.report_saves("n1", job.save_report(job.save(18), SaveEvent.PRUNED, DURABLE))
+    leave(job)
+    assert (copies(job, "n0"), copies(job, "n1")) == ([], [(18, 0), (18, 1)])
+    answer(job, "n1")
+    assert [order.save.step for order in job.orders("n1").commit] == [18]
 
 
 def test_a_stop_between_rounds_stores_its_step_and_displaces_no_checkpoint():

@@ -114,7 +114,7 @@ def test_no_node_is_suspect_unless_the_test_fails_only_there(broken, is_full):
     perdure_fails(core, 20, 0)
     perdure_fails(core, 30, 0)
     answer(core, *broken, is_full=is_full)
-    assert core.phase is JobPhase.RUNNING
+    assert (core.phase, core.state.unwritable.unfit_spares) == (JobPhase.RUNNING, set())
     assert avoided(core) == []
 
 
