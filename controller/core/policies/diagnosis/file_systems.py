@@ -259,8 +259,10 @@ def blame_stall(job: JobState) -> None:
 
 def explains(job: JobState, blame: RootCause) -> bool:
     """Whether the round has failed because of a stall on most nodes, so that no other remedy applies."""
-    kind = blame.cause.fault.kind
-    return job.file_systems.failed_round == job.round.index and (kind in HANGS or kind is FaultKind.EXCEPTION)
+    fault = blame.cause.fault
+    if job.file_systems.failed_round != job.round.index or fault.device_error is not None:
+        return False
+    return fault.kind in HANGS or fault.kind is FaultKind.EXCEPTION
 
 
 def end_if_repeated(job: JobState, blame: RootCause) -> bool:

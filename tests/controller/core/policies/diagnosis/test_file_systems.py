@@ -142,6 +142,18 @@ def test_a_health_command_that_fails_during_a_stall_excludes_no_node():
     assert blames_no_node(core)
 
 
+def test_a_stall_does_not_excuse_a_failing_gpu():
+    core = ProbingCore((1, 1, 1), replace(FIXED_SIZE, active_world_size=2)).form()
+    core.stall()
+    for _ in range(4):
+        if "n1/0" not in core.seats:
+            break
+        core.pass_time(30)
+        core.fault("n1/0", error="RuntimeError", message="RuntimeError: CUDA error: unspecified launch failure")
+        core.settle()
+    assert list(core.seats) == ["n0/0", "n2/0"]
+
+
 def test_a_stop_keeps_its_deadline():
     core = ProbingCore((1, 1)).form()
     core.stall()
