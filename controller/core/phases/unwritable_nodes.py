@@ -141,9 +141,10 @@ def _end_test(job: JobState) -> None:
 def _judge_results(job: JobState) -> None:
     state = job.unwritable
     passed = {node for node, result in state.results.items() if result is not None and result.error is None}
+    full = {node for node, result in state.results.items() if result is not None and result.is_full}
     state.unfit_spares = set()
-    if passed:  # an outage of the whole storage says nothing about a hot spare
-        state.unfit_spares = state.results.keys() - passed - job.round.ranks_on.keys()
+    if passed:  # otherwise the storage has failed, and not a node
+        state.unfit_spares = state.results.keys() - passed - full - job.round.ranks_on.keys()
     for node in _failing_nodes(job):
         result = state.results.get(node)
         if result is None:

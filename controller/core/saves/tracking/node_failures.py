@@ -54,6 +54,7 @@ def note_committed(job: JobState, save: SaveId) -> None:
     state.failures.clear()
     state.moved.clear()
     state.failed_at_end.clear()
+    state.unfit_spares.clear()  # no further test would clear them
     state.move_count = 0
     state.has_followed = False
 

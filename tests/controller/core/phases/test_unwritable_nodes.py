@@ -11,6 +11,7 @@ from perdure.controller.core.state.events import Tick
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, ShardFailure, StagedShard, WriteTestResult
 from perdure.protocol.control.script_requests import FrameworkCheckpoint, FrameworkSave, InexactResumes
+from perdure.protocol.reports.node_health import HealthFinding, Problem
 from perdure.protocol.reports.risk import Protection, ReplicaReach, RiskReport
 
 from ....mentions import Mentions
@@ -225,6 +226,17 @@ def test_a_spare_that_cannot_write_gets_no_ranks(spares, after):
     if core.phase is JobPhase.ABORTING:
         core.settle()
     assert nodes(core) == after
+
+
+@pytest.mark.parametrize(("also", "committer"), [(["n1", "n2"], "n0"), (["n2"], "n1")], ids=["all", "the spare too"])
+def test_a_spare_is_not_avoided_after_the_storage_has_recovered(also, committer):
+    core = training()
+    break_node(core, also=also)
+    core.published(40, committer)
+    core.fault("n1/0")
+    core.checked("n1", HealthFinding(Problem.DOUBT, "a port has flapped"))
+    core.settle()
+    assert nodes(core) == ["n0", "n2"]
 
 
 @either_writer
