@@ -50,7 +50,9 @@ def test_a_stall_of_eight_minutes_costs_no_restart(mount, pretrain, undisturbed,
         with mount.stalled():
             time.sleep(STALL_S)  # the fault itself
         assert job.wait_end(DEADLINE_S) == 0, job.output()
-    assert len(job.log("file_system")) == 2, "the wait begins and ends"
+    assert job.log("journal"), "the controller has not noticed the stall"
+    if blocks_in == "step":  # the timeout of a save is longer than the stall
+        assert len(job.log("file_system")) == 2, "the wait begins and ends"
     assert (resumed_from(job), processes(job)) == ([0], 2)
     assert job.log("node_lost") == job.log("fault") == []
     assert job.endpoint()["incarnation"] == 1
