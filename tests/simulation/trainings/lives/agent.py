@@ -1,6 +1,7 @@
 """A node's agent and ranks, reduced to the reports that the controller gets from a job with `--framework megatron`.
 
 Each process runs one round. The agent's own state machine is left out, because it would triple the cost of a life.
+Only its decisions about probes are the real ones (`probes.py`).
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from perdure.controller.core.state.events import Attached, Reported
+from perdure.controller.core.state.events import Attached, Event, Reported
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.host.process_id import ProcessId
 from perdure.protocol.messages.controller_agent import (
@@ -31,6 +32,7 @@ from .cluster import ALLOCATION_SIZE, RANKS_PER_NODE, Node
 from .daemon import Daemon
 from .errors import MODEL, SCRIPT, fault_of
 from .health import HealthCheck
+from .probes import Probes
 from .rounds import SETUP_HANG_S, Round
 
 if TYPE_CHECKING:
@@ -54,6 +56,10 @@ class Agent:
         self.node = node
         self.name = AgentName(node.name)
         self.is_alive = True
+        self.cut_off_at: float | None = None
+        """Since when no message passes between the agent and the controller; None if they do."""
+        self._unsent: list[Event] = []
+        self._probes = Probes(self)
         self.daemon = Daemon(self)
         self.round: Round | None = None
         self.ranks: list[int] = []
@@ -69,18 +75,30 @@ class Agent:
         self._states = [
             SlotState(slot_name(self.name, index), index, 1, SlotPhase.STARTING) for index in range(RANKS_PER_NODE)
         ]
-        hello = Hello(
+        self._hello = Hello(
             PROTOCOL_VERSION, self.name, node.name, node.name, node.address, order, ALLOCATION_SIZE,
             ProcessId(node.name, 1, 1), 0, tuple(self._states), port=PORT, framework="megatron", has_nvml=True,
+            can_probe=True,
         )  # fmt: skip
-        self.clock.after(LATENCY_S, partial(self._join, hello))
+        self.clock.after(LATENCY_S, self._join)
 
     def send(self, event) -> None:
-        if self.is_alive:
+        if self.cut_off_at is not None:
+            self._unsent.append(event)
+        elif self.is_alive:
             self.attempt.decide(event)
 
-    def _join(self, hello: Hello) -> None:
-        self.send(Attached(hello))
+    def reconnect(self) -> None:
+        """Begin a new session after an outage of the network, and deliver the reports that have waited."""
+        self.cut_off_at = None
+        unsent = self._unsent
+        self._unsent = []
+        self.send(Attached(replace(self._hello, slots=tuple(self._states))))
+        for event in unsent:
+            self.send(event)
+
+    def _join(self) -> None:
+        self.send(Attached(self._hello))
         self.send(self._health.report(NO_ROUND))
         self.daemon.scan()
         self.clock.after(FIRST_START_S, partial(self._start, dict.fromkeys(range(RANKS_PER_NODE), 1)))
@@ -102,8 +120,9 @@ class Agent:
     # ---- directives -------------------------------------------------------------------------------------------
 
     def direct(self, directive: Directive) -> None:
-        self._directive = directive
-        self._follow_soon()
+        if self.cut_off_at is None:
+            self._directive = directive
+            self._follow_soon()
 
     def _follow_soon(self) -> None:
         if not self._is_following:
@@ -115,6 +134,7 @@ class Agent:
         directive = self._directive
         if not self.is_alive or directive is None:
             return
+        self._probes.follow(directive)
         self.daemon.follow(directive.daemon_orders)
         if directive.kill or directive.generations:
             self._replace_processes(directive)
@@ -236,7 +256,16 @@ class Agent:
                 self._change(state.index, phase=SlotPhase.GONE, exit=exit, **facts)
         self._flush()
 
-    def report_hang(self, round: Round) -> None:
+    def time_out(self, round: Round, waits_since: float) -> None:
+        """Report a hang if the ranks are still in the same wait, once the probes let the timeout count."""
+        if not self.is_alive or round.waits_since != waits_since:
+            return
+        again = partial(self.time_out, round, waits_since)
+        if self._probes.may_expire(again, anew_s=round.hang_s):
+            round.give_up_stall()
+            self._report_hang(round)
+
+    def _report_hang(self, round: Round) -> None:
         """Report that the ranks' timeout has expired, in the words of the agent's own check."""
         now = self.clock.now
         step = round.pinged_step
@@ -262,7 +291,7 @@ class Agent:
     def _locate(self, state: SlotState) -> None:
         round = self.round
         number = 1 + 100 * (round.step - round.first_step)
-        if self.ranks[state.index] in round.failure.hung:
+        if round.failure is not None and self.ranks[state.index] in round.failure.hung:
             position = Position(f"{MODEL}:88", "forward", entered=(("0", number - 1),), step=round.pinged_step)
         else:
             operation = Operation("0", "default_pg", "all_reduce", number, ((0, round.size - 1, 1),))

@@ -36,12 +36,14 @@ if TYPE_CHECKING:
     from .life import Life
 
 TIME_LIMIT_S = 4 * 3600.0
+RECONNECT_S = 5.0
+"""The most time that an agent needs to reconnect after an outage."""
 KILL_WAIT_S = 30.0
 """Slurm's default for the time from the limit to SIGKILL, in which the README's script can still requeue the job."""
 
 
 class Attempt:
-    """The controller runs on the first node. Messages take a moment, and none is lost."""
+    """The controller runs on the first node. Messages take a moment, and only an outage of the Ethernet delays them."""
 
     def __init__(self, life: Life, nodes: list[Node], past: AttemptCarryover, clock: Clockwork) -> None:
         self.life = life
@@ -112,6 +114,38 @@ class Attempt:
         agent = self._by_name[node.name]
         agent.is_alive = False
         self._watch_silence(agent, self.clock.now, None)
+
+    def cut_off(self, nodes: list[Node], until: float) -> None:
+        """Let no message of these nodes pass `until` that time. Their last heartbeats are seconds apart."""
+        chance = self.clock.chance
+        now = self.clock.now
+        agents = [self._by_name[node.name] for node in nodes]
+        for agent in agents:
+            agent.cut_off_at = now
+            since = now - chance.uniform(0.0, self.settings.heartbeat_interval)
+            self.clock.at(since + self.settings.heartbeat_timeout, partial(self._find_silent, agent, since))
+            self.clock.at(until + chance.uniform(0.0, RECONNECT_S), agent.reconnect)
+        self._watch_abort(agents, now, None)
+
+    def _find_silent(self, agent: Agent, since: float) -> None:
+        if agent.cut_off_at is None:
+            return
+        # The controller's roll call has shown which other agents are silent.
+        silent = (other for other in self.agents if other.cut_off_at is not None and other is not agent)
+        overdue = tuple(other.name for other in silent if self.job.state.roster.agents[other.name].attached)
+        step = self.round.pinged_step if self.round else -1
+        self.decide(Silent(agent.name, self.clock.now - since, step, overdue))
+
+    def _watch_abort(self, agents: list[Agent], since: float, aborted_at: float | None) -> None:
+        now = self.clock.now
+        if now - since >= self.settings.heartbeat_timeout:
+            return
+        limit_s = early_loss.limit_s(self.job.state)
+        if limit_s is not None:
+            aborted_at = aborted_at or now
+            if now - aborted_at >= limit_s:
+                self.decide(AbortIgnored(tuple(agent.name for agent in agents), now - aborted_at))
+        self.clock.after(2.0, partial(self._watch_abort, agents, since, aborted_at))
 
     def _watch_silence(self, agent: Agent, since: float, aborted_at: float | None) -> None:
         now = self.clock.now

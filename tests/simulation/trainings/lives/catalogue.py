@@ -12,8 +12,6 @@ defect are hidden, because a job cannot leave them while the scheduler hands it 
 2. A defect of a spare or of its path, if it has ended at most one round before the spare takes the ranks of a node
    with a defect of the same `component`. The failure then seems to follow the ranks, as a bug would. The site finds
    the spare's defect at the first test.
-
-The catalogue has no file system that stalls, and no outage of the Ethernet that connects the agents.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
-from perdure.protocol.checkpoints import SaveId
+from perdure.protocol.checkpoints import SaveId, ShardFailure
 from perdure.protocol.messages.controller_agent import ExitRecord
 from perdure.protocol.reports.node_health import Damage, HealthFinding, Problem
 
@@ -41,6 +39,10 @@ if TYPE_CHECKING:
 NCCL_ERROR_S = 30.0
 """How long InfiniBand retries before NCCL reports an error."""
 OUTAGE_S = (60.0, 1800.0)
+FULL_QUOTA_S = (1800.0, 3 * 3600.0)
+"""A full quota lasts until somebody deletes files."""
+STORE_PATIENCE_S = 33.0
+"""How long a rank waits for the store before it reports a lost connection."""
 FLAP_INTERVAL_S = (60.0, 1200.0)
 DEGRADED_SLOWDOWN = 1.25
 """The step time of a job with a port at a quarter of its rate, relative to the usual one."""
@@ -66,6 +68,12 @@ class Incident:
     component = ""
     """What is broken, if other kinds of incident can break it too."""
     is_outage = False
+    is_free = False
+    """Whether `num_in_job_restarts` does not count the restart that it causes."""
+    must_cost_no_restart = False
+    must_cost_no_requeue = False
+    write_error: tuple[ShardFailure, str] | None = None
+    """What a write to `save` gets, on its node or on all."""
     tests_to_find: int | None = None
     """For a hidden defect, how many more of the site's tests it takes to find it."""
     slowdown = 1.0
@@ -93,6 +101,10 @@ class Incident:
     def failure(self, round: Round) -> Failure | None:
         """Return what the incident does at the round's stage. A defect is asked only if its node has ranks."""
         return None
+
+    def stalls(self, node: Node) -> bool:
+        """Whether the node's calls to the shared file system block until `ends_at`."""
+        return False
 
     def is_defect_of(self, node: Node) -> bool:
         return node is self.node
@@ -142,6 +154,13 @@ class StaleMount(Incident):
         if round.stage is Stage.DATASET:
             return Failure(raised=dict.fromkeys(ranks, errors.dataset_error(errors.STALE_HANDLE)))
         return None
+
+
+class ReadOnlyMount(Incident):
+    """The node's mount of `save` has turned read-only. Its ranks train on, but their saves fail."""
+
+    is_free = True
+    write_error = (ShardFailure.REFUSED, "EROFS: Read-only file system")
 
 
 class BrokenGpu(Incident):
@@ -199,6 +218,8 @@ class StuckRank(FailingRank):
 
 class LostNode(Incident):
     """The node loses its power. Its neighbour reports that before the controller misses its heartbeats."""
+
+    is_free = True
 
     def begin(self, life: Life, node: Node) -> None:
         controllers_node, *others = life.scheduler.allocation
@@ -462,6 +483,99 @@ class FileServerOutage(Outage):
         return None
 
 
+def _brief_or_long_s(chance: Random) -> float:
+    """Draw the length of an outage so that about half of them end within five or six minutes."""
+    return math.exp(chance.uniform(*map(math.log, OUTAGE_S)))
+
+
+class StalledFileSystem(Outage):
+    """The shared file system answers no node, as during a failover. The ranks block in their next read, and go on."""
+
+    def __init__(self, chance: Random) -> None:
+        super().__init__(chance)
+        self.lasts_s = _brief_or_long_s(chance)
+
+    @property
+    def must_cost_no_restart(self) -> bool:
+        return self.lasts_s <= 480.0
+
+    def stalls(self, node: Node) -> bool:
+        return True
+
+    def failure(self, round: Round) -> Failure | None:
+        ranks = round.ranks_on(*filter(self.stalls, round.nodes))
+        if not ranks or round.stage in (Stage.DEVICE, Stage.CONNECT):
+            return None
+        return Failure(hung=tuple(ranks), lasts_until=self.ends_at)
+
+
+class StalledClient(StalledFileSystem):
+    """The same on one node. The job may take that for a defect once a restart has failed there too."""
+
+    must_cost_no_restart = False
+
+    def begin(self, life: Life, node: Node) -> None:
+        super().begin(life, node)
+        self.node = node
+
+    def stalls(self, node: Node) -> bool:
+        return node is self.node
+
+    def is_defect_of(self, node: Node) -> bool:
+        return node is self.node and self.strikes > 1
+
+
+class EthernetOutage(Outage):
+    """A rack's Ethernet switch reboots, so its nodes go silent within seconds of each other. NCCL's fabric works.
+
+    The controller is in that rack in a quarter of the cases, and all other nodes are then silent for it. The ranks need
+    the store for their next local checkpoint, and for a set-up.
+    """
+
+    def __init__(self, chance: Random) -> None:
+        super().__init__(chance)
+        self.lasts_s = _brief_or_long_s(chance)
+        self._count = chance.choice((2, 2, 4, 8))
+        self._has_controller = chance.random() < 0.25
+        self._nodes: list[Node] = []
+
+    @property
+    def must_cost_no_requeue(self) -> bool:
+        return self.lasts_s <= 300.0
+
+    @property
+    def is_free(self) -> bool:
+        return self.must_cost_no_requeue
+
+    def begin(self, life: Life, node: Node) -> None:
+        super().begin(life, node)
+        others = [other for other in life.scheduler.allocation[1:] if not other.is_down]
+        first = self.position % (len(others) - self._count + 1)
+        self._nodes = others[first : first + self._count]
+        if self._has_controller:
+            self._nodes = others[self._count - 1 :]
+        for each in self._nodes:
+            each.silent_until = self.ends_at
+        life.attempt.cut_off(self._nodes, self.ends_at)
+
+    def failure(self, round: Round) -> Failure | None:
+        ranks = round.ranks_on(*self._nodes)
+        if not ranks:
+            return None
+        return Failure(STORE_PATIENCE_S, dict.fromkeys(ranks, errors.STORE_LOST))
+
+
+class FullQuota(Outage):
+    """Every write to `save` fails for lack of space. The ranks train on."""
+
+    write_error = (ShardFailure.NO_SPACE, "EDQUOT: Disk quota exceeded")
+    must_cost_no_restart = True
+
+    def __init__(self, chance: Random) -> None:
+        super().__init__(chance)
+        self.lasts_s = chance.uniform(*FULL_QUOTA_S)
+
+
 # ---- other faults of the site -------------------------------------------------------------------------------------
 
 
@@ -487,6 +601,7 @@ class UnreadableCheckpoint(Incident):
         if round.stage is not Stage.RESTORE or round.resume is None or round.resume.local:
             return None
         self._save = self._save or round.resume.save
+        round.life.storage.unreadable.add(self._save)
         if round.resume.save != self._save:
             return None
         error = errors.restore_error(round.first_step, errors.SERVER_ERRORS[0], can_read_other=True)
@@ -557,6 +672,11 @@ INCIDENTS: dict[str, Callable[[Random], Incident]] = {
     "outage of IMEX on many nodes": ImexOutage,
     "outage of the data's file server": partial(FileServerOutage, has_checkpoints=False),
     "outage of the file server, with checkpoints": partial(FileServerOutage, has_checkpoints=True),
+    "the file system stalls": StalledFileSystem,
+    "the file system stalls on one node": StalledClient,
+    "a node cannot write checkpoints": ReadOnlyMount,
+    "several nodes go silent": EthernetOutage,
+    "the quota is full": FullQuota,
     "one checkpoint is unreadable": UnreadableCheckpoint,
     "the clock jumps": ClockJump,
     "Xid 79": partial(BrokenGpu, xid=79, damage=Damage.FATAL, error=errors.LAUNCH_FAILURE),

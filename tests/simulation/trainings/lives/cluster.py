@@ -56,6 +56,7 @@ class Node:
     ports: that of each GPU.
     gpu_findings: what NVML shows.
     is_down: the scheduler does not hand it out, because it is lost or the site has drained it.
+    silent_until: when its Ethernet works again. Slurm hands out no node that does not respond.
     released_at: when the job has last held it.
     """
 
@@ -65,6 +66,7 @@ class Node:
     ports: list[Port] = field(default_factory=_new_ports)
     gpu_findings: list[HealthFinding] = field(default_factory=list)
     is_down: bool = False
+    silent_until: float = 0.0
     released_at: float = 0.0
 
     def __repr__(self) -> str:
@@ -88,12 +90,16 @@ class Scheduler:
         self.excluded: list[Node] = []
         """The job's `ExcNodeList`, which only grows."""
 
+    def earliest_start(self, now: float) -> float:
+        """Return when enough nodes respond."""
+        return max(now, sorted(node.silent_until for node in self._usable())[ALLOCATION_SIZE - 1])
+
     def allocate(self, now: float) -> list[Node]:
         """Start the job. Slurm prefers the first nodes of the pool, so a node that the job has left can come back."""
         for node in self.pool:
             if node not in self.allocation and now >= node.released_at + REPAIR_S:
                 node.repair()
-        usable = self._usable()
+        usable = [node for node in self._usable() if now >= node.silent_until]
         free = [node for node in usable if self._chance.random() >= self._churn]
         if len(free) < ALLOCATION_SIZE:
             free = usable

@@ -17,8 +17,11 @@ from perdure.protocol.checkpoints import (
     SaveEvent,
     SaveId,
     SaveReport,
+    ShardFailure,
     Tier,
     UnusableDirectory,
+    WriteTest,
+    WriteTestResult,
 )
 from perdure.protocol.training import TrainingRecord, TrainingScan
 
@@ -36,10 +39,12 @@ SHARD_BYTES = 10 << 30
 class Storage:
     """The directory `save`. The local tier is in shared memory, which Slurm clears after each attempt.
 
+    unreadable: the committed checkpoints that have a shard on a failed disk.
     error: what the server's clients get during an outage, which ends at `returns_at`.
     """
 
     committed: dict[int, SaveId] = field(default_factory=dict)
+    unreadable: set[SaveId] = field(default_factory=set)
     record: TrainingRecord | None = None
     error: str = ""
     returns_at: float = 0.0
@@ -50,9 +55,12 @@ class Daemon:
         self._agent = agent
         self._clock = agent.clock
         self._node = agent.node.name
-        self._storage = agent.attempt.life.storage
+        self._life = agent.attempt.life
+        self._storage = self._life.storage
         self._orders = DaemonOrders()
         self._done: set[object] = set()
+        self._write_test: WriteTest | None = None
+        self._is_blocked = False
 
     @property
     def _is_outage(self) -> bool:
@@ -62,6 +70,9 @@ class Daemon:
         """Report the inventory, or wait for the storage. As in a real job, only the first daemons scan `save`."""
         agent = self._agent
         storage = self._storage
+        if (until := self._life.stalled_until(agent.node)) > self._clock.now:
+            self._clock.at(until, self.scan)
+            return
         if self._is_outage:
             problem = UnusableDirectory(Tier.DURABLE, storage.error, is_outage=True)
             agent.send(DirectoriesUnwritable(agent.name, (problem,)))
@@ -81,12 +92,20 @@ class Daemon:
 
     def _shard(self, save: SaveId, rank: int, tier: Tier) -> SaveReport:
         node = self._node if tier is Tier.LOCAL else ""
-        if tier is Tier.DURABLE and self._is_outage:
-            return SaveReport(save, SaveEvent.FAILED, tier, rank, node, WORLD_SIZE, why=self._storage.error)
+        if tier is Tier.DURABLE and (error := self._life.write_error(self._agent.node)):
+            failure, why = error
+            return SaveReport(save, SaveEvent.FAILED, tier, rank, node, WORLD_SIZE, why=why, failure=failure)
         return SaveReport(save, SaveEvent.WRITTEN, tier, rank, node, WORLD_SIZE, SHARD_BYTES, bytes([rank]))
 
     def follow(self, orders: DaemonOrders) -> None:
         self._orders = orders
+        if (until := self._life.stalled_until(self._agent.node)) > self._clock.now:
+            if not self._is_blocked:
+                self._is_blocked = True
+                self._clock.at(until, self._follow_after_stall)
+            return
+        if orders.write_test != self._write_test:
+            self._test_writing(orders.write_test)
         record = orders.training
         stored = self._storage.record
         if record is not None and record is not stored and not self._is_outage and record.replaces(stored):
@@ -97,12 +116,23 @@ class Daemon:
         if reports:
             self._agent.send(SavesReported(self._agent.name, reports))
 
+    def _follow_after_stall(self) -> None:
+        self._is_blocked = False
+        self.follow(self._orders)
+
+    def _test_writing(self, test: WriteTest | None) -> None:
+        self._write_test = test
+        if test is not None:
+            failure, why = self._life.write_error(self._agent.node) or (None, None)
+            self._agent.send(WriteTestResult(test.number, self._node, why, is_full=failure is ShardFailure.NO_SPACE))
+
     def _execute(self, order: CommitOrder | Prune | Replicate | CopyShard) -> SaveReport:
         save = order.save
         committed = self._storage.committed
         match order:
-            case CommitOrder() if self._is_outage:
-                return SaveReport(save, SaveEvent.COMMIT_FAILED, Tier.DURABLE, why=self._storage.error)
+            case CommitOrder() if error := self._life.write_error(self._agent.node):
+                _, why = error
+                return SaveReport(save, SaveEvent.COMMIT_FAILED, Tier.DURABLE, why=why)
             case CommitOrder():
                 committed[save.step] = save
                 return _committed(save)
@@ -110,6 +140,7 @@ class Daemon:
                 return SaveReport(save, SaveEvent.PRUNED, Tier.LOCAL, node=self._node)
             case Prune():
                 if committed.get(save.step) == save:
+                    self._life.oracle.check_deletion(save.step)
                     del committed[save.step]
                 return SaveReport(save, SaveEvent.PRUNED, Tier.DURABLE)
             case Replicate():

@@ -121,6 +121,9 @@ NO_IMEX = nccl_error(
     "(nvidia-imex-ctl -N). Set NCCL_MNNVL_ENABLE=0 to ignore this issue.",
 )
 NO_IMEX_HANDLE = nccl_error("ncclUnhandledCudaError", "Cuda failure 800 'operation not permitted'")
+STORE_LOST = Error(
+    "DistNetworkError", "this rank has lost the connection to the round's store on rank 0's node", IN_COLLECTIVE
+)
 STORE_TIMEOUT = Error(
     "DistNetworkError", "The client socket has timed out after 30000ms while trying to connect.", IN_COLLECTIVE
 )

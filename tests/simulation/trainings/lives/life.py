@@ -14,6 +14,7 @@ from perdure.controller.history.attempt import AttemptHistory
 from perdure.controller.journal.counts import encode_counts, past_of
 from perdure.controller.journal.run_directory import RunDirectory
 from perdure.controller.model.build import build_model
+from perdure.protocol.checkpoints import ShardFailure
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.run_files.verdict import JobEnd
 from perdure.protocol.run_files.versions import encode_readable
@@ -94,6 +95,8 @@ class Life:
         """The nodes of the round whose failure has begun the setback."""
         self._slowed_since = 0.0
         self._slowing: Incident | None = None
+        self._unsaved_by: Incident | None = None
+        """The incident that has made a save of the latest round fail."""
 
     @classmethod
     def of_seed(cls, seed: int, *, tracing: bool = False) -> Life:
@@ -141,7 +144,7 @@ class Life:
         return self
 
     def _run_attempt(self, past: AttemptCarryover) -> int:
-        now = self.clock.now + QUEUE_S
+        now = self.scheduler.earliest_start(self.clock.now + QUEUE_S)
         require(now < 2 * self.steps * STEP_S + DAY_S, Rule.COMPLETES, "the job takes twice its time")
         # Each attempt has its own clock, so that nothing of the previous one is left to happen.
         self.clock = Clockwork(self._seed << 16 | len(self.histories), tracing=self._tracing)
@@ -203,7 +206,7 @@ class Life:
         round = self.attempt.round
         if round is not None and round.is_training:
             self.account(round)
-        if self._setback is not None:
+        if self._setback is not None or (round is not None and round.waits_since is not None):
             self.clock.after(NEAR_S, self._prepare_incident)
             return
         if round is not None:
@@ -225,12 +228,32 @@ class Life:
         round = self.attempt.round
         if round is None or not round.is_training or round.meet_incidents():
             return
-        if self._slowing is None and any(defect.slowdown > 1 for defect in self.present_incidents(round)):
+        is_slowed = any(defect.slowdown > 1 for defect in self.present_incidents(round))
+        if (is_slowed and self._slowing is None) or self.write_failure(round) is not None:
             round.change_pace()
 
     def present_incidents(self, round: Round) -> list[Incident]:
+        return self._incidents_on(round.nodes)
+
+    def _incidents_on(self, nodes: list[Node]) -> list[Incident]:
         of_site = [incident for incident in self.site_incidents if self.clock.now < incident.ends_at]
-        return [*of_site, *(defect for node in round.nodes for defect in node.defects)]
+        return [*of_site, *(defect for node in nodes for defect in node.defects)]
+
+    def write_failure(self, round: Round) -> Incident | None:
+        """Return the incident for which a save of the round would fail now."""
+        nodes = [agent.node for agent in round.agents.values()]
+        return next((incident for incident in self._incidents_on(nodes) if incident.write_error), None)
+
+    def write_error(self, node: Node) -> tuple[ShardFailure, str] | None:
+        """Return what the node's write to `save` would get now."""
+        if self.clock.now < self.storage.returns_at:
+            return ShardFailure.ERROR, self.storage.error
+        return next((incident.write_error for incident in self._incidents_on([node]) if incident.write_error), None)
+
+    def stalled_until(self, node: Node) -> float:
+        """Return when a call of the node to the shared file system would return."""
+        stalls = (incident.ends_at for incident in self.site_incidents if incident.stalls(node))
+        return max(self.clock.now, max(stalls, default=0.0))
 
     def storage_wait_s(self, round: Round) -> float:
         """Return how long the round's restore would have to wait for `save`."""
@@ -244,6 +267,19 @@ class Life:
         idle = [node for node in self.scheduler.allocation if node not in round.nodes]
         self.clock.say("ROUND", f"{round.index} resumes from step {round.first_step}, without {idle}")
         self.oracle.check_round(round)
+        if self._unsaved_by is not None and self._setback is None and round.first_step < self.furthest_step:
+            self._setback = (self._unsaved_by, self.clock.now)
+        self._unsaved_by = None
+
+    def save_failed(self, cause: Incident) -> None:
+        self.attempt.is_quiet = False
+        self._unsaved_by = cause
+
+    def charge_stall(self, stall: Incident, since: float) -> None:
+        """Record that a round has waited for a stall until now. A setback includes that time already."""
+        self._slowed_since = self.clock.now
+        if self._setback is None:
+            stall.cost_s += self.clock.now - since
 
     def slowdown(self, round: Round) -> float:
         """Return how much longer than usual the round's steps take from now on."""
@@ -274,7 +310,7 @@ class Life:
             self._failed_nodes = round.nodes
         self._charge_setback(self.clock.now)
         self._setback = (round.cause, self.clock.now)
-        self.oracle.note_failure(round.cause)
+        self.oracle.note_failure(round)
 
     def _is_hidden_on_spare(self, round: Round) -> bool:
         """Whether a spare that has replaced a bad node has met a similar defect, which has never recurred before."""

@@ -11,7 +11,7 @@ from perdure.controller.core.state.commands import Log
 from perdure.protocol.exit_codes import ExitCode
 
 from ..rules import require
-from .catalogue import Incident, LostNode
+from .catalogue import Incident
 from .cluster import WORLD_SIZE, Node
 
 if TYPE_CHECKING:
@@ -26,7 +26,8 @@ IDLE_S = 3600.0
 class Rule(Enum):
     COMPLETES = "a training without a bug completes without a human"
     EXCLUSIONS = "at most one healthy node is excluded for each bad path"
-    CHECKPOINTS = "an outage quarantines no checkpoint"
+    CHECKPOINTS = "an outage costs no checkpoint"
+    PATIENCE = "a stall of up to eight minutes costs no restart, and a silence of up to five minutes no requeue"
     LIMITS = "the user's limits hold"
     WAITS = "every wait has a deadline"
     BUG = "a bug ends the training, and the last line names its step"
@@ -46,6 +47,8 @@ class Oracle:
         self._idle_since: float | None = None
         self._cause: Incident | None = None
         """The incident that has struck last."""
+        self._failed_round: Round | None = None
+        """The round that it has ended."""
         self._struck: list[Incident] = []
         """The incidents that have struck in the present attempt."""
         self._excused: set[Incident] = set()
@@ -60,11 +63,15 @@ class Oracle:
             self._furthest_save = step
             self.note_progress()
 
-    def note_failure(self, cause: Incident) -> None:
+    def note_failure(self, round: Round) -> None:
+        cause = round.cause
+        if not round.attempt.has_reached_limit:  # a stop keeps its deadline
+            require(not cause.must_cost_no_restart, Rule.PATIENCE, f"{cause} ends round {round.index}")
+        self._failed_round = round
         self._cause = cause
         self._idle_since = self._life.clock.now
         self._struck.append(cause)
-        if not isinstance(cause, LostNode):  # `num_in_job_restarts` does not count the first loss of a node
+        if not cause.is_free:
             self._failed_rounds += 1
 
     def _end_wait(self) -> None:
@@ -79,9 +86,24 @@ class Oracle:
         restarts = self._failed_rounds
         require(restarts <= self._settings.num_in_job_restarts, Rule.LIMITS, f"{restarts} restarts without progress")
         if self._cause is None or self._cause.is_outage:
-            committed = max(self._life.storage.committed, default=0)
+            storage = self._life.storage
+            committed = max(
+                (step for step, save in storage.committed.items() if save not in storage.unreadable), default=0
+            )
             text = f"a round resumes from step {round.first_step}, although step {committed} is committed"
             require(round.first_step >= committed, Rule.CHECKPOINTS, text)
+        failed = self._failed_round
+        if failed is not None and failed.cause.must_cost_no_requeue and failed.attempt is round.attempt:
+            text = f"{failed.cause}: a round resumes from step {round.first_step}, not from step {failed.saved_step}"
+            require(round.first_step >= failed.saved_step, Rule.CHECKPOINTS, text)
+        self._failed_round = None
+
+    def check_deletion(self, step: int) -> None:
+        life = self._life
+        outages = [each for each in life.site_incidents if each.is_outage and life.clock.now < each.ends_at]
+        if outages:
+            text = f"{outages}: the newest checkpoint, of step {step}, is deleted"
+            require(step < max(life.storage.committed), Rule.CHECKPOINTS, text)
 
     def check_line(self, line: Log) -> None:
         assert line.event != "switched_off", line.text
@@ -105,6 +127,9 @@ class Oracle:
         self._end_wait()
         last_line = wording.ended(end)
         bug = self._life.bug
+        failed = self._failed_round
+        if failed is not None and failed.attempt is attempt and not attempt.has_reached_limit:
+            require(not failed.cause.must_cost_no_requeue, Rule.PATIENCE, f"{failed.cause}: {last_line}")
         if end.code == ExitCode.REQUEUE:
             self._failed_attempts += not attempt.has_reached_limit
             requeues = self._failed_attempts
@@ -113,7 +138,8 @@ class Oracle:
         elif bug is not None and self._cause is bug:
             require(end.code != ExitCode.COMPLETED, Rule.BUG, last_line)
             # Ranks report finished steps, so the line may name the last one before the bug.
-            names_step = re.search(rf"\bstep ({bug.step - 1}|{bug.step})\b|\bafter {bug.step - 1} steps", last_line)
+            last = bug.step - 1
+            names_step = re.search(rf"\bstep (beyond {last}|{last}|{bug.step})\b|\bafter {last} steps", last_line)
             require(names_step, Rule.BUG, f"{bug}: {last_line}")
         else:
             require(end.code == ExitCode.COMPLETED, Rule.COMPLETES, f"{self._cause}: {last_line}")

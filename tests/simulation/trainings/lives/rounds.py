@@ -55,6 +55,7 @@ class Failure:
     raised, killed: the ranks that raise an error, and those that die.
     hung: the ranks that never reach that collective.
     is_stuck: the hung ranks are blocked in the kernel, where no signal reaches them.
+    lasts_until: when the hung ranks go on by themselves, unless the job has ended the round by then.
     """
 
     delay_s: float = 1.0
@@ -62,6 +63,7 @@ class Failure:
     killed: dict[int, ExitRecord] = field(default_factory=dict)
     hung: tuple[int, ...] = ()
     is_stuck: bool = False
+    lasts_until: float | None = None
 
 
 class Round:
@@ -82,11 +84,15 @@ class Round:
         self.cause: Incident | None = None
         self.failure: Failure | None = None
         self.is_over = False
+        self.waits_since: float | None = None
+        """Since when the ranks wait in a collective; None if they do not, or have been interrupted."""
+        self._blocker: Incident | None = None
+        """The incident whose end the ranks wait for, unless that has become the round's failure."""
         self._origin = (math.inf, self.first_step)
         """A time, and the step that was finished then."""
         self._step_s = STEP_S
         self._last_step = self.life.steps
-        self._saved_step = self.first_step
+        self.saved_step = self.first_step
         self._plan = 0
         """Counts the changes of the round's course, so that an outdated event does nothing."""
 
@@ -102,7 +108,7 @@ class Round:
 
     @property
     def is_training(self) -> bool:
-        return self.stage is Stage.STEP and not self.is_over
+        return self.stage is Stage.STEP and not self.is_over and self._blocker is None
 
     @property
     def is_before_restore(self) -> bool:
@@ -163,11 +169,26 @@ class Round:
             self._after(self.time_of(bug.step - 1) - self.clock.now, lambda: self.fail(bug, bug.failure(self)))
         else:
             self._after(self.time_of(self._last_step) - self.clock.now, self._save_and_return)
+        self._await_failing_save()
+
+    def _await_failing_save(self) -> None:
+        """Report each durable checkpoint at its time while writes fail, because the controller may act on that."""
+        step = self.step - self.step % SAVE_INTERVAL + SAVE_INTERVAL
+        if step < self._last_step and self.life.write_failure(self) is not None:
+            self._after(self.time_of(step) - self.clock.now, self._save_periodically)
+
+    def _save_periodically(self) -> None:
+        self._await_failing_save()
+        self.report_checkpoints()
 
     def stop_after(self, step: int) -> None:
-        if self.is_training and step < self._last_step:
+        if step >= self._last_step:
+            return
+        if self.is_training:
             self._last_step = step
             self.change_pace()
+        elif self._blocker is not None:
+            self._last_step = max(step, self.step)
 
     def _save_and_return(self) -> None:
         self._halt()
@@ -181,15 +202,20 @@ class Round:
             return
         for tier, interval in ((Tier.DURABLE, SAVE_INTERVAL), (Tier.LOCAL, LOCAL_INTERVAL)):
             step = self.step - self.step % interval
-            if step > self._saved_step:
+            if step > self.saved_step:
                 self._save(step, tier)
 
     def _save(self, step: int, tier: Tier, *, is_last: bool = False) -> None:
-        self._saved_step = step
+        self.saved_step = step
         save = SaveId(step, self.attempt_id, self.index)
         self.life.oracle.note_save(step)
-        for agent in dict.fromkeys(self.agents.values()):
-            agent.daemon.write(save, tier, self.ranks_on(agent.node), is_last=is_last)
+        tiers = [tier]
+        if tier is Tier.DURABLE and (cause := self.life.write_failure(self)) is not None:
+            tiers.insert(0, Tier.LOCAL)  # every checkpoint passes through that tier, which matters only now
+            self.life.save_failed(cause)
+        for each in tiers:
+            for agent in dict.fromkeys(self.agents.values()):
+                agent.daemon.write(save, each, self.ranks_on(agent.node), is_last=is_last)
 
     # ---- the end ----------------------------------------------------------------------------------------------
 
@@ -197,23 +223,64 @@ class Round:
         """Fail if a present incident strikes at this stage, and return whether one has."""
         for incident in self.life.present_incidents(self):
             failure = incident.failure(self)
-            if failure is not None:
+            if failure is None:
+                continue
+            if failure.lasts_until is None:
                 self.fail(incident, failure)
-                return True
+            else:
+                self._block(incident, failure)
+            return True
         return False
+
+    def _block(self, cause: Incident, failure: Failure) -> None:
+        """Let the ranks wait for the end of a stall. That is no failure unless a timeout counts."""
+        self.report_checkpoints()
+        self.life.account(self)
+        self._origin = (math.inf, self.step)
+        self._plan += 1
+        self._blocker = cause
+        self.failure = failure
+        self._after(failure.lasts_until - self.clock.now, self._go_on)
+        self._begin_wait()
+
+    def _go_on(self) -> None:
+        self.clock.say("ROUND", f"{self.index} goes on after {self._blocker}")
+        self.life.charge_stall(self._blocker, self.waits_since)
+        self._blocker = None
+        self.failure = None
+        self.waits_since = None
+        self._plan += 1
+        if self.stage is not Stage.STEP:
+            self._reach(SETUP_STAGES.index(self.stage))
+        elif not self.meet_incidents():
+            self.change_pace()
+
+    def give_up_stall(self) -> None:
+        """Make the stall that the ranks wait for, if there is one, the round's failure."""
+        if self._blocker is not None:
+            self.life.charge_stall(self._blocker, self.waits_since)
+            self._end_with(self._blocker, self.failure)
+
+    def _end_with(self, cause: Incident, failure: Failure) -> None:
+        self._halt()
+        self._blocker = None
+        self.cause = cause
+        self.failure = failure
+        self.life.round_failed(self)
 
     def fail(self, cause: Incident, failure: Failure) -> None:
         if self.is_over:
             return
         self.report_checkpoints()
-        self._halt()
-        self.cause = cause
-        self.failure = failure
-        self.life.round_failed(self)
+        self._end_with(cause, failure)
         chance = self.clock.chance
         for agent in dict.fromkeys(self.agents.values()):
             if any(rank in failure.raised or rank in failure.killed for rank in agent.ranks):
                 self.clock.after(failure.delay_s + chance.uniform(0.0, 0.01), partial(agent.report_failure, self))
+        self._begin_wait()
+
+    def _begin_wait(self) -> None:
+        self.waits_since = self.clock.now
         self._after(self.hang_s, self._time_out)
 
     @property
@@ -225,13 +292,18 @@ class Round:
 
     def _time_out(self) -> None:
         for agent in dict.fromkeys(self.agents.values()):
-            self.clock.after(self.clock.chance.uniform(0.0, 0.001), partial(agent.report_hang, self))
+            self.clock.after(self.clock.chance.uniform(0.0, 0.001), partial(agent.time_out, self, self.waits_since))
 
     def abort(self) -> None:
         """Leave the round on the controller's order."""
+        self.give_up_stall()
         if not self.is_over:
             self.report_checkpoints()
-            self._halt()
+            if (cause := self.life.write_failure(self)) is not None:
+                self._end_with(cause, Failure())
+            else:
+                self._halt()
+        self.waits_since = None
         self._plan += 1
 
     def _halt(self) -> None:

@@ -6,6 +6,9 @@ from random import Random
 
 import pytest
 
+from perdure.controller.core.agents import silent_nodes
+from perdure.controller.core.phases import unwritable_nodes
+from perdure.controller.core.policies.diagnosis import file_systems
 from perdure.controller.core.policies.nodes import sit_outs
 from perdure.controller.core.policies.retries import giving_up, infrastructure
 from perdure.controller.core.saves.trust import quarantine
@@ -22,6 +25,7 @@ pytestmark = pytest.mark.slow
 
 SEEDS = range(3)
 SEARCHED_SEEDS = 10
+READ_ONLY = "a node cannot write checkpoints"
 CASES = list(product(INCIDENTS, (True, False)))
 
 
@@ -41,8 +45,41 @@ def test_lives_with_new_seeds() -> None:
 @pytest.mark.parametrize(("kind", "has_spare"), CASES)
 def test_a_training_survives(kind: str, has_spare: bool) -> None:
     life = Life.of_kind(kind, has_spare=has_spare).run()
-    assert (life.incidents[-1].cost_s > 0) is (kind != "the clock jumps")
+    # Without a spare, the ranks train on beside a read-only mount, and other nodes store their last checkpoint.
+    is_harmless = kind in ("the clock jumps", "the quota is full") or (kind == READ_ONLY and not has_spare)
+    assert (life.incidents[-1].cost_s == 0) is is_harmless
     assert life.attempt.end.code == ExitCode.COMPLETED
+
+
+def life_with(kind: str, lasts_s: float) -> Life:
+    incident = draw(kind, Random(0))
+    incident.lasts_s = lasts_s
+    return Life(0, 1, [(5 * HOUR_S, incident)]).run()
+
+
+@pytest.mark.parametrize(
+    ("kind", "lasts_s", "restarts"),
+    [
+        ("the file system stalls", 480.0, 0),
+        ("the file system stalls", 1800.0, 1),
+        ("the file system stalls on one node", 300.0, 1),
+        ("several nodes go silent", 300.0, 1),
+        ("several nodes go silent", 1800.0, 1),
+        ("the quota is full", 3 * HOUR_S, 0),
+    ],
+)
+def test_an_outage_costs_no_node(kind: str, lasts_s: float, restarts: int) -> None:
+    life = life_with(kind, lasts_s)
+    assert life.incidents[0].strikes == restarts
+    assert life.scheduler.excluded == []
+
+
+@pytest.mark.parametrize("has_spare", [True, False], ids=["spare", "no spare"])
+def test_the_job_leaves_a_node_that_cannot_write(has_spare: bool) -> None:
+    life = Life.of_kind(READ_ONLY, has_spare=has_spare).run()
+    incident = life.incidents[-1]
+    assert incident.strikes == int(has_spare)
+    assert incident.node in life.scheduler.excluded
 
 
 @pytest.mark.parametrize("has_spare", [True, False], ids=["spare", "no spare"])
@@ -93,6 +130,18 @@ FAULTS = {
     "a file server's error counts against the checkpoint": (
         Rule.CHECKPOINTS, "outage of the file server, with checkpoints", True,
         [(infrastructure, "failed_component", returns(None)), (quarantine, "predates_restore", returns(value=False))],
+    ),
+    "a stall counts as a hang": (
+        Rule.PATIENCE, "the file system stalls", True,
+        [(file_systems, "blocked_nodes", returns({}))],
+    ),
+    "silent nodes are not waited for": (
+        Rule.PATIENCE, "several nodes go silent", True,
+        [(silent_nodes, "_is_worth_waiting", returns(value=False))],
+    ),
+    "a node that cannot write is not suspected": (
+        Rule.COMPLETES, READ_ONLY, True,
+        [(unwritable_nodes, "_judge_results", returns(None))],
     ),
     "restarts are unlimited": (
         Rule.LIMITS, "outage of IMEX on many nodes", True,
