@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from ..cluster import pids
-from ..harness import KITS
+from ...warm import run_warm
+from ..cluster import pids, stamp, wait_new
+from ..harness import KITS, PERDURE
 from ..processes import command_of, lives, processes_with
 
 NODES = ("n0", "n1")
@@ -121,4 +122,40 @@ def test_a_stall_that_outlasts_the_wait_costs_a_restart_but_no_node(shared_mount
     assert_no_node_or_controller_was_lost(job)
     assert job.log("suspect") == job.log("node_health") == []
     assert "file system" in job.log("recovered")[0]["text"]
+    assert loops.blocking_calls() == []
+
+
+SAVING = """
+import time
+
+import perdure
+import torch
+import torch.distributed as dist
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for step, _ in perdure.steps(100_000, model=model, optimizer=optimizer):
+    time.sleep(0.05)
+    model(torch.ones(4)).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+"""
+
+
+@pytest.mark.release
+def test_no_loop_blocks_in_a_save_or_for_an_operator(shared_mount, loops, launch):
+    prefixes = shared_mount.prefixes("controller", *NODES)
+    saves = {"save": "checkpoints", "save_interval": 5, "most_recent_k": 2}
+    job = launch(SAVING, head="", nodes=NODES, nproc=1, prefixes=prefixes, env=loops.env, **saves)
+    job.wait_log("checkpoint")
+    with shared_mount.stalled():
+        loops.await_ticks(job, 100)
+    wait_new(job, stamp(job), "checkpoint")
+    for command in ("status", "stacks"):
+        assert run_warm([PERDURE, command, job.run_dir], torch=False).stdout
+    job.agents["n0"].send_signal(signal.SIGTERM)
+    assert job.wait_end() == 143
+    assert_no_node_or_controller_was_lost(job)
+    assert job.log("fault") == []
     assert loops.blocking_calls() == []
