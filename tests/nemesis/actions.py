@@ -324,7 +324,7 @@ class Injection:
             self._let_fault_last()
 
     def freeze_run_dir(self) -> None:
-        with self._recorded(), self.cluster.run_dir.frozen():
+        with self._recorded(), self.cluster.run_dir.server.frozen():
             self._let_fault_last()
 
     def remove_run_file(self) -> None:

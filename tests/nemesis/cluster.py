@@ -19,7 +19,7 @@ from ..gpu.machines import PYTHON as CUDA_PYTHON
 from ..stubcuda.machine import StubMachine
 from ..warm import CHECKOUT, WITH_TORCH, PreloadingPopen, run_warm
 from . import linux
-from .history import End, History, Logged, LostWork, Note, Resumed
+from .history import End, History, Incident, Logged, LostWork, Note, Resumed
 from .node import TEMPLATES, Node, Process
 from .sandbox import ROOT
 from .schedule import STEP_S, TIMEOUT_S
@@ -47,6 +47,8 @@ TOO_COSTLY = ("is worth a wait of", "takes longer than computing")
 """The same for a write that has begun."""
 RESCUES_END = "to record in each step"
 """How it reports that `rescue = auto` gives up."""
+INCIDENTS = {"fault", "node_lost", "agent_lost", "deputy", "controller_back", "save_failed", "unwritable_node"}
+"""The events that `History.incidents` keeps."""
 
 
 class CpuPopen(PreloadingPopen):
@@ -66,6 +68,8 @@ class Cluster:
     """
 
     gpu_popen = GpuPopen
+    site = None
+    """Only a Bridge seed has one."""
 
     def __init__(self, history: History, folder: Path) -> None:
         self.history = history
@@ -78,12 +82,8 @@ class Cluster:
         self._prepare_root()
         self.network = Network(*self.setup.nodes)
         self._name_hosts()
-        self.run_dir = RunDirectory(ROOT)
         namespaces = {name: f"/run/netns/{self.network.space(name)}" for name in self.setup.nodes}
-        if self.setup.has_bucket:
-            self.durable = FaultyBucket(ROOT / "bucket", namespaces.values())
-        else:
-            self.durable = DurableDisk(ROOT / "durable")
+        self._make_storage(namespaces.values())
         self.env = os.environ | self.durable.env | {"PYTHONPATH": str(CHECKOUT)}
         self.popen = CpuPopen
         if self.setup.has_gpus:
@@ -109,6 +109,13 @@ class Cluster:
         with suppress(FileNotFoundError):  # it may be a link into /run
             linux.mount(os.devnull, "/etc/resolv.conf", flags=linux.BIND)
 
+    def _make_storage(self, namespaces) -> None:
+        self.run_dir = RunDirectory(ROOT)
+        if self.setup.has_bucket:
+            self.durable = FaultyBucket(ROOT / "bucket", namespaces)
+        else:
+            self.durable = DurableDisk(ROOT / "durable")
+
     def _make_gpus(self) -> StubMachine:
         return StubMachine(ROOT / "gpus", network=True)
 
@@ -122,6 +129,7 @@ class Cluster:
             env=self.env,
             output=self.folder / f"{name}.output",
             exits=self.history.exits,
+            site=self.site,
         )
 
     # ---- running programs -----------------------------------------------------------------------------------------
@@ -238,6 +246,8 @@ class Cluster:
             self.history.costly_writes.append(logged)
         if RESCUES_END in entry["text"]:
             self.history.costly_rescues.append(logged)
+        if entry["event"] in INCIDENTS:
+            self.history.incidents.append(Incident(logged.at, entry["event"], entry["text"], entry.get("node") or ""))
         if entry["event"] == "checkpoint":
             self.history.commits.append(logged)
         elif entry["event"] == "local_save":

@@ -119,6 +119,15 @@ class LostWork(msgspec.Struct, frozen=True, array_like=True):
     text: str
 
 
+class Incident(msgspec.Struct, frozen=True, array_like=True):
+    """A line of the job's log about a failure."""
+
+    at: float
+    event: str
+    text: str
+    node: str = ""
+
+
 class End(msgspec.Struct, frozen=True):
     """The job has ended, and all its nodes have been replaced by empty ones."""
 
@@ -136,6 +145,8 @@ class Training(msgspec.Struct, kw_only=True):
     """Step -> the bits of each `iter_N` in `save`, after the job has completed."""
     exported_bits: dict[int, str] = {}
     """Process ID -> the bits of its export."""
+    plotted_steps: list[int] = []
+    """The steps whose loss TensorBoard can read."""
 
 
 class Violation(NamedTuple):
@@ -203,6 +214,7 @@ class History(msgspec.Struct, kw_only=True, omit_defaults=True):
     final_copies: list[Logged] = []
     resumes: list[Resumed] = []
     lost_work: list[LostWork] = []
+    incidents: list[Incident] = []
 
     stuck: str = ""
     """What the run was waiting for when a deadline passed."""

@@ -7,7 +7,7 @@ import subprocess
 import threading
 import time
 import uuid
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -47,9 +47,12 @@ class Node:
         local: Where the job expects the local disk.
         popen: Forks the node's first process.
         exits: Receives the exits of its agents.
+        site: The `Site` of a Bridge seed, on which the agents then work and write their output.
     """
 
-    def __init__(self, name, *, folder: Path, network: str, local: Path, popen, env, output: Path, exits) -> None:
+    def __init__(
+        self, name, *, folder: Path, network: str, local: Path, popen, env, output: Path, exits, site=None
+    ) -> None:
         self.name = name
         self.in_use = threading.Lock()
         self.agent: subprocess.Popen | None = None
@@ -60,6 +63,7 @@ class Node:
         self._env = env | {"PERDURE_NODE": name}
         self._output = output
         self._exits = exits
+        self._site = site
         self._agent_lock = threading.Lock()
         self.boot()
 
@@ -76,17 +80,19 @@ class Node:
             *(self.temporary.path, self._env["TMPDIR"]),
             *(folder / "boot_id", "/proc/sys/kernel/random/boot_id"),
         ]
+        if self._site:
+            mounts += [self._site.view_of(self.name), self._site.path]
         self._requests, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             command = [self._popen.python, "-P", "-c", BOOT, theirs.fileno(), self.name, *mounts]
-            self._first = self._start(self._popen, command, pass_fds=[theirs.fileno()])
+            self._first = self._start(self._popen, command, self._output, pass_fds=[theirs.fileno()])
         self._requests.settimeout(DEADLINE_S)
         assert self._requests.recv(16), f"{self.name} has not booted; see {self._output}"
         self._mounts = os.readlink(f"/proc/{self._first.pid}/ns/mnt")
         self.is_on = True
 
-    def _start(self, popen, command, **options) -> subprocess.Popen:
-        with inside(self._network), open(self._output, "ab") as output:
+    def _start(self, popen, command, output_path: Path, **options) -> subprocess.Popen:
+        with inside(self._network), open(output_path, "ab") as output:
             streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
             return popen(command, env=self._env, start_new_session=True, **streams, **options)
 
@@ -102,8 +108,27 @@ class Node:
                 return requests
 
         with self._agent_lock:
-            if self.agent is None:
-                self.agent = self._start(OnThisNode, command)
+            if self.agent is not None:
+                return
+            if self._site:
+                self.agent = self._start(OnThisNode, command, self._site.output_of(self.name), cwd=self._site.path)
+            else:
+                self.agent = self._start(OnThisNode, command, self._output)
+
+    @contextmanager
+    def read_only(self, directory: Path):
+        """Let this node alone find `directory` read-only, until it reboots at the latest. Open files stay writable."""
+        first = self._first
+        mount = ["nsenter", f"--mount=/proc/{first.pid}/ns/mnt", "mount", "--no-mtab"]
+        draft = self._folder / f"read-only-{uuid.uuid4()}"  # a mount with open files could not be made read-only
+        draft.mkdir()
+        subprocess.run([*mount, "--bind", "--read-only", directory, draft], check=True)
+        subprocess.run([*mount, "--move", draft, directory], check=True)
+        try:
+            yield
+        finally:
+            if first.poll() is None:
+                subprocess.run([*mount[:2], "umount", "--no-mtab", "--lazy", directory], check=True)
 
     def has_agent(self) -> bool:
         """Return whether the agent is running. If it has exited, record that."""

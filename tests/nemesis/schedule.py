@@ -38,7 +38,7 @@ HELD_WRITE_S = 3.0
 
 
 class Kind(enum.Enum):
-    """A kind of action. actions.py and ends.py describe each."""
+    """A kind of action. actions.py, ends.py and bridge/outages.py describe each."""
 
     RAISE = "raise_error"
     HANG = "hang"
@@ -79,6 +79,12 @@ class Kind(enum.Enum):
     FREEZE_RUN_DIR = "freeze_run_dir"
     REMOVE_RUN_FILE = "remove_run_file"
     DAMAGE = "damage"
+
+    STALL_SITE = "stall_site"
+    STALL_ONE_NODE = "stall_one_node"
+    READ_ONLY_NODE = "read_only_node"
+    SILENCE_NODES = "silence_nodes"
+    FILL_SITE = "fill_site"
 
     CHECKPOINT = "checkpoint"
     SET = "set"
@@ -128,6 +134,9 @@ WEIGHTS = {
 
 NEEDS_GPUS = {Kind.GPU_ERROR, Kind.GPU_NETWORK_ERROR}
 NEEDS_MEGATRON = {Kind.KILL_SAVE_WORKER, Kind.FREEZE_SAVE_WORKER}
+STALLS = {Kind.STALL_SITE, Kind.STALL_ONE_NODE}
+SITE_OUTAGES = STALLS | {Kind.READ_ONLY_NODE, Kind.SILENCE_NODES, Kind.FILL_SITE}
+"""Only the Bridge seeds have these."""
 PREVENTIVE_MOVES = (Kind.GPU_NEEDS_RESET, Kind.FAULT_DURING_MOVE)
 LOCAL_OUTAGES = {Kind.FILL_LOCAL, Kind.READ_ONLY_LOCAL}
 DIRECTORY_OUTAGES = {Kind.FILL_DURABLE, Kind.READ_ONLY_DURABLE}
@@ -286,7 +295,7 @@ def _with_standbys(setup: Setup, seed: int) -> Setup:
 
 
 def possible_kinds(setup: Setup) -> list[Kind]:
-    impossible = set(NEEDS_MEGATRON)
+    impossible = NEEDS_MEGATRON | SITE_OUTAGES
     if not setup.has_gpus:
         impossible |= NEEDS_GPUS
     if not (setup.has_gpus and setup.spare_nodes):

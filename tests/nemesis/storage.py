@@ -168,8 +168,28 @@ class FaultyBucket:
         self._bucket.put(name, _flip_bit(data, random))
 
 
+class FileServer:
+    """A FUSE process that serves `files` at the new directory `view`. Every lookup reaches it."""
+
+    def __init__(self, files: Path, view: Path) -> None:
+        self.view = view
+        view.mkdir()
+        no_cache = "attr_timeout=0,entry_timeout=0,negative_timeout=0"
+        self._process = subprocess.Popen(["bindfs", "-f", "-o", no_cache, files, view])
+        wait_until(lambda: view.is_mount() or self._process.poll() is not None, "the mount of bindfs")
+        assert self._process.returncode is None, "bindfs does not work here"
+
+    @contextmanager
+    def frozen(self):
+        self._process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._process.send_signal(signal.SIGCONT)
+
+
 class RunDirectory:
-    """The run directory at `path`. The nodes reach its disk through a FUSE process, which stands for a file server."""
+    """The run directory at `path`. The nodes reach its disk through a file server."""
 
     def __init__(self, folder: Path) -> None:
         self.disk = Disk(folder / "disk")
@@ -177,16 +197,4 @@ class RunDirectory:
         """The same directory, but it never freezes."""
         self.files.mkdir()
         self.path = folder / "run"
-        self.path.mkdir()
-        no_cache = "attr_timeout=0,entry_timeout=0,negative_timeout=0"
-        self._server = subprocess.Popen(["bindfs", "-f", "-o", no_cache, self.files, self.path])
-        wait_until(lambda: self.path.is_mount() or self._server.poll() is not None, "the mount of bindfs")
-        assert self._server.returncode is None, "bindfs does not work here"
-
-    @contextmanager
-    def frozen(self):
-        self._server.send_signal(signal.SIGSTOP)
-        try:
-            yield
-        finally:
-            self._server.send_signal(signal.SIGCONT)
+        self.server = FileServer(self.files, self.path)

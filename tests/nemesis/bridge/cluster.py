@@ -11,7 +11,9 @@ from ...stubcuda.machine import StubMachine
 from .. import waiting
 from ..cluster import HERE, SETTINGS, Cluster, GpuPopen
 from ..history import Note, Point
+from ..sandbox import ROOT
 from .schedule import PLACES, SAVE_INTERVAL, STEPS, Variant
+from .site import Site
 
 PLAIN_PORT = 29500
 """The sandbox has a network of its own."""
@@ -32,7 +34,35 @@ class BridgeCluster(Cluster):
     @property
     def home(self) -> Path:
         """The directory with `save` and the exports of the present training."""
-        return self.durable.path / f"training-{len(self.history.trainings) + 1}"
+        if self.variant.saves_to_scratch:
+            return self.site.scratch.path / self._name
+        return self.site.path / self._name
+
+    @property
+    def tensorboard_dir(self) -> Path:
+        return self.site.path / self._name / "tb_logs"
+
+    @property
+    def _name(self) -> str:
+        return f"training-{len(self.history.trainings) + 1}"
+
+    def _make_storage(self, namespaces) -> None:
+        site = self.site = Site(ROOT)
+        self.run_dir = site.run_dir
+        self.durable = site.scratch
+        shutil.copy(HERE / self.setup.script, site.path / "trainer.py")
+        (site.path / "corpus").write_text("tokens")
+        (site.path / "orders").symlink_to(ROOT / "orders")
+
+    def prepare(self, variant: Variant) -> None:
+        """Get ready for the next training. No job may be running."""
+        self.variant = variant
+        (self.home / "save").mkdir(parents=True)
+        if variant.apart != self.site.apart:
+            self.site.apart = variant.apart
+            for node in self.nodes:
+                node.power_off()
+                node.boot()
 
     def _make_gpus(self) -> StubMachine:
         """Return GPUs on which a missing wait between two streams gives wrong bits."""
@@ -44,24 +74,28 @@ class BridgeCluster(Cluster):
     def _settings(self) -> dict:
         """Return the options of the manual's line for Slurm, with shorter timeouts."""
         timeouts = {name: value for name, value in SETTINGS.items() if name != "save-timeout"}  # it needs --save
-        return timeouts | {
+        options = timeouts | {
             "framework": "megatron",
             "active-world-size": self.setup.world_size,
             "min-world-size": self.setup.world_size,
             "standby-interval": self.variant.standby_interval,
             "replication": self.variant.replication,
-            "replacement-timeout": 600,
             "rank-section-timeouts": "setup=300",  # it also limits the wait at a moment
             "barrier-timeout": 120,
         }
+        if self.variant.sets_replacement_timeout:
+            options["replacement-timeout"] = 600
+        return options
 
     def _program(self) -> list:
         options = {"save_interval": SAVE_INTERVAL, "async_save": True, "keeps_writer": self.setup.has_megatrons_writer}
+        options["tensorboard_dir"] = str(self.tensorboard_dir)
         return ["--", *self._script(self.home, self._trace.path, self.variant, options)]
 
     def _script(self, home: Path, trace: Path, variant: Variant, options: dict) -> list:
         options = options | variant._asdict() | {"home": str(home), "trace": str(trace)}
-        return [self.popen.python, HERE / self.setup.script, json.dumps(options)]
+        options["corpus"] = str(self.site.path / "corpus")
+        return [self.popen.python, self.site.path / "trainer.py", json.dumps(options)]
 
     def aim_at(self, step: int, point: Point) -> None:
         """Let the ranks continue until they reach that point; see probe.py."""
@@ -71,6 +105,11 @@ class BridgeCluster(Cluster):
 
     def release_ranks(self) -> None:
         self.aim_at(STEPS + 1, Point.BEGIN)
+
+    def keep_evidence(self, folder: Path) -> None:
+        super().keep_evidence(folder)
+        for path in list(self.site.outputs.iterdir()):
+            shutil.move(path, folder / f"agent-{path.name}")
 
     def clear_run_dir(self) -> None:
         for path in self.run_dir.files.iterdir():
@@ -84,7 +123,8 @@ class BridgeCluster(Cluster):
         self.release_ranks()
         trace = self.folder / "reference"
         output_path = self.folder / "reference.output"
-        command = self._script(home, trace, Variant(), {"save_interval": 1, "async_save": False, "keeps_writer": False})
+        options = {"save_interval": 1, "async_save": False, "keeps_writer": False, "tensorboard_dir": None}
+        command = self._script(home, trace, Variant(), options)
         env = self.env | {"PERDURE_NODE": "login", "WORLD_SIZE": str(self.setup.world_size), "GLOO_SOCKET_IFNAME": "lo"}
         env |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(PLAIN_PORT)}
         env |= {"STUBCUDA_KERNEL_US": "0", "STUBCUDA_STREAM_SEED": "0"}  # the reference must not share a wrong order
@@ -102,6 +142,10 @@ class BridgeCluster(Cluster):
 
     def read_exports(self, home: Path) -> dict[int, str]:
         return self._read({path.name: path for path in home.glob("exports/*")})
+
+    def read_plotted_steps(self) -> list[int]:
+        printed = self._run([self.popen.python, HERE / "bridge" / "plots.py", self.tensorboard_dir])
+        return msgspec.json.decode(printed, type=list[int])
 
     def _read(self, checkpoints: dict[str, Path]) -> dict[int, str]:
         arguments = [f"{int(number)}={path}" for number, path in checkpoints.items()]

@@ -1,7 +1,8 @@
 """The callback with which the Bridge script writes the trace, waits at a moment, and fails on request.
 
 The file `orders/aim` has a step and an index into PLACES. The ranks wait there, or at the next place if a restart has
-skipped that one. They wait in the set-up while `orders/hold.enter` exists.
+skipped that one. They wait in the set-up while `orders/hold.enter` exists. They find these files through the site's
+mount, so a stall also blocks the ranks that are waiting.
 """
 
 import time
@@ -26,10 +27,11 @@ FOREVER_S = 3600
 class Probe(Callback):
     """Create this before the process has threads or uses a GPU."""
 
-    def __init__(self, trace_path):
+    def __init__(self, trace_path, corpus_path):
         fork_helpers_of_rank()
         warm_up_spawn()
         self._trace = Trace(trace_path)
+        self._corpus = Path(corpus_path)
         self._round = "none"
         """The last round in which this process has had a rank."""
 
@@ -42,6 +44,7 @@ class Probe(Callback):
             _idle()
 
     def on_train_step_start(self, context):
+        self._corpus.read_bytes()  # the mock data set has no files
         # The model's own parameters are gathered only during the step.
         self._pass("begin", context.state.train_state.step + 1, bits_of(context.optimizer.get_parameters()))
 

@@ -2,14 +2,14 @@
 
 import signal
 from collections.abc import Iterator
-from itertools import pairwise
 from math import inf
 
 from perdure.protocol.exit_codes import ExitCode
 
 from ..history import Exit, History, Note, Point, Training, Violation
-from ..schedule import OUTAGES, Kind
-from .schedule import SAVE_INTERVAL, STEPS
+from ..schedule import Kind
+from . import outage_promises
+from .schedule import SAVE_INTERVAL, SAVE_OUTAGES, STEPS
 
 NODE_KILLS = {Kind.KILL_AGENT, Kind.LOSE_NODE}
 HARMLESS = {Kind.KILL_SPARE, Kind.KILL_FORK_SERVER, Kind.FREEZE_WRITER, Kind.FREEZE_SAVE_WORKER}
@@ -114,21 +114,6 @@ def _may_be_saving(history: History, start: float, at: float) -> bool:
     return furthest // SAVE_INTERVAL > committed // SAVE_INTERVAL
 
 
-def _restarts(history: History) -> Iterator[Violation]:
-    """A full file system ends no round. Only Megatron's save worker, which needs /dev/shm, may cost one restart."""
-    for training in history.trainings:
-        rounds = [round for round in history.rounds() if training.start < round.entered < training.end]
-        allowance = int(history.setup.has_megatrons_writer)
-        for ended, following in pairwise(rounds):
-            kinds = {action.kind for action in history.unsettled(ended.whole_until, following.entered)}
-            if not kinds or not kinds <= OUTAGES:
-                continue
-            if Kind.FILL_LOCAL in kinds and allowance:
-                allowance -= 1
-            else:
-                yield Violation(following.entered, "restart", f"round {ended.name} has ended for a full file system")
-
-
 def _exit_codes(history: History) -> Iterator[Violation]:
     """An agent exits only for a reason that the actions have given it. Only the last step gives code 0."""
     for exit in history.exits:
@@ -144,11 +129,11 @@ def _has_reason(history: History, exit: Exit) -> bool:
         return bool(_notes(history, Point.RETURN, start, exit.at))
     if Kind.PREEMPT in kinds and exit.code in (ExitCode.TERMINATED, ExitCode.REQUEUE):
         return True
-    if {Kind.PREEMPT, Kind.FILL_DURABLE} <= kinds and exit.code == ExitCode.NOT_STORED:
+    if Kind.PREEMPT in kinds and kinds & SAVE_OUTAGES.keys() and exit.code == ExitCode.NOT_STORED:
         return True
     if exit.code == -signal.SIGKILL:
         return any(action.kind in NODE_KILLS and exit.node in action.nodes for action in actions)
     return any(action.start in _kills_after_pretrain(history, start, exit.at) for action in actions)
 
 
-CHECKS = (_code_after_pretrain, _contents_of_save, _lost_steps, _restarts, _exit_codes)
+CHECKS = (_code_after_pretrain, _contents_of_save, _lost_steps, _exit_codes, *outage_promises.CHECKS)

@@ -2,7 +2,8 @@
 
 A seed runs one short training after another, because the set-up and the end come only once in each. All have the same
 recipe, so one run of plain Bridge is the reference for all. Each episode aims at a *moment*, at which the ranks wait.
-An *outage* is a full file system, which lasts from one moment to a later one.
+A full or read-only file system is an `Outage`, which lasts from one moment to a later one. A stall or the silence of
+several nodes is an action of an episode.
 """
 
 import enum
@@ -11,7 +12,7 @@ from itertools import count
 from random import Random
 from typing import NamedTuple
 
-from ..schedule import TIMEOUT_S, Kind, Planned, Setup, draw_setup
+from ..schedule import STALLS, TIMEOUT_S, Kind, Planned, Setup, draw_setup
 
 STEPS = 14
 SAVE_INTERVAL = 4
@@ -44,16 +45,24 @@ STRETCHES = (
 """A training has one episode in each stretch, at one of these moments and steps."""
 QUIET_STEPS = (11, 13)
 """Outages also begin and end at these steps, which have no other action. A save lies between them."""
-OUTAGE_SHARES = {Kind.FILL_DURABLE: 0.7, Kind.FILL_LOCAL: 0.6}
-"""The share of the trainings that have each kind of outage."""
+SAVE_OUTAGES = {Kind.FILL_DURABLE: 2, Kind.FILL_SITE: 3, Kind.READ_ONLY_NODE: 3, None: 1}
+"""A training has at most one outage of `save`, with these weights."""
+FILL_LOCAL_SHARE = 0.6
 OUTAGE_TAIL_S = 2.0
 """How long an outage continues at its last moment, so that a write in the background meets it."""
+TEST_WRITE_S = 5.0
+"""How long a job may take from a node's second failed save to its verdict on that node."""
+LONG_OUTAGE_S = 3 * TIMEOUT_S
+"""Longer than `hard_timeout` or `takeover_timeout`, and then `heartbeat_timeout`."""
 
 WEIGHTS = {
     Kind.KILL_RANK: 6,
     Kind.KILL_SAVE_WORKER: 6,
     Kind.LOSE_NODE: 4,
     Kind.LOSE_NODE_FOR_GOOD: 4,
+    Kind.STALL_SITE: 4,
+    Kind.SILENCE_NODES: 4,
+    Kind.STALL_ONE_NODE: 3,
     Kind.RAISE: 3,
     Kind.PREEMPT: 3,
     Kind.KILL_SPARE: 2,
@@ -68,9 +77,11 @@ WEIGHTS = {
     Kind.PARTITION: 1,
 }
 """The kinds that are drawn, and how often."""
-NEED_STEPS_LEFT = {Kind.LOSE_NODE, Kind.KILL_AGENT, Kind.PARTITION, Kind.PREEMPT}
+NEED_STEPS_LEFT = {Kind.LOSE_NODE, Kind.KILL_AGENT, Kind.PARTITION, Kind.SILENCE_NODES, Kind.PREEMPT}
 """After these, an agent must join the job again, which it cannot once the training has ended."""
-AFTER_PRETRAIN = {Kind.KILL_RANK, Kind.KILL_SPARE, Kind.KILL_DAEMON, Kind.KILL_FORK_SERVER}
+AFTER_PRETRAIN = {Kind.KILL_RANK, Kind.KILL_SPARE, Kind.KILL_DAEMON, Kind.KILL_FORK_SERVER, *STALLS}
+NEED_RUN_DIR = NEED_STEPS_LEFT | {Kind.KILL_CONTROLLER, Kind.LOSE_NODE_FOR_GOOD}
+"""After these, an agent or a controller may have to start, which waits for room in the run directory."""
 
 
 class Episode(NamedTuple):
@@ -89,6 +100,12 @@ class Variant(NamedTuple):
     restarts_in_process: bool = False
     standby_interval: int | str = "auto"
     replication: int = 0
+    saves_to_scratch: bool = False
+    """`save` has a quota of its own."""
+    apart: str | None = None
+    """The node whose mount can stall alone."""
+    sets_replacement_timeout: bool = True
+    """With that setting, a job has no special wait for silent nodes."""
 
 
 class Outage(NamedTuple):
@@ -126,18 +143,49 @@ def draw_trainings(seed: int) -> Iterator[Plan]:
             actions = [_draw_action(random, next(numbers), kind) for kind in kinds]
             episodes.append(Episode(moment, step, actions))
         episodes[-1:-1] = [Episode(Moment.STEP, step, []) for step in QUIET_STEPS]
-        kinds = [kind for kind, share in OUTAGE_SHARES.items() if of_storage.random() < share]
-        outages = [_draw_outage(of_storage, next(numbers), kind, len(episodes)) for kind in kinds]
-        has_tier = Kind.FILL_LOCAL in kinds or of_storage.random() < 0.5
-        yield Plan(variant._replace(replication=int(has_tier)), episodes, outages)
+        outages = _draw_outages(of_storage, numbers, episodes)
+        yield Plan(_fit_variant(of_storage, variant, setup, episodes, outages), episodes, outages)
+
+
+def _draw_outages(random: Random, numbers: Iterator[int], episodes: list[Episode]) -> list[Outage]:
+    """Draw the lasting outages of a training. An episode that would hide one of them loses some of its actions."""
+    kinds = random.choices(list(SAVE_OUTAGES), list(SAVE_OUTAGES.values()))
+    if random.random() < FILL_LOCAL_SHARE:
+        kinds.append(Kind.FILL_LOCAL)
+    outages = [_draw_outage(random, next(numbers), kind, len(episodes)) for kind in kinds if kind is not None]
+    for planned, first, until in outages:
+        if planned.kind is Kind.FILL_SITE:
+            for episode in episodes[first:until]:
+                episode.actions[:] = [action for action in episode.actions if action.kind not in NEED_RUN_DIR]
+        if planned.kind is Kind.READ_ONLY_NODE and first > 0:  # two saves fail, and no other fault moves the rank
+            episodes[first] = Episode(Moment.STEP, 2 * SAVE_INTERVAL - 1, [])
+    return outages
 
 
 def _draw_outage(random: Random, number: int, kind: Kind, episode_count: int) -> Outage:
-    ends = episode_count
-    if kind is Kind.FILL_DURABLE:  # the script needs its last checkpoint, and room for the export
-        ends -= 1
-    first, until = sorted(random.sample(range(ends), 2))
+    last = episode_count - 1
+    if kind is not Kind.FILL_LOCAL:  # the script needs its last checkpoint, and room for the export
+        last -= 1
+    if kind is Kind.READ_ONLY_NODE:
+        planned = Planned(number, kind, 0.0, OUTAGE_TAIL_S + TEST_WRITE_S, random.getrandbits(32))
+        return Outage(planned, random.choice([0, 1]), last)
+    first, until = sorted(random.sample(range(last + 1), 2))
     return Outage(Planned(number, kind, 0.0, OUTAGE_TAIL_S, random.getrandbits(32)), first, until)
+
+
+def _fit_variant(
+    random: Random, variant: Variant, setup: Setup, episodes: list[Episode], outages: list[Outage]
+) -> Variant:
+    """Add the settings and mounts that the actions need."""
+    kinds = {planned.kind for episode in episodes for planned in episode.actions}
+    kinds |= {outage.planned.kind for outage in outages}
+    if Kind.STALL_ONE_NODE in kinds:
+        variant = variant._replace(apart=random.choice(setup.nodes[: setup.training_nodes]))
+    return variant._replace(
+        replication=int(Kind.FILL_LOCAL in kinds or random.random() < 0.5),
+        saves_to_scratch=Kind.FILL_DURABLE in kinds,
+        sets_replacement_timeout=Kind.SILENCE_NODES not in kinds,
+    )
 
 
 def _possible_kinds(setup: Setup, moment: Moment, step: int) -> list[Kind]:
@@ -168,6 +216,8 @@ def _draw_kinds(random: Random, setup: Setup, moment: Moment, step: int) -> list
         left.remove(kind)
         if kind in NEED_STEPS_LEFT:  # an agent that starts during a preemption would miss the signal
             left = [other for other in left if other not in NEED_STEPS_LEFT]
+        if kind in STALLS:
+            left = [other for other in left if other not in STALLS]
     return drawn
 
 
@@ -176,4 +226,6 @@ def _draw_action(random: Random, number: int, kind: Kind) -> Planned:
     if kind in (Kind.FREEZE_WRITER, Kind.FREEZE_SAVE_WORKER):
         return Planned(number, kind, 0.0, FROZEN_WRITER_S, random.getrandbits(32))
     duration_s = random.choice([0.5, 2, 1.6 * TIMEOUT_S])
+    if kind in STALLS or kind is Kind.SILENCE_NODES:
+        duration_s = LONG_OUTAGE_S
     return Planned(number, kind, delay_s, duration_s, random.getrandbits(32))

@@ -1,6 +1,6 @@
 """An ordinary script for Megatron Bridge, which evaluates, and exports its model after `pretrain()`.
 
-The only argument is a JSON object with the directory `home`, the file `trace`, and the options that are used below.
+The only argument is a JSON object with the paths and options that are used below.
 """
 
 import json
@@ -43,7 +43,6 @@ def recipe():
     config.scheduler.lr_warmup_iters = 2
     config.validation.eval_interval = EVAL_INTERVAL
     config.validation.eval_iters = 1
-    config.logger.tensorboard_dir = None
     return config
 
 
@@ -54,12 +53,13 @@ def export(home):
 
 def main(options):
     home = Path(options["home"])
-    probe = Probe(options["trace"])
+    probe = Probe(options["trace"], options["corpus"])
     rank = None
     if options["reads_rank_early"]:
         rank = int(os.environ["RANK"])
 
     config = recipe()
+    config.logger.tensorboard_dir = options["tensorboard_dir"]
     config.checkpoint.save = config.checkpoint.load = str(home / "save")
     config.checkpoint.save_interval = options["save_interval"]
     config.checkpoint.async_save = options["async_save"]

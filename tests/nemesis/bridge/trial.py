@@ -18,12 +18,12 @@ from perdure.protocol.exit_codes import ExitCode
 from ..actions import Injection
 from ..ends import Ending
 from ..history import Note, Point, Training
-from ..schedule import ENDS, Kind, Planned
+from ..schedule import ENDS, SITE_OUTAGES, Kind, Planned
 from ..trial import Trial
 from ..waiting import Stuck, wait_until
 from .cluster import BridgeCluster
-from .outages import Filling
-from .schedule import PLACES, STEPS, Episode, Moment, Outage, Plan
+from .outages import LastingOutage, PassingOutage
+from .schedule import PLACES, SAVE_OUTAGES, STEPS, Episode, Moment, Plan
 
 POINTS = {
     Moment.SETUP: Point.BEGIN,
@@ -69,7 +69,7 @@ class BridgeTrial(Trial):
 
     def _train(self, plan: Plan) -> None:
         cluster = self.cluster
-        cluster.variant = plan.variant
+        cluster.prepare(plan.variant)
         self._began = time.time()
         first = plan.episodes[0]
         self._aim_at(first)
@@ -77,22 +77,30 @@ class BridgeTrial(Trial):
             HOLD_IN_SETUP.touch()
         for index, (episode, following) in enumerate(zip(plan.episodes, [*plan.episodes[1:], None], strict=True)):
             self._await_moment(episode)
-            self._switch_outages(plan.outages, index)
+            self._switch_outages(plan, index)
             if episode.actions:
                 self._strike(episode, following)
             else:
                 self._aim_at(following)
+                HOLD_IN_SETUP.unlink(missing_ok=True)
         self._await_completion()
 
         saved_bits = cluster.read_saves(cluster.home)
         exported_bits = cluster.read_exports(cluster.home)
+        plotted_steps = cluster.read_plotted_steps()
         evidence = cluster.folder / cluster.home.name
         evidence.mkdir()
         shutil.copytree(cluster.home / "save", evidence / "save")
         cluster.read_log()
         cluster.keep_evidence(evidence)
         cluster.clear_run_dir()
-        training = Training(start=self._began, end=time.time(), saved_bits=saved_bits, exported_bits=exported_bits)
+        training = Training(
+            start=self._began,
+            end=time.time(),
+            saved_bits=saved_bits,
+            exported_bits=exported_bits,
+            plotted_steps=plotted_steps,
+        )
         self.history.trainings.append(training)
 
     def _await_completion(self) -> None:
@@ -109,15 +117,18 @@ class BridgeTrial(Trial):
 
     # ---- outages --------------------------------------------------------------------------------------------------
 
-    def _switch_outages(self, outages: list[Outage], index: int) -> None:
+    def _switch_outages(self, plan: Plan, index: int) -> None:
         """Begin and end the outages at the episode with that `index`."""
-        for planned, first, until in outages:
+        for planned, first, until in plan.outages:
             if index == first:
                 self._outages[planned.kind] = ExitStack()
-                self._outages[planned.kind].enter_context(Filling(self.cluster, planned).applied())
+                self._outages[planned.kind].enter_context(LastingOutage(self.cluster, planned).applied())
             elif index == until and planned.kind in self._outages:
                 time.sleep(planned.duration_s)
                 self._outages.pop(planned.kind).close()
+                self._await_moment(
+                    plan.episodes[index]
+                )  # the job may have begun a restart, and can show its status again
 
     def _end_outages(self) -> None:
         while self._outages:
@@ -126,7 +137,7 @@ class BridgeTrial(Trial):
 
     def _leftovers(self) -> list[str]:
         found = super()._leftovers()
-        if Kind.FILL_DURABLE in self._outages:  # the local tier stays if it has steps that `save` lacks
+        if self._outages.keys() & SAVE_OUTAGES:  # the local tier stays if it has steps that `save` lacks
             return [text for text in found if not PRIVATE_DIRECTORY.search(text)]
         return found
 
@@ -153,6 +164,8 @@ class BridgeTrial(Trial):
                 since = time.time()
             if not self._are_all_ranks(is_there):
                 return False
+            if Kind.FILL_SITE in self._outages:  # the controller cannot publish its status
+                return True
             # The moment may be within a round's first step.
             return episode.moment is Moment.EXPORT or self.cluster.is_whole(since, needs_step=False)
 
@@ -176,7 +189,7 @@ class BridgeTrial(Trial):
         if episode.moment in (Moment.END, Moment.EXPORT):  # the job would otherwise finish first
             running += map(self._start, actions)
             actions.clear()
-        elif actions[0].delay_s == 0:
+        elif actions and actions[0].delay_s == 0:
             running.append(self._start(actions.pop(0)))
         futures.wait(running, timeout=HEAD_START_S)
         is_preempted = any(planned.kind is Kind.PREEMPT for planned in episode.actions)
@@ -202,6 +215,8 @@ class BridgeTrial(Trial):
     def _start(self, planned: Planned):
         if planned.kind in ENDS:
             return self._threads.submit(Ending(self.cluster, planned).run)
+        if planned.kind in SITE_OUTAGES:
+            return self._threads.submit(PassingOutage(self.cluster, planned).run)
         return self._threads.submit(Injection(self.cluster, planned).run)
 
     def _cause_setup(self, kill: Planned) -> None:
