@@ -11,7 +11,7 @@ FIXED_SEEDS = {
     "defaults": (51762, 3, {Kind.KILL_RANK, Kind.RAISE, Kind.STOP_IN_SETUP}),
     "standbys": (2_000_000_101, 3, {Kind.FREEZE_WRITER, Kind.GPU_ERROR, Kind.KILL_RANK}),
     "moves": (3_000_000_246, 2, {Kind.GPU_NEEDS_RESET, Kind.FAULT_DURING_MOVE}),
-    "bridge": (4_000_004_291, 1, {Kind.KILL_SAVE_WORKER, Kind.KILL_RANK, Kind.FILL_DURABLE, Kind.FILL_LOCAL}),
+    "bridge": (4_000_004_369, 1, {Kind.KILL_SAVE_WORKER, Kind.KILL_RANK, Kind.FILL_SITE, Kind.FILL_LOCAL}),
 }
 """The fixed seeds, each with its number of actions and the kinds that it was chosen for.
 

@@ -4,12 +4,14 @@ from itertools import islice
 
 import pytest
 
-from .bridge.schedule import STEPS, Moment, draw_trainings
+from .bridge.outages import LastingOutage, PassingOutage
+from .bridge.schedule import NEED_RUN_DIR, SAVE_OUTAGES, STEPS, Moment, draw_trainings
 from .ends import Ending
 from .schedule import (
     BRIDGE_SEEDS,
     MOVE_SEEDS,
     NEEDS_MEGATRON,
+    SITE_OUTAGES,
     STANDBY_SEEDS,
     Kind,
     draw_episodes,
@@ -69,7 +71,7 @@ def test_seeds_reach_every_kind_but_only_where_it_is_possible():
         kinds = set(kinds_of(seed, 80))
         assert kinds <= set(possible_kinds(draw_setup(seed)))
         reached |= kinds
-    assert reached == set(Kind) - NEEDS_MEGATRON
+    assert reached == set(Kind) - NEEDS_MEGATRON - SITE_OUTAGES
 
 
 @pytest.mark.parametrize("seed", BRIDGE_SEEDS[:2])
@@ -83,7 +85,7 @@ def test_a_bridge_seed_reaches_every_moment_and_the_workers_of_its_writer(seed):
 @pytest.mark.parametrize("seed", BRIDGE_SEEDS[:2])
 def test_a_bridge_seed_fills_both_tiers_and_frees_save_before_the_last_step(seed):
     outages = [(plan, outage) for plan in islice(draw_trainings(seed), 30) for outage in plan.outages]
-    assert {outage.planned.kind for _, outage in outages} == {Kind.FILL_DURABLE, Kind.FILL_LOCAL}
+    assert {outage.planned.kind for _, outage in outages} == {*SAVE_OUTAGES, Kind.FILL_LOCAL} - {None}
     for plan, outage in outages:
         if outage.planned.kind is Kind.FILL_LOCAL:
             assert plan.variant.replication
@@ -91,5 +93,24 @@ def test_a_bridge_seed_fills_both_tiers_and_frees_save_before_the_last_step(seed
             assert plan.episodes[outage.until].step < STEPS
 
 
+@pytest.mark.parametrize("seed", BRIDGE_SEEDS[:2])
+def test_a_bridge_seed_has_each_outage_of_a_site_with_the_settings_that_it_needs(seed):
+    reached = set()
+    for variant, episodes, outages in islice(draw_trainings(seed), 30):
+        kinds = {planned.kind for episode in episodes for planned in episode.actions}
+        assert (variant.apart is not None) == (Kind.STALL_ONE_NODE in kinds)
+        assert variant.sets_replacement_timeout == (Kind.SILENCE_NODES not in kinds)
+        for planned, first, until in outages:
+            kinds.add(planned.kind)
+            if planned.kind is Kind.FILL_SITE:
+                assert not variant.saves_to_scratch
+                assert NEED_RUN_DIR.isdisjoint(
+                    each.kind for episode in episodes[first:until] for each in episode.actions
+                )
+        reached |= kinds
+    assert reached >= SITE_OUTAGES
+
+
 def test_every_kind_can_be_carried_out():
-    assert [kind for kind in Kind if not hasattr(Ending, kind.value)] == []
+    methods = {*dir(Ending), *dir(LastingOutage), *dir(PassingOutage)}
+    assert [kind for kind in Kind if kind.value not in methods] == []

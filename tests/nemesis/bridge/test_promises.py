@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from .. import oracle
-from ..history import Action, Exit, History, Logged, Note, Point
+from ..history import Action, Exit, History, Incident, Logged, Note, Point
 from ..schedule import Kind
 from .schedule import STEPS
 
@@ -95,10 +95,63 @@ def test_a_preemption_must_save_unless_a_fault_has_come_with_it(correct):
     assert rules(correct) == []
 
 
-def test_a_full_disk_is_no_reason_for_a_restart(correct):
-    del correct.exits[0]
-    correct.actions = [replace(action, kind=Kind.FILL_DURABLE) for action in correct.actions]
+def with_only(history, kind, *, end=30.0, **details):
+    """Replace the job's faults by one outage, which begins in the first round and covers the restart."""
+    del history.exits[0]
+    history.actions = [Action(number=1, kind=kind, start=10.0, end=end, settled=end + 5, **details)]
+    history.trainings[0].plotted_steps = [4, STEPS]
+
+
+@pytest.mark.parametrize("kind", [Kind.FILL_DURABLE, Kind.FILL_SITE, Kind.STALL_SITE])
+def test_a_full_or_stalled_file_system_is_no_reason_for_a_restart(correct, kind):
+    with_only(correct, kind)
     assert rules(correct) == ["restart"]
+
+
+@pytest.mark.parametrize("event", ["node_lost", "deputy"])
+@pytest.mark.parametrize("kind", [Kind.STALL_ONE_NODE, Kind.SILENCE_NODES])
+def test_an_outage_may_cost_a_restart_but_neither_a_node_nor_the_controller(correct, kind, event):
+    with_only(correct, kind)
+    assert rules(correct) == []
+    correct.incidents.append(Incident(20.0, event, "no heartbeat"))
+    assert rules(correct) == ["lost node"]
+    add_action(correct, Kind.PARTITION, 15.0)
+    assert rules(correct) == []
+
+
+def test_a_script_is_not_to_blame_for_silent_nodes(correct):
+    with_only(correct, Kind.SILENCE_NODES)
+    correct.incidents.append(Incident(20.0, "fault", "all ranks must ask at the same steps"))
+    assert rules(correct) == ["wrong blame"]
+
+
+def test_two_failed_saves_on_a_read_only_node_need_a_verdict(correct):
+    with_only(correct, Kind.READ_ONLY_NODE, nodes=("n0",))
+    correct.incidents.append(Incident(14.0, "save_failed", "Read-only file system"))
+    assert rules(correct) == []
+    correct.incidents.append(Incident(15.0, "save_failed", "Read-only file system"))
+    assert rules(correct) == ["unwritable node"]
+    correct.incidents.append(Incident(16.0, "unwritable_node", "the ranks stay", "n0"))
+    assert rules(correct) == []
+
+
+@pytest.mark.parametrize(
+    ("read_only", "blamed", "complaint"),
+    [("n0", "n1", "a healthy node is blamed"), ("n1", "n1", "still has a rank"), ("n0", "n0", "has lost all steps")],
+)
+def test_a_wrong_move_from_a_read_only_node_is_found(correct, read_only, blamed, complaint):
+    with_only(correct, Kind.READ_ONLY_NODE, nodes=(read_only,))
+    correct.incidents.append(Incident(16.0, "unwritable_node", "a hot spare takes over", blamed))
+    assert any(complaint in violation.detail for violation in oracle.violations(correct))
+
+
+def test_tensorboard_must_have_the_steps_after_a_full_quota(correct):
+    with_only(correct, Kind.FILL_SITE, end=40.0)
+    add_action(correct, Kind.KILL_RANK, 15.0)
+    correct.trainings[0].plotted_steps = [STEPS]
+    assert rules(correct) == []
+    correct.trainings[0].plotted_steps = [4]
+    assert rules(correct) == ["TensorBoard"]
 
 
 def test_only_the_death_of_a_rank_after_pretrain_may_fail_the_job(correct):
