@@ -36,6 +36,7 @@ POINTS = {
 """Where the ranks wait for an episode."""
 HOLD_IN_SETUP = Path("orders", "hold.enter")
 PRIVATE_DIRECTORY = re.compile(r"shm/perdure-\d+-[0-9a-f]{16}$")
+RANK_FAULTS = {Kind.KILL_RANK, Kind.RAISE, Kind.GPU_ERROR, Kind.HANG}
 HEAD_START_S = 1.0
 """How long the ranks keep waiting for the end of an action that is meant to find them at the moment."""
 
@@ -165,12 +166,17 @@ class BridgeTrial(Trial):
             if not self._are_all_ranks(is_there):
                 return False
             if Kind.FILL_SITE in self._outages:  # the controller cannot publish its status
-                return True
+                return not self._is_restart_pending()
             # The moment may be within a round's first step.
             return episode.moment is Moment.EXPORT or self.cluster.is_whole(since, needs_step=False)
 
         wait_until(has_arrived, f"a whole job at the {episode.moment.value} of step {episode.step}", poll_s=0.2)
         self._end_episode()
+
+    def _is_restart_pending(self) -> bool:
+        """Whether an action has failed a rank, and no rank has entered a round since."""
+        entered = max(note.at for note in self.history.notes if note.point is Point.ENTER)
+        return any(action.kind in RANK_FAULTS and action.start > entered for action in self.history.actions)
 
     def _are_all_ranks(self, is_there) -> bool:
         """Whether all ranks of the latest round are alive, and `is_there` holds for their last notes."""
