@@ -55,6 +55,8 @@ class BridgeTrial(Trial):
         try:
             while self.history.action_count < actions:
                 self._train(next(plans))
+                self.cluster.read_trace()
+                self.history.save(self.cluster.folder / "history.json")  # so that `judge` need not wait for the end
         except Stuck as error:
             self.history.stuck = str(error)
             self.cluster.read_log()
