@@ -157,8 +157,8 @@ def _draw_outages(random: Random, numbers: Iterator[int], episodes: list[Episode
         if planned.kind is Kind.FILL_SITE:
             for episode in episodes[first:until]:
                 episode.actions[:] = [action for action in episode.actions if action.kind not in NEED_RUN_DIR]
-        if planned.kind is Kind.READ_ONLY_NODE and first > 0:  # two saves fail, and no other fault moves the rank
-            episodes[first] = Episode(Moment.STEP, 2 * SAVE_INTERVAL - 1, [])
+        if planned.kind is Kind.READ_ONLY_NODE and random.random() < 0.5:  # no other fault moves the rank
+            episodes[:2] = [Episode(Moment.STEP, save - 1, []) for save in (SAVE_INTERVAL, 2 * SAVE_INTERVAL)]
     return outages
 
 
@@ -166,9 +166,9 @@ def _draw_outage(random: Random, number: int, kind: Kind, episode_count: int) ->
     last = episode_count - 1
     if kind is not Kind.FILL_LOCAL:  # the script needs its last checkpoint, and room for the export
         last -= 1
-    if kind is Kind.READ_ONLY_NODE:
+    if kind is Kind.READ_ONLY_NODE:  # perdure's writer gives a save up only at the next one, so it takes three
         planned = Planned(number, kind, 0.0, OUTAGE_TAIL_S + TEST_WRITE_S, random.getrandbits(32))
-        return Outage(planned, random.choice([0, 1]), last)
+        return Outage(planned, 0, last)
     first, until = sorted(random.sample(range(last + 1), 2))
     return Outage(Planned(number, kind, 0.0, OUTAGE_TAIL_S, random.getrandbits(32)), first, until)
 
