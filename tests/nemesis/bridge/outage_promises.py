@@ -11,6 +11,8 @@ from ..schedule import SITE_OUTAGES, Kind
 from .schedule import NEED_RUN_DIR, TEST_WRITE_S
 
 FULL = {Kind.FILL_DURABLE, Kind.FILL_SITE, Kind.FILL_LOCAL}
+NODE_FAULTS = NEED_RUN_DIR - SITE_OUTAGES
+"""These may cost a node or the controller."""
 LOSSES = {"node_lost", "agent_lost"}
 TAKEOVERS = {"deputy", "controller_back"}
 SCRIPT_IS_BLAMED = "must ask at the same steps"
@@ -50,14 +52,12 @@ def _restarts(history: History) -> Iterator[Violation]:
 
 
 def _lost_nodes(history: History) -> Iterator[Violation]:
-    """No outage costs a node or the controller, unless it cuts the controller's node off."""
+    """No outage costs a node or the controller."""
     for incident in history.incidents:
         if incident.event not in LOSSES | TAKEOVERS:
             continue
-        actions = history.unsettled(incident.at, incident.at)
-        kinds = _kinds(actions)
-        is_explained = kinds & NEED_RUN_DIR - SITE_OUTAGES or any(action.hits_controller for action in actions)
-        if kinds & SITE_OUTAGES and not is_explained:
+        kinds = _kinds(history.unsettled(incident.at, incident.at))
+        if kinds & SITE_OUTAGES and not kinds & NODE_FAULTS:
             yield Violation(incident.at, "lost node", incident.text)
 
 
