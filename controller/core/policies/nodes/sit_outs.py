@@ -9,7 +9,7 @@ The error of a bad path appears at either of its ends, so the node that reports 
    An outage may have ended in that very round, so the next requeue avoids the node only if the same few nodes
    had kept reporting.
 5. If the spare has the failure too, that has followed the ranks. A requeue then avoids no suspect. A spare that
-   was in doubt before proves nothing (`JobState.was_in_doubt`).
+   was in doubt before proves nothing (`JobState.was_in_doubt`), and neither does one that fails in another way.
 6. Otherwise a requeue avoids at most AVOIDED_LIMIT suspects that have recurred, which covers both ends of one path.
 
 A node whose own port has failed (`bad_ports.py`) takes the place of all suspects.
@@ -193,7 +193,9 @@ def candidates(job: JobState) -> list[str]:
     is_of_network = streak.component is Component.NETWORK
     if bad_ports.failed_nodes(job):
         return []
-    if evidence.has_followed_ranks and not is_of_network:
+    # The spare that has cleared a node in an earlier attempt may have had a similar defect, so try once more.
+    is_cleared = bool(evidence.stand_ins) if job.is_retry else evidence.has_followed_ranks
+    if is_cleared and not is_of_network:
         return []  # only a path has another end to try
     nodes = _suspects(job, evidence)
     if is_of_network and len(job.round.ranks_on) == 2:
@@ -248,7 +250,9 @@ def avoid_suspects(job: JobState) -> None:
 
 def _to_avoid(job: JobState, evidence: Evidence) -> list[str]:
     if evidence.has_followed_ranks:
-        return []
+        # A node is still in every round of this failure if its sit-out has failed for another reason.
+        suspects = evidence.suspects.items()
+        return [node for node, suspect in suspects if suspect.has_sat_out and suspect.rounds == evidence.rounds]
     nodes = _suspects(job, evidence) or _recent_suspects(job, evidence)
     # The training has continued once without such a node, so its neighbours need not be avoided.
     in_doubt = [node for node in nodes if job.was_in_doubt(node)]

@@ -23,7 +23,8 @@ from .oracle import Rule
 
 pytestmark = pytest.mark.slow
 
-SEEDS = range(3)
+SEEDS = (0, 1, 2, 117, 228)
+"""In the last two, the hot spare that replaces a suspect has a defect of its own."""
 SEARCHED_SEEDS = 10
 READ_ONLY = "a node cannot write checkpoints"
 CASES = list(product(INCIDENTS, (True, False)))
