@@ -2,6 +2,7 @@
 
 Rules:
 1. If a round hangs while the node has ranks, the node and its directory are the root cause, whichever rank timed out.
+   The exception is a node whose ranks all wait in a collective while a rank of another node hangs outside of one.
 2. A client often recovers by itself, so the node is excluded only if a restart fails there too while its probe is
    blocked: the next round hangs without progress, or its processes are not ready within `startup_timeout`.
 """
@@ -36,6 +37,8 @@ def conclude(job: JobState) -> None:
     round = job.round
     stalled = {node: report for node, report in _stalled_nodes(job).items() if node in round.ranks_on}
     if not stalled or round.faults.attribute().cause.strength is Strength.CULPRIT:
+        return
+    if _only_wait_for_other_node(job, stalled):
         return
     _blame(job, stalled)
     progress = (job.completed, max(job.budget.reached, job.budget.furthest_step))
@@ -73,6 +76,15 @@ def _stalled_nodes(job: JobState) -> dict[str, ProbeReport]:
     if state.stall is not Stall.NONE or state.failed_round == job.round.index:
         return {}
     return file_systems.blocked_nodes(job)
+
+
+def _only_wait_for_other_node(job: JobState, stalled: dict[str, ProbeReport]) -> bool:
+    round = job.round
+    cause = round.faults.attribute().cause
+    if cause.strength is not Strength.HANG or round.assignments[cause.rank].node in stalled:
+        return False
+    waiting = {report.rank for report in round.faults.reports.values() if report.fault.in_collective}
+    return all(rank in waiting for rank, record in round.assignments.items() if record.node in stalled)
 
 
 def _describe(node: str, report: ProbeReport) -> str:

@@ -4,6 +4,7 @@ import pytest
 
 from perdure.controller.core.state import wording
 from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.faults import FaultKind
 from perdure.protocol.messages.controller_agent import SlotPhase
 
 from .....mentions import Mentions
@@ -60,6 +61,17 @@ def test_the_node_is_excluded_if_its_new_process_does_not_start(recovers, nodes)
         core.recover()
     core.pass_time(20)
     assert excluded(core) == nodes
+
+
+def test_a_stalled_node_that_only_waits_is_not_blamed_for_the_hang_of_another():
+    core = ProbingCore((1, 1, 1)).form()
+    failed = core.state.round
+    core.stall("n1")
+    core.fault("n2/0", FaultKind.SOFT_HANG)
+    core.hang("n0/0")
+    core.hang("n1/0")
+    core.settle()
+    assert failed.faults.attribute().cause.rank == 2
 
 
 def test_an_exception_remains_the_root_cause():
