@@ -43,6 +43,8 @@ class FileSystems(msgspec.Struct):
     """The directories and the nodes of the latest stall."""
     began_s: float = 0.0
     """When the current wait began."""
+    ended_s: float = 0.0
+    """When the latest stall ended."""
     is_second_wait: bool = False
     """The stall has outlasted one wait, and this one is for the restart."""
     position: tuple[int, int] | None = None

@@ -26,8 +26,6 @@ from ...state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
 
 FRESH_S = 2.0
 """For this long after an inquiry, further timeouts of the controller count without another one."""
-LEAST_CHARGE_S = 60.0
-"""What even the briefest stall uses of STALL_LIMIT_S, because all timeouts begin anew after it."""
 
 _WAITS_FOR_STARTS = frozenset({Timer.FORMING, Timer.ENTRY, Timer.REGATHER, Timer.EXIT})
 _PROBED_TIMERS = _WAITS_FOR_STARTS | {
@@ -176,6 +174,8 @@ def _begin_stall(job: JobState, blocked: dict[str, ProbeReport]) -> None:
     if position != state.position:
         state.position = position
         state.spent_s = 0.0
+    else:  # the timeouts began anew after the previous stall, so the time since then was a wait too
+        state.spent_s += job.age_s - state.ended_s
     state.is_second_wait = False
     directories = sorted({directory for report in blocked.values() for directory in report.blocked})
     nodes = f"most of {state.node_count} nodes"
@@ -207,12 +207,13 @@ def _end_stall(job: JobState) -> None:
     state = job.file_systems
     was_awaited = state.suspends_timeouts
     state.stall = Stall.NONE
+    state.ended_s = job.age_s
     job.disarm(Timer.FILE_SYSTEM)
     job.touch_all()
     if _is_stopping(job) or not was_awaited:
         return
     waited_s = job.age_s - state.began_s
-    state.spent_s += max(waited_s, LEAST_CHARGE_S)
+    state.spent_s += waited_s
     for timer in job.timers.keys() & _SUSPENDED_TIMERS:
         _extend(job, timer)
     job.round.hang.printed_at = job.now

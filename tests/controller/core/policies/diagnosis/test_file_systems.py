@@ -215,12 +215,13 @@ def test_processes_that_a_lasting_stall_keeps_from_ending_cost_no_slot():
 
 
 @pytest.mark.parametrize("makes_steps", [True, False])
-def test_a_slow_file_system_cannot_hide_a_hang_forever(makes_steps):
+@pytest.mark.parametrize(("timeout_s", "stalls"), [(60, 20), (600, 3)])
+def test_a_slow_file_system_cannot_hide_a_hang_forever(makes_steps, timeout_s, stalls):
     core = ProbingCore((1, 1)).form()
-    for _ in range(20):
+    for _ in range(stalls):
         core.step += makes_steps
         core.stall()
         is_waiting = core.order("n0").is_stalled
         core.recover()
-        core.pass_time(60)
+        core.pass_time(timeout_s)
     assert is_waiting is makes_steps
