@@ -34,7 +34,7 @@ HANG_UP_S = 0.1
 """How long the end of a round waits for the thread. Short, because its requests are obsolete and a restart waits."""
 DEBUGGER_POLL_S = 0.25
 REPLY_S = 3.0
-"""How long the store may take to answer a rank that has waited for rank 0 in vain, before it counts as unreachable."""
+"""How long the store may take to answer a rank whose wait for rank 0 has timed out, before it counts as unreachable."""
 _FAILED = 1 << 32
 """A failed shard adds this to its checkpoint's counter, besides 1."""
 LOSS_STEPS = 2

@@ -1,4 +1,4 @@
-"""Tells the errors of the user's script, which no restart or requeue can fix, from those of the infrastructure."""
+"""Distinguishes the script's errors, which no restart or requeue can fix, from those of the infrastructure."""
 
 import re
 

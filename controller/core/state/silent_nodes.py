@@ -34,7 +34,7 @@ class SilentNodes:
     former_node: str | None = None
     """The previous controller's node, while the agents have yet to reconnect after a failover."""
     waited_s: float = 0.0
-    """How long the job has waited in vain since the last round began."""
+    """How long the job has waited without success since the last round began."""
     unreached_nodes: set[str] = field(default_factory=set[str])
     """The nodes that have stayed silent together for the whole wait. A requeue does not exclude them."""
     ended_at_age_s: float | None = None

@@ -108,7 +108,7 @@ def _ignores_train_state() -> bool:
 
 
 def _is_miscounted(root: Path, step: int) -> bool:
-    """Whether Megatron-LM 0.20 has saved `step` after a resume, from which its `TrainState` counts anew."""
+    """Whether Megatron-LM 0.20 has saved `step` after a resume, from which its `TrainState` counts from 0."""
     try:
         counted = _counted_step(root / committed_name(step) / TRAIN_STATE)
     except FileNotFoundError:

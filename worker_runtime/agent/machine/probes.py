@@ -3,7 +3,7 @@
 1. When a timeout expires, the agent probes the job's directories and asks the controller for an *inquiry*, in which all
    agents do so. Its own probe is not enough, because its ranks may wait for those of stalled nodes.
 2. The timeout counts as soon as the controller concludes that most nodes are not stalled, usually within milliseconds.
-3. While the controller reports a stall, no timeout runs. Afterwards all begin anew.
+3. While the controller reports a stall, no timeout runs. Afterwards all start again.
 4. Without the controller's answer, the agent follows its own probe.
 5. A directory has at most one probe at a time, because a blocked one occupies a thread until the stall ends.
 """

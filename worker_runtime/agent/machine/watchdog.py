@@ -134,7 +134,7 @@ class SlotWatchdog:
             job.debugged_at = now
 
     def follow_probes(self, now: float) -> None:
-        """Review the probes. During a stall and at its end, all timeouts begin anew."""
+        """Review the probes. During a stall and at its end, all timeouts start again."""
         was_stalled = self._probes.is_stalled
         self._probes.review(now)
         if not was_stalled and not self._probes.is_stalled:

@@ -174,7 +174,7 @@ def _begin_stall(job: JobState, blocked: dict[str, ProbeReport]) -> None:
     if position != state.position:
         state.position = position
         state.spent_s = 0.0
-    else:  # the timeouts began anew after the previous stall, so the time since then was a wait too
+    else:  # the timeouts started again after the previous stall, so the time since then was a wait too
         state.spent_s += job.age_s - state.ended_s
     state.is_second_wait = False
     directories = sorted({directory for report in blocked.values() for directory in report.blocked})
@@ -217,7 +217,7 @@ def _end_stall(job: JobState) -> None:
     for timer in job.timers.keys() & _SUSPENDED_TIMERS:
         _extend(job, timer)
     job.round.hang.printed_at = job.now
-    job.log(FileSystemEvent(f"the file system answers again after a wait of {lasting(waited_s)}: timeouts begin anew"))
+    job.log(FileSystemEvent(f"the file system answers again after a wait of {lasting(waited_s)}: timeouts start again"))
 
 
 def _extend(job: JobState, timer: Timer) -> None:

@@ -138,7 +138,7 @@ def _count_mentions(job: JobState, evidence: Evidence, reports: dict[str, FaultR
 
 
 def _has_outlived_exclusion(job: JobState, cause: Fault) -> bool:
-    """Whether a node has been excluded or avoided for this failure in vain."""
+    """Whether this failure has recurred although a node was excluded or avoided for it."""
     streak = job.budget.infrastructure
     if streak.component is not Component.NETWORK:
         return suspect_nodes.is_refuted(job, cause)
