@@ -13,7 +13,7 @@ TRAINER = """
 import pathlib, torch
 from perdure.checkpoint_io.saving import interval
 
-interval.EXTRAPOLATION = 0.001  # `auto` expects so many faults that it saves as often as it can
+interval.EXTRAPOLATION = 0.001  # `auto` expects so many faults that it saves as often as the writes allow
 
 def meet(round, step):
     pathlib.Path(f"met-{round.index}-{step}-{round.rank}").touch()
@@ -25,17 +25,22 @@ def train(round):
     state = {"sum": torch.zeros(1) + round.rank}
     first = round.checkpointer.restore(state) or 0
     emit("entered", round, first=first, is_exact=state["sum"].item() == first + round.rank)
+    is_cut = False
     for step in range(first + 1, 100_000):
         time.sleep(0.1)
         meet(round, step)
         state["sum"] += 1
         round.ping(step)
-        if round.checkpointer.due(step):
+        is_due = round.checkpointer.due(step)
+        if is_due:
             round.checkpointer.save(step, state)
         if round.index > 0:
             return
-        if step == 30:
+        # After a due step, the ranks ask the store for the next one. Only one of them might get the answer in time.
+        if step >= 30 and not is_due and not is_cut:
             emit("trains", round)
+            wait_flag("cut")
+            is_cut = True
 
 train()
 """
@@ -73,6 +78,7 @@ def test_the_job_resumes_on_the_same_nodes_from_their_local_checkpoints(launch, 
     job.wait_round(0, "trains")
     for node in ("n1", "n2"):
         network.cut(node)
+    job.set_flag("cut")
     job.wait_log("silent_nodes", "2 nodes went silent together")
     job.wait_log("still_waiting", "on silent nodes")
     for node in ("n1", "n2"):
