@@ -6,7 +6,9 @@ The agent's part is in `worker_runtime/agent/machine/probes.py`, and the control
 
 import msgspec
 
+from ..host.urls import is_store_url
 from ..names import AgentName
+from ..settings import Settings
 
 BLOCKED_S = 2.0
 """A probe that has not returned after this time is blocked."""
@@ -14,6 +16,13 @@ ANSWER_S = 5.0
 """How long the controller waits for the agents' answers to an inquiry."""
 STALL_LIMIT_S = 900.0
 """How long a stall suspends the timeouts. A file server fails over in that time."""
+
+
+def probed_save(settings: Settings) -> str | None:
+    """Return `save` if it is a directory. An object store has no mount that could stall."""
+    if settings.save is None or is_store_url(settings.save):
+        return None
+    return settings.save
 
 
 class ProbeRequest(msgspec.Struct, frozen=True, tag="probe_request"):

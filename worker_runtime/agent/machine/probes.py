@@ -10,9 +10,8 @@
 
 from math import inf
 
-from ....protocol.host.urls import is_store_url
 from ....protocol.names import AgentName
-from ....protocol.reports.probes import ANSWER_S, BLOCKED_S, STALL_LIMIT_S, ProbeReport, ProbeRequest
+from ....protocol.reports.probes import ANSWER_S, BLOCKED_S, STALL_LIMIT_S, ProbeReport, ProbeRequest, probed_save
 from .actions import ProbeDirectory
 from .desired_state import DesiredState
 from .failover import ControllerWatch
@@ -147,9 +146,8 @@ class DirectoryProbes:
 
     def _probe(self, now: float) -> None:
         directories = list(self._directories)
-        save = self._job.settings.save
-        if save is not None and not is_store_url(save):
-            directories.append(str(save))
+        if (save := probed_save(self._job.settings)) is not None:
+            directories.append(save)
         for directory in directories:
             if directory not in self._pending:
                 self._pending[directory] = now
