@@ -4,7 +4,11 @@ import subprocess
 import sys
 import time
 
+import pytest
+
 from ..harness import HANGS
+
+pytestmark = pytest.mark.alone
 
 NODES = ("n0", "n1")
 TRAINER = """

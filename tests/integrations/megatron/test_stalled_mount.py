@@ -12,7 +12,8 @@ from .jobs import DEADLINE_S, options, processes, resumed_from, weights
 from .test_installed_bridge import NODES, README_LINE
 from .test_replication_alone import private_directory_of
 
-pytestmark = [pytest.mark.fault, pytest.mark.release, pytest.mark.gpus(3), pytest.mark.timeout(1800)]
+# A stalled mount also blocks the `mkfs` of other tests, so this test runs alone.
+pytestmark = [pytest.mark.fault, pytest.mark.release, pytest.mark.alone, pytest.mark.gpus(3), pytest.mark.timeout(1800)]
 
 STALL_S = 480
 STEPS = 20
