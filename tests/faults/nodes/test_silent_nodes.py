@@ -20,27 +20,31 @@ def meet(round, step):
     while not all(os.path.exists(f"met-{round.index}-{step}-{rank}") for rank in range(round.world_size)):
         time.sleep(0.02)
 
+def await_cut(round):
+    if round.index == 0:
+        emit("trains", round)
+        wait_flag("cut")
+
 @perdure.resilient
 def train(round):
     state = {"sum": torch.zeros(1) + round.rank}
     first = round.checkpointer.restore(state) or 0
     emit("entered", round, first=first, is_exact=state["sum"].item() == first + round.rank)
-    is_cut = False
     for step in range(first + 1, 100_000):
         time.sleep(0.1)
         meet(round, step)
         state["sum"] += 1
         round.ping(step)
+        # Rank 0 announces the next due step only after the cut. Otherwise just one of the others might get it in time.
+        if step == 30 and round.rank == 0:
+            await_cut(round)
         is_due = round.checkpointer.due(step)
+        if step == 30 and round.rank > 0:
+            await_cut(round)
         if is_due:
             round.checkpointer.save(step, state)
         if round.index > 0:
             return
-        # After a due step, the ranks ask the store for the next one. Only one of them might get the answer in time.
-        if step >= 30 and not is_due and not is_cut:
-            emit("trains", round)
-            wait_flag("cut")
-            is_cut = True
 
 train()
 """
