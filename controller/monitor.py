@@ -20,7 +20,7 @@ from ..protocol.log_events.base import LogEvent
 from ..protocol.log_events.processes import HistoryEvent
 from ..protocol.names import NO_ROUND, AgentName
 from ..protocol.reports.restart_times import RanksStarted
-from ..protocol.reports.round_progress import RanksStopped, RoundProgress
+from ..protocol.reports.round_progress import LongPass, RanksStopped, RoundProgress
 from ..protocol.reports.stacks import AgentStacks, RequestStacks
 from .core.job import Job
 from .core.policies.nodes.stragglers import is_severe
@@ -137,10 +137,12 @@ class JobMonitor:
         self._log.write(line := Log.of(event, round.index if round.assignments else None))
         self.decided((), [line], self.now())
 
-    def progressed(self, agent: AgentName, report: RoundProgress | RanksStopped | RanksStarted) -> None:
+    def progressed(self, agent: AgentName, report: RoundProgress | RanksStopped | RanksStarted | LongPass) -> None:
         at = self.now()
         if isinstance(report, RanksStopped):
             self._stopped[agent] = at, report.slots
+        elif isinstance(report, LongPass):
+            self._lines.note_pass(report, at)
         elif isinstance(report, RanksStarted):
             with self._contained():
                 self._restarts.receive(report, at)

@@ -6,6 +6,7 @@ from ..protocol.host.text import lasting
 from ..protocol.log_events.base import LogEvent
 from ..protocol.log_events.faults import ContinuedEvent, StallEvent
 from ..protocol.log_events.job import StillWaitingEvent
+from ..protocol.reports.round_progress import LongPass, Pass
 from .core.state import wording
 from .core.state.blame import is_told_later
 from .core.state.job_state import JobState
@@ -16,6 +17,14 @@ from .history.waits import first_step
 
 LONG_WAIT_S = 15.0
 """A wait is logged after this time, and again whenever its duration has doubled."""
+PASS_REPORT_S = 4.0
+"""The agents report a long pass every second. One that has not been reported for this long has ended."""
+
+_PASS_NAMES = {
+    Pass.FORWARD: "a forward pass",
+    Pass.BACKWARD: "a backward pass",
+    Pass.OVERLAPPED: "an overlapped forward and backward pass",
+}
 
 
 class ProgressLines:
@@ -29,6 +38,13 @@ class ProgressLines:
         """When a wait or a stall was last logged."""
         self._longest_s: dict[str, float] = {}
         """The longest logged duration of each pause or section."""
+        self._passes: dict[int, tuple[float, LongPass]] = {}
+        """The latest report of a long pass in each pipeline stage, and when it has arrived."""
+        self._logged_pass: tuple[int, int, Pass] | None = None
+        """The round, stage and kind of the pass that was last logged."""
+
+    def note_pass(self, report: LongPass, at: float) -> None:
+        self._passes[report.stage] = at, report
 
     def note_fault(self, round: int, at: float) -> None:
         if round > self._failed_round:  # a round's failure is recorded again with later evidence
@@ -69,10 +85,15 @@ class ProgressLines:
             yield from self._about_stall(job, live, live.progress_at)
 
     def _about_wait(self, job: JobState, awaited: str, since: float, now: float) -> Iterator[LogEvent]:
-        if not self._is_due(since, now, LONG_WAIT_S):
+        at_work = self._longest_pass(job, now)
+        if not self._is_due(since, now, LONG_WAIT_S) and not self._is_new_pass(at_work, now):
             return
         waited_s = now - since
         text = f"waiting for {awaited} ({lasting(waited_s)} so far)"
+        if at_work is not None:
+            self._logged_at = now
+            self._logged_pass = at_work.round, at_work.stage, at_work.kind
+            text += f"; {_describe_pass(at_work)}"
         if job.phase in IN_THE_FUNCTION and not job.awaits_reconnection:
             text += f"; {_how_to_look(job)}"
         # The console may not have shown the fault yet; see `is_told_later`.
@@ -80,6 +101,20 @@ class ProgressLines:
         if first is not None and is_told_later(first.fault):
             text += f"; the first error is from {wording.describe(first.fault, first.rank, short=True)}"
         yield StillWaitingEvent(text, waited_s=round(waited_s, 1))
+
+    def _longest_pass(self, job: JobState, now: float) -> LongPass | None:
+        """Return the pass of the round's first step that has been running for longest, if that is long."""
+        if job.phase is not JobPhase.RUNNING:
+            return None
+        running = [report for at, report in self._passes.values() if now - at < PASS_REPORT_S]
+        current = [report for report in running if report.round == job.round.index]
+        return max(current, key=lambda report: report.seconds, default=None)
+
+    def _is_new_pass(self, report: LongPass | None, now: float) -> bool:
+        """Whether another stage or pass than the last logged one has been at work for long."""
+        if report is None or min(report.seconds, now - self._logged_at) < LONG_WAIT_S:
+            return False
+        return (report.round, report.stage, report.kind) != self._logged_pass
 
     def _about_stall(self, job: JobState, live: LiveStatus, progress_at: float) -> Iterator[LogEvent]:
         limit_s = stall_limit_s(live.ping_interval_s)
@@ -100,6 +135,11 @@ class ProgressLines:
             return False
         self._logged_at = now
         return True
+
+
+def _describe_pass(report: LongPass) -> str:
+    running = f"{report.slot} has been in {_PASS_NAMES[report.kind]} for {lasting(report.seconds)}"
+    return f"pipeline stage {report.stage} is at work ({running}), and may be compiling kernels"
 
 
 def _how_to_look(job: JobState) -> str:

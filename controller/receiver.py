@@ -32,7 +32,7 @@ from ..protocol.optional.parts import OptionalPart, PartFailure
 from ..protocol.optional.switches import STRAGGLER_TIMING, Handler, reset_switches
 from ..protocol.reports.model_hash import HashedParameters, ModelHash
 from ..protocol.reports.restart_times import RanksStarted
-from ..protocol.reports.round_progress import RanksStopped, RoundProgress
+from ..protocol.reports.round_progress import LongPass, RanksStopped, RoundProgress
 from ..protocol.reports.stacks import AgentStacks
 from ..protocol.transport.wire import Disconnected, Received
 from .clock import Clock
@@ -171,7 +171,7 @@ class MessageReceiver:
             case AgentStacks():
                 self.stacks.receive(agent, message)
                 self._monitor.note_stacks(agent, message)
-            case RoundProgress() | RanksStopped() | RanksStarted():
+            case RoundProgress() | RanksStopped() | RanksStarted() | LongPass():
                 self._monitor.progressed(agent, message)
             case LogLine():
                 self._log_line(agent, message)

@@ -30,6 +30,7 @@ from ...worker_runtime.training.runtime_notes import (
 )
 from ...worker_runtime.training.script_group import ScriptGroup
 from .checkpoints.resume.check_notes import follow_passes
+from .first_step import first_step
 
 SCHEDULES = "megatron.core.pipeline_parallel.schedules"
 TIMER_LOGGER = "megatron.core.utils"
@@ -68,6 +69,7 @@ class LoopProgress:
         self._is_evaluating = False
         self._is_in_eval_step = False
         self._has_trained = False
+        self._collective_s = 0.0
 
     def __enter__(self) -> None:
         LastGraphs.is_training_over = False
@@ -85,15 +87,16 @@ class LoopProgress:
 
         dist: Megatron's block with the options of torch.distributed.
         """
+        self._collective_s = max(60 * dist.distributed_timeout_minutes, ScriptGroup.timeout_s)
         if self._uses_sections or self.round.settings.is_section_given("setup"):
             return
-        collective_s = max(60 * dist.distributed_timeout_minutes, ScriptGroup.timeout_s)
-        self._enter("relaxed setup", relaxed_setup(self.round, collective_s))
+        self._enter("relaxed setup", relaxed_setup(self.round, self._collective_s))
 
     def on_training_step_start(self) -> None:
         self._leave("relaxed setup")
         if self._step is None:
             note_steps_begin()
+            self._enter("first step", first_step(self.round, self._collective_s))
         self._report_activity()
         self._is_evaluating = False
         if "setup" in self._open:  # a round's first step warms up, so it has the timeout of setup for itself
@@ -103,7 +106,7 @@ class LoopProgress:
 
     def on_training_step_end(self) -> None:
         self._report_activity()
-        self._leave("step", "setup")
+        self._leave("step", "setup", "first step")
         self._has_unreported_step = True
 
     def on_eval_step_start(self) -> None:

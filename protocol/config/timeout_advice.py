@@ -28,7 +28,7 @@ _ADVICE = {
     "rank_heartbeat_timeout": (
         f"if the job was healthy, send heartbeats more often, raise --rank-heartbeat-timeout, or {_DECLARE}"
     ),
-    "distributed_timeout_minutes": "if another rank was still working, raise Megatron's distributed_timeout_minutes",
+    "distributed_timeout_minutes": "if a rank was still working, raise Megatron's distributed_timeout_minutes",
     "output_timeout": "if the job was healthy, print and flush output more often, or raise --output-timeout",
     "completion_timeout": f"if the rank was still working, raise --completion-timeout, or {_DECLARE}",
     "barrier_timeout": "if the rank needs longer to clean up or to start a round, raise --barrier-timeout",

@@ -65,7 +65,7 @@ from ..reports.restore import RestoreReport
 from ..reports.resume_check import ResumeCheck
 from ..reports.reuse import Reuse
 from ..reports.risk import RiskReport
-from ..reports.round_progress import RanksStopped, RoundProgress
+from ..reports.round_progress import LongPass, RanksStopped, RoundProgress
 from ..reports.spares import SpareMode
 from ..reports.stacks import AgentStacks, RequestStacks
 from ..reports.standby import StandbyCost, StandbyHistory
@@ -654,6 +654,7 @@ FromAgent = (
     | LogLine
     | RoundProgress
     | RanksStopped
+    | LongPass
     | RanksStarted
     | ModelHash
     | HashedParameters

@@ -1,5 +1,7 @@
 """The progress of a round, which the agents of its first and last node report for goodput and `perdure status`."""
 
+import enum
+
 import msgspec
 
 
@@ -34,3 +36,25 @@ class RanksStopped(msgspec.Struct, frozen=True, tag="ranks_stopped"):
     """The slots whose running ranks have been stopped by a signal for a while. Repeated until there are none."""
 
     slots: tuple[str, ...]
+
+
+class Pass(enum.IntEnum):
+    """A part of a step that one pipeline stage runs for one microbatch."""
+
+    FORWARD = 1
+    BACKWARD = 2
+    OVERLAPPED = 3
+    """One microbatch's forward pass together with another's backward pass."""
+
+
+class LongPass(msgspec.Struct, frozen=True, tag="long_pass"):
+    """A pass of the first step of `round` that has lasted for `seconds`. Repeated until it ends.
+
+    stage: The rank's pipeline stage, from 0.
+    """
+
+    round: int
+    slot: str
+    stage: int
+    kind: Pass
+    seconds: float

@@ -27,7 +27,7 @@ from perdure.controller.views.summary import summary
 from perdure.controller.views.terminal import console_for, render
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.control.script_requests import TrainingPhase
-from perdure.protocol.reports.round_progress import RanksStopped, RoundProgress
+from perdure.protocol.reports.round_progress import LongPass, Pass, RanksStopped, RoundProgress
 from perdure.protocol.reports.step_times import StepTimes
 
 from ..mentions import Mentions
@@ -217,6 +217,30 @@ def test_the_setup_of_a_new_training_is_logged_whenever_it_has_doubled(watch, is
     assert job.health()[0] == "running", "a long preparation of the data raises no alert"
     waits = [Mentions(FIRST_STEP, waited, "perdure stacks") for waited in ("20 s", "50 s", "60 min")]
     assert job.console("STILL_WAITING") == waits
+
+
+def test_a_long_first_step_names_each_stage_that_is_at_work(watch):
+    job = watch()
+    job.opened()
+    job.attached()
+    job.entered(0, 0, 1, 2)
+    job.monitor.refresh()
+    for stage, kind in [(0, Pass.FORWARD), (1, Pass.FORWARD), (1, Pass.BACKWARD), (0, Pass.BACKWARD)]:
+        for seconds in range(5, 30, 5):
+            job.wait(5)
+            job.ping(LongPass(0, f"n0/{stage}", stage, kind, seconds))
+            job.monitor.refresh()
+    job.wait(100)
+    job.monitor.refresh()
+    *at_work, last = job.console("STILL_WAITING")
+    assert list(dict.fromkeys(re.search(r"stage (\d).* (\w+) pass", line).groups() for line in at_work)) == [
+        ("0", "forward"),
+        ("1", "forward"),
+        ("1", "backward"),
+        ("0", "backward"),
+    ]
+    assert len(at_work) <= 6
+    assert "stage" not in last
 
 
 def test_the_wait_after_the_training_is_not_called_a_declared_pause(training):

@@ -37,7 +37,7 @@ from ...protocol.messages.controller_agent import (
 from ...protocol.messages.log_line import LogLine
 from ...protocol.reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ...protocol.reports.restart_times import RanksStarted
-from ...protocol.reports.round_progress import RanksStopped, RoundProgress
+from ...protocol.reports.round_progress import LongPass, RanksStopped, RoundProgress
 from ...protocol.reports.stacks import AgentStacks, RequestStacks
 from ...protocol.run_files.endpoint import Endpoint
 from ...protocol.run_files.keys import JobKeys
@@ -67,7 +67,15 @@ PATIENCE_S = 10.0
 """Advice is logged after this long without a controller or without a connection to it."""
 
 Unreliable = (
-    Heartbeat | ModelHash | HashedParameters | AgentStacks | LogLine | RoundProgress | RanksStopped | RanksStarted
+    Heartbeat
+    | ModelHash
+    | HashedParameters
+    | AgentStacks
+    | LogLine
+    | RoundProgress
+    | RanksStopped
+    | RanksStarted
+    | LongPass
 )
 """The messages that an agent sends without retransmission."""
 

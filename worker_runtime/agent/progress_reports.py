@@ -2,7 +2,8 @@
 
 Ranks train in lockstep, so only the agents on a round's first and last node report, and the cost does not grow with the
 job. The times come from the heartbeat pages, so they are exact however late a report is sent. Any agent reports
-ranks that a signal has stopped, because that is the only sign of a frozen script that reports nothing itself.
+ranks that a signal has stopped, because that is the only sign of a frozen script that reports nothing itself. In a
+round's first step, any agent also reports a pipeline stage whose pass takes long.
 """
 
 import time
@@ -14,15 +15,19 @@ from ...protocol.config.knobs import MAX_SECTIONS
 from ...protocol.host.process_id import is_stopped
 from ...protocol.messages.controller_agent import Phase, Report, SlotPhase
 from ...protocol.names import NO_ROUND, Slot
-from ...protocol.reports.round_progress import RanksStopped, RoundProgress
+from ...protocol.reports.round_progress import LongPass, Pass, RanksStopped, RoundProgress
 from ..shared.beat_page import (
+    W_ACTIVE,
     W_ENTRIES,
     W_FIRST_PING,
     W_FIRST_STEP,
     W_HEARTBEATS,
+    W_IN_COLLECTIVE,
     W_LOADING,
     W_OBSERVED_ROUND,
+    W_PASS,
     W_PING,
+    W_STAGE,
     W_STALLED,
     W_STEP,
     W_STEP_SECTIONS,
@@ -38,8 +43,10 @@ from .start_reports import StartReporter
 
 INTERVAL_S = 1.0
 EVALUATION_S = 10.0
+LONG_PASS_S = 5.0
 STOPPED_CHECKS = 5
 """A rank is reported after it was found stopped in this many consecutive checks, and again after as many more."""
+_PASSES = {kind.value: kind for kind in Pass}
 
 
 class ProgressReporter:
@@ -61,6 +68,7 @@ class ProgressReporter:
         while True:
             await trio.sleep(INTERVAL_S)
             self._report_stopped()
+            self._report_long_pass()
             self._starts.poll(is_leaving=False)
             if self._is_reporter() and (pages := self._pages()):
                 self._link.send_unreliable(self._with_evaluation(_progress(pages, is_last=False), pages))
@@ -108,6 +116,21 @@ class ProgressReporter:
         old, new = ([slot for slot, n in each.items() if n >= STOPPED_CHECKS] for each in (before, self._stopped))
         if old != new or (new and max(self._stopped.values()) % STOPPED_CHECKS == 0):
             self._link.send_unreliable(RanksStopped(tuple(new)))
+
+    def _report_long_pass(self) -> None:
+        """Report the longest pass of this agent's ranks, unless its rank only waits for another one."""
+        now = time.monotonic_ns()
+        passes: list[LongPass] = []
+        for slot, process in self._running().items():
+            words = process.beats.words
+            kind = _PASSES.get(words[W_PASS])
+            if kind is None or not words[W_STAGE] or words[W_IN_COLLECTIVE]:
+                continue
+            seconds = (now - words[W_ACTIVE]) / 1e9
+            if seconds >= LONG_PASS_S:
+                passes.append(LongPass(round_of(words), slot, words[W_STAGE] - 1, kind, seconds))
+        if passes:
+            self._link.send_unreliable(max(passes, key=lambda each: each.seconds))
 
     def _count(self) -> RoundProgress | None:
         """Return the `step` sections and heartbeats of the first rank, for a trainer that does not ping."""

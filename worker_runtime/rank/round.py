@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, SupportsIndex, TypeVar
 from ...protocol.checkpoints import Resume
 from ...protocol.control.rank_orders import SpeedReport
 from ...protocol.host.notes import Note
+from ...protocol.reports.round_progress import Pass
 from ...protocol.settings import Settings
 from ...protocol.skips import Skip
 from ..results.validation import Results
@@ -30,6 +31,8 @@ from ..shared.beat_page import (
     W_COLLECTIVE_LIMIT,
     W_HAS_TRAINED,
     W_IRREGULAR,
+    W_PASS,
+    W_PASS_LIMIT,
     W_PAUSE_MAX,
     W_PAUSE_UNTIL,
     W_PAUSED,
@@ -46,6 +49,7 @@ from ..shared.step_times import SPENT, SPENT_THEN
 from ..shared.threads import is_main_thread
 from .checkpoints import Checkpoints
 from .commands.step_orders import StepOrders
+from .heartbeats.sampling import LONGEST_S
 from .heartbeats.sections import Section, unknown_section
 from .heartbeats.sections import UnknownSection as UnknownSection
 from .heartbeats.stall_meter import StallMeter
@@ -825,6 +829,17 @@ def declare_boundaries(round: Round) -> None:
 def limit_collectives(round: Round, limit_s: float) -> None:
     """Limit each wait of this rank in a collective, even in a pause. 0 removes that timeout."""
     round._words[W_COLLECTIVE_LIMIT] = int(limit_s * 1e9)  # pyright: ignore[reportPrivateUsage]
+
+
+def limit_passes(round: Round, limit_s: float) -> None:
+    """Give the round's first step at least `limit_s` after each `note_pass`. 0 ends that."""
+    round._words[W_PASS_LIMIT] = int(min(limit_s, LONGEST_S) * 1e9)  # pyright: ignore[reportPrivateUsage]
+
+
+def note_pass(round: Round, kind: Pass | None) -> None:
+    """Record that a pass of the round's first step begins, or with None, that it has ended."""
+    round.report_activity()
+    round._words[W_PASS] = kind or 0  # pyright: ignore[reportPrivateUsage]
 
 
 def is_given(round: Round, setting: str) -> bool:

@@ -126,6 +126,10 @@ W_USED = 50
 """1 once a section other than `checkpointing` has ended in this round. The out-of-section timeout then applies."""
 W_WATCHED = 51
 """When the trainer created a client that reports heartbeats and sections, or 0 if it has none."""
+W_PASS = 52
+"""The `Pass` that a pipeline stage runs in the round's first step, or 0. It began at W_ACTIVE."""
+W_PASS_LIMIT = 53
+"""The nanoseconds that the round's first step gets anew whenever a pass begins or ends; 0 outside of that step."""
 W_SECTIONS = 56
 """The start of two words per open section, outermost first: the index of its name, and when it was entered."""
 
@@ -267,6 +271,7 @@ class BeatReading(NamedTuple):
     in_loader: bool
     compiling_ns: int
     collective_limit_ns: int
+    pass_limit_ns: int
 
 
 def _nanoseconds(limit_s: float) -> int:
@@ -410,7 +415,8 @@ class BeatPage:
         pauses = W_PAUSE_UNTIL, W_RESUMED, W_PAUSE_MAX, W_SAMPLING, W_COLLECTIVE_LIMIT
         deferrals = W_ATOMIC, W_SHIELDED, W_ROUND_OVER
         activities = W_IN_COLLECTIVE, W_ACTIVE, W_HAS_TRAINED, W_IN_LOADER, W_COMPILING, W_COMPILED, W_SAVES
-        for at in (*pauses, *deferrals, *activities, *range(W_SPENT, START_END)):
+        passes = W_PASS, W_PASS_LIMIT
+        for at in (*pauses, *deferrals, *activities, *passes, *range(W_SPENT, START_END)):
             words[at] = 0
         words[W_STEP] = -1
         words[W_PING] = words[W_FIRST_PING] = words[W_STRIDE] = words[W_STALLED] = 0
@@ -514,6 +520,7 @@ class BeatPage:
             in_loader=bool(words[W_IN_LOADER]),
             collective_limit_ns=words[W_COLLECTIVE_LIMIT],
             compiling_ns=compiling_ns,
+            pass_limit_ns=words[W_PASS_LIMIT],
         )
 
     def section_name(self, number: int) -> str:

@@ -2,13 +2,24 @@
 
 from ...checkpoint_io.state.kinds import ResizingState
 from ...checkpoint_io.state.objects.iterators import is_iterator
+from ...protocol.reports.round_progress import Pass
 from ...protocol.reports.spares import SpareMode
 from ...protocol.skips import OWN_STEPS_LIMIT, Skip, SkipOptions
 from ..identity.output_directory import is_placeholder, note_training, refusal_in
 from ..identity.record import current as current_run
 from ..rank.entry import Caller, restartable, run_in_rounds
 from ..rank.failure import is_device_failure, is_peer_error
-from ..rank.round import cycle_of, declare_boundaries, is_given, request_relaunch, risk_of, skips_of, take_speed_reports
+from ..rank.round import (
+    cycle_of,
+    declare_boundaries,
+    is_given,
+    limit_passes,
+    note_pass,
+    request_relaunch,
+    risk_of,
+    skips_of,
+    take_speed_reports,
+)
 from ..shared.start_times import note_steps_begin, timed_restore
 from .job_requests import (
     report_added_checkpoint,
@@ -21,6 +32,7 @@ from .job_requests import (
 __all__ = [
     "OWN_STEPS_LIMIT",
     "Caller",
+    "Pass",
     "ResizingState",
     "Skip",
     "SkipOptions",
@@ -33,6 +45,8 @@ __all__ = [
     "is_iterator",
     "is_peer_error",
     "is_placeholder",
+    "limit_passes",
+    "note_pass",
     "note_steps_begin",
     "note_training",
     "refusal_in",

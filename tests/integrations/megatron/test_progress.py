@@ -1,17 +1,19 @@
 """The steps that Megatron's hooks report."""
 
 import logging
+import sys
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
 
 from perdure import RoundInterrupted
-from perdure.integrations.megatron.progress import LoopProgress
+from perdure.integrations.megatron.progress import SCHEDULES, LoopProgress
 from perdure.protocol.config.given_sections import SECTIONS, as_fields
+from perdure.protocol.reports.round_progress import Pass
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank.heartbeats.sampling import LONGEST_S
-from perdure.worker_runtime.shared.beat_page import W_COLLECTIVE_LIMIT
+from perdure.worker_runtime.shared.beat_page import W_COLLECTIVE_LIMIT, W_PASS, W_PASS_LIMIT
 
 from ...worker_runtime.mock_rounds import mock_round
 
@@ -108,3 +110,27 @@ def test_a_given_timeout_and_fault_tolerance_still_limit_the_setup(given, uses_s
     round, progress = with_setup(given, uses_sections=uses_sections)
     progress.relax_setup(SimpleNamespace(distributed_timeout_minutes=10))
     round.pause.assert_not_called()
+
+
+@pytest.mark.parametrize("uses_sections", [False, True])
+@pytest.mark.parametrize(("given", "limit_s"), [(None, 5400), ("step=20", 5400), ("setup=600", 600), ("setup=90", 0)])
+def test_each_pass_of_the_first_step_has_megatrons_timeout_unless_the_user_has_set_one(
+    monkeypatch, given, limit_s, uses_sections
+):
+    round, progress = with_setup(given, uses_sections=uses_sections)
+    seen = []
+
+    def run_pass():
+        seen.append((round._words[W_PASS], round._words[W_PASS_LIMIT] / 1e9))
+
+    schedules = SimpleNamespace(forward_step=run_pass, backward_step=run_pass)
+    monkeypatch.setitem(sys.modules, SCHEDULES, schedules)
+    progress.relax_setup(SimpleNamespace(distributed_timeout_minutes=90))
+    for step in (4, 5):
+        progress.on_training_step_start()
+        schedules.forward_step()
+        schedules.backward_step()
+        progress.on_training_step_end()
+        progress.finish_step(step)
+    assert seen == [(Pass.FORWARD, limit_s), (Pass.BACKWARD, limit_s), (0, 0), (0, 0)]
+    assert schedules.backward_step is run_pass, "later steps pay nothing"

@@ -2,6 +2,7 @@
 
 import pytest
 
+from ...mentions import Mentions
 from .jobs import DEADLINE_S, logged, options, resumed_from
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
@@ -37,6 +38,29 @@ def test_megatron_lm_has_the_same_rule(pretrain):
     assert (job.home / "worked").exists()
     assert not job.log("hang")
     assert resumed_from(job) == [0]
+
+
+FIRST_STEP_ONLY = {"train": {"train_iters": 2}, "validation": {"eval_iters": 0}}
+
+
+def test_the_console_names_the_stage_that_compiles_in_the_first_step(pretrain):
+    job = pretrain(options("pp", **FIRST_STEP_ONLY) | {"until_logged": "a backward pass"}, script="slow_job.py")
+    assert job.wait_end(DEADLINE_S) == 0
+    assert Mentions("first step", "pipeline stage 1", "backward pass") in logged(job, "still_waiting")
+
+
+@pytest.mark.release
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("ft", [False, True], ids=["plain", "ft"])
+def test_a_first_step_of_twelve_minutes_passes_with_the_defaults(pretrain, ft):
+    given = options("pp", ft={"enable_ft_package": ft}, **FIRST_STEP_ONLY)
+    job = pretrain(given | {"compile_s": 180}, script="slow_job.py")
+    assert job.wait_end(720 + DEADLINE_S) == 0
+    assert not job.log("hang")
+    assert resumed_from(job) == [0]
+    for stage in (0, 1):
+        for kind in ("forward", "backward"):
+            assert Mentions(f"pipeline stage {stage}", f"{kind} pass") in logged(job, "still_waiting")
 
 
 ENDLESS_PACKING = """

@@ -11,11 +11,12 @@ from pathlib import Path
 import pytest
 
 from perdure.protocol.host.syscalls import memfd_create
+from perdure.protocol.reports.round_progress import Pass
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent.machine.hang import Limits, check_hang, progress_of
 from perdure.worker_runtime.rank.checkpoints import Checkpoints
 from perdure.worker_runtime.rank.interrupts.interrupt import FunctionCall
-from perdure.worker_runtime.rank.round import Round, end_round
+from perdure.worker_runtime.rank.round import Round, end_round, limit_passes, note_pass
 from perdure.worker_runtime.results.validation import Results
 from perdure.worker_runtime.shared.beat_page import (
     EXITING,
@@ -156,6 +157,17 @@ def test_the_time_in_a_pause_is_forgotten_with_the_pause(page: BeatPage, round: 
         assert not verdict.soft
     page.words[W_LEFT] = 1
     assert not check_hang(progress_of(page.read()), time.monotonic(), limits, with_ping=True).soft
+
+
+def test_a_pass_of_the_first_step_outlasts_the_timeout_of_the_setup(page: BeatPage, round: Round) -> None:
+    def hangs_after(seconds: float) -> bool:
+        return check_hang(progress_of(page.read()), time.monotonic() + seconds, Limits(Settings()), with_ping=True).soft
+
+    note_pass(round, Pass.BACKWARD)
+    assert hangs_after(700)
+    limit_passes(round, 1800)
+    assert not hangs_after(1700)
+    assert hangs_after(1801)
 
 
 def test_sections_are_restricted_to_the_main_thread(round: Round) -> None:

@@ -27,7 +27,8 @@ to the automatic timestamp alone, so a step may take any length of time.
 
 A compilation of `torch.compile` is a pause with the `setup` timeout as its `max`, wherever it occurs.
 
-Megatron's set-up is a pause, in which a wait in one collective has the timeout that torch's watchdog would apply.
+Megatron's set-up is a pause, in which a wait in one collective has the timeout that torch's watchdog would apply. In
+its first step, each pass has that timeout too, and the rank hangs only once `setup` has also expired.
 
 Every timeout leads to an interrupt, and to a kill if the interrupt has no effect. `long_work.py` extends the timeouts
 of ranks that wait for another rank's long work.
@@ -105,6 +106,8 @@ class RankProgress:
     """The last probe of the main thread found it waiting for a DataLoader."""
     collective_limit_s: float = 0.0
     """The timeout of a wait in one collective, which no pause extends; 0 if there is none."""
+    pass_limit_s: float = 0.0
+    """In the round's first step, the least time that the rank gets after `active`; otherwise 0."""
     watched_since: float = 0.0
     """When the agent last resumed its checks, after a suspension or a debugger."""
 
@@ -198,6 +201,7 @@ def progress_of(beat: BeatReading, *, compile_s: float = 0.0) -> RankProgress:
         has_trained=beat.has_trained,
         in_loader=beat.in_loader,
         collective_limit_s=beat.collective_limit_ns / 1e9,
+        pass_limit_s=beat.pass_limit_ns / 1e9,
     )
 
 
@@ -297,7 +301,7 @@ def running_timeouts(
     elif progress.active is not None and not progress.is_starting:
         reports = [_activity_timeout(progress, limits, "no step or microbatch")]
     else:
-        reports = _progress_timeouts(progress, limits)
+        reports = [*_progress_timeouts(progress, limits), *_pass_timeouts(progress, limits)]
     if not reports:
         return []
     return [_latest(reports), *_before_first_section(progress, limits), *_interpreter_timeouts(progress, limits)]
@@ -330,6 +334,21 @@ def _collective_timeout(progress: RankProgress, limits: Limits) -> RunningTimeou
     limit_s = progress.collective_limit_s
     expired = ExpiredTimeout("distributed_timeout_minutes", label=f"distributed_timeout_minutes={limit_s / 60:g}")
     return RunningTimeout(since, *limits.escalation_s(limit_s), "in a collective of the set-up", expired, expired)
+
+
+def _pass_timeouts(progress: RankProgress, limits: Limits) -> list[RunningTimeout]:
+    """Return the timeout of a pass in the round's first step, if the rank is in that step."""
+    if not progress.pass_limit_s or progress.active is None or progress.stopped:
+        return []
+    since = progress.active
+    if not progress.pause_max_s:  # an open pause has a limit of its own, to which this one must not be added
+        since = max(since, progress.pause_until)
+    limit_s = progress.pass_limit_s
+    what = "in a pass of the first step"
+    if limit_s == limits.activity_s and "setup" in limits.chosen_sections:  # the user's value has replaced Megatron's
+        return [_timeout(since, limit_s, limits, what, "rank_section_timeouts", "setup")]
+    expired = ExpiredTimeout("distributed_timeout_minutes", label=f"distributed_timeout_minutes={limit_s / 60:g}")
+    return [RunningTimeout(since, *limits.escalation_s(limit_s), what, expired, expired)]
 
 
 def _activity_timeout(progress: RankProgress, limits: Limits, what: str) -> RunningTimeout:
@@ -422,10 +441,13 @@ def _section_timeout(section: RankSection, progress: RankProgress, limits: Limit
     # A default must not undercut the user's timeout.
     if progress.active is not None and is_default_step and limits.soft_s > limit_s:
         return _timeout(since, limits.soft_s, limits, what, "soft_timeout")
+    own = _timeout(since, limit_s, limits, what, "rank_section_timeouts", section.name)
     # Name the warm-up timeout only if it has extended the section's own.
     if limit_s != limits.sections.get(section.name, OFF):
-        return _timeout(since, limit_s, limits, what, "section_warmup_timeout")
-    return _timeout(since, limit_s, limits, what, "rank_section_timeouts", section.name)
+        own = _timeout(since, limit_s, limits, what, "section_warmup_timeout")
+    if section.name == "setup":
+        return _latest([own, *_pass_timeouts(progress, limits)])
+    return own
 
 
 @dataclass(frozen=True, slots=True)

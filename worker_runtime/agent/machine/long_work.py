@@ -156,4 +156,4 @@ def _is_active(progress: RankProgress, limits: Limits, now: float) -> bool:
     """Whether a rank is doing the work that it has reported with `Round.report_activity`."""
     if progress.active is None or progress.in_loader or progress.may_wait_for_gpu(now):
         return False
-    return progress.has_trained or now < progress.active + limits.activity_s
+    return progress.has_trained or now < progress.active + max(limits.activity_s, progress.pass_limit_s)

@@ -27,6 +27,8 @@ LONG_OUTSIDE = Limits(Settings(rank_out_of_section_timeout=1500), given=["rank_o
 
 TRAINING = RankProgress(auto=10, ping=1, pause_until=0, entered=0, active=10)
 FIRST_STEP = replace(TRAINING, ping=None)
+IN_PASS = replace(FIRST_STEP, pass_limit_s=1800)
+IN_PASS_WITH_SECTIONS = replace(IN_PASS, uses_sections=True, sections=(RankSection("setup", 5),))
 BETWEEN_SECTIONS = replace(TRAINING, uses_sections=True, left=10)
 IN_STEP = replace(BETWEEN_SECTIONS, sections=(RankSection("step", 10),))
 IN_SAVE = replace(TRAINING, sections=(RankSection("checkpointing", 10),))
@@ -48,6 +50,13 @@ def interrupted_at(progress, limits, *, runs_python):
         (TRAINING, DEFAULT, 70, 610),
         (TRAINING, SHORT_SETUP, 70, 110),
         (FIRST_STEP, DEFAULT, 600, OFF),
+        (IN_PASS, DEFAULT, 1810, OFF),
+        (IN_PASS, SOFT_IS_SET, 1810, OFF),
+        (replace(IN_PASS, pass_limit_s=60), DEFAULT, 600, OFF),
+        (replace(IN_PASS, stopped=True), DEFAULT, 70, OFF),
+        (replace(IN_PASS, pause_until=1000, pause_max_s=990), DEFAULT, 1810, OFF),
+        (IN_PASS_WITH_SECTIONS, DEFAULT, 1810, 1810),
+        (replace(IN_PASS_WITH_SECTIONS, pass_limit_s=60), DEFAULT, 605, 605),
         (IN_STEP, DEFAULT, 190, 190),
         (IN_STEP, SOFT_IS_SET, 70, 190),
         (IN_STEP, LONG_SOFT, 910, 910),
@@ -71,6 +80,13 @@ def test_a_stopped_process_has_the_soft_timeout_in_every_phase(progress):
     assert interrupted_at(replace(progress, stopped=True), SOFT_IS_SET, runs_python=False) == 70
 
 
+@pytest.mark.parametrize("progress", [IN_PASS, IN_PASS_WITH_SECTIONS])
+def test_a_hung_pass_of_the_first_step_names_megatrons_timeout(progress):
+    result = check_hang(progress, 1811, DEFAULT, with_ping=True)
+    assert result.text == Mentions("a pass of the first step", "distributed_timeout_minutes=30")
+    assert result.timeout.setting == "distributed_timeout_minutes"
+
+
 def test_a_step_may_last_as_long_as_its_microbatches_advance():
     assert not check_hang(replace(TRAINING, auto=5000, active=4500), 5000, DEFAULT, with_ping=True).soft
 
@@ -92,6 +108,8 @@ HOLDS_GIL = replace(WAITING, collective=None, uses_nccl=True, runtime_ran=NOW - 
         (replace(WORKING, ping=None), True),
         (replace(EXPORTING, auto=NOW), True),
         (replace(WORKING, ping=None, active=NOW - 601), False),
+        (replace(IN_PASS, auto=NOW - 900, active=NOW - 900), True),
+        (replace(IN_PASS, auto=NOW - 900, active=NOW - 900, pass_limit_s=800), False),
         (replace(WORKING, auto=NOW - 61), False),
         (replace(WORKING, in_loader=True), False),
         (WAITING, False),
