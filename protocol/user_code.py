@@ -25,6 +25,11 @@ def is_library(file: str) -> bool:
     return file.startswith(_LIBRARY_PREFIXES) or is_installed(file)
 
 
+def is_framework(file: str) -> bool:
+    """Whether `file` belongs to an installed framework that perdure has an adapter for."""
+    return any(f"-packages/{name}/" in file for name in LIBRARIES - {"perdure", "torch"})
+
+
 def is_generated(file: str, function: str) -> bool:
     """Whether a frame is a constructor that `dataclass` or `namedtuple` has compiled, which has no line to show.
 

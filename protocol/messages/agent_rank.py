@@ -156,6 +156,7 @@ class Located(msgspec.Struct, frozen=True, tag="located"):
     stacks: str = ""
     batches: BatchCount | None = None
     part: OptionalPart | None = None
+    is_in_background: bool = False
 
 
 class Unwinding(msgspec.Struct, frozen=True, tag="unwinding"):

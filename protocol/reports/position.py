@@ -31,6 +31,11 @@ STOPPED = "is stopped (SIGSTOP, or a debugger)"
 VOTE_GROUP = "vote"
 """The `group` of a vote through perdure's store, whose `number` is its step."""
 
+OWN_PREFIX = "perdure's own "
+"""Precedes the `name` of a collective of perdure in which the main thread waits."""
+UNNAMED_COLLECTIVE = "collective"
+"""The `name` of a collective that no Flight Recorder has recorded."""
+
 Run = tuple[int, int, int]
 """An arithmetic progression of ranks: (first, last, stride)."""
 
@@ -92,6 +97,8 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         holds the GIL in some waits for the GPU, so the rank may be in a collective although `begun` is empty.
     part: The optional part of perdure in which the main thread waits.
     may_be_working: The main thread executes Python, or is in a pause that has not expired.
+    is_in_background: Neither the main thread nor the default stream seems to wait for the operations in `begun`.
+    framework_place, framework_function: The innermost frame in a framework, such as Megatron, that `place` has called.
     """
 
     place: str = ""
@@ -106,6 +113,9 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     may_wait_for_gpu: bool = False
     part: OptionalPart | None = None
     may_be_working: bool = False
+    is_in_background: bool = False
+    framework_place: str = ""
+    framework_function: str = ""
 
     def within(self, rank: int, world_size: int) -> "Position":
         """Return the position of `rank` without operations whose groups number ranks differently from the job.

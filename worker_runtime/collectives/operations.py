@@ -26,6 +26,8 @@ from ...protocol.reports.position import (
     MAX_PENDING_OPERATIONS,
     MAX_REPORTED_GROUPS,
     NAME_LIMIT,
+    OWN_PREFIX,
+    UNNAMED_COLLECTIVE,
     VOTE_GROUP,
     Operation,
     runs_of,
@@ -141,7 +143,7 @@ def _named_as_own(operation: Operation, of_groups: Operations) -> Operation:
     """perdure waits for its collective, so that is the last one that this rank has entered in the default group."""
     if operation.label != "default" or (operation.group, operation.number) not in of_groups.entered:
         return operation
-    return msgspec.structs.replace(operation, name=f"perdure's own {operation.name}")
+    return msgspec.structs.replace(operation, name=OWN_PREFIX + operation.name)
 
 
 def count_operations() -> int:
@@ -178,7 +180,8 @@ def _of_groups(c10d: Any, since_ns: int, ask_device: bool) -> Operations:
     if not entries:
         counts = {name: count for name, group in groups.items() if (count := _count(group.handle))}
         if not called and ask_device and on_gpu and has_queued_work():
-            called = tuple(groups[name].collective("collective", counts[name]) for name in counts if name in on_gpu)
+            used = [name for name in counts if name in on_gpu]
+            called = tuple(groups[name].collective(UNNAMED_COLLECTIVE, counts[name]) for name in used)
         return Operations(called, tuple((name[:NAME_LIMIT], count) for name, count in counts.items()))
     for entry in entries:
         name, description = entry.process_group

@@ -21,16 +21,19 @@ from ...protocol.host.background import start_thread
 from ..cpython.frames import callers, main_frame, module_of
 from ..shared.beat_page import (
     W_AUTO,
+    W_COLLECTIVE_LIMIT,
     W_ENTERED,
     W_HEARTBEAT,
     W_IN_COLLECTIVE,
     W_IN_LOADER,
     W_LEFT,
+    W_PAUSE_UNTIL,
     W_PING,
     W_RESUMED,
     W_SHORTEST_LIMIT,
     BeatPage,
 )
+from .devices import has_queued_work, uses_cuda
 from .operations import operations
 
 _JOIN = "torch.distributed.algorithms.join"
@@ -100,7 +103,11 @@ class WaitProbe:
         if instruction != self._instruction or now - words[W_AUTO] < limit_ns // 8:
             return False
         round_began_ns = time_ns() - (now - words[W_ENTERED]) if words[W_ENTERED] else 0
-        return bool(operations(round_began_ns).begun)
+        begun = operations(round_began_ns).begun
+        # A pipeline that overlaps its transfers leaves some pending while it works, also in a pause.
+        if words[W_PAUSE_UNTIL] > now and not words[W_COLLECTIVE_LIMIT]:
+            return any(operation.number for operation in begun)
+        return bool(begun)
 
     def start(self) -> None:
         """Call `probe` from a new thread until `stop`, for a process that has no runtime thread."""
@@ -126,6 +133,24 @@ def is_in_wait(frame: FrameType) -> bool:
     """Return whether a thread with this innermost frame is in a call that waits for other ranks."""
     module = module_of(frame)
     return module in _WAITING_MODULES or (module in _WRAPPERS and frame.f_code.co_name in _WAITING_WRAPPERS)
+
+
+def is_at_other_work() -> bool:
+    """Return whether the main thread is in no known wait for a rank or a GPU, and the default stream is empty.
+
+    This would invalidate the capture of a CUDA graph, so call it only while an operation is pending.
+    """
+    frame = main_frame()
+    if frame is None or is_in_wait(frame):
+        return False
+    if not uses_cuda():  # gloo's collectives are also waited for in C++, as at the end of a backward pass
+        return not module_of(frame).startswith(("torch.", "perdure.worker_runtime.collectives."))
+    if module_of(frame).startswith("torch.cuda"):
+        return False
+    try:
+        return not has_queued_work()
+    except RuntimeError:  # the device has failed
+        return False
 
 
 def _shadowed_iterations(frame: FrameType | None) -> int | None:

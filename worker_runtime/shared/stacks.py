@@ -16,7 +16,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from ...protocol.host.syscalls import memfd_create
-from ...protocol.user_code import OURS, is_library, is_user_frame
+from ...protocol.user_code import OURS, is_framework, is_library, is_user_frame
 
 _FILE_NAME = "perdure-stacks"
 
@@ -70,17 +70,30 @@ class MainFrame(NamedTuple):
     function: str = ""
 
 
+def _main_frames(printed: str) -> list[tuple[str, str, str]]:
+    """Return the file, line and function of the main thread's frames in a dump, the innermost first."""
+    _, *threads = _THREAD.split(printed)
+    # The interpreter lists its threads from the newest to the oldest.
+    return _FRAME.findall(threads[-1]) if threads else []
+
+
 def main_thread_of(printed: str) -> MainFrame:
     """Return the main thread's innermost frame in the user's code, or else its innermost frame, from a dump."""
-    _, *threads = _THREAD.split(printed)
-    if not threads:
-        return MainFrame()
-    # The interpreter lists its threads from the newest to the oldest.
-    frames: list[tuple[str, str, str]] = _FRAME.findall(threads[-1])
+    frames = _main_frames(printed)
     if not frames:
         return MainFrame()
     file, line, function = next((each for each in frames if is_user_frame(each[0], each[2])), frames[0])
     return MainFrame(f"{file}:{line}", function)
+
+
+def framework_call_of(printed: str) -> MainFrame:
+    """Return the innermost frame in a framework, such as Megatron, that the frame of `main_thread_of` has called."""
+    frames = _main_frames(printed)
+    depth = next((index for index, each in enumerate(frames) if is_user_frame(each[0], each[2])), 0)
+    for file, line, function in frames[:depth]:
+        if is_framework(file):
+            return MainFrame(f"{file}:{line}", function)
+    return MainFrame()
 
 
 def library_call_of(stacks: str) -> MainFrame | None:

@@ -1,25 +1,35 @@
 """Diagnoses a hang from the positions that the ranks reported, by building a wait-for graph.
 
 A collective completes only when all ranks of its group have entered it, so each rank inside it waits for the ranks that
-are missing. The root cause is a rank that others wait for and that is not waiting itself. If every such rank is
-waiting, the ranks have called collectives in different orders. The result does not depend on the order of reports.
+are missing. The first of these rules that applies gives the diagnosis, whatever the order of the reports:
+
+1. The root cause is a rank that others wait for, and that is not waiting itself. It may have left asynchronous
+   operations in the background.
+2. If ranks wait for each other in a cycle, or have entered different collectives as the same one, they are in a
+   deadlock. A cycle of transfers alone proves nothing, because a pipeline posts its receives ahead of time.
+3. Otherwise no rank is named. A host runs ahead of its GPU, so a rank whose kernel never ends has entered the same
+   operations as its healthy peers.
 
 A healthy rank may happen to be in a collective when its position is taken. So a collective is considered only if a rank
-that is in it, or missing from it, has been declared hung.
+that is in it, or missing from it, has been declared hung, or is one that such a rank waits for.
 """
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
+from graphlib import CycleError, TopologicalSorter
 
 import msgspec
 
 from ....protocol.host.grouping import grouped
 from ....protocol.optional.parts import OptionalPart
-from ....protocol.reports.position import Operation, Position, ranks_of
+from ....protocol.reports.position import OWN_PREFIX, UNNAMED_COLLECTIVE, Operation, Position, ranks_of
 from . import wording
 
 DEFAULT_GROUP = "default"
 """The `label` of torch's default process group."""
+
+_UNKNOWN = ", so the rank that hangs is unknown"
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,12 +40,14 @@ class Explanation:
     waiting: the ranks that wait for them, directly or indirectly.
     text: the reason, worded to follow the culprits' names; a whole sentence if there are no culprits.
     suspects: if the evidence cannot decide, the ranks that may be the cause; see `silent_ranks.py`.
+    deadlocked: ranks whose order of collectives proves that no longer wait would have helped; usually empty.
     """
 
     culprits: tuple[int, ...]
     waiting: tuple[int, ...]
     text: str
     suspects: tuple[int, ...] = ()
+    deadlocked: tuple[int, ...] = ()
 
 
 class PendingOperation(msgspec.Struct):
@@ -46,6 +58,11 @@ class PendingOperation(msgspec.Struct):
     """The name of the operation that each rank called."""
     missing: frozenset[int] = frozenset()
     """Ranks that have not entered the operation."""
+
+    @property
+    def members(self) -> set[int]:
+        """The ranks that take part, whether or not they have entered the operation."""
+        return ranks_of(self.operation.ranks).union(self.inside)
 
     def __str__(self) -> str:
         """`all_reduce 1261 of group dp`, `recv`, `new_group dp`."""
@@ -73,28 +90,91 @@ def explain(positions: Mapping[int, Position], hanging: Collection[int]) -> Expl
     positions: the known positions, by rank.
     hanging: the ranks that have been declared hung.
     """
-    operations = _pending_operations(positions)
-    open_ones = [
-        pending for pending in operations if any(rank in hanging for rank in (*pending.inside, *pending.missing))
-    ]
-    waits = grouped((rank, pending) for pending in open_ones if pending.missing for rank in pending.inside)
-    if not waits:
-        return _diagnose_complete_group(open_ones)
+    operations, stuck = _follow_waits(_pending_operations(positions), hanging)
+    incomplete = [pending for pending in operations if pending.missing]
+    waits = grouped((rank, pending) for pending in incomplete for rank in pending.inside)
     awaited: dict[int, int] = {}
-    for pending in open_ones:
+    for pending in incomplete:
         for rank in pending.missing:
             awaited[rank] = awaited.get(rank, 0) + len(pending.inside)
-    # Prefer ranks that are not waiting. In a cycle, the rank that most others wait for has the deviating order.
-    causes = {rank: count for rank, count in awaited.items() if rank not in waits} or awaited
-    first = min(causes, key=lambda rank: (-causes[rank], rank))
-    blocked = (pending for pending in open_ones if first in pending.missing)
-    pending = max(blocked, key=lambda pending: (len(pending.inside), str(pending)))
-    if first in waits:
-        here = min(waits[first], key=str)
+
+    def most_awaited(ranks: Iterable[int]) -> tuple[int, PendingOperation]:
+        first = min(ranks, key=lambda rank: (-awaited[rank], rank))
+        blocked = (pending for pending in incomplete if first in pending.missing)
+        return first, max(blocked, key=_size)
+
+    free = {rank for rank in awaited if rank not in waits and not _is_in_wait(positions.get(rank, Position()))}
+    if causes := free or _only_rank_at_other_work(positions, stuck).intersection(awaited):
+        _, pending = most_awaited(causes)
+        culprits = tuple(sorted(pending.missing & causes))
+        return Explanation(culprits, _others(waits, culprits), pending.lacks)
+    if cycle := _find_cycle(pending for pending in incomplete if not pending.operation.number):
+        text = f"{wording.ranks(cycle)}: each has begun a transfer that another has not entered{_UNKNOWN}"
+        return Explanation((), tuple(sorted(waits)), text, suspects=tuple(sorted(cycle)))
+    if cycle := _find_cycle(incomplete):
+        first, pending = most_awaited(cycle)  # the rank that most others wait for has the deviating order
+        here = min(waits[first], key=lambda each: (each.missing.isdisjoint(cycle), str(each)))
         text = f"{pending.lacks}, and waits in {here} for {wording.ranks(here.missing)}"
-        return Explanation((first,), _others(waits, (first,)), f"{text}: the order of their collectives differs")
-    culprits = tuple(sorted(rank for rank in pending.missing if rank not in waits))
-    return Explanation(culprits, _others(waits, culprits), pending.lacks)
+        text += ": the order of their collectives differs"
+        is_proven = not any(_may_go_on(positions[rank]) for rank in cycle)
+        deadlocked = tuple(sorted(cycle)) if is_proven else ()
+        return Explanation((first,), _others(waits, (first,)), text, deadlocked=deadlocked)
+    return _diagnose_complete_groups(operations)
+
+
+def _follow_waits(
+    operations: list[PendingOperation], hanging: Collection[int]
+) -> tuple[list[PendingOperation], set[int]]:
+    """Return the operations that the hung ranks are part of or depend on, and the ranks that are stuck with them."""
+    indices_of = grouped((rank, index) for index, pending in enumerate(operations) for rank in pending.inside)
+    stuck = set(hanging)
+    found = {index for index, pending in enumerate(operations) if not stuck.isdisjoint(pending.inside)}
+    unvisited = list(found)
+    while unvisited:
+        pending = operations[unvisited.pop()]
+        # If all have entered the operation, any of them may have queued it behind another one.
+        for rank in (pending.missing or pending.members) - stuck:
+            stuck.add(rank)
+            further = set(indices_of.get(rank, ())) - found
+            found |= further
+            unvisited += further
+    involved = [each for index, each in enumerate(operations) if index in found or not stuck.isdisjoint(each.missing)]
+    return involved, stuck
+
+
+def _is_in_wait(position: Position) -> bool:
+    return bool(position.begun) and position.in_collective
+
+
+def _may_go_on(position: Position) -> bool:
+    """Whether a rank with pending operations may be doing other work, after which it would enter further ones."""
+    return position.is_in_background or (position.may_be_working and not position.in_collective)
+
+
+def _only_rank_at_other_work(positions: Mapping[int, Position], stuck: set[int]) -> set[int]:
+    """Return the rank that has left its operations in the background, if all others wait for theirs."""
+    found = {rank for rank in stuck if rank in positions and positions[rank].is_in_background}
+    # If several ranks look so, the job probably computes on another stream than the default one.
+    return found if len(found) == 1 else set()
+
+
+def _find_cycle(operations: Iterable[PendingOperation]) -> set[int]:
+    """Return ranks that wait for each other in a cycle, if any. An operation is a node, so the graph stays small."""
+    graph: TopologicalSorter[int | str] = TopologicalSorter()
+    for index, pending in enumerate(operations):
+        node = f"operation {index}"
+        graph.add(node, *sorted(pending.missing))
+        for rank in pending.inside:
+            graph.add(rank, node)
+    try:
+        graph.prepare()
+    except CycleError as error:
+        return {node for node in error.args[1] if isinstance(node, int)}
+    return set()
+
+
+def _size(pending: PendingOperation) -> tuple[int, str]:
+    return len(pending.inside), str(pending)
 
 
 def deadlocked_part(positions: Mapping[int, Position], world_size: int) -> OptionalPart | None:
@@ -150,23 +230,46 @@ def _pending_operations(positions: Mapping[int, Position]) -> list[PendingOperat
 
 def _partners(positions: Mapping[int, Position], pending: PendingOperation) -> set[int]:
     """Return the peers that are in the matching half of a `send` or `recv`."""
+    is_send = "send" in pending.operation.name
     found: set[int] = set()
     for rank in ranks_of(pending.operation.ranks):
         theirs = positions[rank].begun if rank in positions else ()
-        if any(not begun.number and ranks_of(begun.ranks) & pending.inside.keys() for begun in theirs):
+        halves = (begun for begun in theirs if not begun.number and ("send" in begun.name) != is_send)
+        if any(ranks_of(begun.ranks) & pending.inside.keys() for begun in halves):
             found.add(rank)
     return found
 
 
-def _diagnose_complete_group(operations: Iterable[PendingOperation]) -> Explanation | None:
-    """Diagnose a hang in a distributed operation that all its ranks have entered. Of several, use the largest."""
-    pending = max(operations, key=lambda candidate: (len(candidate.inside), str(candidate)), default=None)
-    if pending is None:
+def _diagnose_complete_groups(operations: list[PendingOperation]) -> Explanation | None:
+    """Diagnose a hang in operations that all their ranks have entered."""
+    complete = [pending for pending in operations if not pending.missing]
+    if not complete:
         return None
+    if mixed := [pending for pending in complete if len(set(pending.inside.values())) > 1]:
+        return _diagnose_mixed_calls(max(mixed, key=lambda each: (len(_calls_in(each)), _size(each))))
+    # The operation may only be queued behind another one, so prefer ranks that wait for no further peers.
+    groups = [(frozenset(pending.members), pending.inside) for pending in operations]
+    numbers = {members: number for number, (members, _) in enumerate(groups)}
+    memberships = {(rank, numbers[members]) for members, inside in groups for rank in inside}
+    counts = Counter(rank for rank, _ in memberships)
+    pending = max(complete, key=lambda each: (-max(counts[rank] for rank in each.members), _size(each)))
+    members = tuple(sorted(pending.members))
+    if not pending.operation.number and len(members) == 2:
+        text = f"{wording.ranks(members)}: both have entered a transfer, but it does not complete{_UNKNOWN}"
+        return Explanation((), members, text)
+    text = f"{wording.ranks(pending.inside)}: all have entered {pending}, but it does not complete"
+    if len(operations) > 1:
+        text += _UNKNOWN
+    return Explanation((), tuple(pending.inside), text)
+
+
+def _calls_in(pending: PendingOperation) -> set[str]:
+    """Return the collectives that the ranks are known to have called. Only a waiting rank labels perdure's own."""
+    return {name.removeprefix(OWN_PREFIX) for name in pending.inside.values()} - {UNNAMED_COLLECTIVE}
+
+
+def _diagnose_mixed_calls(pending: PendingOperation) -> Explanation:
     by_name = grouped((name, rank) for rank, name in pending.inside.items())
-    if len(by_name) == 1:
-        who = wording.ranks(pending.inside)
-        return Explanation((), tuple(pending.inside), f"{who}: all have entered {pending}, but it does not complete")
     # The ranks have called different collectives. The minority is taken to be wrong.
     few = min(by_name, key=lambda name: (len(by_name[name]), name))
     others = {rank: name for rank, name in pending.inside.items() if name != few}
@@ -174,4 +277,5 @@ def _diagnose_complete_group(operations: Iterable[PendingOperation]) -> Explanat
     number = pending.operation.number
     they = f"{wording.ranks(others)} entered {', '.join(sorted(set(others.values())))}"
     text = f"entered {few} as operation {number} of group {group}, but {they}"
-    return Explanation(tuple(by_name[few]), tuple(others), text)
+    deadlocked = tuple(pending.inside) if len(_calls_in(pending)) > 1 else ()
+    return Explanation(tuple(by_name[few]), tuple(others), text, deadlocked=deadlocked)

@@ -35,9 +35,10 @@ def diagnose(positions: Mapping[int, Position], hanging: Collection[int], ranks:
         return explain(positions, hanging)
     reported = {rank: position for rank, position in positions.items() if rank not in silent}
     waiting = {rank for rank, position in reported.items() if _waits(position)}
-    found = _follow_waits(positions, silent.union(hanging), waiting)
+    found = explain(positions, silent.union(hanging))
     if found is not None and (proven := tuple(rank for rank in found.culprits if rank in reported)):
-        return Explanation(proven, tuple(sorted(silent.union(found.waiting).difference(proven))), found.text)
+        others = tuple(sorted(silent.union(found.waiting).difference(proven)))
+        return Explanation(proven, others, found.text, deadlocked=found.deadlocked)
     step = max(positions[rank].step for rank in silent)
     idle = {rank: position for rank, position in reported.items() if rank not in waiting}
     if blocking := tuple(sorted(rank for rank, position in idle.items() if _blocks(position, step))):
@@ -48,15 +49,6 @@ def diagnose(positions: Mapping[int, Position], hanging: Collection[int], ranks:
     if len(suspects) == 1:
         return found
     return _undecided(positions, silent, suspects, waiting)
-
-
-def _follow_waits(positions: Mapping[int, Position], stuck: set[int], waiting: set[int]) -> Explanation | None:
-    """Explain the hang of the ranks in `stuck`, through ranks that only wait and whose timeouts have not expired."""
-    found = explain(positions, stuck)
-    while found is not None and (further := waiting.intersection(found.culprits) - stuck):
-        stuck = stuck | further
-        found = explain(positions, stuck)
-    return found
 
 
 def _waits(position: Position) -> bool:

@@ -63,7 +63,10 @@ def stands(position: Position) -> str:
     function = f", in {position.function}" if position.function else ""
     waits = bool(position.begun) or position.in_collective
     verb = "is" if position.may_be_working and not waits else "is blocked"
-    where = f"{verb} at {position.place}{function}" if position.place else ""
+    inner = ""
+    if position.framework_place:
+        inner = f"{position.framework_place}, in {position.framework_function}, called from "
+    where = f"{verb} at {inner}{position.place}{function}" if position.place else ""
     return " and ".join(filter(None, (position.trouble, where))) or "did not report where it is blocked"
 
 

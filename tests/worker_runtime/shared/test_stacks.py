@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import perdure
-from perdure.worker_runtime.shared.stacks import format_stacks, library_call_of, main_thread_of
+from perdure.worker_runtime.shared.stacks import format_stacks, framework_call_of, library_call_of, main_thread_of
 
 LIBRARY = sysconfig.get_path("stdlib")
 OTHER = f"""Thread 0x00007f1 (most recent call first):
@@ -50,3 +50,13 @@ def test_the_frame_inside_a_framework_is_found_unless_the_script_itself_is_block
     framework = '  File "/env/site-packages/megatron/train.py", line 9 in train_step\n'
     assert library_call_of(f"Thread 0x1\n{framework}{script}").function == "train_step"
     assert library_call_of(f"Thread 0x1\n{script}{framework}") is None
+
+
+def test_the_innermost_frame_in_a_framework_is_found_below_the_scripts_call():
+    script = '  File "pretrain.py", line 75 in <module>\n'
+    outer = '  File "/env/site-packages/megatron/train.py", line 9 in train_step\n'
+    inner = '  File "/env/site-packages/megatron/p2p.py", line 4 in _communicate\n'
+    torch = '  File "/env/site-packages/torch/cuda/__init__.py", line 2 in synchronize\n'
+    found = framework_call_of(f"Thread 0x1\n{torch}{inner}{outer}{script}")
+    assert found == ("/env/site-packages/megatron/p2p.py:4", "_communicate")
+    assert framework_call_of(f"Thread 0x1\n{script}{outer}{script}") == ("", "")

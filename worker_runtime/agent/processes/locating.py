@@ -36,7 +36,7 @@ from ...shared.beat_page import (
     W_STACKS,
     W_STACKS_FILE,
 )
-from ...shared.stacks import format_stacks, is_for_stacks, main_thread_of
+from ...shared.stacks import format_stacks, framework_call_of, is_for_stacks, main_thread_of
 from .rank_process import OperationsRequest, RankProcess
 from .tree import send
 
@@ -88,6 +88,7 @@ async def _position(process: RankProcess, reply: Located | None, stacks: str, tr
     if trouble:
         stacks = as_printed(await spy_threads(process.trainer_pid))
     place, function = main_thread_of(stacks)
+    framework = framework_call_of(stacks)
     position = Position(
         place=clean(place)[-PLACE_LIMIT:],
         function=clean(function)[:NAME_LIMIT],
@@ -96,6 +97,9 @@ async def _position(process: RankProcess, reply: Located | None, stacks: str, tr
         begun=reply.begun if reply else (),
         entered=reply.entered if reply else (),
         part=reply.part if reply else None,
+        is_in_background=reply is not None and reply.is_in_background,
+        framework_place=clean(framework.place)[-PLACE_LIMIT:],
+        framework_function=clean(framework.function)[:NAME_LIMIT],
     )
     if not process.finished:
         beat = process.beats.read()

@@ -56,6 +56,7 @@ from ....protocol.reports.rescue import AskRescuable, RescueOrder
 from ....protocol.reports.stacks import DumpStacks
 from ....protocol.settings import Settings
 from ...collectives.operations import Operations, operations
+from ...collectives.wait_probe import is_at_other_work
 from ...cpython.pending_calls import has_run_python
 from ...shared.batch_count import count_batches
 from ...shared.beat_page import W_AUTO, W_RUNTIME_RAN, W_STACKS_FILE
@@ -320,7 +321,16 @@ class AgentLink(Generic[RunT]):
         except Exception as error:  # for example on an untested version of torch
             self.note("debug", f"cannot list this rank's pending collectives: {described(error)}")
             found = Operations()
-        self.send(Located(question, found.begun, found.entered, batches=count_batches(), part=Switch.entered))
+        is_in_background = bool(found.begun) and is_at_other_work()
+        reply = Located(
+            question,
+            found.begun,
+            found.entered,
+            batches=count_batches(),
+            part=Switch.entered,
+            is_in_background=is_in_background,
+        )
+        self.send(reply)
 
     def _inject(self, fault: PlannedFault) -> None:
         if fault.kind in STEP_FAULTS:
