@@ -26,6 +26,7 @@ from ....worker_runtime.training.runtime_notes import take_speed_reports
 from ..after_step import AfterStep
 from ..autograd_graphs import RoundGraphs
 from ..baselines import ConfigBaseline
+from ..blend_cache import watch_blend
 from ..checkpoints.megatron_writer.save_workers import kill_workers, tracking_workers
 from ..checkpoints.origin import current_split, is_evaluation
 from ..commands import SAVE_NOW
@@ -164,6 +165,7 @@ def _run_resiliently(
             _serve_features(patches, config, latest)
             _leave_faults_to_perdure(patches)
             guard_progress_log(patches, round, _module("train"), config)
+            watch_blend(patches, round, "dataset.path_to_cache")
             latest.cfg = config
             latest.start_time = first_start_time(round, config.train, state.start_time)
             bridge = Bridge(latest, callbacks)

@@ -31,6 +31,7 @@ from ....worker_runtime.training.runtime_notes import current_run, request_relau
 from ..after_step import AfterStep
 from ..autograd_graphs import RoundGraphs
 from ..baselines import ConfigBaseline, GlobalsBaseline
+from ..blend_cache import watch_blend
 from ..checkpoints.collectives import from_rank_zero
 from ..checkpoints.megatron_writer.save_workers import kill_workers, schedule_async_save, tracking_workers
 from ..checkpoints.origin import BatchSplit, current_split, split_of
@@ -215,6 +216,7 @@ class _Pretraining:
         _keep_start_time(patches, round, config)
         _serve_features(patches, blocks)
         guard_progress_log(patches, round, _module("training"), config)
+        watch_blend(patches, round, "--data-cache-path")
         if config.checkpoint.async_save and not was_async:  # the launcher has turned it on
             config.checkpoint.use_persistent_ckpt_worker = True  # newer versions require that
         megatron = MegatronLM(round, config, callbacks)

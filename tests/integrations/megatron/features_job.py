@@ -17,6 +17,8 @@ from pathlib import Path
 from unittest import mock
 
 import perdure.megatron  # noqa: F401  (the launcher looks for this import)
+from perdure.integrations.megatron import blend_cache
+from perdure.integrations.megatron.checkpoints.standbys import packing
 from perdure.tests.integrations.megatron import checkpoint_job, tiny_bridge
 
 # isort: split
@@ -53,6 +55,35 @@ def frozen_first_stage():
         return [each.requires_grad_(not each.pre_process) for each in chunks]
 
     configure(lambda config: config.model.register_pre_wrap_hook(freeze))
+
+
+def frozen_experts():
+    def freeze(chunks):
+        for name, parameter in chunks[0].named_parameters():
+            parameter.requires_grad_(".experts." not in name)
+        return chunks
+
+    configure(lambda config: config.model.register_pre_wrap_hook(freeze))
+
+
+def counted_restore():
+    """Write the bytes of each packed restore's broadcasts, and of the rank's tensors that replicas have too."""
+    fill = packing.PackedState._fill
+
+    def fill_and_count(self, tensors, group):
+        with mock.patch.object(torch.distributed, "broadcast", wraps=torch.distributed.broadcast) as broadcast:
+            fill(self, tensors, group)
+        moved = sum(call.args[0].nbytes for call in broadcast.call_args_list)
+        needed = sum(tensor.nbytes for name, tensor in tensors.items() if name in self._shared)
+        Path(f"restore-{torch.distributed.get_rank()}.json").write_text(json.dumps([moved, needed]))
+
+    packing.PackedState._fill = fill_and_count
+
+
+def slow_blend():
+    """Let every build count as slow, and give Bridge's recipe a blend."""
+    blend_cache.SLOW_BUILD_S = 0
+    configure(lambda config: setattr(config.dataset, "blend", ([tiny_bridge.corpus()] * 2, [1.0, 2.0])))
 
 
 def steps_in_groups():

@@ -1,5 +1,6 @@
 """Real jobs that keep standby checkpoints although Megatron writes their durable ones."""
 
+import json
 import shutil
 import tarfile
 
@@ -106,6 +107,46 @@ def test_the_options_of_large_recipes_resume_exactly(pretrain, plain, needs, blo
     assert resumed_from(job) == [0, 7]
     given["blocks"].pop("inprocess_restart", None)
     assert results(job) == results(plain(given | {"faults": []}, script=FEATURES))
+
+
+def assert_each_rank_received_only_its_tensors(job):
+    counts = [json.loads(path.read_text()) for path in job.home.glob("restore-*.json")]
+    assert len(counts) == 4
+    assert all(moved == needed > 0 for moved, needed in counts), counts
+
+
+@pytest.mark.parametrize(
+    ("needs", "model", "old"),
+    [
+        pytest.param([], {}, False, id="experts"),
+        pytest.param([], {}, "0.6", id="earlier-bridge", marks=release),
+        pytest.param(["frozen_experts"], {}, False, id="frozen", marks=release),
+        pytest.param(
+            [], {"expert_model_parallel_size": 1, "expert_tensor_parallel_size": 2}, False, id="tensor", marks=release
+        ),
+    ],
+)
+def test_a_restore_sends_experts_only_within_their_group(pretrain, plain, needs, model, old):
+    blocks = {"train": {"train_iters": 3, "global_batch_size": 8}, "model": LAYOUTS["ep"] | model}
+    checkpoint = {"dist_ckpt_optim_fully_reshardable": True, "async_save": False, "save_interval": 500}
+    given = options("ep", ("barrier:3", "kill:0:3"), checkpoint=checkpoint, **blocks)
+    given |= needing("counted_restore", *needs)
+    job = run_features(pretrain, given, nproc=4, standby_interval=1, old=old)
+    assert resumed_from(job) == [0, 2]
+    assert_each_rank_received_only_its_tensors(job)
+    assert weights(job) == weights(plain(given | {"faults": []}, script=FEATURES, nproc=4, old=old))
+
+
+@release
+def test_megatron_lm_sends_experts_only_within_their_group(pretrain):
+    experts = (
+        "--num-experts 4 --expert-model-parallel-size 2 --disable-bias-linear --moe-token-dispatcher-type alltoall"
+    )
+    arguments = f"{experts} --global-batch-size 8 --save checkpoints --save-interval 4 --save-retain-interval 8"
+    given = {"arguments": arguments, "faults": KILL} | needing("counted_restore")
+    job = run_features(pretrain, given, nproc=4, standby_interval=1)
+    assert resumed_from(job) == [0, 7]
+    assert_each_rank_received_only_its_tensors(job)
 
 
 @release

@@ -287,7 +287,7 @@ class CheckpointLoad:
         assert self._local is not None
         if saved.is_packed:
             checkpoint.dist_ckpt_optim_fully_reshardable = False
-            self._local.written = PackedState(self._round)
+            self._local.written = PackedState(self._round, model)
         elif saved.layout:
             self._local.written = self._framework.written_state(self._round, saved, model)
 

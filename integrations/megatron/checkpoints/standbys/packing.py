@@ -9,7 +9,7 @@ A *packed* state belongs to one rank, and fits only the same layout. It takes th
 """
 
 import io
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
@@ -160,8 +160,9 @@ class Packer:
 class PackedState:
     """`round.resume` if it is packed, with the interface of Megatron's local checkpoints."""
 
-    def __init__(self, round: Round) -> None:
+    def __init__(self, round: Round, model: Sequence[torch.nn.Module]) -> None:
         self._round = round
+        self._expert_group = _expert_group_of(model)
         entries = self._read({"values": None, "shared": None})
         self.common_state_dict, self.sharded_state_dict = entries["values"]
         self._shared = {name: SharedTensor(*fields) for name, fields in entries["shared"].items()}
@@ -204,15 +205,57 @@ class PackedState:
         group_rank = distributed.get_rank(group)
         others = {name for name, shared in self._shared.items() if shared.owner != group_rank}
         self._read({"tensors": {name: tensor for name, tensor in tensors.items() if name not in others}})
-        for name, shared in self._shared.items():
-            # A rank takes part even if it lacks the tensor, as with another rank's experts.
+        receivers = _receivers(self._shared, tensors, group, self._expert_group)
+        for name, receiving_group in receivers.items():
+            # Every rank of that group takes part, even if it lacks the tensor.
+            shared = self._shared[name]
             message = torch.empty(shared.shape, dtype=shared.dtype, device="cuda")
             if name not in others:
                 message.copy_(tensors[name])
             source = distributed.get_global_rank(group, shared.owner)
-            distributed.broadcast(message.view(-1).view(torch.uint8), src=source, group=group)
+            distributed.broadcast(message.view(-1).view(torch.uint8), src=source, group=receiving_group)
             if name in others and name in tensors:
                 tensors[name].copy_(message)
+
+
+def _expert_group_of(model: Sequence[torch.nn.Module]) -> Any:
+    """Return the group of the ranks that have the same experts as this one, or None if the model names none."""
+    for chunk in model:
+        for module in chunk.modules():
+            group = getattr(getattr(module, "pg_collection", None), "expt_dp", None)
+            if group is not None:
+                return group
+    return None
+
+
+def _receivers(
+    shared: Mapping[str, SharedTensor], own: Container[str], group: Any, expert_group: Any
+) -> dict[str, Any]:
+    """Return the group of each broadcast in which this rank takes part. This is a collective call of `group`.
+
+    A tensor stays within its owner's expert group if no other rank needs it. A packed state records only the owner, so
+    the ranks compare which tensors they have.
+
+    own: the names of this rank's tensors.
+    """
+    if not shared or expert_group is None or expert_group.size() >= group.size():
+        return dict.fromkeys(shared, group)
+    ranks = distributed.get_process_group_ranks(group)
+    expert_ranks = set(distributed.get_process_group_ranks(expert_group))
+    # With another tensor-parallel size for the experts, their group can have ranks that know nothing of these tensors.
+    is_nested = expert_ranks.issubset(ranks)
+    from_outside = {name for name, tensor in shared.items() if ranks[tensor.owner] not in expert_ranks}
+    needs = [not is_nested or (name in own and name in from_outside) for name in shared]
+    needs_of_any_rank = torch.tensor(needs, dtype=torch.int32, device="cuda")
+    distributed.all_reduce(needs_of_any_rank, op=distributed.ReduceOp.MAX, group=group)
+
+    receivers: dict[str, Any] = {}
+    for name, needs_whole_group in zip(shared, needs_of_any_rank.cpu(), strict=True):
+        if needs_whole_group:
+            receivers[name] = group
+        elif name not in from_outside:
+            receivers[name] = expert_group
+    return receivers
 
 
 def _unchanged(value: object) -> object:
