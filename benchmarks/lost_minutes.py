@@ -1,40 +1,45 @@
-"""Computes the minutes that a fault costs a large job, under perdure and under its peers. **No job runs here.**
+"""Computes the minutes that a fault costs two large jobs, under perdure and under its peers. **No job runs here.**
 
 Each kind of fault sends a system back to some saved state. For perdure, `fault_mix.py` has measured which, and its
 result is stored in `fault_matrix.json`. For the peers, that follows from their documentation. The cost of each kind is
 weighed by its share in a published mix of faults. The options change all times, most of which are assumed.
 
-Every system gets the same detection, restart, storage, spare nodes and interval of durable checkpoints. perdure's
-`auto` learns its intervals from the job's faults, so its loss is the mean over a whole training. The peers get the best
-interval from the start.
+The jobs train Llama 405B with eight pipeline stages, on 8,192 and on 1,024 GPUs (`large_jobs.py`). An option applies to
+both. The first step after a restart is not known, so each result is a range from warm to cold caches.
+
+Every system gets the same detection, storage, spare nodes and interval of durable checkpoints. perdure's `auto` learns
+its intervals from the job's faults, so its loss is the mean over a whole training. The peers get the best interval from
+the start.
+
+Each system is charged the parts of a restart that it runs. perdure has imported in advance. A restart in process also
+keeps the survivors' kernels, and `--warm-up-stages` lets all stages compile at once.
 
 perdure alone is also charged two costs that were measured on CPUs: its own part of a restart (`large_world.py`), and
 the CPU time of its replication (`transfer.py`). Its new processes must pin new staging buffers too. That time is
 unknown, because it needs a GPU, and is not charged.
 
-The first table gives every system the same stall for a copy. The second gives perdure and NVRx their own.
-
-What shortens perdure's detection or restart is not credited, because no such saving was measured in a job of this size.
+A job's first table gives every system the same stall for a copy. The second gives perdure and NVRx their own.
 """
 
 import argparse
 import json
 import math
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
 import harness
 from fault_mix import Source
+from large_jobs import JOBS, LLAMA_PARAMETERS, STAGING_CPU_S, Compilation, Restart, assumption, copy_times, state_gb
 from published_faults import MIXES, UPDATE_SHARE, shares_of
 
 from perdure.checkpoint_io.saving.interval import Cost, next_local_intervals, standby_steps
 from perdure.protocol.reports.standby import FaultRate, StandbyHistory
 
 MATRIX = Path(__file__).with_name("fault_matrix.json")
-LAYOUTS = {"hsdp": "with replicas", "fsdp2": "fully sharded"}
+LAYOUTS = {"bridge": "Megatron Bridge", "hsdp": "with replicas", "fsdp2": "fully sharded"}
 NEEDS_TIMEOUT = {"node", "hang", "network"}
 """The faults that may show only as a lack of progress."""
 KEEPS_NODES = {"oom", "hang", "network"}
@@ -44,32 +49,30 @@ LONG_INTERVAL = 10**9
 """From this many steps, the local tier goes straight to the interval that it wants. Its first minutes are left out."""
 REPLICATED = "perdure, --replication 1"
 NVRX = "NVRx, replicated local checkpoints"
-OVERLAPPED_STALLS_S = {"llama": 0.066, "moe": 1.1}
+OVERLAPPED_STALLS_S = {"llama": STAGING_CPU_S, "moe": 1.1}
 """The longest stalls that `standby.py` has measured for these shapes. An overlapped copy hides the GPU's transfer."""
-
-
-def assumption(default: float, meaning: str) -> Any:
-    return field(default=default, metadata={"help": meaning})
+RANK_GB = state_gb(LLAMA_PARAMETERS, 8192)
+COPY_TIMES = copy_times(RANK_GB)
 
 
 @dataclass(frozen=True)
 class Job:
-    """The assumed job. The defaults fit nodes with 8 ranks of 10 GB each."""
+    """The assumed job. The defaults fit Llama 405B on 8,192 GPUs."""
 
-    step_s: float = assumption(10, "a step")
+    step_s: float = assumption(12, "a step")
     between_faults_s: float = assumption(3 * 3600, "the mean time between two faults")
     ranks: float = assumption(8192, "the number of GPUs, from which auto expects the first fault")
     training_s: float = assumption(30 * DAY_S, "the whole training")
     save_interval_s: float = assumption(1800, "the time between two durable checkpoints")
     timeout_s: float = assumption(60, "until a hang, a broken network or a lost node is noticed")
-    restart_s: float = assumption(200, "stopping the ranks, connecting NCCL, the set-up and the warm-up")
-    stall_s: float = assumption(0.5, "the training time that a copy of the state to host memory costs")
-    durable_s: float = assumption(60, "writing or reading a checkpoint on shared storage")
-    local_s: float = assumption(10, "writing a local checkpoint")
-    transfer_s: float = assumption(20, "moving a node's state to another node")
-    memory_s: float = assumption(2, "restoring from the node's own memory")
-    rank_gb: float = assumption(10, "the state of one rank")
-    own_restart_s: float = assumption(3.0, "perdure's own part of a restart, as measured for 8,192 ranks")
+    restart_s: float = assumption(200, "a whole restart without the restore, for all systems and in place of its parts")
+    stall_s: float = assumption(COPY_TIMES["stall_s"], "the training time that a copy to host memory costs")
+    durable_s: float = assumption(65, "writing or reading a checkpoint on shared storage")
+    local_s: float = assumption(COPY_TIMES["local_s"], "writing a local checkpoint")
+    transfer_s: float = assumption(COPY_TIMES["transfer_s"], "moving a node's state to another node")
+    memory_s: float = assumption(COPY_TIMES["memory_s"], "restoring from the node's own memory")
+    rank_gb: float = assumption(RANK_GB, "the state of one rank, from which the times of its copies follow")
+    own_restart_s: float = assumption(3.0, "perdure's own part of a restart, as measured")
     cpu_s_per_gb: float = assumption(3.2, "the CPU time of perdure's replication at both ends, as measured")
     replicas: float = assumption(8, "the number of replicas in the layout that has them")
 
@@ -266,69 +269,153 @@ def sources_of(matrix: Mapping[str, Any], layout: str, settings: str) -> dict[st
 # ---- the table ------------------------------------------------------------------------------------------------
 
 
-def losses_of(job: Job, shares: Mapping[str, float], matrix: Mapping[str, Any], layout: str) -> dict[str, Loss]:
+class Restarts(NamedTuple):
+    """Gives a job the restart of one system.
+
+    parts: None if all systems take the job's own `restart_s`.
+    is_cold: whether the first step is at the upper end of its range.
+    """
+
+    parts: Restart | None = None
+    is_cold: bool = False
+
+    def of(self, job: Job, *, has_imports: bool, compilation: Compilation = Compilation.IN_TURN) -> Job:
+        if self.parts is None:
+            return job
+        seconds = self.parts.seconds(has_imports=has_imports, compilation=compilation, is_cold=self.is_cold)
+        return replace(job, restart_s=seconds)
+
+
+EQUAL_RESTARTS = Restarts()
+
+
+def losses_of(
+    job: Job, shares: Mapping[str, float], matrix: Mapping[str, Any], layout: str, restarts: Restarts = EQUAL_RESTARTS
+) -> dict[str, Loss]:
     """Return the loss under each system that can run a layout."""
+    forked = restarts.of(job, has_imports=False)
+    launched = restarts.of(job, has_imports=True)
+    large_sources = sources_of(matrix, layout, "large")
+    default = perdure(forked, shares, sources_of(matrix, layout, "readme"), has_local_tier=False)
+    if layout == "bridge":  # without a local tier, the restart waits until the state in memory is in `save`
+        default = default._replace(idle_s=default.idle_s + (1 - shares["node"]) * job.durable_s)
     losses = {
-        "perdure, default": perdure(job, shares, sources_of(matrix, layout, "readme"), has_local_tier=False),
-        REPLICATED: perdure(job, shares, sources_of(matrix, layout, "large"), has_local_tier=True),
-        "torchrun + DCP": durable_checkpoints_only(job, shares),
-        NVRX: replicated_local_checkpoints(job, shares, write_s=job.local_s),
-        "lm-resiliency": replicated_local_checkpoints(job, shares, write_s=0.0),  # its checkpoints stay in memory
+        "perdure, default": default,
+        REPLICATED: perdure(forked, shares, large_sources, has_local_tier=True),
+        "torchrun + DCP": durable_checkpoints_only(launched, shares),
+        NVRX: replicated_local_checkpoints(launched, shares, write_s=job.local_s),
     }
+    if layout == "bridge":
+        warmed_up = restarts.of(job, has_imports=False, compilation=Compilation.AT_ONCE)
+        in_process = restarts.of(job, has_imports=False, compilation=Compilation.KEPT)
+        losses[f"{REPLICATED} --warm-up-stages"] = perdure(warmed_up, shares, large_sources, has_local_tier=True)
+        losses[f"{REPLICATED}, in process"] = perdure(in_process, shares, large_sources, has_local_tier=True)
+        losses[f"{NVRX}, in process"] = replicated_local_checkpoints(in_process, shares, write_s=job.local_s)
+    else:  # the checkpoints of lm-resiliency stay in memory
+        losses["lm-resiliency"] = replicated_local_checkpoints(launched, shares, write_s=0.0)
     if layout == "hsdp":
-        losses["torchft"] = torchft(job, shares)
+        losses["torchft"] = torchft(launched, shares)
     return losses
 
 
-def own_stalls(job: Job, shares: Mapping[str, float], matrix: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the rows of a sharded job in which each system has its own stall."""
-    sources = sources_of(matrix, "fsdp2", "large")
+def own_stalls(
+    job: Job, shares: Mapping[str, float], matrix: Mapping[str, Any], restarts: Restarts = EQUAL_RESTARTS
+) -> list[dict[str, Any]]:
+    """Return the rows of a Bridge job in which each system has its own stall."""
+    sources = sources_of(matrix, "bridge", "large")
+    forked = restarts.of(job, has_imports=False)
     cases: list[tuple[str, float, str, float]] = []
     for shape, stall_s in OVERLAPPED_STALLS_S.items():
-        lost_s = sum(perdure(replace(job, stall_s=stall_s), shares, sources, has_local_tier=True))
+        lost_s = sum(perdure(replace(forked, stall_s=stall_s), shares, sources, has_local_tier=True))
         lost_s += job.stall_s  # a step is safe only once its transfer has ended
         cases.append((REPLICATED, stall_s, f"measured for {shape}, if the transfer overlaps the next step", lost_s))
-    lost_s = sum(blocking_replication(job, shares))
+    lost_s = sum(blocking_replication(restarts.of(job, has_imports=True), shares))
     cases.append((NVRX, 2 * job.stall_s, "the source of 0.7.1 waits for two shards to reach the host", lost_s))
     return [
-        {"system": system, "stall_s": stall_s, "basis": basis, "lost": round(lost_s / 60, 1)}
+        {"system": system, "stall_s": round(stall_s, 3), "basis": basis, "lost": round(lost_s / 60, 1)}
         for system, stall_s, basis, lost_s in cases
     ]
 
 
+def equal_stalls(
+    job: Job, shares: Mapping[str, float], matrix: Mapping[str, Any], restarts: Restarts
+) -> list[dict[str, Any]]:
+    """Return a row for each layout and system."""
+    rows: list[dict[str, Any]] = []
+    for layout, title in LAYOUTS.items():
+        for system, loss in losses_of(job, shares, matrix, layout, restarts).items():
+            minutes = {"lost": sum(loss), "idle": loss.idle_s, "repeated": loss.repeated_s, "copies": loss.copies_s}
+            rows.append({"layout": title, "system": system} | {name: round(s / 60, 1) for name, s in minutes.items()})
+    return rows
+
+
+def job_from(given: Mapping[str, float]) -> tuple[Job, Restart | None]:
+    """Return the job with these assumptions, and the parts of its restart unless the whole is given."""
+    rank_gb = given.get("rank_gb") or state_gb(given["parameters"], given.get("ranks", Job.ranks))
+    values = {"rank_gb": rank_gb, **copy_times(rank_gb), **given}
+    job = Job(**{each.name: values[each.name] for each in fields(Job) if each.name in values})
+    if "restart_s" in given:
+        return job, None
+    return job, Restart(**{each.name: values[each.name] for each in fields(Restart) if each.name in values})
+
+
+def result_of(name: str, options: argparse.Namespace) -> dict[str, Any]:
+    """Return the tables of one job. In each row, `lost` is the minutes with warm caches, and `lost_cold` with cold."""
+    given = {key: value for key, value in vars(options).items() if isinstance(value, float)}
+    job, parts = job_from(JOBS[name] | given)
+    shares = shares_of(MIXES[options.mix])
+    matrix = json.loads(options.matrix.read_text())
+    result: dict[str, Any] = {"job": name, "ranks": job.ranks, "rank_gb": round(job.rank_gb, 1)}
+    for key, compute in (("rows", equal_stalls), ("own_stalls", own_stalls)):
+        warm_rows = compute(job, shares, matrix, Restarts(parts))
+        cold_rows = compute(job, shares, matrix, Restarts(parts, is_cold=True))
+        result[key] = [warm | {"lost_cold": cold["lost"]} for warm, cold in zip(warm_rows, cold_rows, strict=True)]
+    return result
+
+
+def print_rows(rows: list[dict[str, Any]]) -> None:
+    table: list[dict[str, str]] = []
+    for row in rows:
+        cells = {name: str(value) for name, value in row.items() if name != "lost_cold"}
+        if row["lost_cold"] != row["lost"]:
+            cells["lost"] += f" to {row['lost_cold']}"
+        table.append(cells)
+    harness.print_table([list(table[0]), *(list(cells.values()) for cells in table)])
+    print()
+
+
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--json", action="store_true", help="print one JSON object instead of a table")
+    parser.add_argument("--json", action="store_true", help="print one JSON object instead of tables")
+    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(JOBS), help="the jobs to compute")
     parser.add_argument("--mix", choices=MIXES, default="llama-3", help="the published counts of faults")
     parser.add_argument("--matrix", type=Path, default=MATRIX, help="the output of fault_mix.py --json")
-    for each in fields(Job):
-        flag = f"--{each.name.replace('_', '-')}"
-        parser.add_argument(flag, type=float, default=each.default, help=f"{each.metadata['help']} (%(default)s)")
+    parser.add_argument("--parameters", type=float, default=LLAMA_PARAMETERS, help="the model's size (%(default)g)")
+    for each in (*fields(Job), *fields(Restart)):
+        meaning = each.metadata["help"]
+        if each.name != "restart_s":
+            meaning += f" ({each.default:g} in the first job)"
+        parser.add_argument(f"--{each.name.replace('_', '-')}", type=float, help=meaning)
     options = parser.parse_args()
-    for each in fields(Job):
-        if not getattr(options, each.name) > 0:
-            parser.error(f"{each.name} is {getattr(options, each.name):g}, but must be positive")
+    for name, value in vars(options).items():
+        if isinstance(value, float) and not value > 0:
+            parser.error(f"{name} is {value:g}, but must be positive")
     return options
 
 
 def main() -> None:
     options = parse_options()
-    job = Job(**{each.name: getattr(options, each.name) for each in fields(Job)})
-    shares = shares_of(MIXES[options.mix])
-    matrix = json.loads(options.matrix.read_text())
-    rows = []
-    for layout, title in LAYOUTS.items():
-        for system, loss in losses_of(job, shares, matrix, layout).items():
-            minutes = {"lost": sum(loss), "idle": loss.idle_s, "repeated": loss.repeated_s, "copies": loss.copies_s}
-            rows.append({"layout": title, "system": system} | {name: round(s / 60, 1) for name, s in minutes.items()})
-    own_rows = own_stalls(job, shares, matrix)
+    results = [result_of(name, options) for name in options.jobs]
     if options.json:
-        print(json.dumps({"benchmark": "lost_minutes", "rows": rows, "own_stalls": own_rows}))
+        first_tables = {key: results[0][key] for key in ("rows", "own_stalls")}
+        print(json.dumps({"benchmark": "lost_minutes", **first_tables, "jobs": results}))
         return
-    for table in (rows, own_rows):
-        harness.print_table([list(table[0]), *([str(value) for value in row.values()] for row in table)])
-        print()
+    for result in results:
+        print(f"{result['job']}: {result['ranks']:,.0f} GPUs, with {result['rank_gb']} GB of state per rank\n")
+        print_rows(result["rows"])
+        print_rows(result["own_stalls"])
     print("Minutes per fault. Computed from assumptions, and not measured: see --help.")
+    print("A range goes from warm to cold caches in the first step. The column idle is for warm ones.")
     print("perdure's rows lack the pinning of new staging buffers, whose time is unknown.")
 
 

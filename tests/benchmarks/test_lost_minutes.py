@@ -3,6 +3,7 @@
 import json
 import re
 import sys
+from dataclasses import astuple
 
 import pytest
 
@@ -10,6 +11,10 @@ from .running import BENCHMARKS, imported
 
 README = (BENCHMARKS.parent / "README.md").read_text()
 MANUAL = (BENCHMARKS.parent / "docs/performance.md").read_text()
+BRIDGE = "Megatron Bridge"
+REPLICATED = "perdure, --replication 1"
+NVRX = "NVRx, replicated local checkpoints"
+ROUND_TIMES = {"step_s": 10, "stall_s": 0.5, "durable_s": 60, "local_s": 10, "transfer_s": 20}
 MATRIX = json.loads((BENCHMARKS / "fault_matrix.json").read_text())
 
 
@@ -20,15 +25,33 @@ def model(monkeypatch):
 
 
 @pytest.fixture
-def minutes(model, monkeypatch, capsys):
-    """Return a function that runs the script, and returns its rows by layout and system."""
+def output(model, monkeypatch, capsys):
+    """Return a function that runs the script, and returns its JSON."""
 
     def run(*options):
         monkeypatch.setattr(sys, "argv", ["lost_minutes.py", "--json", *options])
         model.main()
-        return {(row.pop("layout"), row.pop("system")): row for row in json.loads(capsys.readouterr().out)["rows"]}
+        return json.loads(capsys.readouterr().out)
 
     return run
+
+
+@pytest.fixture
+def minutes(output):
+    """Return a function that gives both jobs' ranges by layout and system."""
+
+    def run(*options):
+        ranges = {}
+        for job in output(*options)["jobs"]:
+            for row in job["rows"]:
+                ranges.setdefault((row["layout"], row["system"]), []).append(range_of(row))
+        return ranges
+
+    return run
+
+
+def range_of(row):
+    return f"{row['lost']} to {row['lost_cold']}"
 
 
 def table_after(heading, page):
@@ -44,7 +67,7 @@ def test_the_published_counts_add_up_to_their_papers_total(model, mix, total):
 
 
 def test_a_durable_checkpoint_is_half_an_interval_and_its_write_behind(model):
-    loss = model.durable_checkpoints_only(model.Job(), {"sigkill": 0.75, "node": 0.25})
+    loss = model.durable_checkpoints_only(model.Job(**ROUND_TIMES), {"sigkill": 0.75, "node": 0.25})
     assert loss == pytest.approx((200 + 60 + 0.25 * 60, 900 + 60, 6 * 0.5))
 
 
@@ -60,32 +83,85 @@ def test_perdure_gains_nothing_from_a_matrix_in_which_it_keeps_no_work(model):
 @pytest.mark.parametrize(("rank_gb", "replication_s"), [(1, 20), (10, 32), (60, 192)])
 def test_a_lost_node_lacks_the_steps_during_a_replication_at_its_cpu_cost(model, rank_gb, replication_s):
     sources = dict.fromkeys(["node", "update"], model.Source.STANDBY)
-    loss = model.loss_at(model.Intervals(1, 1), model.Job(rank_gb=rank_gb), {"node": 1.0}, sources)
+    loss = model.loss_at(model.Intervals(1, 1), model.Job(rank_gb=rank_gb, **ROUND_TIMES), {"node": 1.0}, sources)
     assert loss.repeated_s == pytest.approx(5 + 10 + replication_s)
 
 
 def test_a_node_that_is_lost_during_the_update_takes_the_standby_checkpoint_with_it(model):
     sources = {"node": model.Source.RESCUE, "update": model.Source.STANDBY}
-    loss = model.perdure(model.Job(), {"node": 1.0}, sources, has_local_tier=False)
+    loss = model.perdure(model.Job(**ROUND_TIMES), {"node": 1.0}, sources, has_local_tier=False)
     assert loss.repeated_s == pytest.approx(5 + 0.03 * (895 + 60))
 
 
 @pytest.mark.parametrize("has_local_tier", [False, True])
 def test_the_first_interval_follows_the_gpus_and_then_the_faults(model, has_local_tier):
     def intervals(**job):
-        chosen = model.automatic_intervals(model.Job(**job), rescued=0.97, lost_nodes=0, has_local_tier=has_local_tier)
+        job = model.Job(**ROUND_TIMES, **job)
+        chosen = model.automatic_intervals(job, rescued=0.97, lost_nodes=0, has_local_tier=has_local_tier)
         return [each.staged for each in chosen]
 
     assert intervals()[0] < intervals(ranks=8)[0]
     assert intervals()[0] < intervals()[8]
 
 
-def test_the_manual_has_the_minutes_with_each_systems_own_stall(model):
-    rows = model.own_stalls(model.Job(), model.shares_of(model.MIXES["llama-3"]), MATRIX)
+def test_a_ranks_state_follows_the_model_and_the_gpus(output):
+    assert [(job["ranks"], job["rank_gb"]) for job in output()["jobs"]] == [(8192, 0.7), (1024, 5.5)]
+    (job,) = output("--jobs=llama-405b-1024", "--parameters=70e9", "--ranks=32")["jobs"]
+    assert job["rank_gb"] == 30.6
+    assert [job["rank_gb"] for job in output("--rank-gb=10")["jobs"]] == [10, 10]
+
+
+@pytest.mark.parametrize(
+    ("system", "has_imports", "warm_share", "cold_share"),
+    [
+        ("torchrun + DCP", True, 1, 1),
+        (NVRX, True, 1, 1),
+        (f"{NVRX}, in process", False, 1 / 8, 1 / 8),
+        ("perdure, default", False, 1, 1),
+        (REPLICATED, False, 1, 1),
+        (f"{REPLICATED}, in process", False, 1 / 8, 1 / 8),
+        (f"{REPLICATED} --warm-up-stages", False, 1 / 8, 371 / 866),
+    ],
+)
+def test_each_system_is_credited_only_with_what_it_does(model, system, has_imports, warm_share, cold_share):
+    def idle_s(restarts):
+        shares = model.shares_of(model.MIXES["llama-3"])
+        return model.losses_of(model.Job(restart_s=0), shares, MATRIX, "bridge", restarts)[system].idle_s
+
+    parts = model.Restart(stop_s=1, imports_s=20, groups_s=2, setup_s=4, first_step_s=80, cold_first_step_s=800)
+    before_step_s = idle_s(model.EQUAL_RESTARTS) + 7 + 20 * has_imports
+    assert idle_s(model.Restarts(parts)) == pytest.approx(before_step_s + 80 * warm_share)
+    assert idle_s(model.Restarts(parts, is_cold=True)) == pytest.approx(before_step_s + 800 * cold_share)
+
+
+def test_a_given_restart_replaces_its_parts_for_all_systems(output):
+    shorter, longer = (output(f"--restart-s={seconds}")["rows"] for seconds in (90, 150))
+    for short, long in zip(shorter, longer, strict=True):
+        assert short["lost"] == short["lost_cold"]
+        if short["system"] != "torchft":
+            assert long["idle"] - short["idle"] == pytest.approx(1)
+
+
+def test_the_manual_has_the_assumptions_of_both_jobs(model):
+    parts_table = table_after("The parts of a restart", MANUAL)
+    job_table = table_after("The other assumptions", MANUAL)
+    for column, differences in enumerate(model.JOBS.values(), start=1):
+        job, parts = model.job_from({"parameters": 405e9, **differences})
+        *seconds, stages = astuple(parts)
+        assert stages == 8
+        assert [float(row[column]) for row in parts_table] == [*seconds, job.durable_s, job.own_restart_s]
+        assert [float(row[column]) for row in job_table] == [
+            round(job.rank_gb, 1),
+            job.step_s,
+            job.between_faults_s / 3600,
+        ]
+
+
+def test_the_manual_has_the_minutes_with_each_systems_own_stall(output):
     shown = table_after("With each system's own stall", MANUAL)
-    assert [(system, float(stall), float(lost)) for system, stall, _, lost in shown] == [
-        (row["system"], row["stall_s"], row["lost"]) for row in rows
-    ]
+    for column, job in enumerate(output()["jobs"], start=2):
+        computed = [(row["system"], f"{row['stall_s']} s; {range_of(row)}") for row in job["own_stalls"]]
+        assert [(row[0], row[column]) for row in shown] == computed
 
 
 def test_the_manual_has_the_stored_matrix(model):
@@ -103,22 +179,22 @@ def test_the_manual_has_the_stored_matrix(model):
 
 
 def test_the_manual_has_the_computed_minutes(minutes):
-    shown = {}
-    for layout, system, *cells in table_after("Minutes per fault in a large job", MANUAL):
-        for each in ("with replicas", "fully sharded"):
-            if layout in (each, "either"):
-                shown[each, system] = [*map(float, cells)]
-    assert shown == {key: [*row.values()] for key, row in minutes().items()}
+    rows = table_after("Minutes per fault in a large job", MANUAL)
+    shown = {(layout, system): cells for layout, system, *cells in rows}
+    computed = minutes()
+    assert shown == {key: cells for key, cells in computed.items() if key in shown or key[0] == BRIDGE}
     other = minutes("--mix=ft-hsdp")
-    default, large = (other["fully sharded", f"perdure, {name}"]["lost"] for name in ("default", "--replication 1"))
-    assert f"{default} minutes, against {large}" in MANUAL
+    assert f"{other[BRIDGE, 'perdure, default'][0]} minutes with the default" in MANUAL
+    assert f"against {other[BRIDGE, REPLICATED][0]} with" in MANUAL
 
 
 def test_the_readme_has_the_computed_minutes(minutes):
-    lost = {key: row["lost"] for key, row in minutes().items()}
-    shown = re.search(r"\[computed\](.*?)\n\n", README, re.DOTALL)[1]
-    systems = ["perdure, --replication 1", "NVRx, replicated local checkpoints", "torchrun + DCP", "perdure, default"]
-    assert re.findall(r"\d+\.\d", shown) == [str(lost["fully sharded", system]) for system in systems]
+    computed = minutes()
+    ours = [REPLICATED, f"{REPLICATED} --warm-up-stages", f"{REPLICATED}, in process", "perdure, default"]
+    systems = [*ours, NVRX, f"{NVRX}, in process", "torchrun + DCP"]
+    for index, gpus in enumerate(["8,192", "1,024"]):
+        cells = [computed[BRIDGE, system][index] for system in systems]
+        assert f"| {gpus} | {' | '.join(cells)} |" in README
 
 
 def test_the_readmes_bridge_table_has_the_manuals_figures():

@@ -53,8 +53,8 @@ def fits(monkeypatch, need, *, host_gb, shared_gb):
     return need.shortage() is None
 
 
-def assert_least(monkeypatch, need, *, times, host_gb, shared_gb):
-    assert need.tier + need.buffers + need.reserved == times * NODE_GB * GB
+def assert_least(monkeypatch, need, *, times, host_gb, shared_gb, node_gb=NODE_GB):
+    assert need.tier + need.buffers + need.reserved == times * node_gb * GB
     assert fits(monkeypatch, need, host_gb=host_gb, shared_gb=shared_gb)
     assert not fits(monkeypatch, need, host_gb=host_gb - 1, shared_gb=shared_gb)
     assert not fits(monkeypatch, need, host_gb=host_gb, shared_gb=shared_gb - 1)
@@ -62,9 +62,17 @@ def assert_least(monkeypatch, need, *, times, host_gb, shared_gb):
 
 def test_the_readmes_figures_are_the_least_that_get_the_tier(monkeypatch):
     readme = " ".join((PAGE.parents[1] / "README.md").read_text().split())
-    pattern = r"(\d+) times a node's state.*? 8 ranks of 10 GB, .*?(\d+) GB of host memory.*?(\d+) GB are in `/dev/shm`"
+    pattern = (
+        r"(\d+) times a node's state.*? 8 ranks of 5.5 GB, .*?(\d+) GB of host memory.*?(\d+) GB are in `/dev/shm`"
+    )
     times, host_gb, shared_gb = map(int, re.search(pattern, readme).groups())
-    assert_least(monkeypatch, TIGHT, times=times, host_gb=host_gb, shared_gb=shared_gb)
+    node_gb = 44
+    need = TierNeed(tier_bytes(node_gb * GB, 1, TIGHT_TIER_COPIES), buffers=node_gb * GB)
+    assert_least(monkeypatch, need, times=times, host_gb=host_gb, shared_gb=shared_gb, node_gb=node_gb)
+
+    host_gb += int(re.search(r"can add (\d+) GB", readme)[1])
+    need = replace(need, reserved=node_gb * GB)
+    assert_least(monkeypatch, need, times=times + 1, host_gb=host_gb, shared_gb=shared_gb, node_gb=node_gb)
 
 
 @pytest.mark.parametrize(
