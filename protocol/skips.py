@@ -9,17 +9,33 @@ OWN_STEPS_LIMIT = 1000
 """The most steps of a script's own list that a rank reports."""
 
 
+class Experiment(msgspec.Struct, frozen=True):
+    """Distinguishes the experiments that begin one after another in the same `save`.
+
+    digest: A hash of the recipe, the data and the options for the first load.
+    attempt: The job's attempt. All its rounds are one experiment, even if the script computes other options in each.
+    """
+
+    digest: str
+    attempt: str
+
+    def is_same(self, other: "Experiment | None") -> bool:
+        return other is not None and (other.digest == self.digest or other.attempt == self.attempt)
+
+
 class Skip(msgspec.Struct, frozen=True, omit_defaults=True):
     """A step whose result `rank` has rejected alike on two devices. Stored in the training's record.
 
     function: The index of the resilient function.
     is_withdrawn: The next step was rejected too, so the step is not skipped, and never will be.
+    experiment: The one that has rejected the step. None before release 0.10.
     """
 
     step: int
     rank: int
     function: int = 0
     is_withdrawn: bool = False
+    experiment: Experiment | None = None
 
 
 class SkipOptions(msgspec.Struct, frozen=True, tag="skip_options"):
@@ -30,6 +46,8 @@ class SkipOptions(msgspec.Struct, frozen=True, tag="skip_options"):
     is_bridge: The list is an override of Bridge, and not an argument of Megatron-LM.
     has_tracker: The script has a `result_rejected_tracker_filename`, and thereby asks to skip bad batches.
     works_alone: Megatron skips correctly in this pipeline even without perdure.
+    experiment: None in a job without checkpoints.
+    is_new_start: The round does not continue from a checkpoint in `save`, so earlier skips may be another experiment's.
     """
 
     resumed_step: int
@@ -38,6 +56,8 @@ class SkipOptions(msgspec.Struct, frozen=True, tag="skip_options"):
     is_bridge: bool
     has_tracker: bool
     works_alone: bool = True
+    experiment: Experiment | None = None
+    is_new_start: bool = False
 
     def override(self, steps: list[int]) -> str:
         """Return the option with which Megatron alone skips `steps` and its own ones."""
@@ -45,3 +65,8 @@ class SkipOptions(msgspec.Struct, frozen=True, tag="skip_options"):
         if self.is_bridge:
             return f"train.iterations_to_skip=[{','.join(numbers)}]"
         return f"--iterations-to-skip {' '.join(numbers)}"
+
+
+def is_inherited(skip: Skip, experiment: Experiment | None, *, is_new_start: bool) -> bool:
+    """Whether a round of `experiment` takes over a skip of its training's record."""
+    return not is_new_start or experiment is None or experiment.is_same(skip.experiment)

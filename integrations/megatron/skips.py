@@ -7,8 +7,9 @@ from typing import Any
 from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
 from ...worker_runtime.training.job_requests import report_skip_options
-from ...worker_runtime.training.runtime_notes import OWN_STEPS_LIMIT, SkipOptions, skips_of
+from ...worker_runtime.training.runtime_notes import OWN_STEPS_LIMIT, SkipOptions, is_inherited, skips_of
 from .checkpoints.framework import Framework
+from .checkpoints.round_setup import RoundCheckpoints
 from .protocols import Config
 from .rejected_tracker import record_skips
 from .settings import warn_once
@@ -21,7 +22,9 @@ OLDEST_CORE = (0, 19)
 """Earlier versions count `iterations_to_skip` from 0, or are not known to count it from 1."""
 
 
-def skip_steps(round: Round, patches: Patches, framework: Framework, *, is_bridge: bool) -> None:
+def skip_steps(
+    round: Round, patches: Patches, framework: Framework, checkpoints: RoundCheckpoints | None, *, is_bridge: bool
+) -> None:
     """Add the training's skips to the script's, until `patches` ends. Call this on all ranks, just before the loop.
 
     By then, every rank has read Megatron-LM's tracker file, so rank 0 can write to it.
@@ -37,7 +40,12 @@ def skip_steps(round: Round, patches: Patches, framework: Framework, *, is_bridg
     tracker = None
     if not is_bridge:  # Bridge has that field, and ignores it
         tracker = config.rerun_state_machine.result_rejected_tracker_filename
-    skips = skips_of(round)
+    experiment = None
+    is_new_start = False
+    if checkpoints is not None:
+        experiment = checkpoints.load.experiment
+        is_new_start = checkpoints.load.is_new_start
+    skips = [skip for skip in skips_of(round) if is_inherited(skip, experiment, is_new_start=is_new_start)]
     own = set[int](train.iterations_to_skip)
     if tracker is not None:
         own -= {skip.step for skip in skips}
@@ -58,6 +66,8 @@ def skip_steps(round: Round, patches: Patches, framework: Framework, *, is_bridg
         is_bridge=is_bridge,
         has_tracker=tracker is not None,
         works_alone=not is_mishandled,
+        experiment=experiment,
+        is_new_start=is_new_start,
     )
     report_skip_options(options)
     if tracker is not None:

@@ -4,7 +4,7 @@ from ...checkpoint_io.state.kinds import ResizingState
 from ...checkpoint_io.state.objects.iterators import is_iterator
 from ...protocol.reports.round_progress import Pass
 from ...protocol.reports.spares import SpareMode
-from ...protocol.skips import OWN_STEPS_LIMIT, Skip, SkipOptions
+from ...protocol.skips import OWN_STEPS_LIMIT, Experiment, Skip, SkipOptions, is_inherited
 from ..identity.output_directory import is_placeholder, note_training, refusal_in
 from ..identity.record import current as current_run
 from ..rank.entry import Caller, restartable, run_in_rounds
@@ -32,6 +32,7 @@ from .job_requests import (
 __all__ = [
     "OWN_STEPS_LIMIT",
     "Caller",
+    "Experiment",
     "Pass",
     "ResizingState",
     "Skip",
@@ -42,6 +43,7 @@ __all__ = [
     "declare_boundaries",
     "is_device_failure",
     "is_given",
+    "is_inherited",
     "is_iterator",
     "is_peer_error",
     "is_placeholder",

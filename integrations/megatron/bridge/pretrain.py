@@ -29,6 +29,7 @@ from ..baselines import ConfigBaseline
 from ..blend_cache import watch_blend
 from ..checkpoints.megatron_writer.save_workers import kill_workers, tracking_workers
 from ..checkpoints.origin import current_split, is_evaluation
+from ..checkpoints.round_setup import RoundCheckpoints
 from ..commands import SAVE_NOW
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
 from ..features import log_features
@@ -169,11 +170,12 @@ def _run_resiliently(
             latest.cfg = config
             latest.start_time = first_start_time(round, config.train, state.start_time)
             bridge = Bridge(latest, callbacks)
-            callbacks.register("on_train_start", functools.partial(_skip_steps, round, patches, bridge))
             if not is_evaluation(config):
                 loaded = functools.partial(_loaded, bridge)
                 check_data_order(patches, import_module(LOADERS), round, config, first_size, loaded)
-            if checkpoints := call_checkpoints.begin_round(round, bridge):
+            checkpoints = call_checkpoints.begin_round(round, bridge)
+            callbacks.register("on_train_start", functools.partial(_skip_steps, round, patches, bridge, checkpoints))
+            if checkpoints is not None:
                 bridge.connect(checkpoints, patches)
             AfterStep(_module("train"), bridge, progress, checkpoints).connect(patches)
             log_features(blocks, round, checkpoints)
@@ -188,8 +190,10 @@ def _run_resiliently(
         kill_workers(getattr(latest, "async_calls_queue", None))
 
 
-def _skip_steps(round: Round, patches: Patches, bridge: Bridge, context: object) -> None:
-    skip_steps(round, patches, bridge, is_bridge=True)
+def _skip_steps(
+    round: Round, patches: Patches, bridge: Bridge, checkpoints: RoundCheckpoints | None, context: object
+) -> None:
+    skip_steps(round, patches, bridge, checkpoints, is_bridge=True)
 
 
 def _loaded(bridge: Bridge) -> Loaded:

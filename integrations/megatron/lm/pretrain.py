@@ -220,15 +220,15 @@ class _Pretraining:
         if config.checkpoint.async_save and not was_async:  # the launcher has turned it on
             config.checkpoint.use_persistent_ckpt_worker = True  # newer versions require that
         megatron = MegatronLM(round, config, callbacks)
-        skip = functools.partial(skip_steps, round, patches, megatron, is_bridge=False)
-        patches.before(_module("training"), "train", skip)
         checkpoints = None
         if self._call_checkpoints is None:
             _leave_saves_alone(patches, round, config)
         else:
             checkpoints = self._call_checkpoints.begin_round(round, megatron)
-            if checkpoints is not None:
-                megatron.connect(checkpoints, patches)
+        skip = functools.partial(skip_steps, round, patches, megatron, checkpoints, is_bridge=False)
+        patches.before(_module("training"), "train", skip)
+        if checkpoints is not None:
+            megatron.connect(checkpoints, patches)
         AfterStep(_module("training"), megatron, progress, checkpoints).connect(patches)
         log_features(blocks, round, checkpoints)
         loaded = _follow_load(patches, config, checkpoints)

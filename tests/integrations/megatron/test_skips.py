@@ -43,6 +43,20 @@ def test_a_bad_batch_is_skipped_also_after_an_exception_and_in_the_next_job(pret
     assert verdict["remarks"]["skipped_steps"] == Mentions("step 5")
 
 
+@pytest.mark.fault
+@pytest.mark.xdist_group("bridge")
+def test_another_experiment_in_the_same_save_skips_nothing(pretrain):
+    blocks = {"train": {"train_iters": 4}, "validation": {"eval_iters": 0}, "checkpoint": {"load": None}}
+    blocks["inprocess_restart"] = IN_PROCESS
+    first = run(pretrain, options("dp", ["nan:1:2:always"], **blocks), skip_bad_batches=1, **SPARE)
+    assert logged(first, "skip") == [Mentions("step 2")]
+    second = run(pretrain, options("dp", rng={"seed": 7}, **blocks) | {"reports_batches": True}, nproc=1)
+    assert resumed_from(second)[-1] == 0
+    assert not second.log("skip")
+    assert "skipped_steps" not in json.loads((second.run_dir / "verdict.json").read_text()).get("remarks", {})
+    assert {each["step"] for each in reports(second, "batch")} == {1, 2, 3, 4}
+
+
 @release
 @pytest.mark.fault
 @pytest.mark.xdist_group("bridge")

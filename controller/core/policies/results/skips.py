@@ -8,6 +8,7 @@ Rules:
    checkpoints after it are quarantined, and `rerun_elsewhere.py` searches for an older checkpoint.
 4. Skips belong to the training, so later jobs and rollbacks keep them. A job without a training's record passes them
    to its next attempt. Only `skip_bad_batches=0` ignores them.
+5. Another experiment that starts anew in the same `save` has other batches or weights, so it discards the skips.
 """
 
 from msgspec.structs import replace
@@ -18,7 +19,7 @@ from .....protocol.host.text import counted, plural
 from .....protocol.log_events.faults import SkipEvent
 from .....protocol.log_events.job import SettingsEvent
 from .....protocol.remarks import Topic
-from .....protocol.skips import Skip, SkipOptions
+from .....protocol.skips import Skip, SkipOptions, is_inherited
 from ...state.diagnoses import Case, CaseKey, Diagnosis
 from ...state.job_state import JobState
 
@@ -33,9 +34,24 @@ def of_next_round(job: JobState) -> tuple[Skip, ...]:
 def on_options(job: JobState, options: SkipOptions) -> None:
     is_first = job.script.skip_options is None
     job.script.skip_options = options
+    _discard_other_experiments(job, options)
     _update_remark(job)
     if is_first and Topic.SKIPPED_STEPS in job.training.remarks:
         job.log(SkipEvent(job.training.remarks[Topic.SKIPPED_STEPS], level="warning", steps=_skipped_steps(job)))
+
+
+def _discard_other_experiments(job: JobState, options: SkipOptions) -> None:
+    """Apply rule 5, as the ranks have done."""
+
+    def is_kept(skip: Skip) -> bool:
+        if skip.function != job.completed:
+            return True
+        return is_inherited(skip, options.experiment, is_new_start=options.is_new_start)
+
+    kept = tuple(filter(is_kept, job.training.skips))
+    if kept != job.training.skips:
+        job.training.set_skips(kept)
+        job.touch_all()
 
 
 def warn_without_megatron(job: JobState) -> bool:
@@ -58,7 +74,8 @@ def skip(job: JobState, key: CaseKey, case: Case) -> bool:
         return False
     if not options.has_tracker and _count(job) >= (job.settings.skip_bad_batches or 0):
         return False
-    job.training.set_skips((*job.training.skips, Skip(key.step, key.rank, job.completed)))
+    new = Skip(key.step, key.rank, job.completed, experiment=options.experiment)
+    job.training.set_skips((*job.training.skips, new))
     _update_remark(job)
     same = _without_perdure(options, _skipped_steps(job))
     text = f"skipping step {key.step}, because two devices have rejected its result; {same}"

@@ -5,6 +5,7 @@ scheduler. It is steered through its options, which get the user's values back b
 checkpoint that perdure restores is a local checkpoint, whichever tier it comes from.
 """
 
+import hashlib
 import os
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
@@ -24,7 +25,7 @@ from .....protocol.optional.switches import STANDBYS
 from .....protocol.patching.patches import Patches
 from .....worker_runtime import Round
 from .....worker_runtime.training.job_requests import report_checkpoint
-from .....worker_runtime.training.runtime_notes import is_device_failure, is_peer_error
+from .....worker_runtime.training.runtime_notes import Experiment, is_device_failure, is_peer_error
 from ...settings import warn_once
 from ..collectives import CannotResume, from_rank_zero, gathered, refuse_resume
 from ..directory import LOAD_FAILED, tracked_step
@@ -33,7 +34,7 @@ from ..origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_evaluation
 from ..perdure_writer.saved_state import WrittenState
 from ..standbys.packing import PackedState
 from ..writer_choice import has_foreign_manager
-from .load_decision import LoadDecision, is_of_other_call, judge
+from .load_decision import ROLLBACK_OPTIONS, LoadDecision, is_of_other_call, judge
 from .search import ResumeSearch
 
 LOCAL_MANAGER = "local_checkpoint_manager"
@@ -98,6 +99,20 @@ class CheckpointLoad:
         if self.chosen is None or is_of_other_call(self.chosen, self._origin):
             return None
         return self.chosen
+
+    @property
+    def experiment(self) -> Experiment:
+        origin = self._origin
+        options = {name: value for name, value in origin.options.items() if name not in ROLLBACK_OPTIONS}
+        parts = [origin.recipe, origin.nested_model, origin.data, options]
+        return Experiment(hashlib.sha256(repr(parts).encode()).hexdigest()[:16], origin.attempt)
+
+    @property
+    def is_new_start(self) -> bool:
+        """After `finish`, whether the round has not continued from a checkpoint in `save`."""
+        if self.chosen is not None:
+            return False
+        return self._framework.step == 0 or "load" in self._origin.options
 
     def finished_step(self) -> int:
         """Return the step of the resumed checkpoint if it leaves nothing to train, and otherwise -1."""

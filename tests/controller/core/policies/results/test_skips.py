@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.reports.checked_step import Rejection
-from perdure.protocol.skips import Skip, SkipOptions
+from perdure.protocol.skips import Experiment, Skip, SkipOptions
 
 from .....mentions import Mentions
 from ...agents.rejections import STEP, TWO, check, job, reject
@@ -49,6 +49,23 @@ def test_megatrons_own_option_is_not_advised_for_a_pipeline_that_it_mishandles()
     reject_on_two_devices(core, step=20)
     assert core.ending == (17, Mentions("step 20", "raise skip_bad_batches"))
     assert "iterations_to_skip" not in core.ending[1]
+
+
+@pytest.mark.parametrize(
+    ("experiment", "is_new_start", "is_kept"),
+    [
+        (Experiment("other recipe", "later job"), True, False),
+        (Experiment("other recipe", "later job"), False, True),
+        (Experiment("recipe", "later job"), True, True),
+        (Experiment("other recipe", "job"), True, True),
+    ],
+)
+def test_only_another_experiment_that_starts_anew_discards_the_skips(experiment, is_new_start, is_kept):
+    core = megatron(options=replace(BRIDGE, experiment=Experiment("recipe", "job"), is_new_start=True))
+    reject_on_two_devices(core)
+    core.do(replace(BRIDGE, experiment=experiment, is_new_start=is_new_start))
+    assert [skip.step for skip in core.state.training.skips] == [STEP] * is_kept
+    assert ("skipped_steps" in core.state.training.remarks) == is_kept
 
 
 def test_another_trainer_gets_a_warning():
