@@ -13,9 +13,9 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any
 
-from ...protocol.config.given_sections import has_total_limit
 from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
+from ...worker_runtime.training.boundary.phases import pass_limit_s
 from ...worker_runtime.training.runtime_notes import Pass, limit_passes, note_pass
 
 _PACKAGE = "megatron.core.pipeline_parallel"
@@ -30,23 +30,13 @@ _PASSES = {
 def first_step(round: Round, collective_s: float) -> Generator[None]:
     """Follow the passes that run in a `with` block. collective_s: the timeout of Megatron's collectives"""
     with Patches() as patches:
-        limit_passes(round, _pass_limit_s(round, collective_s))
+        limit_passes(round, pass_limit_s(round, collective_s))
         patches.callback(limit_passes, round, 0)
         for (module_name, name), kind in _PASSES.items():
             module = sys.modules.get(module_name)
             if hasattr(module, name):
                 patches.decorate(module, name, functools.partial(_noting, round, kind))
         yield
-
-
-def _pass_limit_s(round: Round, collective_s: float) -> float:
-    """Return how long each pass may take at least; 0 if the user has limited the whole step."""
-    settings = round.settings
-    if has_total_limit(settings, "setup"):
-        return 0.0
-    if settings.is_section_given("setup"):  # the value of Bridge's guide, which limits the time without progress
-        return settings.section_timeouts["setup"]
-    return collective_s
 
 
 def _noting(round: Round, kind: Pass, original: Callable[..., Any]) -> Callable[..., Any]:

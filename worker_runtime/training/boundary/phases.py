@@ -47,6 +47,19 @@ def relaxed_setup(round: Round, collective_s: float) -> Generator[None]:
         limit_collectives(round, 0)
 
 
+def pass_limit_s(round: Round, collective_s: float) -> float:
+    """Return how long each pass of the round's first step may take; 0 if the user has limited the whole step.
+
+    collective_s: the timeout of the framework's collectives
+    """
+    settings = round.settings
+    if has_total_limit(settings, "setup"):
+        return 0.0
+    if settings.is_section_given("setup"):  # the value of Bridge's guide, which limits the time without progress
+        return settings.section_timeouts["setup"]
+    return collective_s
+
+
 class _Phase(enum.Enum):
     DEFAULT = enum.auto()
     """No section and no pause: `setup` applies until the first ping, and then `soft_timeout`."""
