@@ -21,7 +21,7 @@ import torch
 
 from ...worker_runtime.results.agreement import PeerResultRejected
 from ...worker_runtime.results.steps import ResultRejected
-from ...worker_runtime.training.step_checker import StepChecker
+from ...worker_runtime.training.step_checker import PipelineTrace, StepChecker
 from .rejected_tracker import skipped_steps
 
 _logger = logging.getLogger("RerunStateMachine")
@@ -204,6 +204,8 @@ class RerunStateMachine:
         self._spike_baseline = spike_baseline
         self._checker = StepChecker()
         self._run: Iterator[None] | None = None
+        self._trace: PipelineTrace | None = None
+        """The current step's trace, if Megatron's schedules run the step."""
         self._recorded: list[RerunDataIterator] = []
         """The iterators that record the microbatches of the current step."""
         self._replayed: list[RerunDataIterator] = []
@@ -304,7 +306,8 @@ class RerunStateMachine:
         if self.mode is RerunMode.DISABLED:
             return self._checker.run_once(step)
         restore = partial(self._restore, self._save()) if self._save and self._restore else None
-        return self._checker.runs(step, self._replayed, twice=_RUNS_TWICE[self.mode], restore=restore)
+        twice = _RUNS_TWICE[self.mode]
+        return self._checker.runs(step, self._replayed, twice=twice, restore=restore, trace=self._trace)
 
     def _rewindable(self, data_iterator: DataIterators) -> list[RerunDataIterator]:
         """Return the data iterators as a list without None. Raise TypeError for one that cannot be rewound."""

@@ -4,12 +4,14 @@ Only the class is replaced, so it does not matter which modules have already imp
 Without reruns, Megatron keeps its own class. It always keeps its data iterators.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from importlib import import_module
 from typing import Any
 
 from ...protocol.patching.internals import Internals, UnsupportedVersion
 from ...protocol.patching.patches import Patches
+from ...worker_runtime.training.step_checker import PipelineTrace
+from .rerun_passes import observe_passes
 from .rerun_state_machine import (
     ORIGINAL,
     DataIterators,
@@ -34,6 +36,9 @@ RERUNS = Internals(
     "Set rerun_mode to disabled",
 )
 
+_RERUN_PATCHES = Patches()
+"""The patches that last for one rerun."""
+
 
 def install_reruns(patches: Patches, mode: str) -> None:
     """Replace the class until `patches` ends, if `mode` asks for reruns. Raises UnsupportedVersion."""
@@ -42,6 +47,7 @@ def install_reruns(patches: Patches, mode: str) -> None:
         module = import_module(ORIGINAL)
         patches.replace(module, "RerunStateMachine", _MachineForMegatron)
         patches.wrap(module.RerunDataIterator, "__next__", _read_microbatch)
+        patches.callback(_RERUN_PATCHES.close)
 
 
 def _read_microbatch(original: Callable[[Any], Any], iterator: Any) -> Any:
@@ -71,6 +77,17 @@ class _MachineForMegatron(RerunStateMachine):
             f"this version of megatron-core uses RerunStateMachine.{name}, which perdure's reruns lack: "
             "set rerun_mode to disabled"
         )
+
+    def should_run_forward_backward(self, data_iterator: DataIterators) -> bool:
+        _RERUN_PATCHES.close()
+        should_run = super().should_run_forward_backward(data_iterator)
+        if should_run and self._trace is not None and self._trace.is_active:
+            observe_passes(_RERUN_PATCHES, self._trace)
+        return should_run
+
+    def _begin(self) -> Iterator[None]:
+        self._trace = PipelineTrace()
+        return super()._begin()
 
     def borrow(self, iterator: Any) -> Any:
         """Make Megatron's `iterator` read from one of perdure's until the step ends, and return that one.

@@ -1,5 +1,7 @@
 """A rank's report on a step whose results were rejected, or had been rejected earlier."""
 
+from enum import StrEnum
+
 import msgspec
 
 REJECTED, PEER_REJECTED = "ResultRejected", "PeerResultRejected"
@@ -7,6 +9,20 @@ REJECTED, PEER_REJECTED = "ResultRejected", "PeerResultRejected"
 
 OUTCOME = "outcome"
 """The name of the check that an otherwise valid step is bitwise identical when it is rerun."""
+
+ORIGIN = "pipeline"
+"""The name of the check, made in a rerun, that a NaN does not begin in this rank's pipeline stage."""
+
+
+class StageRole(StrEnum):
+    """Whether a rank's pipeline stage is suspected of a step's rejected results."""
+
+    SUSPECT = "suspect"
+    """It is, or the job has no pipeline."""
+    BYSTANDER = "bystander"
+    """Another stage is."""
+    UNKNOWN = "unknown"
+    """Training continues, and any stage may have caused the results."""
 
 
 class Rejection(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -22,6 +38,7 @@ class Rejection(msgspec.Struct, frozen=True, omit_defaults=True):
     harmless: Training continues despite the rejection.
     let_pass: A round was already restarted for this result so that another device could compute it, and training now
         continues.
+    is_origin: This rank's pipeline stage is the first whose output is not finite although its input was.
     """
 
     check: str
@@ -30,6 +47,7 @@ class Rejection(msgspec.Struct, frozen=True, omit_defaults=True):
     again: str
     harmless: bool = False
     let_pass: bool = False
+    is_origin: bool = False
 
     @property
     def needs_rerun_elsewhere(self) -> bool:
@@ -49,6 +67,8 @@ class CheckedStep(msgspec.Struct, frozen=True, tag="checked", omit_defaults=True
     rejected: The rejected results; all others were accepted.
     checks: The names of all checks that were made; empty if unknown. A trainer may run several loops with the same
         `step`, for example to train adversarial models.
+    role: Whether the rank's pipeline stage is suspected.
+    pipeline: The ranks of its pipeline, if the results end the round and have no origin. Each may be the cause.
     """
 
     round: int
@@ -56,3 +76,5 @@ class CheckedStep(msgspec.Struct, frozen=True, tag="checked", omit_defaults=True
     device: str
     rejected: tuple[Rejection, ...] = ()
     checks: tuple[str, ...] = ()
+    role: StageRole = StageRole.SUSPECT
+    pipeline: tuple[int, ...] = ()

@@ -196,6 +196,9 @@ class Owner:
         if before is not None and before.diagnosis is case.diagnosis:
             assert not any(line.event == "result" for line in world.controller.log), "it was judged before"
         guilty = {case.slot} if case.is_open or case.diagnosis is Diagnosis.PERSISTENT else set[str]()
+        if self.settings.granularity == "node":
+            nodes = {record.node for record in job.roster.slots() if record.slot in guilty}
+            guilty |= {record.slot for record in job.roster.slots() if record.node in nodes}
         left_out = {record.slot for record in job.roster.slots() if record.suspect}
         assert left_out <= guilty, f"{left_out} is left out, and {guilty} should be"
 

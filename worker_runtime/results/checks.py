@@ -29,6 +29,7 @@ class Result:
     same: The value must be equal on all ranks.
     may_be_overflow: The value is not finite, and an overflow of scaled gradients would explain that.
     scale: The loss scale by which the value may have been multiplied.
+    is_forward: The value was not computed from gradients.
     """
 
     name: str
@@ -39,6 +40,7 @@ class Result:
     same: bool = False
     may_be_overflow: bool = False
     scale: float = 1.0
+    is_forward: bool = False
 
 
 RunResults = Mapping[str, Result]
@@ -153,4 +155,4 @@ def _evaluate(named: _Named, value: float, usual: Baseline, scale: float, was_fi
         why = f"{value:.6g}, a spike above {limit:.3g}"
         harmless = True
     may_be_overflow = rule.finite and not was_finite and not named.is_forward
-    return Result(named.name, value, why, harmless, let_pass, rule.same, may_be_overflow, scale)
+    return Result(named.name, value, why, harmless, let_pass, rule.same, may_be_overflow, scale, named.is_forward)

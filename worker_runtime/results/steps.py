@@ -26,7 +26,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ...protocol.errors import PerdureError
 from ...protocol.host.notes import Note
-from ...protocol.reports.checked_step import OUTCOME, CheckedStep, Rejection
+from ...protocol.reports.checked_step import ORIGIN, OUTCOME, CheckedStep, Rejection, StageRole
 from ..resume_check.check import current_check
 from .agreement import PeerResultRejected, any_rank_in
 from .baseline import Baseline
@@ -38,6 +38,7 @@ from .fsdp import optimized_by, parameters_of
 from .injection import Injection
 from .loss_scaling import LossScaling
 from .outcome import Recorder, Run
+from .pipeline import Finding, PipelineTrace
 from .rerun_comparison import PeriodicReruns
 from .rerun_inputs import Batches, CannotReplay, Conditions
 from .signature import local_part
@@ -128,11 +129,13 @@ class CheckedSteps:
         restore: Callable[[], None],
         device: torch.device,
         modules: tuple[nn.Module, ...] = (),
+        trace: PipelineTrace | None = None,
     ) -> Generator[None]:
         """Yield once for each run of `step`. The caller runs the forward and backward pass at each yield.
 
         `device` is the device on which this rank computes. The gradients of `modules` are compared between runs, and
         are the target of fault injection. `restore` resets the state besides `inputs` that the step depends on.
+        `trace` finds the suspected stage of a pipeline. Either all ranks pass one, or none does.
         """
         if self._checks is not None:
             raise RuntimeError(f"step {step} started inside another step: finish the loop over round.replayable first")
@@ -164,26 +167,30 @@ class CheckedSteps:
             current_check().note_rerun()
             return (yield from once())
 
+        if trace is not None:
+            trace.is_active = was_rejected
         last = yield from again()
         found = None
         if recorder is not None and not was_rejected:
             last, found = yield from self._replayed.compare(step, first, last, again, device)
         last = _without_overflow(last, scaling, modules, device) or last
         rejected = (*_rejections(first.results, last.results), *([] if found is None else [found]))
-        self._report_rejections(step, last.results, rejected, device)
+        finding = Finding(rejected)
+        if trace is not None and was_rejected:
+            has_wrong_loss = any(result.why and result.is_forward for result in first.results.values())
+            finding = trace.agree(rejected, device, has_wrong_loss=has_wrong_loss)
+        self._report_rejections(step, last.results, finding, device)
         if self._determinism is not None and self._determinism.add(_values(first.results), _values(last.results)):
             self._note("info", str(self._determinism))
         self._accept(step, last.results, device, reported=bool(rejected))
 
-    def _report_rejections(
-        self, step: int, results: RunResults, rejected: tuple[Rejection, ...], device: torch.device
-    ) -> None:
+    def _report_rejections(self, step: int, results: RunResults, finding: Finding, device: torch.device) -> None:
         """Report a step's rejected results. Raise ResultRejected or PeerResultRejected if one ends the round."""
-        if rejected:
-            self._report(self._checked(step, results, device, rejected))
-        final = [each for each in rejected if each.ends_round]
+        if finding.rejected:
+            self._report(self._checked(step, results, device, finding))
+        final = [each for each in finding.rejected if each.ends_round]
         if any_rank_in(step, bool(final), device, _same(results)):
-            if not final:
+            if not final or finding.role is StageRole.BYSTANDER:
                 raise PeerResultRejected(f"another rank has rejected a result of step {step} twice")
             reasons = "; ".join(f"{each.check}: {each.why}" for each in final)
             raise ResultRejected(f"step {step} failed a check ({reasons}), and the rerun was rejected too")
@@ -222,12 +229,13 @@ class CheckedSteps:
         for result in results.values():
             self._baselines[result.name].add(result.value, result.scale)
         if step in self._doubted and not reported:
-            self._report(self._checked(step, results, device))
+            self._report(self._checked(step, results, device, Finding(())))
 
-    def _checked(
-        self, step: int, results: RunResults, device: torch.device, rejected: tuple[Rejection, ...] = ()
-    ) -> CheckedStep:
-        return CheckedStep(self.round, step, name_of(device), rejected, (*results, PARAMETER, OUTCOME))
+    def _checked(self, step: int, results: RunResults, device: torch.device, finding: Finding) -> CheckedStep:
+        checks = (*results, PARAMETER, OUTCOME)
+        if finding.judges_origin:
+            checks += (ORIGIN,)
+        return CheckedStep(self.round, step, name_of(device), finding.rejected, checks, finding.role, finding.pipeline)
 
 
 @contextmanager

@@ -7,6 +7,8 @@ import torch
 
 from ...protocol.reports.checked_step import CheckedStep
 from ..results.checks import Rule
+from ..results.pipeline import Direction as Direction
+from ..results.pipeline import PipelineTrace as PipelineTrace
 from ..results.rerun_inputs import Batches, Conditions, check_modules
 from ..results.steps import CPU, Inputs
 from ..results.validation import Results
@@ -70,7 +72,13 @@ class StepChecker:
         return self._results.compared(step, self._modules, iter((None,)))
 
     def runs(
-        self, step: int, inputs: Sequence[Inputs], *, twice: bool = False, restore: Callable[[], None] | None = None
+        self,
+        step: int,
+        inputs: Sequence[Inputs],
+        *,
+        twice: bool = False,
+        restore: Callable[[], None] | None = None,
+        trace: PipelineTrace | None = None,
     ) -> Iterator[None]:
         """Yield before each run of the step's forward and backward pass. Call this on all ranks.
 
@@ -79,6 +87,7 @@ class StepChecker:
             inputs: Results of `record`, or objects with their methods `check` and `rewind`.
             twice: Run the step twice even if it is accepted, and log the differences.
             restore: Restores the caller's own state before a rerun. RNG state is restored anyway.
+            trace: A new trace for this step, on all ranks, if the caller reports a pipeline's passes in a rerun.
 
         Raises:
             ResultRejected: If a value of this rank is rejected in the rerun too.
@@ -93,7 +102,7 @@ class StepChecker:
             if restore is not None:
                 restore()
 
-        runs = self._results.steps(twice=twice).run(step, inputs, restore_all, device, self._modules)
+        runs = self._results.steps(twice=twice).run(step, inputs, restore_all, device, self._modules, trace)
         return self._results.compared(step, self._modules, runs)
 
     def validate(

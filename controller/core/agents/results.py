@@ -2,7 +2,8 @@
 
 from ....protocol.host.text import USER_TEXT_LIMIT, shortened
 from ....protocol.log_events.faults import ResultEvent
-from ....protocol.reports.checked_step import CheckedStep, Rejection
+from ....protocol.reports.checked_step import CheckedStep, Rejection, StageRole
+from ..state import wording
 from ..state.diagnoses import CASES_KEPT, Case, CaseKey, Diagnosis, RejectedStep, begin, follow
 from ..state.job_state import JobState
 from ..state.roster import LeftOut, SlotRecord
@@ -18,6 +19,10 @@ def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> No
     if rank is None or checked.round != round.index or round.validation.checked.get(rank) == checked:
         return
     round.validation.checked[rank] = checked
+    round.validation.other_stages.update(checked.pipeline)
+    if checked.role is StageRole.BYSTANDER:
+        round.validation.other_stages.add(rank)
+        return
     _forget_old_cases(job)
     _collect(job, record, checked)
     rejected = {found.check: found for found in checked.rejected}
@@ -36,6 +41,8 @@ def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> No
         cases[key] = case
         if found is not None and found.ends_round:
             round.validation.unaccepted[key] = checked.device
+            if found.is_origin:
+                round.validation.origin = check
         # One wrong value also fails the checks after it, as a NaN loss fails that of the gradients. So the console has
         # only the first check with each outcome, except that one which another rank has failed too may hide the cause.
         outcome = _outcome(case, found)
@@ -43,7 +50,10 @@ def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> No
         if (key.step, check, case.diagnosis) not in round.validation.logged:
             explained.add(outcome)
         if known is None or case.diagnosis is not known.diagnosis:
-            _log(job, record, key, case, _describe(key, case, checked.device, found), is_consequence=is_consequence)
+            text = _describe(job, key, case, checked.device, found)
+            if found is not None and checked.role is StageRole.UNKNOWN:
+                text += "; perdure cannot tell which pipeline stage is the cause"
+            _log(job, record, key, case, text, is_consequence=is_consequence)
             # A faulty device may have corrupted checkpoints. A case of another job proves no fault.
             if case.diagnosis is Diagnosis.PERSISTENT and not case.from_other_job:
                 job.saves.doubted = True
@@ -68,6 +78,9 @@ def _collect(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
             continue  # it is reproducible and accepted, so it says nothing about the device
         step = counts.uncounted.setdefault(key, RejectedStep())
         step.by_check.setdefault(found.check, {})[record] = checked.device
+        step.is_stage_unknown = checked.role is StageRole.UNKNOWN
+        if found.is_origin:
+            step.origin = found.check
         if found.again:
             step.uncorrected.add(record)
 
@@ -90,10 +103,23 @@ def readmit_cleared(job: JobState) -> None:
         return
     cases = job.diagnoses.cases.values()
     stay = {case.slot for case in cases if case.is_open or case.diagnosis is Diagnosis.PERSISTENT}
-    for record in job.diagnoses.left_out:
-        if record.slot not in stay:
+    for record, suspected in list(job.diagnoses.left_out.items()):
+        if suspected.isdisjoint(stay):
             record.left_out -= {LeftOut.DOUBTED}
-    job.diagnoses.left_out = [record for record in job.diagnoses.left_out if record.slot in stay]
+            del job.diagnoses.left_out[record]
+
+
+def describe_uncleared(job: JobState, key: CaseKey) -> str | None:
+    """Name the suspect ranks that have computed the step of `key` on one device only. Return None if there are none."""
+    diagnoses = job.diagnoses
+    if diagnoses.uncleared_step != (key.function, key.step):
+        return None
+    kept = [rank for rank, record in diagnoses.uncleared.items() if job.round.assignments.get(rank) is record]
+    if not kept:
+        return None
+    if len(kept) == 1:
+        return f"{wording.ranks(kept)} is suspected too and has kept its device, which may be faulty"
+    return f"{wording.ranks(kept)} are suspected too and have kept their devices, one of which may be faulty"
 
 
 def _log(job: JobState, record: SlotRecord, key: CaseKey, case: Case, text: str, *, is_consequence: bool) -> None:
@@ -125,7 +151,7 @@ def _log(job: JobState, record: SlotRecord, key: CaseKey, case: Case, text: str,
     )
 
 
-def _describe(key: CaseKey, case: Case, device: str, found: Rejection | None) -> str:
+def _describe(job: JobState, key: CaseKey, case: Case, device: str, found: Rejection | None) -> str:
     """Describe a diagnosis. The check stands in parentheses, because Megatron names each one with a whole sentence."""
     why = found.why if found is not None else case.again or case.value
     failed = f"step {key.step} failed a check ({shortened(key.check, USER_TEXT_LIMIT)}: {why})"
@@ -147,6 +173,8 @@ def _describe(key: CaseKey, case: Case, device: str, found: Rejection | None) ->
             return f"{failed}, but passed on another device, so {suspect} computes wrong results and is excluded"
         case Diagnosis.CORRECT if case.from_other_checkpoint:
             return f"{failed} because of the previous checkpoint: it passed with another one"
+        case Diagnosis.CORRECT if uncleared := describe_uncleared(job, key):
+            return f"{failed} on another device too, but {uncleared}{goes_on}"
         case Diagnosis.CORRECT:
             return f"{failed} on another device too, so the hardware is not the cause{goes_on}"
         case Diagnosis.INCONCLUSIVE if device != case.device:

@@ -10,7 +10,7 @@ from ..policies.diagnosis import debuggers, file_systems, hangs, learned_limits
 from ..policies.nodes import bad_ports, node_health, sit_outs, stalled_nodes
 from ..policies.placement import resizing
 from ..policies.processes import failed_imports, process_replacement, unkillable
-from ..policies.results import rerun_elsewhere, resume_checks
+from ..policies.results import rerun_elsewhere, resume_checks, suspects
 from ..policies.retries import escalation, giving_up, optional_parts, teardown_hangs
 from ..policies.stops import stopping
 from ..saves import ledger
@@ -75,6 +75,7 @@ def close_when_all_left(job: JobState) -> bool:
     hangs.confirm_common_wait(job)
     file_systems.blame_stall(job)
     stalled_nodes.conclude(job)
+    suspects.blame_suspects(round)
     write_policy.check_rescue(job)
     standbys.check(job)
     if job.stop.request is not None:

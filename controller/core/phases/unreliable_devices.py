@@ -3,8 +3,9 @@
 Such a device probably also makes errors that pass every check. Rules:
 
 1. One rank's wrong loss corrupts the gradients of all ranks. So the reports on a step are collected first, and the step
-   counts only for the ranks of the check that has failed on the fewest.
-2. If that check has failed on all of several ranks, the cause is unknown, and no device is replaced for it.
+   counts only for its suspects (`policies/results/suspects.py`).
+2. If those are all of several ranks, the cause is unknown, and no device is replaced for it. If any stage of a pipeline
+   may be the cause, the step counts for no device.
 3. The device leaves in a planned restart, which loses no step. Like a straggler, it leaves only if hot spares keep the
    world's size, and is used again if the job would otherwise end.
 """
@@ -13,6 +14,7 @@ from ....protocol.host.text import first_few
 from ....protocol.log_events.faults import SuspectEvent
 from ....protocol.remarks import Topic
 from ..policies.placement.placement import CannotPlace
+from ..policies.results.suspects import suspected_check
 from ..state import wording
 from ..state.diagnoses import Device, RejectedStep
 from ..state.job_state import JobState
@@ -38,6 +40,8 @@ def decide(job: JobState) -> bool:
     counts.last_counted = min(counts.uncounted)
     unreliable = _count(job, counts.uncounted.pop(counts.last_counted))
     devices = [f"{count} on {_describe(device)}" for device, count in counts.rejected.most_common()]
+    if counts.of_unknown_stage:
+        devices.insert(0, f"{counts.of_unknown_stage} on an unknown pipeline stage")
     job.training.remarks[Topic.REJECTED_RESULTS] = f"rejected results: {first_few(devices, DEVICES_NAMED)}"
     if unreliable and not planned_restart.why_no_round(job):
         _replace(job, unreliable)
@@ -47,7 +51,10 @@ def decide(job: JobState) -> bool:
 def _count(job: JobState, step: RejectedStep) -> dict[SlotRecord, int]:
     """Count the step for its suspects. Return those that should leave, with their numbers of corrected steps."""
     counts = job.diagnoses.counts
-    suspects = min(step.by_check.values(), key=len)
+    if step.is_stage_unknown:
+        counts.of_unknown_stage += 1
+        return {}
+    suspects = step.by_check[suspected_check(step.by_check, step.origin)]
     is_cause_unknown = 1 < job.round.size <= len(suspects)
     unreliable: dict[SlotRecord, int] = {}
     for record, name in suspects.items():

@@ -78,6 +78,8 @@ class FaultReport:
     """Whether other ranks hang because they wait for this rank."""
     is_undecided: bool = False
     """Whether the diagnosis of this hang has found several suspects; see `silent_ranks.py`."""
+    is_consequence: bool = False
+    """Whether the rank has rejected a result of which other ranks are suspected; see `results/suspects.py`."""
     common_cause: str | None = None
     """The diagnosis of a hang that is no single rank's fault; see `uneven_data.py`."""
 
@@ -184,7 +186,7 @@ def _order(report: FaultReport) -> tuple[Strength, tuple[float, ...], float, int
     """Return the key that sorts the root cause first. Ties go to the lower rank, whatever the order of arrival."""
     strength = report.strength
     fault = report.fault
-    among_equals: tuple[float, ...] = (fault.error != DEVICE_FAULT, fault.error == LINK_FLAP)
+    among_equals: tuple[float, ...] = (fault.error != DEVICE_FAULT, fault.error == LINK_FLAP, report.is_consequence)
     if strength in (Strength.HANG, Strength.WAITING):  # the four criteria in the module's docstring
         among_equals = (not report.accused, report.answered, not fault.interpreter_runs, -fault.stale_s)
     return (strength, among_equals, report.at, report.rank)

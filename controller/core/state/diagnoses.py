@@ -156,6 +156,9 @@ class RejectedStep(msgspec.Struct):
     """For each check, the slots on which it has failed, with their devices."""
     uncorrected: set[SlotRecord] = set()
     """The slots whose rerun was rejected too."""
+    origin: str | None = None
+    """The check that shows where a NaN has begun in a pipeline."""
+    is_stage_unknown: bool = False
 
 
 class RejectionCounts(msgspec.Struct):
@@ -164,6 +167,8 @@ class RejectionCounts(msgspec.Struct):
     rejected: Counter[Device] = msgspec.field(default_factory=Counter[Device])
     corrected: Counter[Device] = msgspec.field(default_factory=Counter[Device])
     """Those that a rerun has corrected, and that some other ranks did not have."""
+    of_unknown_stage: int = 0
+    """The steps that count for no device, because any stage of a pipeline may be the cause."""
     uncounted: dict[tuple[int, int], RejectedStep] = {}
     """The steps whose reports are still being collected, by round and step."""
     last_counted: tuple[int, int] | None = None
@@ -177,8 +182,15 @@ class Diagnoses:
         self.counts = RejectionCounts()
         self.steps_tried: dict[CaseKey, list[int]] = {}
         """For each case, the steps of the older checkpoints that the job has gone back to."""
-        self.left_out: list[SlotRecord] = []
-        """Slots that a hot spare has replaced, so that a step is rerun on another device."""
+        self.left_out: dict[SlotRecord, set[str]] = {}
+        """Slots that a hot spare has replaced, so that a step is rerun on another device.
+
+        Each has the names of the slots whose cases keep it out: its own, and those of the suspects on its node.
+        """
+        self.uncleared: dict[int, SlotRecord] = {}
+        """The ranks that may have caused the latest result that has ended a round, with their slots at that time."""
+        self.uncleared_step: tuple[int, int] | None = None
+        """The function and the step of that result."""
         self.awaited_directories: set[str] = set()
         """The checkpoint directories whose stored cases are being read."""
         self.read_directories: set[str] = set()

@@ -1,7 +1,7 @@
 """The parts of a `RoundState`: one record for each concern. All times are seconds on the controller's clock."""
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
 import msgspec
@@ -13,7 +13,7 @@ from ....protocol.faults import DEVICE_FAULT, GIL_HELD, LINK_FLAP, RECOVERY_FAIL
 from ....protocol.messages.controller_agent import RankBeat
 from ....protocol.names import AgentName, Slot
 from ....protocol.optional.parts import OptionalPart
-from ....protocol.reports.checked_step import CheckedStep
+from ....protocol.reports.checked_step import REJECTED, CheckedStep
 from ....protocol.reports.observation import StallReport
 from ....protocol.reports.position import Position
 from ....protocol.reports.rescue import RescueOffer, RescueOrder
@@ -142,6 +142,12 @@ class RoundFaults(msgspec.Struct):
                 report.fault = replace(report.fault, kind=FaultKind.NODE_LOST)
                 self.blame = None
 
+    def blame_results_of(self, suspects: Collection[int]) -> None:
+        """Let the rejected results of the ranks in `suspects` come before those of other ranks."""
+        for report in self.reports.values():
+            report.is_consequence = report.fault.error == REJECTED and report.rank not in suspects
+        self.blame = None
+
     def annotate(self, rank: int, note: str) -> None:
         """Add `note` to the message of the root cause, if that is a fault of `rank`."""
         self.notes.setdefault(rank, set()).add(note)
@@ -233,6 +239,10 @@ class RoundValidation(msgspec.Struct):
     """The last validation report of each rank."""
     unaccepted: dict[CaseKey, str] = {}
     """Results that were rejected again in an in-place rerun, with the device that computed each."""
+    origin: str | None = None
+    """The check among those that shows where a NaN has begun in a pipeline."""
+    other_stages: set[int] = set()
+    """Ranks of other pipeline stages that have failed a check, or on which such results without an origin depend."""
     logged: set[tuple[int, str, Diagnosis]] = set()
     """The step, check and diagnosis of each result that has been logged."""
     replicas: tuple[int, ...] = ()

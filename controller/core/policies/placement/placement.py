@@ -2,7 +2,8 @@
 
 Rules, in order:
 1. Ranks are always 0..n-1, and n is the largest world size that the settings allow.
-2. A survivor keeps its rank. If that rank no longer exists, the survivor fills a hole, highest ranks first.
+2. A survivor keeps its rank. If that rank no longer exists, the survivor fills a hole, highest ranks first. Those
+   that move keep their order, so that a GPU's data-parallel peers still have the same local index and network rail.
 3. Hot spares fill the other holes: first from the same node, then from the same group of nodes, then in the initial
    order. On the same node, the same local index is preferred, so that the node's ranks keep their pattern.
 4. The remaining slots are hot spares.
@@ -72,6 +73,7 @@ def place(candidates: Sequence[SlotT], previous: Mapping[int, SlotT], size: int)
         slot = assignments.pop(rank)
         if slot in alive and len(movers) < len(holes):
             movers.append(slot)
+    movers.reverse()
     if not holes:
         return assignments
 

@@ -2,7 +2,7 @@
 
 1. A rank that differs from the majority of its replicas has a faulty device or memory. The first time, the diagnosis is
    *transient*. The second time for the same device, it is *persistent*, and the slot is excluded if there is a hot
-   spare. Without a majority, the diagnosis is *inconclusive*.
+   spare, with its node if `spares.py` allows. Without a majority, the diagnosis is *inconclusive*.
 2. The round ends, and the job rolls back to a trusted checkpoint (`saves/trust/certification.py`).
 3. If replicas differ at the same step again, on another device or with no hot spare to try, the program causes the
    difference. Replicas are then no longer compared, and the round continues. The rank and the world size do not matter
@@ -19,9 +19,9 @@ from ...state.events import ReplicasCompared
 from ...state.job_state import JobState
 from ...state.phase import IN_THE_FUNCTION
 from ...state.replicas import ReplicaMismatch
-from ...state.roster import LeftOut, SlotRecord
+from ...state.roster import SlotRecord
 from ...state.round import RoundState
-from ..placement.segments import keeps_segments
+from . import spares
 
 CHECK = "parameters"
 """The `CaseKey.check` of replica mismatches."""
@@ -67,12 +67,11 @@ def _handle_mismatch(job: JobState, round: RoundState, step: int, dispute: Repli
     # One case per step, so that a repetition is recognised on another rank or in another world size.
     key = CaseKey(job.completed, step, CHECK, rank=0, world_size=0)
     device = dispute.device or record.slot
-    has_reserve = bool(job.reserves) and keeps_segments(job, [record])
+    has_reserve = spares.can_replace(job, [record], job.reserves)
     diagnosis = _diagnose(job, job.diagnoses.cases.get(key), device, dispute, has_reserve=has_reserve)
     job.diagnoses.cases[key] = Case(diagnosis, record.slot, device, "", "")
     if diagnosis is Diagnosis.PERSISTENT and has_reserve:
-        record.left_out |= {LeftOut.DOUBTED}
-        job.diagnoses.left_out.append(record)
+        spares.leave_out(job, [record])
     _log(job, step, dispute, record, device, diagnosis)
     if diagnosis is Diagnosis.CORRECT:
         job.replicas_drift = True

@@ -1,7 +1,6 @@
 """Decides where to rerun a step whose result was rejected twice, or how the job ends.
 
-1. The suspects are the ranks of the check that failed on the fewest ranks, because one rank's wrong loss corrupts the
-   gradients of all ranks.
+1. `suspects.py` chooses the suspects.
 2. A hot spare on another device replaces each suspect. Without one, the step is rerun in place from the checkpoint,
    because the device's memory may have been corrupt. Before the job ends for lack of a hot spare, it waits for any that
    is starting.
@@ -19,8 +18,8 @@ from msgspec.structs import replace
 from .....protocol.checkpoints import SaveId, Tier
 from .....protocol.exit_codes import ExitCode
 from .....protocol.faults import Fault
-from .....protocol.host.grouping import grouped
 from .....protocol.log_events.faults import SuspectEvent
+from ...agents.results import describe_uncleared
 from ...saves.choose import fallbacks
 from ...saves.tiers import untracked
 from ...saves.tracking import extras
@@ -28,11 +27,11 @@ from ...saves.trust import quarantine
 from ...state import wording
 from ...state.diagnoses import Case, CaseKey
 from ...state.job_state import JobState
-from ...state.roster import LeftOut, SlotRecord
+from ...state.roster import SlotRecord
 from ...state.round import RoundState
 from ...state.saves import CheckpointRecord
-from ..placement.segments import keeps_segments
-from . import skips
+from . import skips, spares
+from .suspects import note_uncleared, suspected_cases
 
 TRIES = 2
 """The number of rounds in which a case may fail before no further hot spare is tried."""
@@ -46,7 +45,7 @@ CHECKPOINTS_TRIED = 2
 
 def choose_remedy(job: JobState, round: RoundState, cause: Fault) -> bool:
     """Choose a remedy for the rejected results, such as a loss, that ended `round`. Return whether the job ends."""
-    keys = _narrowest(list(round.validation.unaccepted))
+    keys = suspected_cases(round)
     known = job.diagnoses.cases
     for key in round.validation.unaccepted.keys() - keys:
         if known[key].is_open:
@@ -63,9 +62,12 @@ def choose_remedy(job: JobState, round: RoundState, cause: Fault) -> bool:
         if may_go_on and _try_another_checkpoint(job, round, [settled], cause):
             return False
         why = f"{_describe(settled, known[settled])}; the diagnosis is {known[settled].diagnosis.value}"
+        if uncleared := describe_uncleared(job, settled):
+            why = f"{_describe(settled, known[settled])}, and {uncleared}"
         advice = skips.advice_for_step(job, settled.step)
         return job.end(ExitCode.FAILED_VALIDATION, f"{why}: a restart would reject it again{advice}")
 
+    note_uncleared(job, round, keys)
     rounds = max(case.rounds for case in cases)
     inherited = any(case.inherited for case in cases)
     suspects = [round.assignments[key.rank] for key in keys]
@@ -150,20 +152,12 @@ def _replace_with_spares(job: JobState, suspects: list[SlotRecord], step: int, *
     coming: also count hot spares that are still starting.
     """
     reserves = job.expected_reserves if coming else job.reserves
-    if len(reserves) < len(suspects) or not keeps_segments(job, suspects):
+    if not spares.can_replace(job, suspects, reserves):
         return False
-    for record in suspects:
-        record.left_out |= {LeftOut.DOUBTED}
-        job.diagnoses.left_out.append(record)
-    slots = wording.listing(record.slot for record in suspects)
+    leavers = spares.leave_out(job, suspects)
+    slots = wording.listing(record.slot for record in leavers)
     job.log(SuspectEvent(f"rerunning step {step} on another device: a hot spare replaces {slots}"))
     return True
-
-
-def _narrowest(keys: list[CaseKey]) -> list[CaseKey]:
-    """Return the case keys of the result check that failed on the fewest ranks."""
-    by_check = grouped(((key.step, key.check), key) for key in sorted(keys))
-    return min(by_check.values(), key=len)
 
 
 def _describe(key: CaseKey, case: Case) -> str:

@@ -176,6 +176,12 @@ ASSUMPTIONS = (
         (f"{BRIDGE}.train:train_step", f"{LM}.training:train_step"),
     ),
     Assumption(
+        "A pass gets its model and tensors at fixed positions, and returns what it sends on. The backward pass gets "
+        "the tensor that the forward pass has returned.",
+        ("rerun_passes.py",),
+        (f"{CORE}.pipeline_parallel.schedules:forward_step", f"{CORE}.pipeline_parallel.schedules:backward_step"),
+    ),
+    Assumption(
         "These functions release what a round has left in Megatron's global variables.",
         ("resets.py",),
         (f"{BRIDGE}.initialize:destroy_global_state", f"{LM}.global_vars:destroy_global_vars"),

@@ -171,3 +171,9 @@ def test_a_shrunk_world_moves_the_highest_ranks_into_the_holes() -> None:
 def test_the_first_plan_follows_the_initial_order() -> None:
     slots = job(3, 2)
     assert place(list(reversed(slots)), {}, 4) == {0: "n0/0", 1: "n0/1", 2: "n1/0", 3: "n1/1"}
+
+
+def test_a_node_that_moves_in_a_shrinking_world_keeps_the_order_of_its_ranks() -> None:
+    slots = job(3, 4)
+    seats = place(slots[4:], first_seats(slots, 12), 8)
+    assert [seats[rank] for rank in range(4)] == ["n2/0", "n2/1", "n2/2", "n2/3"]

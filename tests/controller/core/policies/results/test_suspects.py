@@ -1,0 +1,150 @@
+"""Which ranks of a pipeline are suspected of a rejected result, and which slots leave for it."""
+
+import json
+from itertools import permutations
+
+import pytest
+from msgspec.structs import replace
+
+from perdure.controller.core.phases.unreliable_devices import COLLECT_S
+from perdure.controller.core.state.events import Tick
+from perdure.protocol.reports.checked_step import ORIGIN, CheckedStep, Rejection, StageRole
+
+from .....mentions import Mentions
+from ...agents.rejections import NAN, STEP, check, diagnoses, job, reject
+from ...harness import RANK
+from ...replicas.test_comparison import HashedRanks
+
+BEGINS = Rejection(ORIGIN, "the forward pass of stage 0", "nan", "nan", is_origin=True)
+NORM = replace(NAN, check="norm")
+BYSTANDER = {"role": StageRole.BYSTANDER}
+NODES = replace(RANK, granularity="node", active_world_size=4)
+
+
+def fail(core, reports):
+    """End the round. `reports` has the rejected results and further fields of a report, by rank and in their order."""
+    seats = core.seats
+    for rank, (rejected, fields) in reports.items():
+        core.report(seats[rank], checked=CheckedStep(core.index, STEP, f"gpu of {seats[rank]}", rejected, **fields))
+    for rank in dict.fromkeys((*reports, *range(len(seats)))):
+        if rank in reports and reports[rank][1].get("role") is not StageRole.BYSTANDER:
+            core.fault(seats[rank], error="ResultRejected", step=STEP)
+        else:
+            core.fault(seats[rank], error="PeerResultRejected", peer_error=True, step=STEP)
+    core.settle()
+
+
+def excluded(core):
+    return [record.slot for record in core.state.roster.slots() if record.suspect]
+
+
+def counts(core):
+    core.do(Tick(), after_s=COLLECT_S + 0.1)
+    return core.state.training.remarks["rejected_results"]
+
+
+@pytest.mark.parametrize("order", list(permutations(range(3))))
+def test_the_spare_the_root_cause_and_the_count_follow_the_origin(order):
+    core = job((1,) * 4, replace(RANK, active_world_size=3))
+    # Rank 0 is the origin's tensor-parallel peer, and has the check that fails on the fewest ranks too.
+    reports = {0: ((replace(NAN, check="bucket"), NORM), {}), 1: ((BEGINS, NORM), {}), 2: ((NAN, NORM), BYSTANDER)}
+    fail(core, {rank: reports[rank] for rank in order})
+    assert core.seats == ["n0/0", "n3/0", "n2/0"]
+    assert core.logged("recovered") == [Mentions("after rank 1 (n1/0)")]
+    assert counts(core) == "rejected results: 1 on n1/0"
+
+
+def test_all_ranks_of_the_origin_leave_although_another_check_has_failed_on_fewer():
+    core = job((2, 2, 2), replace(RANK, active_world_size=4))
+    fail(core, {0: ((BEGINS,), {}), 1: ((BEGINS, NORM), {}), 2: ((NAN,), BYSTANDER)})
+    assert excluded(core) == ["n0/0", "n0/1"]
+
+
+def test_an_origin_that_recurs_on_another_node_clears_the_hardware_and_readmits_the_whole_node():
+    core = job((2, 2, 2), NODES)
+    reports = {0: ((NORM,), {}), 1: ((BEGINS, NORM), {}), 2: ((NAN,), BYSTANDER)}
+    fail(core, reports)
+    assert (core.seats, excluded(core)) == (["n2/0", "n2/1", "n1/0", "n1/1"], ["n0/0", "n0/1"])
+    fail(core, reports)
+    assert Mentions("the hardware is not the cause") in core.logged("result")
+    assert excluded(core) == []
+
+
+@pytest.mark.parametrize(
+    ("reports", "kept"),
+    [
+        ({0: ((NORM,), {"pipeline": (0, 1)}), 1: ((NAN,), BYSTANDER)}, "rank 1 is"),
+        ({1: ((NAN,), {"pipeline": (0, 1)})}, "rank 0 is"),
+        ({0: ((BEGINS, NORM), {}), 1: ((NORM,), {})}, "rank 1 is"),
+    ],
+    ids=["a spike on all stages", "a spike in the loss", "an expert on another node"],
+)
+def test_without_an_origin_the_suspects_that_have_kept_their_gpu_are_named(reports, kept):
+    core = job()
+    fail(core, reports)
+    assert core.seats[min(reports)] == "n2/0"
+    fail(core, reports)
+    assert Mentions("on another device too", kept, "kept its device") in core.logged("result")
+    assert Mentions("hardware is not") not in core.logged("result")
+    assert core.ending == (17, Mentions(kept, "may be faulty"))
+
+
+def test_an_origin_on_several_nodes_is_only_a_suspected_stage():
+    core = job((1,) * 5, replace(RANK, active_world_size=3))
+    reports = {0: ((BEGINS, NORM), {}), 1: ((BEGINS, NORM), {}), 2: ((NAN,), BYSTANDER)}
+    fail(core, reports)
+    assert excluded(core) == ["n0/0", "n1/0"]
+    fail(core, reports)
+    assert core.ending == (17, Mentions("rank 2 is suspected too"))
+
+
+def test_a_transient_error_of_an_unknown_stage_counts_for_no_device():
+    core = job()
+    for step in (1, 2):
+        checked = CheckedStep(0, step, "gpu", (replace(NAN, again=""),), role=StageRole.UNKNOWN)
+        core.report("n1/0", checked=checked)
+        assert counts(core) == f"rejected results: {step} on an unknown pipeline stage"
+    assert core.logged("result") == [Mentions("cannot tell")] * 2
+    assert excluded(core) == []
+
+
+def test_the_node_of_a_faulty_gpu_stays_out_as_a_whole():
+    core = job((2, 2, 2), NODES)
+    reject(core, "n1/1")
+    assert core.seats == ["n0/0", "n0/1", "n2/0", "n2/1"]
+    check(core, "n2/1")
+    assert (diagnoses(core), excluded(core)) == (["persistent"], ["n1/0", "n1/1"])
+
+
+@pytest.mark.parametrize(
+    ("layout", "sizes", "spare", "warns"),
+    [
+        ((2, 2, 1), None, "n2/0", True),
+        ((2, 2, 1), {"model.tensor_model_parallel_size": "2"}, "n2/0", True),
+        ((2, 2, 1), {"model.tensor_model_parallel_size": "1"}, "n2/0", False),
+        ((2, 3), None, "n1/2", False),
+    ],
+)
+def test_without_a_spare_node_one_rank_moves_with_a_warning_if_that_splits_a_group(layout, sizes, spare, warns):
+    core = job(layout, NODES)
+    core.state.script.training_fields = json.dumps(sizes) if sizes else ""
+    reject(core, "n1/1")
+    assert core.seats == ["n0/0", "n0/1", "n1/0", spare]
+    assert (Mentions("only rank 3", "splits") in core.logged("suspect")) == warns
+
+
+def test_a_cleared_gpu_returns_although_its_neighbour_is_faulty():
+    core = job((4,), replace(NODES, active_world_size=2))
+    reject(core, "n0/0")
+    check(core, core.seats[0])
+    reject(core, "n0/1", step=STEP + 1)
+    check(core, core.seats[1], NAN, step=STEP + 1)
+    assert excluded(core) == ["n0/0"]
+
+
+def test_a_second_mismatch_of_replicas_moves_the_whole_node():
+    core = job((2, 2, 2), NODES)
+    for step in (11, 21):
+        HashedRanks(core).begin("aaaa").report(step, "aaaa", {3: 1})
+        core.settle()
+    assert core.seats == ["n0/0", "n0/1", "n2/0", "n2/1"]
