@@ -18,7 +18,7 @@ from pathlib import Path
 from . import figures, oracle
 from .history import History
 from .sandbox import missing_requirement, run_seed, runnable_seeds
-from .schedule import BRIDGE_SEEDS, MOVE_SEEDS, STANDBY_SEEDS, Setup, draw_setup
+from .schedule import BRIDGE_SEEDS, MOVE_SEEDS, PARALLEL_SEEDS, STANDBY_SEEDS, Setup, draw_setup
 
 
 def judge(history: History, folder: Path) -> bool:
@@ -110,7 +110,10 @@ def main() -> int:
         "--first",
         type=int,
         nargs="+",
-        default=[secrets.randbelow(10**9), *map(secrets.choice, (STANDBY_SEEDS, MOVE_SEEDS, BRIDGE_SEEDS))],
+        default=[
+            secrets.randbelow(10**9),
+            *map(secrets.choice, (STANDBY_SEEDS, MOVE_SEEDS, BRIDGE_SEEDS, PARALLEL_SEEDS)),
+        ],
         help="the first seeds of series that take turns; default: a random one of each kind",
     )
     campaign.add_argument("--jobs", type=int, default=1, help="the seeds that run side by side")

@@ -86,12 +86,13 @@ class Injection:
         with self._recorded():
             self.cluster.gpus.network_down()
 
-    def _order_rank(self) -> None:
+    def _order_rank(self, name: str = "", *, within_s: float = ORDER_S) -> None:
+        """Give a rank the order with that `name`, by default that of the action's kind."""
         rank = self._choose(self._ranks())
-        order = Path("orders", f"{rank.pid}.{self.planned.kind.value}")
-        with self._recorded(nodes=(rank.node,), pid=rank.pid):
+        order = Path("orders", f"{rank.pid}.{name or self.planned.kind.value}")
+        with self._recorded(nodes=(rank.node,), pid=rank.pid, text=name):
             order.touch()
-            end = time.monotonic() + ORDER_S
+            end = time.monotonic() + within_s
             while order.exists() and time.monotonic() < end:
                 time.sleep(0.02)
             with suppress(FileNotFoundError):  # of the rank and this thread, only one can remove the order

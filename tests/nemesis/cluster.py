@@ -119,6 +119,9 @@ class Cluster:
     def _make_gpus(self) -> StubMachine:
         return StubMachine(ROOT / "gpus", network=True)
 
+    def _env_of(self, node: str) -> dict[str, str]:
+        return self.env
+
     def _make_node(self, name: str, namespace: str) -> Node:
         return Node(
             name,
@@ -126,7 +129,7 @@ class Cluster:
             network=namespace,
             local=ROOT / "local",
             popen=self.popen,
-            env=self.env,
+            env=self._env_of(name),
             output=self.folder / f"{name}.output",
             exits=self.history.exits,
             site=self.site,

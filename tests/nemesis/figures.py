@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator
 
-from .history import History, Point, Resumed
+from .history import History, Point, Resumed, Topic
 
 
 def standby_resumes(history: History) -> Iterator[tuple[Resumed, bool]]:
@@ -35,6 +35,9 @@ def describe(histories: list[History]) -> str:
         f"final copies: {sum(len(history.final_copies) for history in histories)}",
         f"losses beyond the stated risk: {', '.join(f'{count} {reason}' for reason, count in losses.items()) or 0}",
     ]
+    if blames := [blame for history in histories for blame in history.blames]:
+        lines.append(f"blames: {sum(blame.names_culprit for blame in blames)} of {len(blames)} name a culprit")
+        lines.append(f"swapped stragglers: {sum(blame.topic is Topic.STRAGGLER for blame in blames)}")
     return "; ".join(lines)
 
 

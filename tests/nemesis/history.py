@@ -128,6 +128,32 @@ class Incident(msgspec.Struct, frozen=True, array_like=True):
     node: str = ""
 
 
+class Topic(enum.Enum):
+    """What a blame is for."""
+
+    FAULT = "fault"
+    RESULT = "result"
+    STRAGGLER = "straggler"
+
+
+class Blame(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A statement of the console or of `perdure inspect` about a culprit. If it names nobody, the job cannot tell."""
+
+    at: float
+    source: str
+    text: str
+    topic: Topic = Topic.FAULT
+    rank: int | None = None
+    nodes: tuple[str, ...] = ()
+    """The suspects, of which one must be right."""
+    of_program: bool = False
+    """It clears the hardware, or advises to fix the program."""
+
+    @property
+    def names_culprit(self) -> bool:
+        return self.rank is not None or bool(self.nodes)
+
+
 class End(msgspec.Struct, frozen=True):
     """The job has ended, and all its nodes have been replaced by empty ones."""
 
@@ -215,6 +241,8 @@ class History(msgspec.Struct, kw_only=True, omit_defaults=True):
     resumes: list[Resumed] = []
     lost_work: list[LostWork] = []
     incidents: list[Incident] = []
+    blames: list[Blame] = []
+    """Only a parallel seed records these."""
 
     stuck: str = ""
     """What the run was waiting for when a deadline passed."""

@@ -9,6 +9,8 @@ from perdure.worker_runtime.agent.processes.tree import list_processes
 
 from . import waiting
 from .bridge.cluster import BridgeCluster
+from .bridge.parallel_cluster import ParallelCluster
+from .bridge.parallel_schedule import draw_parallel_trainings
 from .bridge.schedule import draw_trainings
 from .bridge.trial import BridgeTrial
 from .cluster import Cluster
@@ -27,6 +29,10 @@ def main() -> None:
         waiting.DEADLINE_S = waiting.DEFAULTS_DEADLINE_S
     if history.setup.is_bridge:
         waiting.DEADLINE_S = waiting.BRIDGE_DEADLINE_S
+    if history.setup.layout:
+        trial = BridgeTrial(ParallelCluster(history, folder))
+        trial.run(draw_parallel_trainings(seed), actions)
+    elif history.setup.is_bridge:
         trial = BridgeTrial(BridgeCluster(history, folder))
         trial.run(draw_trainings(seed), actions)
     else:

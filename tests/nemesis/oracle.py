@@ -8,7 +8,7 @@ from perdure.cli.launch.cluster_defaults import OTHER_WAIT_S
 from perdure.protocol.exit_codes import ExitCode
 
 from . import risks
-from .bridge import promises
+from .bridge import parallel_promises, promises
 from .floors import NODE_FAULTS, Restart, is_disturbed
 from .history import Action, Exit, History, Point, Violation
 from .schedule import COMMANDS, LOCAL_OUTAGES, RUN_DIR_FAULTS, Kind
@@ -25,6 +25,8 @@ END_CODES = {
 def violations(history: History) -> list[Violation]:
     """Return all violations, the earliest first."""
     checks = [_progress, _bits, _resumes, _leftovers]
+    if history.setup.layout:
+        checks += parallel_promises.CHECKS
     if history.setup.is_bridge:
         checks += promises.CHECKS
     else:

@@ -26,6 +26,13 @@ MOVE_SEEDS = range(3_000_000_000, 4_000_000_000)
 """These seeds have stub GPUs and a spare node, and half of their episodes are a preventive move."""
 BRIDGE_SEEDS = range(4_000_000_000, 5_000_000_000)
 """These seeds run Megatron Bridge, the even ones with perdure's writer. bridge/schedule.py draws their actions."""
+PARALLEL_SEEDS = range(5_000_000_000, 6_000_000_000)
+"""These run Bridge with a pipeline and two ranks per node. bridge/parallel_schedule.py draws their actions.
+
+Any eight consecutive seeds have each combination of the writer, the layout and the granularity.
+"""
+STAGES = {"tensor": 2, "experts": 3}
+"""The layouts of those seeds, and their numbers of pipeline stages. Each stage fills one node."""
 BRIDGE_SCRIPT = "bridge/trainer.py"
 DEFAULT_SEEDS = (0, 3, 7)
 """The seeds with these remainders modulo 9 have no setting beyond the README's command."""
@@ -38,7 +45,7 @@ HELD_WRITE_S = 3.0
 
 
 class Kind(enum.Enum):
-    """A kind of action. actions.py, ends.py and bridge/outages.py describe each."""
+    """A kind of action. actions.py, ends.py, bridge/outages.py and bridge/step_actions.py describe each."""
 
     RAISE = "raise_error"
     HANG = "hang"
@@ -46,6 +53,9 @@ class Kind(enum.Enum):
     GPU_NETWORK_ERROR = "gpu_network_error"
     GPU_NEEDS_RESET = "gpu_needs_reset"
     FAULT_DURING_MOVE = "fault_during_move"
+    HANG_IN_STEP = "hang_in_step"
+    FAULTY_GPU = "faulty_gpu"
+    SLOW_GPU = "slow_gpu"
 
     KILL_RANK = "kill_rank"
     KILL_SPARE = "kill_spare"
@@ -137,6 +147,8 @@ NEEDS_MEGATRON = {Kind.KILL_SAVE_WORKER, Kind.FREEZE_SAVE_WORKER}
 STALLS = {Kind.STALL_SITE, Kind.STALL_ONE_NODE}
 SITE_OUTAGES = STALLS | {Kind.READ_ONLY_NODE, Kind.SILENCE_NODES, Kind.FILL_SITE}
 """Only the Bridge seeds have these."""
+STEP_FAULTS = {Kind.HANG_IN_STEP, Kind.FAULTY_GPU, Kind.SLOW_GPU}
+"""Only the parallel seeds have these."""
 PREVENTIVE_MOVES = (Kind.GPU_NEEDS_RESET, Kind.FAULT_DURING_MOVE)
 LOCAL_OUTAGES = {Kind.FILL_LOCAL, Kind.READ_ONLY_LOCAL}
 DIRECTORY_OUTAGES = {Kind.FILL_DURABLE, Kind.READ_ONLY_DURABLE}
@@ -188,6 +200,8 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     has_defaults: bool = False
     """The job has only the settings of the README's command, and none of tests/steady.py."""
     has_megatrons_writer: bool = False
+    layout: str | None = None
+    """A key of STAGES, or None for data parallelism alone."""
 
     @property
     def is_bridge(self):
@@ -231,9 +245,9 @@ class Episode(NamedTuple):
 
 def draw_setup(seed: int) -> Setup:
     if seed in BRIDGE_SEEDS:
-        return Setup(
-            script=BRIDGE_SCRIPT, spare_nodes=1, local_interval=None, has_gpus=True, has_megatrons_writer=seed % 2 == 1
-        )
+        return _bridge_setup(seed)
+    if seed in PARALLEL_SEEDS:
+        return _parallel_setup(seed)
     random = Random(f"setup {seed}")
     training_nodes, spare_nodes, ranks_per_node = random.choice([(2, 0, 1), (2, 1, 1), (2, 1, 1), (3, 0, 1), (2, 0, 2)])
     local_interval = random.choice([None, 2, 3, 5, "auto"])
@@ -267,6 +281,20 @@ def draw_setup(seed: int) -> Setup:
     return setup
 
 
+def _bridge_setup(seed: int) -> Setup:
+    return Setup(
+        script=BRIDGE_SCRIPT, spare_nodes=1, local_interval=None, has_gpus=True, has_megatrons_writer=seed % 2 == 1
+    )
+
+
+def _parallel_setup(seed: int) -> Setup:
+    layout = list(STAGES)[seed // 2 % 2]
+    granularity = ("node", "rank")[seed // 4 % 2]
+    return replace(
+        _bridge_setup(seed), layout=layout, training_nodes=STAGES[layout], ranks_per_node=2, granularity=granularity
+    )
+
+
 def _with_defaults(setup: Setup) -> Setup:
     """Keep only what is no setting: the script and the hardware."""
     return Setup(
@@ -295,7 +323,7 @@ def _with_standbys(setup: Setup, seed: int) -> Setup:
 
 
 def possible_kinds(setup: Setup) -> list[Kind]:
-    impossible = NEEDS_MEGATRON | SITE_OUTAGES
+    impossible = NEEDS_MEGATRON | SITE_OUTAGES | STEP_FAULTS
     if not setup.has_gpus:
         impossible |= NEEDS_GPUS
     if not (setup.has_gpus and setup.spare_nodes):

@@ -5,14 +5,18 @@ from itertools import islice
 import pytest
 
 from .bridge.outages import LastingOutage, PassingOutage
+from .bridge.parallel_schedule import WEIGHTS, draw_parallel_trainings
 from .bridge.schedule import NEED_RUN_DIR, SAVE_OUTAGES, STEPS, Moment, draw_trainings
+from .bridge.step_actions import StepFault
 from .ends import Ending
 from .schedule import (
     BRIDGE_SEEDS,
     MOVE_SEEDS,
     NEEDS_MEGATRON,
+    PARALLEL_SEEDS,
     SITE_OUTAGES,
     STANDBY_SEEDS,
+    STEP_FAULTS,
     Kind,
     draw_episodes,
     draw_setup,
@@ -25,6 +29,8 @@ def kinds_of(seed, actions):
     outages = []
     if seed in BRIDGE_SEEDS:
         _, episodes, outages = next(draw_trainings(seed))
+    elif seed in PARALLEL_SEEDS:
+        episodes = next(draw_parallel_trainings(seed)).episodes
     else:
         episodes = draw_episodes(seed, actions)
     kinds = [planned.kind for episode in episodes for planned in episode.actions]
@@ -71,7 +77,7 @@ def test_seeds_reach_every_kind_but_only_where_it_is_possible():
         kinds = set(kinds_of(seed, 80))
         assert kinds <= set(possible_kinds(draw_setup(seed)))
         reached |= kinds
-    assert reached == set(Kind) - NEEDS_MEGATRON - SITE_OUTAGES
+    assert reached == set(Kind) - NEEDS_MEGATRON - SITE_OUTAGES - STEP_FAULTS
 
 
 @pytest.mark.parametrize("seed", BRIDGE_SEEDS[:2])
@@ -111,6 +117,29 @@ def test_a_bridge_seed_has_each_outage_of_a_site_with_the_settings_that_it_needs
     assert reached >= SITE_OUTAGES
 
 
+def test_eight_parallel_seeds_have_each_layout_with_each_writer_and_granularity():
+    setups = [draw_setup(seed) for seed in PARALLEL_SEEDS[3:11]]
+    assert len({(setup.layout, setup.has_megatrons_writer, setup.granularity) for setup in setups}) == 8
+    assert {(setup.training_nodes, setup.ranks_per_node, setup.spare_nodes) for setup in setups} == {
+        (2, 2, 1),
+        (3, 2, 1),
+    }
+
+
+@pytest.mark.parametrize("seed", PARALLEL_SEEDS[1:4:2])
+def test_a_parallel_seed_reaches_every_moment_and_kind_with_one_bad_gpu_at_a_time(seed):
+    plans = list(islice(draw_parallel_trainings(seed), 200))
+    assert {plan.variant.restarts_in_process for plan in plans} == {False, True}
+    assert {episode.moment for plan in plans for episode in plan.episodes} == set(Moment)
+    reached = set()
+    for variant, episodes, _ in plans:
+        kinds = [planned.kind for episode in episodes for planned in episode.actions]
+        assert kinds.count(Kind.FAULTY_GPU) + kinds.count(Kind.SLOW_GPU) <= 1
+        assert variant.swaps_stragglers == (Kind.SLOW_GPU in kinds)
+        reached.update(kinds)
+    assert reached == {*WEIGHTS, *STEP_FAULTS, Kind.FREEZE_SAVE_WORKER}
+
+
 def test_every_kind_can_be_carried_out():
-    methods = {*dir(Ending), *dir(LastingOutage), *dir(PassingOutage)}
+    methods = {*dir(Ending), *dir(LastingOutage), *dir(PassingOutage), *dir(StepFault)}
     assert [kind for kind in Kind if kind.value not in methods] == []

@@ -22,7 +22,7 @@ KERNEL_US = 100
 
 
 class BridgePopen(GpuPopen):
-    imports = (*GpuPopen.imports, "tests.nemesis.bridge.probe")
+    imports = (*GpuPopen.imports, "tests.nemesis.bridge.probe", "tests.nemesis.bridge.step_faults")
 
 
 class BridgeCluster(Cluster):
@@ -95,6 +95,7 @@ class BridgeCluster(Cluster):
     def _script(self, home: Path, trace: Path, variant: Variant, options: dict) -> list:
         options = options | variant._asdict() | {"home": str(home), "trace": str(trace)}
         options["corpus"] = str(self.site.path / "corpus")
+        options["layout"] = self.setup.layout
         return [self.popen.python, self.site.path / "trainer.py", json.dumps(options)]
 
     def aim_at(self, step: int, point: Point) -> None:

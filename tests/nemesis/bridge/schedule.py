@@ -106,6 +106,7 @@ class Variant(NamedTuple):
     """The node whose mount can stall alone."""
     sets_replacement_timeout: bool = True
     """With that setting, a job has no special wait for silent nodes."""
+    swaps_stragglers: bool = False
 
 
 class Outage(NamedTuple):
@@ -139,8 +140,8 @@ def draw_trainings(seed: int) -> Iterator[Plan]:
         episodes = []
         for stretch in STRETCHES:
             moment, step = random.choice(stretch)
-            kinds = _draw_kinds(random, setup, moment, step)
-            actions = [_draw_action(random, next(numbers), kind) for kind in kinds]
+            kinds = draw_kinds(random, setup, moment, step, WEIGHTS)
+            actions = [draw_action(random, next(numbers), kind) for kind in kinds]
             episodes.append(Episode(moment, step, actions))
         episodes[-1:-1] = [Episode(Moment.STEP, step, []) for step in QUIET_STEPS]
         outages = _draw_outages(of_storage, numbers, episodes)
@@ -188,30 +189,30 @@ def _fit_variant(
     )
 
 
-def _possible_kinds(setup: Setup, moment: Moment, step: int) -> list[Kind]:
-    possible = set(WEIGHTS)
+def _possible_kinds(setup: Setup, moment: Moment, step: int, weights: dict[Kind, int]) -> list[Kind]:
+    possible = set(weights)
     if not setup.has_megatrons_writer:
         possible.remove(Kind.KILL_SAVE_WORKER)
     if moment is not Moment.STEP or step == 1:  # a hang elsewhere would cost the long timeout of the set-up
-        possible.remove(Kind.HANG)
+        possible -= {Kind.HANG, Kind.HANG_IN_STEP}
     if moment is not Moment.END:
-        possible.remove(Kind.LOSE_NODE_FOR_GOOD)
+        possible.discard(Kind.LOSE_NODE_FOR_GOOD)
     if step == STEPS:
         possible -= NEED_STEPS_LEFT
     if moment is Moment.EXPORT:
         possible &= AFTER_PRETRAIN
-    return [kind for kind in WEIGHTS if kind in possible]
+    return [kind for kind in weights if kind in possible]
 
 
-def _draw_kinds(random: Random, setup: Setup, moment: Moment, step: int) -> list[Kind]:
+def draw_kinds(random: Random, setup: Setup, moment: Moment, step: int, weights: dict[Kind, int]) -> list[Kind]:
     drawn = []
     if moment is Moment.SETUP and step > 0:
         drawn.append(Kind.KILL_RANK)
     if moment is Moment.SAVE:
         drawn.append(Kind.FREEZE_SAVE_WORKER if setup.has_megatrons_writer else Kind.FREEZE_WRITER)
-    left = _possible_kinds(setup, moment, step)
+    left = _possible_kinds(setup, moment, step, weights)
     for _ in range(random.choice([1, 1, 2])):
-        (kind,) = random.choices(left, [WEIGHTS[kind] for kind in left])
+        (kind,) = random.choices(left, [weights[kind] for kind in left])
         drawn.append(kind)
         left.remove(kind)
         if kind in NEED_STEPS_LEFT:  # an agent that starts during a preemption would miss the signal
@@ -221,7 +222,7 @@ def _draw_kinds(random: Random, setup: Setup, moment: Moment, step: int) -> list
     return drawn
 
 
-def _draw_action(random: Random, number: int, kind: Kind) -> Planned:
+def draw_action(random: Random, number: int, kind: Kind) -> Planned:
     delay_s = random.choice([0.0, random.uniform(0, 0.2), random.uniform(0, 1.0)])
     if kind in (Kind.FREEZE_WRITER, Kind.FREEZE_SAVE_WORKER):
         return Planned(number, kind, 0.0, FROZEN_WRITER_S, random.getrandbits(32))

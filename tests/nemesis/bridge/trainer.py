@@ -12,6 +12,7 @@ from pathlib import Path
 from tests.nemesis.bridge.probe import Probe
 
 # isort: split
+import torch
 from megatron.bridge.models.gpt_provider import GPTModelProvider, local_layer_spec
 from megatron.bridge.recipes.common import _pretrain_common
 from megatron.bridge.training.config import InProcessRestartConfig, TokenizerConfig
@@ -19,7 +20,31 @@ from megatron.bridge.training.gpt_step import forward_step
 from megatron.bridge.training.pretrain import pretrain
 from megatron.bridge.utils.common_utils import get_rank_safe
 
+from tests.nemesis.bridge.parallel_schedule import MICROBATCHES
 from tests.nemesis.bridge.schedule import EVAL_INTERVAL, STEPS
+from tests.nemesis.bridge.step_faults import StepFaults
+
+LAYOUTS = {
+    "tensor": {
+        "num_layers": 4,
+        "tensor_model_parallel_size": 2,
+        "pipeline_model_parallel_size": 2,
+        "virtual_pipeline_model_parallel_size": 2,
+    },
+    "experts": {
+        "num_layers": 3,
+        "pipeline_model_parallel_size": 3,
+        "expert_model_parallel_size": 2,
+        "num_moe_experts": 2,
+        "moe_router_topk": 1,
+        "moe_router_pre_softmax": True,
+        "moe_ffn_hidden_size": 16,
+        "moe_token_dispatcher_type": "alltoall",
+        "moe_aux_loss_coeff": 0.01,
+        "add_bias_linear": False,
+    },
+}
+"""The model's further fields in each layout of a parallel seed."""
 
 
 def recipe():
@@ -46,6 +71,15 @@ def recipe():
     return config
 
 
+def parallelize(config, layout):
+    """Give each pipeline two microbatches, and check the results of each step."""
+    for name, value in LAYOUTS[layout].items():
+        setattr(config.model, name, value)
+    config.model.pipeline_dtype = torch.bfloat16
+    config.train.global_batch_size = MICROBATCHES * config.model.expert_model_parallel_size
+    config.rerun_state_machine.rerun_mode = "validate_results"
+
+
 def export(home):
     step = int((home / "save" / "latest_checkpointed_iteration.txt").read_text())
     shutil.copytree(home / "save" / f"iter_{step:07}", home / "exports" / str(os.getpid()))
@@ -66,7 +100,11 @@ def main(options):
     config.checkpoint.dist_ckpt_optim_fully_reshardable = options["keeps_writer"]  # as FP8 does
     if options["restarts_in_process"]:
         config.inprocess_restart = InProcessRestartConfig(enabled=True)
-    pretrain(config, forward_step, callbacks=[probe])
+    callbacks = [probe]
+    if options["layout"]:
+        parallelize(config, options["layout"])
+        callbacks.append(StepFaults())
+    pretrain(config, forward_step, callbacks=callbacks)
 
     if rank is None:
         rank = get_rank_safe()

@@ -18,12 +18,13 @@ from perdure.protocol.exit_codes import ExitCode
 from ..actions import Injection
 from ..ends import Ending
 from ..history import Note, Point, Training
-from ..schedule import ENDS, SITE_OUTAGES, Kind, Planned
+from ..schedule import ENDS, SITE_OUTAGES, STEP_FAULTS, Kind, Planned
 from ..trial import Trial
 from ..waiting import Stuck, wait_until
 from .cluster import BridgeCluster
 from .outages import LastingOutage, PassingOutage
 from .schedule import PLACES, SAVE_OUTAGES, STEPS, Episode, Moment, Plan
+from .step_actions import StepFault
 
 POINTS = {
     Moment.SETUP: Point.BEGIN,
@@ -225,6 +226,8 @@ class BridgeTrial(Trial):
             return self._threads.submit(Ending(self.cluster, planned).run)
         if planned.kind in SITE_OUTAGES:
             return self._threads.submit(PassingOutage(self.cluster, planned).run)
+        if planned.kind in STEP_FAULTS:
+            return self._threads.submit(StepFault(self.cluster, planned).run)
         return self._threads.submit(Injection(self.cluster, planned).run)
 
     def _cause_setup(self, kill: Planned) -> None:
