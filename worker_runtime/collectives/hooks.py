@@ -45,6 +45,8 @@ from .teardown import note_group
 
 PIPELINE = re.compile(r"pipeline|(^|_)pp($|_)", re.IGNORECASE)
 """Matches the descriptions of pipeline groups: Megatron's PIPELINE_MODEL_PARALLEL_GROUP, a DeviceMesh's mesh_pp."""
+WIDER_THAN_PIPELINE = "TENSOR"
+"""Megatron's EXPERT_TENSOR_MODEL_PIPELINE_PARALLEL_GROUP has several ranks of each stage."""
 
 HELPER = ("torch.distributed.distributed_c10d", "_new_process_group_helper")
 SPLIT = (HELPER[0], "ProcessGroup.split_group")
@@ -235,7 +237,7 @@ class TorchHooks:
             note_group(group)
             self.watchdog.correct_timeout(group)  # a group that is split off bypasses the helper
         with suppress(AttributeError, RuntimeError):  # a group that is implemented in Python may have no description
-            if PIPELINE.search(group.group_desc):
+            if PIPELINE.search(group.group_desc) and WIDER_THAN_PIPELINE not in group.group_desc:
                 self._note_stage(group.rank())
 
     def _around_store(self, original: Callable[..., Any]) -> Callable[..., Any]:

@@ -31,7 +31,14 @@ with warnings.catch_warnings():
 
 
 @pytest.mark.parametrize(
-    ("name", "stages"), [("PIPELINE_MODEL_PARALLEL_GROUP", [0]), ("mesh_pp", [0]), ("mesh_dp", []), (None, [])]
+    ("name", "stages"),
+    [
+        ("PIPELINE_MODEL_PARALLEL_GROUP", [0]),
+        ("EXPERT_TENSOR_MODEL_PIPELINE_PARALLEL_GROUP", []),
+        ("mesh_pp", [0]),
+        ("mesh_dp", []),
+        (None, []),
+    ],
 )
 def test_the_pipeline_stage_is_taken_from_the_group(name: str | None, stages: list[int]) -> None:
     found: list[int] = []
