@@ -137,7 +137,7 @@ class Topic(enum.Enum):
 
 
 class Blame(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A statement of the console or of `perdure inspect` about a culprit. If it names nobody, the job cannot tell."""
+    """A statement of the console or of `perdure inspect` about a culprit. If it names none, the job cannot tell."""
 
     at: float
     source: str

@@ -12,6 +12,7 @@ FIXED_SEEDS = {
     "standbys": (2_000_000_101, 3, {Kind.FREEZE_WRITER, Kind.GPU_ERROR, Kind.KILL_RANK}),
     "moves": (3_000_000_246, 2, {Kind.GPU_NEEDS_RESET, Kind.FAULT_DURING_MOVE}),
     "bridge": (4_000_004_369, 1, {Kind.KILL_SAVE_WORKER, Kind.KILL_RANK, Kind.FILL_SITE, Kind.FILL_LOCAL}),
+    "parallel": (5_000_545_720, 1, {Kind.HANG_IN_STEP, Kind.FAULTY_GPU, Kind.KILL_RANK}),
 }
 """The fixed seeds, each with its number of actions and the kinds that it was chosen for.
 

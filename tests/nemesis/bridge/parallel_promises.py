@@ -15,7 +15,7 @@ GROUP_SIZE = 2
 
 
 def _blames(history: History) -> Iterator[Violation]:
-    """The console and `perdure inspect` name the rank or node that got the fault, or nobody."""
+    """The console and `perdure inspect` name the rank or node that got the fault, or none."""
     for blame in history.blames:
         if blame.of_program:
             yield Violation(blame.at, "wrong blame", f"{blame.source} blames the program or the data: {blame.text}")
