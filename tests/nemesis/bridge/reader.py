@@ -27,7 +27,7 @@ def read_model(checkpoint):
     model = {
         name: torch.empty(entry.size, dtype=entry.properties.dtype)
         for name, entry in metadata.state_dict_metadata.items()
-        if isinstance(entry, dcp.TensorStorageMetadata) and not name.startswith("optimizer.")
+        if isinstance(entry, dcp.TensorStorageMetadata) and "optimizer" not in name.split(".")
     }
     assert model, "there are no weights"
     dcp.load(model, storage_reader=reader, no_dist=True)
