@@ -20,7 +20,7 @@ from ....protocol.reports.debugger import DebuggerState
 from ....protocol.reports.reuse import Reuse
 from ..saves.ownership import framework_failures
 from ..state import wording
-from ..state.blame import HANGS, is_bare_death, is_told_later
+from ..state.blame import HANGS, Strength, is_bare_death, is_told_later
 from ..state.events import Reported
 from ..state.job_state import Death, JobState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
@@ -453,13 +453,15 @@ def _add_report(
 
 def _is_on_console(job: JobState, round: RoundState, fault: Fault) -> bool:
     """Whether the console shows a fault, because no other line will tell the same."""
-    first = next(iter(round.faults.reports.values())).fault
-    if first.slot == fault.slot:
+    first = next(iter(round.faults.reports.values()))
+    if first.fault.slot == fault.slot:
         # Such a job ends with a reason that does not name the fault.
         if job.stop.request is not None or job.script.forbids_restart:
             return True
-    elif fault.kind is FaultKind.EXCEPTION and first.message == fault.message:
+    elif fault.kind is FaultKind.EXCEPTION and first.fault.message == fault.message:
         return False  # a bug in the script usually raises the same exception in all ranks
+    elif fault.kind is FaultKind.SOFT_HANG and first.strength is Strength.CULPRIT:
+        return False  # a rank that finishes its update first may wait that long for the failed one
     return not is_told_later(fault)
 
 

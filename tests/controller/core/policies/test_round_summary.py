@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from perdure.controller.core.state.commands import Log
+from perdure.protocol.faults import FaultKind
 from perdure.protocol.reports.risk import Gap, Protection, RiskReport
 
 from ..agents import rejections
@@ -31,6 +32,18 @@ def test_the_console_has_the_root_cause_once_and_the_files_have_every_fault(faul
     assert "ranks restarted for round 1 in" in console
     assert console.count(cause) == console.count("boom") + console.count("reset") == 1
     assert len(core.logged("fault")) == len(faults)
+
+
+@pytest.mark.parametrize(("first", "cause"), [(OWN, "boom"), (OF_VICTIM, "no progress")])
+def test_a_timeout_after_another_ranks_fault_is_on_the_console_only_as_the_root_cause(first, cause):
+    core = CoreHarness(settings=RANK).form()
+    failed, waiting, *_ = core.seats
+    core.fault(failed, **first)
+    core.fault(waiting, FaultKind.SOFT_HANG, message="no progress")
+    core.settle()
+    console = console_of(core)
+    assert console.count(cause) == console.count("boom") + console.count("no progress") == 1
+    assert len(core.logged("fault")) == 2
 
 
 def test_a_restart_for_a_rejected_result_names_its_cause():
