@@ -741,6 +741,14 @@ class Settings(msgspec.Struct, frozen=True):
             Settable.AT_LAUNCH,
         ),
     ] = False
+    warm_up_stages: Annotated[
+        bool,
+        Knob(
+            "Before the first step of a resume, run one microbatch on each stage of a Megatron Bridge pipeline, so "
+            "that all stages compile at once. This calls the script's `forward_step` once more, so rehearse it first.",
+            Settable.AT_LAUNCH,
+        ),
+    ] = False
     require_stored: Annotated[
         bool,
         Knob("Exit with code 99 instead of 0 if the last checkpoint is missing or has failed.", Settable.BY_SCRIPT),

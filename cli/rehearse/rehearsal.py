@@ -202,7 +202,8 @@ class _Rehearsal:
             report.untested_lines = _places(untested)
         leaks = sorted((each.copies, each.name) for run in self._runs for each in run.of(LeakRecord))
         report.leaks = {name: copies for copies, name in leaks}
-        report.notes = sorted({each.note for each in self._undisturbed.of(EndRecord) if each.note})
+        notes = {each.note for each in self._undisturbed.of(EndRecord) if each.note}
+        report.notes = sorted(notes.union(*(run.notes for run in self._runs)))
         times = {
             "step": [each.seconds for each in self._undisturbed.of(StepRecord) if each.seconds is not None],
             "save": [each.seconds for each in self._undisturbed.of(SaveRecord)],

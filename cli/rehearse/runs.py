@@ -30,6 +30,8 @@ class ScriptRun:
     code: int = 0
     reason: str = ""
     output: str = ""
+    notes: set[str] = field(default_factory=set[str])
+    """The jobs' warnings about what they have run without, and what the rehearsal has therefore not tested."""
 
     def of(self, kind: type[R]) -> list[R]:
         """Return the records of one kind in the order of their times."""

@@ -61,7 +61,7 @@ from .policies.nodes import (
 from .policies.processes import deaths, edited_code, failed_imports, preview, process_replacement, unkillable
 from .policies.requests import chaos, directory_move, script_requests
 from .policies.results import replica_mismatch, resume_checks, skips, stored_cases
-from .policies.retries import first_vote, optional_parts, overwrite_guard, teardown_hangs
+from .policies.retries import first_vote, optional_parts, overwrite_guard, stage_warm_up, teardown_hangs
 from .policies.stops import stop_deadline, stop_rescue, stopping
 from .saves import retention
 from .saves.after_fault import standbys, write_policy
@@ -147,6 +147,8 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     NoRoomForTier: implied_tier.on_no_room,
     launches.TrainingPhase: launches.on_phase,
     teardown_hangs.TeardownBegun: teardown_hangs.on_teardown,
+    stage_warm_up.WarmUpProgress: stage_warm_up.on_progress,
+    stage_warm_up.WarmUpDeclined: stage_warm_up.on_declined,
     StallReport: stalls.on_report,
     StallPositions: stalls.on_positions,
     ProbeRequest: file_systems.on_request,
@@ -262,6 +264,10 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         Rule(
             skips.warn_without_megatron,
             when=lambda job: job.settings.skip_bad_batches and not job.script.has_checked_skips,
+        ),
+        Rule(
+            stage_warm_up.decline_without_megatron,
+            when=lambda job: job.settings.warm_up_stages and not job.parts.has_checked_warm_up,
         ),
         Rule(running.on_entry_timeout, on_timer=Timer.ENTRY),
         Rule(running.start_completing),

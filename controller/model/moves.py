@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
+from ...protocol.optional.parts import OptionalPart
 from ..history.attempt import AttemptHistory, RoundHistory
 from .restarts import restart_into
 from .types import Move
@@ -48,4 +49,5 @@ def count_rounds(attempt: AttemptHistory) -> int:
     free_rounds = sum(move.step is not None for move in list_moves([attempt]))
     for round in attempt.rounds[:-1]:
         free_rounds += any(line.fields.get("is_free_restart") for line in round.logged("first_vote"))
+        free_rounds += any(line.fields.get("part") == OptionalPart.WARM_UP for line in round.logged("switched_off"))
     return attempt.latest.index + 1 - free_rounds

@@ -21,6 +21,7 @@ import torch
 
 from ...worker_runtime.results.agreement import PeerResultRejected
 from ...worker_runtime.results.steps import ResultRejected
+from ...worker_runtime.resume_check.check import current_check
 from ...worker_runtime.training.step_checker import PipelineTrace, StepChecker
 from .rejected_tracker import skipped_steps
 
@@ -367,6 +368,8 @@ class RerunStateMachine:
                 loop over `should_run_forward_backward`.
             ValueError: If reruns are enabled and `result` has more than one element.
         """
+        if current_check().is_in_trial:  # the result belongs to no step
+            return
         if self._capturing is not None:
             check = partial(self.validate_result, rejection_func=rejection_func, message=message, fatal=fatal)
             self._deferred[self._capturing].append((result.detach().clone(), check))

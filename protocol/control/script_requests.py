@@ -148,6 +148,20 @@ class TeardownBegun(msgspec.Struct, frozen=True, tag="teardown_begun"):
     round: int
 
 
+class WarmUpProgress(msgspec.Struct, frozen=True, tag="warm_up_progress"):
+    """In `round`, `rank` begins the pass of `warm_up_stages`, or has finished it and has found no trace of it."""
+
+    round: int
+    rank: int
+    is_running: bool
+
+
+class WarmUpDeclined(msgspec.Struct, frozen=True, tag="warm_up_declined"):
+    """The training cannot use `warm_up_stages`. `reason` is a clause that follows "because"."""
+
+    reason: str
+
+
 class TrainingPhase(msgspec.Struct, frozen=True, tag="training_stage"):
     """perdure's loop or a framework has begun to train in `round`, or has ended its training.
 

@@ -15,6 +15,13 @@ class SettingsEvent(LogEvent, tag="settings", frozen=True):
     """
 
 
+class StageWarmUpEvent(LogEvent, tag="stage_warm_up", frozen=True):
+    """The stages of a pipeline have [warmed up at once](megatron.md#warm-up-all-stages-at-once), or cannot do so.
+
+    Action: After a warning, leave out `--warm-up-stages`, or change the option that the message names.
+    """
+
+
 class EnvironmentEvent(LogEvent, tag="environment", frozen=True):
     """The environment variables that perdure set for the ranks. A warning names one of yours that they supersede."""
 

@@ -20,6 +20,8 @@ from ..control.script_requests import (
     ScriptSettings,
     TeardownBegun,
     TrainingPhase,
+    WarmUpDeclined,
+    WarmUpProgress,
 )
 from ..divergence import LossReport
 from ..faults import Fault
@@ -448,6 +450,8 @@ FromRank = (
     | NoRoomForTier
     | TrainingPhase
     | TeardownBegun
+    | WarmUpProgress
+    | WarmUpDeclined
     | InexactResumes
     | CanRescue
     | Rescuable

@@ -44,6 +44,8 @@ from ..control.script_requests import (
     ScriptSettings,
     TeardownBegun,
     TrainingPhase,
+    WarmUpDeclined,
+    WarmUpProgress,
 )
 from ..divergence import LossReport
 from ..faults import ExpiredTimeout, Fault
@@ -634,6 +636,8 @@ Notice = (
     | NoRoomForTier
     | TrainingPhase
     | TeardownBegun
+    | WarmUpProgress
+    | WarmUpDeclined
     | InexactResumes
     | NodeHealth
     | HealthUpdate

@@ -31,6 +31,7 @@ class OptionalPart(StrEnum):
     RESTART_TIMING = "restart_timing"
     RISK_REPORT = "risk_report"
     FORK_SERVER = "fork_server"
+    WARM_UP = "warm_up_stages"
 
 
 class PartFacts(NamedTuple):
@@ -92,6 +93,10 @@ PARTS = {
     OptionalPart.FORK_SERVER: PartFacts(
         "the fork server",
         "a restart takes longer, because the new processes of that node import their libraries again",
+    ),
+    OptionalPart.WARM_UP: PartFacts(
+        "the warm-up of the stages",
+        "a restart takes longer, because the pipeline's stages compile one after another",
     ),
 }
 

@@ -155,6 +155,7 @@ STRAGGLER_TIMING = SWITCHES[OptionalPart.STRAGGLER_TIMING]
 RESTART_TIMING = SWITCHES[OptionalPart.RESTART_TIMING]
 RISK_REPORT = SWITCHES[OptionalPart.RISK_REPORT]
 FORK_SERVER = SWITCHES[OptionalPart.FORK_SERVER]
+WARM_UP = SWITCHES[OptionalPart.WARM_UP]
 
 
 def reset_switches(handler: Handler, off: Collection[OptionalPart] = ()) -> None:

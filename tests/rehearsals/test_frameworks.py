@@ -109,3 +109,16 @@ def test_standby_checkpoints_with_megatrons_writer(rehearse, gpus, work):
         report = rehearse("exact", *script, steps=8, options=["--standby-interval=auto", "--save-interval=4"], **job)
     resumed = [fault["next_step"] - 1 for fault in report["faults"] if fault["kind"] != "stop"]
     assert any(step % 4 for step in resumed), "Bridge saves only every fourth step"
+
+
+@pytest.mark.release
+@pytest.mark.switches_off
+@pytest.mark.xdist_group("bridge")
+@pytest.mark.parametrize(("mishap", "result"), [(None, "exact"), ("buffer", "exact"), ("variable", "differs")])
+def test_the_warm_up_of_the_stages(rehearse, gpus, work, mishap, result):
+    """The pass itself finds its trace in a buffer. Only a rehearsal finds one in a variable of the script."""
+    script = program("warm_up_job.py", options("pp") | {"mishap": mishap}, work)
+    with tempfile.TemporaryDirectory() as temporary:
+        job = {"popen": BridgePopen, "env": environment(gpus, temporary)}
+        report = rehearse(result, *script, steps=6, nproc=2, options=["--warm-up-stages"], **job)
+    assert any("warm-up" in note for note in report["notes"]) == (mishap == "buffer")

@@ -19,6 +19,8 @@ from ...protocol.control.script_requests import (
     ScriptSettings,
     TeardownBegun,
     TrainingPhase,
+    WarmUpDeclined,
+    WarmUpProgress,
 )
 from ...protocol.divergence import LossReport
 from ...protocol.messages.agent_rank import (
@@ -141,6 +143,8 @@ class RankReceiver:
                 | NoRoomForTier()
                 | TrainingPhase()
                 | TeardownBegun()
+                | WarmUpProgress()
+                | WarmUpDeclined()
                 | InexactResumes()
                 | RestoreReport()
                 | ResumeEvidence()

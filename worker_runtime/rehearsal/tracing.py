@@ -12,6 +12,8 @@ from typing import Any, cast
 
 import torch
 
+from ...protocol.optional.parts import OptionalPart
+from ...protocol.optional.switches import Switch
 from ..cpython.frames import callers
 from .records import SourceLine
 from .source import fallible_lines
@@ -92,6 +94,8 @@ class LineTracer:
         if is_user is None:
             is_user = self._user_files[code.co_filename] = self._is_user_code(code)
         if not (is_user or code.co_name in FRAMEWORK_STEPS) or code.co_filename.startswith(OURS):
+            return None
+        if Switch.entered is OptionalPart.WARM_UP:  # a fault there would switch off what is being rehearsed
             return None
         is_saving = any(each.f_code.co_filename.startswith(SAVING) for each in callers(frame))
         return None if is_saving or code.co_name.startswith("<") else self._on_line  # imports and comprehensions

@@ -217,6 +217,14 @@ class RoundCheck:
         if self._recorder is not None:
             self._recorder.loaded = batch
 
+    def take_loaded(self) -> object:
+        """Undo `note_loaded` for a batch that was read ahead. Return that batch, or None if there is none."""
+        if self._recorder is None:
+            return None
+        batch = self._recorder.loaded
+        self._recorder.loaded = None
+        return batch
+
     @_guarded
     def note_backward(self, roots: Sequence[Any]) -> None:
         """Note that a backward pass begins at these tensors."""

@@ -23,6 +23,8 @@ from ...protocol.control.script_requests import (
     ScriptSettings,
     TeardownBegun,
     TrainingPhase,
+    WarmUpDeclined,
+    WarmUpProgress,
 )
 from ...protocol.errors import PerdureError
 from ...protocol.host.files import FULL, free_space
@@ -46,6 +48,8 @@ _Request = (
     | PlannedSteps
     | TrainingPhase
     | TeardownBegun
+    | WarmUpProgress
+    | WarmUpDeclined
     | InexactResumes
     | FirstVote
     | SkipOptions
@@ -198,6 +202,17 @@ def report_training_phase(*, has_ended: bool, step: int = -1, may_be_training: b
 def report_teardown() -> None:
     """Report that only the framework's teardown is left, so that the job does not keep restarting for a hang there."""
     _send_if_supervised(TeardownBegun(_round()))
+
+
+def report_warm_up(rank: int, *, is_running: bool) -> None:
+    """Report that the pass of `warm_up_stages` begins or has ended, so that a failure in it counts against no rank."""
+    _send_if_supervised(WarmUpProgress(_round(), rank, is_running))
+
+
+def decline_warm_up(rank: int, reason: str) -> None:
+    """Report from rank 0 why `warm_up_stages` has no effect. The job logs that once."""
+    if rank == 0:
+        _send_if_supervised(WarmUpDeclined(shortened(clean(reason), USER_TEXT_LIMIT)))
 
 
 def report_inexact_resumes(reason: str) -> None:

@@ -11,7 +11,7 @@ from ..policies.nodes import bad_ports, node_health, sit_outs, stalled_nodes
 from ..policies.placement import resizing
 from ..policies.processes import failed_imports, process_replacement, unkillable
 from ..policies.results import rerun_elsewhere, resume_checks, suspects
-from ..policies.retries import escalation, giving_up, optional_parts, teardown_hangs
+from ..policies.retries import escalation, giving_up, optional_parts, stage_warm_up, teardown_hangs
 from ..policies.stops import stopping
 from ..saves import ledger
 from ..saves.after_fault import carried_writes, standbys, write_policy
@@ -76,6 +76,7 @@ def close_when_all_left(job: JobState) -> bool:
     file_systems.blame_stall(job)
     stalled_nodes.conclude(job)
     suspects.blame_suspects(round)
+    stage_warm_up.confirm_failure(job)
     write_policy.check_rescue(job)
     standbys.check(job)
     if job.stop.request is not None:

@@ -6,6 +6,17 @@ from ....protocol.optional.parts import OptionalPart
 from ....protocol.reports.first_vote import FirstVote
 
 
+class WarmUpPass(msgspec.Struct):
+    """The pass of `warm_up_stages` in one round; see `policies/retries/stage_warm_up.py`."""
+
+    round: int = -1
+    began: float = 0.0
+    running: set[int] = set()
+    """The ranks that are in the pass."""
+    finished: int = 0
+    """The number of ranks that have finished it."""
+
+
 class PartsState(msgspec.Struct):
     off: dict[OptionalPart, int] = {}
     """The round in which each part was switched off."""
@@ -19,6 +30,9 @@ class PartsState(msgspec.Struct):
     """The first long wait of the latest round that had one. None once the training has completed a vote."""
     vote_restarts: int = 0
     """The free restarts that have followed such waits."""
+    warm_up: WarmUpPass = msgspec.field(default_factory=WarmUpPass)
+    has_checked_warm_up: bool = False
+    has_declined_warm_up: bool = False
 
     def off_in(self, round: int) -> tuple[OptionalPart, ...]:
         """Return the parts without which `round` begins. A rank that enters late must get the same answer."""

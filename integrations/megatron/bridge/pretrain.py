@@ -44,6 +44,7 @@ from ..tested_versions import BRIDGES
 from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
 from ..world_sizes import allowed_sizes
 from .checkpointing import Bridge, checkpoints_of
+from .warm_up import warm_up_stages
 
 TRAINING = "megatron.bridge.training"
 LOADERS = "megatron.bridge.data.loaders"
@@ -180,6 +181,7 @@ def _run_resiliently(
             AfterStep(_module("train"), bridge, progress, checkpoints).connect(patches)
             log_features(blocks, round, checkpoints)
             finalize_config(config)
+            warm_up_stages(patches, round, latest, callbacks)
             own = BoundArguments(call.signature, given.copy())
             own.arguments.update(state=latest, callback_manager=callbacks)
             original(*own.args, **own.kwargs)

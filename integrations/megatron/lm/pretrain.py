@@ -25,7 +25,7 @@ from typing import Any
 from ....protocol.patching.internals import Internals
 from ....protocol.patching.patches import PERMANENT, Call, Patches, fields_of, ignored
 from ....worker_runtime import Round
-from ....worker_runtime.training.job_requests import configure, report_detail
+from ....worker_runtime.training.job_requests import configure, decline_warm_up, report_detail
 from ....worker_runtime.training.last_graphs import watch_graphs
 from ....worker_runtime.training.runtime_notes import current_run, request_relaunch
 from ..after_step import AfterStep
@@ -110,6 +110,8 @@ def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -
     configure(call.settings)
 
     def pretrain(round: Round) -> None:
+        if round.settings.warm_up_stages:
+            decline_warm_up(round.rank, "it needs Megatron Bridge, and the script uses Megatron-LM")
         call.run(round)
 
     try:

@@ -109,6 +109,7 @@ SET: dict[str, Any] = {
     "node_health_command": "true",
     "segment_size": 1,
     "megatron_untested": True,
+    "warm_up_stages": True,
     "network_interface": "lo",
     "metrics_port": 0,
     "metrics_host": "127.0.0.2",

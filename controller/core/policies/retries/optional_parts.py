@@ -25,8 +25,17 @@ from . import first_vote
 
 
 def switch_off(job: JobState, failure: PartFailure) -> None:
+    if failure.part is OptionalPart.WARM_UP:
+        switch_off_warm_up(job, f"{failure.where}: {failure.error}", failure.detail)
+        return
     reason = f"perdure's own code has failed in {failure.where} ({failure.error})"
     _switch_off(job, failure.part, reason, advice=f"Please report this bug with its traceback\n{failure.detail}")
+
+
+def switch_off_warm_up(job: JobState, cause: str, detail: str = "") -> None:
+    """That part runs the user's model, so its failure need not be a bug of perdure."""
+    advice = f"The job restarts from the same checkpoint. Leave out --warm-up-stages to avoid this restart\n{detail}"
+    _switch_off(job, OptionalPart.WARM_UP, f"its pass has failed ({cause})", advice=advice)
 
 
 def _switch_off(job: JobState, part: OptionalPart, reason: str, *, advice: str) -> None:
@@ -86,9 +95,14 @@ def confirm_deadlock(job: JobState) -> None:
 
 
 def _blame_part(job: JobState, part: OptionalPart) -> None:
-    round = job.round
-    cause = round.faults.attribute().cause
-    fault = round.new_fault(
+    cause = job.round.faults.attribute().cause
+    job.round.faults.add(fault_of_part(job, part), cause.rank, cause.at)
+
+
+def fault_of_part(job: JobState, part: OptionalPart) -> Fault:
+    """Return the fault with which `part` takes the place of the round's root cause."""
+    cause = job.round.faults.attribute().cause
+    return job.round.new_fault(
         cause.rank,
         FaultKind.OPTIONAL_PART,
         f"perdure has switched off {PARTS[part].name}",
@@ -97,7 +111,6 @@ def _blame_part(job: JobState, part: OptionalPart) -> None:
         stale_s=cause.fault.stale_s,
         of_job=True,
     )
-    round.faults.add(fault, cause.rank, cause.at)
 
 
 def _has_only_waited(fault: Fault) -> bool:
@@ -108,10 +121,14 @@ def grant_free_restart(job: JobState, cause: Fault) -> bool:
     """Return whether the restart after the closed round is the free one of a part, or of a first vote."""
     if first_vote.grant_free_restart(job):
         return True
-    if cause.kind is not FaultKind.OPTIONAL_PART or job.settings.num_in_job_restarts == 0:
+    if cause.kind is not FaultKind.OPTIONAL_PART:
         return False
     part = OptionalPart(cause.error)
     if part in job.parts.restarted:
+        return False
+    if part is OptionalPart.WARM_UP:  # without a restart, each attempt would fail in its first step
+        job.preventive.free_rounds += 1
+    elif job.settings.num_in_job_restarts == 0:
         return False
     job.parts.restarted.add(part)
     if may_replace_processes(job):  # the part may have left anything behind in them

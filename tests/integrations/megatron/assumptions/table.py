@@ -182,6 +182,17 @@ ASSUMPTIONS = (
         (f"{CORE}.pipeline_parallel.schedules:forward_step", f"{CORE}.pipeline_parallel.schedules:backward_step"),
     ),
     Assumption(
+        "forward_step and backward_step run a microbatch without another stage. The first step gathers no parameters, "
+        "and has cleared its gradients and sums of FLOPs before its schedule.",
+        ("bridge/warm_up.py",),
+        (
+            f"{CORE}.pipeline_parallel.schedules:forward_step",
+            f"{CORE}.pipeline_parallel.schedules:backward_step",
+            f"{BRIDGE}.train:train",
+            f"{BRIDGE}.train:train_step",
+        ),
+    ),
+    Assumption(
         "These functions release what a round has left in Megatron's global variables.",
         ("resets.py",),
         (f"{BRIDGE}.initialize:destroy_global_state", f"{LM}.global_vars:destroy_global_vars"),
