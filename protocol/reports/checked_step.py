@@ -21,8 +21,15 @@ class StageRole(StrEnum):
     """It is, or the job has no pipeline."""
     BYSTANDER = "bystander"
     """Another stage is."""
+    PEER = "peer"
+    """A NaN begins on other ranks of this stage. One of this rank's experts may have sent it to them."""
     UNKNOWN = "unknown"
     """Training continues, and any stage may have caused the results."""
+
+    @property
+    def defers(self) -> bool:
+        """Whether other ranks are suspected first, so that this rank's results count as a consequence."""
+        return self in (StageRole.BYSTANDER, StageRole.PEER)
 
 
 class Rejection(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -102,13 +102,10 @@ class PipelineTrace:
             why = f"the {own.direction.value} pass of stage {own.stage} turns finite values into NaN or infinity"
             return Finding((Rejection(ORIGIN, why, "nan", "nan", is_origin=True), *rejected))
         if origin:
-            is_suspect = _stage_of(origin) % len(self.ranks) == self._index
-            pipeline = ()
-        else:
-            is_suspect = earliest_final == earliness
-            pipeline = tuple(self.ranks)
-        role = StageRole.SUSPECT if is_suspect else StageRole.BYSTANDER
-        return Finding(rejected, role, pipeline, judges_origin=False)
+            is_peer = _stage_of(origin) % len(self.ranks) == self._index
+            return Finding(rejected, StageRole.PEER if is_peer else StageRole.BYSTANDER, judges_origin=False)
+        role = StageRole.SUSPECT if earliest_final == earliness else StageRole.BYSTANDER
+        return Finding(rejected, role, tuple(self.ranks), judges_origin=False)
 
     def _first_spoiled(self) -> _Pass | None:
         flags = read([flag for _, flag in self._spoiled])

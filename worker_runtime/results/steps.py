@@ -26,7 +26,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ...protocol.errors import PerdureError
 from ...protocol.host.notes import Note
-from ...protocol.reports.checked_step import ORIGIN, OUTCOME, CheckedStep, Rejection, StageRole
+from ...protocol.reports.checked_step import ORIGIN, OUTCOME, CheckedStep, Rejection
 from ..resume_check.check import current_check
 from .agreement import PeerResultRejected, any_rank_in
 from .baseline import Baseline
@@ -190,7 +190,7 @@ class CheckedSteps:
             self._report(self._checked(step, results, device, finding))
         final = [each for each in finding.rejected if each.ends_round]
         if any_rank_in(step, bool(final), device, _same(results)):
-            if not final or finding.role is StageRole.BYSTANDER:
+            if not final or finding.role.defers:
                 raise PeerResultRejected(f"another rank has rejected a result of step {step} twice")
             reasons = "; ".join(f"{each.check}: {each.why}" for each in final)
             raise ResultRejected(f"step {step} failed a check ({reasons}), and the rerun was rejected too")

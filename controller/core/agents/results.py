@@ -22,6 +22,9 @@ def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> No
     round.validation.other_stages.update(checked.pipeline)
     if checked.role is StageRole.BYSTANDER:
         round.validation.other_stages.add(rank)
+    if checked.role is StageRole.PEER:
+        round.validation.peers.add(rank)
+    if checked.role.defers:
         return
     _forget_old_cases(job)
     _collect(job, record, checked)
@@ -118,8 +121,14 @@ def describe_uncleared(job: JobState, key: CaseKey) -> str | None:
     if not kept:
         return None
     if len(kept) == 1:
-        return f"{wording.ranks(kept)} is suspected too and has kept its device, which may be faulty"
-    return f"{wording.ranks(kept)} are suspected too and have kept their devices, one of which may be faulty"
+        return f"{wording.ranks(kept)} is a suspect and has kept its device, which may be faulty"
+    return f"{wording.ranks(kept)} are suspects and have kept their devices, one of which may be faulty"
+
+
+def _has_other_suspects(job: JobState, key: CaseKey) -> bool:
+    """Whether other ranks have failed the same check, as the tensor-parallel peers of a faulty GPU do."""
+    doubted = job.round.validation.doubted.items()
+    return any(step == key.step and rank != key.rank and key.check in checks for (step, rank), checks in doubted)
 
 
 def _log(job: JobState, record: SlotRecord, key: CaseKey, case: Case, text: str, *, is_consequence: bool) -> None:
@@ -169,6 +178,9 @@ def _describe(job: JobState, key: CaseKey, case: Case, device: str, found: Rejec
         case Diagnosis.PERSISTENT if case.from_other_job:
             before = f"{failed} on {suspect} in an earlier job"
             return f"{before}, but passed on another device: unless the training has changed, the first one is faulty"
+        case Diagnosis.PERSISTENT if _has_other_suspects(job, key):
+            faulty = f"{suspect}, or the device of another suspect, computes wrong results"
+            return f"{failed}, but passed on other devices, so {faulty}: the suspects' devices are excluded"
         case Diagnosis.PERSISTENT:
             return f"{failed}, but passed on another device, so {suspect} computes wrong results and is excluded"
         case Diagnosis.CORRECT if case.from_other_checkpoint:

@@ -241,6 +241,8 @@ class RoundValidation(msgspec.Struct):
     """Results that were rejected again in an in-place rerun, with the device that computed each."""
     origin: str | None = None
     """The check among those that shows where a NaN has begun in a pipeline."""
+    peers: set[int] = set()
+    """Other ranks of that stage that have failed a check."""
     other_stages: set[int] = set()
     """Ranks of other pipeline stages that have failed a check, or on which such results without an origin depend."""
     logged: set[tuple[int, str, Diagnosis]] = set()

@@ -6,9 +6,9 @@ import pytest
 
 from ...mentions import Mentions
 from ...suites import in_release
-from .jobs import DEADLINE_S, IN_PROCESS, logged, options, reports, weights
+from .jobs import DEADLINE_S, IN_PROCESS, MOE, TWO_STAGES, logged, options, reports, weights
 
-pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge"), pytest.mark.gpus(4)]
 
 SCRIPT = "wrong_stage_job.py"
 THREE_STAGES = {"num_layers": 3, "pipeline_model_parallel_size": 3}
@@ -67,12 +67,25 @@ def test_the_order_of_virtual_stages_counts(pretrain, undisturbed, fault):
 
 
 @pytest.mark.release
+@pytest.mark.gpus(6)
 def test_a_tensor_parallel_group_moves_with_its_node_and_the_next_stage_stays(pretrain, undisturbed):
     given = options("tp-pp", ["gpu:forward:1:3:0"], train=STEPS, **CHECKED)
     job = run(pretrain, given, 4, nproc=2, nodes=("n0", "n1", "n2"), granularity="node")
     assert (root_causes(job), diagnosed(job, "persistent")) == ([1], {(3, 1)})
     assert {each["rank"]: each["node"] for each in reports(job, "end")} == {0: "n2", 1: "n2", 2: "n1", 3: "n1"}
     assert weights(job) == undisturbed("tp-pp", train=STEPS)
+
+
+@pytest.mark.release
+@pytest.mark.gpus(6)
+@pytest.mark.parametrize(("place", "suspects"), [("forward", {1}), ("experts", {0, 1})])
+def test_with_experts_on_two_nodes_only_ranks_of_the_first_stage_leave(pretrain, undisturbed, place, suspects):
+    model = {**MOE, **TWO_STAGES, "expert_model_parallel_size": 2}
+    given = options("dp", [f"gpu:{place}:1:3:0"], model=model, train=STEPS, **CHECKED)
+    job = run(pretrain, given, 4, nproc=1, nodes=[f"n{number}" for number in range(6)])
+    assert {each["rank"] for each in reports(job, "end") if each["node"] != f"n{each['rank']}"} == suspects
+    assert {line["rank"] for line in job.log("result")} == suspects
+    assert weights(job) == undisturbed(nproc=4, model=model, train=STEPS)
 
 
 @pytest.mark.release

@@ -5,6 +5,7 @@ Further faults are "cause:place:rank:step:chunk" strings.
 cause: "gpu" affects this step and all later ones, on the GPU that first has the rank in that step. "batch" affects the
     step on any GPU, and "once" only its first pass.
 place: "forward" is a layer's output, "backward" the gradient of that output, and "weight" the gradient of a weight.
+    "experts" is the output of the rank's experts, which also goes to other ranks.
 """
 
 import json
@@ -29,6 +30,8 @@ class WrongValues:
         layer = next(each for each in chunks[chunk].modules() if type(each).__name__ == "TransformerLayer")
         layer.register_forward_hook(self.after_layer)
         layer.self_attention.linear_proj.weight.register_hook(lambda gradient: self.spoil("weight", gradient))
+        if self.place == "experts":
+            layer.mlp.experts.register_forward_hook(lambda _, __, output: (self.spoil("experts", output[0]), output[1]))
 
     def begin(self, step):
         gpu = str(torch.cuda.get_device_properties().uuid)

@@ -91,6 +91,8 @@ def choose_remedy(job: JobState, round: RoundState, cause: Fault) -> bool:
         if tries_again or try_spares(coming=True):
             return False
     why = f"{_describe(keys[0], cases[0])} each time, and no hot spare is available to recompute it on another device"
+    if len(job.diagnoses.uncleared) > 1:
+        why += f" ({describe_uncleared(job, keys[0])})"
     advice = skips.advice_for_step(job, keys[0].step)
     if inherited:
         return job.end(ExitCode.FAILED_VALIDATION, f"{why}, in a second attempt{advice}")

@@ -40,13 +40,14 @@ def blame_suspects(round: RoundState) -> None:
 
 
 def note_uncleared(job: JobState, round: RoundState, keys: list[CaseKey]) -> None:
-    """Remember the ranks that may be the cause too, in case the step fails again without the suspects of `keys`."""
+    """Remember all ranks that may be the cause, in case the step fails again. `keys` are the suspects' cases."""
     validation = round.validation
-    ranks = {key.rank for key in validation.unaccepted}
+    ranks = {key.rank for key in validation.unaccepted} | validation.peers
     suspects = [round.assignments[key.rank] for key in keys]
     if keys[0].check == validation.origin and _is_one_node(suspects):
         # An expert on another node may have sent the NaN. Its rank has then failed a check too.
         ranks = {rank for rank in ranks if round.assignments[rank].node != suspects[0].node}
+        ranks.update(key.rank for key in keys)
     else:
         ranks |= validation.other_stages
     job.diagnoses.uncleared = {rank: round.assignments[rank] for rank in ranks}

@@ -18,6 +18,7 @@ from ...replicas.test_comparison import HashedRanks
 BEGINS = Rejection(ORIGIN, "the forward pass of stage 0", "nan", "nan", is_origin=True)
 NORM = replace(NAN, check="norm")
 BYSTANDER = {"role": StageRole.BYSTANDER}
+PEER = {"role": StageRole.PEER}
 NODES = replace(RANK, granularity="node", active_world_size=4)
 
 
@@ -27,7 +28,7 @@ def fail(core, reports):
     for rank, (rejected, fields) in reports.items():
         core.report(seats[rank], checked=CheckedStep(core.index, STEP, f"gpu of {seats[rank]}", rejected, **fields))
     for rank in dict.fromkeys((*reports, *range(len(seats)))):
-        if rank in reports and reports[rank][1].get("role") is not StageRole.BYSTANDER:
+        if rank in reports and "role" not in reports[rank][1]:
             core.fault(seats[rank], error="ResultRejected", step=STEP)
         else:
             core.fault(seats[rank], error="PeerResultRejected", peer_error=True, step=STEP)
@@ -46,23 +47,30 @@ def counts(core):
 @pytest.mark.parametrize("order", list(permutations(range(3))))
 def test_the_spare_the_root_cause_and_the_count_follow_the_origin(order):
     core = job((1,) * 4, replace(RANK, active_world_size=3))
-    # Rank 0 is the origin's tensor-parallel peer, and has the check that fails on the fewest ranks too.
-    reports = {0: ((replace(NAN, check="bucket"), NORM), {}), 1: ((BEGINS, NORM), {}), 2: ((NAN, NORM), BYSTANDER)}
+    reports = {0: ((replace(NAN, check="bucket"), NORM), PEER), 1: ((BEGINS, NORM), {}), 2: ((NAN, NORM), BYSTANDER)}
     fail(core, {rank: reports[rank] for rank in order})
     assert core.seats == ["n0/0", "n3/0", "n2/0"]
     assert core.logged("recovered") == [Mentions("after rank 1 (n1/0)")]
     assert counts(core) == "rejected results: 1 on n1/0"
 
 
+def test_without_a_pipeline_the_root_cause_is_the_suspect_and_not_the_first_to_report():
+    core = job()
+    fail(core, {0: ((NORM,), {}), 1: ((NAN, NORM), {})})
+    assert core.logged("recovered") == [Mentions("n2/0 takes rank 1", "after rank 1 (n1/0)")]
+
+
 def test_all_ranks_of_the_origin_leave_although_another_check_has_failed_on_fewer():
     core = job((2, 2, 2), replace(RANK, active_world_size=4))
     fail(core, {0: ((BEGINS,), {}), 1: ((BEGINS, NORM), {}), 2: ((NAN,), BYSTANDER)})
     assert excluded(core) == ["n0/0", "n0/1"]
+    check(core, "n2/0")
+    assert core.logged("result")[-1] == Mentions("n0/0", "or the device of another suspect")
 
 
 def test_an_origin_that_recurs_on_another_node_clears_the_hardware_and_readmits_the_whole_node():
     core = job((2, 2, 2), NODES)
-    reports = {0: ((NORM,), {}), 1: ((BEGINS, NORM), {}), 2: ((NAN,), BYSTANDER)}
+    reports = {0: ((NORM,), PEER), 1: ((BEGINS, NORM), {}), 2: ((NAN,), BYSTANDER)}
     fail(core, reports)
     assert (core.seats, excluded(core)) == (["n2/0", "n2/1", "n1/0", "n1/1"], ["n0/0", "n0/1"])
     fail(core, reports)
@@ -75,7 +83,7 @@ def test_an_origin_that_recurs_on_another_node_clears_the_hardware_and_readmits_
     [
         ({0: ((NORM,), {"pipeline": (0, 1)}), 1: ((NAN,), BYSTANDER)}, "rank 1 is"),
         ({1: ((NAN,), {"pipeline": (0, 1)})}, "rank 0 is"),
-        ({0: ((BEGINS, NORM), {}), 1: ((NORM,), {})}, "rank 1 is"),
+        ({0: ((BEGINS, NORM), {}), 1: ((NORM,), PEER)}, "rank 1 is"),
     ],
     ids=["a spike on all stages", "a spike in the loss", "an expert on another node"],
 )
@@ -95,7 +103,14 @@ def test_an_origin_on_several_nodes_is_only_a_suspected_stage():
     fail(core, reports)
     assert excluded(core) == ["n0/0", "n1/0"]
     fail(core, reports)
-    assert core.ending == (17, Mentions("rank 2 is suspected too"))
+    assert core.ending == (17, Mentions("rank 2 is a suspect"))
+
+
+def test_a_job_without_spares_for_all_suspects_names_them():
+    core = job((1,) * 4, replace(RANK, active_world_size=3))
+    for _ in range(2):
+        fail(core, {0: ((BEGINS,), {}), 1: ((BEGINS,), {}), 2: ((NAN,), BYSTANDER)})
+    assert core.ending == (16, Mentions("ranks 0-2 are suspects and have kept their devices"))
 
 
 def test_a_transient_error_of_an_unknown_stage_counts_for_no_device():
