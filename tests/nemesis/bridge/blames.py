@@ -20,6 +20,7 @@ SUBJECT = re.compile(r"(?:rank (?P<rank>\d+) )?(?:(?:node |agent |\()?(?P<node>n
 """The rank or node with which a line begins, before or after the event's name."""
 ROOT_CAUSE = re.compile(r"; (?:after|the root cause is(?: a rejected result of)?) rank (\d+)")
 REJECTED_RESULTS = re.compile(r"rejected results: ([^;\n]*)")
+CLEARS_HARDWARE = re.compile("the hardware is not the cause|because of the previous checkpoint")
 NODE_OF_SLOT = re.compile(r"\b(n\d+)/\d")
 
 
@@ -56,7 +57,7 @@ def _in_line(line: re.Match) -> Iterator[Blame]:
         yield blame(nodes=_nodes_in(text))
     elif event == "RESULT" and "computes wrong results" in text:
         yield blame(topic=Topic.RESULT, nodes=_nodes_in(text))
-    elif event == "RESULT" and "the hardware is not the cause" in text:
+    elif event == "RESULT" and CLEARS_HARDWARE.search(text):
         yield blame(topic=Topic.RESULT, of_program=True)
     elif event == "PLANNED" and "is a straggler" in text:
         yield blame(topic=Topic.STRAGGLER, nodes=_nodes_in(text))

@@ -117,8 +117,11 @@ def test_a_faulty_gpu_explains_neither_a_hang_nor_a_result_of_a_later_training()
     assert rules(history, ABOUT_RESULTS[0]) == ["wrong blame"]
 
 
-def test_the_hardware_is_never_innocent():
-    line = "WARN  rank 0 (n2/0) RESULT     step 2 failed on another device too, so the hardware is not the cause"
+@pytest.mark.parametrize(
+    "why", ["on another device too, so the hardware is not the cause", "because of the previous checkpoint"]
+)
+def test_the_hardware_is_never_innocent(why):
+    line = f"WARN  rank 0 (n2/0) RESULT     step 2 failed a check {why}"
     assert rules(job_with(Kind.FAULTY_GPU, rank=0), line) == ["wrong blame"]
 
 
