@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 import time
+from importlib.metadata import version
 
 import perdure.megatron  # noqa: F401  (the launcher looks for this import)
 from perdure.tests.integrations.megatron import fp8_model, tiny_bridge
@@ -76,10 +77,12 @@ class Observed(Callback):
 
     def on_train_step_end(self, context):
         state = context.state
-        tracked = tensor_parallel.get_cuda_rng_tracker().get_states().values()
+        generators = [torch.cuda.get_rng_state(), *tensor_parallel.get_cuda_rng_tracker().get_states().values()]
+        if version("megatron-bridge") >= "0.8":  # an older Bridge's loader draws from this one in every resume
+            generators.append(torch.get_rng_state())
         buffers = [buffer.float() for chunk in context.model for buffer in chunk.module.buffers()]
         found = fp8_model.fingerprint(context) | {
-            "generators": fp8_model.digest([torch.get_rng_state(), torch.cuda.get_rng_state(), *tracked]),
+            "generators": fp8_model.digest(generators),
             "buffers": fp8_model.digest(buffers),
             "losses": {name: float(value) for name, value in context.loss_dict.items()},
             "auxiliary": auxiliary_losses(),
