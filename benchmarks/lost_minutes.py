@@ -266,6 +266,11 @@ def sources_of(matrix: Mapping[str, Any], layout: str, settings: str) -> dict[st
     return sources
 
 
+def layouts_of(matrix: Mapping[str, Any]) -> list[str]:
+    """Return the layouts to compute. A matrix that was measured without Bridge's packages lacks that layout."""
+    return [layout for layout in LAYOUTS if layout != "bridge" or "bridge large" in matrix["columns"]]
+
+
 # ---- the table ------------------------------------------------------------------------------------------------
 
 
@@ -321,8 +326,9 @@ def losses_of(
 def own_stalls(
     job: Job, shares: Mapping[str, float], matrix: Mapping[str, Any], restarts: Restarts = EQUAL_RESTARTS
 ) -> list[dict[str, Any]]:
-    """Return the rows of a Bridge job in which each system has its own stall."""
-    sources = sources_of(matrix, "bridge", "large")
+    """Return the rows of a sharded job in which each system has its own stall."""
+    layout = "bridge" if "bridge" in layouts_of(matrix) else "fsdp2"
+    sources = sources_of(matrix, layout, "large")
     forked = restarts.of(job, has_imports=False)
     cases: list[tuple[str, float, str, float]] = []
     for shape, stall_s in OVERLAPPED_STALLS_S.items():
@@ -342,7 +348,8 @@ def equal_stalls(
 ) -> list[dict[str, Any]]:
     """Return a row for each layout and system."""
     rows: list[dict[str, Any]] = []
-    for layout, title in LAYOUTS.items():
+    for layout in layouts_of(matrix):
+        title = LAYOUTS[layout]
         for system, loss in losses_of(job, shares, matrix, layout, restarts).items():
             minutes = {"lost": sum(loss), "idle": loss.idle_s, "repeated": loss.repeated_s, "copies": loss.copies_s}
             rows.append({"layout": title, "system": system} | {name: round(s / 60, 1) for name, s in minutes.items()})

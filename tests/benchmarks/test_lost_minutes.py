@@ -71,6 +71,15 @@ def test_a_durable_checkpoint_is_half_an_interval_and_its_write_behind(model):
     assert loss == pytest.approx((200 + 60 + 0.25 * 60, 900 + 60, 6 * 0.5))
 
 
+def test_a_matrix_that_was_measured_without_bridge_gives_the_other_layouts(output, tmp_path):
+    columns = {name: column for name, column in MATRIX["columns"].items() if not name.startswith("bridge")}
+    path = tmp_path / "matrix.json"
+    path.write_text(json.dumps(MATRIX | {"columns": columns}))
+    result = output("--matrix", str(path))
+    assert result["rows"] == [row for row in output()["rows"] if row["layout"] != BRIDGE]
+    assert {row["system"] for row in result["own_stalls"]} == {REPLICATED, NVRX}
+
+
 def test_perdure_gains_nothing_from_a_matrix_in_which_it_keeps_no_work(model):
     job = model.Job()
     shares = model.shares_of(model.MIXES["llama-3"])
