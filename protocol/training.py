@@ -122,6 +122,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         heirs: The IDs of the latest attempts that have continued a killed sibling with other arguments.
         divergences: The resilient functions whose loss is no longer finite.
         longest_setup_s: The longest time from the start of a round to its training; 0 if all were short.
+        longest_first_step_s: The longest first step of a round; 0 if none was measured.
         has_voted: All ranks have come to a vote through the store for an update, so they do not update in turn.
         skips: The steps that the training skips, and those whose skip was withdrawn.
         setback: The last finished step and the stated risk of an attempt that has ended early.
@@ -155,6 +156,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     has_voted: bool = False
     skips: tuple[Skip, ...] = ()
     disowned: tuple[int, ...] = ()
+    longest_first_step_s: float = 0.0
 
     @property
     def age(self) -> tuple[int, int]:

@@ -25,8 +25,9 @@ from ...protocol.reports.node_health import HealthUpdate, NodeHealth
 from ...protocol.reports.observation import ResumeEvidence, StallPositions, StallReport, TrainingSpan
 from ...protocol.reports.probes import ProbeReport, ProbeRequest
 from ...protocol.reports.restore import RestoreReport
+from ...protocol.reports.round_progress import FirstStepTime
 from ...protocol.reports.standby import StandbyCost
-from .agents import directives, intake, links, losses, silent_nodes
+from .agents import directives, first_step, intake, links, losses, silent_nodes
 from .phases import (
     aborting,
     ending,
@@ -122,6 +123,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     InjectionFailed: chaos.missed,
     StepFaultReport: chaos.on_step_fault,
     SectionTimes: learned_limits.on_times,
+    FirstStepTime: first_step.on_time,
     StragglersSearched: stragglers.on_search,
     ReplicasCompared: replica_mismatch.on_comparison,
     LossReport: divergence.on_report,

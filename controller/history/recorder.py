@@ -283,6 +283,7 @@ class HistoryRecorder:
             was_stopped=round.hang.was_stopped,
             awaits_exit=is_bare_death(blame.cause.fault) and blame.cause.rank not in round.faults.notes,
             kill_timeouts={rank: round.faults.kill_timeouts[rank] for rank in killed},
+            is_deadlock=blame.cause.is_deadlock,
         )
 
     def _rank_failure(self, each: _OpenRound, report: FaultReport, is_detailed: bool) -> RankFailure:

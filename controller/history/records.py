@@ -182,6 +182,7 @@ class RoundFailed(_Record, tag="failed", frozen=True):
     was_stopped: a signal or a debugger had stopped the rank that the diagnosis names.
     awaits_exit: the root cause's message only stands in for a signal or exit code that was not known yet.
     kill_timeouts: the timeout that each reason in `killed` reports.
+    is_deadlock: the order of the collectives has proved a deadlock.
     """
 
     round: int
@@ -194,6 +195,7 @@ class RoundFailed(_Record, tag="failed", frozen=True):
     was_stopped: bool = False
     awaits_exit: bool = False
     kill_timeouts: dict[int, ExpiredTimeout | None] = {}
+    is_deadlock: bool = False
 
 
 class ProcessExited(_Record, tag="exited", frozen=True):

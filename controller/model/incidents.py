@@ -3,6 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -13,7 +14,7 @@ from ...protocol.host.text import shell_word
 from ...protocol.reports.checked_step import REJECTED
 from ..core.saves.trust.quarantine import RESTORE_ERROR
 from ..core.state import wording
-from ..core.state.blame import symptom_of
+from ..core.state.blame import HANGS, symptom_of
 from ..core.state.script_errors import is_gpu_setup_error, lacks_memory, may_come_from_node
 from ..history.attempt import AttemptHistory
 from ..history.records import RankFailure
@@ -69,13 +70,14 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
     own = [cause for cause in real if not cause.peer_error and not cause.of_job]
     excused = _script_errors(own) | _failures_of_any_node(setbacks)
     by_node = Counter(cause.node for cause in own if cause not in excused)
-    places = Counter((cause.kind, cause.error, cause.place) for cause in real if cause.place)
+    keys = _keys_of_bugs(setbacks)
+    places = Counter(keys[cause] for cause in real if cause.place)
     attempts = {setback.attempt for setback in setbacks}
     has_peers = len({cause.node for cause in own}) > 1 or any(map(_has_several_agents, attempts))
     repeated = {node: count for node, count in by_node.most_common() if count > 1 and has_peers}
-    nodes_at: dict[str, set[str]] = {}
+    nodes_at: dict[tuple[str, int], set[str]] = {}
     for cause in real:
-        nodes_at.setdefault(cause.place, set()).add(cause.node)
+        nodes_at.setdefault((cause.place, keys[cause].stretch), set()).add(cause.node)
     skipped = _skipped_steps(setbacks)
 
     def advise(setback: IncidentCost) -> tuple[Remedy, str]:
@@ -93,12 +95,13 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
         if cause.error == UNWRITABLE_SAVE:
             return Remedy.INVESTIGATE, "check how the node has mounted the checkpoint directory"
         kind = FaultKind(cause.kind)
-        times = places[cause.kind, cause.error, cause.place]
-        is_bug = times > 1 and kind not in _NODE_KINDS and (len(nodes_at[cause.place]) > 1 or not has_peers)
+        times = places[keys[cause]]
+        has_moved = len(nodes_at[cause.place, keys[cause].stretch]) > 1
+        is_bug = times > 1 and kind not in _NODE_KINDS and (has_moved or not has_peers)
         if cause.peer_error:
             return Remedy.FIX_OTHER_CAUSE, "check the network, because no rank failed by itself"
-        if setback.round.failure and setback.round.failure.was_stopped:
-            return Remedy.FIX_OTHER_CAUSE, "find out who stopped the rank"
+        if action := _action_for_hang(setback):
+            return Remedy.FIX_OTHER_CAUSE, action
         is_io_error = kind is FaultKind.EXCEPTION and _IO_ERROR.search(cause.message) is not None
         if is_io_error and (is_bug or cause.node not in repeated or cause in excused):
             return Remedy.INVESTIGATE, "check the file and its storage, or the service that the error names"
@@ -114,6 +117,51 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
         return _REMEDIES.get(kind, Remedy.INVESTIGATE), action
 
     return tuple(_incident(setback, *advise(setback)) for setback in setbacks), repeated
+
+
+class _BugKey(NamedTuple):
+    """What the root causes that one bug would explain have in common. stretch: see `_keys_of_bugs`"""
+
+    kind: str
+    error: str
+    place: str
+    stretch: int
+
+
+def _keys_of_bugs(setbacks: Sequence[IncidentCost]) -> dict[RankFailure, _BugKey]:
+    """Return the key of each root cause.
+
+    All hangs inside a framework have one place, the script's call of it, and so have all rejected results. So these
+    are alike only within one stretch of incidents, between which the training has reached no new step.
+    """
+    keys: dict[RankFailure, _BugKey] = {}
+    stretch = 0
+    furthest = (-1, -1)
+    for setback in setbacks:
+        reached = setback.round.function, setback.round.reached
+        if reached > furthest:
+            stretch += 1
+            furthest = reached
+        if setback.is_rolled_back:
+            furthest = (-1, -1)
+        if (cause := _cause(setback)) is None:
+            continue
+        has_common_place = FaultKind(cause.kind) in HANGS or cause.error == REJECTED
+        keys[cause] = _BugKey(cause.kind, cause.error, cause.place, stretch if has_common_place else 0)
+    return keys
+
+
+def _action_for_hang(setback: IncidentCost) -> str | None:
+    """Return the action for a hang whose diagnosis shows its cause."""
+    if setback.round.failure and setback.round.failure.was_stopped:
+        return "find out who stopped the rank"
+    if _is_deadlock(setback):
+        return "fix the program, whose ranks call their collectives in different orders"
+    return None
+
+
+def _is_deadlock(setback: IncidentCost) -> bool:
+    return setback.round.failure is not None and setback.round.failure.is_deadlock
 
 
 def _rejected_step(setback: IncidentCost) -> int | None:
@@ -150,7 +198,7 @@ def _script_errors(causes: Sequence[RankFailure]) -> set[RankFailure]:
 
 
 def _failures_of_any_node(setbacks: Sequence[IncidentCost]) -> set[RankFailure]:
-    """Return the root causes that any node could have: a lack of memory, an outage, or what others have had too."""
+    """Return the root causes that any node could have: a lack of memory, an outage, a deadlock, or a shared one."""
     failures: set[RankFailure] = set()
     causes = [(cause, setback) for setback in setbacks if (cause := _cause(setback))]
     clearing = [cause for cause, setback in causes if setback.round.logged("node_cleared")]
@@ -161,7 +209,7 @@ def _failures_of_any_node(setbacks: Sequence[IncidentCost]) -> set[RankFailure]:
         fault = as_fault(cause)
         if fault.kind in _NODE_KINDS:
             continue
-        if fault.signature in tested or fault.error == RESTORE_ERROR:
+        if fault.signature in tested or fault.error == RESTORE_ERROR or _is_deadlock(setback):
             failures.add(cause)
             continue
         symptom = symptom_of(fault)

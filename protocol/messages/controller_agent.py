@@ -67,7 +67,7 @@ from ..reports.restore import RestoreReport
 from ..reports.resume_check import ResumeCheck
 from ..reports.reuse import Reuse
 from ..reports.risk import RiskReport
-from ..reports.round_progress import LongPass, RanksStopped, RoundProgress
+from ..reports.round_progress import FirstStepTime, LongPass, RanksStopped, RoundProgress
 from ..reports.spares import SpareMode
 from ..reports.stacks import AgentStacks, RequestStacks
 from ..reports.standby import StandbyCost, StandbyHistory
@@ -526,6 +526,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The optional parts that were switched off before this round."""
     longest_setup_s: float = 0.0
     """See `TrainingRecord`."""
+    first_step_s: float = 0.0
+    """If not 0, the round's first step has ended in a deadlock before, and gets this time on top of `soft_timeout`."""
     is_elastic: bool = False
     """The user has asked for a world that may be smaller than the full one."""
     inquiry: int = 0
@@ -618,6 +620,7 @@ class Unknown(msgspec.Struct, frozen=True, tag="unknown"):
 
 Notice = (
     SectionTimes
+    | FirstStepTime
     | InjectionFailed
     | StepFaultReport
     | LossReport

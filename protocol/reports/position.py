@@ -99,6 +99,7 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     may_be_working: The main thread executes Python, or is in a pause that has not expired.
     is_in_background: Neither the main thread nor the default stream seems to wait for the operations in `begun`.
     framework_place, framework_function: The innermost frame in a framework, such as Megatron, that `place` has called.
+    is_between_steps: The main thread is in Megatron's `pretrain()`, but in no training step.
     """
 
     place: str = ""
@@ -116,6 +117,7 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     is_in_background: bool = False
     framework_place: str = ""
     framework_function: str = ""
+    is_between_steps: bool = False
 
     def within(self, rank: int, world_size: int) -> "Position":
         """Return the position of `rank` without operations whose groups number ranks differently from the job.

@@ -58,3 +58,9 @@ class LongPass(msgspec.Struct, frozen=True, tag="long_pass"):
     stage: int
     kind: Pass
     seconds: float
+
+
+class FirstStepTime(msgspec.Struct, frozen=True, tag="first_step_time"):
+    """How long the first step of a round has taken on rank 0, without the set-up before it."""
+
+    seconds: float

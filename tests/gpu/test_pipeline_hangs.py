@@ -60,3 +60,27 @@ def test_a_pause_of_one_stage_covers_its_pipeline(launch_on_gpus):
     job = launch_on_gpus(PIPELINE + PAUSE, **LIMITS)
     assert job.wait_end() == 0, job.output()
     assert job.log("hang") == []
+
+
+FIRST_CALL = """
+import torch, torch.distributed as dist
+
+@perdure.resilient
+def train(round):
+    torch.cuda.set_device(round.local_rank)
+    dist.init_process_group("nccl")
+    used, unused = dist.new_group(), dist.new_group()
+    ones = torch.ones(1, device="cuda")
+    dist.all_reduce(ones, group=used)
+    round.ping(1)
+    dist.all_reduce(ones, group=used if round.rank == 0 else unused)
+    ones.item()
+train()
+"""
+
+
+def test_a_wait_for_a_groups_communicator_is_part_of_a_deadlock(launch_on_gpus):
+    job = launch_on_gpus(FIRST_CALL, **LIMITS)
+    assert job.wait_end() == 93, job.output()
+    texts = [line["text"] for line in job.log("hang")]
+    assert ["a deadlock in step 2" in text for text in texts] == [True, True], job.output()

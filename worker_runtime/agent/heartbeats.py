@@ -15,8 +15,10 @@ from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, SaveReports, 
 from ...protocol.host.process_id import is_stopped
 from ...protocol.messages.controller_agent import Heartbeat, RankBeat, SlotPhase, abridged
 from ...protocol.names import NO_ROUND, Slot
+from ...protocol.reports.round_progress import FirstStepTime
 from ...protocol.reports.step_times import StepTimes
 from ...protocol.settings import OFF
+from ..shared.beat_page import W_FIRST_PING, W_STEPS_BEGAN, round_of
 from ..shared.step_times import step_times
 from .context import AgentContext
 from .machine.hang import RankProgress, progress_of
@@ -44,6 +46,7 @@ class HeartbeatReader:
         self.interval_changed = trio.Event()
         self._own_saves = OwnSaves()
         self._own_loads = OwnLoads()
+        self._timed_round = NO_ROUND
         self._watched = (NO_ROUND, -1)
         """The round and the step that a chaos plan waits for."""
 
@@ -78,8 +81,21 @@ class HeartbeatReader:
             if step is not None:
                 report = SaveReport(SaveId(step, 0, 0), SaveEvent.PROGRESS, Tier.DURABLE, drop_in=True)
                 self._context.link.deliver(SaveReports((report,)))
+            self._report_first_step()
             if actions := self._machine.sampled(pages, now):
                 self._context.do(actions)
+
+    def _report_first_step(self) -> None:
+        """Report how long rank 0 has needed for the round's first step, once it has finished that."""
+        directive = self._machine.directive
+        slot = next((each.slot for each in directive.assignments if each.rank == 0), None)
+        process = None if slot is None else self._processes.get(slot)
+        if process is None or process.finished or directive.round == self._timed_round:
+            return
+        words = process.beats.words
+        if round_of(words) == directive.round and 0 < words[W_STEPS_BEGAN] < words[W_FIRST_PING]:
+            self._timed_round = directive.round
+            self._context.link.deliver(FirstStepTime((words[W_FIRST_PING] - words[W_STEPS_BEGAN]) / 1e9))
 
     async def send_heartbeats(self) -> None:
         """Send the agent's heartbeats to the controller, at the interval that the controller has set."""

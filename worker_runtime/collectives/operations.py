@@ -199,7 +199,9 @@ def _of_groups(c10d: Any, since_ns: int, ask_device: bool) -> Operations:
         if not entry.retired and entry.state != "completed":
             transfer = entry.profiling_name if entry.is_p2p else ""
             first.setdefault((entry.process_group[0], transfer), entry)
-    begun = [_operation(entry, groups) for entry in first.values()] + [each for each in called if not each.number]
+    begun = [_operation(entry, groups) for entry in first.values()]
+    # A group's first call creates its communicator, and waits for the other ranks before it is recorded.
+    begun += [each for each in called if not each.number or (each.number == 1 and each.group not in last)]
     return Operations(tuple(dict.fromkeys(begun)), tuple(last.items()))
 
 

@@ -33,6 +33,7 @@ from ..shared.beat_page import (
     W_SHORTEST_LIMIT,
     BeatPage,
 )
+from .backends import c10d_frames
 from .devices import has_queued_work, uses_cuda
 from .operations import operations
 
@@ -141,7 +142,7 @@ def is_at_other_work() -> bool:
     This would invalidate the capture of a CUDA graph, so call it only while an operation is pending.
     """
     frame = main_frame()
-    if frame is None or is_in_wait(frame):
+    if frame is None or is_in_wait(frame) or any(c10d_frames()):
         return False
     if not uses_cuda():  # gloo's collectives are also waited for in C++, as at the end of a backward pass
         return not module_of(frame).startswith(("torch.", "perdure.worker_runtime.collectives."))

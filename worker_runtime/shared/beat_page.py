@@ -272,6 +272,7 @@ class BeatReading(NamedTuple):
     compiling_ns: int
     collective_limit_ns: int
     pass_limit_ns: int
+    steps_began_ns: int
 
 
 def _nanoseconds(limit_s: float) -> int:
@@ -521,6 +522,7 @@ class BeatPage:
             collective_limit_ns=words[W_COLLECTIVE_LIMIT],
             compiling_ns=compiling_ns,
             pass_limit_ns=words[W_PASS_LIMIT],
+            steps_began_ns=words[W_STEPS_BEGAN],
         )
 
     def section_name(self, number: int) -> str:

@@ -96,6 +96,12 @@ def framework_call_of(printed: str) -> MainFrame:
     return MainFrame()
 
 
+def is_between_megatrons_steps(printed: str) -> bool:
+    """Return whether the main thread is in Megatron's `pretrain` but not in its `train_step`, as in an evaluation."""
+    functions = {function for file, _, function in _main_frames(printed) if "/megatron/" in file}
+    return not functions.isdisjoint({"pretrain", "_pretrain"}) and "train_step" not in functions
+
+
 def library_call_of(stacks: str) -> MainFrame | None:
     """Return the main thread's innermost frame outside perdure, if that is in a library. stacks: see `format_stacks`.
 

@@ -11,7 +11,7 @@ from ..policies.nodes import bad_ports, node_health, sit_outs, stalled_nodes
 from ..policies.placement import resizing
 from ..policies.processes import failed_imports, process_replacement, unkillable
 from ..policies.results import rerun_elsewhere, resume_checks, suspects
-from ..policies.retries import escalation, giving_up, optional_parts, stage_warm_up, teardown_hangs
+from ..policies.retries import bad_steps, escalation, giving_up, optional_parts, stage_warm_up, teardown_hangs
 from ..policies.stops import stopping
 from ..saves import ledger
 from ..saves.after_fault import carried_writes, standbys, write_policy
@@ -72,6 +72,7 @@ def close_when_all_left(job: JobState) -> bool:
     node_health.confirm_suspects(job)
     bad_ports.conclude(job)
     optional_parts.confirm_deadlock(job)
+    hangs.accuse_blocked_ranks(job)
     hangs.confirm_common_wait(job)
     file_systems.blame_stall(job)
     stalled_nodes.conclude(job)
@@ -206,7 +207,8 @@ def _end_or_choose_remedy(job: JobState, blame: RootCause, too_many_faults: str)
     if not job.budget.sound and is_deterministic_error(cause):
         code = cause.code if cause.kind is FaultKind.EXIT else ExitCode.FAILED
         return job.end(code, wording.hopeless(cause, blame.cause.rank), timeout=cause.timeout)
-    if teardown_hangs.end_if_repeated(job, blame):
+    bad_steps.note_assert(job, blame)
+    if teardown_hangs.end_if_repeated(job, blame) or bad_steps.end_if_deadlocked_again(job, blame):
         return True
     if too_many_faults:
         why = f"{too_many_faults}; last: {wording.root_cause(blame)}"

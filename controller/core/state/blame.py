@@ -82,6 +82,8 @@ class FaultReport:
     """Whether the rank has rejected a result of which other ranks are suspected; see `results/suspects.py`."""
     common_cause: str | None = None
     """The diagnosis of a hang that is no single rank's fault; see `uneven_data.py`."""
+    is_deadlock: bool = False
+    """Whether the rank is in a proven deadlock, which no longer timeout would have prevented."""
 
     @property
     def strength(self) -> Strength:
@@ -159,6 +161,8 @@ def find_root_cause(reports: Sequence[FaultReport], notes: Mapping[int, set[str]
     The `notes` about the root cause's rank precede its message, whose end the log may cut off.
     """
     cause, *others = sorted(reports, key=_order)
+    if cause.is_deadlock:
+        cause = replace(cause, fault=msgspec.structs.replace(cause.fault, timeout=None))
     companions = tuple(report for report in others if report.strength is Strength.CULPRIT)
     # Culprits sort first, so the companions are a prefix of `others`.
     victims = tuple(others[len(companions) :])

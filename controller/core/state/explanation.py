@@ -110,7 +110,7 @@ def explain(positions: Mapping[int, Position], hanging: Collection[int]) -> Expl
         return Explanation(culprits, _others(waits, culprits), pending.lacks)
     if cycle := _find_cycle(pending for pending in incomplete if not pending.operation.number):
         text = f"{wording.ranks(cycle)}: each has begun a transfer that another has not entered{_UNKNOWN}"
-        return Explanation((), tuple(sorted(waits)), text, suspects=tuple(sorted(cycle)))
+        return Explanation((), tuple(sorted(waits)), text)
     if cycle := _find_cycle(incomplete):
         first, pending = most_awaited(cycle)  # the rank that most others wait for has the deviating order
         here = min(waits[first], key=lambda each: (each.missing.isdisjoint(cycle), str(each)))

@@ -26,6 +26,20 @@ ERRORS_KEPT = 16
 """For how many distinct errors the first occurrence is remembered."""
 
 
+class Deadlock(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The latest proven deadlock; see `policies/retries/bad_steps.py`.
+
+    function, after_step: the resilient function, and the last step that its ranks had finished.
+    in_reused_processes: an earlier round may have left something behind that has caused it.
+    limits_first_step: the next step gets a shorter timeout if it is the first of its round.
+    """
+
+    function: int
+    after_step: int
+    in_reused_processes: bool = False
+    limits_first_step: bool = True
+
+
 class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     """The history that one attempt (run) of a requeued job passes to the next.
 
@@ -47,6 +61,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     stopped_step: set if a stop may have been counted as the completion of the function before `function`, as up to
         perdure 0.9.0. The highest step that is known of that function. A higher one proves that it was not complete.
     benched: the nodes that get ranks last, because the training has continued when they sat out (`sit_outs.py`).
+    deadlock: the latest proven deadlock, unless the training has passed its step.
     """
 
     retries: int = 0
@@ -67,6 +82,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     skips: tuple[Skip, ...] = ()
     stopped_step: int | None = None
     benched: tuple[str, ...] = ()
+    deadlock: Deadlock | None = None
 
     @property
     def certain_progress(self) -> tuple[int, int]:
@@ -125,6 +141,9 @@ class Retries:
         """The nodes for which this attempt ends, and which the next one should avoid."""
         self.benched: list[str] = []
         """See `AttemptCarryover.benched`. The latest is first."""
+        self.deadlock: Deadlock | None = None
+        self.asserts: dict[tuple[int, int], dict[int, set[str]]] = {}
+        """For the latest function and step with a device-side assert, the slots on which each rank has had it."""
 
     @property
     def earlier_progress(self) -> tuple[int, int]:
@@ -138,6 +157,7 @@ class Retries:
         self._first_errors = dict(past.first_errors)
         self.exclusions = list(past.exclusions)
         self.benched = list(past.benched)
+        self.deadlock = past.deadlock
         self._unstored_stops = past.unstored_stops
 
     def note_error(self, signature: str, restored: int | None) -> None:
@@ -232,6 +252,9 @@ class Retries:
         rollback = self._past.rolled_back_to
         # A requeue after a failure counts as a retry, and gives the next attempt all its restarts.
         carried = 0 if self._is_asked_for else restarts
+        deadlock = self.deadlock
+        if deadlock is not None and reached > (deadlock.function, deadlock.after_step + 1):
+            deadlock = None
         return AttemptCarryover(
             retries,
             best.function,
@@ -243,6 +266,7 @@ class Retries:
             exclusions=tuple(exclusion for exclusion in self.exclusions if reached <= exclusion.reached),
             unstored_stops=self._unstored_stops,
             stopped_step=best.stopped_step,
+            deadlock=deadlock,
         )
 
     def row(self, reached: tuple[int, int]) -> int:

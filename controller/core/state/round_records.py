@@ -75,6 +75,10 @@ class RoundFaults(msgspec.Struct):
     blame: RootCause | None = None
     """The cached result of `attribute`; None if the reports have changed since."""
 
+    def blocked_ranks(self) -> set[int]:
+        """Return the ranks that were killed because a timeout has expired, and not for a failed check."""
+        return {rank for rank, timeout in self.kill_timeouts.items() if timeout is not None}
+
     def add(self, fault: Fault, rank: int, at: float, *, answered: bool = False) -> bool:
         """Record a fault that was reported at time `at`. Return whether it is new information.
 
@@ -181,6 +185,8 @@ class RoundHang(msgspec.Struct):
     """The optional part whose collective is in a deadlock with others."""
     diagnosis: str = ""
     """Why the round hung, as logged."""
+    deadlocked: tuple[int, ...] = ()
+    """Ranks whose order of collectives proves a deadlock; see `retries/bad_steps.py`."""
     is_collective_stuck: bool = False
     """Whether all ranks of a collective have entered it, and it does not complete."""
     has_busy_rank: bool = False

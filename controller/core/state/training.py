@@ -77,6 +77,8 @@ class TrainingState(msgspec.Struct):
     """What the job's last line adds about the result; see `protocol/remarks.py`."""
     skips: tuple[Skip, ...] = ()
     """Those of `record`. Without a record, those of this attempt and the earlier ones."""
+    longest_first_step_s: float = 0.0
+    """The longest first step of this attempt's rounds."""
 
     def revise(self, record: TrainingRecord, **changes: object) -> None:
         """Make `record` with `changes` the next revision of the training's record."""

@@ -8,6 +8,8 @@ from perdure.cli.launch.bad_nodes import bad_nodes
 from perdure.controller.history.reader import HistoryReader
 from perdure.controller.history.records import AttemptEnded
 from perdure.controller.model.build import build_model
+from perdure.protocol.faults import FaultKind
+from perdure.protocol.reports.checked_step import REJECTED
 
 from ..core.harness_with_saves import SavingHarness
 from ..synthetic_history import Past
@@ -88,3 +90,18 @@ def test_the_nodes_to_exclude_do_not_depend_on_the_wording_of_the_advice(tmp_pat
     ended = replace(model, incidents=incidents, end=AttemptEnded(0.0, 1, "failed"))
     advice = node_advice(ended, HistoryReader(tmp_path).read()[-1], tmp_path)
     assert advice.partition("--exclude=")[2].split() == nodes
+
+
+@pytest.mark.parametrize("fault", [{"kind": FaultKind.BARRIER_LATE, "error": ""}, {"error": REJECTED}])
+@pytest.mark.parametrize(("steps", "is_bug"), [((7, 7), True), ((7, -1), True), ((7, 30), False)])
+def test_hangs_and_rejected_results_are_one_bug_only_without_progress_between_them(tmp_path, fault, steps, is_bug):
+    past = Past(tmp_path)
+    past.opened()
+    past.attached()
+    for round, step in enumerate(steps):
+        past.entered(round, 0, 1, 2)
+        past.failed(round, 1, step=step, **fault)
+        past.tick(5)
+        past.gathered(round, 0, 1, 2)
+    incidents = build_model([past.read()], 0.0).incidents
+    assert ["fix the program, which" in incident.action for incident in incidents] == [is_bug, is_bug]

@@ -4,7 +4,10 @@ import re
 
 import pytest
 
-from .jobs import DEADLINE_S, logged, resumed_from
+from perdure.controller.history.reader import HistoryReader
+from perdure.controller.model.build import build_model
+
+from .jobs import BRIDGES, DEADLINE_S, IN_PROCESS, LAYOUTS, logged, resumed_from
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 
@@ -14,10 +17,14 @@ VIRTUAL = {**TWO, "num_layers": 4, "virtual_pipeline_model_parallel_size": 2}
 OVERLAPPED = {**VIRTUAL, "overlap_p2p_comm": True, "batch_p2p_comm": False}
 
 
+def incidents_of(job):
+    return build_model(HistoryReader(job.run_dir).read(), 0.0).incidents
+
+
 def start(pretrain, model, faults, **blocks):
     blocks = {"model": model, "train": {"train_iters": 5}, "validation": {"eval_iters": 0}, **blocks}
     given = {"blocks": blocks, "faults": faults}
-    return pretrain(given, script="hang_job.py", nproc=model["pipeline_model_parallel_size"], soft_timeout=8)
+    return pretrain(given, script="hang_job.py", nproc=model.get("pipeline_model_parallel_size", 2), soft_timeout=8)
 
 
 @pytest.mark.parametrize(
@@ -47,3 +54,28 @@ def test_a_kernel_that_never_ends_is_not_blamed_on_the_other_stage(pretrain):
     for rank, hang in enumerate(logged(job, "hang")):
         assert hang.startswith(f"rank {rank} (n0/{rank})") or "the rank that hangs is unknown" in hang
     assert [line["rank"] for line in job.log("recovered")] == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("model", "blocks"),
+    [
+        pytest.param(LAYOUTS["ep"], {}, id="experts"),
+        pytest.param(TWO, {"ft": {"enable_ft_package": True}}, id="pipeline-ft", marks=pytest.mark.release),
+        pytest.param(TWO, {"inprocess_restart": IN_PROCESS}, id="in-process", marks=pytest.mark.release),
+        pytest.param(LAYOUTS["ep"], {"checkpoint": BRIDGES}, id="bridges-writer", marks=pytest.mark.release),
+    ],
+)
+def test_a_step_that_always_deadlocks_ends_the_job_with_the_advice_to_skip_it(pretrain, model, blocks):
+    job = start(pretrain, model, ["deadlock:0:3:always"], **blocks)
+    assert job.wait_end(DEADLINE_S) == 93
+    first, second = logged(job, "hang")
+    assert "a deadlock in step 3" in first
+    if resumed_from(job) == [0, 2]:
+        assert "after a deadlock" in second
+    else:  # Bridge's writer has no rescue
+        assert "checkpoint" in blocks
+    assert "train.iterations_to_skip=[3]" in logged(job, "ended")[0]
+    assert not [line for line in job.log() if line["level"] != "debug" and "raise" in line["text"]]
+    assert {incident.action for incident in incidents_of(job)} == {
+        "fix the program, whose ranks call their collectives in different orders"
+    }

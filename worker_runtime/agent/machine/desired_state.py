@@ -68,7 +68,7 @@ class DesiredState:
         configured = self._configured
         learned = self._learned
         self.terms.settings = configured if learned is None else learned.applied_to(configured)
-        self.limits = Limits(configured, learned, given=self.directive.given)
+        self.limits = Limits(configured, learned, given=self.directive.given, first_step_s=self.directive.first_step_s)
 
     def _order_daemon(self, orders: DaemonOrders) -> list[Action]:
         if orders == self._daemon_orders:

@@ -30,6 +30,9 @@ A compilation of `torch.compile` is a pause with the `setup` timeout as its `max
 Megatron's set-up is a pause, in which a wait in one collective has the timeout that torch's watchdog would apply. In
 its first step, each pass has that timeout too, and the rank hangs only once `setup` has also expired.
 
+A round's first step that has ended in a deadlock before also has a shorter timeout, which the controller derives from
+earlier first steps. Only a pause or the user's own timeouts extend that.
+
 Every timeout leads to an interrupt, and to a kill if the interrupt has no effect. `long_work.py` extends the timeouts
 of ranks that wait for another rank's long work.
 """
@@ -108,6 +111,8 @@ class RankProgress:
     """The timeout of a wait in one collective, which no pause extends; 0 if there is none."""
     pass_limit_s: float = 0.0
     """In the round's first step, the least time that the rank gets after `active`; otherwise 0."""
+    steps_began: float | None = None
+    """When the round's first step began; None if the trainer has not marked that."""
     watched_since: float = 0.0
     """When the agent last resumed its checks, after a suspension or a debugger."""
 
@@ -202,6 +207,7 @@ def progress_of(beat: BeatReading, *, compile_s: float = 0.0) -> RankProgress:
         in_loader=beat.in_loader,
         collective_limit_s=beat.collective_limit_ns / 1e9,
         pass_limit_s=beat.pass_limit_ns / 1e9,
+        steps_began=beat.steps_began_ns / 1e9 or None,
     )
 
 
@@ -209,11 +215,17 @@ class Limits:
     """A job's hang timeouts, in seconds."""
 
     def __init__(
-        self, settings: Settings, learned: LearnedLimits | None = None, *, given: Collection[str] = ()
+        self,
+        settings: Settings,
+        learned: LearnedLimits | None = None,
+        *,
+        given: Collection[str] = (),
+        first_step_s: float = 0.0,
     ) -> None:
         """
         learned: timeouts from earlier runs, which replace those in `settings`
         given: the names of the settings that the user has set, possibly to their default values
+        first_step_s: see `Directive`
         """
         self.soft_is_set = "soft_timeout" in given
         self.outside_is_set = "rank_out_of_section_timeout" in given
@@ -244,6 +256,10 @@ class Limits:
         """Reading a checkpoint does not restart the timeout of `setup`."""
         self.save_is_total = "checkpointing" in learned_sections or has_total_limit(settings, "checkpointing")
         """Writing a checkpoint does not restart the timeout of `checkpointing`."""
+        self.after_deadlock_s = OFF
+        """The timeout of a first step that has ended in a deadlock before."""
+        if first_step_s and not has_total_limit(settings, "setup"):
+            self.after_deadlock_s = max(self.soft_s + first_step_s, settings.given_section_timeouts.get("step", 0.0))
         self.completion_s = settings.completion_timeout
         self.shortest_s = shortest_timeout(settings)
         """No timeout of an activity that starts now can expire sooner than this."""
@@ -349,6 +365,18 @@ def _pass_timeouts(progress: RankProgress, limits: Limits) -> list[RunningTimeou
         return [_timeout(since, limit_s, limits, what, "rank_section_timeouts", "setup")]
     expired = ExpiredTimeout("distributed_timeout_minutes", label=f"distributed_timeout_minutes={limit_s / 60:g}")
     return [RunningTimeout(since, *limits.escalation_s(limit_s), what, expired, expired)]
+
+
+def _deadlock_timeouts(progress: RankProgress, limits: Limits) -> list[RunningTimeout]:
+    """Return the timeout of a round's first step that has ended in a deadlock before, if the rank is in it."""
+    limit_s = limits.after_deadlock_s
+    if limit_s == OFF or progress.steps_began is None or progress.ping is not None or progress.has_trained:
+        return []
+    if any(section.name not in ("setup", "step") for section in progress.sections):
+        return []
+    since = max(progress.steps_began, progress.pause_until, progress.left)
+    expired = ExpiredTimeout("rank_section_timeouts", "setup", label=f"limited to {limit_s:.0f} s after a deadlock")
+    return [RunningTimeout(since, *limits.escalation_s(limit_s), "in the first step", expired, expired)]
 
 
 def _activity_timeout(progress: RankProgress, limits: Limits, what: str) -> RunningTimeout:
@@ -484,6 +512,8 @@ def check_hang(
     timeouts = running_timeouts(progress, limits, with_ping=with_ping, hangs_since=hangs_since)
     if with_ping and progress.collective_limit_s and progress.in_collective(now, limits):
         timeouts.append(_collective_timeout(progress, limits))
+    if with_ping and hangs_since is None:
+        timeouts += _deadlock_timeouts(progress, limits)
     if not timeouts:
         return HangCheck(soft=False, hard=False, stale_s=0.0, again_at=now + limits.shortest_s, text="")
     # Use identical sums throughout. Otherwise rounding could make the check at `again_at` come too early.

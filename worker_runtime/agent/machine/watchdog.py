@@ -225,6 +225,8 @@ class SlotWatchdog:
             found = msgspec.structs.replace(
                 found, stale_s=result.stale_s, step=progress.step, interpreter_runs=runs, timeout=result.timeout
             )
+            if (position := local.state.position) is not None:  # another rank has timed out first
+                found = msgspec.structs.replace(found, place=position.place, in_collective=bool(position.begun))
             local.hangs_since = now
             local.change(fault=found)
             self._outbox.report(local)

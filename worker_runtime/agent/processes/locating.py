@@ -36,7 +36,7 @@ from ...shared.beat_page import (
     W_STACKS,
     W_STACKS_FILE,
 )
-from ...shared.stacks import format_stacks, framework_call_of, is_for_stacks, main_thread_of
+from ...shared.stacks import format_stacks, framework_call_of, is_between_megatrons_steps, is_for_stacks, main_thread_of
 from .rank_process import OperationsRequest, RankProcess
 from .tree import send
 
@@ -100,6 +100,7 @@ async def _position(process: RankProcess, reply: Located | None, stacks: str, tr
         is_in_background=reply is not None and reply.is_in_background,
         framework_place=clean(framework.place)[-PLACE_LIMIT:],
         framework_function=clean(framework.function)[:NAME_LIMIT],
+        is_between_steps=is_between_megatrons_steps(stacks),
     )
     if not process.finished:
         beat = process.beats.read()

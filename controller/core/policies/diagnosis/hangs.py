@@ -10,7 +10,7 @@ from .....protocol.log_events.faults import HangEvent
 from .....protocol.messages.controller_agent import SlotPhase
 from .....protocol.optional.parts import PARTS, OptionalPart
 from .....protocol.reports.position import STOPPED, Position
-from ...state import wording
+from ...state import failed_step, wording
 from ...state.blame import FaultReport, Strength
 from ...state.explanation import Explanation, deadlocked_part
 from ...state.job_state import JobState
@@ -79,6 +79,8 @@ def log_diagnosis(job: JobState) -> None:
         round.hang.has_busy_rank = any(not positions[rank].may_wait_for_gpu for rank in not_waiting)
         _log_undecided(job, found, timed_out, timeout)
         return
+    if found is not None and found.deadlocked:
+        timeout += _note_deadlock(job, found.deadlocked)
     round.hang.is_collective_stuck = found is not None and not found.culprits
     if found is not None and found.culprits:
         text = f"{found.text}, and {wording.ranks(found.waiting)} waited{timeout}"
@@ -120,27 +122,55 @@ def log_diagnosis(job: JobState) -> None:
     )
 
 
+def accuse_blocked_ranks(job: JobState) -> None:
+    """Name the ranks that an abort could not free from a hang in which all seemed to wait, if they are on one node.
+
+    The abort ends every wait for a peer, but no kernel of the rank's own. Call this when the round is closed.
+    """
+    round = job.round
+    if not round.hang.is_collective_stuck:
+        return
+    # A rank that holds the GIL cannot abort, even if it only waits.
+    silent = {rank for rank, position in round.hang.positions.items() if position.may_wait_for_gpu}
+    blocked = round.faults.blocked_ranks() - silent
+    if len(blocked) == round.size or len({round.assignments[rank].node for rank in blocked}) != 1:
+        return
+    for report in round.faults.reports.values():
+        if report.rank in blocked:
+            report.accused = True
+    round.faults.blame = None
+
+
 def confirm_common_wait(job: JobState) -> None:
     """Name no rank as the root cause of a hang in which all only wait. Call this when the round is closed.
 
     Until then, a rank may still stand out, because its GPU is broken or it does not answer the interrupt.
     """
     round = job.round
-    if not round.hang.diagnosis or round.hang.has_busy_rank or len(round.ranks_on) == 1:
+    has_one_node = len(round.ranks_on) == 1
+    if not round.hang.diagnosis or round.hang.has_busy_rank or (has_one_node and not round.hang.is_collective_stuck):
         return
     blame = round.faults.attribute()
     cause = blame.cause
     is_stuck = round.hang.is_collective_stuck and cause.strength is Strength.HANG
     if cause.strength is not Strength.WAITING and not is_stuck:
         return
-    if any(report.common_cause for report in round.faults.reports.values()):
+    if cause.accused or any(report.common_cause for report in round.faults.reports.values()):
         return
     nodes = {round.assignments[rank].node for rank in blame.ranks_like_cause()}
     has_left_its_wait = cause.answered and cause.strength is Strength.WAITING
     if len(nodes) > 1 or has_left_its_wait or cause.fault.of_job:
-        round.hang.is_common_wait = True
+        round.hang.is_common_wait = not has_one_node
         round.faults.reports[cause.fault.slot, cause.fault.generation].is_undecided = True
         round.faults.blame = None
+
+
+def _note_deadlock(job: JobState, ranks: tuple[int, ...]) -> str:
+    """Record a proven deadlock of `ranks`. Return the clause that replaces the advice to raise a timeout."""
+    hang = job.round.hang
+    hang.deadlocked = ranks
+    hang.timeout = None
+    return f"; this is a deadlock{failed_step.describe_deadlock(job)}, so a longer timeout would not help"
 
 
 def _explain_deadlock(positions: dict[int, Position], part: OptionalPart) -> Explanation:
@@ -229,6 +259,7 @@ def _record_culprit(job: JobState, rank: int, text: str, stale_s: float) -> None
         )
         round.faults.add(fault, rank, job.now)
     round.faults.reports[slot, generation].accused = True
+    round.faults.reports[slot, generation].is_deadlock = bool(round.hang.deadlocked)
     round.faults.blame = None
 
 

@@ -20,6 +20,7 @@ from .....protocol.log_events.faults import SkipEvent
 from .....protocol.log_events.job import SettingsEvent
 from .....protocol.remarks import Topic
 from .....protocol.skips import Skip, SkipOptions, is_inherited
+from ...state import failed_step
 from ...state.diagnoses import Case, CaseKey, Diagnosis
 from ...state.job_state import JobState
 
@@ -34,6 +35,7 @@ def of_next_round(job: JobState) -> tuple[Skip, ...]:
 def on_options(job: JobState, options: SkipOptions) -> None:
     is_first = job.script.skip_options is None
     job.script.skip_options = options
+    job.touch_all()  # the timeout of the first step may depend on the resumed step
     _discard_other_experiments(job, options)
     _update_remark(job)
     if is_first and Topic.SKIPPED_STEPS in job.training.remarks:
@@ -155,7 +157,12 @@ def advice_for_fault(job: JobState, cause: Fault) -> str:
     options = job.script.skip_options
     if options is None or not job.budget.streak.same_step or not is_rejected_by_megatron(cause.message):
         return ""
-    step = max(cause.step, options.resumed_step) + 1
-    while step in options.own or step in _skipped_steps(job):
-        step += 1
-    return advice_for_step(job, step)
+    return advice_for_step(job, failed_step.next_step(job, max(cause.step, options.resumed_step)))
+
+
+def advice_for_batch(job: JobState, step: int) -> str:
+    """Like `advice_for_step`, for a failure that is no rejected result, so that only the user can skip the step."""
+    options = job.script.skip_options
+    if options is None or not options.works_alone or step >= options.last_step > 0:
+        return ""
+    return f"; if the batch of step {step} is bad, skip it with {options.override([*_skipped_steps(job), step])}"

@@ -10,7 +10,7 @@ from ...state.blame import RootCause
 from ...state.job_state import JobState
 from ..nodes import bad_ports, sit_outs, suspect_nodes
 from ..results import skips
-from . import infrastructure
+from . import bad_steps, infrastructure
 
 
 def end_for_infrastructure(job: JobState, blame: RootCause) -> bool:
@@ -72,6 +72,7 @@ def _end(job: JobState, blame: RootCause, reason: str, timeout: ExpiredTimeout |
     if is_error and has_checkpoint:
         reason += "; after a fix, the same command continues from the latest checkpoint"
     reason += skips.advice_for_fault(job, blame.cause.fault)
+    reason += bad_steps.advice_for_assert(job, blame)
     return job.end(ExitCode.NO_PROGRESS, reason, retry=retry, timeout=timeout)
 
 
@@ -96,6 +97,8 @@ def _is_script_error(job: JobState, blame: RootCause) -> bool:
     streak = job.budget.streak
     cause = blame.cause.fault
     if script_errors.is_bug(cause, repeated=job.budget.has_recurred(cause)):
+        return True
+    if bad_steps.has_assert_followed(job, blame):
         return True
     if cause.kind is FaultKind.EXIT and quarantine.predates_restore(job, cause):
         return True

@@ -91,7 +91,8 @@ EARLY_RECEIVES = job([recv(2)], [recv(0)], [recv(1)])
 
 def test_receives_that_were_posted_early_prove_no_deadlock():
     found = diagnose(EARLY_RECEIVES, {0}, range(3))
-    assert (found.culprits, found.suspects, found.deadlocked) == ((), (0, 1, 2), ())
+    assert (found.culprits, found.deadlocked) == ((), ())
+    assert found.text.endswith("the rank that hangs is unknown")
 
 
 def test_a_rank_that_does_not_wait_for_its_early_receive_is_named():

@@ -5,6 +5,7 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from perdure.protocol.config.given_sections import as_fields
 from perdure.protocol.messages.controller_agent import Activity
 from perdure.protocol.settings import OFF, Settings
 from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, RankSection, check_hang
@@ -99,3 +100,29 @@ def test_a_gpu_rank_that_holds_the_gil_may_be_waiting_for_long_work():
     assert not is_covered(replace(silent, uses_nccl=False), PAUSED)
     assert not is_covered(replace(silent, stopped=True), PAUSED)
     assert is_covered(WAITING, replace(PAUSED, auto=960, runtime_ran=960, uses_nccl=True)), "its own pause still counts"
+
+
+FIRST_STEP = RankProgress(auto=100, ping=None, pause_until=0, entered=1, active=100, steps_began=100, pass_limit_s=1800)
+WITH_FT = replace(FIRST_STEP, sections=(RankSection("setup", 100, before=0),))
+
+
+def after_a_deadlock(sections=None, first_step_s=30):
+    settings = Settings(**as_fields({"rank_section_timeouts": sections} if sections else {}))
+    return Limits(settings, first_step_s=first_step_s)
+
+
+@pytest.mark.parametrize("progress", [FIRST_STEP, WITH_FT])
+def test_a_first_step_that_has_had_a_deadlock_gets_the_shorter_timeout(progress):
+    assert interrupted_at(progress) == 1900
+    assert interrupted_at(progress, after_a_deadlock()) == 190
+    assert interrupted_at(replace(progress, active=150), after_a_deadlock()) == 190, "a pass does not extend it"
+    assert interrupted_at(progress, after_a_deadlock("setup=600")) == 190, "the value of Bridge's guide"
+    assert interrupted_at(progress, after_a_deadlock(first_step_s=9000)) == 1900
+
+
+@pytest.mark.parametrize("progress", [FIRST_STEP, WITH_FT])
+def test_the_timeout_after_a_deadlock_spares_the_setup_a_pause_and_the_users_limits(progress):
+    assert interrupted_at(replace(progress, steps_began=None), after_a_deadlock()) == 1900
+    assert interrupted_at(replace(progress, pause_until=500, pause_max_s=400), after_a_deadlock()) == 590
+    assert interrupted_at(progress, after_a_deadlock("setup=1000")) == 1900
+    assert interrupted_at(progress, after_a_deadlock("step=300")) == 400

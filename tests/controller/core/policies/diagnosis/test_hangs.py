@@ -1,10 +1,13 @@
 """A hung round is aborted after its ranks have reported their positions, and one log line names the root cause."""
 
+import pytest
+from msgspec.structs import replace
+
 from perdure.controller.core.policies.diagnosis.hangs import LOCATE_S
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.faults import Fault, FaultKind
+from perdure.protocol.faults import RECOVERY_FAILED, ExpiredTimeout, Fault, FaultKind
 from perdure.protocol.messages.controller_agent import Phase, SlotPhase
 from perdure.protocol.names import Slot
 from perdure.protocol.reports.position import Operation, Position
@@ -100,3 +103,39 @@ def test_the_wait_for_positions_survives_a_failover() -> None:
     assert core.order("n0").locate
     core.locate({0: LOADS, 1: WAITS, 2: WAITS, 3: WAITS})
     assert core.phase is JobPhase.ABORTING
+
+
+def all_wait(layout):
+    """Return a job whose ranks have all entered a collective, and of which only rank 0 has timed out."""
+    core = CoreHarness(layout).form()
+    hang(core, "n0/0")
+    core.locate(dict.fromkeys(range(4), WAITS))
+    return core
+
+
+@pytest.mark.parametrize("layout", [(4,), (2, 2)])
+def test_of_ranks_that_all_wait_the_one_that_the_abort_does_not_free_is_the_cause(layout) -> None:
+    core = all_wait(layout)
+    slot = core.seats[3]
+    core.fault(slot, FaultKind.BARRIER_LATE, error=RECOVERY_FAILED, in_collective=True)
+    core.gone(slot, killed_by="the abort did not finish", timeout=ExpiredTimeout("recovery_timeout"))
+    core.respawn(slot)
+    core.settle()
+    assert core.logged("recovered") == [Mentions(f"after rank 3 ({slot})")]
+
+
+def test_ranks_of_one_node_that_all_leave_their_wait_have_no_root_cause() -> None:
+    core = CoreHarness((4,)).form()
+    fault = Fault(Slot("n0/0"), 1, 0, FaultKind.SOFT_HANG, "no progress", in_collective=True)
+    core.report("n0/0", fault=fault)
+    core.locate(dict.fromkeys(range(4), WAITS))
+    core.settle()
+    assert core.logged("recovered") == [Mentions("a hang of an unknown rank")]
+
+
+def test_a_hang_inside_a_framework_names_its_frame_and_the_scripts() -> None:
+    core = CoreHarness((4,)).form()
+    hang(core, "n0/0")
+    inside = replace(LOADS, framework_place="megatron/router.py:5", framework_function="route")
+    core.locate({0: inside, 1: WAITS, 2: WAITS, 3: WAITS})
+    assert core.logged("hang") == [Mentions("blocked at megatron/router.py:5, in route, called from loader.py:88")]

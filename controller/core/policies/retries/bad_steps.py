@@ -1,0 +1,103 @@
+"""Recognises a step that fails on any hardware, as if its batch were the cause: a deadlock, or a device-side assert.
+
+1. The order of the collectives can prove a deadlock (`explanation.py`). The job ends at the second one in the same
+   step, without a requeue. One of the two must have occurred in new processes.
+2. The retry has a shorter timeout (`agents/first_step.py`). That estimate may be too short on a hot spare with cold
+   caches, so any other hang ends the limit.
+3. A device-side assert may come from a faulty GPU, so it gets the usual remedies. It is the program's once a rank has
+   had it at the same step on two GPUs.
+"""
+
+from msgspec.structs import replace
+
+from .....protocol.exit_codes import ExitCode
+from ...agents import first_step
+from ...state import failed_step
+from ...state.blame import HANGS, RootCause
+from ...state.job_state import JobState
+from ...state.retries import Deadlock
+from ..processes.process_replacement import may_replace_processes
+from ..results import skips
+
+_ASSERT = "device-side assert"
+
+
+def _advice(job: JobState, step: int) -> str:
+    """Return a suffix that says how to skip `step`, unless the training has passed that step before."""
+    if job.budget.reached > step:
+        return ""
+    return skips.advice_for_batch(job, step)
+
+
+# ---- deadlocks ------------------------------------------------------------------------------------------------
+
+
+def end_if_deadlocked_again(job: JobState, blame: RootCause) -> bool:
+    """Apply rules 1 and 2 to the round that has just failed. Return whether the job ends."""
+    round = job.round
+    earlier = job.retries.deadlock
+    if blame.cause.fault.kind not in HANGS:
+        return False
+    # An abort frees the ranks of a deadlock, but not one whose kernel never ends.
+    is_proven = blame.cause.is_deadlock and round.faults.blocked_ranks().isdisjoint(round.hang.deadlocked)
+    after_step = failed_step.before_deadlock(job) if is_proven else None
+    if after_step is None:
+        if earlier is not None and first_step.limit_s(job):
+            job.retries.deadlock = replace(earlier, limits_first_step=False)
+        return False
+    is_reused = any(report.fault.reused for report in round.faults.reports.values())
+    is_repeated = earlier is not None and (earlier.function, earlier.after_step) == (job.completed, after_step)
+    if earlier is None or not is_repeated or (is_reused and earlier.in_reused_processes):
+        job.retries.deadlock = Deadlock(job.completed, after_step, in_reused_processes=is_reused)
+        if is_reused and may_replace_processes(job):
+            job.budget.recovery.renew_after(round.index)
+        return False
+    job.retries.deadlock = None  # the user may start the job again with a fix
+    diagnosis = round.hang.diagnosis.partition("; ")[0]
+    when = failed_step.describe_deadlock(job)
+    reason = f"the ranks have been in a deadlock twice{when}, so the program is the cause: {diagnosis}"
+    if not failed_step.is_between_steps(job):
+        reason += _advice(job, failed_step.next_step(job, after_step))
+    return job.end(ExitCode.NO_PROGRESS, reason)
+
+
+# ---- device-side asserts --------------------------------------------------------------------------------------
+
+
+def _step_before_assert(job: JobState, blame: RootCause) -> int | None:
+    cause = blame.cause.fault
+    return failed_step.finished_step(job, cause.step) if _ASSERT in cause.message else None
+
+
+def note_assert(job: JobState, blame: RootCause) -> None:
+    """Record the slots on which the round has had a device-side assert, if that is its root cause."""
+    after_step = _step_before_assert(job, blame)
+    if after_step is None:
+        return
+    key = job.completed, after_step
+    slots = job.retries.asserts.get(key, {})
+    job.retries.asserts = {key: slots}
+    for report in (blame.cause, *blame.companions):
+        if _ASSERT in report.fault.message:
+            slots.setdefault(report.rank, set()).add(report.fault.slot)
+
+
+def has_assert_followed(job: JobState, blame: RootCause) -> bool:
+    """Whether the round's root cause is a device-side assert that has followed its step to another GPU."""
+    after_step = _step_before_assert(job, blame)
+    if after_step is None:
+        return False
+    by_rank = job.retries.asserts.get((job.completed, after_step), {})
+    return any(len(slots) > 1 for slots in by_rank.values())
+
+
+def advice_for_assert(job: JobState, blame: RootCause) -> str:
+    """Return a suffix for the reason of a job that ends; empty unless `has_assert_followed`."""
+    after_step = _step_before_assert(job, blame)
+    if after_step is None or not has_assert_followed(job, blame):
+        return ""
+    text = "; the assert has recurred on another GPU"
+    if ", in evaluate\n" in blame.cause.fault.detail:  # Megatron's function, whose batches no option skips
+        return f"{text} in the evaluation after step {after_step}"
+    step = failed_step.next_step(job, after_step)
+    return f"{text} in step {step}{_advice(job, step)}"
