@@ -6,7 +6,8 @@ then, the framework's adapter shows each pass to a `PipelineTrace`. The ranks th
 1. The *origin* is the first stage whose output is not finite although its input was. All forward passes come before all
    backward passes, and each virtual stage counts by itself. Later stages can show the same symptom, for example on a
    rank that gets a NaN from its tensor-parallel peer.
-2. Without an origin, it is the earliest stage that has failed a check twice.
+2. Without an origin, it is the earliest stage that has failed a check twice. If the adapter has seen no pass, no stage
+   is preferred.
 3. A rerun that passes shows no origin. The stage is then unknown, unless only its own gradients were rejected.
 
 A pass that is not finite never rejects a step by itself, because gradients may overflow under loss scaling.
@@ -98,6 +99,9 @@ class PipelineTrace:
         if not earliest_final:
             is_unknown = any_wrong_loss or MAX_STAGES - earliest != last_index
             return Finding(rejected, StageRole.UNKNOWN if is_unknown else StageRole.SUSPECT)
+        if not self._spoiled:
+            # A NaN may have spread to all experts of the earliest stage, for which the hot spares would not suffice.
+            return Finding(rejected, pipeline=tuple(self.ranks), judges_origin=False)
         if own is not None and own.priority == origin:
             why = f"the {own.direction.value} pass of stage {own.stage} turns finite values into NaN or infinity"
             return Finding((Rejection(ORIGIN, why, "nan", "nan", is_origin=True), *rejected))

@@ -108,7 +108,7 @@ def readmit_cleared(job: JobState) -> None:
     stay = {case.slot for case in cases if case.is_open or case.diagnosis is Diagnosis.PERSISTENT}
     for record, suspected in list(job.diagnoses.left_out.items()):
         if suspected.isdisjoint(stay):
-            record.left_out -= {LeftOut.DOUBTED}
+            record.left_out -= {LeftOut.DOUBTED if record.slot in suspected else LeftOut.SLOW}
             del job.diagnoses.left_out[record]
 
 

@@ -185,7 +185,7 @@ class Diagnoses:
         self.left_out: dict[SlotRecord, set[str]] = {}
         """Slots that a hot spare has replaced, so that a step is rerun on another device.
 
-        Each has the names of the slots whose cases keep it out: its own, and those of the suspects on its node.
+        Each has the names of the slots whose cases keep it out: the suspects on its node that have left with it.
         """
         self.uncleared: dict[int, SlotRecord] = {}
         """The ranks that may have caused the latest result that has ended a round, with their slots at that time."""

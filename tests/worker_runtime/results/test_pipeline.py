@@ -33,7 +33,7 @@ for failing, runs, is_loss, spoiled in json.loads('%s'):
             steps.validate("check", value, Rule(finite=False, rejects=math.isnan))
             trace.ranks = [0, 1, 2]
             for direction, stage in spoiled if trace.is_active else ():
-                trace.note(Direction(direction), stage // 3, torch.tensor(stage %% 3 == rank))
+                trace.note(Direction(direction), (stage or 0) // 3, torch.tensor(stage in (rank, rank + 3)))
     except RuntimeError as raised:
         error = type(raised).__name__
     role = None
@@ -50,7 +50,8 @@ CASES = [
     (ALL, 2, False, [("forward", 3), ("forward", 2)], ["bystander", "bystander", "origin"]),
     (ALL, 2, False, [("backward", 2), ("backward", 3)], ["origin", "bystander", "bystander"]),
     ([2], 2, True, [("forward", 0)], ["origin", None, "bystander"]),
-    ([1, 2], 2, False, [], [None, "suspect", "bystander"]),
+    ([1, 2], 2, False, [("forward", None)], [None, "suspect", "bystander"]),
+    ([1, 2], 2, False, [], [None, "suspect", "suspect"]),
     (ALL, 1, False, [], ["unknown"] * 3),
     ([2], 1, True, [], [None, None, "unknown"]),
     ([2], 1, False, [("backward", 1)], [None, None, "suspect"]),  # an overflow under loss scaling rejects nothing

@@ -6,7 +6,7 @@
    is starting.
 3. A wrong result right after a restart may come from the checkpoint. If several ranks have one, or there is only one
    rank, another checkpoint is tried first. If only one of several ranks has one, another device is tried first, because
-   the other ranks trained correctly from the same checkpoint.
+   the other ranks trained correctly from the same checkpoint. The same holds for a NaN that begins on one node.
 4. If no device is the cause, the step may be skipped (`skips.py`). Otherwise another checkpoint is tried.
 5. Retries are bounded. If no other device was available, the job exits with code 16 and the next attempt inherits the
    case. If the result is also wrong on another device or in a second attempt, the job exits with code 17.
@@ -31,7 +31,7 @@ from ...state.roster import SlotRecord
 from ...state.round import RoundState
 from ...state.saves import CheckpointRecord
 from . import skips, spares
-from .suspects import note_uncleared, suspected_cases
+from .suspects import has_origin, note_uncleared, suspected_cases
 
 TRIES = 2
 """The number of rounds in which a case may fail before no further hot spare is tried."""
@@ -82,7 +82,7 @@ def choose_remedy(job: JobState, round: RoundState, cause: Fault) -> bool:
         return True
 
     tries_again = rounds < TRIES and not inherited and not is_broken
-    others_accept = len(keys) == 1 < round.size
+    others_accept = len(keys) == 1 < round.size or has_origin(round, keys)
     remedies = (try_spares, try_checkpoint) if others_accept or is_broken else (try_checkpoint, try_spares)
     if may_go_on:
         if any(remedy() for remedy in remedies):

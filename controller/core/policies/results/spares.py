@@ -2,6 +2,8 @@
 
 With `granularity=node`, a suspect's whole node leaves if the hot spares suffice, so that tensor- and expert-parallel
 groups stay on one node. Otherwise only the suspect leaves, because a slower job is better than a wrong one.
+
+The suspect's neighbours are healthy. So they return if no other spare is left, or if the job would otherwise end.
 """
 
 import json
@@ -18,7 +20,18 @@ GROUP_SIZES = ("tensor_model_parallel_size", "context_parallel_size", "expert_mo
 """Megatron's groups that communicate in every layer."""
 
 
-def can_replace(job: JobState, slots: Sequence[SlotRecord], reserves: Sequence[SlotRecord]) -> bool:
+def can_replace(job: JobState, suspects: Sequence[SlotRecord], reserves: Sequence[SlotRecord]) -> bool:
+    """Whether `reserves`, or else the neighbours of earlier suspects, can take the ranks of the `suspects`."""
+    return _suffice(job, suspects, reserves) or _suffice(job, suspects, [*reserves, *_neighbours(job)])
+
+
+def _neighbours(job: JobState) -> list[SlotRecord]:
+    """Return the waiting slots that are excluded only because they share a node with a suspect."""
+    excluded = (record for record, causes in job.diagnoses.left_out.items() if record.slot not in causes)
+    return [record for record in excluded if record.usable_if_needed and record.waits_for(job.completed)]
+
+
+def _suffice(job: JobState, slots: Sequence[SlotRecord], reserves: Sequence[SlotRecord]) -> bool:
     """Whether `reserves` can take all ranks of `slots`."""
     needed = sum(record in job.round.rank_of for record in slots)
     return len(set(reserves).difference(slots)) >= needed and keeps_segments(job, slots)
@@ -26,27 +39,34 @@ def can_replace(job: JobState, slots: Sequence[SlotRecord], reserves: Sequence[S
 
 def leave_out(job: JobState, suspects: Sequence[SlotRecord]) -> list[SlotRecord]:
     """Exclude the `suspects`, for which there are hot spares. Return all slots that leave."""
+    if not _suffice(job, suspects, job.expected_reserves):
+        for record in _neighbours(job):
+            record.left_out -= {LeftOut.SLOW}
+            del job.diagnoses.left_out[record]
     # A spare node whose last processes are still starting is worth the wait.
     reserves = job.expected_reserves
     by_node = grouped((record.node, record) for record in suspects)
     reasons = {record: [record] for record in suspects}
     if job.settings.granularity == "node":
         whole = {mate: there for there in by_node.values() for mate in job.excluded_with(there[0])}
-        if can_replace(job, list(whole), reserves):
+        if _suffice(job, list(whole), reserves):
             reasons = whole
-        elif _may_have_groups(job):
+        elif not job.script.training_fields or has_groups(job):
             _warn_of_splits(job, by_node, reserves)
     for record, causes in reasons.items():
-        record.left_out |= {LeftOut.DOUBTED}
-        job.diagnoses.left_out.setdefault(record, {record.slot}).update(cause.slot for cause in causes)
+        if record in causes:
+            record.left_out |= {LeftOut.DOUBTED}
+        elif not record.suspect:
+            record.left_out |= {LeftOut.SLOW}
+        else:
+            continue
+        job.diagnoses.left_out.setdefault(record, set()).update(cause.slot for cause in causes)
     return list(reasons)
 
 
-def _may_have_groups(job: JobState) -> bool:
-    """Only Megatron's adapter reports the parallel sizes."""
-    if not job.script.training_fields:
-        return True
-    fields: dict[str, str] = json.loads(job.script.training_fields)
+def has_groups(job: JobState) -> bool:
+    """Whether the job is known to have such groups. Only Megatron's adapter reports the parallel sizes."""
+    fields: dict[str, str] = json.loads(job.script.training_fields or "{}")
     return any(fields.get(f"model.{name}", "1") != "1" for name in GROUP_SIZES)
 
 

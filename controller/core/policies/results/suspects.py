@@ -5,7 +5,7 @@ The hot spare, the root cause and the count of unreliable devices all follow the
 1. In a pipeline, only one stage is suspected. The ranks agree on it (`worker_runtime/results/pipeline.py`).
 2. If a NaN has begun on ranks of one node, those are the suspects.
 3. Otherwise they are the ranks of the check that has failed on the fewest, because one rank's wrong loss corrupts the
-   gradients of all ranks. That is a guess, so the other ranks that have failed a check are not cleared.
+   gradients of all ranks. In a model-parallel job, that is a guess, so the other ranks are not cleared.
 """
 
 from collections.abc import Collection, Mapping
@@ -15,6 +15,7 @@ from ...state.diagnoses import CaseKey
 from ...state.job_state import JobState
 from ...state.roster import SlotRecord
 from ...state.round import RoundState
+from .spares import has_groups
 
 
 def suspected_check(by_check: Mapping[str, Collection[SlotRecord]], origin: str | None) -> str:
@@ -33,6 +34,11 @@ def suspected_cases(round: RoundState) -> list[CaseKey]:
     return [key for key in keys if key.check == check]
 
 
+def has_origin(round: RoundState, keys: list[CaseKey]) -> bool:
+    """Whether the suspects' cases `keys` show that a NaN has begun on one node."""
+    return keys[0].check == round.validation.origin and _is_one_node([round.assignments[key.rank] for key in keys])
+
+
 def blame_suspects(round: RoundState) -> None:
     """Make a suspect the root cause, whichever rank has reported its rejected result first."""
     if round.validation.unaccepted:
@@ -44,12 +50,14 @@ def note_uncleared(job: JobState, round: RoundState, keys: list[CaseKey]) -> Non
     validation = round.validation
     ranks = {key.rank for key in validation.unaccepted} | validation.peers
     suspects = [round.assignments[key.rank] for key in keys]
-    if keys[0].check == validation.origin and _is_one_node(suspects):
+    if has_origin(round, keys):
         # An expert on another node may have sent the NaN. Its rank has then failed a check too.
         ranks = {rank for rank in ranks if round.assignments[rank].node != suspects[0].node}
         ranks.update(key.rank for key in keys)
-    else:
+    elif validation.other_stages or has_groups(job):
         ranks |= validation.other_stages
+    else:  # the loss of a data-parallel rank does not depend on the others
+        ranks = {key.rank for key in keys}
     job.diagnoses.uncleared = {rank: round.assignments[rank] for rank in ranks}
     job.diagnoses.uncleared_step = keys[0].function, keys[0].step
 

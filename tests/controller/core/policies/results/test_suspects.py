@@ -13,6 +13,7 @@ from perdure.protocol.reports.checked_step import ORIGIN, CheckedStep, Rejection
 from .....mentions import Mentions
 from ...agents.rejections import NAN, STEP, check, diagnoses, job, reject
 from ...harness import RANK
+from ...harness_with_saves import SavingHarness
 from ...replicas.test_comparison import HashedRanks
 
 BEGINS = Rejection(ORIGIN, "the forward pass of stage 0", "nan", "nan", is_origin=True)
@@ -146,6 +147,39 @@ def test_without_a_spare_node_one_rank_moves_with_a_warning_if_that_splits_a_gro
     reject(core, "n1/1")
     assert core.seats == ["n0/0", "n0/1", "n1/0", spare]
     assert (Mentions("only rank 3", "splits") in core.logged("suspect")) == warns
+
+
+def test_the_neighbours_of_a_faulty_gpu_are_the_last_spares():
+    core = job((2, 2, 2), NODES)
+    reject(core, "n1/1")
+    check(core, "n2/1")
+    reject(core, "n0/1", step=50)
+    assert core.seats == ["n0/0", "n1/0", "n2/0", "n2/1"]
+
+
+def test_the_neighbours_of_a_faulty_gpu_keep_the_job_from_ending():
+    core = job((2, 2, 2), replace(NODES, min_world_size=3))
+    reject(core, "n1/1")
+    check(core, "n2/1")
+    core.gone("n0/0")
+    core.settle()
+    assert sorted(core.seats) == ["n1/0", "n2/0", "n2/1"]
+
+
+def test_an_origin_right_after_a_resume_quarantines_no_checkpoint():
+    core = SavingHarness((2, 2, 2), replace(NODES, save="/save")).open()
+    core.published(2)
+    core.published(STEP - 1)
+    core.restart()
+    fail(core, {0: ((BEGINS,), {}), 1: ((BEGINS,), {}), 2: ((NAN,), BYSTANDER)})
+    assert (core.state.round.resumed_step, core.seats[:2]) == (STEP - 1, ["n2/0", "n2/1"])
+
+
+def test_with_data_parallelism_alone_a_recurring_loss_clears_the_hardware():
+    core = job()
+    for _ in range(2):
+        fail(core, {0: ((NORM,), {}), 1: ((NAN, NORM), {})})
+    assert Mentions("the hardware is not the cause") in core.logged("result")
 
 
 def test_a_cleared_gpu_returns_although_its_neighbour_is_faulty():
