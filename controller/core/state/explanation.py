@@ -4,7 +4,7 @@ A collective completes only when all ranks of its group have entered it, so each
 are missing. The first of these rules that applies gives the diagnosis, whatever the order of the reports:
 
 1. The root cause is a rank that others wait for, and that is not waiting itself. It may have left asynchronous
-   operations in the background.
+   operations in the background, or be the only one that is still in a collective which its peers have passed.
 2. If ranks wait for each other in a cycle, or have entered different collectives as the same one, they are in a
    deadlock. A cycle of transfers alone proves nothing, because a pipeline posts its receives ahead of time.
 3. Otherwise no rank is named. A host runs ahead of its GPU, so a rank whose kernel never ends has entered the same
@@ -104,7 +104,8 @@ def explain(positions: Mapping[int, Position], hanging: Collection[int]) -> Expl
         return first, max(blocked, key=_size)
 
     free = {rank for rank in awaited if rank not in waits and not _is_in_wait(positions.get(rank, Position()))}
-    if causes := free or _only_rank_at_other_work(positions, stuck).intersection(awaited):
+    causes = free or _only_rank_at_other_work(positions, stuck).intersection(awaited)
+    if causes := causes or _overtaken_ranks(operations, awaited.keys() - waits.keys()):
         _, pending = most_awaited(causes)
         culprits = tuple(sorted(pending.missing & causes))
         return Explanation(culprits, _others(waits, culprits), pending.lacks)
@@ -156,6 +157,18 @@ def _only_rank_at_other_work(positions: Mapping[int, Position], stuck: set[int])
     found = {rank for rank in stuck if rank in positions and positions[rank].is_in_background}
     # If several ranks look so, the job probably computes on another stream than the default one.
     return found if len(found) == 1 else set()
+
+
+def _overtaken_ranks(operations: list[PendingOperation], ranks: set[int]) -> set[int]:
+    """Return the rank that is only in complete collectives, all of whose other members wait for it in a later one."""
+    if len(ranks) != 1:
+        return set()
+    (rank,) = ranks
+    later = [pending for pending in operations if pending.operation.number and rank in pending.missing]
+    ahead = {other for pending in later for other in pending.inside}
+    own = [pending for pending in operations if rank in pending.inside]
+    is_overtaken = all(pending.operation.number and pending.members - {rank} <= ahead for pending in own)
+    return ranks if is_overtaken else set()
 
 
 def _find_cycle(operations: Iterable[PendingOperation]) -> set[int]:

@@ -120,3 +120,10 @@ def test_a_slow_rank_with_an_asynchronous_collective_is_in_no_deadlock(sign):
 def test_different_calls_as_one_collective_are_a_deadlock(name, deadlocked):
     positions = job([collective("ep", 4, 0, 1)], [collective("ep", 4, 0, 1, name=name)])
     assert diagnose(positions, {0}, range(2)).deadlocked == deadlocked
+
+
+def test_a_rank_that_all_others_have_overtaken_is_named():
+    positions = job(*([collective("dp", 9 if rank == 1 else 10, 0, 1, 2, 3)] for rank in range(4)))
+    positions = {rank: replace(each, entered=(("dp", each.begun[0].number),)) for rank, each in positions.items()}
+    found = diagnose(positions, {0}, range(4))
+    assert (found.culprits, found.text) == ((1,), "never entered all_reduce 10 of group dp")
