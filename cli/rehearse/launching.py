@@ -93,7 +93,7 @@ class ScriptLauncher:
         with open(log, errors="replace") as output:
             run.output = "\n".join(excerpt(line.rstrip(), OUTPUT_COLUMNS) for line in deque(output, OUTPUT_LINES))
         ends = [end for path in run_dir.rglob("verdict.json") if (end := JobEnd.read(path))]
-        run.notes.update(_parts_left_out(run_dir))
+        _read_optional_parts(run, run_dir)
         run.code = code or 0
         run.reason = _reason_of(ends[-1], run_dir) if ends else run.output.rpartition("\n")[2]
         if code is None:
@@ -161,13 +161,18 @@ class _RunWatch:
                 print(f"\r\x1b[K{text}" if is_terminal else text, end=end, file=sys.stderr, flush=True)
 
 
-def _parts_left_out(run_dir: Path) -> list[str]:
+def _read_optional_parts(run: ScriptRun, run_dir: Path) -> None:
+    """Record in `run` which optional parts its job has left out, and whether its stages have warmed up."""
     try:
         rounds = HistoryReader(run_dir).read()[-1].rounds
     except HistoryError:
-        return []
-    lines = [line for round in rounds for line in round.logged("switched_off", "stage_warm_up")]
-    return [line.text.partition("\n")[0] for line in lines if line.level == "warning"]
+        return
+    for round in rounds:
+        for line in round.logged("switched_off", "stage_warm_up"):
+            if line.level == "warning":
+                run.notes.add(line.text.partition("\n")[0])
+            else:
+                run.has_warmed_up = True
 
 
 def _reason_of(end: JobEnd, run_dir: Path) -> str:

@@ -203,6 +203,8 @@ class _Rehearsal:
         leaks = sorted((each.copies, each.name) for run in self._runs for each in run.of(LeakRecord))
         report.leaks = {name: copies for copies, name in leaks}
         notes = {each.note for each in self._undisturbed.of(EndRecord) if each.note}
+        if report.result == "differs" and any(run.has_warmed_up for run in self._runs):
+            notes.add("the warm-up pass may be the cause: before any other fix, rehearse without --warm-up-stages")
         report.notes = sorted(notes.union(*(run.notes for run in self._runs)))
         times = {
             "step": [each.seconds for each in self._undisturbed.of(StepRecord) if each.seconds is not None],

@@ -32,6 +32,8 @@ class ScriptRun:
     output: str = ""
     notes: set[str] = field(default_factory=set[str])
     """The jobs' warnings about what they have run without, and what the rehearsal has therefore not tested."""
+    has_warmed_up: bool = False
+    """A resume has had the pass of `warm_up_stages`."""
 
     def of(self, kind: type[R]) -> list[R]:
         """Return the records of one kind in the order of their times."""

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from ...protocol.exit_codes import ExitCode
 from ...protocol.faults import UNWRITABLE_SAVE, Fault, FaultKind
 from ...protocol.host.text import shell_word
+from ...protocol.optional.parts import OptionalPart
 from ...protocol.reports.checked_step import REJECTED
 from ..core.saves.trust.quarantine import RESTORE_ERROR
 from ..core.state import wording
@@ -52,6 +53,10 @@ _ACTIONS = {
     FaultKind.RESUME_DIFFERS: "run `perdure rehearse` to find the state that is not restored",
     FaultKind.OPTIONAL_PART: "report this bug of perdure with the job's perdure.jsonl",
 }
+_ACTIONS_BY_ERROR = {
+    UNWRITABLE_SAVE: "check how the node has mounted the checkpoint directory",
+    OptionalPart.WARM_UP.value: "leave out --warm-up-stages; the log's SWITCHED_OFF line has the cause",
+}
 
 
 def as_fault(failure: RankFailure) -> Fault:
@@ -92,8 +97,8 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
             return Remedy.NONE, "none: the rank asked for a requeue"
         if cause.error == REJECTED and (step := _rejected_step(setback)) in skipped:
             return Remedy.INVESTIGATE, f"examine the batch of step {step}, which the training has skipped"
-        if cause.error == UNWRITABLE_SAVE:
-            return Remedy.INVESTIGATE, "check how the node has mounted the checkpoint directory"
+        if cause.error in _ACTIONS_BY_ERROR:
+            return Remedy.INVESTIGATE, _ACTIONS_BY_ERROR[cause.error]
         kind = FaultKind(cause.kind)
         times = places[keys[cause]]
         has_moved = len(nodes_at[cause.place, keys[cause].stretch]) > 1

@@ -121,4 +121,4 @@ def test_the_warm_up_of_the_stages(rehearse, gpus, work, mishap, result):
     with tempfile.TemporaryDirectory() as temporary:
         job = {"popen": BridgePopen, "env": environment(gpus, temporary)}
         report = rehearse(result, *script, steps=6, nproc=2, options=["--warm-up-stages"], **job)
-    assert any("warm-up" in note for note in report["notes"]) == (mishap == "buffer")
+    assert any("warm-up" in note for note in report["notes"]) == (mishap is not None)

@@ -2,6 +2,8 @@
 
 import pytest
 
+from perdure.cli.main import main
+
 from ...mentions import Mentions
 from . import lm_jobs
 from .fp8_jobs import EXPERTS, TENSOR, fp8_options, states
@@ -102,7 +104,7 @@ def test_a_resume_keeps_the_bits_of_plain_bridge(pretrain, plain, given, nproc, 
         pytest.param("hang", "rank", marks=release),
     ],
 )
-def test_a_failed_pass_is_switched_off_without_using_a_budget(pretrain, plain, mishap, cause):
+def test_a_failed_pass_is_switched_off_without_using_a_budget(pretrain, plain, mishap, cause, capsys):
     """The kill uses up the budget of restarts."""
     given = two_stages() | {"mishap": mishap}
     limits = {"num_in_job_restarts": 1, "max_iterations": 2}
@@ -110,7 +112,8 @@ def test_a_failed_pass_is_switched_off_without_using_a_budget(pretrain, plain, m
         limits |= {"ft_rank_section_timeouts": "setup=40", "soft_timeout": 10}
     job = run(pretrain, given, **limits)
     assert logged(job, "switched_off") == [Mentions("the warm-up of the stages", cause, "--warm-up-stages")]
-    assert "report this bug" not in job.output().lower()
+    main(["inspect", str(job.run_dir)])
+    assert "report this bug" not in job.output().lower() + capsys.readouterr().out
     assert resumed_from(job) == [0, 2, 2]
     assert extra_calls(job) == {}
     assert_bits_of_plain_bridge(job, plain, given)
