@@ -183,6 +183,8 @@ def _describe(job: JobState, key: CaseKey, case: Case, device: str, found: Rejec
             return f"{failed}, but passed on other devices, so {faulty}: the suspects' devices are excluded"
         case Diagnosis.PERSISTENT:
             return f"{failed}, but passed on another device, so {suspect} computes wrong results and is excluded"
+        case Diagnosis.CORRECT if case.from_other_checkpoint and device != case.device:
+            return f"{failed}, but passed with another checkpoint on another device, so either may be the cause"
         case Diagnosis.CORRECT if case.from_other_checkpoint:
             return f"{failed} because of the previous checkpoint: it passed with another one"
         case Diagnosis.CORRECT if uncleared := describe_uncleared(job, key):

@@ -247,6 +247,21 @@ def test_the_checkpoint_is_suspected_first_if_all_ranks_fail_right_after_it() ->
     assert not any(record.suspect for record in core.state.roster.slots())
 
 
+def test_the_checkpoint_is_not_blamed_if_the_device_has_changed_too() -> None:
+    core = after_a_restart((1, 1, 1, 1))
+    for slot in core.seats:
+        check(core, slot, NAN)
+        core.fault(slot, error="ResultRejected", step=STEP)
+    core.settle()
+    core.gone("n1/0")
+    core.settle()
+    assert (core.resumed, core.seats) == ((2, "durable"), ["n0/0", "n2/0"])
+    check(core, "n2/0")
+    assert core.logged("result")[-1].endswith(
+        "passed with another checkpoint on another device, so either may be the cause"
+    )
+
+
 def test_the_device_is_suspected_first_if_one_rank_fails_right_after_a_checkpoint() -> None:
     core = after_a_restart((1, 1, 1))
     reject(core, "n1/0")
