@@ -55,6 +55,8 @@ def _in_line(line: re.Match) -> Iterator[Blame]:
         yield blame(topic=Topic.RESULT, nodes=_nodes_in(text))
     elif event == "SUSPECT" and "excluding" in text:
         yield blame(nodes=_nodes_in(text))
+    elif event == "RESULT" and "or the device of another suspect" in text:
+        yield blame(topic=Topic.RESULT)  # it cannot tell, and the SUSPECT line has listed all of them
     elif event == "RESULT" and "computes wrong results" in text:
         yield blame(topic=Topic.RESULT, nodes=_nodes_in(text))
     elif event == "RESULT" and CLEARS_HARDWARE.search(text):

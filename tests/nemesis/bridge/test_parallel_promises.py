@@ -110,6 +110,11 @@ def test_inspect_blames_a_rejected_result_on_the_node_of_the_faulty_gpu(rank, ex
     assert rules(history) == expected
 
 
+def test_one_of_several_suspects_is_not_blamed_alone():
+    line = "ERROR rank 3 (n2/1) RESULT     so GPU-3 of n1/1, or the device of another suspect, computes wrong results"
+    assert rules(job_with(Kind.FAULTY_GPU, rank=1), line) == []
+
+
 def test_a_faulty_gpu_explains_neither_a_hang_nor_a_result_of_a_later_training():
     assert rules(job_with(Kind.FAULTY_GPU, rank=3), HANG_OF_3) == ["wrong blame"]
     history = job_with(Kind.FAULTY_GPU, rank=3, ago_s=50)
