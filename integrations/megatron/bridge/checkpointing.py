@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from ....checkpoint_io.format.names import committed_name
+from ....protocol.host.paths import is_same_directory
 from ....protocol.patching.internals import Internals
 from ....protocol.patching.patches import Patches, argument, ignored
 from ....worker_runtime import Round
@@ -41,14 +42,17 @@ from ..checkpoints.perdure_writer.version_checks import (
 from ..checkpoints.perdure_writer.writer import PerdureWriter
 from ..checkpoints.resume.loading import WITHOUT_FILES
 from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
-from ..checkpoints.standbys.eligibility import StandbySupport, standby_support
+from ..checkpoints.standbys.eligibility import StandbySupport, has_external_loader, standby_support
+from ..checkpoints.standbys.local_save import stateful_loader
 from ..checkpoints.writer_choice import BRIDGES_MANAGER, MANAGER, REQUIRED, TESTED, WriterChoice, objection_to_default
 from ..protocols import BridgeGlobals, Config, SaveQueue, TrainContext
 from ..tested_versions import BRIDGES, BRIDGES_WITH_WRITER, RELEASES
+from .energon import correct_early_states
 from .state import STATE_SEAMS, BridgeState
 
 TRAIN = "megatron.bridge.training.train"
 SETUP = "megatron.bridge.training.setup"
+LOAD_LOADER = "maybe_load_dataloader_state"
 STANDBY_VERSIONS = [release.bridge for release in RELEASES if release.has_default_standbys]
 """The versions that have resumed exactly from the state of their own local save."""
 IMPORTERS = ("megatron", "__main__")
@@ -104,7 +108,22 @@ def checkpoints_of(config: Config, callbacks: Any) -> CallCheckpoints:
 def _standby_support(config: Config, callbacks: Any) -> StandbySupport:
     has_opted_out = getattr(config.checkpoint, "custom_manager_class", None) == BRIDGES_MANAGER
     is_tested = bridge_version() in STANDBY_VERSIONS and not has_opted_out and config.peft is None
-    return standby_support(_with_precision(config), callback=_save_callback(callbacks), is_tested=is_tested)
+    return standby_support(
+        _with_precision(config),
+        callback=_save_callback(callbacks),
+        is_tested=is_tested,
+        restores_loader=_restores_loader(config),
+    )
+
+
+def _restores_loader(config: Any) -> bool:
+    """Whether Bridge writes the state of an external loader, and reads it from the same directory."""
+    if not has_external_loader(config) or not config.checkpoint.save or not hasattr(import_module(SETUP), LOAD_LOADER):
+        return False
+    default = os.path.join(config.checkpoint.save, "energon")
+    given = (getattr(config.dataset, name, None) for name in ("dataloader_save", "dataloader_load"))
+    written, read = (default if path is None else path for path in given)
+    return bool(written) and is_same_directory(written, read)
 
 
 def _save_callback(callbacks: Any) -> str | None:
@@ -161,6 +180,10 @@ class Bridge(Framework):
     @property
     def evaluates(self) -> bool:
         return self._state.train_state.do_valid
+
+    @property
+    def restores_loader(self) -> bool:
+        return _restores_loader(self.config)
 
     def option(self, name: str, value: object = None) -> str:
         if value is None:
@@ -261,6 +284,9 @@ class Bridge(Framework):
             setup = import_module(SETUP)
             patches.after(setup, "setup_optimizer", checkpoints.load.name_source)
             patches.wrap(setup, "checkpoint_exists", checkpoint_exists)
+        if self.restores_loader:
+            patches.wrap(import_module(SETUP), LOAD_LOADER, partial(self._load_loader, checkpoints))
+            correct_early_states(patches)
         bridge = self._bridge
         patches.wrap(bridge, "init_checkpointing_context", init_checkpointing_context, also_in=IMPORTERS)
         patches.wrap(bridge, "load_checkpoint", partial(self._load, checkpoints), also_in=IMPORTERS)
@@ -303,6 +329,12 @@ class Bridge(Framework):
             context["dataloader_state_dir"] = os.path.join(save, os.path.basename(loader_states))
         load.check_step()
         return result
+
+    def _load_loader(
+        self, checkpoints: RoundCheckpoints, original: Callable[..., None], *args: Any, **kwargs: Any
+    ) -> None:
+        loader = stateful_loader(argument(original, "train_iterator", args, kwargs))
+        checkpoints.load.restore_loader(loader, partial(original, *args, **kwargs))
 
     def _save(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         call = inspect.signature(original).bind(*args, **kwargs)

@@ -48,6 +48,11 @@ class Framework(ABC):
     def evaluates(self) -> bool:
         """Whether the training loop has validation data."""
 
+    @property
+    def restores_loader(self) -> bool:
+        """Whether the framework saves and restores an external loader that has `save_state` and `restore_state`."""
+        return False
+
     @abstractmethod
     def option(self, name: str, value: object = None) -> str:
         """Return a checkpoint option as the user writes it, with its value unless that is None."""

@@ -59,19 +59,25 @@ def assert_kept_promise(job, directory, steps):
     assert str(directory) not in job.log("ended")[-1]["text"]
 
 
+def take_node_of_rank_0(job, directory, capsys):
+    """Take that node away before STEP, and return how many steps the job has said that this may cost."""
+    wait_before(job, STEP)
+    steps = job.wait_for(lambda: promised_steps(job, [directory], capsys), "a replicated checkpoint", DEADLINE_S)
+    (pid,) = (each["pid"] for each in reports(job, "begin") if each["rank"] == 0)
+    node = next(node for node, agent in job.agents.items() if pid in descendants_of(agent.pid))
+    agent = job.agents.pop(node)
+    for number, pid in product((signal.SIGSTOP, signal.SIGKILL), [agent.pid, *descendants_of(agent.pid)]):
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
+    agent.wait(DEADLINE_S)
+    shutil.rmtree(directory / node)
+    return steps
+
+
 def lose_rank_0(job, capsys):
     """Take the node of rank 0 away, and check the job after its end."""
     with private_directory_of(job.home) as directory:
-        wait_before(job, STEP)
-        steps = job.wait_for(lambda: promised_steps(job, [directory], capsys), "a replicated checkpoint", DEADLINE_S)
-        (pid,) = (each["pid"] for each in reports(job, "begin") if each["rank"] == 0)
-        node = next(node for node, agent in job.agents.items() if pid in descendants_of(agent.pid))
-        agent = job.agents.pop(node)
-        for number, pid in product((signal.SIGSTOP, signal.SIGKILL), [agent.pid, *descendants_of(agent.pid)]):
-            with suppress(ProcessLookupError):
-                os.kill(pid, number)
-        agent.wait(DEADLINE_S)
-        shutil.rmtree(directory / node)
+        steps = take_node_of_rank_0(job, directory, capsys)
         assert job.wait_end(DEADLINE_S) == 0
         assert_kept_promise(job, directory, steps)
 

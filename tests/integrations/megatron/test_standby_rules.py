@@ -45,7 +45,9 @@ def take_over(monkeypatch, blocks, *, callback=None, save="/save", **given):
     monkeypatch.setattr(standbys, "PACKING_INTERNALS", SimpleNamespace(missing=list))
     round = MagicMock(settings=Settings(save=save, **given))
     support = standby_support(config, callback=callback)
-    kept = standbys.MegatronStandbys(round, MagicMock(config=config), Origin(), MagicMock(), support)
+    kept = standbys.MegatronStandbys(
+        round, MagicMock(config=config, restores_loader=False), Origin(), MagicMock(), support
+    )
     kept.take_over("Bridge writes the checkpoints itself")
     return kept.is_on, warnings, risk.note_advice.call_args.args[0]
 

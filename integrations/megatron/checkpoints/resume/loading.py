@@ -5,6 +5,7 @@ scheduler. It is steered through its options, which get the user's values back b
 checkpoint that perdure restores is a local checkpoint, whichever tier it comes from.
 """
 
+import errno
 import hashlib
 import os
 from collections.abc import Callable, Generator
@@ -20,6 +21,7 @@ from .....checkpoint_io.format.names import committed_name
 from .....checkpoint_io.restore.locate import RestoreError
 from .....checkpoint_io.saving.standby import lacks_room
 from .....protocol.errors import permanent
+from .....protocol.host.notes import described
 from .....protocol.host.slurm import runs_in_turn
 from .....protocol.optional.switches import STANDBYS
 from .....protocol.patching.patches import Patches
@@ -27,7 +29,7 @@ from .....worker_runtime import Round
 from .....worker_runtime.training.job_requests import report_checkpoint
 from .....worker_runtime.training.runtime_notes import Experiment, is_device_failure, is_peer_error
 from ...settings import warn_once
-from ..collectives import CannotResume, from_rank_zero, gathered, refuse_resume
+from ..collectives import CannotResume, first_of_any_rank, from_rank_zero, gathered, refuse_resume
 from ..directory import LOAD_FAILED, tracked_step
 from ..framework import Framework
 from ..origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_evaluation
@@ -291,6 +293,47 @@ class CheckpointLoad:
                 with suppress(OSError):
                     (chosen.path / LOAD_FAILED).touch()
             raise
+
+    def restore_loader(self, loader: Any | None, restore: Callable[[], None]) -> None:
+        """Give an external loader its position. All ranks call this after the load.
+
+        loader: None if this rank has none with a state.
+        restore: the framework's own function for that, which reads the state from `save`.
+        """
+        chosen = self.own_checkpoint  # another call of `pretrain()` may have had another loader
+        written = self._local.written if self._local is not None else None
+        if chosen is None or chosen.root or isinstance(written, WrittenState):
+            restore()
+        elif written is None:
+            self._restore_loader_beside_local(loader, restore)
+        elif loader is not None:
+            assert chosen.origin is not None
+            self._with_fallback(partial(written.restore_loader, loader), chosen.origin)
+
+    def _restore_loader_beside_local(self, loader: Any | None, restore: Callable[[], None]) -> None:
+        """Raise RestoreError on all ranks if one lacks its loader's state, which follows Megatron's local save."""
+        assert self._round.resume is not None
+        was_read: list[bool] = []
+        failure: Exception | None = None
+        with Patches() as patches:
+            if loader is not None:
+                patches.before(loader, "restore_state", lambda: was_read.append(True))
+            try:
+                restore()
+            except Exception as error:
+                if was_read or loader is None:  # the loader itself would fail with an older state too
+                    raise
+                failure = error
+        lack = None
+        if loader is not None and not was_read:
+            why = "is missing" if failure is None else f"cannot be read: {described(failure)}"
+            # torch reports some truncated files as EINVAL.
+            is_outage = isinstance(failure, OSError) and failure.errno not in (errno.ENOENT, errno.EINVAL)
+            lack = f"the state of rank {self._round.rank}'s data loader {why}", is_outage
+        if lack := first_of_any_rank(lack):
+            why, is_outage = lack
+            refusal = RestoreError(self._round.resume.save, [why])
+            raise refusal if is_outage else permanent(refusal)
 
     def _offer_as_local(self, saved: Origin | None, model: list[Any]) -> None:
         checkpoint = self._config.checkpoint

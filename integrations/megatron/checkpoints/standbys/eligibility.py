@@ -15,16 +15,17 @@ from ..state_layout import layout_of
 from ..writer_choice import REQUIRED, TESTED, has_foreign_manager, other_value
 
 PACKED_FORMAT = 1
+PACKED_FORMAT_WITH_LOADER = 2
+"""Adds the state of each rank's external loader, which earlier releases would ignore."""
 STREAMING_CORE = (0, 20)
 """The first megatron-core whose synchronous save copies only a few tensors to host memory at a time."""
 NEEDED = {
     name: REQUIRED[name]
-    for name in (
-        *("ddp.use_megatron_fsdp", "dist.use_torch_fsdp2", "checkpoint.ckpt_format"),
-        *("dataset.dataloader_type", "dataset.dataloader_save", "train.freeze_all_layers"),
-    )
+    for name in ("ddp.use_megatron_fsdp", "dist.use_torch_fsdp2", "checkpoint.ckpt_format", "train.freeze_all_layers")
 }
 """With other values, Megatron's local save or its load lacks a part of the state."""
+STATELESS_LOADER = {name: REQUIRED[name] for name in ("dataset.dataloader_type", "dataset.dataloader_save")}
+"""With these values, the position in the data follows from the step."""
 HARMLESS = (
     *("checkpoint.save_retain_interval", "checkpoint.dist_ckpt_optim_fully_reshardable"),
     *("model.moe_mlp_glu_interleave_size", "model.fp16", "model.bf16"),
@@ -52,11 +53,14 @@ class StandbySupport:
     needs_request: bool = False
 
 
-def standby_support(config: Config, *, callback: str | None = None, is_tested: bool = True) -> StandbySupport:
+def standby_support(
+    config: Config, *, callback: str | None = None, is_tested: bool = True, restores_loader: bool = False
+) -> StandbySupport:
     """Judge a configuration.
 
     callback: the name of the script's own code for saves, if it has any.
     is_tested: False for an untested version or setup that the options do not show.
+    restores_loader: see `Framework.restores_loader`.
     """
     checkpoint = config.checkpoint
     if has_foreign_manager(checkpoint):
@@ -64,6 +68,8 @@ def standby_support(config: Config, *, callback: str | None = None, is_tested: b
     if callback:
         return StandbySupport(f"they would lack what the script's {callback} saves")
     if field := other_value(config, NEEDED):
+        return StandbySupport(f"they do not support {field}")
+    if not restores_loader and (field := other_value(config, STATELESS_LOADER)):
         return StandbySupport(f"they do not support {field}")
     if is_url(checkpoint.save):
         return StandbySupport(f"they need a directory instead of {checkpoint.save}")
@@ -73,6 +79,10 @@ def standby_support(config: Config, *, callback: str | None = None, is_tested: b
     has_16_bits = getattr(model, "bf16", True) or getattr(model, "fp16", False)
     is_default = is_tested and has_16_bits and checkpoint.save_interval != 0 and not other_value(config, RESUMED)
     return StandbySupport(needs_request=not is_default)
+
+
+def has_external_loader(config: Config) -> bool:
+    return getattr(getattr(config, "dataset", None), "dataloader_type", None) == "external"
 
 
 def starts_elsewhere(checkpoint: CheckpointOptions) -> bool:
@@ -108,7 +118,8 @@ def packed_layout(config: Config) -> str:
     """Return `Origin.layout` for a packed state. Earlier releases take it for a layout that they cannot restore."""
     version = import_module("megatron.core.package_info")
     context = getattr(config.model, "context_parallel_size", None) or 1
-    return f"{PACKED}{PACKED_FORMAT} {layout_of(config)} cp{context} core-{version.MAJOR}.{version.MINOR}"
+    number = PACKED_FORMAT_WITH_LOADER if has_external_loader(config) else PACKED_FORMAT
+    return f"{PACKED}{number} {layout_of(config)} cp{context} core-{version.MAJOR}.{version.MINOR}"
 
 
 def why_outdated(saved: Origin, current: Origin, root: Path) -> str | None:

@@ -45,7 +45,7 @@ def run_local_save(framework: Framework, loop: LoopArguments) -> LocalSave:
     def take(state: dict[str, Any], *, parallelization_group: Any, **unused: object) -> NoReturn:
         if COUNTERS not in state and "args" not in state:
             raise UnsavableState(f"this version of {framework.name} leaves its counters out of a local checkpoint")
-        built.append(LocalSave.of(state, parallelization_group))
+        built.append(LocalSave.of(state, parallelization_group, stateful_loader(loop["train_data_iterator"])))
         raise _StateIsBuilt
 
     note_fp8_state(framework.step, loop["model"], framework.config.model)
@@ -84,14 +84,19 @@ def has_updated(loop: LoopArguments) -> bool:
     return any(each.optimizer.state for each in unchained(loop["optimizer"]))
 
 
-def find_unsaved(loop: LoopArguments) -> str | None:
+def stateful_loader(iterator: object) -> Any | None:
+    """Return the loader behind Megatron's training iterator, if Bridge can save and restore it."""
+    loader = getattr(iterator, "iterable", None)
+    if hasattr(loader, "save_state") and hasattr(loader, "restore_state"):
+        return loader
+    return None
+
+
+def find_unsaved(framework: Framework, loop: LoopArguments) -> str | None:
     """Describe what a local save would miss of this rank's training, or return None."""
     optimizer = loop["optimizer"]
-    iterators: list[Any] = [loop["train_data_iterator"]]
-    if isinstance(iterators[0], list):  # each virtual stage has its own
-        iterators = loop["train_data_iterator"]
-    if any(hasattr(getattr(iterator, "iterable", None), "save_state") for iterator in iterators):
-        return "the data loader has a state of its own"
+    if unsaved := _find_unsaved_loader(framework, loop["train_data_iterator"]):
+        return unsaved
     if any(hasattr(module, "_modelopt_state") for module in loop["model"][0].modules()):
         return "Megatron's local save does not support ModelOpt"
     if hasattr(optimizer, "save_state_dict_to_file"):
@@ -100,6 +105,20 @@ def find_unsaved(loop: LoopArguments) -> str | None:
     if reuses_gradients and not hasattr(optimizer, "prepare_model_params_for_param_sync"):
         return "this version of Megatron cannot gather MXFP8 weights between two steps"
     return None
+
+
+def _find_unsaved_loader(framework: Framework, iterator: Any) -> str | None:
+    iterators: list[Any] = [iterator]
+    if isinstance(iterators[0], list):  # each virtual stage has its own
+        iterators = iterator
+    if not framework.restores_loader:
+        has_state = any(hasattr(getattr(each, "iterable", None), "save_state") for each in iterators)
+        return "the data loader has a state of its own" if has_state else None
+    if iterator is None or stateful_loader(iterator) is not None:
+        return None
+    if iterators is iterator:
+        return f"{framework.name} does not save the external loaders of virtual pipeline stages"
+    return "the external data loader lacks save_state or restore_state"
 
 
 # ---- the trial ----------------------------------------------------------------------------------------------------

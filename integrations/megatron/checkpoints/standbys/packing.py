@@ -120,15 +120,17 @@ class LocalSave:
     tensors: these share their memory with the training, unless Megatron has converted them.
     values: the entries without shards, and the `ShardedObject`s.
     group: the ranks that may have replicas of the tensors.
+    loader: the state of this rank's external loader, or None without one. Bridge would write it to `save`.
     """
 
     tensors: dict[str, Tensor]
     values: _Serialized
     group: Any
+    loader: _Serialized | None
 
     @classmethod
-    def of(cls, state: dict[str, Any], group: Any) -> "LocalSave":
-        """Take a sharded state dict apart, without a collective."""
+    def of(cls, state: dict[str, Any], group: Any, loader: Any | None) -> "LocalSave":
+        """Take a sharded state dict apart, without a collective. The loader may wait for its workers."""
         sharded, common = core_module("state_dict_utils").save_preprocess(state, validate_access_integrity=False)
         tensors: dict[str, Tensor] = {}
         objects: dict[str, Any] = {}
@@ -137,7 +139,8 @@ class LocalSave:
                 tensors[_name_of(piece)] = piece.data
             else:
                 objects[piece.unique_key] = piece
-        return cls(tensors, _Serialized((common, objects)), group)
+        loader_state = None if loader is None else _Serialized(loader.save_state())
+        return cls(tensors, _Serialized((common, objects)), group, loader_state)
 
 
 class Packer:
@@ -154,7 +157,10 @@ class Packer:
     def pack(self, save: LocalSave) -> dict[str, Any]:
         names = [name for name in save.tensors if name not in self._left_to_others]
         tensors = {name: dequantized(save.tensors[name]).detach() for name in names}
-        return _of_rank(self._rank, {"tensors": tensors, "values": save.values, "shared": self._shared})
+        entries: dict[str, Any] = {"tensors": tensors, "values": save.values, "shared": self._shared}
+        if save.loader is not None:
+            entries["loader"] = save.loader
+        return _of_rank(self._rank, entries)
 
 
 class PackedState:
@@ -166,6 +172,9 @@ class PackedState:
         entries = self._read({"values": None, "shared": None})
         self.common_state_dict, self.sharded_state_dict = entries["values"]
         self._shared = {name: SharedTensor(*fields) for name, fields in entries["shared"].items()}
+
+    def restore_loader(self, loader: Any) -> None:
+        loader.restore_state(self._read({"loader": None})["loader"])
 
     def _read(self, entries: dict[str, Any]) -> dict[str, Any]:
         state = _of_rank(self._round.rank, entries)

@@ -10,6 +10,7 @@ A lack of memory may pass, so it only postpones the trial, or skips one checkpoi
 import gc
 from collections.abc import Callable
 from functools import partial
+from time import monotonic
 from typing import Any
 
 from .....checkpoint_io.saving.standby import lacks_room
@@ -77,6 +78,8 @@ class MegatronStandbys:
         self._trial_distance = 1
         self.patches = Patches()
         self._has_garbage = False
+        self._awaits_loader = False
+        """Whether the advice for a round without them depends on a loader that does not exist yet."""
 
     # ---- whether the round has any --------------------------------------------------------------------------------
 
@@ -90,6 +93,10 @@ class MegatronStandbys:
         self._cause = cause
         if round.settings.save is not None:
             checkpointer_of(round).saver.pipeline.is_untracked = True
+        if self._support.obstacle is None and self._framework.restores_loader and not self._is_requested:
+            self._awaits_loader = True
+            self._report_risk(advice=None)
+            return
         if not self._passes(StandbySupport(self._support.obstacle, self._support.needs_request or not is_foreseen)):
             return
         is_turned_off = round.settings.standby_interval is None or round.settings.rescue == "off"
@@ -148,7 +155,7 @@ class MegatronStandbys:
     def _report_risk(self, advice: str | None) -> None:
         checkpoint = self._framework.config.checkpoint
         risk = risk_of(self._round)
-        risk.has_framework_standbys = self.is_on
+        risk.has_framework_standbys = self.is_on or self._awaits_loader  # this holds the line on the risk back
         risk.note_advice(advice)
         has_local_tier = isinstance(self._round.settings.non_persistent_save_interval, int)
         risk.note_own_checkpoints(self._cause, steps=checkpoint.save_interval or None, has_local_tier=has_local_tier)
@@ -167,6 +174,9 @@ class MegatronStandbys:
 
     def protect_step(self, step: int, loop: LoopArguments, *, is_last: bool) -> None:
         """Save an automatic local checkpoint or stage a standby checkpoint, if one is due."""
+        if self._awaits_loader:
+            self._awaits_loader = False
+            self._passes(StandbySupport(first_of_any_rank(find_unsaved(self._framework, loop)), needs_request=True))
         if self.is_on and not is_last:
             self._leave_room_for_megatron()
             self._protect_step(step, loop)
@@ -207,6 +217,7 @@ class MegatronStandbys:
 
     def _save_locally(self, step: int, build_state: Callable[[], dict[str, Any]]) -> None:
         round = self._round
+        began = monotonic()
         try:
             with round.pause(max=round.settings.save_timeout), without_side_effects():
                 state = build_state()
@@ -215,7 +226,9 @@ class MegatronStandbys:
                 raise
             checkpointer_of(round).saver.skip(step, described(error))
         else:
+            built_s = monotonic() - began  # this includes the wait for a loader's workers
             checkpointer_of(round).save(step, state)
+            checkpointer_of(round).saver.pipeline.schedule.measurements.note_wait(built_s)
 
     def _build_state(self, packer: Packer, loop: LoopArguments) -> dict[str, Any]:
         self._has_garbage = True
@@ -230,9 +243,10 @@ class MegatronStandbys:
     def _begin(self, step: int, loop: LoopArguments) -> None:
         """Run the trial once the optimizer has its state. Each collective here gives all ranks the same result."""
         config = self._framework.config
-        if not self._passes(standby_support(config)):  # the configuration is final only now
+        support = standby_support(config, restores_loader=self._framework.restores_loader)
+        if not self._passes(support):  # the configuration is final only now
             return
-        if unsaved := first_of_any_rank(find_unsaved(loop)):
+        if unsaved := first_of_any_rank(find_unsaved(self._framework, loop)):
             self._refuse(unsaved)
             return
         if not on_any_rank(has_updated(loop)):

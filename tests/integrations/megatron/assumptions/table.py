@@ -121,6 +121,11 @@ ASSUMPTIONS = (
             f"{LM}.datasets.data_samplers:MegatronPretrainingRandomSampler",
         ),
     ),
+    Assumption(
+        "All ranks call this after a load. It calls restore_state only if the step's state in `save` is complete.",
+        ("checkpoints/resume/loading.py", "bridge/checkpointing.py"),
+        (f"{BRIDGE}.setup:setup", f"{BRIDGE}.checkpointing:maybe_load_dataloader_state"),
+    ),
     # ---- the loop -------------------------------------------------------------------------------------------------
     Assumption(
         "The hooks of fault tolerance surround each step, and checkpoint_and_decide_exit follows its evaluation.",

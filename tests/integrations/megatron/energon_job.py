@@ -1,0 +1,169 @@
+"""tiny_bridge.py with the real Energon behind Bridge's own wrapper, with workers, a shuffle buffer and packing.
+
+energon: the directory with Energon and its dependencies
+faults: also `kill_in_loader_save`, which strikes while Bridge waits for the loader's state
+"""
+
+import dataclasses
+import io
+import json
+import os
+import shutil
+import signal
+import sys
+import tarfile
+from pathlib import Path
+
+import perdure.megatron  # noqa: F401  (the launcher looks for this import)
+from perdure.tests.integrations.megatron import bridge_imports, tiny_bridge
+
+GIVEN = json.loads(sys.argv[1])
+sys.path.append(GIVEN.pop("energon"))  # last, because Bridge must not find its other optional dependencies first
+for module in [name for name in sys.modules if name.startswith("megatron.bridge.data.energon")]:
+    del sys.modules[module]  # these have seen a stand-in for Energon
+bridge_imports.enter_package("megatron.bridge.data.energon")
+
+# isort: split
+import torch  # noqa: E402
+from megatron.bridge.data.base import DatasetProvider  # noqa: E402
+from megatron.bridge.data.energon import base_energon_datamodule as bridges  # noqa: E402
+from megatron.energon import TaskEncoder, stateless  # noqa: E402
+from megatron.energon.flavors.webdataset.base_webdataset import BaseWebdatasetFactory  # noqa: E402
+
+LENGTH = 16
+WORKERS = 3
+"""A step has fewer microbatches, so some workers have not delivered when the first step after a resume ends."""
+usual_recipe = tiny_bridge.recipe
+
+
+def shards(count=6, samples=600):
+    """Return a data set in which each sample is its own number. Several ranks may write it at once."""
+    if not os.path.exists("shards"):
+        own = Path(f"shards{os.getpid()}").absolute()
+        own.mkdir()
+        names = [f"{shard}.tar" for shard in range(count)]
+        for shard, name in enumerate(names):
+            with tarfile.open(own / name, "w") as archive:
+                for number in range(shard, samples, count):
+                    member = tarfile.TarInfo(f"{number}.txt")
+                    member.size = len(str(number))
+                    archive.addfile(member, io.BytesIO(str(number).encode()))
+        BaseWebdatasetFactory.prepare_dataset(own, names, split_parts_patterns=[("train", ".*")], workers=1)
+        kind = "sample_type: {__module__: megatron.energon, __class__: TextSample}\nfield_map: {text: txt}\n"
+        (own / ".nv-meta/dataset.yaml").write_text(kind)
+        try:
+            own.rename("shards")
+        except OSError:
+            shutil.rmtree(own)
+    return os.path.abspath("shards")
+
+
+def tokens_of(pack):
+    draws = [torch.Generator().manual_seed(int(number)) for number in pack.text.split()]
+    return torch.cat([torch.randint(255, (LENGTH // len(draws) + 1,), generator=each) for each in draws])[: LENGTH + 1]
+
+
+class Encoder(TaskEncoder):
+    @stateless
+    def encode_sample(self, sample):
+        return sample
+
+    def select_samples_to_pack(self, samples):
+        ordered = sorted(samples, key=lambda sample: sample.text)
+        return [ordered[first : first + 2] for first in range(0, len(ordered), 2)]
+
+    @stateless
+    def pack_selected_samples(self, samples):
+        return dataclasses.replace(samples[0], text=" ".join(sample.text for sample in samples))
+
+    @stateless
+    def batch(self, packs):
+        text = torch.stack([tokens_of(pack) for pack in packs])
+        return {
+            "tokens": text[:, :-1].clone(),
+            "labels": text[:, 1:].clone(),
+            "loss_mask": torch.ones(len(text), LENGTH),
+            "position_ids": torch.arange(LENGTH).repeat(len(text), 1),
+            "attention_mask": ~torch.ones(len(text), 1, LENGTH, LENGTH).tril().bool(),
+        }
+
+
+def new_loader(pg_collection=None):
+    options = {"micro_batch_size": 2, "num_workers": WORKERS, "shuffle_buffer_size": 20, "packing_buffer_size": 7}
+    module = bridges.EnergonMultiModalDataModule(
+        shards(), None, task_encoder=Encoder(), pg_collection=pg_collection, **options
+    )
+    return module.train_dataloader()
+
+
+@dataclasses.dataclass(kw_only=True)
+class Provider(DatasetProvider):
+    seq_length: int = LENGTH
+    dataloader_type: str = "external"
+    skip_getting_attention_mask_from_dataset: bool = False
+    hides_state: bool = False
+    """Give Bridge a generator, as the builder of Bridge 0.6 does."""
+
+    def build_datasets(self, context):
+        loader = new_loader(context.pg_collection)
+        return iter(loader) if self.hides_state else loader, None, None
+
+
+def recipe():
+    config = usual_recipe()
+    config.dataset = Provider()
+    config.train.micro_batch_size = config.train.global_batch_size = 2
+    config.validation.eval_iters = 0
+    return config
+
+
+class LoaderFaults(tiny_bridge.Faults):
+    """Runs beside the usual `Faults`."""
+
+    on_train_start = on_train_end = bridge_imports.nothing
+
+    def on_train_step_start(self, context):
+        step = context.state.train_state.step + 1
+        if self.is_due("kill_in_loader_save", step):
+
+            def die(loader):
+                tiny_bridge.wait_for_local_save(step)
+                os.kill(os.getpid(), signal.SIGKILL)
+
+            bridges.EnergonDataloader.save_state = die
+
+
+def report_states(corrects):
+    """Print whether a state from each batch after a restore continues with the right batches."""
+    from perdure.integrations.megatron.bridge.energon import correct_early_states
+    from perdure.protocol.patching.patches import Patches
+
+    def take(loader, count):
+        return [next(loader)["tokens"].tolist() for _ in range(count)]
+
+    def restored(state):
+        loader = new_loader()
+        loader.restore_state(state)
+        return loader
+
+    with Patches() as patches:
+        if corrects:
+            correct_early_states(patches)
+        first = new_loader()
+        take(first, 10)
+        second = restored(first.save_state())
+        expected = take(first, 2 * WORKERS)
+        results = []
+        for count in range(1, WORKERS + 1):
+            take(second, 1)
+            results.append(take(restored(second.save_state()), WORKERS) == expected[count : count + WORKERS])
+    print(f"corrected={corrects}: {results}", flush=True)
+
+
+if __name__ == "__main__":
+    if GIVEN.get("reports_states"):
+        report_states(corrects=False)
+        report_states(corrects=True)
+    else:
+        tiny_bridge.recipe = recipe
+        tiny_bridge.main(GIVEN | {"reports_batches": True}, [LoaderFaults(GIVEN["faults"])])

@@ -1,0 +1,144 @@
+"""Bridge jobs with the real Energon have plain Bridge's samples and bits after any fault."""
+
+import re
+import tarfile
+
+import pytest
+
+from ...mentions import Mentions
+from ..extra_packages import python_path
+from .conftest import HERE
+from .jobs import DEADLINE_S, IN_PROCESS, logged, options, reports, resumed_from, tracked_step, weights
+from .test_replication_alone import EVENTS, STEP, WITH_SPARE, private_directory_of, take_node_of_rank_0
+
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
+release = pytest.mark.release
+
+SCRIPT = "energon_job.py"
+RARE = {"save_interval": 500, "async_save": False}
+LOCAL = RARE | {
+    "non_persistent_ckpt_type": "local",
+    "non_persistent_local_ckpt_dir": "local",
+    "non_persistent_save_interval": 3,
+}
+
+
+def energon_options(layout="dp", faults=(), *, steps, replicas=1, checkpoint=RARE, **blocks):
+    train = {"train_iters": steps, "global_batch_size": 2 * replicas}
+    given = options(layout, faults, train=train, checkpoint=checkpoint, **blocks)
+    return given | {"energon": python_path("cuda/bridge-requirements")}
+
+
+def batches(job):
+    return {(each["rank"], each["step"], each["tokens"]) for each in reports(job, "batch")}
+
+
+@pytest.fixture
+def assert_like_plain(plain):
+    def compare(job, layout="dp", *, nproc=1, old=False, **sizes):
+        given = energon_options(layout, checkpoint={"save": None, "load": None}, **sizes)
+        undisturbed = plain(given, nproc=nproc, script=SCRIPT, old=old)
+        assert batches(job) == batches(undisturbed)
+        assert weights(job) == weights(undisturbed)
+
+    return compare
+
+
+def run(pretrain, given, *, nproc=1, code=0, **settings):
+    job = pretrain(given, script=SCRIPT, nproc=nproc, **settings)
+    assert job.wait_end(DEADLINE_S) == code, job.output()[-6000:]
+    return job
+
+
+def guides_column():
+    """Return the guide's column for Energon, by the title of each row."""
+    page = (HERE.parents[2] / "docs" / "bridge.md").read_text()
+    header, _, *rows = re.findall(r"^\|(.+)\|$", page.partition("## What your job gets")[2].partition("\n- ")[0], re.M)
+    column = [title.strip() for title in header.split("|")].index("Energon")
+    return {row.split("|")[0].strip(): row.split("|")[column].strip() for row in rows}
+
+
+@pytest.mark.gpus(3)
+def test_a_pipeline_goes_through_the_faults_of_the_guides_column(pretrain, assert_like_plain, capsys):
+    faults = [*EVENTS, "barrier:15", "kill:1:15", "barrier:18", "raise:0:18", "preempt:0:19"]
+    given = energon_options("pp", faults, steps=24)
+    job = pretrain(given, script=SCRIPT, **WITH_SPARE)
+    with private_directory_of(job.home) as directory:
+        promised = take_node_of_rank_0(job, directory, capsys)
+        assert job.wait_end(2 * DEADLINE_S) == 143, job.output()[-6000:]
+        stopped = job.log("stop_step")[0]["step"]
+        assert tracked_step(job) == stopped
+        assert logged(job, "at_risk")[0] == Mentions("Bridge writes", "external")
+        job = run(pretrain, given, **WITH_SPARE)
+    _, after_node, after_kill, after_exception, after_stop = resumed_from(job)
+    assert max(STEP - 1 - promised, 1) <= after_node <= after_kill <= after_exception
+    assert after_node < after_exception
+    assert after_stop == stopped
+    assert_like_plain(job, "pp", nproc=2, steps=24)
+    assert guides_column().items() >= {
+        ("Who writes the checkpoints", "Megatron"),
+        ("An exception or a hang loses", "The steps since the standby checkpoint"),
+        ("A dead process or a failed GPU loses", "The steps since the standby checkpoint"),
+        ("A lost node loses", "The steps since the local checkpoint"),
+        ("A preemption or the time limit loses", "No step"),
+    }
+
+
+def test_a_state_is_right_before_every_worker_has_delivered(plain):
+    given = energon_options(steps=0) | {"reports_states": True}
+    output = plain(given, nproc=1, script=SCRIPT).output()
+    assert "corrected=False: [False, False, True]" in output, "Energon no longer needs the correction"
+    assert "corrected=True: [True, True, True]" in output
+
+
+@release
+@pytest.mark.parametrize(
+    ("blocks", "old"), [({}, False), ({"inprocess_restart": IN_PROCESS}, False), ({}, "0.7")], ids=str
+)
+def test_a_standby_checkpoint_and_a_save_in_the_first_step_after_a_resume_are_exact(
+    pretrain, assert_like_plain, blocks, old
+):
+    faults = ("raise:0:9", "raise:0:10", "raise:0:11")
+    given = energon_options("dp", faults, steps=14, checkpoint=RARE | {"save_interval": 10}, **blocks)
+    job = run(pretrain, given, standby_interval=1, old=old)
+    assert resumed_from(job) == [0, 8, 9, 10]
+    assert_like_plain(job, steps=14, old=old)
+
+
+@release
+@pytest.mark.gpus(3)
+def test_a_local_checkpoint_without_the_loaders_state_is_not_used(pretrain, assert_like_plain):
+    given = energon_options("dp", ["kill_in_loader_save:1:6"], steps=8, replicas=2, checkpoint=LOCAL)
+    job = run(pretrain, given, **{name: value for name, value in WITH_SPARE.items() if name != "replication"})
+    assert resumed_from(job) == [0, 3]
+    assert logged(job, "struck") == [Mentions("step 6")]
+    assert "data loader is missing" in job.output()
+    assert not job.log("bad_node")
+    assert_like_plain(job, nproc=2, steps=8, replicas=2)
+
+
+@release
+@pytest.mark.parametrize(
+    ("hides_state", "settings", "advice"),
+    [
+        (False, {}, "add --standby-interval auto"),
+        (True, {}, "lacks save_state or restore_state"),
+        (True, {"standby_interval": 1}, "lacks save_state or restore_state"),
+    ],
+)
+def test_without_a_request_or_a_state_there_are_no_standby_checkpoints(pretrain, hides_state, settings, advice):
+    given = energon_options("dp", ["raise:0:3"], steps=3, dataset={"hides_state": hides_state})
+    job = run(pretrain, given, **settings)
+    assert resumed_from(job) == [0, 0]
+    assert logged(job, "at_risk")[0] == Mentions(advice)
+
+
+@release
+@pytest.mark.stub
+def test_a_stored_copy_with_a_loader_still_resumes(pretrain, plain, tmp_path):
+    with tarfile.open(HERE.parents[1] / "stored" / "megatron-standby-2.tar.xz") as archive:
+        archive.extractall(tmp_path / "home" / "checkpoints", filter="data")
+    given = energon_options(steps=12)
+    job = run(pretrain, given, save=tmp_path / "home" / "checkpoints", ckpt_step=8, standby_interval=1)
+    assert resumed_from(job) == [8]
+    assert weights(job) == weights(plain(given, nproc=1, script=SCRIPT))
