@@ -32,12 +32,14 @@ class Deadlock(msgspec.Struct, frozen=True, omit_defaults=True):
     function, after_step: the resilient function, and the last step that its ranks had finished.
     in_reused_processes: an earlier round may have left something behind that has caused it.
     limits_first_step: the next step gets a shorter timeout if it is the first of its round.
+    slot: that of the rank that was blamed.
     """
 
     function: int
     after_step: int
     in_reused_processes: bool = False
     limits_first_step: bool = True
+    slot: str = ""
 
 
 class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -1,7 +1,9 @@
 """Recognises a step that fails on any hardware, as if its batch were the cause: a deadlock, or a device-side assert.
 
 1. The order of the collectives can prove a deadlock (`explanation.py`). The job ends at the second one in the same
-   step, without a requeue. One of the two must have occurred in new processes.
+   step, without a requeue. One of the two must have occurred in new processes. Megatron's ranks never leave
+   out a collective for a wrong value, but other scripts do, as with `if not isfinite(loss): continue`. So their blamed
+   rank first gets a hot spare, if there is one.
 2. The retry has a shorter timeout (`agents/first_step.py`). That estimate may be too short on a hot spare with cold
    caches, so any other hang ends the limit.
 3. A device-side assert may come from a faulty GPU, so it gets the usual remedies. It is the program's once a rank has
@@ -48,9 +50,13 @@ def end_if_deadlocked_again(job: JobState, blame: RootCause) -> bool:
     is_reused = any(report.fault.reused for report in round.faults.reports.values())
     is_repeated = earlier is not None and (earlier.function, earlier.after_step) == (job.completed, after_step)
     if earlier is None or not is_repeated or (is_reused and earlier.in_reused_processes):
-        job.retries.deadlock = Deadlock(job.completed, after_step, in_reused_processes=is_reused)
+        job.retries.deadlock = Deadlock(
+            job.completed, after_step, in_reused_processes=is_reused, slot=blame.cause.fault.slot
+        )
         if is_reused and may_replace_processes(job):
             job.budget.recovery.renew_after(round.index)
+        return False
+    if _may_try_spare(job, blame, earlier):
         return False
     job.retries.deadlock = None  # the user may start the job again with a fix
     diagnosis = round.hang.diagnosis.partition("; ")[0]
@@ -59,6 +65,14 @@ def end_if_deadlocked_again(job: JobState, blame: RootCause) -> bool:
     if not failed_step.is_between_steps(job):
         reason += _advice(job, failed_step.next_step(job, after_step))
     return job.end(ExitCode.NO_PROGRESS, reason)
+
+
+def _may_try_spare(job: JobState, blame: RootCause, earlier: Deadlock) -> bool:
+    """Whether a repeated deadlock is left to the usual remedies, because a faulty GPU may have caused it."""
+    is_megatron = job.script.skip_options is not None
+    if is_megatron or blame.cause.fault.slot != earlier.slot:
+        return False
+    return job.has_spare_for(job.round.assignments[blame.cause.rank])
 
 
 # ---- device-side asserts --------------------------------------------------------------------------------------

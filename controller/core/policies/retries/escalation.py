@@ -11,7 +11,7 @@ order of their row, and the job ends (`giving_up.py`) when none is left.
 | All report it, or all only wait | New processes; restarts that are spread over 15 minutes | Yes |
 | *Perhaps the program*, for all other failures: | | |
 | An error in the code (`code_errors.py`) | One retry, in new processes | No |
-| A proven deadlock (`bad_steps.py`) | One retry | No |
+| A proven deadlock (`bad_steps.py`) | One retry; without Megatron, a hot spare | No |
 | A checkpoint cannot be read | New processes; another checkpoint (`saves/trust/quarantine.py`) | No |
 | One node or slot always fails | New processes; a hot spare; then as in the next row | If the node may be the cause |
 | The failure follows a restore | New processes; the checkpoint's other tier; one older checkpoint | No |

@@ -69,6 +69,27 @@ def test_the_second_deadlock_in_a_step_ends_the_job_without_a_requeue():
     assert core.state.round.faults.attribute().cause.fault.timeout is None
 
 
+def leave_out_a_collective(core):
+    """Rank 1 of three has gone on to the next collective, as after `if not isfinite(loss): continue`."""
+    ranks = ((0, 2, 1),)
+    waits = Position("train.py:9", step=6, begun=(Operation("a", "a", "all_reduce", 1, ranks),))
+    astray = Position("train.py:7", step=6, begun=(Operation("b", "b", "all_gather", 1, ranks),))
+    for slot in core.seats:
+        fault = Fault(Slot(slot), core.states[slot].generation, core.index, FaultKind.SOFT_HANG, "no progress", step=6)
+        core.report(slot, step=6, fault=fault)
+    core.locate({0: waits, 1: astray, 2: waits})
+    core.settle()
+
+
+def test_another_script_tries_a_hot_spare_before_its_deadlock_ends_the_job():
+    core = CoreHarness((1, 1, 1, 1), replace(SETTINGS, active_world_size=3, min_world_size=3)).form()
+    for _ in range(3):
+        leave_out_a_collective(core)
+    assert (core.phase, core.seats[1]) == (JobPhase.RUNNING, "n3/0")
+    leave_out_a_collective(core)
+    assert core.ending == (ExitCode.NO_PROGRESS, Mentions("deadlock twice in step 7"))
+
+
 def test_the_step_of_a_deadlock_gets_three_times_the_longest_first_step():
     core = megatron()
     assert core.order("n0").first_step_s == 0
